@@ -181,8 +181,9 @@ class AsyncLink:
     def _drain(self) -> None:
         was_registered = self._exchange.registered
         self._exchange.keep_registered(boottime_ms())
-        for answer in self._exchange.collect():
-            self._deliver(answer)
+        while answers := self._exchange.collect():
+            for answer in answers:
+                self._deliver(answer)
         if self._exchange.refusal is not None:
             self._fail_all(self._exchange.refusal)
         if self._exchange.registered and not was_registered:

@@ -267,3 +267,23 @@ def test_a_new_state_is_told_at_once(paths: Paths) -> None:
                 await _soon(lambda: stub.seen(Beat) and stub.seen(Beat)[-1].state == state)  # noqa: B023 (asked before the next one)
 
         _with_link(paths, test)
+
+
+def test_answers_beyond_what_is_taken_at_once_do_not_wait_for_the_next_slice(
+    broker: StubBroker, paths: Paths, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The descriptor announces them only once."""
+
+    async def test(link: AsyncLink) -> None:
+        await link.ask(RELEASE, Ack)
+        monkeypatch.setattr("broker.client.exchange.COLLECTED_MAX", 1)
+        monkeypatch.setattr("broker.client.async_link.SLICE_MS", 3_600_000)
+        broker.answers[ListAudit] = lambda _: None
+        asked = asyncio.gather(*(link.ask(ListAudit(), Ack) for _ in range(100)))
+        await _soon(lambda: len(broker.seen(ListAudit)) >= 100)
+        for call in list(broker.calls):
+            if isinstance(call.request, ListAudit):
+                broker.answer_later(call, Ack())
+        assert await asked == [Ack()] * 100
+
+    _with_link(paths, test)
