@@ -4,14 +4,13 @@ It takes the same file as the stock one and is used like it. What in the file is
 node is executed as there, and so is everything once other code lies on the disk than was imported.
 """
 
-import gc
 import sys
 
 from supervisor import supervisord
 from supervisor.options import ServerOptions
 
 from workers.shared.supervisord.child import is_python_alike, module_of, run_here
-from workers.shared.supervisord.warm import Warm, table_in
+from workers.shared.supervisord.warm import Warm, settle, table_in
 
 
 def main() -> None:
@@ -29,9 +28,7 @@ def main() -> None:
             super().execve(filename, argv, env)
 
     supervisord.ServerOptions = Options
-    # What lives now lives on: no collection of a child has to look at it, and so copy it.
-    gc.collect()
-    gc.freeze()
+    settle()
     supervisord.main()
 
 

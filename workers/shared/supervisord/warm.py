@@ -1,5 +1,6 @@
 """What the programs of a node import, imported once, and whether it still is what lies on disk."""
 
+import gc
 import hashlib
 import importlib
 import os
@@ -84,6 +85,20 @@ class Warm(msgspec.Struct, frozen=True):
         After an upgrade it would not: mixed with what is imported later it would be two releases.
         """
         return bool(self.edition) and _edition(self.files) == self.edition
+
+
+def settle() -> None:
+    """Leave forks few reasons to write to what is imported: each page that they write is copied.
+
+    What lives now lives on, so no collection has to look at it. The cache of attributes holds
+    names from all over the heap, and whoever replaces an entry counts a reference down there.
+    """
+    if sys.version_info >= (3, 13):
+        sys._clear_internal_caches()  # noqa: SLF001 (documented under this name)
+    else:
+        sys._clear_type_cache()  # noqa: SLF001
+    gc.collect()
+    gc.freeze()
 
 
 def table_in(words: Sequence[str]) -> str:
