@@ -11,10 +11,10 @@ from xmlrpc.client import dumps, loads
 
 from typing_extensions import override
 
-from broker.runtime.release import release
+from broker.cli.node.build import build_id
 
 ANSWERS: dict[str, Any] = {
-    "supervisor.getIdentification": release(),
+    "supervisor.getIdentification": build_id(),
     "supervisor.getAllProcessInfo": [],
     "supervisor.reloadConfig": [[["renewal"], [], []]],
     "supervisor.addProcessGroup": True,

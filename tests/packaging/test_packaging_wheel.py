@@ -48,6 +48,11 @@ class Installed:
         text = papers.read_text()
         papers.write_text(re.sub(r"^Version: .*$", "Version: 99.0", text, flags=re.MULTILINE))
 
+    def rewrite(self, source: str, more: str = "") -> None:
+        """Write an installed file again, with more at its end; the version stays."""
+        file = next(self.program.parents[1].glob(f"lib/python*/site-packages/{source}"))
+        file.write_text(file.read_text() + more)
+
 
 @pytest.fixture
 def installed(home: Path, tmp_path: Path) -> Iterator[Installed]:
@@ -80,7 +85,13 @@ def test_an_installed_wheel_runs_a_node_and_an_upgrade_starts_it_again(
     assert installed.answer("up", "--timeout", "3m")["started"]
     assert installed.run("status").returncode in {0, 3}
     pin = installed.answer("ca", "show")["pin"]
+    installed.rewrite("broker/serve.py")
     assert not installed.answer("up", "--timeout", "3m")["started"]
+
+    for source in ("broker/serve.py", "workers/gateway/service.py"):
+        installed.rewrite(source, "# a later commit\n")
+        assert installed.run("reload").returncode == Exit.CONFLICT
+        assert installed.answer("up", "--timeout", "3m")["started"]
 
     installed.upgrade()
     assert installed.run("reload").returncode == Exit.CONFLICT

@@ -13,10 +13,10 @@ from importlib import resources
 from pathlib import Path
 
 import broker.runtime
+from broker.cli.node.build import build_id
 from broker.errors import SettingsError
 from broker.runtime.files import write_atomic
 from broker.runtime.paths import Paths
-from broker.runtime.release import release
 from broker.runtime.settings import Settings
 from broker.runtime.users import user_name
 from broker.wire.ids import Service
@@ -116,7 +116,7 @@ def process_table(settings: Settings) -> str:
         place = settings.node.run_dir.rstrip("/").replace("%", "%%")
         table = table.replace("%(here)s/run/", f"{place}/")
     # What a running supervisord remembers of the release that started it.
-    table = table.replace("[supervisord]\n", f"[supervisord]\nidentifier={release()}\n")
+    table = table.replace("[supervisord]\n", f"[supervisord]\nidentifier={build_id()}\n")
     # shlex quoting because supervisord splits like a shell, %% because it expands %(...)s.
     interpreter = shlex.quote(sys.executable).replace("%", "%%")
     return EXPLANATION + table.replace("command=python ", f"command={interpreter} ")

@@ -203,8 +203,8 @@ class Supervisor:
         pid = self._call("supervisor.getPID")
         return pid if isinstance(pid, int) else None
 
-    def release(self) -> str:
-        """Return which release started it; empty when it does not answer.
+    def build_id(self) -> str:
+        """Return which code started it; empty when it does not answer.
 
         To be asked before `take_over`, which lets it forget.
         """
@@ -239,8 +239,11 @@ class Supervisor:
         if any(word.startswith("/") and Path(word).resolve() == wanted for word in words):
             return True
         # Last, because nobody may ask that of a service in a user namespace of its own.
-        started_in = Path(f"/proc/{pid}/cwd").readlink()
-        return any((started_in / word).resolve() == wanted for word in words if word)
+        works_in = Path(f"/proc/{pid}/cwd").readlink()
+        if any((works_in / word).resolve() == wanted for word in words if word):
+            return True
+        # In the background it has left the directory that its words are relative to, for ours.
+        return works_in == self._paths.home.resolve() and pid == self.pid()
 
     def _call(self, method: str, *given: str | bool, timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
         """Return the answer to one XML-RPC call; None when nobody answers.

@@ -326,6 +326,26 @@ def test_a_broken_process_table_is_told_in_supervisords_words(
     assert "invalid literal for int() with base 10: 'many'" in said.err
 
 
+@pytest.mark.faults
+@pytest.mark.parametrize("is_named", [True, False])
+def test_down_finds_a_stock_supervisord_that_was_not_given_the_whole_path(
+    small_node: Paths, certmesh: Certmesh, *, is_named: bool
+) -> None:
+    """It leaves the directory that a path starts from, and finds a table beside it by itself."""
+    home, file = small_node.home, small_node.supervisord
+    file.write_text(file.read_text().replace("[supervisord]", "[supervisord]\ndirectory=%(here)s"))
+    words = ["-c", f"{home.name}/{file.name}"] if is_named else []
+    line = [sys.executable, "-m", "supervisor.supervisord", *words]
+    subprocess.run(line, cwd=home.parent if is_named else home, check=True, timeout=60)
+    supervisor = Supervisor(small_node)
+    eventually(supervisor.pid)
+    try:
+        assert certmesh("--json", "down").body["stopped"] is True
+    finally:
+        if left := supervisor.pid():
+            os.kill(left, signal.SIGTERM)
+
+
 def test_down_does_not_signal_whoever_has_the_old_pid(
     member_home: Paths, certmesh: Certmesh
 ) -> None:

@@ -4,6 +4,7 @@ import click
 import msgspec
 
 from broker.cli.console.api import Api
+from broker.cli.node.build import build_id
 from broker.cli.node.process_table import is_from_settings, write_process_table
 from broker.cli.node.reloading import BROKER, Renewal, Stale, check_doors, stale_programs
 from broker.cli.node.supervisor import Supervisor
@@ -15,7 +16,6 @@ from broker.clock import boottime_ms
 from broker.errors import ConflictError, MeshError, UnavailableError
 from broker.runtime.duration import span
 from broker.runtime.exits import Exit
-from broker.runtime.release import release
 from broker.units import Millis
 from broker.wire.authority import AuthorityView
 from broker.wire.slots import UNATTENDED
@@ -54,7 +54,7 @@ def reload_node(session: Session, *, dry_run: bool) -> int:
             f"the node in {session.home} is not running", hint=session.command("up")
         )
     if is_from_settings(paths):
-        if supervisor.release() not in {"", release()}:
+        if supervisor.build_id() not in {"", build_id()}:
             raise ConflictError(
                 "another release runs than is installed", hint=f"{session.command('up')} changes it"
             )

@@ -6,6 +6,7 @@ from typing import NoReturn
 
 import click
 
+from broker.cli.node.build import build_id
 from broker.cli.node.home import make_missing
 from broker.cli.node.kept_settings import keep_settings, recover_settings
 from broker.cli.node.leading import first_ready, leader_elsewhere, say_leader
@@ -22,7 +23,6 @@ from broker.errors import ConflictError, DeadlineError, InternalError, MeshError
 from broker.runtime.duration import span
 from broker.runtime.exits import Exit
 from broker.runtime.planted import refuse_planted_home
-from broker.runtime.release import release
 from broker.runtime.restraint import Starts
 
 UP_MS = 60_000
@@ -95,10 +95,10 @@ def _left_for_another_release(session: Session, supervisor: Supervisor) -> bool:
 
     Program by program they would refuse each other, where the wire protocol differs.
     """
-    runs = supervisor.release()
-    if not runs or runs == release() or not is_from_settings(session.paths):
+    runs = supervisor.build_id()
+    if not runs or runs == build_id() or not is_from_settings(session.paths):
         return False
-    session.screen.note(f"release {release()} is installed and another one runs: starting again")
+    session.screen.note(f"release {build_id()} is installed and another one runs: starting again")
     return stop_pool(session)
 
 
