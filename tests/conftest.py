@@ -1,13 +1,14 @@
 """Fixtures for all tests: a home with short paths, and no child process left behind."""
 
 import functools
+import gc
 import logging
 import os
 import pwd
 import shutil
 import signal
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 
 import msgspec
@@ -30,6 +31,17 @@ def pytest_configure() -> None:
     """Take SIGINT, also where a shell began this run in the background: children inherit that."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep modules and thousands of tests from the collector of garbage: they live to the end."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture
