@@ -23,7 +23,6 @@ from tests.support import eventually
 
 PORT = 32130
 NOBODY = 65534
-ROOT = Path(__file__).parents[2]
 pytestmark = [
     pytest.mark.faults,
     pytest.mark.mesh,
@@ -57,7 +56,7 @@ class Unprivileged:
         who = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
         who += ["--no-new-privs", "--inh-caps=-all", "--bounding-set=-all"]
         command = [sys.executable, "-m", "broker.cli", "--home", str(self.home), "--no-input"]
-        environment = {"HOME": str(self.home), "PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT)}
+        environment = {"HOME": str(self.home), "PATH": os.environ["PATH"]}
         return subprocess.run(
             [*self._shown(), *who, *command, "--operator", "faults", *words, "--json"],
             capture_output=True,

@@ -97,7 +97,7 @@ class Lab:
         return subprocess.run(
             argv,
             cwd=home.parent,
-            env={**os.environ, "CERTMESH_OPERATOR": "ann", "PYTHONPATH": str(PAGE.parents[1])},
+            env={**os.environ, "CERTMESH_OPERATOR": "ann"},
             capture_output=True,
             text=True,
             check=False,

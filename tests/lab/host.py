@@ -190,6 +190,6 @@ class Host:
 
 
 def environment() -> dict[str, str]:
-    """Return an environment that finds this checkout and changes no node's settings."""
+    """Return an environment that changes no node's settings."""
     kept = {key: text for key, text in os.environ.items() if not key.startswith("CERTMESH_")}
-    return kept | {"PYTHONPATH": str(ROOT), "NO_COLOR": "1", "TERM": "dumb"}
+    return kept | {"NO_COLOR": "1", "TERM": "dumb"}

@@ -47,7 +47,6 @@ class Machines:
         own = {
             "PATH": os.pathsep.join((*map(str, places), os.environ["PATH"])),
             "CERTMESH_OPERATOR": "ann",
-            "PYTHONPATH": str(ROOT),
             "HOME": str(self.place),
             "ANSIBLE_HOME": str(self.place / "ansible"),
             "LC_ALL": "C.UTF-8",

@@ -65,3 +65,7 @@ def _infect() -> None:
 
 
 _infect()
+
+if "workers.shared.supervisord" in sys.orig_argv:
+    # With it no program would be a fork. Forks keep `sys.path`, and run this file again.
+    os.environ.pop("PYTHONPATH", None)

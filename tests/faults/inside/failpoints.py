@@ -1,6 +1,6 @@
 """Named points inside a process at which it is killed, without a hook in the product.
 
-Functions are wrapped from outside before anything else imports them; `name.before` and
+Functions are wrapped from outside, wherever they were imported; `name.before` and
 `name.after` are then points. A small file says at which one the process dies; it is read at every
 point, so that a running process can be armed. Nothing runs after the kill: no `finally`, no flush.
 
@@ -12,6 +12,7 @@ import functools
 import importlib
 import os
 import signal
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -38,7 +39,6 @@ BROKER = (
     ("tick", "broker.ticks", "Ticks.run"),
     ("job", "broker.kernel.background", "BackgroundJobs._run"),
 )
-"""In this order: what others import by name is wrapped before they do."""
 
 RENEWAL = (
     ("write-new", "broker.runtime.files", "write_new"),
@@ -62,7 +62,10 @@ def install(program: str) -> None:
         *classes, attribute = path.split(".")
         for part in classes:
             owner = getattr(owner, part)
-        setattr(owner, attribute, _wrapped(name, getattr(owner, attribute)))
+        inner = getattr(owner, attribute)
+        outer = _wrapped(name, inner)
+        for holder in (owner, *_importers(attribute, inner)):
+            setattr(holder, attribute, outer)
 
 
 def reach(point: str) -> None:
@@ -100,6 +103,12 @@ def weaken(what: str) -> None:
     elif what == "names":
         files: Any = importlib.import_module("broker.runtime.files")
         files.fsync_directory = lambda _path: None
+
+
+def _importers(name: str, function: object) -> list[object]:
+    """Return the modules that have a function already, as all do in a fork of supervisord."""
+    ours = (one for key, one in sys.modules.items() if key.startswith(("broker", "workers")))
+    return [module for module in ours if vars(module).get(name) is function]
 
 
 def _wrapped(name: str, inner: Callable[..., Any]) -> Callable[..., Any]:

@@ -14,3 +14,7 @@ if "CERTMESH_FAILPOINT" in os.environ and "-m" in sys.orig_argv[1:3]:
         from tests.faults.inside import failpoints
 
         failpoints.install(program)
+
+if "workers.shared.supervisord" in sys.orig_argv:
+    # With it no program would be a fork. Forks keep `sys.path`, and run this file again.
+    os.environ.pop("PYTHONPATH", None)

@@ -51,6 +51,7 @@ REAL(int, mkdir, const char *, mode_t);
 REAL(int, link, const char *, const char *);
 
 static struct table *table;
+static char only[256];
 static char journal_prefix[PATH_MAX], journal_place[PATH_MAX];
 static int journal_fd = -1;
 static int64_t kept_count;
@@ -65,7 +66,9 @@ static void find(void) {
 }
 #define READY() if (real_open == NULL) find()
 
-static int is_ours(const char *only) {
+/* Asked at each call that a rule names: a fork of supervisord becomes a program without exec. */
+static int is_ours(void) {
+    if (only[0] == 0) return 1;
     char line[4096];
     int fd = real_open("/proc/self/cmdline", O_RDONLY | O_CLOEXEC);
     ssize_t size = fd < 0 ? 0 : read(fd, line, sizeof line - 1);
@@ -78,14 +81,15 @@ static int is_ours(const char *only) {
 
 __attribute__((constructor)) static void start(void) {
     READY();
-    const char *path = getenv("CERTMESH_SHIM_DISK"), *only = getenv("CERTMESH_SHIM_ONLY");
-    if (path == NULL || (only != NULL && !is_ours(only))) return;
+    const char *path = getenv("CERTMESH_SHIM_DISK"), *whose = getenv("CERTMESH_SHIM_ONLY");
+    if (path == NULL) return;
+    if (whose != NULL) snprintf(only, sizeof only, "%s", whose);
     int fd = real_open(path, O_RDWR | O_CLOEXEC);
     if (fd < 0) return;
     void *page = mmap(NULL, sizeof(struct table), PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     close(fd);
     const char *place = getenv("CERTMESH_SHIM_JOURNAL"), *prefix = getenv("CERTMESH_SHIM_BELOW");
-    if (place != NULL && prefix != NULL) {
+    if (place != NULL && prefix != NULL && is_ours()) {
         snprintf(journal_place, sizeof journal_place, "%s", place);
         snprintf(journal_prefix, sizeof journal_prefix, "%s", prefix);
         char name[PATH_MAX + 16];
@@ -123,6 +127,7 @@ static int verdict(int kind, const char *path) {
         if (!(rule->kinds & kind) || rule->action == PASS) continue;
         if (strncmp(path, rule->prefix, strlen(rule->prefix)) != 0) continue;
         if (rule->part[0] != 0 && strstr(path, rule->part) == NULL) continue;
+        if (!is_ours()) return PASS;
         int64_t number = __atomic_fetch_add(&rule->hits, 1, __ATOMIC_SEQ_CST);
         if (number < rule->skip) continue;
         if (rule->times >= 0 && number >= rule->skip + rule->times) continue;
