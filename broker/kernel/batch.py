@@ -145,6 +145,16 @@ class Batch:
         self.events = self._anyway
         for undo in reversed(self.on_void):
             undo()
+        self.end()
+
+    def end(self) -> None:
+        """Let go of effects and undoings, once the ones or the others have run.
+
+        Many of them know this batch. In such a circle all that a drain has read would wait for the
+        collector of garbage, which then holds the loop up for ten milliseconds.
+        """
+        self.after_commit.clear()
+        self.on_void.clear()
 
     def _begin(self) -> None:
         self.writes += 1

@@ -192,6 +192,7 @@ class Dispatcher:
                 effect()
             except StorageError as failure:
                 note_refusal(self.kernel, failure)
+        batch.end()
 
     def void(self, batch: Batch, outgoing: list[Outgoing], failure: StorageError) -> None:
         """Turn every reply that depended on the lost commit into a typed refusal."""

@@ -1,8 +1,13 @@
 """What happens after the commit cannot take the commit back."""
 
+import gc
 import secrets
+import weakref
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast
+
+import pytest
 
 from broker.errors import StorageError
 from broker.kernel.dispatch import Incoming, Outgoing
@@ -40,3 +45,31 @@ def test_a_disk_that_fails_after_the_commit_takes_no_answer_back(home: Path) -> 
     assert office.rooms.kernel.storage_failed_ms
     office.crash()
     assert office.ledger.invite(digest) is not None
+
+
+@pytest.fixture
+def uncollected() -> Iterator[None]:
+    """What lies in a circle stays."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    yield
+    if was_enabled:
+        gc.enable()
+
+
+@pytest.mark.usefixtures("uncollected")
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_a_drain_that_is_over_waits_for_no_collector(home: Path, *, is_committed: bool) -> None:
+    """Ten thousand objects of old drains held the loop up for longer than a drain does."""
+    office = Office.create(home)
+    batch = office.desk.open_batch()
+    batch.keep("some", b"value")
+    batch.after_commit.append(batch.commit)
+    batch.on_void.append(batch.commit)
+    if is_committed:
+        office.desk.finish(batch, [])
+    else:
+        office.desk.void(batch, [], StorageError("disk full"))
+    left = weakref.ref(batch)
+    del batch
+    assert left() is None
