@@ -23,10 +23,10 @@ from broker.wire.codec import MESSAGE_BYTES_MAX, encode, fault_of
 from broker.wire.messages import Answer, AnyEvent
 
 DRAIN_MAX = 64
-DRAIN_MS_MIN, DRAIN_MS_MAX = 5, 10
-"""Where the disk is quick, whoever asked can work on while the next drain is decided."""
-FLUSHES_A_DRAIN = 4
-"""A drain takes as long as so many of the last commits, within these bounds."""
+DRAIN_MS_MAX = 10
+"""Even on a quick disk a commit takes as long as a renewal: the more share it, the better."""
+DRAIN_MS_MIN = 2
+"""What each socket gets, however long the turn has been until then."""
 REMOTE_DRAIN_MAX = 32
 REMOTE_DRAIN_MS_MAX = 5
 """A flood from another machine costs the processes of this one no more than that per drain."""
@@ -87,7 +87,6 @@ class Loop:
         self._watched: tuple[zmq.Socket[bytes], ...] = ()
         self._ticks = ticks
         self._next_tick_ms = boottime_ms()
-        self._drain_ms = DRAIN_MS_MAX
         self._put_off: dict[object, deque[Incoming]] = {s: deque() for s in self._sockets}
         self._served_ms = 0
 
@@ -126,28 +125,19 @@ class Loop:
                 self._ticks.run(batch, started_ms, wall_s())
                 if self._remote is not None:
                     self._remote.tick(batch, started_ms)
-            until_ms = started_ms + self._drain_ms
+            until_ms = started_ms + DRAIN_MS_MAX
             for socket in self._sockets:
                 if socket in ready or self._put_off[socket]:
                     self._drain(socket, batch, outgoing, until_ms)
             if self._remote is not None:
                 self._drain_remote(self._remote, ready, batch, outgoing)
-            events = self._finish(batch, outgoing)
+            events = self._dispatcher.finish(batch, outgoing)
         except StorageError as failure:
             self._dispatcher.void(batch, outgoing, failure)
             events = batch.events
         self._send(outgoing)
         self._publish(events)
         self._dispatcher.kernel.note_turn(boottime_ms() - started_ms - self._served_ms)
-
-    def _finish(self, batch: Batch, outgoing: list[Outgoing]) -> list[AnyEvent]:
-        """Commit, and measure by it how long the next drain may take."""
-        began_ms, wrote = boottime_ms(), batch.writes > 0
-        events = self._dispatcher.finish(batch, outgoing)
-        if wrote:
-            flushes_ms = FLUSHES_A_DRAIN * (boottime_ms() - began_ms)
-            self._drain_ms = min(max(flushes_ms, DRAIN_MS_MIN), DRAIN_MS_MAX)
-        return events
 
     def _serve_readers(self, flushed: Bell) -> None:
         """Answer who only reads until a slow disk has what was decided; others wait for it."""
@@ -194,8 +184,8 @@ class Loop:
         outgoing: list[Outgoing],
         until_ms: int,
     ) -> None:
-        """Decide what waits until the turn is over, and half as long whatever came before."""
-        until_ms = max(until_ms, boottime_ms() + self._drain_ms // 2)
+        """Decide what waits until the turn is over."""
+        until_ms = max(until_ms, boottime_ms() + DRAIN_MS_MIN)
         for _ in range(DRAIN_MAX):
             put_off = self._put_off[socket]
             incoming = put_off.popleft() if put_off else _receive(socket)
