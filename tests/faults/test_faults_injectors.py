@@ -6,12 +6,14 @@ import signal
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from tests.faults.harness.lane import Stage
 from tests.faults.harness.mesh import Node
 from tests.faults.injectors.failpoint import arm
+from tests.faults.injectors.signals import INJECTORS, programs_of
 from tests.faults.inside.failpoints import VARIABLE
 from tests.faults.shim.build import needs_compiler
 from tests.faults.shim.disk import GROWTH, RULES_FILE, Action, Disk, Rule
@@ -40,6 +42,23 @@ def is_fork(pid: int) -> bool:
 def test_every_program_is_a_fork(node: Node) -> None:
     """Injectors come by PYTHONPATH, with which each would get an interpreter of its own."""
     assert {is_fork(pid) for pid in node.pids().values()} == {True}
+
+
+def test_signals_know_the_processes_that_supervisord_knows(node: Node) -> None:
+    """They are found without asking it."""
+    eventually(lambda: set(programs_of(node)) == set(node.pids().values()))
+    assert programs_of(node)[node.pids()["roster-sync"]] == "roster_sync"
+
+
+@pytest.mark.parametrize("name", ["kill", "terminate", "kill-broker", "kill-workers"])
+def test_a_signal_ends_somebody(node: Node, name: str) -> None:
+    """Seeds that hit nobody pass."""
+    eventually(node.is_ok, within_s=30)
+    before = node.processes().keys()
+    injector = next(found for found in INJECTORS if found.name == name)
+    injector.harm([node], Random(0)).heal()
+    eventually(lambda: before - node.processes().keys())
+    eventually(node.is_ok, within_s=30)
 
 
 def test_a_full_disk_reaches_the_broker(node: Node) -> None:

@@ -6,11 +6,11 @@ those of a busy machine; what was measured is in the report.
 
 import contextlib
 import os
+import re
 import signal
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -18,19 +18,7 @@ from tests.faults.harness.injector import Harm
 from tests.faults.pool import Pool
 from tests.support import eventually
 
-PROGRAMS = (
-    "broker",
-    "gateway",
-    "console",
-    "approval",
-    "renewal-0",
-    "renewal-1",
-    "roster-sync",
-    "heartbeat",
-    "failover",
-    "watchdog",
-)
-NAME = b"SUPERVISOR_PROCESS_NAME="
+MODULE = re.compile(r"\0-m\0(?:workers\.)?(?P<program>\w+)\0")
 REPLACED_S = 120.0
 """A watchdog that is new itself allows a broker it has never heard a minute to start."""
 GONE_S = 20.0
@@ -61,28 +49,29 @@ class Breaks:
         return self.does(node, chance)
 
 
-def pids_of(node: Pool) -> dict[str, int]:
-    """Return the programs that have a process now, as the kernel knows them.
+def programs_of(node: Pool) -> dict[int, str]:
+    """Return the processes below supervisord and their programs, as the kernel knows them.
 
     Asking supervisord would take a second each time, and it may be what is broken.
     """
-    pidfile = node.home / "run" / "supervisord.pid"
+    boss = _boss(node)
     try:
-        boss = int(pidfile.read_text())
         children = Path(f"/proc/{boss}/task/{boss}/children").read_text().split()
-    except (OSError, ValueError):
+    except OSError:
         return {}
-    return {name: int(pid) for pid in children if (name := _program(pid))}
+    return {int(pid): name for pid in children if (name := _program(pid))}
 
 
 def _program(pid: str) -> str:
-    """Return what supervisord calls a process; empty while it is not one of its programs yet."""
+    """Return which program a process is; empty before it is one, and when it has ended.
+
+    By its command line: the environment that the kernel shows of a fork is that of supervisord.
+    """
     try:
-        words = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+        found = MODULE.search(Path(f"/proc/{pid}/cmdline").read_text())
     except OSError:
         return ""
-    found = [word for word in words if word.startswith(NAME)]
-    return found[0].removeprefix(NAME).decode() if found else ""
+    return found["program"] if found else ""
 
 
 def send(pid: int, what: signal.Signals) -> None:
@@ -95,15 +84,32 @@ def _pause(chance: Random, bounds: tuple[float, float]) -> None:
     threading.Event().wait(chance.uniform(*bounds))
 
 
+def _victims(node: Pool, is_wanted: Callable[[str], bool]) -> dict[int, str]:
+    """Return the processes of some programs; none only where another harm has ended the node.
+
+    Raises:
+        AssertionError: supervisord lives and none of them comes. A blow at nobody proves nothing.
+    """
+    found: dict[int, str] = {}
+
+    def is_known() -> bool:
+        found.update((pid, name) for pid, name in programs_of(node).items() if is_wanted(name))
+        return bool(found) or not _lives(_boss(node))
+
+    eventually(is_known, within_s=REPLACED_S)
+    return found
+
+
 def _victim(node: Pool, chance: Random, but: str = "") -> tuple[str, int]:
     """Return one program of those that run; the broker is as likely as three others."""
-    running = pids_of(node)
-    names = [name for name in PROGRAMS if name in running and name != but]
-    if not names:
+    running = sorted((name, pid) for pid, name in _victims(node, lambda name: name != but).items())
+    if not running:
         return "", 0
-    weights = [3 if name == "broker" else 1 for name in names]
-    name = chance.choices(names, weights)[0]
-    return name, running[name]
+    return chance.choices(running, [3 if name == "broker" else 1 for name, _ in running])[0]
+
+
+def _broker(node: Pool) -> int:
+    return next(iter(_victims(node, lambda name: name == "broker")), 0)
 
 
 def _nothing() -> None:
@@ -126,30 +132,24 @@ def _terminate(node: Pool, chance: Random) -> Harm:
 
 def _kill_broker(node: Pool, chance: Random) -> Harm:
     _pause(chance, MOMENT_S)
-    if pid := pids_of(node).get("broker"):
+    if pid := _broker(node):
         send(pid, signal.SIGKILL)
-    return Harm(f"SIGKILL of the broker at {node.name}", _nothing)
+    return Harm(f"SIGKILL of {'the broker' if pid else 'nobody'} at {node.name}", _nothing)
 
 
 def _kill_broker_again(node: Pool, chance: Random) -> Harm:
     """Kill the broker, and each that comes after it a moment later."""
-    if not pids_of(node):  # another harm has ended all of it, and nothing starts by itself
-        return Harm(f"no broker to kill at {node.name}", _nothing)
-    count = chance.randint(2, 5)
-    for _ in range(count):
-        pid = eventually(lambda: pids_of(node).get("broker", 0), within_s=REPLACED_S)
+    count, wanted = 0, chance.randint(2, 5)
+    while count < wanted and (pid := _broker(node)):
         _pause(chance, MOMENT_S)
         send(pid, signal.SIGKILL)
-        eventually(partial(_is_another, node, "broker", pid), within_s=REPLACED_S)
+        _await_end(pid)
+        count += 1
     return Harm(f"SIGKILL of {count} brokers in a row at {node.name}", _nothing)
 
 
-def _is_another(node: Pool, name: str, pid: int) -> bool:
-    return pids_of(node).get(name, pid) != pid
-
-
 def _kill_workers(node: Pool, _chance: Random) -> Harm:
-    victims = [pid for name, pid in pids_of(node).items() if name != "broker"]
+    victims = _victims(node, lambda name: name != "broker")
     for pid in victims:
         send(pid, signal.SIGKILL)
     return Harm(f"SIGKILL of all {len(victims)} workers at {node.name}", _nothing)
@@ -177,13 +177,13 @@ def _freeze(node: Pool, chance: Random) -> Harm:
     if not pid:
         return Harm(f"nobody to freeze at {node.name}", _nothing)
     send(pid, signal.SIGSTOP)
-    return Harm(f"SIGSTOP of {name} at {node.name}, for ever", lambda: _await_end(node, name, pid))
+    return Harm(f"SIGSTOP of {name} at {node.name}, for ever", lambda: _await_end(pid))
 
 
-def _await_end(node: Pool, name: str, pid: int) -> None:
-    """Wait until another process does the work; the stopped one never does it again."""
+def _await_end(pid: int) -> None:
+    """Wait until a process is gone; one that is stopped goes on if nobody has ended it."""
     try:
-        eventually(partial(_is_another, node, name, pid), within_s=REPLACED_S)
+        eventually(lambda: not _lives(pid), within_s=REPLACED_S)
     except AssertionError:
         send(pid, signal.SIGCONT)
         raise
@@ -191,14 +191,14 @@ def _await_end(node: Pool, name: str, pid: int) -> None:
 
 def _kill_supervisord(node: Pool, _chance: Random) -> Harm:
     pid = _boss(node)
-    children = tuple(pids_of(node).values())
+    children = programs_of(node)
     if pid:
         send(pid, signal.SIGKILL)
     return Harm(f"SIGKILL of supervisord at {node.name}", lambda: _start(node, (pid, *children)))
 
 
 def _cut_power(node: Pool, _chance: Random) -> Harm:
-    pids = (_boss(node), *pids_of(node).values())
+    pids = (_boss(node), *programs_of(node))
     for pid in pids:
         if pid:
             send(pid, signal.SIGKILL)
@@ -207,7 +207,7 @@ def _cut_power(node: Pool, _chance: Random) -> Harm:
 
 def _outage(node: Pool, chance: Random) -> Harm:
     """Switch a node off for longer than the others wait: if it led, another one takes over."""
-    pids = (_boss(node), *pids_of(node).values())
+    pids = (_boss(node), *programs_of(node))
     for pid in filter(None, pids):
         send(pid, signal.SIGKILL)
     lasts_s = chance.uniform(*OUTAGE_S)
