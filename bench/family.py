@@ -37,6 +37,12 @@ def busy_s(pid: int) -> float:
     return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1e9
 
 
+def written_mb(pid: int) -> float:
+    """Return what those that live have given the disk to write."""
+    counts = (Path(f"/proc/{member}/io").read_text() for member in family_of(pid))
+    return sum(int(text.partition("\nwrite_bytes:")[2].split()[0]) for text in counts) / 2**20
+
+
 def _program(pid: int) -> str:
     words = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
     module = words[words.index("-m") + 1] if "-m" in words else words[0]

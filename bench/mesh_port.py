@@ -17,6 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from bench.callers import Caller, connect, rate
+from bench.family import family_of, pss_mb
 from bench.issuing import signing_limit
 from bench.lone_broker import lone_home, make_csr, running_broker
 from bench.report import Result, result
@@ -40,6 +41,7 @@ def measure() -> list[Result]:
     """Return heartbeats per second, and renewals over the signing limit."""
     beats, renewals, limits = [], [], []
     with members_at_gateway(CONNECTIONS * ROUNDS) as (paths, pin, members):
+        connection_kb = _connection_kb(paths, pin, members)
         for number in range(ROUNDS):
             few = members[number * CONNECTIONS : (number + 1) * CONNECTIONS]
             with calling(paths, few, number) as callers:
@@ -62,7 +64,22 @@ def measure() -> list[Result]:
             target=0.40,
             note=f"{sorted(renewals)[len(renewals) // 2]:.0f}/s; {note}",
         ),
+        result("connection_kb", [connection_kb], unit="kB", better="lower", note="kept, at rest"),
     ]
+
+
+def _connection_kb(paths: Paths, pin: str, members: Sequence[Member]) -> float:
+    """Return by how much broker and gateway grow with each connection that a member keeps."""
+
+    def weight_with(callers: Sequence[Caller], few: Sequence[Member]) -> float:
+        rate(callers, "/v1/heartbeat", [[_beat(pin, member)] for member in few])
+        return sum(pss_mb(pid) for pid in family_of(os.getpid())[1:])
+
+    first, others = members[:CONNECTIONS], members[CONNECTIONS:]
+    with calling(paths, first, ROUNDS) as callers:
+        before = weight_with(callers, first)
+        with calling(paths, others, ROUNDS + 1) as more:
+            return (weight_with(more, others) - before) * 1024 / len(others)
 
 
 @contextlib.contextmanager
