@@ -29,7 +29,7 @@ else
         "then try again."
 fi
 
-echo "making .venv (once; about 250 MB) ..." >&2
+echo "making .venv (once; about 450 MB) ..." >&2
 $install --require-hashes -r requirements.lock
 # hatchling came with the lock, so nothing unpinned is fetched to build the project itself.
 $install --no-deps --no-build-isolation --editable .
