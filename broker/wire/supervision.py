@@ -1,10 +1,24 @@
 """What the watchdog tells the broker, and whom it must kill."""
 
+from collections.abc import Iterable
+
 from broker.wire.base import Body, Reply, Request
 from broker.wire.ids import Count, Text, UnixSeconds
 
-OF_KEY_HOLDERS = ("approval", "renewal-more", "acme", "validator")
+MORE = "-more"
+"""Ends the group of all processes of a service but the first, which a plain member needs alone."""
+OF_KEY_HOLDERS = ("approval", f"renewal{MORE}", "acme", "validator")
 """Groups of supervisord's table that have work on a key holder alone."""
+
+
+def service_of(group: str) -> str:
+    """Return what the processes of a group are: settings, users and people know no groups."""
+    return group.removesuffix(MORE)
+
+
+def services_of(groups: Iterable[str]) -> tuple[str, ...]:
+    """Return the services of these groups, each once."""
+    return tuple(sorted({service_of(group) for group in groups}))
 
 
 class ProcessLine(Body, frozen=True):

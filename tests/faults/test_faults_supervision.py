@@ -296,3 +296,25 @@ def test_a_reload_starts_only_those_again_whose_settings_changed(sick: Sick) -> 
     after = sick.pool.pids()
     assert {name for name in before if after[name] != before[name]} == {"heartbeat", "broker"}
     assert sick.pool.certmesh("reload")["restarted"] == []
+
+
+@pytest.mark.long
+def test_a_reload_reaches_every_process_and_says_so_before(sick: Sick) -> None:
+    """The second renewal process has a group of its own, and went on with the old settings."""
+    pool, settings = sick.pool, sick.pool.home / "certmesh.toml"
+    before, text = pool.pids(), settings.read_text()
+    settings.write_text(f"{text}\n[pool]\nrenewal = 3\n")
+    assert pool.certmesh("reload", "--dry-run")["taken_over"] == ["renewal"]
+    assert pool.pids() == before
+    assert pool.certmesh("reload")["taken_over"] == ["renewal"]
+    sick.settle()
+
+    before = pool.pids()
+    settings.write_text(settings.read_text().replace('level = "debug"', 'level = "info"'))
+    pool.certmesh("reload")
+    assert {line["liveness"] for line in pool.certmesh("ps")["workers"]} == {"ready"}
+    assert "renewal-2" in before
+    assert not set(before.values()) & set(pool.pids().values())
+    settings.write_text(text)
+    pool.certmesh("reload")
+    sick.settle()

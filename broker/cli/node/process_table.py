@@ -20,6 +20,7 @@ from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.runtime.users import user_name
 from broker.wire.ids import Service
+from broker.wire.supervision import MORE, service_of
 
 PROCESS_TABLE, SETTINGS_FILE = "supervisord.conf", "certmesh.toml"
 MARK = "; certmesh writes this file at every `certmesh up`, from certmesh.toml."
@@ -31,7 +32,6 @@ _SECTION = re.compile(r"^(?=\[)", re.MULTILINE)
 _SPECIAL = re.compile(r"[^\w/.,:@+=~-]")
 _COMMENT = re.compile(r"\s[;#]")
 _HEADING = re.compile(r"\[program:([\w-]+)\]")
-_MORE = f"{Service.RENEWAL}-more"
 
 
 def write_process_table(paths: Paths, settings: Settings) -> bool:
@@ -51,6 +51,15 @@ def write_process_table(paths: Paths, settings: Settings) -> bool:
         return False
     write_atomic(paths.supervisord, wanted.encode())
     return True
+
+
+def differing_groups(paths: Paths, settings: Settings) -> set[str]:
+    """Return the groups that `write_process_table` would add, change or remove."""
+    if not is_from_settings(paths):
+        return set()
+    found = _SECTION.split(paths.supervisord.read_text(encoding="utf-8"))
+    wanted = _SECTION.split(_placed(process_table(settings), paths.home))
+    return {named[1] for section in {*found} ^ {*wanted} if (named := _HEADING.match(section))}
 
 
 def _placed(table: str, home: Path) -> str:
@@ -129,13 +138,15 @@ def _parted(section: str) -> tuple[str, ...]:
         return (section,)
     first = section.replace(several[0], "numprocs=1", 1)
     others = section.replace(several[0], f"numprocs={int(several[1]) - 1}\nnumprocs_start=1", 1)
-    return first, others.replace(f"program:{Service.RENEWAL}]", f"program:{_MORE}]", 1)
+    return first, others.replace(
+        f"program:{Service.RENEWAL}]", f"program:{Service.RENEWAL}{MORE}]", 1
+    )
 
 
 def _owned(section: str, settings: Settings) -> str:
     """Return a section whose program runs as the user that `[users]` names for it."""
     heading = _HEADING.match(section)
-    program = heading[1].removesuffix("-more") if heading else ""
+    program = service_of(heading[1]) if heading else ""
     name = user_name(settings.users, program) if program else ""
     if heading is None or not name:
         return section

@@ -14,6 +14,7 @@ from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.wire.ids import Service
 from broker.wire.node import NodeView, WorkersView, WorkerView
+from broker.wire.supervision import OF_KEY_HOLDERS
 
 DIAL_TIMEOUT_S = 1.0
 SETTINGS_STATUS = 78
@@ -69,6 +70,8 @@ def _look_inside(api: Api, settings: Settings, programs: tuple[Program, ...]) ->
     except MeshError as error:
         return Readiness(f"broker and console ({error.code})", len(programs))
     locked = node.ca == "locked"
+    if node.role == "member":  # the watchdog is about to take the others out
+        programs = tuple(program for program in programs if program.group not in OF_KEY_HOLDERS)
     # `nas/remote-renewal-0` belongs to another machine, and this pool does not wait for it.
     own = [line for line in workers.workers if "/" not in line.instance]
     late, log = _late(own, programs)

@@ -7,7 +7,6 @@ before it: whoever judges the broker must know its new deadline.
 
 import select
 import socket
-from collections.abc import Iterable
 
 import msgspec
 
@@ -15,6 +14,7 @@ from broker.cli.console.api import Api
 from broker.cli.node.program import tail
 from broker.cli.node.readiness import is_open
 from broker.cli.node.supervisor import Program, Supervisor
+from broker.cli.terminal.waiting import until
 from broker.clock import boottime_ms
 from broker.errors import InternalError, MeshError, SettingsError
 from broker.runtime.addresses import bindable
@@ -49,6 +49,8 @@ SECTIONS = {
 _DOORS = (Service.ACME.value, Service.GATEWAY.value, Service.CONSOLE.value)
 _LATE = (*_DOORS, Service.WATCHDOG.value, BROKER)
 LOOK_MS = 100
+GREETED_MS = 5_000
+"""A loop at rest learns of a new broker with its next beat."""
 
 
 class Stale(msgspec.Struct, frozen=True):
@@ -70,24 +72,24 @@ def stale_programs(supervisor: Supervisor, paths: Paths, settings: Settings) -> 
         start = starts.of(program.name)
         known = start.settings if start is not None else {}
         differing = {name for name, digest in wanted.items() if known.get(name) != digest}
-        matters = differing & sections_of(program.group)
+        matters = differing & sections_of(program.service)
         if matters and program.state in {"RUNNING", "STARTING"}:
             found.append(Stale(program, tuple(sorted(matters)) if known else ()))
     return tuple(sorted(found, key=lambda one: (_turn(one.program), one.program.name)))
 
 
-def sections_of(group: str) -> frozenset[str]:
+def sections_of(service: str) -> frozenset[str]:
     """Return the sections of the settings that a program reads."""
-    if group == BROKER:
+    if service == BROKER:
         return frozenset(Settings.__struct_fields__) - NOT_THE_BROKER
     try:
-        return EVERYONE | SECTIONS[Service(group)]
+        return EVERYONE | SECTIONS[Service(service)]
     except ValueError:
         return frozenset()  # a program that a person added to the table
 
 
 def _turn(program: Program) -> int:
-    return _LATE.index(program.group) + 1 if program.group in _LATE else 0
+    return _LATE.index(program.service) + 1 if program.service in _LATE else 0
 
 
 def check_doors(settings: Settings) -> None:
@@ -142,18 +144,24 @@ class Renewal:
                     hint=f"mend certmesh.toml and run this again; see {program.log}",
                 )
             nothing.poll(LOOK_MS)
+        if program.service == BROKER:
+            # Until then `certmesh ps` calls them absent. One that hangs is the watchdog's affair.
+            until(lambda: self._have_all_greeted() or None, GREETED_MS)
 
     def _is_back(self, before: Program) -> bool:
         rows = self._supervisor.programs() or ()
         now = next((row for row in rows if row.name == before.name), None)
         if now is None or now.pid in (0, before.pid) or now.state != "RUNNING":
             return False
+        return now.pid in self._greeted()
+
+    def _have_all_greeted(self) -> bool:
+        rows = self._supervisor.programs() or ()
+        return {row.pid for row in rows if row.pid and sections_of(row.service)} <= self._greeted()
+
+    def _greeted(self) -> set[int]:
         try:
             view = self._api.get("/v1/workers", WorkersView)
         except MeshError:
-            return False  # the console or the broker is what starts
-        return now.pid in _greeted(view)
-
-
-def _greeted(view: WorkersView) -> Iterable[int]:
-    return (view.broker_pid, *(one.pid for one in view.workers if one.liveness == "ready"))
+            return set()  # the console or the broker is what starts
+        return {view.broker_pid, *(one.pid for one in view.workers if one.liveness == "ready")}

@@ -25,7 +25,7 @@ from broker.clock import boottime_ms
 from broker.errors import InternalError
 from broker.runtime.paths import Paths
 from broker.runtime.restraint import Starts
-from broker.wire.supervision import OF_KEY_HOLDERS
+from broker.wire.supervision import OF_KEY_HOLDERS, service_of
 
 ANSWER_TIMEOUT_S = 5.0
 STOP_TIMEOUT_S = 60.0
@@ -54,6 +54,11 @@ class Program(msgspec.Struct, frozen=True):
     def address(self) -> str:
         """The name supervisord wants in calls."""
         return f"{self.group}:{self.name}"
+
+    @property
+    def service(self) -> str:
+        """What it is one of."""
+        return service_of(self.group)
 
 
 class Supervisor:
@@ -152,7 +157,7 @@ class Supervisor:
                 os.close(ended)
 
     def take_over(self) -> tuple[str, ...]:
-        """Make the running pool what its file says by now; return the programs that changed.
+        """Make the running pool what its file says by now; return the groups that changed.
 
         Others run on: a SIGHUP would restart them all, and stop them all on a typing error. Where
         the watchdog took out what only key holders need, it stays out.
@@ -160,7 +165,7 @@ class Supervisor:
         Raises:
             InternalError: supervisord refuses the file; everything runs as before.
         """
-        is_keyless = {one.group for one in self.programs() or ()}.isdisjoint(OF_KEY_HOLDERS)
+        left_out = self.left_out()
         answer = self._call("supervisor.reloadConfig")
         if answer is None:
             raise InternalError(
@@ -168,14 +173,18 @@ class Supervisor:
                 hint=f"see {self._paths.log / 'supervisord.log'}",
             )
         added, changed, removed = answer[0]
-        if is_keyless:
-            added = [name for name in added if name not in OF_KEY_HOLDERS]
+        added = [name for name in added if name not in left_out]
         for name in (*changed, *removed):
             self._call("supervisor.stopProcessGroup", name, timeout_s=STOP_TIMEOUT_S)
             self._call("supervisor.removeProcessGroup", name)
         for name in (*changed, *added):
             self._call("supervisor.addProcessGroup", name)
         return tuple(sorted((*added, *changed, *removed)))
+
+    def left_out(self) -> tuple[str, ...]:
+        """Return the groups that the watchdog keeps out of the table, whatever the file says."""
+        is_keyless = {one.group for one in self.programs() or ()}.isdisjoint(OF_KEY_HOLDERS)
+        return OF_KEY_HOLDERS if is_keyless else ()
 
     def foreground_line(self) -> list[str]:
         """Return the line that runs it without going to the background."""

@@ -311,10 +311,10 @@ def refuse_other_users(supervisor: Supervisor, settings: Settings, then: str) ->
     if usual is None:
         return
     for program in supervisor.programs() or ():
-        if program.state != "RUNNING" or program.group not in _OURS:
+        if program.state != "RUNNING" or program.service not in _OURS:
             continue
-        named = user_name(settings.users, program.group)
-        wanted = user_of(settings.users, program.group).uid if named else usual
+        named = user_name(settings.users, program.service)
+        wanted = user_of(settings.users, program.service).uid if named else usual
         if _uid_of(program.pid) not in {None, wanted}:
             raise SettingsError(
                 f"[users]: {program.name} is to be uid {wanted}, and runs as another user",

@@ -16,14 +16,14 @@ RENEWAL = Program("renewal-0", "renewal", "RUNNING", 7, 0, "", Path("renewal-0.l
 
 
 class Table:
-    """A supervisor with one program, which runs."""
+    """A supervisor with one program, which runs, or with these."""
 
-    def __init__(self, program: Program = RENEWAL) -> None:
-        self._program = program
+    def __init__(self, program: Program = RENEWAL, *more: Program) -> None:
+        self._programs = (program, *more)
 
     def programs(self) -> tuple[Program, ...]:
         """Return its table."""
-        return (self._program,)
+        return self._programs
 
     def waits_ms(self, program: Program) -> int:
         """Return for how long a program is held back: not at all."""
@@ -34,15 +34,17 @@ class Table:
 class Answers:
     """A console that knows this node and some workers."""
 
-    def __init__(self, *workers: WorkerView, mesh: object = None, held: str = "") -> None:
+    def __init__(
+        self, *workers: WorkerView, mesh: object = None, held: str = "", role: str = "none"
+    ) -> None:
         self._workers, self._held = workers, held
-        self._mesh = mesh
+        self._mesh, self._role = mesh, role
 
     def get(self, path: str, _kind: type) -> object:
         """Return what the console says at `path`."""
         if path == "/v1/node":
             view = NodeView("atlas", "none", "absent", 0, 0, 0, cast("Any", self._mesh))
-            return replace(view, held=self._held)
+            return replace(view, held=self._held, role=self._role)
         return WorkersView(self._workers, 1, 1)
 
 
@@ -78,6 +80,14 @@ def test_who_has_greeted_the_broker_runs_whatever_supervisord_says_for_a_second(
     """Nobody waits for a clock when everything answers."""
     program = replace(RENEWAL, name=name, state=state)
     assert missing(worker("renewal-0", "ready"), program=program) == said
+
+
+@pytest.mark.parametrize(("role", "count"), [("member", 1), ("standby", 2)])
+def test_what_a_plain_member_does_not_keep_is_not_counted(role: str, count: int) -> None:
+    """It is gone a second later, and the next `certmesh up` would say another number."""
+    table = Table(RENEWAL, replace(RENEWAL, name="renewal-1", group="renewal-more"))
+    console = Answers(worker("renewal-0", "ready"), role=role)
+    assert look(cast("Any", table), cast("Any", console), Settings()).programs == count
 
 
 def test_a_worker_of_another_machine_is_not_waited_for() -> None:

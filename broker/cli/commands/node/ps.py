@@ -40,6 +40,8 @@ Row = tuple[str, ...]
 def ps(session: Session) -> int:
     """Show the processes: state, restarts, last success, next run.
 
+    A process is absent until it has greeted the broker, as for a second after the start of either.
+
     Exit: 0 healthy, 3 a process is down or the broker cannot be asked, 4 not running.
     """
     view, silence = _view(session)

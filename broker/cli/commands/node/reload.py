@@ -5,7 +5,7 @@ import msgspec
 
 from broker.cli.console.api import Api
 from broker.cli.node.build import build_id
-from broker.cli.node.process_table import is_from_settings, write_process_table
+from broker.cli.node.process_table import differing_groups, is_from_settings, write_process_table
 from broker.cli.node.reloading import BROKER, Renewal, Stale, check_doors, stale_programs
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.node.users import refuse_other_users
@@ -19,13 +19,17 @@ from broker.runtime.exits import Exit
 from broker.units import Millis
 from broker.wire.authority import AuthorityView
 from broker.wire.slots import UNATTENDED
+from broker.wire.supervision import services_of
 
 RELOAD_MS = 120_000
 QUESTION = "The broker starts again, and only a person can unlock the CA afterwards. Go on?"
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What started again, or would; `locks`: the CA needs a person afterwards."""
+    """What started again, or would; `locks`: the CA needs a person afterwards.
+
+    `moved` are the services that supervisord has more or fewer processes of, or other ones.
+    """
 
     stale: tuple[Stale, ...]
     moved: tuple[str, ...] = ()
@@ -63,7 +67,8 @@ def reload_node(session: Session, *, dry_run: bool) -> int:
     stale = stale_programs(supervisor, paths, settings)
     locks = any(one.program.group == BROKER for one in stale) and _stays_locked(session.api())
     if dry_run:
-        _say(session, Outcome(stale, locks=locks, is_dry=True), 0.0)
+        groups = differing_groups(paths, settings).difference(supervisor.left_out())
+        _say(session, Outcome(stale, services_of(groups), locks=locks, is_dry=True), 0.0)
         return Exit.OK
     if locks and session.interactive and not ask_yes(session, QUESTION):
         session.screen.note("nothing was changed")
@@ -76,7 +81,7 @@ def reload_node(session: Session, *, dry_run: bool) -> int:
     for one in left:
         session.screen.note(f"{one.program.name} starts again{_why(one)}")
         renewal.renew(one.program)
-    told = Outcome(tuple(left), moved, locks=locks)
+    told = Outcome(tuple(left), services_of(moved), locks=locks)
     _say(session, told, (boottime_ms() - began) / 1000)
     return Exit.OK
 
@@ -107,7 +112,8 @@ def _say(session: Session, told: Outcome, took_s: float) -> None:
         session.screen.object("reload", fields)
         return
     if told.moved:
-        session.screen.line(f"taken over by supervisord: {', '.join(told.moved)}")
+        taken = "would be taken" if told.is_dry else "taken"
+        session.screen.line(f"{taken} over by supervisord: {', '.join(told.moved)}")
     if not told.stale and not told.moved:
         session.screen.line("nothing to do: every process works with these settings")
     for one in told.stale:

@@ -24,6 +24,7 @@ from broker.runtime.duration import span
 from broker.runtime.exits import Exit
 from broker.runtime.planted import refuse_planted_home
 from broker.runtime.restraint import Starts
+from broker.wire.supervision import services_of
 
 UP_MS = 60_000
 DOWN_MS = 60_000
@@ -38,8 +39,9 @@ LOOK_MS = 100
 def up(session: Session, *, wait: bool, foreground: bool) -> int:
     """Start this node's processes and wait until they are ready.
 
-    When they run already, takes over what [pool] and [notify] say now, and touches nothing else.
-    After an upgrade it stops the old release first. --timeout limits the waiting (60 s).
+    When they run already, starts and stops those that [pool], [notify] and listen.acme ask for
+    now, and touches nothing else. After an upgrade it stops the old release first. --timeout limits
+    the waiting (60 s).
     """
     if recover_settings(session.settings_file):
         session.forget_settings()
@@ -106,7 +108,7 @@ def _take_over(session: Session, supervisor: Supervisor) -> None:
     """Let a node that runs be as its settings say by now."""
     if is_from_settings(session.paths):
         refuse_other_users(supervisor, session.settings, session.command("down"))
-        moved = supervisor.take_over()
+        moved = services_of(supervisor.take_over())
         if moved:
             session.screen.note(f"taken over from certmesh.toml: {', '.join(moved)}")
     supervisor.revive()
