@@ -52,7 +52,7 @@ class Census:
         return self
 
     def of_modules(self) -> "Census":
-        """Count what modules of ours keep for themselves, and what their caches hold."""
+        """Count what modules of ours keep for themselves, and what their unbounded caches hold."""
         for name, module in sorted(sys.modules.items()):
             if name.partition(".")[0] in OURS:
                 for key, value in list(vars(module).items()):
@@ -61,7 +61,8 @@ class Census:
 
     def _of_global(self, path: str, value: object) -> None:
         if isinstance(value, _CACHE):
-            self.sizes[path] = value.cache_info().currsize
+            if value.cache_info().maxsize is None:  # any other one has its bound
+                self.sizes[path] = value.cache_info().currsize
         elif isinstance(value, (dict, list, set, deque)):
             self.sizes[path] = len(value)
         elif _is_ours(value) and not isinstance(value, type):

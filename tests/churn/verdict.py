@@ -19,7 +19,6 @@ CAPS = {
     r"\.contacts\._heard$": 100_000,  # `core.contacts.HEARD_MAX`
     r"\.witnesses\.": 4_096,
     r"\.kernel\.meter\.": 12 * 500,  # `runtime.meter.SERIES_MAX`, each with its buckets
-    r"^broker\.pki\.crl:_entry$": 30_000,  # `pki.crl.ENTRIES_KEPT`
     r"\._repeats\._said$": 256,  # `workers.shared.repeats.SUBJECTS_MAX`
 }
 """Tables with a bound of their own: larger than this is a leak, smaller is not looked at."""
