@@ -29,8 +29,8 @@ def atlas() -> Iterator[Pool]:
 
 @pytest.fixture(scope="module")
 def nas(atlas: Pool) -> Iterator[Pool]:
-    """A member that runs."""
-    found = atlas.joined("nas", "127.0.0.2")
+    """A member that runs; one that comes a moment before its turn at the CA waits for one more."""
+    found = atlas.joined("nas", "127.0.0.2", 'renewal.backoff_min="1s"')
     try:
         found.certmesh("up")
         eventually(found.is_ok, within_s=30)
