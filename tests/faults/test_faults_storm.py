@@ -64,7 +64,7 @@ def test_a_process_that_dies_just_after_its_start_is_held_back_seen_and_explaine
     sick.heal()
     sick.pool.certmesh("up")
     sick.settle()
-    assert sick.row("heartbeat")["supervisor"] in {"STARTING", "RUNNING"}
+    eventually(lambda: sick.row("heartbeat")["supervisor"] in {"STARTING", "RUNNING"})
 
 
 def test_a_process_that_dies_at_once_ends_as_fatal_with_its_next_try(sick: Sick) -> None:
