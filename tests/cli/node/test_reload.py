@@ -105,10 +105,11 @@ def test_loops_go_first_then_the_doors_one_by_one_and_the_broker_last(paths: Pat
     ]
 
 
-def test_a_group_of_further_processes_reads_what_the_first_one_reads() -> None:
+def test_a_group_of_further_processes_reads_what_the_first_one_reads(paths: Paths) -> None:
     """It is no program that a person added to the table."""
-    second = Program("renewal-1", "renewal-more", "RUNNING", 7, 0, "", Path("/dev/null"))
-    assert "renewal" in sections_of(second.service)
+    supervisor = cast("Supervisor", Running(("renewal-more-1", "my-own")))
+    (found,) = stale_programs(supervisor, paths, Settings())
+    assert found.program.group == "renewal-more"
 
 
 def test_who_does_not_say_what_it_works_with_starts_again(paths: Paths) -> None:

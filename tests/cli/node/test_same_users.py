@@ -62,6 +62,12 @@ def test_users_that_were_added_while_the_node_runs_are_refused() -> None:
 
 
 @AS_ROOT
+def test_further_renewal_processes_are_held_to_the_user_of_the_first() -> None:
+    """They have a group of their own, and no line in `[users]`."""
+    assert "renewal" in _refused(Running({"renewal-more": os.getpid()}), {"renewal": "nobody"})
+
+
+@AS_ROOT
 def test_users_that_were_taken_away_while_the_node_runs_are_refused(nobody: int) -> None:
     """Files would stay those of users whom nobody names any more."""
     assert "gateway" in _refused(Running({"gateway": nobody}), {})

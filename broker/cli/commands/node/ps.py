@@ -40,7 +40,7 @@ Row = tuple[str, ...]
 def ps(session: Session) -> int:
     """Show the processes: state, restarts, last success, next run.
 
-    A process is absent until it has greeted the broker, as for a second after the start of either.
+    A process is absent until it has greeted the broker: for some seconds after either starts.
 
     Exit: 0 healthy, 3 a process is down or the broker cannot be asked, 4 not running.
     """
