@@ -10,7 +10,14 @@ import click
 
 from broker.cli.lazy import LazyGroup
 from broker.cli.options import build_global_options
-from broker.cli.terminal.exit_status import CRASH_CODE, CRASH_HINT, USAGE_CODE, print_error
+from broker.cli.terminal.exit_status import (
+    CRASH_CODE,
+    CRASH_HINT,
+    USAGE_CODE,
+    print_error,
+    print_error_and_get_exit_status,
+)
+from broker.cli.terminal.file_errors import explain_file_error
 from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import escape_for_terminal
 
@@ -168,6 +175,8 @@ def _report_usage_error(error: click.ClickException, *, as_json: bool) -> int:
 def _report_crash(error: Exception, argv: list[str]) -> int:
     if {"-v", "--verbose"} & set(argv):
         sys.excepthook(type(error), error, error.__traceback__)
+    if isinstance(error, OSError) and (explained := explain_file_error(error)):
+        return print_error_and_get_exit_status("certmesh", explained, as_json="--json" in argv)
     detail = f"{type(error).__name__}: {error}"
     print_error("certmesh", CRASH_CODE, detail, CRASH_HINT, as_json="--json" in argv)
     return Exit.FAILED

@@ -1,5 +1,6 @@
 """Tests for running hooks: no shell, enforced timeouts and a log of every run."""
 
+import errno
 import json
 import os
 import signal
@@ -80,6 +81,19 @@ def test_hook_result_has_stdout_stderr_and_exit_status(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("missing_from", ["python", "kernel"])
+def test_hook_runs_without_pidfd(missing_from: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_pid: int) -> int:
+        raise OSError(errno.ENOSYS, "not implemented")
+
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
+    if missing_from == "kernel":
+        monkeypatch.setattr(os, "pidfd_open", fail, raising=False)
+    # Without output to wake it, only polling lets the wait end before the test's own timeout.
+    result = run_hook("/bin/sh", "-c", "exec >&- 2>&-; sleep 0.05; exit 7", timeout_ms=3_600_000)
+    assert (result.exit, result.timed_out) == (7, False)
+
+
 def test_hook_timeout_kills_the_hook_and_all_its_children(tmp_path: Path) -> None:
     """The hook and its children ignore SIGTERM, so SIGKILL is needed (covers fault 46)."""
     pids = tmp_path / "pids"

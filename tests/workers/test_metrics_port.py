@@ -1,5 +1,6 @@
 """Tests for worker metrics, their delivery to the broker and the Prometheus endpoint."""
 
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -202,6 +203,16 @@ def test_loopback_metrics_port_rejects_a_foreign_host_header(
     url = f"http://127.0.0.1:{get_listening_port(console.metrics.server)}/metrics"
     assert requests.get(url, headers={"Host": "evil.example"}, timeout=10).status_code == 403
     assert requests.get(url, headers={"Host": "localhost:7644"}, timeout=10).status_code == 200
+
+
+def test_loopback_metrics_port_answers_a_health_check_without_a_host_header(
+    loop_thread: EventLoopThread, paths: Paths, settings: Settings
+) -> None:
+    console = open_console_with_metrics_port(loop_thread, paths, settings, "127.0.0.1:0")
+    address = ("127.0.0.1", get_listening_port(console.metrics.server))
+    with socket.create_connection(address, 10) as haproxy:
+        haproxy.sendall(b"GET /healthz HTTP/1.0\r\n\r\n")
+        assert haproxy.recv(4096).split()[1] == b"200"
 
 
 @pytest.mark.long

@@ -168,6 +168,12 @@ def test_preloaded_modules_are_detected_as_outdated_after_a_source_file_changes(
     assert not preloaded.is_current()
 
 
+def test_preloaded_files_include_system_libraries() -> None:
+    """Otherwise a restarted program would keep an outdated libssl."""
+    names = {Path(file).name for file in PreloadedPrograms.load("none").files.split("\0")}
+    assert any(name.startswith(("libc.so", "libc-", "ld-musl")) for name in names)
+
+
 def test_every_program_in_supervisord_conf_is_preloaded() -> None:
     table = Path("supervisord.conf").read_text(encoding="utf-8")
     started = {

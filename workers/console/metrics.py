@@ -91,8 +91,12 @@ class MetricsHandler:
 async def authorize_if_host_header_is_local(
     caller: Caller, credentials: RequestCredentials
 ) -> Caller:
-    """Return the caller, or raise ForbiddenError if the `Host` header is not local."""
-    require_localhost_host_header(credentials.host)
+    """Return the caller, or raise ForbiddenError if the `Host` header is not local.
+
+    The check blocks DNS rebinding, and a browser always sends the header. HAProxy's checks do not.
+    """
+    if credentials.host:
+        require_localhost_host_header(credentials.host)
     return caller
 
 

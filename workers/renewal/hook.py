@@ -37,6 +37,8 @@ READ_BYTES = 65_536
 FINAL_READS = 4
 """Reads after the hook exits: enough to drain a full pipe. A surviving child may keep it open."""
 
+EXIT_POLL_MS = 20
+
 KILL_GRACE_MS = 1000
 """Delay between SIGTERM and SIGKILL."""
 
@@ -308,8 +310,12 @@ def _wait_for_hook_process_exit(
 
     If `shutdown_grace_ms` is set, a stop request moves the deadline up to at most that far away.
     """
-    pidfd = os.pidfd_open(child.pid)
-    try:
+    with contextlib.ExitStack() as stack:
+        pidfds = []
+        # Some Python builds, kernels and containers lack pidfds. The loop then polls.
+        with contextlib.suppress(AttributeError, OSError):
+            pidfds.append(os.pidfd_open(child.pid))
+            stack.callback(os.close, pidfds[0])
         while not _has_exited(child):
             if shutdown_grace_ms is not None and waiter.stopping():
                 deadline_ms = Millis(min(deadline_ms, boottime_ms() + shutdown_grace_ms))
@@ -317,11 +323,10 @@ def _wait_for_hook_process_exit(
             left_ms = deadline_ms - boottime_ms()
             if left_ms <= 0:
                 return False
-            waiter.wait(left_ms, pidfd, *tail.descriptors())
+            wait_ms = left_ms if pidfds else min(left_ms, EXIT_POLL_MS)
+            waiter.wait(wait_ms, *pidfds, *tail.descriptors())
             tail.read()
         return True
-    finally:
-        os.close(pidfd)
 
 
 def _has_exited(child: "subprocess.Popen[bytes]") -> bool:

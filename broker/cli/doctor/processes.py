@@ -93,10 +93,5 @@ def _collect_process_status(node: DoctorContext) -> NodeProcessStatus:
 
 
 def _is_supervisord_suspended(supervisor: Supervisor) -> bool:
-    handle = supervisor.open_process_handle()
-    if handle is None:
-        return False
-    try:
-        return handle.is_suspended()
-    finally:
-        handle.close()
+    process = supervisor.find_process()
+    return process is not None and process.is_suspended()

@@ -5,6 +5,8 @@ An existing certmesh.toml belongs to the user, so it is kept and only missing ke
 """
 
 import contextlib
+import errno
+import os
 import shlex
 import tomllib
 from collections.abc import Mapping
@@ -135,6 +137,13 @@ def ensure_runtime_directories(paths: Paths) -> None:
                 f"cannot create {directory}: {error.strerror}",
                 hint=f"check the path and its permissions: ls -ld {directory.parent} {directory}",
             ) from None
+
+
+def reject_read_only_directories(paths: Paths) -> None:
+    """Raise `OSError` if a directory that a running node writes to is mounted read-only."""
+    for directory in (paths.run, paths.log, paths.data):
+        if directory.is_dir() and os.statvfs(directory).f_flag & os.ST_RDONLY:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS), directory)
 
 
 def check_not_enrolled(home: Path) -> None:

@@ -7,8 +7,6 @@ stops the programs in order, workers before the broker.
 import configparser
 import contextlib
 import os
-import select
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -22,6 +20,7 @@ from broker.clock import boottime_ms
 from broker.errors import InternalError
 from broker.runtime import xmlrpc
 from broker.runtime.paths import Paths
+from broker.runtime.process_handle import ProcessHandle
 from broker.runtime.restart_backoff import ProcessStartHistory
 from broker.wire.watchdog import KEY_HOLDER_GROUPS, get_service_name_for_process_group
 
@@ -85,16 +84,11 @@ class Supervisor:
 
     def resume_if_suspended(self) -> bool:
         """Resume supervisord if it was suspended with SIGSTOP; return whether it was suspended."""
-        handle = self.open_process_handle()
-        if handle is None:
+        process = self.find_process()
+        if process is None or not process.is_suspended():
             return False
-        try:
-            is_stopped = handle.is_suspended()
-            if is_stopped:
-                handle.resume()
-            return is_stopped
-        finally:
-            handle.close()
+        process.resume()
+        return True
 
     def start(self) -> None:
         """Start supervisord, which daemonizes once its sockets are open.
@@ -143,15 +137,9 @@ class Supervisor:
         A stop followed by a start would leave the program stopped if this command died in between.
         """
         ProcessStartHistory(self._paths.home).reset_backoff(program.name)
-        with contextlib.suppress(OSError):
-            pidfd = os.pidfd_open(program.pid)
-            try:
-                self._call_xmlrpc("supervisor.signalProcess", program.qualified_name, "TERM")
-                poller = select.poll()
-                poller.register(pidfd, select.POLLIN)
-                poller.poll(EXIT_TIMEOUT_MS)
-            finally:
-                os.close(pidfd)
+        if process := ProcessHandle.find(program.pid):
+            self._call_xmlrpc("supervisor.signalProcess", program.qualified_name, "TERM")
+            process.wait_for_exit(EXIT_TIMEOUT_MS)
 
     def apply_config_changes(self) -> tuple[str, ...]:
         """Apply changes in supervisord.conf and return the groups that changed.
@@ -190,7 +178,7 @@ class Supervisor:
         """Return the command that runs supervisord in the foreground."""
         return [sys.executable, "-P", "-m", MODULE, "-n", "-c", str(self._paths.supervisord)]
 
-    def open_process_handle(self) -> "ProcessHandle | None":
+    def find_process(self) -> ProcessHandle | None:
         """Return a handle for this node's supervisord process, or None if it is not running.
 
         The PID comes from the PID file or from supervisord itself. Because PIDs are reused, it is
@@ -198,10 +186,9 @@ class Supervisor:
         """
         for pid in self._iter_possible_supervisord_pids():
             with contextlib.suppress(OSError):
-                handle = ProcessHandle(pid, os.pidfd_open(pid))
-                if self._is_this_nodes_supervisord(pid):
+                handle = ProcessHandle.find(pid)
+                if handle is not None and self._is_this_nodes_supervisord(pid):
                     return handle
-                handle.close()
         return None
 
     def pid(self) -> int | None:
@@ -221,7 +208,7 @@ class Supervisor:
         # Try the PID file first: a suspended supervisord accepts calls but never responds.
         for find in (self._read_pid_file, self.pid):
             pid = find()
-            if pid is not None and pid > 1:
+            if pid is not None and pid > 0:  # in a container, supervisord is PID 1
                 yield pid
 
     def _read_pid_file(self) -> int | None:
@@ -264,36 +251,6 @@ class Supervisor:
             )
         except (OSError, ValueError, xmlrpc.FaultError):
             return None
-
-
-class ProcessHandle(msgspec.Struct, frozen=True):
-    """A process referenced by pidfd, so that signals are safe from PID reuse."""
-
-    pid: int
-    descriptor: int
-
-    def terminate(self) -> None:
-        """Send SIGTERM, ignoring a process that has already exited."""
-        with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self.descriptor, signal.SIGTERM)
-        self.resume()  # a suspended process does not handle SIGTERM
-
-    def resume(self) -> None:
-        """Send SIGCONT in case the process is suspended."""
-        with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self.descriptor, signal.SIGCONT)
-
-    def is_suspended(self) -> bool:
-        """Return whether the process is suspended by SIGSTOP or a tracer."""
-        try:
-            after_name = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2]
-        except OSError:
-            return False
-        return after_name.split()[0] in {"T", "t"}
-
-    def close(self) -> None:
-        """Close the pidfd."""
-        os.close(self.descriptor)
 
 
 def build_supervisord_environment() -> dict[str, str]:

@@ -88,9 +88,7 @@ def _check_node_can_run_under_systemd(ctx: CLIContext, unit: SystemdUnit) -> Non
             "not do",
             hint="use contrib/systemd/certmesh-users.service, or remove [users]",
         )
-    handle = Supervisor(ctx.paths).open_process_handle() if unit.installed is None else None
-    if handle is not None:
-        handle.close()
+    if unit.installed is None and Supervisor(ctx.paths).find_process() is not None:
         raise ConflictError(
             f"the node in {unit.home} is already running outside systemd",
             hint=f"run {ctx.format_command('down')}, then try again; systemd will start the node",

@@ -167,29 +167,26 @@ def node_with_stub_programs(console: FakeConsole, member_home: Paths) -> Iterato
     console.answer("GET", "/v1/workers", workers)
     write_stub_supervisord_conf(member_home, PROGRAMS)
     yield member_home
-    process = Supervisor(member_home).open_process_handle()
+    process = Supervisor(member_home).find_process()
     if process is not None:
         os.kill(process.pid, signal.SIGKILL)
-        process.close()
         pytest.fail("the test left its supervisord running")
 
 
 @pytest.mark.faults
 def test_up_and_down_commands_wait_for_completion_and_are_idempotent(
-    node_with_stub_programs: Paths, certmesh: Certmesh
+    node_with_stub_programs: Paths, certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.delattr(os, "pidfd_open", raising=False)  # as in conda-forge's Python
     started = certmesh("--json", "up")
     assert started.status == Exit.OK, started.err
     assert (started.body["started"], started.body["programs"]) == (True, 2)
     assert "waiting for" in started.err
-    process = Supervisor(node_with_stub_programs).open_process_handle()
+    process = Supervisor(node_with_stub_programs).find_process()
     assert process is not None
-    process.close()
     assert certmesh("--json", "up").body["started"] is False
     assert certmesh("--json", "down").body["stopped"] is True
-    eventually(
-        lambda: not Path(f"/proc/{process.pid}/cmdline").exists() or has_process_exited(process.pid)
-    )
+    assert has_process_exited(process.pid)
     again = certmesh("down")
     assert (again.status, "was not running" in again.out) == (Exit.OK, True)
 

@@ -71,7 +71,8 @@ class PreloadedPrograms(msgspec.Struct, frozen=True):
             return cls.from_files(frozenset(), ())
         parse_settings(apply_environment_overrides({}, {}), "")  # fill the per-type caches
         paths = (getattr(module, "__file__", None) for module in tuple(sys.modules.values()))
-        return cls.from_files(frozenset(programs), {file for file in paths if file})
+        files = {file for file in paths if file} | list_loaded_shared_libraries()
+        return cls.from_files(frozenset(programs), files)
 
     @classmethod
     def from_files(cls, programs: frozenset[str], files: Iterable[str]) -> "PreloadedPrograms":
@@ -83,8 +84,17 @@ class PreloadedPrograms(msgspec.Struct, frozen=True):
         """Return whether the files on disk are unchanged since they were preloaded.
 
         After an upgrade, preloaded and lazily imported modules would come from different releases.
+        A fork would also keep an outdated system library, such as libssl.
         """
         return bool(self.fingerprint) and _hash_file_metadata(self.files) == self.fingerprint
+
+
+def list_loaded_shared_libraries() -> set[str]:
+    """Return the paths of this process's executable mappings."""
+    lines = os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines()
+    mappings = (line.split(maxsplit=5) for line in lines)
+    paths = {fields[-1] for fields in mappings if "x" in fields[1] and fields[-1].startswith("/")}
+    return {path for path in paths if not path.endswith(" (deleted)")}  # such as libffi's memfd
 
 
 def freeze_heap_before_fork() -> None:

@@ -9,7 +9,7 @@ import click
 from broker.cli.context import CLIContext
 from broker.cli.node.build_id import compute_build_id
 from broker.cli.node.file_ownership import apply_file_ownership, check_process_users_match_settings
-from broker.cli.node.home import ensure_runtime_directories
+from broker.cli.node.home import ensure_runtime_directories, reject_read_only_directories
 from broker.cli.node.primary_change_messages import (
     fetch_primary_name_if_standby,
     find_ready_standby,
@@ -22,7 +22,7 @@ from broker.cli.node.readiness import (
 )
 from broker.cli.node.settings_backup import back_up_settings, restore_empty_settings_from_backup
 from broker.cli.node.subprocesses import read_log_tail
-from broker.cli.node.supervisor import ProcessHandle, Supervisor, build_supervisord_environment
+from broker.cli.node.supervisor import Supervisor, build_supervisord_environment
 from broker.cli.node.supervisord_conf import (
     find_programs_missing_from_conf,
     is_supervisord_conf_generated,
@@ -38,6 +38,7 @@ from broker.clock import boottime_ms
 from broker.errors import ConflictError, DeadlineError, InternalError, MeshError
 from broker.runtime.duration import format_duration
 from broker.runtime.exit_codes import Exit
+from broker.runtime.process_handle import ProcessHandle
 from broker.runtime.restart_backoff import ProcessStartHistory
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
 from broker.wire.watchdog import get_service_names_for_process_groups
@@ -70,6 +71,7 @@ def up(ctx: CLIContext, *, wait: bool, foreground: bool) -> int:
             "settings from the last start"
         )
     reject_dirs_other_users_could_create(ctx.paths)
+    reject_read_only_directories(ctx.paths)
     back_up_settings(ctx.settings_file)
     supervisor = Supervisor(ctx.paths)
     write_supervisord_conf(ctx.paths, ctx.settings)
@@ -229,13 +231,10 @@ def stop_node(ctx: CLIContext) -> bool:
     """
     if stop_with_systemd(ctx):
         return True
-    process = Supervisor(ctx.paths).open_process_handle()
+    process = Supervisor(ctx.paths).find_process()
     if process is None:
         return False
-    try:
-        _terminate_supervisord(ctx, process)
-    finally:
-        process.close()
+    _terminate_supervisord(ctx, process)
     return True
 
 
@@ -273,10 +272,8 @@ def _terminate_supervisord(ctx: CLIContext, process: ProcessHandle) -> None:
     """Send supervisord the termination signal and wait for it to exit."""
     ctx.screen.print_note("stopping workers, then the broker")
     process.terminate()
-    poller = select.poll()
-    poller.register(process.descriptor, select.POLLIN)
     timeout_ms = ctx.get_timeout_ms_or_default(STOP_TIMEOUT_MS)
-    if not poller.poll(timeout_ms):
+    if not process.wait_for_exit(timeout_ms):
         raise InternalError(
             f"supervisord (pid {process.pid}) is still running after {timeout_ms / 1000:g} s",
             hint=f"see {ctx.paths.log}, or wait longer with --timeout",
