@@ -1,1 +1,1 @@
-"""Setup help for ACME clients: the CA's address, DNS checks and ready-made configurations."""
+"""Checks of the DNS records that ACME clients use to reach the CA."""

@@ -2,11 +2,11 @@
 
 import click
 
-from broker.cli.acme.ca_address import DEFAULT_ACME_PORT, get_ca_address, iter_dns_config_snippets
 from broker.cli.acme.dns_check import find_ca_dns_problems
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
+from broker.runtime.acme_address import DEFAULT_ACME_PORT, get_ca_address, iter_dns_config_snippets
 from broker.wire.acme import ACMEEndpointsView
 
 

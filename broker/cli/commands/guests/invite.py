@@ -2,13 +2,13 @@
 
 import click
 
-from broker.cli.acme.ca_address import DEFAULT_ACME_PORT, get_ca_address
-from broker.cli.acme.client_configs import CLIENTS, ACMEClientSetup, render_client_config
 from broker.cli.api.client import quote_path_segment
 from broker.cli.commands.guests.output import below_option, format_granted_names
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
+from broker.runtime.acme_address import DEFAULT_ACME_PORT, get_ca_address
+from broker.runtime.acme_client_configs import CLIENTS, ACMEClientSetup, render_client_config
 from broker.wire.acme import GuestEABCredentials, GuestInvitationBody
 
 PLACEHOLDER_LABEL = "NAME"

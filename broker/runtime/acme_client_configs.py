@@ -12,7 +12,7 @@ from types import MappingProxyType
 
 import msgspec
 
-from broker.cli.acme.ca_address import CAAddress
+from broker.runtime.acme_address import CAAddress
 
 CA_BUNDLE_PATH = "/etc/ssl/certmesh-bundle.pem"
 CERTBOT_DROP_IN_PATH = "/etc/systemd/system/certbot.service.d/certmesh.conf"
