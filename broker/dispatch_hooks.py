@@ -11,6 +11,7 @@ from broker.core.caller import Caller
 from broker.core.dispatch import Dispatcher, DispatchHooks
 from broker.core.handler import RequestHandler
 from broker.handlers import bind_handlers_to_subsystem_state
+from broker.node.standby_levels import require_replicable
 from broker.processes.caller_authorization import authorize_request, identify_caller
 from broker.processes.logic.peer_credentials import ServiceUIDAllowlist
 from broker.replication.long_poll import send_new_entries_to_long_polls
@@ -60,6 +61,7 @@ def build_dispatcher(
             on_error=partial(record_denied_request, subsystems.audit),
             on_handled=count_request_metrics,
             may_write=lambda: subsystems.node.is_active_primary,
+            require_replicable=partial(require_replicable, subsystems.node),
             on_row_committed=copy_journal_entry_to_process_log,
             before_commit=lambda batch: sign_bundle_if_changed(
                 subsystems.authority, batch, wall_clock_s()

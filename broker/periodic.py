@@ -10,7 +10,7 @@ from broker.authority.rollover import retire_old_ca_if_unused
 from broker.authority.trust import sync_trusted_roots_and_notify_workers
 from broker.backup.schedule import start_backup_if_due
 from broker.clock import boottime_ms
-from broker.core.batch import Batch
+from broker.core.batch import Batch, StandbyTooOldError
 from broker.core.lockout_store import save_failed_auth_attempt_counts
 from broker.core.storage_health import check_storage
 from broker.enrollment.approvals import expire_undecided_join_requests
@@ -65,6 +65,14 @@ class PeriodicTasks:
 
     def run(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:
         """Run the tasks that are due."""
+        try:
+            self._run_due_tasks(batch, now_ms, now)
+        except StandbyTooOldError as error:
+            # The task should have checked first, but that must not stop the broker.
+            if self._subsystems.core.error_throttle.allow("fact level", now_ms, PRUNE_INTERVAL_MS):
+                log(EventName.ROSTER_REJECTED, detail=error.detail, hint=error.hint)
+
+    def _run_due_tasks(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:
         subsystems = self._subsystems
         if now_ms >= self._next_storage_check_ms:
             self._next_storage_check_ms = Millis(now_ms + SLOW_INTERVAL_MS)

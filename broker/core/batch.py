@@ -11,7 +11,7 @@ from functools import partial
 
 from typing_extensions import override
 
-from broker.errors import NotPrimaryError, StorageError
+from broker.errors import ConflictError, NotPrimaryError, StorageError
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import JournalRow
 from broker.units import UnixSeconds
@@ -25,6 +25,10 @@ class WriteDeferredError(Exception):
     """A read-only handler tried to write. The request is deferred to the next batch."""
 
 
+class StandbyTooOldError(ConflictError):
+    """A standby runs a release that could not replicate the change."""
+
+
 class Batch:
     """Collects the journal records, side effects and events of one transaction."""
 
@@ -34,7 +38,9 @@ class Batch:
         now: UnixSeconds,
         may_append: Callable[[], bool] = lambda: True,
         on_row_committed: Callable[[AnyFact, JournalRow], None] | None = None,
+        require_replicable: Callable[[AnyFact], None] = lambda _fact: None,
     ) -> None:
+        self._require_replicable = require_replicable
         self._on_row_committed = on_row_committed
         self._may_append = may_append
         self._ledger = ledger
@@ -50,18 +56,25 @@ class Batch:
         self.events: list[AnyEvent] = []
         self._unconditional_events: list[AnyEvent] = []
 
-    def append(self, fact: AnyFact, actor: str, *, starts_term: bool = False) -> JournalRow:
+    def append(
+        self, fact: AnyFact, actor: str, *, starts_term: bool = False, any_level: bool = False
+    ) -> JournalRow:
         """Append a record to the journal and apply it, so that later handlers in this batch see it.
 
         Set `starts_term` for the first journal entry of a term, the only one that a standby may
-        write.
+        write. Set `any_level` for a record that matters more than keeping an outdated standby in
+        sync, such as one from a merge.
 
         Raises:
             NotPrimaryError: This node is not the active primary.
+            StandbyTooOldError: A standby could not replicate the record. Records appended earlier
+                are kept.
             StorageError: The ledger rejected the entry. The whole batch must be rolled back.
         """
         if not starts_term and not self._may_append():
             raise NotPrimaryError("only the active primary can write to the journal")
+        if not any_level:
+            self._require_replicable(fact)
         self._begin_transaction_if_needed()
         try:
             row = self._ledger.append(fact, actor=actor, now=self._now)

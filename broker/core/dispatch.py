@@ -86,6 +86,7 @@ class DispatchHooks(NamedTuple):
         on_error: Called when a handler raises a `MeshError`.
         on_handled: Called after a request is handled. The reply is None if it was deferred.
         may_write: Returns whether this node may append to the journal now.
+        require_replicable: Raises if a standby could not replicate a record.
         on_row_committed: Called for each journal row once it is durable.
         before_commit: Called last before the commit. It may add to the batch.
         on_commit: Called when the facts are durable, before the replies are sent.
@@ -98,6 +99,7 @@ class DispatchHooks(NamedTuple):
     on_error: Callable[[Batch, Caller, Request, MeshError], None]
     on_handled: Callable[[Request, AnyReply | None], None]
     may_write: Callable[[], bool]
+    require_replicable: Callable[[AnyFact], None]
     on_row_committed: Callable[[AnyFact, JournalRow], None]
     before_commit: Callable[[Batch], None]
     on_commit: Callable[[Batch], None]
@@ -113,7 +115,13 @@ class Dispatcher:
 
     def start_request_batch(self) -> Batch:
         hooks = self._hooks
-        return Batch(self.core.ledger, wall_clock_s(), hooks.may_write, hooks.on_row_committed)
+        return Batch(
+            self.core.ledger,
+            wall_clock_s(),
+            hooks.may_write,
+            hooks.on_row_committed,
+            hooks.require_replicable,
+        )
 
     def dispatch(self, batch: Batch, incoming: IncomingMessage) -> OutgoingReply | None:
         """Handle one message.

@@ -7,10 +7,14 @@ from broker.ledger import journal
 from broker.ledger.rows import JournalRow
 from broker.ledger.transactions import Store
 from broker.ledger.trim_watermark import SELECT_WATERMARK, TrimWatermark, decode_watermark
+from broker.wire.codec import decode_journal_record
+from broker.wire.fact_levels import BASE_LEVEL, FIELD_LEVELS, get_fact_level, get_tag_level
 
 _ROW = journal.SELECT + " WHERE sequence = ?"
 _ROWS = journal.SELECT + " WHERE sequence > ? ORDER BY sequence LIMIT ?"
 _NEWEST = "SELECT coalesce(max(sequence), 0) FROM journal"
+_EVENTS = "SELECT DISTINCT event FROM journal WHERE sequence > ?"
+_PAYLOADS = "SELECT payload FROM journal WHERE sequence > ? AND event = ?"
 _HASH = "SELECT hash FROM journal WHERE sequence = ?"
 
 
@@ -51,6 +55,16 @@ class JournalQueries(Store):
         while rows := self._fetch_all(_ROWS, (after, page_rows)):
             yield from (JournalRow(*row) for row in rows)
             after = rows[-1][0]
+
+    def find_highest_fact_level(self, after: int) -> int:
+        """Return the highest fact level among the rows after `after` that are in the ledger."""
+        level = BASE_LEVEL
+        for (event,) in self._fetch_all(_EVENTS, (after,)):
+            level = max(level, get_tag_level(event))
+            if event == "merge.adopted" or event in FIELD_LEVELS:
+                for (payload,) in self._fetch_all(_PAYLOADS, (after, event)):
+                    level = max(level, get_fact_level(decode_journal_record(bytes(payload))))
+        return level
 
     def get_archived_rows_watermark(self) -> TrimWatermark:
         """Return the position up to which rows may exist only in the archive."""

@@ -109,6 +109,7 @@ class NodeState(Subsystem):
         unknown_peers: Hosts with a valid certificate that the roster does not know, each with its
             member ID and the time it was last seen.
         clones: Broker instance IDs seen for each member.
+        journal_level: The sequence number and hash of a row, and the highest fact level up to it.
     """
 
     core: CoreState
@@ -131,6 +132,7 @@ class NodeState(Subsystem):
     clones: CloneDetector = msgspec.field(
         default_factory=lambda: CloneDetector(CLONE_TRACKING_HOSTS_MAX)
     )
+    journal_level: tuple[int, str, int] = (0, "", 0)
     _cache: MeshCache = msgspec.field(default_factory=MeshCache)
     _election_inputs: SingleValueCache[ElectionInputs] = msgspec.field(
         default_factory=SingleValueCache

@@ -223,7 +223,7 @@ def merge_unreplicated_entries(
     _advance_term_past_merged_entries(replication, batch, caller, orphans)
     facts = build_split_brain_merge_records(replication, orphans)
     for fact in facts:
-        batch.append(fact, holder.host)
+        batch.append(fact, holder.host, any_level=True)
     adopted = sum(1 for fact in facts if isinstance(fact, RecordMergedFromFormerPrimary))
     conflicts = sum(1 for fact in facts if isinstance(fact, MergeConflict))
     if adopted:

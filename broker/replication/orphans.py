@@ -123,7 +123,7 @@ def merge_own_unreplicated_entries(
             )
         return
     for fact in facts:
-        batch.append(fact, ACTOR)
+        batch.append(fact, ACTOR, any_level=True)
     batch.mark_unreplicated_entries_merged([bytes.fromhex(line.hash) for line in page.lines])
     log(EventName.MERGE_ADOPTED, source=replication.node.host, rows=len(page.lines))
     batch.publish(BundleChanged(replication.ledger.get_last_bundle_change_sequence()))

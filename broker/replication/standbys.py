@@ -15,6 +15,7 @@ from broker.failover.reachability import (
 )
 from broker.ledger.rows import MemberRow
 from broker.node.peer_auth import authorize_member, build_local_endpoint, get_mesh_domain
+from broker.node.standby_levels import require_can_read_journal
 from broker.replication.state import ReplicationState
 from broker.units import Millis, UnixSeconds
 from broker.wire.base import Ack, Body
@@ -76,7 +77,7 @@ def nominate_standby(
 
     Raises:
         NotFoundError: No active member has this name.
-        ConflictError: The member is already a key holder.
+        ConflictError: The member is already a key holder, or its release is too old.
         NotAMemberError: An attacker could be impersonating the member.
     """
     replication.node.require_active_primary_role()
@@ -91,6 +92,7 @@ def nominate_standby(
             f"{member.host} is already a {member.role}", hint=hint, already=is_standby
         )
     reject_possibly_impersonated_member(replication.authority, member, caller.now)
+    require_can_read_journal(replication.node, member)
     if not member.nominated or is_role_adopted(replication, member):
         batch.append(StandbyNominated(member.member_id, member.host), request.operator)
     return Ack()
@@ -156,6 +158,7 @@ def require_standby_nomination(
     if is_role_adopted(replication, member):
         raise ConflictError(f"{member.host} was nominated only by a former primary", hint=hint)
     reject_possibly_impersonated_member(replication.authority, member, now)
+    require_can_read_journal(replication.node, member)
 
 
 def is_role_adopted(replication: ReplicationState, member: MemberRow) -> bool:

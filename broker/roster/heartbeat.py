@@ -47,6 +47,7 @@ from broker.node import peer_auth
 from broker.node.clone_detection import detect_clone_and_get_original_address
 from broker.node.logic.presence import MemberPresence
 from broker.node.presence import compute_heartbeat_interval_ms
+from broker.node.standby_levels import record_primary_level
 from broker.node.state import AlertDelegationToPrimary, NodeState
 from broker.policy.names import make_tls_server_name
 from broker.policy.rules import validate_endpoint
@@ -61,6 +62,7 @@ from broker.units import Millis, UnixSeconds
 from broker.wire.base import Ack
 from broker.wire.codec import encode_body
 from broker.wire.events import BundleChanged, RoleChanged, RosterSyncRequested
+from broker.wire.fact_levels import CURRENT_LEVEL
 from broker.wire.facts import MemberEndpointOrKeyChanged
 from broker.wire.ids import Service
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, NodeEndpoint
@@ -109,6 +111,7 @@ def record_heartbeat(
         bundle_term=request.bundle_term,
         next_key=request.next_key,
         crl_until=request.crl_until,
+        fact_level=request.fact_level,
     )
     original_address = detect_clone_and_get_original_address(
         node, member, request.peer, request.life, caller.now_ms
@@ -149,6 +152,7 @@ def record_heartbeat(
         tells=request.audience == roster.settings.notify.recipients_checksum != ""
         if node.is_active_primary
         else None,
+        fact_level=CURRENT_LEVEL,
     )
 
 
@@ -254,6 +258,7 @@ def prepare_heartbeat(
         life=roster.core.boot_id,
         audience=roster.settings.notify.recipients_checksum if node.role == "member" else "",
         missed=missed,
+        fact_level=CURRENT_LEVEL,
     )
 
 
@@ -298,6 +303,7 @@ def handle_heartbeat_reply(
         _record_standby_nomination(roster, batch, offered=answer.nominated)
         view.renew_at = answer.renew_at or view.renew_at
         view.original_address = answer.twin
+        record_primary_level(node, batch, leader.host, answer, caller.now)
         if answer.tells is not None:
             view.notify_delegation = AlertDelegationToPrimary(caller.now_ms, answer.tells)
     if request.host in {leader.host if leader is not None else "", node.host}:

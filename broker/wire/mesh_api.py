@@ -83,6 +83,7 @@ class HeartbeatBody(Body, frozen=True):
     life: ids.Hex = ""
     audience: ids.Hex = ""
     missed: Annotated[tuple[ids.Host, ...], Meta(max_length=UNREACHABLE_KEY_HOLDERS_MAX)] = ()
+    fact_level: ids.Count = 0
 
 
 @with_schema_name("RekeyBody")

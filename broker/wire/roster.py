@@ -248,6 +248,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
         life: A random ID for this run of its broker. Two alternating IDs reveal a clone.
         audience: A checksum of its notification targets, or empty if it has none.
         missed: The key holders that have not responded to it for a grace period.
+        fact_level: The newest fact level that it can read, or 0 from releases that do not say.
     """
 
     peer: AuthenticatedPeer
@@ -270,6 +271,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
     life: ids.Hex = ""
     audience: ids.Hex = ""
     missed: Annotated[tuple[ids.Host, ...], Meta(max_length=UNREACHABLE_KEY_HOLDERS_MAX)] = ()
+    fact_level: ids.Count = 0
 
 
 class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
@@ -279,7 +281,8 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     uses a different name than the roster. `renew_at` is the policy value, which members without a
     roster use to schedule renewal. `twin` is the address of another machine that used the caller's
     identity first; the caller's report is then not recorded. `tells` says whether the primary
-    notifies the same targets about the caller's alerts, and is null from other nodes.
+    notifies the same targets about the caller's alerts, and is null from other nodes. `fact_level`
+    is the responder's, as in `RecordHeartbeat`.
     """
 
     valid: bool
@@ -294,6 +297,7 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     renew_at: Fraction | None = None
     twin: ids.Text = ""
     tells: bool | None = None
+    fact_level: ids.Count = 0
 
 
 class GetHeartbeatPlan(Request, frozen=True, tag="prepare-heartbeat"):
@@ -322,6 +326,7 @@ class HeartbeatPlan(Reply, frozen=True, tag="heartbeat-plan"):
     life: ids.Hex = ""
     audience: ids.Hex = ""
     missed: Annotated[tuple[ids.Host, ...], Meta(max_length=UNREACHABLE_KEY_HOLDERS_MAX)] = ()
+    fact_level: ids.Count = 0
 
 
 class ReportHeartbeatReply(Request, frozen=True, tag="note-heartbeat"):

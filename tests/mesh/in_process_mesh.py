@@ -35,6 +35,7 @@ from broker.subsystems import build_subsystems
 from broker.units import UnixSeconds
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer
+from broker.wire.fact_levels import BASE_LEVEL
 from broker.wire.failover import NominateStandby
 from broker.wire.failover_probes import (
     FailoverPlan,
@@ -212,6 +213,8 @@ class InProcessMesh:
     outdated: set[str] = field(default_factory=set)
     """Hosts that simulate an older release, which gets a rollover's new CA key only from the
     journal."""
+    levels: dict[str, int] = field(default_factory=dict)
+    """Hosts whose heartbeats are those of the release with this fact level."""
 
     @classmethod
     def open(cls, home: Path, clock: FakeClock, *hosts: str, **sections: Any) -> "InProcessMesh":
@@ -339,6 +342,7 @@ class InProcessMesh:
     def send_heartbeats(self, node: InProcessNode) -> None:
         """Simulate one iteration of the heartbeat worker."""
         plan = node.ask(Service.HEARTBEAT, GetHeartbeatPlan(), HeartbeatPlan)
+        level = BASE_LEVEL if node.host in self.outdated else self.levels.get(node.host)
         for target in plan.targets:
             request = RecordHeartbeat(
                 peer=node.peer,
@@ -355,11 +359,12 @@ class InProcessMesh:
                 trusts=plan.trusts,
                 witness=plan.witness,
                 bundle_term=plan.bundle_term,
-                next_key=None if node.host in self.outdated else plan.next_key,
+                next_key=None if level == BASE_LEVEL else plan.next_key,
                 holder_key="" if node.host in self.outdated else plan.holder_key,
                 issuing=plan.issuing,
                 audience=plan.audience,
                 missed=plan.missed,
+                fact_level=0 if level else plan.fact_level,
             )
             try:
                 answer = self._send_request_to_peer(node, target, request, HeartbeatAnswer)
@@ -370,6 +375,9 @@ class InProcessMesh:
                 continue
             except MeshError:
                 continue
+            if target.host in self.levels:
+                tells = None if self.levels[target.host] == BASE_LEVEL else answer.tells
+                answer = msgspec.structs.replace(answer, fact_level=0, tells=tells)
             node.ask(Service.HEARTBEAT, ReportHeartbeatReply(target.host, answer), Ack)
 
     def sync(self, node: InProcessNode) -> str:

@@ -166,6 +166,7 @@ def _build_heartbeat_request(request: HTTPRequest) -> RecordHeartbeat:
         life=body.life,
         audience=body.audience,
         missed=body.missed,
+        fact_level=body.fact_level,
     )
 
 

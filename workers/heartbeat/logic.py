@@ -63,6 +63,7 @@ def build_heartbeat(plan: HeartbeatPlan, now: UnixSeconds) -> HeartbeatBody:
         life=plan.life,
         audience=plan.audience,
         missed=plan.missed,
+        fact_level=plan.fact_level,
     )
 
 

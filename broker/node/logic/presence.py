@@ -19,7 +19,7 @@ SKEW_FRESH_S = 60
 
 
 class MemberPresence(Body, frozen=True):
-    """A member's latest heartbeat. See `RecordHeartbeat` for `next_key` and `crl_until`."""
+    """A member's latest heartbeat. See `RecordHeartbeat` for the fields."""
 
     seen_at: UnixSeconds
     served_serial: Hex
@@ -30,6 +30,7 @@ class MemberPresence(Body, frozen=True):
     bundle_term: int = 0
     next_key: Hex | None = None
     crl_until: UnixSeconds | None = None
+    fact_level: int = 0
 
 
 def compute_member_liveness_state(

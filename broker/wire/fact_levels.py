@@ -1,0 +1,67 @@
+"""Fact levels: which releases can read which journal records.
+
+A node stops replicating at the first record whose tag it does not know, and ignores fields that it
+does not know. It therefore reports its level in heartbeats, and the primary writes nothing above
+the level of a standby (see `broker.node.standby_levels`).
+
+A tag that is not listed here has `CURRENT_LEVEL`, so a new record is gated without being declared.
+After a release that added any, list them under its level and increment `CURRENT_LEVEL`.
+"""
+
+from broker.wire.codec import decode_journal_record
+from broker.wire.facts import AnyFact, RecordMergedFromFormerPrimary
+
+BASE_LEVEL = 1
+"""The first release."""
+GUESTS_LEVEL = 2
+"""The release that added guests, ACME and cross-signing. It does not report its level."""
+CURRENT_LEVEL = 3
+
+_RELEASED_TAGS = {
+    BASE_LEVEL: """
+        action.refused approval.denied approval.expired approval.granted approval.pending
+        audit.broken auth.failed backup.created backup.restored ca.half_given ca.locked
+        ca.rollover_aborted ca.rollover_finished ca.rollover_retired ca.rollover_started
+        ca.slot_added ca.slot_removed ca.unlock_failed ca.unlocked certificate.issued
+        certificate.renewal_failed certificate.renewed certificate.served enrollment.closed
+        enrollment.opened failover.confirmed failover.demoted failover.promoted
+        invite.created invite.revoked invite.used join.refused member.joined member.moved
+        member.reinstated member.renamed member.revoked merge.adopted merge.conflict
+        merge.reviewed mesh.created mesh.destroyed policy.changed standby.nominated
+        standby.ready standby.removed token.created token.revoked totp.rotated
+        totp.step_used worker.bound worker.enrolled worker.revoked
+    """,
+    GUESTS_LEVEL: """
+        acme.account_bound acme.account_ended acme.authorized acme.key_changed acme.ordered
+        acme.refused ca.vouched guest.certified guest.changed guest.created guest.revoked
+    """,
+}
+_TAG_LEVELS = {tag: level for level, tags in _RELEASED_TAGS.items() for tag in tags.split()}
+
+FIELD_LEVELS: dict[str, dict[str, int]] = {}
+"""By tag, the fields added to a released record that a standby must not ignore, with their levels.
+
+A field counts only in records where it is set, so its default must be empty, zero or false.
+"""
+
+
+def get_tag_level(tag: str) -> int:
+    """Return the level that a node needs in order to replicate records with this tag."""
+    return _TAG_LEVELS.get(tag, CURRENT_LEVEL)
+
+
+def get_fact_level(fact: AnyFact) -> int:
+    """Return the level that a node needs in order to apply all of this record."""
+    if isinstance(fact, RecordMergedFromFormerPrimary):
+        return get_fact_level(decode_journal_record(fact.payload))
+    tag = str(fact.__struct_config__.tag)
+    level = get_tag_level(tag)
+    for field, field_level in FIELD_LEVELS.get(tag, {}).items():
+        if getattr(fact, field):
+            level = max(level, field_level)
+    return level
+
+
+def infer_node_level(reported: int, *, has_guests_release_field: bool) -> int:
+    """Return a node's level. Releases that report none are told apart by the fields they send."""
+    return reported or (GUESTS_LEVEL if has_guests_release_field else BASE_LEVEL)

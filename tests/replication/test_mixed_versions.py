@@ -1,0 +1,107 @@
+"""The primary writes nothing that a standby of an older release cannot replicate."""
+
+from typing import get_args
+
+import pytest
+
+from broker.errors import ConflictError
+from broker.node.standby_levels import list_standbys_below_level
+from broker.wire import fact_levels
+from broker.wire.base import Ack
+from broker.wire.fact_levels import BASE_LEVEL, CURRENT_LEVEL, GUESTS_LEVEL
+from broker.wire.facts import AnyFact, GuestRevoked
+from broker.wire.failover import NominateStandby, RemoveStandby
+from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.ids import Service
+from tests.mesh.in_process_broker import make_csr
+from tests.mesh.in_process_mesh import InProcessMesh
+
+
+def run_release(mesh: InProcessMesh, host: str, level: int) -> None:
+    if level == CURRENT_LEVEL:
+        del mesh.levels[host]
+    else:
+        mesh.levels[host] = level
+    mesh.run(1_000)
+
+
+def make_guest(mesh: InProcessMesh, label: str = "tv") -> None:
+    request = IssueGuestCertificate(label, make_csr(label), (), "client", 0, "csr", "ann")
+    mesh.primary().ask(Service.CONSOLE, request, GuestCertificateIssued)
+
+
+def test_released_tags_exist_and_unlisted_tags_need_the_current_level() -> None:
+    tags = {kind.__struct_config__.tag for kind in get_args(AnyFact)}
+    levels = [fact_levels.get_tag_level(tag) for tag in tags]
+    assert (levels.count(BASE_LEVEL), levels.count(GUESTS_LEVEL)) == (53, 11)
+    assert fact_levels.get_tag_level("not.released") == CURRENT_LEVEL
+
+
+def test_added_field_raises_the_level_only_where_it_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(fact_levels.FIELD_LEVELS, "guest.revoked", {"serial": CURRENT_LEVEL})
+    assert fact_levels.get_fact_level(GuestRevoked("aa", "tv", "")) == GUESTS_LEVEL
+    assert fact_levels.get_fact_level(GuestRevoked("aa", "tv", "", "0a")) == CURRENT_LEVEL
+
+
+def test_guest_is_refused_until_the_old_standby_is_upgraded(mesh: InProcessMesh) -> None:
+    run_release(mesh, "birch", BASE_LEVEL)
+    with pytest.raises(ConflictError) as refused:
+        make_guest(mesh)
+    assert "upgrade certmesh on birch" in refused.value.hint
+    assert mesh["atlas"].broker.ledger.count_guests() == 0
+    run_release(mesh, "birch", GUESTS_LEVEL)
+    make_guest(mesh)
+    node = mesh["atlas"].broker.subsystems.node
+    assert list_standbys_below_level(node) == ("birch",)
+    run_release(mesh, "birch", CURRENT_LEVEL)
+    assert list_standbys_below_level(node) == ()
+
+
+def test_old_member_and_removed_standby_block_nothing(mesh: InProcessMesh) -> None:
+    run_release(mesh, "birch", BASE_LEVEL)
+    run_release(mesh, "cedar", BASE_LEVEL)
+    mesh["atlas"].ask(Service.CONSOLE, RemoveStandby("birch", "ann"), Ack)
+    make_guest(mesh)
+    assert mesh["atlas"].broker.ledger.count_guests() == 1
+
+
+@pytest.mark.parametrize("level", [BASE_LEVEL, GUESTS_LEVEL])
+def test_successor_remembers_the_release_of_the_lost_primary(
+    mesh: InProcessMesh, level: int
+) -> None:
+    birch = mesh["birch"]
+    birch.broker.ledger.set_local_value("primary-level", b"")
+    run_release(mesh, "atlas", level)
+    mesh["atlas"].down = True
+    mesh.run(30_000, until=lambda: mesh.is_active_primary(birch))
+    birch.restart()
+    node = birch.broker.subsystems.node
+    assert list_standbys_below_level(node, level) == ()
+    assert list_standbys_below_level(node, level + 1) == ("atlas",)
+    mesh["atlas"].restart()
+    del mesh.levels["atlas"]
+    mesh.run(30_000, until=lambda: not list_standbys_below_level(node))
+
+
+def test_old_node_cannot_become_standby_of_a_mesh_with_newer_records(mesh: InProcessMesh) -> None:
+    make_guest(mesh)
+    run_release(mesh, "cedar", BASE_LEVEL)
+    with pytest.raises(ConflictError) as refused:
+        mesh["atlas"].ask(Service.CONSOLE, NominateStandby("cedar", "ann"), Ack)
+    assert "upgrade certmesh on cedar" in refused.value.hint
+    run_release(mesh, "cedar", GUESTS_LEVEL)
+    mesh.nominate_standby("cedar")
+
+
+def test_nominee_blocks_newer_records_before_it_has_the_key(mesh: InProcessMesh) -> None:
+    run_release(mesh, "cedar", BASE_LEVEL)
+    mesh["atlas"].ask(Service.CONSOLE, NominateStandby("cedar", "ann"), Ack)
+    with pytest.raises(ConflictError, match="cedar"):
+        make_guest(mesh)
+
+
+def test_standby_that_is_already_stuck_does_not_block_features_in_use(mesh: InProcessMesh) -> None:
+    make_guest(mesh)
+    run_release(mesh, "birch", BASE_LEVEL)
+    make_guest(mesh, "radio")
+    assert mesh["atlas"].broker.ledger.count_guests() == 2
