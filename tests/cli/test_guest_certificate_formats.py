@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from msgspec.structs import replace
 
-from broker.cli.commands.guests.certificate_formats import (
+from broker.certfiles.certificate_formats import (
     KeyType,
     build_csr,
     build_output_files,

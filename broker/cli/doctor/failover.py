@@ -6,15 +6,15 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding, abbreviate_list
 from broker.cli.node.options import derive_node_name_from_hostname
 from broker.cli.node.readiness import accepts_tcp_connections
-from broker.cli.terminal.standby_table import (
+from broker.errors import MeshError
+from broker.runtime.endpoints import join_host_port
+from broker.runtime.standby_text import (
     describe_members_that_cannot_reach,
     format_standby_state,
     format_standby_summary,
     list_standbys,
     list_unready_standbys,
 )
-from broker.errors import MeshError
-from broker.runtime.endpoints import join_host_port
 from broker.wire.failover_probes import PeersView
 from broker.wire.node import NodeEndpoint, StatusView
 from broker.wire.rejoin_hint import format_rejoin_hint as comeback

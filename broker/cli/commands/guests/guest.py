@@ -6,10 +6,10 @@ from typing import get_args
 
 import click
 
+from broker.certfiles import certificate_formats
+from broker.certfiles.certificate_formats import get_csr_names as names_in
 from broker.certfiles.loader import load_pki_file
 from broker.cli.api.client import quote_path_segment
-from broker.cli.commands.guests import certificate_formats
-from broker.cli.commands.guests.certificate_formats import get_csr_names as names_in
 from broker.cli.commands.guests.invite import invite
 from broker.cli.commands.guests.output import (
     below_option,

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import click
 
+from broker.certfiles.certificate_formats import OutputFile
 from broker.certfiles.loader import FILE_BYTES_MAX
-from broker.cli.commands.guests.certificate_formats import OutputFile
 from broker.cli.user_files import (
     as_user_who_can_write,
     expand_user_path,

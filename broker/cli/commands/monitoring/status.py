@@ -13,7 +13,11 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout, redraw_forever
-from broker.cli.terminal.standby_table import (
+from broker.errors import UnavailableError
+from broker.runtime.duration import format_age, format_due_in, format_duration
+from broker.runtime.exit_codes import Exit
+from broker.runtime.formatting import format_expiry
+from broker.runtime.standby_text import (
     UNRESTRICTED_POWERS,
     explain_why_primary_refuses_requests,
     format_standby_summary,
@@ -21,10 +25,6 @@ from broker.cli.terminal.standby_table import (
     get_notable_primary_silence_s,
     list_standbys,
 )
-from broker.errors import UnavailableError
-from broker.runtime.duration import format_age, format_due_in, format_duration
-from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_expiry
 from broker.wire.audit import ComplianceView
 from broker.wire.expiry_dates import ExpiringPart
 from broker.wire.node import GuestsSummary, OutageToleranceView, StatusView

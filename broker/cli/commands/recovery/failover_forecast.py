@@ -9,7 +9,10 @@ from types import MappingProxyType
 
 import msgspec
 
-from broker.cli.terminal.standby_table import (
+from broker.runtime.duration import format_age, format_duration, format_duration_exact
+from broker.runtime.formatting import format_rfc3339
+from broker.runtime.settings import FailoverSettings
+from broker.runtime.standby_text import (
     SUSPECT_TICKS,
     describe_members_that_cannot_reach,
     describe_primary_restrictions,
@@ -18,9 +21,6 @@ from broker.cli.terminal.standby_table import (
     list_standbys,
     sort_key_holders,
 )
-from broker.runtime.duration import format_age, format_duration, format_duration_exact
-from broker.runtime.formatting import format_rfc3339
-from broker.runtime.settings import FailoverSettings
 from broker.units import UnixSeconds
 from broker.wire.console_api import DrillCheckResult, DrillReport
 from broker.wire.failover import StandbyListEntry, StandbyListView
