@@ -64,6 +64,7 @@ STORE = msgspec.defstruct(
 )
 SETTING = msgspec.defstruct("Setting", [("value", Any), ("origin", str)])
 DRY = {"dry_run": bool}
+SETTINGS_CHANGE = {"file": str, "settings": dict[str, Any], "changed": bool, "applied": bool} | DRY
 AUTHORITY: Shape = (authority.CAInfoView, {})
 STEPS = {"verdict": Literal["pass", "warn", "fail"], "steps": list[console_api.DrillCheckResult]}
 TRUST = {"mesh": str, "pin": str, "stores": list[STORE]}  # type: ignore[valid-type]  # created by defstruct
@@ -119,6 +120,8 @@ ANSWERS: dict[str, Shape] = {
     "up": (None, {"started": bool, "programs": int, "ca_locked": bool, "took_s": float}),
     "down": (None, {"stopped": bool, "took_s": float}),
     "config-show": (None, {"file": str, "settings": dict[str, SETTING]}),  # type: ignore[valid-type]  # created by defstruct
+    "config-set": (None, SETTINGS_CHANGE),
+    "config-unset": (None, SETTINGS_CHANGE),
     "config-validate": (None, {"file": str, "ok": bool}),
     "config-path": (None, {"file": str, "exists": bool}),
     "config-init": (None, {"file": str, "dry_run": bool, "text": make_optional_field_type(str)}),

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from broker.cli.help import EXAMPLES, get_command_words
 from broker.cli.options import build_global_options
 from broker.cli.root_command import COMMANDS, root
 from broker.runtime.exit_codes import Exit
@@ -106,6 +107,8 @@ def _render_description(context: click.Context) -> Iterator[str]:
         if index:
             yield ".PP"
         yield _escape_groff(" ".join(paragraph.split()))
+    for example in EXAMPLES.get(get_command_words(context), ()):
+        yield from (".PP", _escape_groff(f"Example: certmesh {example}"))
     yield from _render_options(context, context.command.params)
 
 

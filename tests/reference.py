@@ -8,6 +8,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import click
 import msgspec
 
+from broker.cli.help import EXAMPLES, get_command_words
 from broker.cli.node.settings_file import format_toml_value
 from broker.cli.options import build_global_options
 from broker.cli.root_command import root
@@ -55,6 +56,8 @@ def render_cli_command_reference() -> str:
         parts += [f"### {context.command_path}", ""]
         parts += [f"`{context.command_path} {usage}`", ""] if usage else []
         parts += [_convert_help_text_to_markdown(command.help or ""), ""]
+        if examples := EXAMPLES.get(get_command_words(context)):
+            parts += ["```text", *(f"certmesh {example}" for example in examples), "```", ""]
         if own := _render_options_table(command.params, context):
             parts += [own, ""]
     return "\n".join(parts).rstrip()

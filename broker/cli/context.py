@@ -92,6 +92,10 @@ class CLIContext:
 
         if not self.settings_file.exists() and self.node_option:
             return Settings()
+        return load_settings(self.require_settings_file())
+
+    def require_settings_file(self) -> Path:
+        """Return the path of the settings file, or raise `NoMeshError` if there is none."""
         if not self.settings_file.exists():
             raise NoMeshError(
                 f"there is no certmesh node in {self.home} ({SETTINGS_FILE} is missing)",
@@ -99,7 +103,7 @@ class CLIContext:
                 f"{self.format_command('join INVITE')}, "
                 f"or pass the correct --home{self._sudo_hint_for_system_node()}",
             )
-        return load_settings(self.settings_file)
+        return self.settings_file
 
     def invalidate_settings(self) -> None:
         """Discard the cached settings so that the next access rereads the file."""

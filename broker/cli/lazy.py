@@ -53,13 +53,3 @@ class LazyGroup(click.Group):
             if name.startswith(incomplete)
         ]
         return [*completions, *click.Command.shell_complete(self, ctx, incomplete)]
-
-    def format_commands(  # type: ignore[explicit-override]  # typing.override is 3.12
-        self,
-        ctx: click.Context,
-        formatter: click.HelpFormatter,
-    ) -> None:
-        """Write the table of commands without importing any of them."""
-        del ctx
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, summary) for name, (_, summary) in self.lazy.items()])

@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from broker.cli.context import SETTINGS_FILE, CLIContext
+from broker.cli.help import write_examples, write_options, write_subcommands
 from broker.cli.node.privileges import switch_to_home_owner_temporarily
 from broker.cli.terminal.exit_status import print_error_and_get_exit_status
 from broker.cli.terminal.progress import QUIET
@@ -141,6 +142,11 @@ class CommandWithGlobalOptions(click.Command):
         ]
         return [*own, *shared]
 
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+        """Write the examples, then the common options, then the advanced ones."""
+        write_examples(ctx, formatter)
+        write_options(ctx, formatter)
+
     def invoke(self, ctx: click.Context) -> Any:  # type: ignore[explicit-override]  # typing.override is 3.12
         """Run the command, converting a `MeshError` to an error message and exit status."""
         cli = ctx.ensure_object(CLIContext)
@@ -168,3 +174,9 @@ class CommandGroup(click.Group):
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:  # type: ignore[explicit-override]  # typing.override is 3.12
         """Return the group's options and the global options."""
         return [*super().get_params(ctx), *build_global_options(hidden=True)]
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+        """Write the subcommands before the options."""
+        write_subcommands(self, ctx, formatter)
+        write_examples(ctx, formatter)
+        write_options(ctx, formatter)

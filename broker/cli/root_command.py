@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from broker.cli.help import write_examples, write_options
 from broker.cli.lazy import LazyGroup
 from broker.cli.options import build_global_options
 from broker.cli.terminal.exit_status import (
@@ -21,93 +22,74 @@ from broker.cli.terminal.file_errors import explain_file_error
 from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import escape_for_terminal
 
-_PACKAGE = "broker.cli.commands"
+_COMMANDS_BY_TASK = {
+    "Get started": {
+        "init": ("node.init:init", "Create a new mesh with this node as its CA."),
+        "invite": ("members.invite:invite", "Create, list and revoke single-use invites."),
+        "join": ("node.join:join", "Enroll this host in a mesh with an invite or TOTP code."),
+        "trust": ("certificates.trust:trust", "Manage the root certificate in local trust stores."),
+        "demo": ("demo:demo", "Run a three-node demo mesh on this machine."),
+    },
+    "Certificates": {
+        "cert": (
+            "certificates.cert:cert",
+            "Manage the certificates of this host and its services.",
+        ),
+        "hook": ("certificates.hook:hook", "Manage deploy hooks, which run after a renewal."),
+        "guest": ("guests.guest:guest", "Manage certificates for devices and ACME clients."),
+        "acme": ("guests.acme:acme", "Inspect the ACME endpoint."),
+    },
+    "Run this node": {
+        "up": ("node.up:up", "Start the node and wait until it is ready."),
+        "down": ("node.up:down", "Stop the node."),
+        "status": ("monitoring.status:status", "Show the health of the mesh and this node."),
+        "config": ("node.config:config", "Show, change and validate settings."),
+        "service": ("node.service:service", "Manage the systemd service for this node."),
+    },
+    "Manage the mesh": {
+        "open": ("monitoring.open:open_", "Print a single-use login link for the dashboard."),
+        "member": ("members.member:member", "List, revoke, reinstate or rename members."),
+        "approval": ("members.approval:approval", "Approve or deny pending join requests."),
+        "standby": ("recovery.standby:standby", "Manage hot standbys and failover."),
+        "backup": ("recovery.backup:backup", "Create, list, verify and restore CA backups."),
+        "ca": ("authority.ca:ca", "Manage the certificate authority."),
+    },
+    "Monitor and troubleshoot": {
+        "doctor": (
+            "monitoring.doctor:doctor",
+            "Diagnose problems with this node and suggest fixes.",
+        ),
+        "events": ("monitoring.events:events", "Show recent events, or follow new ones."),
+        "notify": ("monitoring.notify:notify", "List and test notifications."),
+    },
+    "Advanced": {
+        "audit": ("monitoring.audit:audit", "Read, verify and export the audit log."),
+        "bugreport": ("monitoring.bugreport:bugreport", "Write a redacted diagnostic archive."),
+        "completion": ("completion:completion", "Print a shell completion script."),
+        "drill": ("recovery.drill:drill", "Test failure recovery on a copy of the node's data."),
+        "enrollment": (
+            "members.enrollment:enrollment",
+            "Enable or disable TOTP enrollment, or rotate its secret.",
+        ),
+        "leave": ("node.leave:leave", "Leave the mesh and delete this host's private key."),
+        "ledger": ("node.ledger:ledger", "Manage this node's database (the ledger)."),
+        "peers": ("members.peers:peers", "Show the other CA nodes and those discovered by mDNS."),
+        "ps": ("node.ps:ps", "List this node's processes and their states."),
+        "reload": (
+            "node.reload:reload_node",
+            "Reload the configuration without stopping the node.",
+        ),
+        "review": ("members.review:review", "Review conflicts resolved after a split brain."),
+        "token": ("members.token:token", "Create, list and revoke API tokens."),
+        "version": ("version:version", "Print the versions of certmesh and its dependencies."),
+        "worker": ("members.worker:worker", "Manage remote renewal workers."),
+    },
+}
+"""The sections of `certmesh --help`, with each command's `module:attribute` and summary."""
 COMMANDS = {
-    "init": (f"{_PACKAGE}.node.init:init", "Create a new mesh with this node as its CA."),
-    "join": (
-        f"{_PACKAGE}.node.join:join",
-        "Enroll this host in a mesh with an invite or TOTP code.",
-    ),
-    "leave": (f"{_PACKAGE}.node.leave:leave", "Leave the mesh and delete this host's private key."),
-    "up": (f"{_PACKAGE}.node.up:up", "Start the node and wait until it is ready."),
-    "down": (f"{_PACKAGE}.node.up:down", "Stop the node."),
-    "reload": (
-        f"{_PACKAGE}.node.reload:reload_node",
-        "Reload the configuration without stopping the node.",
-    ),
-    "service": (f"{_PACKAGE}.node.service:service", "Manage the systemd service for this node."),
-    "status": (
-        f"{_PACKAGE}.monitoring.status:status",
-        "Show the health of the mesh and this node.",
-    ),
-    "open": (
-        f"{_PACKAGE}.monitoring.open:open_",
-        "Print a single-use login link for the dashboard.",
-    ),
-    "events": (f"{_PACKAGE}.monitoring.events:events", "Show recent events, or follow new ones."),
-    "ps": (f"{_PACKAGE}.node.ps:ps", "List this node's processes and their states."),
-    "doctor": (
-        f"{_PACKAGE}.monitoring.doctor:doctor",
-        "Diagnose problems with this node and suggest fixes.",
-    ),
-    "demo": (f"{_PACKAGE}.demo:demo", "Run a three-node demo mesh on this machine."),
-    "ca": (f"{_PACKAGE}.authority.ca:ca", "Manage the certificate authority."),
-    "invite": (f"{_PACKAGE}.members.invite:invite", "Create, list and revoke single-use invites."),
-    "enrollment": (
-        f"{_PACKAGE}.members.enrollment:enrollment",
-        "Enable or disable TOTP enrollment, or rotate its secret.",
-    ),
-    "approval": (f"{_PACKAGE}.members.approval:approval", "Approve or deny pending join requests."),
-    "member": (f"{_PACKAGE}.members.member:member", "List, revoke, reinstate or rename members."),
-    "guest": (
-        f"{_PACKAGE}.guests.guest:guest",
-        "Manage certificates for devices and ACME clients.",
-    ),
-    "acme": (f"{_PACKAGE}.guests.acme:acme", "Inspect the ACME endpoint."),
-    "standby": (f"{_PACKAGE}.recovery.standby:standby", "Manage hot standbys and failover."),
-    "review": (
-        f"{_PACKAGE}.members.review:review",
-        "Review conflicts resolved after a split brain.",
-    ),
-    "peers": (
-        f"{_PACKAGE}.members.peers:peers",
-        "Show the other CA nodes and those discovered by mDNS.",
-    ),
-    "drill": (
-        f"{_PACKAGE}.recovery.drill:drill",
-        "Test failure recovery on a copy of the node's data.",
-    ),
-    "cert": (
-        f"{_PACKAGE}.certificates.cert:cert",
-        "Manage the certificates of this host and its services.",
-    ),
-    "hook": (
-        f"{_PACKAGE}.certificates.hook:hook",
-        "Manage deploy hooks, which run after a renewal.",
-    ),
-    "notify": (f"{_PACKAGE}.monitoring.notify:notify", "List and test notifications."),
-    "audit": (f"{_PACKAGE}.monitoring.audit:audit", "Read, verify and export the audit log."),
-    "ledger": (f"{_PACKAGE}.node.ledger:ledger", "Manage this node's database (the ledger)."),
-    "backup": (
-        f"{_PACKAGE}.recovery.backup:backup",
-        "Create, list, verify and restore CA backups.",
-    ),
-    "trust": (
-        f"{_PACKAGE}.certificates.trust:trust",
-        "Manage the root certificate in local trust stores.",
-    ),
-    "token": (f"{_PACKAGE}.members.token:token", "Create, list and revoke API tokens."),
-    "worker": (f"{_PACKAGE}.members.worker:worker", "Manage remote renewal workers."),
-    "bugreport": (
-        f"{_PACKAGE}.monitoring.bugreport:bugreport",
-        "Write a redacted diagnostic archive.",
-    ),
-    "config": (f"{_PACKAGE}.node.config:config", "Show and validate settings."),
-    "completion": (f"{_PACKAGE}.completion:completion", "Print a shell completion script."),
-    "version": (
-        f"{_PACKAGE}.version:version",
-        "Print the versions of certmesh and its dependencies.",
-    ),
+    name: (f"broker.cli.commands.{target}", summary)
+    for section in _COMMANDS_BY_TASK.values()
+    for name, (target, summary) in section.items()
 }
 
 
@@ -125,6 +107,15 @@ class RootGroup(LazyGroup):
             help="Print the version. See `certmesh version` for details.",
         )
         return [*super().get_params(ctx), *build_global_options(hidden=False), version]
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+        """Write the commands by task, then the options, without importing any command."""
+        width = max(map(len, COMMANDS))
+        for heading, section in _COMMANDS_BY_TASK.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), row[1]) for name, row in section.items()])
+        write_options(ctx, formatter)
+        write_examples(ctx, formatter)
 
     def main(self, args: Sequence[str] | None = None, **extra: Any) -> Any:  # type: ignore[override,explicit-override]  # one signature; typing.override is 3.12
         """Run one command line and exit with its status."""

@@ -5,6 +5,7 @@ gateway is down. The broker is last because the others depend on it. The watchdo
 before the broker so that it applies the broker's new deadline.
 """
 
+import re
 import select
 import socket
 
@@ -19,6 +20,7 @@ from broker.clock import boottime_ms
 from broker.errors import InternalError, MeshError, SettingsError
 from broker.runtime.addresses import resolve_wildcard_bind_address
 from broker.runtime.paths import Paths
+from broker.runtime.probe_target import PORT_MAX
 from broker.runtime.restart_backoff import ProcessStartHistory, compute_settings_section_checksums
 from broker.runtime.settings import Settings
 from broker.units import Millis
@@ -48,6 +50,7 @@ SECTIONS = {
 
 _HTTP_SERVERS = (Service.ACME.value, Service.GATEWAY.value, Service.CONSOLE.value)
 _RESTART_LAST = (*_HTTP_SERVERS, Service.WATCHDOG.value, BROKER)
+_ENDPOINT = re.compile(r"\S+:([0-9]{1,5})")
 POLL_INTERVAL_MS = 100
 REGISTRATION_TIMEOUT_MS = 5_000
 """An idle worker notices a restarted broker only at its next heartbeat."""
@@ -98,24 +101,48 @@ def _get_restart_sort_key(program: SupervisedProgram) -> int:
     return _RESTART_LAST.index(program.service) + 1 if program.service in _RESTART_LAST else 0
 
 
-def check_listen_addresses_bindable(settings: Settings) -> None:
+def check_listen_addresses_bindable(settings: Settings, previous: Settings | None = None) -> None:
     """Check that every `[listen]` address is usable before any open port is closed.
 
+    An open port is taken to be this node's, unless the `previous` settings show that it is not.
+
     Raises:
-        SettingsError: An address is not already open and cannot be bound.
+        SettingsError: An address is not this node's already and cannot be bound.
     """
-    listen = settings.listen
-    endpoints = (listen.enroll, listen.mesh, listen.dashboard, listen.metrics, listen.acme)
-    for endpoint in filter(None, endpoints):
-        if not accepts_tcp_connections(endpoint):
+    endpoints = _list_listen_endpoints(settings)
+    known = _list_listen_endpoints(previous or settings)
+    own_ports = {endpoint.rpartition(":")[2] for endpoint in known}
+    for endpoint in endpoints:
+        if endpoints.count(endpoint) > 1 and not endpoint.endswith(":0"):
+            raise SettingsError(
+                f"two listeners are set to {endpoint}",
+                hint="choose another port; nothing was changed",
+            )
+        if endpoint.rpartition(":")[2] not in own_ports or not accepts_tcp_connections(endpoint):
             try:
                 check_endpoint_can_be_bound(endpoint)
             except (OSError, ValueError, OverflowError) as error:
                 reason = getattr(error, "strerror", None) or error
                 raise SettingsError(
                     f"cannot listen on {endpoint}: {reason}",
-                    hint="fix [listen] in certmesh.toml; nothing was changed",
+                    hint="choose a free ADDRESS:PORT for [listen]; nothing was changed",
                 ) from None
+
+
+def check_listen_addresses_well_formed(settings: Settings) -> None:
+    """Raise `SettingsError` unless every `[listen]` address is `ADDRESS:PORT`."""
+    for endpoint in _list_listen_endpoints(settings):
+        if not (match := _ENDPOINT.fullmatch(endpoint)) or int(match[1]) > PORT_MAX:
+            raise SettingsError(
+                f'listen address "{endpoint}" is not ADDRESS:PORT',
+                hint='use "127.0.0.1:PORT" for this machine only, or "[::]:PORT" for all '
+                "addresses; nothing was changed",
+            )
+
+
+def _list_listen_endpoints(settings: Settings) -> list[str]:
+    values = msgspec.structs.astuple(settings.listen)
+    return [value for value in values if isinstance(value, str) and value]
 
 
 def check_endpoint_can_be_bound(endpoint: str) -> None:
@@ -140,12 +167,13 @@ class RollingRestart:
         """Restart a program and wait until the new process has registered with the broker.
 
         Raises:
-            InternalError: The deadline passed. Later programs have not been restarted.
+            InternalError: It keeps exiting, or the deadline passed.
+                Later programs have not been restarted.
         """
         self._supervisor.restart_program(program)
         sleeper = select.poll()
         while not self._has_restarted(program):
-            if boottime_ms() > self._deadline_ms:
+            if boottime_ms() > self._deadline_ms or self._keeps_exiting(program):
                 raise InternalError(
                     f"{program.name} did not restart with the new "
                     f"settings\n{read_log_tail(program.log)}",
@@ -158,6 +186,13 @@ class RollingRestart:
             poll_until_result_or_timeout(
                 lambda: self._have_all_programs_registered() or None, REGISTRATION_TIMEOUT_MS
             )
+
+    def _keeps_exiting(self, program: SupervisedProgram) -> bool:
+        return any(
+            row.state == "FATAL" or self._supervisor.backoff_remaining_ms(row)
+            for row in self._supervisor.list_programs() or ()
+            if row.name == program.name
+        )
 
     def _has_restarted(self, old: SupervisedProgram) -> bool:
         rows = self._supervisor.list_programs() or ()

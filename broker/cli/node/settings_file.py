@@ -34,6 +34,7 @@ EDITS_MAX = 500
 _HEADING = re.compile(r"^[ \t]*\[.*\n?", re.MULTILINE)
 _HOOK = re.compile(r"[ \t]*\[\[|[ \t,]*\{")
 _EDGE = re.compile(r"(?<=[\n{,])|(?=[{},])")
+_VALUE_END = re.compile(r"\S(?=[ \t]*(?:[#,}\r\n]|\Z))")
 COLUMNS = 96
 HEADER = """\
 # certmesh settings for this node. Each commented-out key shows its default value;
@@ -109,6 +110,23 @@ def add_toml_key(text: str, section: str, key: str, value: object) -> str:
     )
 
 
+def set_toml_key(text: str, section: str, key: str, value: object) -> str:
+    """Return `text` with a key of `[section]` added, or its value replaced in place.
+
+    Raises:
+        SettingsError: No valid edit was found.
+    """
+    expected = parse_toml(text, "settings")
+    if key not in expected.get(section, {}):
+        return add_toml_key(text, section, key, value)
+    if expected[section][key] == _tuples_to_lists(value):
+        return text
+    expected[section][key] = value
+    return _find_edit_with_expected_values(
+        _iter_texts_with_value_replaced(text, key, format_toml_value(value)), expected
+    )
+
+
 def remove_toml_key(text: str, section: str, key: str) -> str:
     """Return `text` with a key removed from `[section]`, if it exists.
 
@@ -173,6 +191,15 @@ def _iter_texts_with_entry_inserted(text: str, section: str, entry: str) -> Iter
     # Dotted keys may only be extended above the first table.
     yield f"{section}.{entry}{end}{text}"
     yield from _iter_inline_insertion_candidates(text, "}", entry)
+
+
+def _iter_texts_with_value_replaced(text: str, key: str, literal: str) -> Iterator[str]:
+    """Yield `text` with each possible value of `key` replaced by `literal`, shortest first."""
+    starts = [match.end() for match in re.finditer(rf"\b{re.escape(key)}[\"']?[ \t]*=[ \t]*", text)]
+    ends = [match.end() for match in _VALUE_END.finditer(text)]
+    spans = [(start, end) for start in starts for end in ends if end > start]
+    for start, end in sorted(spans, key=lambda span: span[1] - span[0]):
+        yield f"{text[:start]}{literal}{text[end:]}"
 
 
 def _append_toml_table(text: str, heading: str, entries: Sequence[str]) -> str:

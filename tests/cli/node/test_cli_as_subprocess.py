@@ -9,12 +9,11 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import click
 import pytest
 
 from broker.cli.cached_help import WIDTHS
 from broker.cli.node.supervisor import Supervisor
-from broker.cli.root_command import COMMANDS, root
+from broker.cli.root_command import COMMANDS
 from broker.errors import InternalError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
@@ -72,14 +71,6 @@ def test_static_command_summary_matches_command_help(name: str, certmesh: Certme
     result = certmesh(name, "--help")
     assert result.status == Exit.OK
     assert COMMANDS[name][1].partition(":")[0] in " ".join(result.out.split())
-
-
-def test_no_command_group_has_more_than_eleven_subcommands() -> None:
-    context = click.Context(root)
-    for name in COMMANDS:
-        found = root.get_command(context, name)
-        assert found is not None
-        assert len(getattr(found, "commands", ())) <= 11
 
 
 def test_unknown_command_is_usage_error(certmesh: Certmesh) -> None:

@@ -100,8 +100,6 @@ def add(
 ) -> None:
     """Add a hook to certmesh.toml.
 
-    Example:  certmesh hook add nginx -- systemctl reload nginx
-
     COMMAND is an argument list and is not run through a shell. The hook takes effect at the next
     renewal, without a restart. A reload command also runs after each revocation, because services
     read the CRL only on reload.

@@ -230,8 +230,6 @@ def names(
 ) -> None:
     """Show or change the SANs in a member's certificate.
 
-    Example:  certmesh member names web --add wiki.home.internal
-
     The member gets a new certificate automatically, immediately if the primary can reach it.
     """
     path, api = f"/v1/members/{quote_path_segment(host)}", ctx.create_api_client()

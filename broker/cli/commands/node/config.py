@@ -1,4 +1,4 @@
-"""`certmesh config`: show, validate and create the settings file."""
+"""`certmesh config`: show, change, validate and create the settings file."""
 
 import json
 import os
@@ -8,6 +8,7 @@ from typing import Annotated, Any, get_type_hints
 import click
 import msgspec
 
+from broker.cli.commands.node.config_set import set_, unset
 from broker.cli.context import CLIContext
 from broker.cli.node.home import SettingValues, parse_setting_options
 from broker.cli.node.settings_file import (
@@ -41,7 +42,7 @@ DURATION_TEXT = Annotated[str, msgspec.Meta(pattern=r"^\d{1,9}(\.\d{1,3})?(ms|s|
 
 @click.group(cls=CommandGroup)
 def config() -> None:
-    """Show and validate settings."""
+    """Show, change and validate settings."""
 
 
 @config.command()
@@ -71,6 +72,10 @@ def show(ctx: CLIContext, *, section: str, origin: bool, trial: tuple[str, ...])
         ctx.screen.line(
             f"{origins.get_origin_category(source):<11}  {assignment}" if origin else assignment
         )
+
+
+config.add_command(set_)
+config.add_command(unset)
 
 
 def _load_effective_settings(ctx: CLIContext, overrides: SettingValues) -> Settings:

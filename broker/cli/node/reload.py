@@ -1,0 +1,111 @@
+"""Apply the settings file to a running node."""
+
+import msgspec
+
+from broker.cli.api.client import APIClient
+from broker.cli.context import CLIContext
+from broker.cli.node.build_id import compute_build_id
+from broker.cli.node.file_ownership import check_process_users_match_settings
+from broker.cli.node.reload_plan import (
+    BROKER,
+    ProgramWithStaleSettings,
+    RollingRestart,
+    find_programs_with_stale_settings,
+)
+from broker.cli.node.supervisor import Supervisor
+from broker.cli.node.supervisord_conf import (
+    find_changed_program_groups,
+    is_supervisord_conf_generated,
+    write_supervisord_conf,
+)
+from broker.cli.terminal.prompt import ask_yes_no
+from broker.clock import boottime_ms
+from broker.errors import ConflictError, MeshError
+from broker.units import Millis
+from broker.wire.authority import CAInfoView
+from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
+from broker.wire.watchdog import get_service_names_for_process_groups
+
+RELOAD_TIMEOUT_MS = 120_000
+LOCK_CONFIRMATION = "The broker will restart, and the CA must then be unlocked manually. Continue?"
+
+
+class ReloadResult(msgspec.Struct, frozen=True):
+    """The result of a reload, or of its dry run.
+
+    Attributes:
+        stale: Programs restarted because their settings changed.
+        reconfigured: Services whose supervisord processes were added, removed or replaced.
+        locks_ca: Whether the CA must be unlocked manually afterward.
+    """
+
+    stale: tuple[ProgramWithStaleSettings, ...]
+    reconfigured: tuple[str, ...] = ()
+    locks_ca: bool = False
+    dry_run: bool = False
+
+
+def check_reload_is_possible(ctx: CLIContext, supervisor: Supervisor) -> None:
+    """Raise `ConflictError` if the change needs a restart of the whole node."""
+    if is_supervisord_conf_generated(ctx.paths):
+        if supervisor.fetch_build_id() not in {"", compute_build_id()}:
+            raise ConflictError(
+                "the running version differs from the installed one",
+                hint=f"restart the node with: {ctx.format_command('up')}",
+            )
+        check_process_users_match_settings(supervisor, ctx.settings, ctx.format_command("down"))
+
+
+def plan_reload(ctx: CLIContext, supervisor: Supervisor) -> ReloadResult:
+    """Return what a reload would do, without changing anything."""
+    stale = find_programs_with_stale_settings(supervisor, ctx.paths, ctx.settings)
+    restarts_broker = any(entry.program.group == BROKER for entry in stale)
+    groups = find_changed_program_groups(ctx.paths, ctx.settings).difference(
+        supervisor.list_removed_ca_only_program_groups()
+    )
+    return ReloadResult(
+        stale,
+        get_service_names_for_process_groups(groups),
+        locks_ca=restarts_broker and restart_would_lock_ca(ctx.create_api_client()),
+        dry_run=True,
+    )
+
+
+def confirm_locking_ca(ctx: CLIContext, plan: ReloadResult) -> bool:
+    """Return whether to proceed, asking on a terminal if the reload would lock the CA."""
+    return not (plan.locks_ca and ctx.is_interactive) or ask_yes_no(ctx, LOCK_CONFIRMATION)
+
+
+def apply_reload(ctx: CLIContext, supervisor: Supervisor, plan: ReloadResult) -> ReloadResult:
+    """Start, stop and restart programs according to `plan`.
+
+    Raises:
+        InternalError: A program did not come back in time.
+    """
+    deadline_ms = Millis(boottime_ms() + ctx.get_timeout_ms_or_default(RELOAD_TIMEOUT_MS))
+    write_supervisord_conf(ctx.paths, ctx.settings)
+    is_generated = is_supervisord_conf_generated(ctx.paths)
+    changed_groups = supervisor.apply_config_changes() if is_generated else ()
+    remaining = tuple(entry for entry in plan.stale if entry.program.group not in changed_groups)
+    restarter = RollingRestart(supervisor, ctx.create_api_client(), deadline_ms)
+    for entry in remaining:
+        ctx.screen.print_note(f"restarting {entry.program.name}{format_changed_sections(entry)}")
+        restarter.restart(entry.program)
+    return ReloadResult(
+        remaining, get_service_names_for_process_groups(changed_groups), locks_ca=plan.locks_ca
+    )
+
+
+def restart_would_lock_ca(api: APIClient) -> bool:
+    """Return whether the CA is unlocked now but has no key slot that unlocks it automatically."""
+    try:
+        view = api.get("/v1/ca", CAInfoView)
+    except MeshError:
+        return False  # no CA key on this node, or the broker is not running
+    return view.state == "unlocked" and not any(
+        slot.kind in UNATTENDED_SLOT_KINDS for slot in view.slots
+    )
+
+
+def format_changed_sections(entry: ProgramWithStaleSettings) -> str:
+    return f" ({', '.join(f'[{name}]' for name in entry.sections)})" if entry.sections else ""

@@ -1,0 +1,214 @@
+"""Change certmesh.toml from a command, and apply the change to the running node.
+
+The new text is validated before it replaces the file, and the previous text is put back if the
+node does not start with it. Concurrent commands take turns, so neither loses its edit.
+"""
+
+import contextlib
+import fcntl
+import os
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+
+import msgspec
+
+from broker.cli.context import CLIContext
+from broker.cli.node.reload import (
+    ReloadResult,
+    apply_reload,
+    check_reload_is_possible,
+    confirm_locking_ca,
+    plan_reload,
+)
+from broker.cli.node.reload_plan import (
+    check_listen_addresses_bindable,
+    check_listen_addresses_well_formed,
+)
+from broker.cli.node.settings_backup import back_up_settings
+from broker.cli.node.settings_file import (
+    parse_toml,
+    read_settings_text,
+    remove_toml_key,
+    set_toml_key,
+)
+from broker.cli.node.supervisor import Supervisor
+from broker.errors import ConflictError, MeshError, SettingsError
+from broker.runtime.files import write_atomic_keep_group_read
+from broker.runtime.paths import resolve_node_paths
+from broker.runtime.settings import Settings, apply_environment_overrides, parse_settings
+
+
+class SettingsChange(msgspec.Struct, frozen=True):
+    """The outcome of an edit.
+
+    Attributes:
+        changed: Whether the file's text differs from before.
+        reload: What was restarted, or None if the node is not running.
+    """
+
+    changed: bool
+    reload: ReloadResult | None
+
+
+def change_settings(
+    ctx: CLIContext, values: Mapping[str, object], *, dry_run: bool = False
+) -> SettingsChange:
+    """Set each `section.key` to its value, or remove it if that is None. See `edit_settings`."""
+    for name in values:
+        if (variable := f"CERTMESH_{name.replace('.', '_').upper()}") in os.environ:
+            ctx.screen.warn(f"the environment variable {variable} overrides {name}")
+    return edit_settings(ctx, lambda text: set_toml_values(text, values), dry_run=dry_run)
+
+
+def set_toml_values(text: str, values: Mapping[str, object]) -> str:
+    """Return `text` with each `section.key` set to its value, or removed if the value is None."""
+    for name, value in reversed(list(values.items())):  # each new key goes first in its section
+        section, _, key = name.partition(".")
+        if value is None:
+            text = remove_toml_key(text, section, key)
+        else:
+            text = set_toml_key(text, section, key, value)
+    return text
+
+
+def edit_settings(
+    ctx: CLIContext, edit: Callable[[str], str], *, dry_run: bool = False
+) -> SettingsChange:
+    """Replace the text of certmesh.toml with `edit(text)` and restart the programs that it affects.
+
+    Afterward, `ctx.settings` returns the new settings.
+
+    Raises:
+        NoMeshError: There is no settings file.
+        MeshError: The new settings are invalid or cannot be applied. The file is unchanged.
+    """
+    file = ctx.require_settings_file()
+    with lock_settings_file(file):
+        old_text = read_settings_text(file)
+        new_text = edit(old_text)
+        settings = _parse_new_settings(new_text, file)
+        check_listen_addresses_well_formed(settings)
+        try:
+            old_settings = parse_settings_text(old_text, file)
+        except SettingsError:
+            old_settings = None  # this edit repairs the file
+        if old_settings is not None:
+            _check_node_stays_reachable(ctx, old_settings, settings)
+        supervisor = Supervisor(resolve_node_paths(file, settings))
+        supervisor.resume_if_suspended()
+        is_running = supervisor.list_programs() is not None
+        if is_running:
+            check_listen_addresses_bindable(settings, old_settings)
+        plan = _plan_reload_with(ctx, settings, supervisor) if is_running else None
+        if dry_run:
+            return SettingsChange(new_text != old_text, plan)
+        if plan is not None and not confirm_locking_ca(ctx, plan):
+            raise ConflictError("canceled; nothing was changed")
+        if new_text != old_text:
+            _write_settings(ctx, new_text)
+        if plan is None:
+            return SettingsChange(new_text != old_text, None)
+        try:
+            result = apply_reload(ctx, supervisor, plan)
+        except MeshError as error:
+            if old_settings is None or new_text == old_text:
+                raise
+            raise _restore_settings(ctx, supervisor, old_text, error) from None
+        back_up_settings(file)
+        return SettingsChange(new_text != old_text, result)
+
+
+def print_how_change_applies(ctx: CLIContext, change: SettingsChange) -> None:
+    """Tell the user if the change is not in effect yet, or if it locked the CA."""
+    if change.reload is None:
+        if change.changed:
+            ctx.screen.print_note(
+                f"the node is not running; this takes effect at: {ctx.format_command('up')}"
+            )
+    elif change.reload.locks_ca:
+        state = "would be locked" if change.reload.dry_run else "is now locked"
+        ctx.screen.warn(f"the CA {state}; to issue certificates: {ctx.format_command('ca unlock')}")
+
+
+def parse_settings_text(text: str, file: Path) -> Settings:
+    """Return the settings that the node would load from `text`, or raise `SettingsError`."""
+    raw = apply_environment_overrides(parse_toml(text, str(file)), os.environ)
+    return parse_settings(raw, str(file))
+
+
+@contextlib.contextmanager
+def lock_settings_file(file: Path) -> Iterator[None]:
+    """Keep other commands from editing `file`. Locks its directory, since edits replace it."""
+    descriptor = os.open(file.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _parse_new_settings(text: str, file: Path) -> Settings:
+    try:
+        # Check the file alone too, since an environment variable can hide an invalid value.
+        parse_settings(parse_toml(text, str(file)), str(file))
+        return parse_settings_text(text, file)
+    except SettingsError as error:
+        raise SettingsError(
+            error.detail.removeprefix(f"{file}: "),
+            hint="correct the value and try again; nothing was changed",
+        ) from None
+
+
+def _check_node_stays_reachable(ctx: CLIContext, old: Settings, new: Settings) -> None:
+    """Refuse a change after which commands would no longer find the node's data or sockets."""
+    before, after = (resolve_node_paths(ctx.settings_file, each) for each in (old, new))
+    sockets_move = (before.run, before.api_socket) != (after.run, after.api_socket)
+    is_moving = sockets_move or before.data != after.data
+    if is_moving and Supervisor(before).list_programs() is not None:
+        raise ConflictError(
+            "this setting cannot change while the node is running",
+            hint=f"stop it first: {ctx.format_command('down')}",
+        )
+    if before.membership.exists() and not after.membership.exists():
+        raise ConflictError(
+            f"the node's data is in {before.data}, not in {after.data}",
+            hint=f"copy the contents of {before.data} there first",
+        )
+
+
+def _plan_reload_with(ctx: CLIContext, settings: Settings, supervisor: Supervisor) -> ReloadResult:
+    """Plan the reload as if the file already held `settings`."""
+    ctx.settings = settings
+    try:
+        check_reload_is_possible(ctx, supervisor)
+        return plan_reload(ctx, supervisor)
+    finally:
+        ctx.invalidate_settings()
+
+
+def _write_settings(ctx: CLIContext, text: str) -> None:
+    try:
+        # `up` treats an empty file as damage from a power failure.
+        write_atomic_keep_group_read(ctx.settings_file, (text or "\n").encode())
+    except OSError as error:
+        raise SettingsError(
+            f"cannot write {ctx.settings_file}: {error.strerror}",
+            hint=f"check the free space and permissions of {ctx.home}",
+        ) from None
+    ctx.invalidate_settings()
+
+
+def _restore_settings(
+    ctx: CLIContext, supervisor: Supervisor, old_text: str, error: MeshError
+) -> SettingsError:
+    """Go back to `old_text` after a failed reload, and return the error to report."""
+    ctx.screen.print_note("restoring the previous settings")
+    _write_settings(ctx, old_text)
+    try:
+        supervisor.restart_failed_programs()
+        apply_reload(ctx, supervisor, plan_reload(ctx, supervisor))
+    except MeshError:
+        hint = f"the previous settings are back in the file; run {ctx.format_command('restart')}"
+    else:
+        hint = "the previous settings are back in effect; correct the value and try again"
+    return SettingsError(error.detail, hint=hint)

@@ -1,0 +1,61 @@
+"""The layout of `--help`, and the tables of examples and advanced entries behind it."""
+
+import shlex
+
+import click
+
+from broker.cli.help import ADVANCED, EXAMPLES
+from broker.cli.root_command import COMMANDS, root
+from tests.cli.cli_runner import Certmesh
+
+COMMON_SUBCOMMANDS_MAX = 11
+
+
+def find_command(words: list[str]) -> tuple[click.Command, list[str]]:
+    """Return the command that `words` names, and the words that remain for it."""
+    command: click.Command = root
+    while isinstance(command, click.Group) and words and not words[0].startswith("-"):
+        found = command.get_command(click.Context(command), words[0])
+        assert found is not None, words
+        command, words = found, words[1:]
+    return command, words
+
+
+def test_every_example_is_accepted_by_the_command_that_shows_it() -> None:
+    for path, examples in EXAMPLES.items():
+        for example in examples:
+            assert example.startswith(path), example
+            command, words = find_command(shlex.split(example))
+            context = click.Context(command, help_option_names=["--help"])
+            _, unused, _ = command.make_parser(context).parse_args(words)
+            assert not unused, example
+
+
+def test_advanced_entries_name_existing_options_and_subcommands() -> None:
+    for path, entries in ADVANCED.items():
+        command, _ = find_command(path.split())
+        flags = {
+            flag for param in command.get_params(click.Context(command)) for flag in param.opts
+        }
+        assert set(entries.split()) <= flags | set(getattr(command, "commands", ())), path
+
+
+def test_group_help_is_short_and_cuts_off_no_summary(certmesh: Certmesh) -> None:
+    for name in COMMANDS:
+        subcommands = set(getattr(find_command([name])[0], "commands", ()))
+        assert len(subcommands - set(ADVANCED.get(name, "").split())) <= COMMON_SUBCOMMANDS_MAX
+        if subcommands:
+            assert "..." not in certmesh(name, "--help").out.partition("\n")[2], name
+
+
+def test_advanced_options_follow_the_example_and_the_common_options(certmesh: Certmesh) -> None:
+    shown = certmesh("init", "--help").out
+    marks = (
+        "  certmesh init home",
+        "\nOptions:",
+        "  --profile",
+        "Advanced options:",
+        "  --setting",
+    )
+    positions = [shown.index(mark) for mark in marks]
+    assert positions == sorted(positions)
