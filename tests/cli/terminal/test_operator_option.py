@@ -31,6 +31,8 @@ def test_operator_name_comes_from_the_option_then_environment_then_sudo_user(
     assert certmesh(*LIST).status == 0
     assert get_last_request_operator(console_without_approvals) == ""
     monkeypatch.setattr(os, "geteuid", lambda: 0)
+    # A pretended root cannot switch to the owner of the home.
+    monkeypatch.setattr("broker.cli.node.privileges.get_directory_owner", lambda _home: None)
     monkeypatch.setenv("SUDO_USER", "carol")
     certmesh(*LIST)
     assert get_last_request_operator(console_without_approvals) == "carol"
