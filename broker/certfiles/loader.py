@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from broker.certfiles.contents import PKIFileContents, sort_leaf_first
+from broker.certfiles.kdf_cost import ITERATIONS_MAX, count_kdf_iterations
 from broker.certfiles.pem import PEMOrDERBlock, parse_pem_or_der_blocks, split_off_first_der_object
 from broker.errors import FileRejectedError
 
@@ -63,6 +64,7 @@ class _ContentsBuilder:
         self.password = password
         self.has_encrypted_key = False
         self.is_encrypted = False
+        self.iterations = 0
         self.certificates: list[x509.Certificate] = []
         self.keys: list[bytes] = []
         self.requests: list[bytes] = []
@@ -119,7 +121,17 @@ class _ContentsBuilder:
         self.certificates += pkcs7.load_der_pkcs7_certificates(der)
 
     def _add_der_key(self, der: bytes) -> None:
+        self._limit_key_derivation(der)  # also covers PKCS #12, which is tried afterwards
         self._load_and_add_private_key(lambda password: load_der_private_key(der, password))
+
+    def _limit_key_derivation(self, der: bytes) -> None:
+        self.iterations += count_kdf_iterations(der)
+        if self.iterations > ITERATIONS_MAX:
+            raise FileRejectedError(
+                f"the password protection of {self.name} needs more than {ITERATIONS_MAX:,} "
+                "iterations, which would take too long",
+                hint="export it again with a lower iteration count, such as openssl's -iter 600000",
+            )
 
     def _load_and_add_private_key(self, load: Callable[[bytes | None], PrivateKeyTypes]) -> None:
         try:
