@@ -14,10 +14,14 @@ from broker.units import Millis
 
 
 class StandbyProgress(msgspec.Struct, frozen=True):
-    """A standby's last durable journal sequence number and when it reported it."""
+    """A standby's last durable journal sequence number, when it reported it and when it last grew.
+
+    Having every row counts as growing.
+    """
 
     sequence: int
     heard_ms: Millis
+    advanced_ms: Millis
 
 
 class StandbyProgressTracker:
@@ -35,9 +39,24 @@ class StandbyProgressTracker:
         self._published = published
         self._by_host: dict[str, StandbyProgress] = {}
 
-    def record_progress(self, host: str, sequence: int, now_ms: Millis) -> None:
+    def record_progress(
+        self, host: str, sequence: int, now_ms: Millis, *, caught_up: bool = False
+    ) -> None:
         """Record the last sequence number that is durable on `host`."""
-        self._by_host[host] = StandbyProgress(sequence, now_ms)
+        before = self._by_host.get(host)
+        advanced_ms = now_ms
+        if before is not None and before.sequence == sequence and not caught_up:
+            advanced_ms = before.advanced_ms
+        self._by_host[host] = StandbyProgress(sequence, now_ms, advanced_ms)
+
+    def is_stalled(self, host: str, local_sequence: int, now_ms: Millis) -> bool:
+        """Return whether `host` lacks rows and has stored none for a grace period."""
+        follower = self._by_host.get(host)
+        return (
+            follower is not None
+            and follower.sequence < local_sequence
+            and now_ms - follower.advanced_ms > self._grace_ms
+        )
 
     def publishable_sequence(
         self, local_sequence: int, now_ms: Millis, standbys: Collection[str], *, expected: bool

@@ -51,6 +51,7 @@ def list_standbys_ready_for_handover(failover: FailoverState, now_ms: Millis) ->
         for host, claim in failover.role_reports.items()
         if claim.promotable
         and (failover.ledger.is_shared or followers.get_durable_sequence(host))
+        and not followers.is_stalled(host, failover.ledger.head.sequence, now_ms)
         and election.contacts.has_contact_since(host, since_ms)
         and not explain_unreachable_standby(failover, host, now_ms)
     )

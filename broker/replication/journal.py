@@ -176,6 +176,8 @@ def append_replicated_journal_page(
     leader = replication.node.get_remote_primary_endpoint()
     if replication.node.role != "standby" or leader is None or request.source != leader.host:
         raise NotPrimaryError(f"{request.source} is not the primary that this node follows")
+    if replication.rejecting_since_ms is None:
+        replication.rejecting_since_ms = caller.now_ms  # cleared below, unless something raises
     page = decompress_journal_page(request.page)
     rows = build_rows_from_replicated_entries(page.after, page.lines)
     _verify_signed_head_matches_page(replication, page, rows)
@@ -192,7 +194,7 @@ def append_replicated_journal_page(
         batch.store_replicated_journal_entries(new_rows)
         batch.publish(RosterChanged(replication.ledger.head.term, replication.ledger.head.sequence))
         batch.publish(BundleChanged(replication.ledger.get_last_bundle_change_sequence()))
-    replication.behind = page.behind
+    replication.behind, replication.rejecting_since_ms = page.behind, None
     if not page.behind:
         mark_entries_merged_by_new_primary(replication, batch)
     sync_role_with_roster(replication.failover, batch, caller.now_ms)

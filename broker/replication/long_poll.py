@@ -39,7 +39,10 @@ def record_follower_position(
         )
     newest = locator[0] if locator else common
     if newest == common and replication.node.followers is not None:
-        replication.node.followers.record_progress(host, common.sequence, now_ms)
+        caught_up = common.sequence == replication.ledger.head.sequence
+        replication.node.followers.record_progress(
+            host, common.sequence, now_ms, caught_up=caught_up
+        )
     return common
 
 

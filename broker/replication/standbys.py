@@ -15,7 +15,7 @@ from broker.failover.reachability import (
 )
 from broker.ledger.rows import MemberRow
 from broker.node.peer_auth import authorize_member, build_local_endpoint, get_mesh_domain
-from broker.node.standby_levels import require_can_read_journal
+from broker.node.standby_levels import can_read_journal, require_can_read_journal
 from broker.replication.state import ReplicationState
 from broker.units import Millis, UnixSeconds
 from broker.wire.base import Ack, Body
@@ -237,7 +237,7 @@ def _build_key_holder_list_entry(
     assert election is not None
     is_leader = election.leader is not None and election.leader.host == host
     if host == replication.node.host:
-        return _build_local_node_standby_entry(replication, member, rank)
+        return _build_local_node_standby_entry(replication, member, rank, caller.now_ms)
     report, heard_ms = (
         replication.failover.role_reports.get(host),
         election.contacts.get_last_contact_time_ms(host),
@@ -245,6 +245,15 @@ def _build_key_holder_list_entry(
     line_state, reason = _get_standby_readiness(replication, host, caller.now_ms)
     if roster_role == "member":
         line_state, reason = "nominated", "has not fetched the CA key yet"
+    hint = (
+        _make_unreachable_standby_hint(replication, host, reason)
+        if line_state == UNREACHABLE
+        else ""
+    )
+    if line_state in {"ready", "lagging"} and (
+        stall := _explain_stall(replication, member, caller.now_ms)
+    ):
+        line_state, (reason, hint) = "lagging", stall
     lag = _get_replication_lag_in_entries(replication, host, report)
     return StandbyListEntry(
         host=host,
@@ -258,17 +267,31 @@ def _build_key_holder_list_entry(
         rank=rank,
         last_heard_at=_convert_boot_ms_to_unix_time(caller, heard_ms),
         reason=reason,
-        hint=_make_unreachable_standby_hint(replication, host, reason)
-        if line_state == UNREACHABLE
-        else "",
+        hint=hint,
         missed_by=list_nodes_unable_to_reach_host(replication.failover, host, caller.now_ms)
         if line_state == "ready"
         else (),
     )
 
 
+def _explain_stall(
+    replication: ReplicationState, member: MemberRow, now_ms: Millis
+) -> tuple[str, str] | None:
+    """Return the reason and a hint if a standby has stopped advancing, however small its lag."""
+    node, host = replication.node, member.host
+    if not can_read_journal(node, member):
+        reason = "lagging: its certmesh release is too old to replicate this mesh"
+        return reason, f"upgrade certmesh on {host} and restart it"
+    head = replication.ledger.head.sequence
+    if node.followers is not None and node.followers.is_stalled(host, head, now_ms):
+        row = node.followers.get_durable_sequence(host)
+        reason = f"lagging: replication has stopped at row {row} of {head}"
+        return reason, f"to see why, on {host}: certmesh status"
+    return None
+
+
 def _build_local_node_standby_entry(
-    replication: ReplicationState, member: MemberRow, rank: int
+    replication: ReplicationState, member: MemberRow, rank: int, now_ms: Millis
 ) -> StandbyListEntry:
     node = replication.node
     election = node.election
@@ -278,6 +301,11 @@ def _build_local_node_standby_entry(
         if node.role == "standby"
         else ""
     )
+    since_ms, grace_ms = replication.rejecting_since_ms, replication.settings.failover.grace.ms
+    if node.role == "standby" and since_ms is not None and now_ms - since_ms > grace_ms:
+        reason = (
+            reason or f"lagging: cannot store the rows after {replication.ledger.head.sequence}"
+        )
     unreachable = (
         explain_why_primary_cannot_reach_us(replication.failover)
         if node.role == "standby" and not reason

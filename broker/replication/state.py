@@ -30,6 +30,7 @@ class ReplicationState(Subsystem):
         resubmit_at_ms: When to submit those orphans again.
         transfer: The ephemeral key for a CA key transfer in progress.
         behind: How many rows this node lags the primary, according to the last page.
+        rejecting_since_ms: Since when every page from the primary has failed to install.
     """
 
     core: CoreState
@@ -41,3 +42,4 @@ class ReplicationState(Subsystem):
     resubmit_at_ms: int = 0
     transfer: EphemeralTransferKeyPair | None = None
     behind: int | None = None
+    rejecting_since_ms: int | None = None

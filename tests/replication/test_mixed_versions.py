@@ -4,13 +4,26 @@ from typing import get_args
 
 import pytest
 
-from broker.errors import ConflictError
+from broker.cli.commands.recovery.drill import compute_drill_exit_status
+from broker.cli.commands.recovery.failover_forecast import FailoverForecast
+from broker.clock import boottime_ms, wall_clock_s
+from broker.errors import ConflictError, UnknownKindError
+from broker.failover.handover import list_standbys_ready_for_handover
 from broker.node.standby_levels import list_standbys_below_level
+from broker.runtime.exit_codes import Exit
+from broker.runtime.settings import FailoverSettings
 from broker.wire import fact_levels
 from broker.wire.base import Ack
+from broker.wire.console_api import DrillReport
 from broker.wire.fact_levels import BASE_LEVEL, CURRENT_LEVEL, GUESTS_LEVEL
 from broker.wire.facts import AnyFact, GuestRevoked
-from broker.wire.failover import NominateStandby, RemoveStandby
+from broker.wire.failover import (
+    ListStandbys,
+    NominateStandby,
+    RemoveStandby,
+    StandbyListEntry,
+    StandbyListView,
+)
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from tests.mesh.in_process_broker import make_csr
@@ -105,3 +118,41 @@ def test_standby_that_is_already_stuck_does_not_block_features_in_use(mesh: InPr
     run_release(mesh, "birch", BASE_LEVEL)
     make_guest(mesh, "radio")
     assert mesh["atlas"].broker.ledger.count_guests() == 2
+
+
+def get_standby_line(mesh: InProcessMesh, asked: str) -> StandbyListEntry:
+    view = mesh[asked].ask(Service.CONSOLE, ListStandbys(), StandbyListView)
+    return next(line for line in view.lines if line.host == "birch")
+
+
+def test_standby_that_cannot_read_the_journal_is_not_ready(mesh: InProcessMesh) -> None:
+    make_guest(mesh)
+    run_release(mesh, "birch", BASE_LEVEL)
+    line = get_standby_line(mesh, "atlas")
+    assert (line.state, line.hint) == ("lagging", "upgrade certmesh on birch and restart it")
+
+
+def test_standby_that_stops_advancing_is_not_ready_and_fails_the_drill(
+    mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reject(_rows: object) -> None:
+        raise UnknownKindError("written by a newer release")
+
+    mesh.run(8_000)
+    monkeypatch.setattr(mesh["birch"].broker.ledger, "append_replicated_rows", reject)
+    make_guest(mesh)
+    mesh.run(2_000)
+    assert get_standby_line(mesh, "atlas").state == "ready", "a short delay is normal"
+    mesh.run(6_000)
+    report = DrillReport((), "atlas", "atlas", ("birch",), 2)
+    for asked in ("atlas", "birch"):
+        assert get_standby_line(mesh, asked).state == "lagging"
+        view = mesh[asked].ask(Service.CONSOLE, ListStandbys(), StandbyListView)
+        forecast = FailoverForecast(view, report, FailoverSettings(), wall_clock_s())
+        assert compute_drill_exit_status(list(forecast.iter_drill_results())) == Exit.FAILED
+    assert not list_standbys_ready_for_handover(
+        mesh["atlas"].broker.subsystems.failover, boottime_ms()
+    )
+    monkeypatch.undo()
+    mesh.run(1_000)
+    assert {get_standby_line(mesh, asked).state for asked in ("atlas", "birch")} == {"ready"}
