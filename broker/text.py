@@ -9,6 +9,7 @@ import codecs
 import re
 import unicodedata
 from collections.abc import Iterator
+from itertools import islice
 from typing import IO
 
 INVISIBLE_CHARS = dict.fromkeys(
@@ -41,6 +42,7 @@ _BOMS = (
 
 LINE_BYTES_MAX = 4 * 1024 * 1024
 """Maximum bytes read per line, so that binary input cannot exhaust memory."""
+BLANK_LINES_MAX = 100
 
 
 class EncodingError(ValueError):
@@ -78,17 +80,20 @@ def iter_numbered_decoded_lines(file: IO[bytes]) -> Iterator[tuple[int, str]]:
     """Lazily yield the number and decoded text of each line, without its line ending.
 
     Raises:
-        EncodingError: A line is not valid Unicode.
+        EncodingError: A line is not valid Unicode, or is too long to be text.
     """
     for number, raw in enumerate(iter(lambda: file.readline(LINE_BYTES_MAX), b""), start=1):
+        if len(raw) == LINE_BYTES_MAX:
+            raise EncodingError(f"line {number} is longer than {LINE_BYTES_MAX >> 20} MiB")
         # In UTF-16, the second byte of the newline has not been read yet.
         extra_byte = file.read(1) if b"\0" in raw and len(raw) % 2 else b""
         yield number, decode_text(raw + extra_byte).rstrip("\r\n")
 
 
 def read_first_nonblank_line(file: IO[bytes]) -> str:
-    """Return the next non-blank line of `file`, or "" if there is none."""
-    return next((line for _, line in iter_numbered_decoded_lines(file) if normalize_text(line)), "")
+    """Return the next non-blank line of `file`, or "" if there is none near its start."""
+    lines = islice(iter_numbered_decoded_lines(file), BLANK_LINES_MAX)
+    return next((line for _, line in lines if normalize_text(line)), "")
 
 
 def normalize_text(text: str) -> str:

@@ -177,7 +177,7 @@ def read_signed_trailer(path: Path) -> tuple[backup_format.SignedHeader, int]:
             magic = file.read(len(backup_format.MAGIC))
             size = file.seek(0, os.SEEK_END)
             file.seek(max(0, size - backup_format.TRAILER_BYTES_MAX))
-            tail = file.read()
+            tail = file.read(backup_format.TRAILER_BYTES_MAX)
     except OSError as error:
         raise StorageError(f"cannot read {path}: {error.strerror}") from None
     if magic != backup_format.MAGIC:

@@ -9,6 +9,7 @@ symlink could point to any file on the host.
 import os
 import pwd
 import shutil
+import stat
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -73,6 +74,8 @@ def copy_if_unreadable_by_node_user(path: Path) -> Iterator[Path]:
         copy = Path(temp_dir, path.name)
         try:
             with open_file_as_invoking_user(path) as source, copy.open("xb") as target:
+                if not stat.S_ISREG(os.fstat(source.fileno()).st_mode):
+                    raise StorageError(f"cannot read {path}: it is not a regular file")
                 shutil.copyfileobj(source, target)
         except OSError as error:
             raise StorageError(f"cannot read {path}: {error.strerror}") from None

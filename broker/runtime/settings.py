@@ -5,6 +5,7 @@ here. Durations require a unit. An unknown key is an error that gives the key's 
 process exits with status 78.
 """
 
+import errno
 import functools
 import os
 import tomllib
@@ -399,7 +400,9 @@ def load_settings(path: Path, environ: Mapping[str, str] | None = None) -> Setti
     except OSError as error:
         raise SettingsError(
             f"cannot read {path}: {error.strerror}",
-            hint="run `certmesh init` or `certmesh join` first, or pass the correct --home",
+            hint="replace the file, or pass the correct --home"
+            if error.errno == errno.EFBIG
+            else "run `certmesh init` or `certmesh join` first, or pass the correct --home",
         ) from None
     except tomllib.TOMLDecodeError as error:
         raise SettingsError(f"{path}: {error}", hint="fix the syntax error in the file") from None

@@ -1,6 +1,7 @@
 """Parse hand-edited TOML, reporting every problem as a `TOMLDecodeError` with its location."""
 
 import contextlib
+import errno
 import re
 import tomllib
 from pathlib import Path
@@ -12,6 +13,19 @@ TYPOGRAPHIC_QUOTE = re.compile("[=\\[,][ \t]*([\u201c\u201d\u201e\u2018\u2019\u2
 """Typographic quotes at the start of a value. They are valid in strings, so are not replaced."""
 
 
+SETTINGS_BYTES_MAX = 1 << 20
+
+
+def read_settings_bytes(path: Path) -> bytes:
+    """Read a settings file, or raise `OSError` if it is unreadable or absurdly large."""
+    with path.open("rb") as file:
+        content = file.read(SETTINGS_BYTES_MAX + 1)
+    if len(content) > SETTINGS_BYTES_MAX:
+        reason = f"a settings file may have at most {SETTINGS_BYTES_MAX >> 20} MiB"
+        raise OSError(errno.EFBIG, reason, str(path))
+    return content
+
+
 def read_toml_text(path: Path) -> str:
     """Read a settings file in any Unicode encoding.
 
@@ -20,7 +34,7 @@ def read_toml_text(path: Path) -> str:
         tomllib.TOMLDecodeError: The file uses a legacy encoding. The message gives the line.
     """
     try:
-        return decode_text(path.read_bytes())
+        return decode_text(read_settings_bytes(path))
     except EncodingError as error:
         raise tomllib.TOMLDecodeError(str(error)) from None
 

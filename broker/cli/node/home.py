@@ -96,8 +96,8 @@ def prepare_node_home_directory(
     check_not_enrolled(home)
     check_home_has_no_unrelated_files(home)
     file = home / SETTINGS_FILE
+    original_text = text = (read_settings_text(file) if file.exists() else "") or HEADER
     original_content = file.read_bytes() if file.exists() else None
-    original_text = text = read_settings_text(file) if original_content else HEADER
     if (
         renames
         and parse_toml(text, str(file)).get("node", {}).get("name") != requested[NODE_NAME_KEY]

@@ -8,6 +8,7 @@ import contextlib
 from pathlib import Path
 
 from broker.runtime.files import write_atomic_keep_group_read
+from broker.runtime.toml_parsing import read_settings_bytes
 
 
 def get_settings_backup_path(file: Path) -> Path:
@@ -18,7 +19,7 @@ def get_settings_backup_path(file: Path) -> Path:
 def back_up_settings(file: Path) -> None:
     """Back up the settings that the node is starting with. Failure does not block the start."""
     with contextlib.suppress(OSError):
-        content, copy = file.read_bytes(), get_settings_backup_path(file)
+        content, copy = read_settings_bytes(file), get_settings_backup_path(file)
         if content and not (copy.exists() and copy.read_bytes() == content):
             write_atomic_keep_group_read(copy, content)
 

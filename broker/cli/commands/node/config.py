@@ -19,7 +19,7 @@ from broker.cli.node.settings_file import (
     render_settings_template,
 )
 from broker.cli.options import CommandGroup, pass_session
-from broker.errors import ConflictError
+from broker.errors import ConflictError, SettingsError
 from broker.runtime.duration import Duration, format_duration_exact
 from broker.runtime.files import ensure_private_directory, write_atomic
 from broker.runtime.paths import resolve_node_paths
@@ -29,6 +29,7 @@ from broker.runtime.settings import (
     apply_environment_overrides,
     parse_settings,
 )
+from broker.wire.hostname import consists_of_dns_labels
 
 setting_override_option = click.option(
     "--setting",
@@ -134,9 +135,14 @@ def validate(ctx: CLIContext, *, trial: tuple[str, ...]) -> None:
 
     If it is invalid, names the offending key and exits with status 78.
     """
-    resolve_node_paths(
-        ctx.settings_file, _load_effective_settings(ctx, parse_setting_options(trial))
-    )
+    settings = _load_effective_settings(ctx, parse_setting_options(trial))
+    resolve_node_paths(ctx.settings_file, settings)
+    # Not checked on loading, because a node that has joined starts whatever this says.
+    if settings.node.name and not consists_of_dns_labels(settings.node.name.lower()):
+        raise SettingsError(
+            f"{ctx.settings_file}: node.name {settings.node.name[:64]!r} is not a valid host name",
+            hint="use letters, digits and hyphens, such as nas",
+        )
     if ctx.json:
         ctx.screen.print_json("config-validate", {"file": str(ctx.settings_file), "ok": True})
     else:
@@ -164,7 +170,11 @@ def init_(ctx: CLIContext, *, dry_run: bool) -> None:
     before running `certmesh init` or `certmesh join`.
     """
     file, text = ctx.settings_file, render_settings_template()
-    is_unchanged = file.exists() and file.read_bytes() == text.encode()
+    is_unchanged = (
+        file.exists()
+        and file.stat().st_size == len(text.encode())
+        and file.read_bytes() == text.encode()
+    )
     if file.exists() and not is_unchanged and not dry_run:
         raise ConflictError(
             f"{file} already exists and differs from the template",

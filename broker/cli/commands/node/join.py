@@ -55,6 +55,7 @@ from broker.wire.mesh_api import InviteTicket
 from broker.wire.node import Membership
 
 ENROLL_MODULE = "workers.enroll"
+PASTED_LINES_MAX = 500
 PIN_DIGITS = 64
 FINAL_MESSAGE_KINDS = frozenset({"joined", "waiting", "fault", "checked"})
 
@@ -246,10 +247,15 @@ def _read_invite(invite_args: tuple[str, ...]) -> InviteTicket:
         return decode_invite(" ".join(invite_args))
     text = ""
     try:
-        for _, line in iter_numbered_decoded_lines(sys.stdin.buffer):
+        for number, line in iter_numbered_decoded_lines(sys.stdin.buffer):
             text += f"{line}\n"
             with contextlib.suppress(InviteMalformedError):
                 return decode_invite(text)
+            if len(text) > PASTED_LENGTH_MAX or number >= PASTED_LINES_MAX:
+                raise click.UsageError(
+                    f"found no invite in the first {number} lines of standard input; pass only the "
+                    "cm1:... line that `certmesh invite create` printed"
+                )
     except EncodingError as error:
         raise click.UsageError(f"standard input: {error}") from None
     if not text.strip():
