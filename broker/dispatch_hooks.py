@@ -18,6 +18,7 @@ from broker.replication.long_poll import send_new_entries_to_long_polls
 from broker.status.logic.counts import iter_counters_for_journal_record, iter_counters_for_request
 from broker.subsystems import Subsystems
 from broker.wire.base import Request
+from broker.wire.facts import MemberRevoked
 from broker.wire.messages import AnyReply
 
 
@@ -49,6 +50,8 @@ def build_dispatcher(
         for fact in batch.facts:
             for metric, labels in iter_counters_for_journal_record(fact):
                 meter.count(metric, *labels)
+            if isinstance(fact, MemberRevoked):
+                subsystems.audit.witnesses.forget_head_reported_by_member(fact.member_id)
         send_new_entries_to_long_polls(subsystems.replication, wall_clock_s())
 
     return Dispatcher(

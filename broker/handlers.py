@@ -29,6 +29,7 @@ from broker.enrollment import approvals, invites, join, tokens
 from broker.failover import probes, promotion
 from broker.guests import handlers as guest_requests
 from broker.guests import service_certs
+from broker.inventory import handlers as inventory_requests
 from broker.notifications import outbox
 from broker.processes import leases, registry, remote
 from broker.renewal import expired
@@ -66,6 +67,7 @@ HANDLERS = collect_declared_handlers(
     expired,
     renewal_requests,
     guest_requests,
+    inventory_requests,
     service_certs,
     bundle,
     heartbeat,

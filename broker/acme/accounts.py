@@ -4,6 +4,7 @@ from functools import partial
 
 from broker.acme.eab import verify_account_binding
 from broker.acme.state import ACMEState, forget_unapproved_account
+from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -90,7 +91,7 @@ def deactivate_account(
     acme.node.require_active_primary_role()
     row = authenticate_account(acme, request.signer)
     if acme.unapproved_accounts.pop(row.account_id, None) is None:
-        batch.append(AccountDeactivated(row.account_id), ACTOR)
+        record_revocation(acme.ledger, batch, AccountDeactivated(row.account_id), ACTOR)
     return wire.ACMEAccount(row.account_id, row.key, row.jwk, "deactivated")
 
 
@@ -120,13 +121,18 @@ def authenticate_account(acme: ACMEState, signer: wire.ACMERequestSigner) -> ACM
     Raises:
         NotAMemberError: The account ID is unknown, so the client must register again.
         ForbiddenError: The account's key has changed.
-        RevokedError: The account is deactivated.
+        RevokedError: The account is deactivated, or its guest is revoked (RFC 8555 7.1.6).
     """
     row = _get_account_or_raise(acme, signer.account_id)
     if row.key != signer.key:
         raise ForbiddenError("the request was signed with a key that this account no longer uses")
     if row.ended:
         raise RevokedError("this account was deactivated", hint="register again with a new key")
+    if row.guest_id and find_active_guest_for_account(acme, row) is None:
+        raise RevokedError(
+            "this account was revoked together with its guest",
+            hint="register with a new account key, or with the EAB key of a new invitation",
+        )
     return row
 
 

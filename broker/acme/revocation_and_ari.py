@@ -4,24 +4,25 @@ from cryptography import x509
 
 from broker.acme.accounts import ACTOR, authenticate_account, find_active_guest_for_account
 from broker.acme.state import ACMEState
+from broker.authority.revocation import plan_revocation, record_revocation
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ForbiddenError, NotFoundError, RevokedError
-from broker.guests.grants import revoke_single_guest_certificate
 from broker.ledger.rows import GuestCertificateRow
 from broker.pki.chain import get_subject_key_identifier
 from broker.units import UnixSeconds
 from broker.wire.acme import GetRenewalWindow, RenewalWindow, RevokeACMECertificate
 from broker.wire.base import Ack
+from broker.wire.facts_revocation import KEY_COMPROMISE_REASON
 from broker.wire.ids import Service
 
 RENEWAL_WINDOW = (0.60, 0.67)
 """Suggested renewal window as fractions of the lifetime, earlier than clients' own defaults."""
 OVERDUE_OFFSET_S = 3_600
 REVOCATION_REASONS = {
-    1: "key compromise",
+    1: KEY_COMPROMISE_REASON,
     3: "affiliation changed",
     4: "superseded",
     5: "out of service",
@@ -52,7 +53,9 @@ def revoke_acme_certificate(
     if row.state == "revoked":
         raise RevokedError("this certificate is already revoked")
     reason = REVOCATION_REASONS.get(request.reason, "requested by its owner")
-    revoke_single_guest_certificate(acme.guests, batch, row.serial, reason, ACTOR)
+    entry = acme.ledger.find_certificate(row.serial)
+    assert entry is not None
+    record_revocation(acme.ledger, batch, plan_revocation(acme.ledger, entry, reason), ACTOR)
     return Ack()
 
 

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
 from broker.errors import MeshError, StorageError
+from broker.ledger.inventory import Revocation
 from broker.ledger.rows import RolloverRow
 from broker.node.clock import is_clock_too_skewed_to_issue
 from broker.pki.authority import compute_sha256_fingerprint
@@ -140,7 +141,7 @@ def store_revoked_serials_not_in_journal(
     recorded, and this node's certificates from before a restore.
     """
     before = authority.node.mesh_view.still_revoked
-    known = {s for s, _ in _list_unexpired_revocations(authority, UnixSeconds(0))}
+    known = {entry.serial for entry in authority.ledger.list_revocations(0)}
     certificates = {s: authority.ledger.certificate(s) for s in serials if s not in known}
     own_host = authority.node.host
     unknown = (
@@ -207,42 +208,34 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
     # Nodes reject a bundle that contains an expired CA certificate. The issuing certificate expires
     # before the root.
     other_chain = tuple(der for der in other_chain if find_earliest_not_after(der) > now)
+    # A grossly wrong clock can make every certificate look expired, so include expired ones too.
+    revoked = authority.ledger.list_revocations(
+        0 if is_clock_too_skewed_to_issue(node, now) else now
+    )
     return TrustBundleContents(
         mesh_id=mesh.mesh_id,
         pin=mesh.pin,
         head=JournalHeadPosition(head.term, head.sequence, head.hash, node.host, now),
         bundle_sequence=node.get_last_bundle_change_sequence(),
         key_holders=node.get_roster_summary().key_holders,
-        revoked_serials=_list_bundle_revoked_serials(authority, now),
+        revoked_serials=_list_bundle_revoked_serials(authority, revoked),
         revoked_members=tuple(authority.ledger.revoked_members())[-BUNDLE_REVOKED_MAX:],
         roots=other_chain[:1],
         issuers=other_chain[1:],
-        outgrown_serials=tuple(s for s, _ in authority.ledger.list_serials_revoked_by_rename(now))[
+        outgrown_serials=tuple(entry.serial for entry in revoked if entry.kind == "outgrown")[
             -BUNDLE_REVOKED_MAX:
         ],
     )
 
 
-def _list_bundle_revoked_serials(authority: AuthorityState, now: UnixSeconds) -> tuple[Hex, ...]:
+def _list_bundle_revoked_serials(
+    authority: AuthorityState, revoked: Iterable[Revocation]
+) -> tuple[Hex, ...]:
     """Return the newest revoked serials, including those known only from other nodes' bundles."""
     inherited = authority.node.mesh_view.still_revoked[-BUNDLE_REVOKED_MAX:]
-    # A grossly wrong clock can make every certificate look expired, so include expired ones too.
-    valid_at = UnixSeconds(0) if is_clock_too_skewed_to_issue(authority.node, now) else now
     listed = set(inherited)
-    known = tuple(s for s, _ in _list_unexpired_revocations(authority, valid_at) if s not in listed)
+    known = [e.serial for e in revoked if e.kind != "outgrown" and e.serial not in listed]
     return (*inherited, *known)[-BUNDLE_REVOKED_MAX:]
-
-
-def _list_unexpired_revocations(
-    authority: AuthorityState, now: UnixSeconds
-) -> list[tuple[str, int]]:
-    """Return (serial, revocation time) for each revoked certificate that has not expired.
-
-    Guest certificates (issued to devices that run no node) come first, so that they are dropped
-    first if the trust bundle is full: no mesh endpoint accepts them anyway.
-    """
-    ledger = authority.ledger
-    return [*ledger.list_revoked_guest_serials(now), *ledger.revoked_serials(now)]
 
 
 def get_chain_of_other_rollover_ca(row: RolloverRow, pin: Hex) -> tuple[bytes, ...]:

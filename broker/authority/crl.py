@@ -373,12 +373,7 @@ def _list_crl_entries(authority: AuthorityState, now: UnixSeconds) -> list[tuple
     later primaries inherit them. Their revocation time is unknown, so the time of the restore (or
     `now`) is used as an upper bound.
     """
-    ledger = authority.ledger
-    known = [
-        *ledger.revoked_serials(now),
-        *ledger.list_serials_revoked_by_rename(now),
-        *ledger.list_revoked_guest_serials(now),
-    ]
+    known = [(entry.serial, entry.at) for entry in authority.ledger.list_revocations(now)]
     if not authority.node.mesh_view.still_revoked:
         return known
     revoked_at = authority.node.restored_at() or now

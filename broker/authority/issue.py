@@ -17,6 +17,7 @@ from broker.authority.cross_certificate_status import (
     MIN_CAPPED_LIFETIME_S,
     find_last_expiring_external_chain,
 )
+from broker.authority.revocation import reject_compromised_key
 from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -270,6 +271,7 @@ def sign_member_certificate(
     )
     check_clock_accurate_enough_to_sign(authority, caller)
     check_csr_names_allowed_for_subject(mesh, request, subject)
+    reject_compromised_key(authority.ledger, request.key_hash)
     policy = mesh.policy
     policy_expiry = compute_leaf_not_after(policy, caller.now, issuer.not_after)
     not_after = cap_not_after_at_cross_cert_expiry(authority, policy_expiry, caller.now)

@@ -9,6 +9,7 @@ from broker.authority.machine_key import find_standbys_with_unverified_key
 from broker.authority.state import AuthorityState
 from broker.authority.trust import get_locally_trusted_root_fingerprints
 from broker.clock import boottime_ms
+from broker.ledger.inventory import GUEST_KINDS, CertificateFilter
 from broker.ledger.rollover import MemberIssuerRow
 from broker.ledger.rows import MemberRow, RolloverRow
 from broker.node.presence import compute_heartbeat_interval_ms
@@ -128,7 +129,9 @@ def format_guests_on_old_ca(authority: AuthorityState, row: RolloverRow, now: Un
     Most guests can only be renewed manually, and members must trust the old CA until they are.
     """
     key_id = get_subject_key_identifier(row.retiring_issuing)
-    names = authority.ledger.list_guest_labels_by_issuer_key(key_id, now, GUESTS_LISTED_MAX + 1)
+    old = CertificateFilter(kinds=GUEST_KINDS, state="active", valid_at=now, issuer_key_id=key_id)
+    certificates = authority.ledger.list_certificates(old, GUESTS_LISTED_MAX + 1)
+    names = tuple(dict.fromkeys(certificate.holder for certificate in certificates))
     more = " and more" if len(names) > GUESTS_LISTED_MAX else ""
     return ", ".join(names[:GUESTS_LISTED_MAX]) + more
 

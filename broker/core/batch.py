@@ -44,7 +44,7 @@ class Batch:
         self._on_row_committed = on_row_committed
         self._may_append = may_append
         self._ledger = ledger
-        self._now = now
+        self.now = now
         self._open = False
         self.writes = 0
         self.facts: list[AnyFact] = []
@@ -77,7 +77,7 @@ class Batch:
             self._require_replicable(fact)
         self._begin_transaction_if_needed()
         try:
-            row = self._ledger.append(fact, actor=actor, now=self._now)
+            row = self._ledger.append(fact, actor=actor, now=self.now)
         except ValueError as error:
             # An inconsistent fact is a bug, but a peer that triggers it must not crash the broker.
             raise StorageError(f"the ledger rejected a row: {error}") from error
@@ -89,7 +89,7 @@ class Batch:
     def store_reply(self, request_id: bytes, reply: bytes) -> None:
         """Store a reply in this transaction, so that a retried request gets the same reply."""
         self._begin_transaction_if_needed()
-        self._ledger.store_reply(request_id, reply, self._now)
+        self._ledger.store_reply(request_id, reply, self.now)
 
     def set_local(self, key: str, value: bytes) -> None:
         """Store a durable node-local value that is not part of the journal."""
@@ -113,7 +113,7 @@ class Batch:
         brain.
         """
         self._begin_transaction_if_needed()
-        return self._ledger.truncate_and_set_aside_rows(mark, self._now)
+        return self._ledger.truncate_and_set_aside_rows(mark, self.now)
 
     def mark_unreplicated_entries_merged(self, hashes: Sequence[bytes]) -> None:
         """Mark unreplicated entries, by hash, as included in the primary's split-brain merge."""

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.enrollment.state import EnrollmentState
 from broker.errors import AlreadyEnrolledError, ApprovalDeniedError, NameNotAllowedError
@@ -19,7 +20,6 @@ from broker.pki.profile import parse_ip_san
 from broker.policy.names import MDNS_DOMAIN, make_tls_server_name
 from broker.text import replace_unprintable
 from broker.units import UnixSeconds
-from broker.wire.events import BundleChanged
 from broker.wire.facts import MemberRevoked
 
 REASON_LENGTH_MAX = 200
@@ -235,26 +235,8 @@ def revoke_member_replaced_by_join(
         return
     replaced = conflict.active
     reason = "the host joined again with another key"
-    journal_and_announce_revocation(
-        enrollment,
-        batch,
-        MemberRevoked(replaced.member_id, replaced.host, reason, "rejoined"),
-        actor,
-    )
-
-
-def journal_and_announce_revocation(
-    enrollment: EnrollmentState, batch: Batch, fact: MemberRevoked, actor: str
-) -> None:
-    """Journal a member's revocation and announce the new trust bundle.
-
-    The member also stops counting as a witness of the audit log.
-    """
-    batch.append(fact, actor)
-    batch.publish(BundleChanged(enrollment.ledger.get_last_bundle_change_sequence()))
-    batch.after_commit.append(
-        lambda: enrollment.audit.witnesses.forget_head_reported_by_member(fact.member_id)
-    )
+    fact = MemberRevoked(replaced.member_id, replaced.host, reason, "rejoined")
+    record_revocation(enrollment.ledger, batch, fact, actor)
 
 
 def _format_because_clause(reason: str) -> str:

@@ -7,11 +7,10 @@ by a tenth of its lifetime.
 
 import msgspec
 
-from broker.ledger.guest_queries import GuestCertificateValidity
+from broker.ledger.inventory import InventoryRow
 from broker.ledger.ledger import Ledger
 from broker.policy.renewal_schedule import compute_guest_renewal_overdue_time
 from broker.units import UnixSeconds
-from broker.wire.guests import MANUAL_ISSUE_METHODS
 
 SCAN_LIMIT = 256
 """Only this many certificates are checked, earliest expiry first."""
@@ -34,22 +33,22 @@ def find_guests_overdue_for_renewal(ledger: Ledger, now: UnixSeconds) -> tuple[O
     overdue: dict[str, OverdueGuest] = {}
     for row in ledger.list_guest_certs_by_expiry(now, SCAN_LIMIT):
         late_at = compute_guest_renewal_overdue_time(
-            row.not_before, row.not_after, by_hand=row.way in MANUAL_ISSUE_METHODS
+            row.not_before, row.not_after, by_hand=row.method == "manual"
         )
-        if now >= late_at and row.guest_id not in overdue:
+        if now >= late_at and row.holder_id not in overdue:
             step = 1 + sum(
                 row.not_after - now <= threshold_s for threshold_s in REMINDER_THRESHOLDS_S
             )
             not_after = UnixSeconds(row.not_after)
-            overdue[row.guest_id] = OverdueGuest(
-                row.guest_id, row.label, not_after, step, _format_guest_renewal_command(row)
+            overdue[row.holder_id] = OverdueGuest(
+                row.holder_id, row.holder, not_after, step, _format_guest_renewal_command(row)
             )
     return tuple(overdue.values())
 
 
-def _format_guest_renewal_command(row: GuestCertificateValidity) -> str:
+def _format_guest_renewal_command(row: InventoryRow) -> str:
     if row.way == "csr":
-        return f"certmesh guest sign {row.label} CSR"
+        return f"certmesh guest sign {row.holder} CSR"
     if row.way == "made":
-        return f"certmesh guest make {row.label}"
-    return f"certmesh guest show {row.label}"
+        return f"certmesh guest make {row.holder}"
+    return f"certmesh guest show {row.holder}"

@@ -1,8 +1,9 @@
-"""Create, change and revoke guests (certificate holders without a node) and their names."""
+"""Create and change guests (certificate holders without a node) and their names."""
 
 import msgspec
 from msgspec.structs import replace
 
+from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.errors import ConflictError, NotFoundError, PolicyRefusedError
@@ -16,8 +17,7 @@ from broker.ledger.rows import GuestRow
 from broker.policy.names import canonicalize_sans, make_tls_server_name
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S, GUEST_LIFETIME_S_MAX
 from broker.runtime.duration import format_duration_floor
-from broker.wire.events import BundleChanged
-from broker.wire.facts import GuestCreated, GuestNamesChanged, GuestRevoked
+from broker.wire.facts import GuestCreated, GuestNamesChanged
 from broker.wire.guests import GuestUse
 
 ID_BYTES = 16
@@ -111,11 +111,9 @@ def update_guest_names_and_lifetime(
             hint=f"certmesh guest revoke {changed.label}",
         )
     check_names_allowed_and_unused(guests, changed, (*names, *changed.below), caller.now)
-    batch.append(
-        GuestNamesChanged(changed.guest_id, changed.label, names, lifetime_s, below), operator
-    )
     # Removing a name revokes the certificates that have it.
-    batch.publish(BundleChanged(guests.ledger.get_last_bundle_change_sequence()))
+    fact = GuestNamesChanged(changed.guest_id, changed.label, names, lifetime_s, below)
+    record_revocation(guests.ledger, batch, fact, operator)
     return changed
 
 
@@ -130,48 +128,9 @@ def _check_lifetime_within_apple_limit(lifetime_s: int) -> int:
     return lifetime_s
 
 
-def revoke_guest_and_its_certificates(
-    guests: GuestState, batch: Batch, guest: GuestRow, reason: str, operator: str
-) -> None:
-    """Revoke a guest and all its certificates, and release its names."""
-    _journal_and_announce_revocation(
-        guests, batch, GuestRevoked(guest.guest_id, guest.label, reason), operator
-    )
-
-
-def revoke_single_guest_certificate(
-    guests: GuestState, batch: Batch, serial: str, reason: str, operator: str
-) -> None:
-    """Revoke one certificate. The guest stays active and can obtain new ones.
-
-    Raises:
-        NotFoundError: No guest has a certificate with this serial number.
-        ConflictError: The certificate is already revoked.
-    """
-    certificate = guests.ledger.get_guest_certificate(serial)
-    guest = None if certificate is None else guests.ledger.get_guest(certificate.guest_id)
-    if certificate is None or guest is None:
-        raise NotFoundError(
-            f"no guest has a certificate with serial number {serial[:40]!r}",
-            hint="certmesh guest list",
-        )
-    if certificate.state == "revoked":
-        raise ConflictError(f"certificate {serial} is already revoked", already=True)
-    _journal_and_announce_revocation(
-        guests, batch, GuestRevoked(guest.guest_id, guest.label, reason, serial), operator
-    )
-
-
 def require_active_guest(guests: GuestState, label: str) -> GuestRow:
     """Return the active guest with this label, or raise `NotFoundError`."""
     guest = guests.ledger.find_active_guest_by_label(label)
     if guest is None:
         raise NotFoundError(f"guest {label[:80]!r} not found", hint="certmesh guest list")
     return guest
-
-
-def _journal_and_announce_revocation(
-    guests: GuestState, batch: Batch, fact: GuestRevoked, operator: str
-) -> None:
-    batch.append(fact, operator)
-    batch.publish(BundleChanged(guests.ledger.get_last_bundle_change_sequence()))

@@ -2,46 +2,50 @@
 
 from msgspec.structs import replace
 
+from broker.authority.revocation import format_revocation_reason, record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.errors import ConflictError, NotFoundError
+from broker.errors import ConflictError, MalformedMessageError, NotFoundError
 from broker.guests.grants import (
     GuestSpec,
     create_guest,
     require_active_guest,
-    revoke_guest_and_its_certificates,
-    revoke_single_guest_certificate,
     update_guest_names_and_lifetime,
 )
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.guests.state import GuestState
-from broker.ledger.rows import GuestRow
+from broker.ledger.inventory import InventoryRow
+from broker.ledger.rows import ACMEAccountRow, GuestRow
 from broker.pki.csr import parse_csr
 from broker.policy.names import canonicalize_sans
 from broker.units import UnixSeconds
 from broker.wire import guests as wire
 from broker.wire.base import Ack
+from broker.wire.facts import AccountDeactivated, GuestRevoked
+from broker.wire.facts_revocation import is_key_compromise
 from broker.wire.ids import Service
+from broker.wire.inventory import get_renewal_method
 
 PAGE_MAX = 500
 CERTIFICATES_MAX = 50
 CLIENTS_MAX = 50
+ACCOUNTS_SEARCHED_MAX = 100_000
 
 
 @handler(by=Service.CONSOLE, reads=True)
 def list_guests(
     guests: GuestState, _batch: Batch, caller: Caller, request: wire.ListGuests
 ) -> wire.GuestsView:
-    """Return a page of active guests."""
+    """Return a page of active or of revoked guests."""
     guests.node.require_key_holder_role()
     limit = max(1, min(request.limit, PAGE_MAX))
     label, _, guest_id = request.after.partition(" ")
-    rows = guests.ledger.guests((label, guest_id), limit + 1)
+    rows = guests.ledger.guests((label, guest_id), limit + 1, revoked=request.revoked)
     last = rows[limit - 1] if len(rows) > limit else None
     return wire.GuestsView(
         guests=tuple(build_guest_list_entry(guests, row, caller.now) for row in rows[:limit]),
-        total=guests.ledger.count_guests(),
+        total=guests.ledger.count_guests(revoked=request.revoked),
         next_after=f"{last.label} {last.guest_id}" if last is not None else "",
     )
 
@@ -70,7 +74,7 @@ def get_guest(
             for row in certificates
         ),
         clients=tuple(
-            wire.GuestACMEClient(row.source, row.client, row.created_at, row.ended)
+            wire.GuestACMEClient(row.source, row.client, row.created_at, row.ended, row.account_id)
             for row in guests.ledger.list_acme_accounts_of_guest(guest.guest_id, CLIENTS_MAX)
         ),
     )
@@ -161,29 +165,70 @@ def change_guest_names(
 def handle_revoke_guest_request(
     guests: GuestState, batch: Batch, _caller: Caller, request: wire.RevokeGuest
 ) -> Ack:
-    """Revoke a guest, or one of its certificates if the request has a serial number."""
+    """Revoke a guest, or only one of its certificates or ACME accounts."""
     guests.node.require_active_primary_role()
-    latest = guests.ledger.find_latest_guest_by_label(request.label)
-    if latest is not None and latest.revoked_at is not None and not request.serial:
-        raise NotFoundError(f"{latest.label} is already revoked", already=True)
-    guest = require_active_guest(guests, request.label)
-    if not request.serial:
-        revoke_guest_and_its_certificates(guests, batch, guest, request.reason, request.operator)
-        return Ack()
-    certificate = guests.ledger.get_guest_certificate(request.serial)
-    if certificate is None or certificate.guest_id != guest.guest_id:
+    if request.serial and request.account:
+        raise MalformedMessageError("give either a serial number or an account, not both")
+    ledger = guests.ledger
+    guest = ledger.find_latest_guest_by_label(request.label)
+    if guest is None:
         raise NotFoundError(
-            f"{guest.label} has no certificate with serial number {request.serial}",
+            f"guest {request.label[:80]!r} not found",
+            hint="see certmesh guest list; if a restore lost the guest: certmesh cert revoke FILE",
+        )
+    reason = format_revocation_reason(request.reason, compromised=request.compromised)
+    serials = [""]
+    if request.serial:
+        row = _require_certificate_of_guest(guests, guest, request.serial)
+        blocks_key = is_key_compromise(reason) and not ledger.is_key_compromised(row.key_hash)
+        if row.revoked_at is not None and not blocks_key:
+            raise ConflictError(f"certificate {row.serial} is already revoked", already=True)
+        serials = [row.serial]
+    elif request.account:
+        account = _require_account_of_guest(guests, guest, request.account)
+        serials = ledger.list_serials_ordered_by_account(guest.guest_id, account.account_id)
+        if not account.ended:
+            fact = AccountDeactivated(account.account_id)
+            record_revocation(ledger, batch, fact, request.operator)
+        elif not serials:
+            raise ConflictError(f"account {request.account} is already revoked", already=True)
+    elif not guest.is_active and not is_key_compromise(reason):
+        raise NotFoundError(f"{guest.label} is already revoked", already=True)
+    for serial in serials:
+        revocation = GuestRevoked(guest.guest_id, guest.label, reason, serial)
+        record_revocation(ledger, batch, revocation, request.operator)
+    return Ack()
+
+
+def _require_certificate_of_guest(guests: GuestState, guest: GuestRow, serial: str) -> InventoryRow:
+    row = guests.ledger.find_certificate(serial)
+    if row is None or row.holder_id != guest.guest_id:
+        raise NotFoundError(
+            f"{guest.label} has no certificate with serial number {serial}",
+            hint=f"see certmesh guest show {guest.label}; to revoke it whatever its holder: "
+            f"certmesh cert revoke {serial}",
+        )
+    return row
+
+
+def _require_account_of_guest(guests: GuestState, guest: GuestRow, prefix: str) -> ACMEAccountRow:
+    accounts = guests.ledger.list_acme_accounts_of_guest(guest.guest_id, ACCOUNTS_SEARCHED_MAX)
+    matches = [account for account in accounts if account.account_id.startswith(prefix)]
+    if len(matches) != 1:
+        raise NotFoundError(
+            f"{guest.label} has {'more than one' if matches else 'no'} ACME account {prefix}",
             hint=f"certmesh guest show {guest.label}",
         )
-    revoke_single_guest_certificate(guests, batch, request.serial, request.reason, request.operator)
-    return Ack()
+    return matches[0]
 
 
 def build_guest_list_entry(
     guests: GuestState, guest: GuestRow, now: UnixSeconds
 ) -> wire.GuestListEntry:
     owner = guests.ledger.member(guest.owner) if guest.owner else None
+    way = (
+        "member" if guest.owner else guests.ledger.get_latest_issue_method_of_guest(guest.guest_id)
+    )
     return wire.GuestListEntry(
         guest_id=guest.guest_id,
         label=guest.label,
@@ -196,4 +241,5 @@ def build_guest_list_entry(
         owner="" if owner is None else owner.host,
         below=guest.below,
         reason=guest.reason,
+        renewed_by=get_renewal_method(way),
     )

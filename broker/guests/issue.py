@@ -9,6 +9,7 @@ from broker.authority.issue import (
     get_cross_signed_chain_valid_until,
     make_serial_from_random_bytes,
 )
+from broker.authority.revocation import reject_compromised_key
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.errors import ConflictError, RevokedError
@@ -67,6 +68,7 @@ def issue_guest_certificate(
     )
     if not guest.is_active:
         raise RevokedError(f"{guest.label} was revoked", hint="create the guest again on the CA")
+    reject_compromised_key(guests.ledger, order.request.key_hash)
     check_clock_accurate_enough_to_sign(guests.authority, caller)
     names = canonicalize_sans(order.names) or guest.names
     if not names:

@@ -15,6 +15,7 @@ from broker.ledger.sql_common import (
     add_on_conflict_clause_if_merged,
     decode_string_list_column,
     encode_json_column,
+    mark_trust_bundle_changed,
 )
 from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
@@ -64,9 +65,10 @@ def apply_account_key_changed(
 
 
 def apply_account_deactivated(
-    db: Connection, fact: facts.AccountDeactivated, _ctx: JournalRowContext
+    db: Connection, fact: facts.AccountDeactivated, ctx: JournalRowContext
 ) -> None:
     db.execute(_DEACTIVATE_ACCOUNT, (fact.account_id,))
+    mark_trust_bundle_changed(db, ctx.sequence)
 
 
 def apply_order_placed(db: Connection, fact: facts.OrderPlaced, ctx: JournalRowContext) -> None:

@@ -9,6 +9,7 @@ guests.
 
 from broker.ledger.acme import set_order_certificate_serial
 from broker.ledger.backend import Connection
+from broker.ledger.revocation_projection import block_keys_if_compromised
 from broker.ledger.sql_common import (
     JournalRowContext,
     add_on_conflict_clause_if_merged,
@@ -29,22 +30,29 @@ _REVOKE_GUEST = (
 )
 _UPDATE_GRANT = """UPDATE guests SET names = ?, lifetime_s = ?, below = ?, changed_stamp = ?
     WHERE guest_id = ? AND changed_stamp < ?"""
+_ACTIVE_GRANT = "SELECT names, below FROM guests WHERE guest_id = ? AND revoked_at IS NULL"
 _INSERT_NAME = "INSERT INTO guest_names VALUES (?, ?) ON CONFLICT DO NOTHING"
 _DELETE_NAMES = "DELETE FROM guest_names WHERE guest_id = ?"
 _INSERT_CERTIFICATE = """INSERT INTO guest_certificates (sequence, serial, guest_id, key_hash,
-    names,
-        not_before, not_after, way, revoked_at)
-    SELECT ?, ?, guest_id, ?, ?, ?, ?, ?, revoked_at FROM guests WHERE guest_id = ?"""
+        names, not_before, not_after, way, account_id)
+    SELECT ?, ?, guest_id, ?, ?, ?, ?, ?,
+        coalesce((SELECT account_id FROM acme_orders WHERE order_id = ?), '')
+    FROM guests WHERE guest_id = ?"""
+_EARLIER_REVOCATION = """SELECT revoked_at, reason FROM revoked_serials WHERE serial = ?1 UNION ALL
+    SELECT revoked_at, reason FROM guests WHERE guest_id = ?2 AND revoked_at IS NOT NULL"""
 _CURRENT_CERTIFICATES = """SELECT sequence, serial, names, not_before FROM guest_certificates
     WHERE guest_id = ? AND is_current = 1 AND sequence <> ?"""
 _SUPERSEDE = "UPDATE guest_certificates SET is_current = 0 WHERE sequence = ?"
 _DELETE_EXPIRED = (
     "DELETE FROM guest_certificates WHERE guest_id = ? AND is_current = 0 AND not_after < ?"
 )
-_UNREVOKED_CERTIFICATES = """SELECT sequence, names FROM guest_certificates
+_CERTIFICATES_AND_GRANT = """SELECT c.serial, c.names, g.names, g.below FROM guest_certificates c
+    JOIN guests g ON g.guest_id = c.guest_id WHERE c.guest_id = ? AND c.revoked_at IS NULL"""
+_REVOKE_CERTIFICATES = """UPDATE guest_certificates SET revoked_at = ?, reason = ?
     WHERE guest_id = ? AND revoked_at IS NULL"""
-_REVOKE_CERTIFICATES = """UPDATE guest_certificates SET revoked_at = ?
-    WHERE guest_id = ? AND revoked_at IS NULL"""
+_REVOKE_CERTIFICATE = f"{_REVOKE_CERTIFICATES} AND serial = ?"
+_KEY_OF_SERIAL = "SELECT key_hash FROM guest_certificates WHERE serial = ?"
+_KEYS_OF_GUEST = "SELECT key_hash FROM guest_certificates WHERE guest_id = ?"
 
 
 def apply_guest_created(db: Connection, fact: facts.GuestCreated, ctx: JournalRowContext) -> None:
@@ -68,35 +76,37 @@ def apply_guest_names_changed(
     stamp = ctx.stamp.sort_key
     granted, below = encode_json_column(fact.names), encode_json_column(fact.below)
     values = (granted, fact.lifetime_s, below, stamp, fact.guest_id, stamp)
-    if not db.execute(_UPDATE_GRANT, values).rowcount:
+    before = db.execute(_ACTIVE_GRANT, (fact.guest_id,)).fetchone()
+    if not db.execute(_UPDATE_GRANT, values).rowcount or before is None:
         return
-    active = "SELECT 1 FROM guests WHERE guest_id = ? AND revoked_at IS NULL"
-    if db.execute(active, (fact.guest_id,)).fetchone() is None:
-        return
+    old_names, old_below = map(decode_string_list_column, before)
+    if set(old_names) - set(fact.names) or set(old_below) - set(fact.below):
+        mark_trust_bundle_changed(db, ctx.sequence)
     db.execute(_DELETE_NAMES, (fact.guest_id,))
     _insert_granted_guest_names(db, fact.guest_id, fact.names)
-    to_revoke = [
-        sequence
-        for sequence, names in db.execute(_UNREVOKED_CERTIFICATES, (fact.guest_id,)).fetchall()
-        if any(
-            n not in fact.names and not is_under_domains(n, fact.below)
-            for n in decode_string_list_column(names)
-        )
-    ]
-    for sequence in to_revoke:
-        db.execute(f"{_REVOKE_CERTIFICATES} AND sequence = ?", (ctx.at, fact.guest_id, sequence))
-    if to_revoke:
-        mark_trust_bundle_changed(db, ctx.sequence)
+    _revoke_certificates_with_ungranted_names(db, fact.guest_id, ctx)
+
+
+def _revoke_certificates_with_ungranted_names(
+    db: Connection, guest_id: str, ctx: JournalRowContext
+) -> None:
+    for serial, *columns in db.execute(_CERTIFICATES_AND_GRANT, (guest_id,)).fetchall():
+        names, granted, below = map(decode_string_list_column, columns)
+        if removed := [n for n in names if n not in granted and not is_under_domains(n, below)]:
+            reason = f"{removed[0]} is no longer granted"
+            db.execute(_REVOKE_CERTIFICATE, (ctx.at, reason, guest_id, serial))
+            mark_trust_bundle_changed(db, ctx.sequence)
 
 
 def apply_guest_revoked(db: Connection, fact: facts.GuestRevoked, ctx: JournalRowContext) -> None:
     """Revoke a guest and all its certificates, or one certificate if a serial is given."""
     if fact.serial:
-        if db.execute(
-            f"{_REVOKE_CERTIFICATES} AND serial = ?", (ctx.at, fact.guest_id, fact.serial)
-        ).rowcount:
+        block_keys_if_compromised(db, ctx, fact.reason, _KEY_OF_SERIAL, fact.serial)
+        values = (ctx.at, fact.reason, fact.guest_id, fact.serial)
+        if db.execute(_REVOKE_CERTIFICATE, values).rowcount:
             mark_trust_bundle_changed(db, ctx.sequence)
         return
+    block_keys_if_compromised(db, ctx, fact.reason, _KEYS_OF_GUEST, fact.guest_id)
     insert = "INSERT INTO guest_revocations VALUES (?, ?, ?) ON CONFLICT DO NOTHING"
     db.execute(insert, (fact.guest_id, ctx.at, fact.reason))
     _revoke_guest(db, fact.guest_id, fact.reason, ctx)
@@ -114,7 +124,7 @@ def revoke_guests_owned_by_member(
 def apply_guest_certificate_issued(
     db: Connection, fact: facts.GuestCertificateIssued, ctx: JournalRowContext
 ) -> None:
-    """Insert a certificate, as revoked if its guest has already been revoked."""
+    """Insert a certificate. One from a merge is revoked if a withdrawal already covers it."""
     period = (fact.not_before, fact.not_after)
     row = (
         ctx.sequence,
@@ -123,6 +133,7 @@ def apply_guest_certificate_issued(
         encode_json_column(fact.names),
         *period,
         fact.way,
+        fact.order_id,
     )
     if not db.execute(
         add_on_conflict_clause_if_merged(_INSERT_CERTIFICATE, ctx), (*row, fact.guest_id)
@@ -134,11 +145,13 @@ def apply_guest_certificate_issued(
         set_order_certificate_serial(db, fact.order_id, fact.serial)
     if _mark_superseded_certificates(db, fact, ctx):
         db.execute(_DELETE_EXPIRED, (fact.guest_id, fact.not_before))
-    select_revoked = (
-        "SELECT 1 FROM guest_certificates WHERE sequence = ? AND revoked_at IS NOT NULL"
-    )
-    if db.execute(select_revoked, (ctx.sequence,)).fetchone() is not None:
+    earlier = db.execute(_EARLIER_REVOCATION, (fact.serial, fact.guest_id)).fetchall()
+    for revoked_at, reason in earlier:
+        db.execute(_REVOKE_CERTIFICATE, (revoked_at, reason, fact.guest_id, fact.serial))
+        block_keys_if_compromised(db, ctx, reason, _KEY_OF_SERIAL, fact.serial)
         mark_trust_bundle_changed(db, ctx.sequence)
+    if ctx.adopted:
+        _revoke_certificates_with_ungranted_names(db, fact.guest_id, ctx)
 
 
 def _insert_granted_guest_names(db: Connection, guest_id: str, names: tuple[str, ...]) -> None:
@@ -150,8 +163,8 @@ def _revoke_guest(db: Connection, guest_id: str, reason: str, ctx: JournalRowCon
     if not db.execute(_REVOKE_GUEST, (ctx.at, reason, guest_id)).rowcount:
         return
     db.execute(_DELETE_NAMES, (guest_id,))
-    if db.execute(_REVOKE_CERTIFICATES, (ctx.at, guest_id)).rowcount:
-        mark_trust_bundle_changed(db, ctx.sequence)
+    db.execute(_REVOKE_CERTIFICATES, (ctx.at, reason, guest_id))
+    mark_trust_bundle_changed(db, ctx.sequence)
 
 
 def _mark_superseded_certificates(

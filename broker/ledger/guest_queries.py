@@ -1,16 +1,14 @@
 """Queries for guests, their granted names and their certificates."""
 
 import hashlib
-from typing import Any, NamedTuple
+from typing import Any
 
+from broker.ledger.inventory import EXPIRED_RETENTION_S
 from broker.ledger.rows import GuestCertificateRow, GuestRow
 from broker.ledger.sql_common import decode_and_unwrap_record, decode_string_list_column
 from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
 from broker.wire.facts import GuestCertificateIssued
-
-EXPIRED_RETENTION_S = 30 * 86_400
-"""Certificates that expired longer ago than this are assumed to be out of use."""
 
 _SELECT_GUEST = """SELECT g.guest_id, g.label, g.names, g.use, g.lifetime_s, g.owner, g.below,
     g.created_at, g.revoked_at, g.reason, g.stamp FROM guests g"""
@@ -18,7 +16,7 @@ _BY_LABEL = f"{_SELECT_GUEST} WHERE g.label = ? AND g.revoked_at IS NULL ORDER B
 _LATEST = (
     f"{_SELECT_GUEST} WHERE g.label = ? ORDER BY g.revoked_at IS NULL DESC, g.stamp DESC LIMIT 1"
 )
-_PAGE = f"""{_SELECT_GUEST} WHERE g.revoked_at IS NULL AND (g.label, g.guest_id) > (?, ?)
+_PAGE = f"""{_SELECT_GUEST} WHERE g.revoked_at IS {{}} AND (g.label, g.guest_id) > (?, ?)
     ORDER BY g.label, g.guest_id LIMIT ?"""
 _OWNED = (
     f"{_SELECT_GUEST} WHERE g.owner = ? AND g.owner <> '' AND g.revoked_at IS NULL ORDER BY g.label"
@@ -36,38 +34,18 @@ _SELECT_CERTIFICATE = """SELECT c.serial, c.guest_id, c.key_hash, c.names, c.not
         c.way, CASE WHEN c.revoked_at IS NOT NULL THEN 'revoked'
             WHEN c.is_current = 1 THEN 'active' ELSE 'superseded' END, j.payload
     FROM guest_certificates c JOIN journal j ON j.sequence = c.sequence"""
-_REVOKED = """SELECT serial, revoked_at
-    FROM guest_certificates INDEXED BY guest_certificates_revoked
-    WHERE revoked_at IS NOT NULL AND not_after >= ? ORDER BY sequence"""
-_FROM_CURRENT_CERTIFICATES = """FROM guest_certificates c INDEXED BY guest_certificates_ending
-    JOIN guests g ON g.guest_id = c.guest_id
-    WHERE c.is_current = 1 AND c.revoked_at IS NULL AND c.not_after >= ?"""
-_BY_EXPIRY = f"""SELECT g.guest_id, g.label, c.not_before, c.not_after, c.way
-    {_FROM_CURRENT_CERTIFICATES}
-    ORDER BY c.not_after, c.sequence LIMIT ?"""
-# Matches the authority key identifier in the DER, as `RolloverQueries` does for members.
-_BY_ISSUER = """SELECT g.label FROM guest_certificates c INDEXED BY guest_certificates_ending
-    JOIN guests g ON g.guest_id = c.guest_id JOIN journal j ON j.sequence = c.sequence
-    WHERE c.is_current = 1 AND c.revoked_at IS NULL AND c.not_after >= ?
-        AND instr(j.payload, ?) > 0 ORDER BY c.not_after LIMIT ?"""
 _NEXT_EXPIRY = """SELECT min(not_after) FROM guest_certificates
     WHERE guest_id = ? AND is_current = 1 AND revoked_at IS NULL AND not_after >= ?"""
+_ORDERED_BY_ACCOUNT = """SELECT serial FROM guest_certificates
+    WHERE guest_id = ? AND account_id = ? AND revoked_at IS NULL ORDER BY sequence"""
+_LATEST_WAY = """SELECT way FROM guest_certificates WHERE guest_id = ?
+    ORDER BY sequence DESC LIMIT 1"""
 _LATEST_EXPIRY = (
     "SELECT coalesce(max(not_after), 0) FROM guest_certificates WHERE revoked_at IS NULL"
 )
 _IS_REVOKED = """SELECT (SELECT count(*) FROM guest_revocations WHERE guest_id = ?)
     + (SELECT count(*) FROM guests WHERE guest_id = ? AND revoked_at IS NOT NULL)"""
-_COUNT = "SELECT count(*) FROM guests WHERE revoked_at IS NULL"
-
-
-class GuestCertificateValidity(NamedTuple):
-    """The validity period of a guest certificate that is in use."""
-
-    guest_id: str
-    label: str
-    not_before: int
-    not_after: int
-    way: str
+_COUNT = "SELECT count(*) FROM guests WHERE revoked_at IS {}"
 
 
 class GuestQueries(Store):
@@ -85,9 +63,12 @@ class GuestQueries(Store):
         """Return the active guest with this label, or else the newest revoked one."""
         return _to_guest_row_or_none(self._fetch_one(_LATEST, (label,)))
 
-    def guests(self, after: tuple[str, str], limit: int) -> list[GuestRow]:
-        """Return a page of active guests ordered by (label, ID), starting after `after`."""
-        return [_to_guest_row(row) for row in self._fetch_all(_PAGE, (*after, limit))]
+    def guests(
+        self, after: tuple[str, str], limit: int, *, revoked: bool = False
+    ) -> list[GuestRow]:
+        """Return a page of active or of revoked guests by (label, ID), starting after `after`."""
+        statement = _PAGE.format("NOT NULL" if revoked else "NULL")
+        return [_to_guest_row(row) for row in self._fetch_all(statement, (*after, limit))]
 
     def list_guests_owned_by_member(self, member_id: str) -> list[GuestRow]:
         """Return the active guests that a member owns."""
@@ -111,8 +92,12 @@ class GuestQueries(Store):
         """Return every granted name with the label of its guest."""
         return [(row[0], row[1]) for row in self._fetch_all(_NAMES)]
 
-    def count_guests(self) -> int:
-        return self._fetch_int(_COUNT)
+    def list_serials_ordered_by_account(self, guest_id: str, account_id: str) -> list[str]:
+        """Return the serials of the guest's unrevoked certificates that an ACME account ordered."""
+        return [row[0] for row in self._fetch_all(_ORDERED_BY_ACCOUNT, (guest_id, account_id))]
+
+    def count_guests(self, *, revoked: bool = False) -> int:
+        return self._fetch_int(_COUNT.format("NOT NULL" if revoked else "NULL"))
 
     def is_guest_revoked(self, guest_id: str) -> bool:
         """Return whether a guest was revoked, even if its creation is not in this journal yet."""
@@ -134,31 +119,15 @@ class GuestQueries(Store):
             for row in self._fetch_all(f"{statement} LIMIT ?", (guest_id, limit))
         ]
 
-    def list_guest_certs_by_expiry(self, now: int, limit: int) -> list[GuestCertificateValidity]:
-        """Return current, unrevoked certificates, earliest expiry first.
-
-        Includes those that expired within `EXPIRED_RETENTION_S`.
-        """
-        return [
-            GuestCertificateValidity(*row)
-            for row in self._fetch_all(_BY_EXPIRY, (now - EXPIRED_RETENTION_S, limit))
-        ]
-
     def get_earliest_cert_expiry_of_guest(self, guest_id: str, now: int) -> UnixSeconds | None:
         """Return the earliest expiry of a guest's current certificates, or None if it has none."""
         row = self._fetch_one(_NEXT_EXPIRY, (guest_id, now - EXPIRED_RETENTION_S))
         return None if row is None or row[0] is None else UnixSeconds(row[0])
 
-    def list_guest_labels_by_issuer_key(
-        self, key_id: bytes, now: int, limit: int
-    ) -> tuple[str, ...]:
-        """Return the labels of guests with a valid certificate from the CA with this key ID."""
-        rows = self._fetch_all(_BY_ISSUER, (now, key_id, limit))
-        return tuple(dict.fromkeys(row[0] for row in rows))
-
-    def list_revoked_guest_serials(self, now: int) -> list[tuple[str, int]]:
-        """Return (serial, revoked_at) for each revoked guest certificate that has not expired."""
-        return [(row[0], row[1]) for row in self._fetch_all(_REVOKED, (now,))]
+    def get_latest_issue_method_of_guest(self, guest_id: str) -> str:
+        """Return the `way` of a guest's newest certificate, or "" if it has none."""
+        row = self._fetch_one(_LATEST_WAY, (guest_id,))
+        return "" if row is None else str(row[0])
 
     def get_latest_guest_cert_expiry(self) -> int:
         """Return the latest expiry of any unrevoked guest certificate, or 0 if there is none."""

@@ -21,6 +21,7 @@ from broker.ledger.backend import Backend, Connection
 from broker.ledger.enrollment import EnrollmentQueries
 from broker.ledger.external_root import ExternalRootQueries
 from broker.ledger.guest_queries import GuestQueries
+from broker.ledger.inventory import InventoryQueries
 from broker.ledger.journal import ChainVerificationResult, RowMetadata
 from broker.ledger.metrics import MetricQueries
 from broker.ledger.notifications import NotificationStore
@@ -51,6 +52,7 @@ class Ledger(
     TokenQueries,
     RemoteWorkerGrantQueries,
     GuestQueries,
+    InventoryQueries,
     ACMEQueries,
     RolloverQueries,
     ExternalRootQueries,

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from broker.ledger.backend import Connection
 from broker.ledger.guest_projection import revoke_guests_owned_by_member
+from broker.ledger.revocation_projection import block_keys_if_compromised
 from broker.ledger.sql_common import (
     JournalRowContext,
     add_on_conflict_clause_if_merged,
@@ -201,6 +202,18 @@ def apply_certificate_issued(
         return
     # A certificate of a revoked member is revoked immediately and must appear in the bundle.
     db.execute(_SET_CURRENT, (*current, "revoked"))
+    _extend_revocation_to_new_certificate(db, fact.member_id, ctx)
+
+
+_MEMBER_KEYS = "SELECT key_hash FROM certificates WHERE member_id = ?"
+
+
+def _extend_revocation_to_new_certificate(
+    db: Connection, member_id: str, ctx: JournalRowContext
+) -> None:
+    reasons = db.execute("SELECT reason FROM revocations WHERE member_id = ?", (member_id,))
+    for (reason,) in reasons.fetchall():
+        block_keys_if_compromised(db, ctx, reason, _MEMBER_KEYS, member_id)
     mark_trust_bundle_changed(db, ctx.sequence)
 
 
@@ -245,7 +258,7 @@ def _insert_non_current_certificate(
         (fact.not_after, fact.member_id),
     ).fetchall()
     if state == "revoked":
-        mark_trust_bundle_changed(db, ctx.sequence)
+        _extend_revocation_to_new_certificate(db, fact.member_id, ctx)
 
 
 # After a failed deployment the host keeps serving an earlier certificate, whose expiry applies.
@@ -334,6 +347,7 @@ def apply_member_revoked(db: Connection, fact: facts.MemberRevoked, ctx: Journal
     """Permanently revoke a member and its guests. The earliest revocation wins."""
     stamp = ctx.stamp.sort_key
     block_reuse_of_revoked_host_name(db, fact, ctx)
+    block_keys_if_compromised(db, ctx, fact.reason, _MEMBER_KEYS, fact.member_id)
     written = db.execute(
         """INSERT INTO revocations (sequence, member_id, revoked_at, reason, stamp, cause)
            VALUES (?1, ?2, ?3, ?4, ?5, ?6)

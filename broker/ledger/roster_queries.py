@@ -113,7 +113,8 @@ _MEMBER = """m.member_id, m.host, m.state, m.role, m.sans, m.endpoint, m.joined_
 _MEMBER_WIDTH = 18
 
 _CERTIFICATE = """c.serial, c.member_id, m.host, c.key_hash, c.not_before, c.not_after, c.renew_at,
-    CASE WHEN m.state = 'revoked' OR c.sequence < m.outgrown_sequence THEN 'revoked'
+    CASE WHEN m.state = 'revoked' OR c.sequence < m.outgrown_sequence
+            OR EXISTS (SELECT 1 FROM revoked_serials r WHERE r.serial = c.serial) THEN 'revoked'
          WHEN c.serial = m.current_serial THEN 'active' ELSE 'superseded' END, j.payload"""
 _JOIN = """certificates c JOIN members m ON m.member_id = c.member_id
     JOIN journal j ON j.sequence = c.sequence"""
@@ -179,22 +180,6 @@ _MERGED_BY_REVOKED = """SELECT j.actor, j.sequence
     ORDER BY j.sequence LIMIT 1"""
 _NOMINATED = f"""SELECT {_MEMBER} FROM members m INDEXED BY members_nominated
     WHERE m.state = 'active' AND m.nominated = 1 ORDER BY m.sequence"""
-_REVOKED_SERIALS = """WITH RECURSIVE held (sequence, revoked_at) AS (
-        SELECT m.current_sequence, m.revoked_at FROM members m INDEXED BY members_revoked
-        WHERE m.state = 'revoked' AND m.last_not_after >= ?1 UNION ALL
-        SELECT p.previous, held.revoked_at FROM held
-        JOIN certificates p ON p.sequence = held.sequence)
-    SELECT c.serial, held.revoked_at FROM held JOIN certificates c ON c.sequence = held.sequence
-    WHERE c.not_after >= ?1 ORDER BY c.sequence"""
-# Walks newest first and stops at an expired certificate, since older ones have expired too.
-_OLD_NAME_SERIALS = """WITH RECURSIVE held (sequence, bound, at) AS (
-        SELECT m.current_sequence, m.outgrown_sequence, m.outgrown_at
-        FROM members m INDEXED BY members_outgrown
-        WHERE m.state = 'active' AND m.outgrown_sequence > 0 UNION ALL
-        SELECT p.previous, held.bound, held.at FROM held
-        JOIN certificates p ON p.sequence = held.sequence WHERE p.not_after >= ?1)
-    SELECT c.serial, held.at FROM held JOIN certificates c ON c.sequence = held.sequence
-    WHERE c.sequence < held.bound AND c.not_after >= ?1 ORDER BY c.sequence"""
 _ACTIVE = "SELECT member_id, host FROM members WHERE state = 'active' ORDER BY host"
 _REVOCATION = """SELECT j.term, r.sequence FROM revocations r JOIN journal j
     ON j.sequence = r.sequence WHERE r.member_id = ?"""
@@ -206,8 +191,6 @@ PARTIAL_INDEX_QUERIES = (
     _NEXT_RENEWAL_AFTER,
     _KEY_HOLDERS,
     _NOMINATED,
-    _REVOKED_SERIALS,
-    _OLD_NAME_SERIALS,
 )
 """Queries that `INDEXED BY` binds to a partial index. SQLite rejects them if it is unusable."""
 
@@ -317,14 +300,6 @@ class RosterQueries(HostNameHistoryQueries):
     def get_earliest_renewal_time_after(self, now: int) -> int | None:
         """Return the earliest renewal time after `now` of any active member."""
         return self._fetch_optional_timestamp(_NEXT_RENEWAL_AFTER, now)
-
-    def revoked_serials(self, now: int) -> list[tuple[str, int]]:
-        """Return (serial, revoked_at) for each unexpired certificate of a revoked member."""
-        return [(row[0], row[1]) for row in self._fetch_all(_REVOKED_SERIALS, (now,))]
-
-    def list_serials_revoked_by_rename(self, now: int) -> list[tuple[str, int]]:
-        """Return (serial, revoked_at) for each unexpired certificate revoked by a rename."""
-        return [(row[0], row[1]) for row in self._fetch_all(_OLD_NAME_SERIALS, (now,))]
 
     def find_active_member_by_san(self, name: str) -> MemberRow | None:
         """Return the active member with this host name or SAN. Scans the whole roster."""

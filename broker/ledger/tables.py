@@ -18,6 +18,8 @@ PROJECTION_TABLES = (
     "mesh",
     "totals",
     "revocations",
+    "revoked_serials",
+    "compromised_keys",
     "bars",
     "members",
     "certificates",
@@ -80,6 +82,21 @@ PROJECTIONS: tuple[str, ...] = (
         stamp TEXT NOT NULL,
         cause TEXT NOT NULL
     ) STRICT""",
+    # Serial numbers revoked on their own. The ledger may have no certificate with that serial.
+    """CREATE TABLE revoked_serials (
+        serial TEXT PRIMARY KEY,
+        sequence INTEGER NOT NULL,
+        not_after INTEGER NOT NULL,
+        revoked_at INTEGER NOT NULL,
+        reason TEXT NOT NULL,
+        key_hash TEXT NOT NULL,
+        holder TEXT NOT NULL,
+        names TEXT NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE compromised_keys (
+        key_hash TEXT PRIMARY KEY,
+        revoked_at INTEGER NOT NULL
+    ) STRICT, WITHOUT ROWID""",
     # Members revoked by an operator. `lifted` is the stamp of the latest reinstatement.
     """CREATE TABLE bars (
         member_id TEXT PRIMARY KEY,
@@ -322,7 +339,8 @@ PROJECTIONS: tuple[str, ...] = (
         guest_id TEXT NOT NULL,
         PRIMARY KEY (name, guest_id)
     ) STRICT, WITHOUT ROWID""",
-    # `is_current`: no later certificate of the guest covers all its names.
+    # `is_current`: no later certificate of the guest covers all its names. `account_id` is the
+    # ACME account that ordered it, if any.
     """CREATE TABLE guest_certificates (
         sequence INTEGER PRIMARY KEY,
         serial TEXT NOT NULL UNIQUE,
@@ -333,10 +351,12 @@ PROJECTIONS: tuple[str, ...] = (
         not_after INTEGER NOT NULL,
         way TEXT NOT NULL,
         is_current INTEGER NOT NULL DEFAULT 1,
-        revoked_at INTEGER
+        revoked_at INTEGER,
+        reason TEXT NOT NULL DEFAULT '',
+        account_id TEXT NOT NULL DEFAULT ''
     ) STRICT""",
     "CREATE INDEX guest_certificates_of ON guest_certificates (guest_id, sequence)",
-    """CREATE INDEX guest_certificates_ending ON guest_certificates (not_after)
+    """CREATE INDEX guest_certificates_ending ON guest_certificates (not_after, serial)
         WHERE is_current = 1 AND revoked_at IS NULL""",
     """CREATE INDEX guest_certificates_revoked ON guest_certificates (not_after)
         WHERE revoked_at IS NOT NULL""",

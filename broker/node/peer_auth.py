@@ -215,6 +215,8 @@ def _verify_peer_against_roster(
 ) -> MemberRow:
     record = node.ledger.certificate(peer.serial)
     if record is None:
+        if node.ledger.is_single_serial_revoked(peer.serial):
+            raise _make_certificate_revoked_error(peer.host)
         guest = node.ledger.get_guest(peer.member_id) if node.get_mesh_row() is not None else None
         if guest is not None:
             raise NotAMemberError(
@@ -321,7 +323,7 @@ def _check_peer_not_revoked(node: NodeState, peer: AuthenticatedPeer) -> None:
     if peer.serial in revoked_serials or peer.serial in node.mesh_view.still_revoked:
         raise RevokedError(f"{peer.host} was revoked", hint="run certmesh member list on the CA")
     if bundle is not None and peer.serial in bundle.outgrown_serials:
-        raise _make_revoked_by_rename_error(peer.host)
+        raise _make_certificate_revoked_error(peer.host)
     if node.get_mesh_row() is not None:
         _check_not_revoked_in_roster(node, peer)
 
@@ -354,12 +356,12 @@ def _check_member_and_certificate(
 ) -> None:
     _reject_revoked_member(node, member)
     if certificate.state == "revoked":
-        raise _make_revoked_by_rename_error(member.host)
+        raise _make_certificate_revoked_error(member.host)
 
 
-def _make_revoked_by_rename_error(host: str) -> RevokedError:
-    """Build the error for a certificate that was revoked because its host's names changed."""
+def _make_certificate_revoked_error(host: str) -> RevokedError:
+    """Build the error for a certificate that was revoked although its member is active."""
     return RevokedError(
-        f"this certificate of {host} was revoked when the host's names changed",
+        f"this certificate of {host} was revoked, by an operator or when the host's names changed",
         hint=f"use the certificate in certs/{host}/live; if it is lost, rejoin with a new invite",
     )

@@ -16,6 +16,7 @@ from pathlib import Path
 from cryptography import x509
 from msgspec.structs import replace
 
+from broker.authority.revocation import record_revocation
 from broker.clock import boottime_ms
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -23,7 +24,6 @@ from broker.core.handler import handler
 from broker.enrollment.name_conflicts import (
     check_addresses_unused,
     check_names_unused,
-    journal_and_announce_revocation,
     reject_replacing_key_holder,
 )
 from broker.errors import (
@@ -221,7 +221,7 @@ def leave_mesh(roster: RosterState, batch: Batch, caller: Caller, request: wire.
     except AlreadyEnrolledError as error:
         raise ConflictError(error.detail, hint=error.hint) from None
     fact = MemberRevoked(member.member_id, member.host, "left at its own request", "left")
-    journal_and_announce_revocation(roster.enrollment, batch, fact, member.host)
+    record_revocation(roster.ledger, batch, fact, member.host)
     return Ack()
 
 

@@ -7,10 +7,10 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.authority.expiry_dates import get_local_ca_and_crl_expiry_dates
+from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.enrollment.name_conflicts import journal_and_announce_revocation
 from broker.errors import ConflictError, NotFoundError
 from broker.ledger.roster_queries import NEVER
 from broker.ledger.rows import CertificateRow, MemberRow
@@ -226,7 +226,7 @@ def revoke_member(
         raise ConflictError(f"{member.host} is already revoked", already=True)
     if not request.dry_run:
         fact = MemberRevoked(member.member_id, member.host, request.reason)
-        journal_and_announce_revocation(roster.enrollment, batch, fact, request.operator)
+        record_revocation(roster.ledger, batch, fact, request.operator)
     return _build_revocation_report(roster, caller, member)
 
 

@@ -189,7 +189,7 @@ def _collect_guest_metrics(status: StatusState, now: UnixSeconds) -> Iterator[Me
     yield make_metric_sample(Metric.GUESTS, status.ledger.count_guests())
     expiries: dict[str, int] = {}
     for row in status.ledger.list_guest_certs_by_expiry(now, GUESTS_MAX):
-        expiries.setdefault(row.label, row.not_after)
+        expiries.setdefault(row.holder, row.not_after)
     for label, not_after in expiries.items():
         yield make_metric_sample(Metric.GUEST_NOT_AFTER_TIMESTAMP_SECONDS, not_after, label)
 

@@ -146,7 +146,7 @@ def _build_guests_summary(status: StatusState, caller: Caller) -> wire.GuestsSum
     first = next(iter(status.ledger.list_guest_certs_by_expiry(caller.now, 1)), None)
     if first is None:
         return wire.GuestsSummary(count)
-    return wire.GuestsSummary(count, first.label, UnixSeconds(first.not_after))
+    return wire.GuestsSummary(count, first.holder, UnixSeconds(first.not_after))
 
 
 @handler(by=Service.CONSOLE, reads=True)

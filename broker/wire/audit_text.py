@@ -45,6 +45,7 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "member.renamed": "{before} was renamed to {host}",
         "certificate.issued": "a certificate was issued to {member}",
         "certificate.renewed": "the certificate of {member} was renewed",
+        "certificate.revoked": "certificate {serial} was revoked: {reason}",
         "certificate.served": "{member} reported its certificate status: {state}",
         "certificate.renewal_failed": "renewal of {member} failed: {detail}",
         "auth.failed": "{host} presented a certificate that was rejected: {code}",
@@ -91,6 +92,8 @@ GUEST_CHANGED_WITH_DOMAINS_TEMPLATE = (
 """For rows that also grant domains."""
 GUEST_CERT_REVOKED_TEMPLATE = "one certificate of guest {label} was revoked: {reason}"
 """For a row that revokes one serial number and leaves the guest active."""
+ACCOUNT_REVOKED_TEMPLATE = "an ACME account was revoked"
+"""For an account that an operator ended, not its client."""
 EAB_ACCOUNT_TEMPLATE = (
     "an ACME client registered from {source} with the EAB key of {actor}: {client}"
 )
@@ -125,6 +128,7 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
         lambda fields: bool(fields.get("guest_id")) and not fields.get("approval_id"),
         EAB_ACCOUNT_TEMPLATE,
     ),
+    ("acme.account_ended", lambda fields: fields["actor"] != "acme", ACCOUNT_REVOKED_TEMPLATE),
     ("approval.pending", lambda fields: fields.get("method") == "acme", ACME_APPROVAL_TEMPLATE),
     ("action.refused", lambda fields: bool(fields.get("subject")), REJECTED_WITH_SUBJECT_TEMPLATE),
     ("member.moved", lambda fields: bool(fields.get("holder_key")), MACHINE_KEY_TEMPLATE),

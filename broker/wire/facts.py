@@ -68,6 +68,7 @@ from broker.wire.facts_guests import (
     GuestNamesChanged,
     GuestRevoked,
 )
+from broker.wire.facts_revocation import CertificateRevoked
 from broker.wire.facts_workers import (
     RemoteWorkerGrantRevoked,
     RemoteWorkerHostAuthorized,
@@ -104,6 +105,7 @@ __all__ = [
     "CertificateDeploymentReported",
     "CertificateIssued",
     "CertificateRenewed",
+    "CertificateRevoked",
     "ConflictSide",
     "EnrollmentClosed",
     "EnrollmentOpened",
@@ -315,6 +317,7 @@ AnyFact = (
     | CertificateDeploymentReported
     | RenewalFailed
     | MemberRevoked
+    | CertificateRevoked
     | PeerCertificateRejected
     | StandbyNominated
     | StandbyReady

@@ -25,7 +25,8 @@ class GuestListEntry(Body, frozen=True):
     """One guest. `not_after` is the earliest expiry among its certificates in use, or null.
 
     The guest may use `names`, and any name under `below` that it validates with a challenge.
-    `owner` is the member that keeps its key and renews it automatically, if any.
+    `owner` is the member that keeps its key and renews it automatically, if any. `renewed_by` is
+    `node`, `acme` or `manual`, or empty before the first certificate.
     """
 
     guest_id: Hex
@@ -39,6 +40,7 @@ class GuestListEntry(Body, frozen=True):
     owner: Text = ""
     below: tuple[Text, ...] = ()
     reason: Text = ""
+    renewed_by: Text = ""
 
 
 class GuestCertificate(Body, frozen=True):
@@ -53,10 +55,11 @@ class GuestCertificate(Body, frozen=True):
 
 
 class ListGuests(Request, frozen=True, tag="list-guests"):
-    """List active guests in label order, starting after the cursor `after`."""
+    """List active or revoked guests in label order, starting after the cursor `after`."""
 
     after: Text = ""
     limit: Count = 200
+    revoked: bool = False
 
 
 class GuestsView(Reply, frozen=True, tag="guests-view"):
@@ -81,6 +84,7 @@ class GuestACMEClient(Body, frozen=True):
     client: Text
     since: UnixSeconds
     ended: bool = False
+    account_id: Hex = ""
 
 
 class GuestView(Reply, frozen=True, tag="guest-view"):
@@ -131,12 +135,14 @@ class ChangeGuestNames(Request, frozen=True, tag="change-guest"):
 
 
 class RevokeGuest(Request, frozen=True, tag="revoke-guest"):
-    """Revoke a guest and all its certificates, or only the certificate `serial`."""
+    """Revoke a guest and all its certificates, or only one certificate or ACME account."""
 
     label: Host
     reason: Text
     operator: Text
     serial: Hex = ""
+    account: Hex = ""
+    compromised: bool = False
 
 
 class AuthorizeServiceCertificate(Request, frozen=True, tag="grant-service"):
@@ -217,7 +223,14 @@ class ChangeGuestNamesBody(Body, frozen=True):
 
 
 class GuestRevokeBody(Body, frozen=True):
-    """Body of POST /v1/guests/{name}/revoke. With `serial`, only that certificate is revoked."""
+    """Body of POST /v1/guests/{name}/revoke.
+
+    With `serial`, only that certificate is revoked. With `account` (an ID or a unique prefix), only
+    that ACME account and the certificates that it ordered are. With `compromised`, the keys of the
+    revoked certificates are never certified again.
+    """
 
     reason: Text = ""
     serial: Hex = ""
+    account: Hex = ""
+    compromised: bool = False

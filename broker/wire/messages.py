@@ -16,6 +16,7 @@ from broker.wire import (
     failover,
     failover_probes,
     guests,
+    inventory,
     key_slots,
     liveness,
     metrics,
@@ -36,7 +37,7 @@ from broker.wire.ids import Count, RequestId
 
 _MODULES = (
     *(acme, approval, audit, authority, backup, base, enrollment, failover, failover_probes),
-    *(guests, liveness, metrics, node, notifications, policy, remote_workers, renewal),
+    *(guests, inventory, liveness, metrics, node, notifications, policy, remote_workers, renewal),
     *(replication, rollover, roster, key_slots, tokens, watchdog, work),
 )
 """Every module that defines requests or replies. Messages defined elsewhere cannot be decoded."""

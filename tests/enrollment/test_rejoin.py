@@ -44,6 +44,7 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
+from tests.ledger.ledger_helpers import list_revoked
 from tests.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,
@@ -134,7 +135,7 @@ def test_rejoin_invite_replaces_and_revokes_existing_member(broker: InProcessBro
     assert read_revocation_cause(broker, first.member_id) == "rejoined"
     assert broker.ledger.member_count() == 2
     assert get_issued_certificate(first).serial in {
-        serial for serial, _ in broker.ledger.revoked_serials(0)
+        serial for serial, _ in list_revoked(broker.ledger, 0, "member")
     }
     assert any(isinstance(event, BundleChanged) for event in broker.events)
 

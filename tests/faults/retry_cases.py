@@ -41,6 +41,7 @@ from broker.wire.guests import (
     RevokeGuest,
 )
 from broker.wire.ids import Service
+from broker.wire.inventory import RevokeCertificate
 from broker.wire.key_slots import AddKeySlot, RemoveKeySlot
 from broker.wire.policy import PolicyPatch, SetPolicy
 from broker.wire.remote_workers import (
@@ -289,6 +290,9 @@ CASES: dict[type[Request], RetryCase] = {
         lambda stage: IssueServiceCertificate("wiki", make_csr("wiki"), stage.peer("oak"))
     ),
     RevokeGuest: _make_console_retry_case(lambda _: RevokeGuest("tv", "sold", OPERATOR)),
+    RevokeCertificate: _make_console_retry_case(
+        lambda _: RevokeCertificate("4" * 32, "lost", OPERATOR)
+    ),
     TakeBackup: _make_console_retry_case(lambda _: TakeBackup(OPERATOR)),
     StartRollover: _make_console_retry_case(lambda _: StartRollover(PASSPHRASE.encode(), OPERATOR)),
     AbortRollover: RetryCase(

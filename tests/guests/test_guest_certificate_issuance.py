@@ -19,17 +19,13 @@ from broker.errors import (
     NotAMemberError,
     RevokedError,
 )
-from broker.guests.grants import (
-    GuestSpec,
-    create_guest,
-    revoke_guest_and_its_certificates,
-    revoke_single_guest_certificate,
-)
+from broker.guests.grants import GuestSpec, create_guest
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.guests.names import list_names_needing_acme_challenge
 from broker.ledger.rows import GuestRow
 from broker.pki.cross_sign import find_earliest_not_after
 from broker.pki.csr import parse_csr
+from broker.wire.base import Ack
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,
     CreateInvite,
@@ -37,6 +33,7 @@ from broker.wire.enrollment import (
     InviteView,
     IssuedCertificateChain,
 )
+from broker.wire.guests import RevokeGuest
 from broker.wire.ids import Service
 from broker.wire.roster import WhoAmI, WhoAmIAnswer
 from tests.mesh.cross_signing_helpers import (
@@ -205,9 +202,7 @@ def test_guest_certificate_needs_an_active_guest_and_a_granted_or_validated_name
     with pytest.raises(NameNotAllowedError, match="has not passed a challenge"):
         issue_certificate(broker, guest, "web.apps.home.arpa")
     issued = issue_certificate(broker, guest)
-    batch = broker.dispatcher.start_request_batch()
-    revoke_guest_and_its_certificates(broker.subsystems.guests, batch, guest, "sold", "ann")
-    broker.dispatcher.finish(batch, [])
+    broker.ask(Service.CONSOLE, RevokeGuest(guest.label, "sold", "ann"), Ack)
     revoked = broker.ledger.get_guest(guest.guest_id)
     assert revoked is not None
     with pytest.raises(RevokedError):
@@ -221,11 +216,7 @@ def test_revoking_one_guest_certificate_leaves_the_others_valid(
     broker = two_node_mesh.primary().broker
     guest = create_and_commit_guest(broker, GuestSpec("proxy", (TV,)))
     first, second = issue_certificate(broker, guest), issue_certificate(broker, guest)
-    batch = broker.dispatcher.start_request_batch()
-    revoke_single_guest_certificate(
-        broker.subsystems.guests, batch, first.serial, "leaked", "proxy"
-    )
-    broker.dispatcher.finish(batch, [])
+    broker.ask(Service.CONSOLE, RevokeGuest("proxy", "leaked", "ann", first.serial), Ack)
     assert int(first.serial, 16) in _get_crl_serials(broker)
     assert int(second.serial, 16) not in _get_crl_serials(broker)
 

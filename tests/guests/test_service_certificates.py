@@ -16,6 +16,7 @@ from broker.wire.guests import AuthorizeServiceCertificate, GuestView, IssueServ
 from broker.wire.ids import Service
 from broker.wire.renewal import RenewalAnswer
 from broker.wire.roster import RevocationAnswer, RevokeMember
+from tests.ledger.ledger_helpers import list_revoked
 from tests.mesh.failover_helpers import MakeMesh
 from tests.mesh.in_process_broker import make_csr
 from tests.mesh.in_process_mesh import InProcessMesh
@@ -104,5 +105,5 @@ def test_revoking_member_revokes_its_service_certificates(three_node_mesh: InPro
         Service.CONSOLE, RevokeMember("birch", "lost", "ann"), RevocationAnswer
     )
     ledger = three_node_mesh.primary().broker.ledger
-    assert len(ledger.list_revoked_guest_serials(0)) == 1
+    assert len(list_revoked(ledger, 0, "guest")) == 1
     assert grant_service_certificate(three_node_mesh, "cedar", WIKI).guest.owner == "cedar"

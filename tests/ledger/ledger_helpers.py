@@ -98,3 +98,10 @@ def limit_file_size(size: int) -> Iterator[None]:
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
         signal.signal(signal.SIGXFSZ, before)
+
+
+def list_revoked(ledger: Ledger, now: int, kind: str) -> list[tuple[str, int]]:
+    """Return (serial, revocation time) for the CRL entries of one kind."""
+    return [
+        (entry.serial, entry.at) for entry in ledger.list_revocations(now) if entry.kind == kind
+    ]

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.ledger.guest_queries import EXPIRED_RETENTION_S
+from broker.ledger.inventory import EXPIRED_RETENTION_S
 from tests.ledger.fact_builders import (
     DAY_S,
     NOW,
@@ -18,7 +18,7 @@ from tests.ledger.fact_builders import (
     member_joined,
     mesh_created,
 )
-from tests.ledger.ledger_helpers import both_backends, open_test_ledger, write
+from tests.ledger.ledger_helpers import both_backends, list_revoked, open_test_ledger, write
 from tests.ledger.old_schema_versions import assert_ledger_intact
 
 FAX, TV = "fax.home.arpa", "tv.home.arpa"
@@ -89,7 +89,7 @@ def test_long_expired_guest_certificate_is_no_longer_reported(home: Path) -> Non
     end = NOW + 365 * DAY_S
     assert ledger.get_latest_guest_cert_expiry() == end
     assert [
-        line.label for line in ledger.list_guest_certs_by_expiry(end + EXPIRED_RETENTION_S, 9)
+        line.holder for line in ledger.list_guest_certs_by_expiry(end + EXPIRED_RETENTION_S, 9)
     ] == ["hub"]
     assert ledger.list_guest_certs_by_expiry(end + EXPIRED_RETENTION_S + 1, 9) == []
 
@@ -108,7 +108,7 @@ def test_guest_revocation_also_covers_certificates_from_a_later_split_brain_merg
     write(ledger, make_guest_certified_record("91", "02", TV))
     before = ledger.get_last_bundle_change_sequence()
     write(ledger, make_guest_revoked_record("91", "02"))
-    assert ledger.list_revoked_guest_serials(NOW) == [("02", NOW)]
+    assert list_revoked(ledger, NOW, "guest") == [("02", NOW)]
     assert ledger.get_last_bundle_change_sequence() > before
     write(ledger, make_guest_revoked_record("91"), make_guest_revoked_record("92"))
     write(
@@ -116,8 +116,8 @@ def test_guest_revocation_also_covers_certificates_from_a_later_split_brain_merg
         make_merged_record(make_guest_created_record("92", "cam"), 1, 40),
         make_merged_record(make_guest_certified_record("92", "03"), 1, 41),
     )
-    assert {serial for serial, _ in ledger.list_revoked_guest_serials(NOW)} == {"01", "02", "03"}
-    assert ledger.list_revoked_guest_serials(NOW + 366 * DAY_S) == []
+    assert {serial for serial, _ in list_revoked(ledger, NOW, "guest")} == {"01", "02", "03"}
+    assert list_revoked(ledger, NOW + 366 * DAY_S, "guest") == []
     assert ledger.guest_names() == []
     assert_ledger_intact(ledger)
 
@@ -135,7 +135,7 @@ def test_removing_name_revokes_guest_certificates_that_contain_it(home: Path) ->
         make_guest_certified_record("91", "02", FAX, TV),
         make_guest_changed_record("91", FAX),
     )
-    assert [serial for serial, _ in ledger.list_revoked_guest_serials(NOW)] == ["02"]
+    assert [serial for serial, _ in list_revoked(ledger, NOW, "guest")] == ["02"]
     assert ledger.guest_names() == [(FAX, "hub")]
     # The change with the latest logical timestamp wins, not the last row.
     write(ledger, make_merged_record(make_guest_changed_record("91", TV), 0, 3))
@@ -165,7 +165,7 @@ def test_revoking_member_revokes_the_guests_it_owns(home: Path) -> None:
         make_merged_record(make_guest_created_record("93", "late", owner="a1"), 1, 40),
     )
     assert [row.label for row in ledger.guests(("", ""), 9)] == ["wiki"]
-    assert [serial for serial, _ in ledger.list_revoked_guest_serials(NOW)] == ["01"]
+    assert [serial for serial, _ in list_revoked(ledger, NOW, "guest")] == ["01"]
     assert_ledger_intact(ledger)
 
 

@@ -18,6 +18,7 @@ from broker.wire import facts
 from broker.wire.facts import RecordMergedFromFormerPrimary
 from broker.wire.stamp import LogicalTimestamp, get_original_logical_timestamp
 from tests.ledger.fact_builders import make_member_revoked_record, member_joined
+from tests.ledger.ledger_helpers import list_revoked
 from tests.ledger.partition_model import (
     INVITES,
     Op,
@@ -133,7 +134,7 @@ def _assert_certificates_match_model(node: PartitionModelNode, model: MergeEntry
         assert member.current_serial == model.current_serial_by_member.get(member_id, "")
         assert [row.serial for row in rows[:1]] == [member.current_serial][: len(rows)]
     gone = {serial for name in model.revoked for serial in model.certificates.get(name, ())}
-    assert {serial for serial, _ in ledger.revoked_serials(0)} == gone
+    assert {serial for serial, _ in list_revoked(ledger, 0, "member")} == gone
 
 
 def _assert_roles_match_model(node: PartitionModelNode, model: MergeEntrySet) -> None:

@@ -30,7 +30,7 @@ from tests.ledger.fact_builders import (
     member_joined,
     mesh_created,
 )
-from tests.ledger.ledger_helpers import both_backends, open_test_ledger, write
+from tests.ledger.ledger_helpers import both_backends, list_revoked, open_test_ledger, write
 
 pytestmark = both_backends
 
@@ -185,12 +185,12 @@ def test_former_primarys_certificate_for_a_revoked_member_is_listed_as_revoked(
     write_merged_records(
         ledger, certificate_issued("a1", "02"), certificate_issued("a1", "03", NOW + 40 * DAY_S)
     )
-    assert {serial for serial, _ in ledger.revoked_serials(NOW)} == {"01", "02", "03"}
-    assert {serial for serial, _ in ledger.revoked_serials(NOW + 50 * DAY_S)} == {"03"}
+    assert {serial for serial, _ in list_revoked(ledger, NOW, "member")} == {"01", "02", "03"}
+    assert {serial for serial, _ in list_revoked(ledger, NOW + 50 * DAY_S, "member")} == {"03"}
     assert ledger.get_last_bundle_change_sequence() == ledger.head.sequence
     write_merged_records(ledger, _make_long_lived_cert_record("a1", "04"), first=90)
     assert ledger.get_last_bundle_change_sequence() == ledger.head.sequence
-    assert {serial for serial, _ in ledger.revoked_serials(NOW + 100 * DAY_S)} == {"04"}
+    assert {serial for serial, _ in list_revoked(ledger, NOW + 100 * DAY_S, "member")} == {"04"}
 
 
 def _make_long_lived_cert_record(member_id: str, serial: str) -> facts.CertificateIssued:
@@ -207,10 +207,10 @@ def test_earlier_of_two_revocations_sets_revocation_time(ledger: Ledger) -> None
     write(ledger, member_joined("web1", "a1"), certificate_issued("a1", "01"))
     write(ledger, make_member_revoked_record("a1"), now=NOW + 900)
     write_merged_records(ledger, facts.MemberRevoked("a1", "web1", "older"))
-    assert ledger.revoked_serials(NOW) == [("01", make_origin_timestamp(1, 50))]
+    assert list_revoked(ledger, NOW, "member") == [("01", make_origin_timestamp(1, 50))]
     assert ledger.get_last_bundle_change_sequence() == ledger.head.sequence
     write_merged_records(ledger, facts.MemberRevoked("a1", "web1", "younger"), term=1, first=60)
-    assert ledger.revoked_serials(NOW) == [("01", make_origin_timestamp(1, 50))]
+    assert list_revoked(ledger, NOW, "member") == [("01", make_origin_timestamp(1, 50))]
     assert ledger.member_count() == 2
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from broker.ledger import roster_queries as roster_reads
+from broker.ledger.inventory import REVOCATION_QUERIES
 from broker.ledger.ledger import Ledger
 from broker.wire import facts
 from tests.ledger.fact_builders import (
@@ -18,7 +19,13 @@ from tests.ledger.fact_builders import (
     member_joined,
     mesh_created,
 )
-from tests.ledger.ledger_helpers import both_backends, open_test_ledger, sqlite_connection, write
+from tests.ledger.ledger_helpers import (
+    both_backends,
+    list_revoked,
+    open_test_ledger,
+    sqlite_connection,
+    write,
+)
 
 pytestmark = both_backends
 
@@ -151,7 +158,7 @@ def test_later_journal_records_do_not_undo_a_revocation(home: Path) -> None:
     assert member is not None
     assert (member.state, member.revoked_at) == ("revoked", NOW)
     assert {row.state for row in ledger.list_member_certificates("a1", 9)} == {"revoked"}
-    assert sorted(ledger.revoked_serials(NOW)) == [("01", NOW), ("02", NOW)]
+    assert sorted(list_revoked(ledger, NOW, "member")) == [("01", NOW), ("02", NOW)]
     assert (
         ledger.list_ca_key_holders(),
         ledger.get_earliest_renewal_time(),
@@ -177,7 +184,7 @@ def test_revocation_written_before_join_still_applies(home: Path) -> None:
     assert member is not None
     assert (member.state, member.revoked_at) == ("revoked", NOW)
     assert (ledger.member_count(), ledger.list_ca_key_holders()) == (0, [])
-    assert ledger.revoked_serials(NOW) == [("01", NOW)]
+    assert list_revoked(ledger, NOW, "member") == [("01", NOW)]
     ledger.close()
 
 
@@ -269,7 +276,10 @@ def test_members_due_returns_only_due_members_most_overdue_first(home: Path) -> 
     ledger.close()
 
 
-@pytest.mark.parametrize("statement", roster_reads.PARTIAL_INDEX_QUERIES)
+@pytest.mark.parametrize(
+    "statement",
+    [*roster_reads.PARTIAL_INDEX_QUERIES, *(q for q in REVOCATION_QUERIES if "members" in q)],
+)
 def test_queries_for_members_due_for_renewal_use_a_partial_index(
     home: Path, statement: str
 ) -> None:
@@ -309,12 +319,12 @@ def test_revoked_serials_are_listed_through_their_last_valid_second(home: Path) 
         certificate_renewed("a1", "02", "01", NOW + DAY_S),
     )
     write(ledger, member_joined("db", "a2"), certificate_issued("a2", "03"))
-    assert ledger.revoked_serials(NOW) == []
+    assert list_revoked(ledger, NOW, "member") == []
     write(ledger, make_member_revoked_record("a1"))
     end = NOW + 30 * DAY_S
-    assert ledger.revoked_serials(end) == [("01", NOW), ("02", NOW)]
-    assert ledger.revoked_serials(end + 1) == [("02", NOW)]
-    assert ledger.revoked_serials(end + DAY_S + 1) == []
+    assert list_revoked(ledger, end, "member") == [("01", NOW), ("02", NOW)]
+    assert list_revoked(ledger, end + 1, "member") == [("02", NOW)]
+    assert list_revoked(ledger, end + DAY_S + 1, "member") == []
     ledger.close()
 
 

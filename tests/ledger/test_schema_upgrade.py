@@ -18,7 +18,7 @@ from tests.ledger.fact_builders import (
     member_joined,
     mesh_created,
 )
-from tests.ledger.ledger_helpers import open_test_ledger, write
+from tests.ledger.ledger_helpers import list_revoked, open_test_ledger, write
 from tests.ledger.old_schema_versions import (
     assert_ledger_intact,
     create_ledger_with_old_schema,
@@ -114,7 +114,7 @@ def test_upgrade_from_version_6_revokes_certificates_for_a_renamed_members_old_n
     create_ledger_with_old_schema(home, 6)
     ledger = open_test_ledger(home)
     assert_ledger_intact(ledger)
-    assert [serial for serial, _ in ledger.list_serials_revoked_by_rename(NOW)] == ["02"]
+    assert [serial for serial, _ in list_revoked(ledger, NOW, "outgrown")] == ["02"]
     states = {held.serial: held.state for held in ledger.list_member_certificates("a2", 9)}
     assert states == {"03": "active", "02": "revoked"}
 

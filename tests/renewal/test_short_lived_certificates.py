@@ -9,6 +9,7 @@ import pytest
 from broker.clock import wall_clock_s
 from broker.wire.ids import Service
 from broker.wire.roster import RevocationAnswer, RevokeMember
+from tests.ledger.ledger_helpers import list_revoked
 from tests.mesh.renewal_harness import RenewalHarness, open_renewal_harness
 from tests.mesh.simulated_fleet import ATTEMPT_INTERVAL_MS, FailureMode, SimulatedMemberFleet
 
@@ -106,7 +107,7 @@ def _assert_expired_serials_leave_crl(mesh: RenewalHarness) -> None:
     revoke = RevokeMember("m0", "lost", "root")
     serials = mesh.broker.ask(Service.CONSOLE, revoke, RevocationAnswer).serials
     assert 1 <= len(serials) <= 2
-    listed = {serial for serial, _ in mesh.broker.ledger.revoked_serials(wall_clock_s())}
+    listed = {serial for serial, _ in list_revoked(mesh.broker.ledger, wall_clock_s(), "member")}
     assert listed == set(serials)
     mesh.wait(LIFETIME_S + 1)
-    assert mesh.broker.ledger.revoked_serials(wall_clock_s()) == []
+    assert list_revoked(mesh.broker.ledger, wall_clock_s(), "member") == []

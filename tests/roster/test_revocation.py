@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
+from broker.authority.revocation import record_revocation
 from broker.clock import wall_clock_s
-from broker.enrollment.name_conflicts import journal_and_announce_revocation
 from broker.errors import ConflictError, RevokedError
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.events import BundleChanged
@@ -80,9 +80,7 @@ def test_long_pause_before_commit_keeps_revocation_and_does_not_crash(
     batch = broker.dispatcher.start_request_batch()
     dune = broker.ledger.member_by_host("dune")
     assert dune is not None
-    journal_and_announce_revocation(
-        broker.subsystems.enrollment, batch, MemberRevoked(dune.member_id, "dune", "stolen"), "ann"
-    )
+    record_revocation(broker.ledger, batch, MemberRevoked(dune.member_id, "dune", "stolen"), "ann")
     four_node_mesh.clock.advance(600_000)
     broker.dispatcher.finish(batch, [])
     dune = broker.ledger.find_latest_member_by_host("dune")

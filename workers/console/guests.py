@@ -37,6 +37,9 @@ ACME_ROUTES = (
 
 LIMIT = IntQueryParameter(name="limit", summary="Maximum number of guests.", default=200)
 AFTER = StrQueryParameter(name="after", summary="The `next_after` value of the previous page.")
+REVOKED = StrQueryParameter(
+    name="revoked", summary="List revoked instead of active guests.", choices=("true", "false")
+)
 
 
 GUEST_ROUTES = (
@@ -45,11 +48,13 @@ GUEST_ROUTES = (
         path="/v1/guests",
         summary="List guests (certificate holders that run no node) by name.",
         build_request=lambda request: wire.ListGuests(
-            after=request.query.get("after", ""), limit=request.get_int_query_parameter("limit")
+            after=request.query.get("after", ""),
+            limit=request.get_int_query_parameter("limit"),
+            revoked=request.query.get("revoked") == "true",
         ),
         reply=wire.GuestsView,
         scope="read",
-        query=(LIMIT, AFTER),
+        query=(LIMIT, AFTER, REVOKED),
     ),
     Route(
         method="GET",
@@ -91,7 +96,7 @@ GUEST_ROUTES = (
     Route(
         method="POST",
         path="/v1/guests/{name}/revoke",
-        summary="Revoke a guest and all its certificates, or a single certificate.",
+        summary="Revoke a guest and all its certificates, or one certificate or ACME account.",
         body=wire.GuestRevokeBody,
         build_request=make_broker_request_builder(wire.RevokeGuest, path=NAME_AS_LABEL),
         reply=Ack,

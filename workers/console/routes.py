@@ -38,6 +38,7 @@ from workers.console.backups import BACKUP_ROUTES
 from workers.console.composite_handlers import RUNS_SHOWN, LocalNodeHandler
 from workers.console.failover import FAILOVER_ROUTES
 from workers.console.guests import ACME_ROUTES, GUEST_ROUTES
+from workers.console.inventory import INVENTORY_ROUTES
 from workers.console.key_slots import SLOT_ROUTES
 from workers.console.members import LIMIT_MEMBERS, ROSTER_ROUTES
 from workers.console.notifications import NOTIFICATION_ROUTES
@@ -298,6 +299,7 @@ BROKER_ROUTES = (
     + ENROLLMENT_ROUTES
     + ROSTER_ROUTES
     + GUEST_ROUTES
+    + INVENTORY_ROUTES
     + FAILOVER_ROUTES
     + AUDIT_ROUTES
     + POLICY_ROUTES

@@ -1,0 +1,141 @@
+"""The one path by which members, guests, names, ACME accounts and serial numbers are revoked.
+
+Every revocation ends in `record_revocation`. The batch then signs a new trust bundle before it
+commits, and the next CRL lists the serials.
+
+`plan_revocation` prefers the records that every release can replicate, so that an outdated standby
+gets in the way of as few revocations as possible.
+"""
+
+from collections.abc import Iterable, Mapping
+
+from broker.core.batch import Batch, StandbyTooOldError
+from broker.errors import ConflictError, CSRRejectedError
+from broker.ledger.inventory import GUEST_KINDS, CertificateFilter, InventoryRow
+from broker.ledger.ledger import Ledger
+from broker.node.state import NodeState
+from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
+from broker.units import UnixSeconds
+from broker.wire.events import BundleChanged
+from broker.wire.facts import AnyFact, CertificateRevoked, GuestRevoked, MemberRevoked
+from broker.wire.facts_revocation import KEY_COMPROMISE_REASON, is_key_compromise
+
+SAME_KEY_MAX = 10_000
+SAME_KEY_REASON = "its key was revoked as compromised"
+
+
+class OwnCertificateError(ConflictError):
+    """The primary cannot revoke the certificate that it uses itself."""
+
+
+def record_revocation(ledger: Ledger, batch: Batch, fact: AnyFact, actor: str) -> None:
+    """Journal a record that withdraws something, and have the members notified.
+
+    If it blocks a key, the other certificates for that key are revoked too.
+    """
+    batch.append(fact, actor)
+    if is_key_compromise(getattr(fact, "reason", "")):
+        revoke_certificates_of_compromised_keys(ledger, batch, actor)
+    batch.publish(BundleChanged(ledger.get_last_bundle_change_sequence()))
+
+
+def plan_revocation(ledger: Ledger, row: InventoryRow, reason: str) -> AnyFact:
+    """Return the journal record that revokes a certificate.
+
+    A member authenticates with its certificate, so revoking the one in use revokes the member.
+
+    Raises:
+        OwnCertificateError: The primary uses this certificate.
+    """
+    if row.kind in GUEST_KINDS:
+        return GuestRevoked(row.holder_id, row.holder, reason, row.serial)
+    member = ledger.member(row.holder_id) if row.kind == "member" else None
+    if member is not None and member.state == "active":
+        is_in_use = row.serial in {member.current_serial, member.served_serial}
+        if is_in_use and member.role == "primary":
+            raise OwnCertificateError(
+                f"the primary {member.host} uses this certificate",
+                hint=f"replace it first; on {member.host}: certmesh cert renew",
+            )
+        if is_in_use:
+            return MemberRevoked(member.member_id, member.host, reason)
+    return CertificateRevoked(
+        row.serial, row.not_after, reason, row.key_hash, row.holder, row.names
+    )
+
+
+def describe_unknown_serial(serial: str, not_after: int, now: UnixSeconds) -> InventoryRow:
+    """Return an inventory row for an unrecorded certificate. A `not_after` of 0 means unknown."""
+    expiry = UnixSeconds(not_after or now + GUEST_LIFETIME_S_MAX)
+    return InventoryRow(serial, "unknown", "", "", "", (), UnixSeconds(0), expiry)
+
+
+def revoke_holder(
+    node: NodeState, batch: Batch, row: InventoryRow, reason: str, actor: str
+) -> None:
+    """Revoke the member, guest or service that holds a certificate, unless it already is revoked.
+
+    A guest's ACME accounts and EAB key end with it.
+    """
+    ledger, member = node.ledger, node.ledger.member(row.holder_id)
+    if member is not None and member.state == "active":
+        record_revocation(ledger, batch, MemberRevoked(row.holder_id, row.holder, reason), actor)
+    elif row.kind in GUEST_KINDS and not ledger.is_guest_revoked(row.holder_id):
+        record_revocation(ledger, batch, GuestRevoked(row.holder_id, row.holder, reason), actor)
+
+
+def revoke_serials(
+    node: NodeState,
+    batch: Batch,
+    expiries: Mapping[str, int],
+    reason: str,
+    actor: str,
+    now: UnixSeconds,
+) -> tuple[str, ...]:
+    """Revoke serial numbers, given with their expiry or 0, whether or not the ledger knows them.
+
+    Return those that could not be journaled, because a standby is too old or this node uses them.
+    """
+    rows = (
+        node.ledger.find_certificate(serial) or describe_unknown_serial(serial, not_after, now)
+        for serial, not_after in expiries.items()
+    )
+    return revoke_where_possible(node.ledger, batch, rows, reason, actor)
+
+
+def revoke_where_possible(
+    ledger: Ledger, batch: Batch, rows: Iterable[InventoryRow], reason: str, actor: str
+) -> tuple[str, ...]:
+    """Revoke those of the certificates that are not revoked yet; return the serials that failed."""
+    failed = []
+    for row in rows:
+        # An earlier record may have covered this certificate too.
+        if (ledger.find_certificate(row.serial) or row).revoked_at is None:
+            try:
+                record_revocation(ledger, batch, plan_revocation(ledger, row, reason), actor)
+            except (OwnCertificateError, StandbyTooOldError):
+                failed.append(row.serial)
+    return tuple(failed)
+
+
+def revoke_certificates_of_compromised_keys(ledger: Ledger, batch: Batch, actor: str) -> None:
+    """Revoke every unexpired certificate for a key that was revoked as compromised."""
+    selection = CertificateFilter(state="unrevoked", valid_at=batch.now, has_compromised_key=True)
+    rows = ledger.list_certificates(selection, SAME_KEY_MAX)
+    revoke_where_possible(ledger, batch, rows, SAME_KEY_REASON, actor)
+
+
+def format_revocation_reason(reason: str, *, compromised: bool) -> str:
+    """Return the reason to journal, which also records a key compromise."""
+    if not compromised or is_key_compromise(reason):
+        return reason
+    return f"{KEY_COMPROMISE_REASON}: {reason}"[:1024].removesuffix(": ")
+
+
+def reject_compromised_key(ledger: Ledger, key_hash: str) -> None:
+    """Raise `CSRRejectedError` if the key with this SPKI hash was revoked as compromised."""
+    if ledger.is_key_compromised(key_hash):
+        raise CSRRejectedError(
+            "this key was revoked as compromised and cannot be certified again",
+            hint="generate a new key and a new request",
+        )

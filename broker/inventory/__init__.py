@@ -1,0 +1,1 @@
+"""Operator requests about certificates of any holder."""

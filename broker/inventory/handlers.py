@@ -1,0 +1,235 @@
+"""Operator requests to list the inventory and to revoke one certificate."""
+
+import hashlib
+import re
+
+from cryptography import x509
+from msgspec.structs import replace
+
+from broker.authority.revocation import (
+    SAME_KEY_MAX,
+    SAME_KEY_REASON,
+    describe_unknown_serial,
+    format_revocation_reason,
+    plan_revocation,
+    record_revocation,
+)
+from broker.authority.state import AuthorityState
+from broker.authority.trust import list_trusted_issuing_certs
+from broker.core.batch import Batch
+from broker.core.caller import Caller
+from broker.core.handler import handler
+from broker.errors import ConflictError, MalformedMessageError, NotFoundError
+from broker.ledger.inventory import SOURCES, CertificateFilter, InventoryRow
+from broker.ledger.ledger import Ledger
+from broker.node.standby_levels import require_replicable
+from broker.pki.chain import check_issued_by, encode_public_key_info, parse_der_certificate
+from broker.units import UnixSeconds
+from broker.wire import inventory as wire
+from broker.wire.facts import AnyFact, MemberRevoked
+from broker.wire.facts_revocation import is_key_compromise
+from broker.wire.ids import Service
+
+PAGE_MAX = 500
+PAGE_NAME_BYTES_MAX = 400_000
+"""Certificates with very many names shorten a page, so that it fits in one message."""
+SAME_KEY_LISTED_MAX = 20
+_CURSOR = re.compile(r"([0-9]{1,15}):([0-9a-f]+)")
+_ISSUED_SERIAL = re.compile(r"[4-7][0-9a-f]{31}")
+"""The form of every serial number from `make_serial_from_random_bytes`."""
+
+
+@handler(by=Service.CONSOLE, reads=True)
+def list_certificates(
+    authority: AuthorityState, _batch: Batch, caller: Caller, request: wire.ListCertificates
+) -> wire.CertificatesView:
+    """Return a page of the inventory.
+
+    Raises:
+        MalformedMessageError: The cursor or the holder kind is invalid.
+    """
+    authority.node.require_key_holder_role()
+    ledger, selection = authority.ledger, _build_filter(request, caller.now)
+    limit = max(1, min(request.limit, PAGE_MAX))
+    rows = ledger.list_certificates(selection, limit + 1, _parse_cursor(request.after))
+    entries: list[wire.CertificateListEntry] = []
+    name_bytes = 0
+    for row in rows[:limit]:
+        entries.append(_build_list_entry(ledger, row, caller.now))
+        name_bytes += sum(map(len, entries[-1].names))
+        if name_bytes > PAGE_NAME_BYTES_MAX:
+            break
+    cursor = f"{entries[-1].not_after}:{entries[-1].serial}" if len(rows) > len(entries) else ""
+    return wire.CertificatesView(tuple(entries), ledger.count_certificates(selection), cursor)
+
+
+def _build_filter(request: wire.ListCertificates, now: UnixSeconds) -> CertificateFilter:
+    known = [kind for kinds in SOURCES for kind in kinds]
+    if request.holder_kind not in {"", *known}:
+        raise MalformedMessageError(
+            f"unknown holder kind {request.holder_kind[:80]!r}",
+            hint=f"use one of: {', '.join(known)}",
+        )
+    kinds = (request.holder_kind,) if request.holder_kind else ()
+    selection = CertificateFilter(kinds=kinds, holder=request.holder)
+    if request.state == "expired":
+        return replace(selection, expired_at=now)
+    return replace(selection, state=request.state, valid_at=now)
+
+
+def _parse_cursor(after: str) -> tuple[int, str] | None:
+    if match := _CURSOR.fullmatch(after):
+        return int(match[1]), match[2]
+    if after:
+        raise MalformedMessageError(
+            f"{after[:80]!r} is not a valid cursor", hint="use next_after from the previous page"
+        )
+    return None
+
+
+def _build_list_entry(
+    ledger: Ledger, row: InventoryRow, now: UnixSeconds
+) -> wire.CertificateListEntry:
+    names = row.names
+    if row.kind == "member" and (record := ledger.certificate(row.serial)) is not None:
+        names = _read_names(parse_der_certificate(record[1].certificate))
+    return wire.CertificateListEntry(
+        serial=row.serial,
+        kind=row.kind,
+        holder=row.holder,
+        names=names,
+        not_before=row.not_before or None,
+        not_after=row.not_after,
+        method=row.method,
+        state="expired" if row.not_after < now and row.revoked_at is None else row.state,
+        revoked_at=row.revoked_at,
+        reason=row.reason,
+    )
+
+
+@handler(by=Service.CONSOLE, remembered=True, decision=True)
+def revoke_certificate(
+    authority: AuthorityState, batch: Batch, caller: Caller, request: wire.RevokeCertificate
+) -> wire.CertificateRevocation:
+    """Revoke one certificate. Nothing is written unless all of the request can be carried out.
+
+    Raises:
+        NotFoundError: This CA cannot have issued the certificate.
+        ConflictError: It is already revoked or has expired, or the primary uses it.
+        StandbyTooOldError: A standby could not replicate the revocation.
+    """
+    authority.node.require_active_primary_role()
+    ledger = authority.ledger
+    reason = format_revocation_reason(request.reason, compromised=request.compromised)
+    row = _identify_certificate(authority, request, caller.now)
+    same_key: list[InventoryRow] = []
+    if is_key_compromise(reason) and not ledger.is_key_compromised(row.key_hash):
+        same_key = _list_other_certificates_of_key(ledger, row, caller.now)
+    elif row.revoked_at is not None:
+        raise ConflictError(f"certificate {row.serial} is already revoked", already=True)
+    elif row.not_after < caller.now:
+        raise ConflictError(f"certificate {row.serial} has already expired", already=True)
+    facts = [plan_revocation(ledger, row, reason), *_plan_revoking_its_user(ledger, row, reason)]
+    implied = [plan_revocation(ledger, other, SAME_KEY_REASON) for other in same_key]
+    for fact in (*facts, *implied):
+        require_replicable(authority.node, fact)
+    if not request.dry_run:
+        for fact in facts:
+            record_revocation(ledger, batch, fact, request.operator)
+    members = (fact.host for fact in (*facts, *implied) if isinstance(fact, MemberRevoked))
+    shown = (row, *same_key[:SAME_KEY_LISTED_MAX])
+    entry, *others = (
+        _build_list_entry(ledger, ledger.find_certificate(old.serial) or old, caller.now)
+        for old in shown
+    )
+    return wire.CertificateRevocation(entry, tuple(dict.fromkeys(members)), tuple(others))
+
+
+def _list_other_certificates_of_key(
+    ledger: Ledger, row: InventoryRow, now: UnixSeconds
+) -> list[InventoryRow]:
+    if not row.key_hash:
+        raise ConflictError(
+            f"the key of certificate {row.serial} is unknown to this CA, so it cannot be blocked",
+            hint="pass the certificate file instead of the serial number, or omit --compromised",
+        )
+    selection = CertificateFilter(state="unrevoked", key_hash=row.key_hash, valid_at=now)
+    rows = ledger.list_certificates(selection, SAME_KEY_MAX)
+    return [other for other in rows if other.serial != row.serial]
+
+
+def _plan_revoking_its_user(ledger: Ledger, row: InventoryRow, reason: str) -> list[AnyFact]:
+    """Revoke the member of an unrecorded certificate, if it is newer than all recorded ones."""
+    member = ledger.member(row.holder_id) if row.kind == "unknown" else None
+    current = ledger.find_certificate(member.current_serial) if member is not None else None
+    if current is None or current.revoked_at is not None or current.not_before > row.not_before:
+        return []
+    return [plan_revocation(ledger, current, reason)]
+
+
+def _identify_certificate(
+    authority: AuthorityState, request: wire.RevokeCertificate, now: UnixSeconds
+) -> InventoryRow:
+    """Return the inventory row of the certificate, or describe one that was never recorded."""
+    serial = request.serial.lower()
+    row = authority.ledger.find_certificate(serial)
+    if request.certificate:
+        presented = _describe_presented_certificate(authority, request.certificate)
+        if presented.serial != serial:
+            raise MalformedMessageError(
+                f"the certificate has serial number {presented.serial}, not {serial[:80]!r}"
+            )
+        if row is None or row.kind == "unknown":
+            return replace(presented, revoked_at=row.revoked_at if row else None)
+    if row is not None:
+        return row
+    if not _ISSUED_SERIAL.fullmatch(serial):
+        raise NotFoundError(
+            f"this CA has issued no certificate with serial number {serial[:80]!r}",
+            hint="give all 32 hex digits, as shown by: certmesh cert list --all",
+        )
+    return describe_unknown_serial(serial, 0, now)
+
+
+def _describe_presented_certificate(authority: AuthorityState, der: bytes) -> InventoryRow:
+    """Verify that a currently trusted issuing CA signed the certificate, and describe it."""
+    try:
+        leaf = parse_der_certificate(der)
+    except ValueError as error:
+        raise MalformedMessageError(f"cannot parse the certificate: {error}") from None
+    if not any(_is_signed_by(leaf, issuing) for issuing in list_trusted_issuing_certs(authority)):
+        raise NotFoundError(
+            "this certificate was not issued by this CA, or only by one that a rollover retired",
+            hint="to see the certificates of this CA: certmesh cert list --all",
+        )
+    ledger = authority.ledger
+    ids = leaf.subject.get_attributes_for_oid(x509.NameOID.SERIAL_NUMBER)
+    holder_id = str(ids[0].value) if ids else ""
+    member, guest = ledger.member(holder_id), ledger.get_guest(holder_id)
+    return InventoryRow(
+        serial=f"{leaf.serial_number:x}",
+        kind="unknown",
+        holder_id=holder_id,
+        holder=member.host if member else guest.label if guest else "",
+        key_hash=hashlib.sha256(encode_public_key_info(leaf.public_key())).hexdigest(),
+        names=_read_names(leaf),
+        not_before=UnixSeconds(int(leaf.not_valid_before_utc.timestamp())),
+        not_after=UnixSeconds(int(leaf.not_valid_after_utc.timestamp())),
+    )
+
+
+def _is_signed_by(leaf: x509.Certificate, issuing: bytes) -> bool:
+    try:
+        check_issued_by(leaf, parse_der_certificate(issuing))
+    except ValueError:
+        return False
+    return True
+
+
+def _read_names(leaf: x509.Certificate) -> tuple[str, ...]:
+    return tuple(
+        str(name.value)
+        for extension in leaf.extensions
+        if isinstance(extension.value, x509.SubjectAlternativeName)
+        for name in extension.value
+    )

@@ -1,0 +1,91 @@
+"""Messages that list and revoke certificates, whatever their holder."""
+
+from typing import Literal
+
+from broker.wire.base import Body, Reply, Request
+from broker.wire.guests import MANUAL_ISSUE_METHODS
+from broker.wire.ids import DER, Count, Hex, Text, UnixSeconds
+
+CertificateStateFilter = Literal["", "active", "superseded", "revoked", "expired"]
+"""Only `expired` selects expired certificates. The empty string selects all others."""
+
+
+def get_renewal_method(way: str) -> str:
+    """Return `node`, `acme` or `manual` for the way a certificate was requested; "" if unknown."""
+    if way in MANUAL_ISSUE_METHODS:
+        return "manual"
+    return "node" if way == "member" else way
+
+
+class CertificateListEntry(Body, frozen=True):
+    """One certificate of this CA.
+
+    `kind` is that of its holder: `member`, `guest`, `service`, or `unknown` if the ledger has no
+    record of its issuance. `method` is how it is renewed: `node`, `acme` or `manual`. `state` is
+    `active`, `superseded`, `revoked` or `expired`.
+    """
+
+    serial: Hex
+    kind: Text
+    holder: Text
+    names: tuple[Text, ...]
+    not_before: UnixSeconds | None
+    not_after: UnixSeconds
+    method: Text
+    state: Text
+    revoked_at: UnixSeconds | None = None
+    reason: Text = ""
+
+
+class ListCertificates(Request, frozen=True, tag="list-certificates"):
+    """List certificates by expiry, earliest first, starting after the cursor `after`."""
+
+    state: CertificateStateFilter = ""
+    holder_kind: Text = ""
+    holder: Text = ""
+    after: Text = ""
+    limit: Count = 200
+
+
+class CertificatesView(Reply, frozen=True, tag="certificates-view"):
+    """A page of certificates. `total` counts all that match. `next_after` is empty on the last."""
+
+    certificates: tuple[CertificateListEntry, ...]
+    total: Count
+    next_after: Text = ""
+
+
+class RevokeCertificate(Request, frozen=True, tag="revoke-certificate"):
+    """Revoke one certificate of this CA, even if the ledger has no record of it."""
+
+    serial: Text
+    reason: Text
+    operator: Text
+    compromised: bool = False
+    certificate: DER = b""
+    dry_run: bool = False
+
+
+class RevokeCertificateBody(Body, frozen=True):
+    """Body of POST /v1/certificates/{serial}/revoke.
+
+    With `compromised`, the key is never certified again and its other certificates are revoked too.
+    `certificate` (DER) supplies the key and expiry of a certificate that the ledger does not know.
+    """
+
+    reason: Text = ""
+    compromised: bool = False
+    certificate: DER = b""
+    dry_run: bool = False
+
+
+class CertificateRevocation(Reply, frozen=True, tag="certificate-revocation"):
+    """What a revocation covers, or would cover in a dry run.
+
+    `revoked_members` are revoked entirely, because they use one of the certificates. `same_key` are
+    the other certificates of a compromised key.
+    """
+
+    certificate: CertificateListEntry
+    revoked_members: tuple[Text, ...] = ()
+    same_key: tuple[CertificateListEntry, ...] = ()

@@ -1,0 +1,56 @@
+"""API routes that list and revoke certificates, whatever their holder."""
+
+from typing import cast, get_args
+
+from broker.wire import inventory as wire
+from workers.console.request_builder import make_broker_request_builder
+from workers.shared.httpserver.routes import (
+    HTTPRequest,
+    IntQueryParameter,
+    Route,
+    StrQueryParameter,
+)
+
+CERTIFICATES_QUERY = (
+    StrQueryParameter(
+        name="state",
+        summary="Only certificates in this state. By default, all that have not expired.",
+        choices=tuple(filter(None, get_args(wire.CertificateStateFilter))),
+    ),
+    StrQueryParameter(name="kind", summary="Only certificates of this kind of holder."),
+    StrQueryParameter(name="holder", summary="Only certificates of the holder with this name."),
+    IntQueryParameter(name="limit", summary="Maximum number of certificates.", default=200),
+    StrQueryParameter(name="after", summary="The `next_after` value of the previous page."),
+)
+
+
+def build_list_certificates_request(request: HTTPRequest) -> wire.ListCertificates:
+    return wire.ListCertificates(
+        state=cast("wire.CertificateStateFilter", request.query.get("state", "")),
+        holder_kind=request.query.get("kind", ""),
+        holder=request.query.get("holder", ""),
+        after=request.query.get("after", ""),
+        limit=request.get_int_query_parameter("limit"),
+    )
+
+
+INVENTORY_ROUTES = (
+    Route(
+        method="GET",
+        path="/v1/certificates",
+        summary="List the certificates of all holders, earliest expiry first.",
+        build_request=build_list_certificates_request,
+        reply=wire.CertificatesView,
+        scope="read",
+        query=CERTIFICATES_QUERY,
+    ),
+    Route(
+        method="POST",
+        path="/v1/certificates/{serial}/revoke",
+        summary="Revoke any certificate of this CA. Supports dry_run.",
+        body=wire.RevokeCertificateBody,
+        build_request=make_broker_request_builder(wire.RevokeCertificate),
+        reply=wire.CertificateRevocation,
+        scope="admin",
+    ),
+)
