@@ -131,7 +131,9 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
     )
     acme = ACMEState(*common, core, node, authority, enrollment, renewal, guests)
     backups = BackupState(*common, core, node, authority, failover)
-    notifications = NotificationState(*common, core, node, processes, failover, renewal)
+    notifications = NotificationState(
+        *common, core, node, processes, failover, renewal, replication
+    )
     status = StatusState(
         *common,
         core,

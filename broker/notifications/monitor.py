@@ -42,6 +42,7 @@ from broker.notifications.deduplication import (
 )
 from broker.notifications.logic import alerts
 from broker.notifications.outbox import is_notification_enabled_for_event
+from broker.notifications.redundancy import update_redundancy_alert
 from broker.notifications.state import AlertScanAndRetryState, NotificationState
 from broker.renewal.due_renewals import get_own_cert_renewal_due_time
 from broker.runtime.log_events import EventName
@@ -94,6 +95,7 @@ def scan_for_alerts(notifications: NotificationState, batch: Batch, now: UnixSec
     _track_uninterrupted_scanning_start(notifications.cursor, boottime_ms())
     if not notifications.node.is_active_primary:
         notifications.cursor.read_to = None
+        notifications.cursor.no_standby_since_ms = None
         _drop_unsent_alerts_of_other_members(
             batch, notifications.ledger, notifications.node.membership.member_id
         )
@@ -133,6 +135,7 @@ def scan_for_alerts(notifications: NotificationState, batch: Batch, now: UnixSec
         wanted=is_notification_enabled_for_event(notifications, "merge.review"),
     )
     _record_key_holder_problem_alerts(notifications, batch, now)
+    update_redundancy_alert(notifications, batch, now)
     update_ca_expiry_alerts(notifications, batch, now)
     update_guest_cert_expiry_alerts(notifications, batch, now)
 
@@ -292,8 +295,17 @@ def _record_promotion_alert(
     last_row = notifications.ledger.get_row_at_sequence(sequence - 1)
     previous = last_row.node if last_row is not None else ""
     detail = alerts.describe_promotion_to_primary(previous, fact.host, fact.cause, fact.evidence)
+    standbys = {*notifications.node.get_other_key_holder_endpoints()}
+    if fact.cause == "silence" and standbys <= {previous}:
+        detail += f" No standby is available until {previous} is back."
+    if fact.caretaker:
+        detail += f" {fact.host} is a caretaker: it renews, but refuses enrollment."
+    is_planned = fact.cause in alerts.PLANNED_CAUSES
+    step = alerts.PLANNED_PROMOTION_STEP if is_planned else alerts.UNPLANNED_PROMOTION_STEP
     about = f"term-{notifications.ledger.term}"
-    _save_alert(batch, alerts.Alert("failover.promoted", about, fact.host, now, detail=detail))
+    _save_alert(
+        batch, alerts.Alert("failover.promoted", about, fact.host, now, step, detail=detail)
+    )
     return True
 
 

@@ -13,6 +13,7 @@ from broker.node.state import NodeState
 from broker.notifications.logic.delivery import NotificationRateLimitWindow, OutboxEntry
 from broker.processes.state import ProcessRegistry
 from broker.renewal.state import RenewalState
+from broker.replication.state import ReplicationState
 from broker.wire.notifications import NoticeEvent
 
 
@@ -27,6 +28,7 @@ class AlertScanAndRetryState(msgspec.Struct):
         scanned_ms: When the last scan ran.
         primary_report_ms: When the primary last reported its notified alerts.
         unwritten: Entries that could not be stored; see `broker.notifications.storage_alert`.
+        no_standby_since_ms: Since when this primary has had standbys, but none that is ready.
     """
 
     read_to: int | None = None
@@ -41,6 +43,7 @@ class AlertScanAndRetryState(msgspec.Struct):
     scanned_ms: int = 0
     primary_report_ms: int = 0
     unwritten: tuple[OutboxEntry, ...] = ()
+    no_standby_since_ms: int | None = None
 
 
 class NotificationState(Subsystem):
@@ -51,4 +54,5 @@ class NotificationState(Subsystem):
     processes: ProcessRegistry
     failover: FailoverState
     renewal: RenewalState
+    replication: ReplicationState
     cursor: AlertScanAndRetryState = msgspec.field(default_factory=AlertScanAndRetryState)

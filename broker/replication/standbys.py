@@ -200,7 +200,7 @@ def list_standbys(
         mode=election.config.mode,
         term=node.term,
         primary=leader,
-        lines=describe_standbys(replication, caller),
+        lines=describe_standbys(replication, caller.now_ms, caller.now),
         powers=election.restriction(node.get_election_inputs(), caller.now_ms),
         withheld=election.withheld,
         silent_ms=election.silent_ms(caller.now_ms),
@@ -210,7 +210,7 @@ def list_standbys(
 
 
 def describe_standbys(
-    replication: ReplicationState, caller: Caller
+    replication: ReplicationState, now_ms: Millis, now: UnixSeconds
 ) -> tuple[StandbyListEntry, ...]:
     """Return the status of each CA key holder and nominated standby, the primary first."""
     rows = [
@@ -222,7 +222,7 @@ def describe_standbys(
     ranks = sorted(row.host for row in rows if row.host != leader and row.role != "member")
     lines = [
         _build_key_holder_list_entry(
-            replication, caller, row, ranks.index(row.host) if row.host in ranks else 0
+            replication, now_ms, now, row, ranks.index(row.host) if row.host in ranks else 0
         )
         for row in rows
     ]
@@ -230,19 +230,19 @@ def describe_standbys(
 
 
 def _build_key_holder_list_entry(
-    replication: ReplicationState, caller: Caller, member: MemberRow, rank: int
+    replication: ReplicationState, now_ms: Millis, now: UnixSeconds, member: MemberRow, rank: int
 ) -> StandbyListEntry:
     host, member_id, roster_role = member.host, member.member_id, member.role
     election = replication.node.election
     assert election is not None
     is_leader = election.leader is not None and election.leader.host == host
     if host == replication.node.host:
-        return _build_local_node_standby_entry(replication, member, rank, caller.now_ms)
+        return _build_local_node_standby_entry(replication, member, rank, now_ms)
     report, heard_ms = (
         replication.failover.role_reports.get(host),
         election.contacts.get_last_contact_time_ms(host),
     )
-    line_state, reason = _get_standby_readiness(replication, host, caller.now_ms)
+    line_state, reason = _get_standby_readiness(replication, host, now_ms)
     if roster_role == "member":
         line_state, reason = "nominated", "has not fetched the CA key yet"
     hint = (
@@ -251,7 +251,7 @@ def _build_key_holder_list_entry(
         else ""
     )
     if line_state in {"ready", "lagging"} and (
-        stall := _explain_stall(replication, member, caller.now_ms)
+        stall := _explain_stall(replication, member, now_ms)
     ):
         line_state, (reason, hint) = "lagging", stall
     lag = _get_replication_lag_in_entries(replication, host, report)
@@ -265,10 +265,10 @@ def _build_key_holder_list_entry(
         sequence=report.sequence if report else 0,
         term=report.term if report else 0,
         rank=rank,
-        last_heard_at=_convert_boot_ms_to_unix_time(caller, heard_ms),
+        last_heard_at=_convert_boot_ms_to_unix_time(now_ms, now, heard_ms),
         reason=reason,
         hint=hint,
-        missed_by=list_nodes_unable_to_reach_host(replication.failover, host, caller.now_ms)
+        missed_by=list_nodes_unable_to_reach_host(replication.failover, host, now_ms)
         if line_state == "ready"
         else (),
     )
@@ -404,7 +404,9 @@ def _get_replication_lag_in_entries(
     return max(0, replication.ledger.head.sequence - report.sequence) if report else None
 
 
-def _convert_boot_ms_to_unix_time(caller: Caller, heard_ms: Millis | None) -> UnixSeconds | None:
+def _convert_boot_ms_to_unix_time(
+    now_ms: Millis, now: UnixSeconds, heard_ms: Millis | None
+) -> UnixSeconds | None:
     if heard_ms is None:
         return None
-    return UnixSeconds(caller.now - (caller.now_ms - heard_ms) // 1000)
+    return UnixSeconds(now - (now_ms - heard_ms) // 1000)

@@ -211,6 +211,8 @@ NotificationEvent = Literal[
     "root.expiring",
     "guest.expiring",
     "guest.registered",
+    "redundancy.lost",
+    "redundancy.restored",
 ]
 NOTIFICATION_EVENTS: tuple[NotificationEvent, ...] = get_args(NotificationEvent)
 
@@ -249,9 +251,11 @@ class NotifySettings(SettingsSection, frozen=True):
     def recipients_checksum(self) -> str:
         """A checksum of the notification targets and events, or "" if there are no targets.
 
-        Two hosts have the same checksum if they send the same events to the same recipients.
+        Two hosts have the same checksum if they send the same events to the same recipients. The
+        redundancy events are left out, so that it matches that of a release without them.
         """
-        recipients = (self.webhook, self.ntfy, self.smtp, sorted(self.smtp_to), sorted(self.on))
+        events = sorted(event for event in self.on if not event.startswith("redundancy."))
+        recipients = (self.webhook, self.ntfy, self.smtp, sorted(self.smtp_to), events)
         return (
             f"{zlib.crc32(repr(recipients).encode()):08x}" if self.configured_target_names else ""
         )

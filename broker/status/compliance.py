@@ -82,7 +82,7 @@ def _collect_compliance_inputs(
     slots = tuple(slot.kind for slot in vault.sealed.slots) if vault is not None else ()
     standbys = [
         standby
-        for standby in describe_standbys(status.replication, caller)
+        for standby in describe_standbys(status.replication, caller.now_ms, caller.now)
         if standby.role == "standby"
     ]
     expired = tuple(

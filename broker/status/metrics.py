@@ -177,7 +177,7 @@ def collect_journal_and_backup_metrics(
     )
     yield make_metric_sample(Metric.AUDIT_EVENTS_TOTAL, status.ledger.committed_head.sequence)
     yield make_metric_sample(Metric.AUDIT_CHAIN_OK, not (contradicted or status.audit.damage))
-    for standby in describe_standbys(status.replication, caller):
+    for standby in describe_standbys(status.replication, caller.now_ms, caller.now):
         if standby.role == "standby" and standby.lag is not None:
             yield make_metric_sample(Metric.REPLICA_LAG_EVENTS, standby.lag, standby.host)
         if standby.role == "standby" and status.node.role == "primary":

@@ -18,6 +18,7 @@ from broker.status.unreadable_ledger_status import build_status_without_ledger
 from broker.status.warnings import (
     TEXT_LENGTH_MAX,
     collect_warnings,
+    find_silent_key_holders,
     get_replication_lag_if_over_limit,
 )
 from broker.units import Millis, UnixSeconds
@@ -133,9 +134,12 @@ def _build_status_view(
         survives_until=survives_until,
         own=own,
         now=caller.now,
-        standbys=describe_standbys(status.replication, caller) if mesh is not None else (),
+        standbys=describe_standbys(status.replication, caller.now_ms, caller.now)
+        if mesh is not None
+        else (),
         outage=outage,
         guests=_build_guests_summary(status, caller) if mesh is not None else None,
+        unreachable=tuple(find_silent_key_holders(status, caller)),
     )
 
 

@@ -31,6 +31,7 @@ from broker.node.clone_detection import (
     iter_warning_if_this_node_is_clone,
 )
 from broker.node.peer_auth import REMOTE_REJOIN_HINT, list_recent_peers_not_in_roster
+from broker.node.presence import compute_heartbeat_timeout_s
 from broker.renewal.local_retry import (
     describe_certificate_recovery,
     is_own_certificate_not_yet_valid,
@@ -174,6 +175,7 @@ def _node_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
     )
     yield from _collect_unknown_host_warnings(status, caller)
     yield from _collect_failover_warnings(status, caller)
+    yield from _collect_silent_standby_warnings(status, caller)
     if node.membership is not None and node.own_certificate.known:
         yield from _collect_own_certificate_warnings(status, caller)
     if crl_warning := format_crl_expiry_warning(
@@ -295,6 +297,32 @@ def _collect_failover_warnings(status: StatusState, caller: Caller) -> Iterable[
     if node.role == "primary" and (reviews := status.ledger.count_open_conflict_reviews()):
         count_text = "1 merge conflict needs" if reviews == 1 else f"{reviews} merge conflicts need"
         yield f"{count_text} review after a network partition: certmesh review list"
+
+
+def find_silent_key_holders(status: StatusState, caller: Caller) -> dict[str, int]:
+    """On a plain member, map each key holder that stopped answering to its silence in seconds."""
+    node = status.node
+    if node.role != "member":
+        return {}
+    limit_s = max(status.settings.failover.grace.s, compute_heartbeat_timeout_s(node))
+    silences_s = {
+        host: (caller.now_ms - node.mesh_view.answered_ms.get(host, caller.now_ms)) // 1000
+        for host in node.get_other_key_holder_endpoints()
+    }
+    return {host: silent_s for host, silent_s in silences_s.items() if silent_s > limit_s}
+
+
+def _collect_silent_standby_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
+    """Warn about silent standbys while the primary answers, so this node is online."""
+    silent = find_silent_key_holders(status, caller)
+    primary = status.node.get_remote_primary_endpoint()
+    if primary is None or primary.host in silent:
+        return
+    for host, silent_s in silent.items():
+        yield (
+            f"standby {host} has not answered for {format_duration_floor(silent_s)} and cannot "
+            f"serve this node if {primary.host} fails: certmesh status, on {host}"
+        )
 
 
 def _process_warnings(status: StatusState, caller: Caller) -> Iterable[str]:

@@ -108,6 +108,16 @@ SANS_CHANGED_TEMPLATE = "the certificate names of {host} changed: {sans}"
 """For a rename that changed only the SANs."""
 _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str], ...] = (
     (
+        "failover.promoted",
+        lambda fields: fields.get("cause") == "silence",
+        "{host} became primary because the previous one stopped responding",
+    ),
+    (
+        "failover.promoted",
+        lambda fields: fields.get("cause") in ("handover", "operator"),
+        "{host} became primary in a planned switchover",
+    ),
+    (
         "member.renamed",
         lambda fields: fields.get("before") == fields.get("host"),
         SANS_CHANGED_TEMPLATE,

@@ -201,7 +201,8 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     """The status of the mesh and of this node.
 
     `members` is the roster on a key holder, and only this node elsewhere. `warnings` are full
-    sentences. `survives_until` is how long all active members keep working without a CA.
+    sentences. `survives_until` is how long all active members keep working without a CA. On a
+    plain member, `unreachable` lists the key holders that no longer answer its heartbeats.
     """
 
     node: NodeView
@@ -216,6 +217,7 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     standbys: tuple[StandbyListEntry, ...] = ()
     outage: OutageToleranceView | None = None
     guests: GuestsSummary | None = None
+    unreachable: tuple[ids.Host, ...] = ()
 
 
 class GetStatus(Request, frozen=True, tag="get-status"):

@@ -23,6 +23,8 @@ NoticeEvent = Literal[
     "root.expiring",
     "guest.expiring",
     "guest.registered",
+    "redundancy.lost",
+    "redundancy.restored",
     "notify.test",
 ]
 """The events that `[notify] on` selects from. `notify.test` is always sent."""
@@ -55,7 +57,8 @@ class Notification(Body, frozen=True):
     """One notification. It never contains a secret.
 
     `key` deduplicates notifications: each is sent once until its condition clears. `subject` is the
-    affected host, and `mesh` and `node` identify the sender.
+    affected host, and `mesh` and `node` identify the sender. `summary` and `detail` say what
+    happened, `impact` what it means, and `hint` what to do.
     """
 
     notice_id: Hex
@@ -69,6 +72,7 @@ class Notification(Body, frozen=True):
     detail: Text = ""
     hint: Text = ""
     key: Text = ""
+    impact: Text = ""
 
 
 @with_schema_name("NoticeLine")

@@ -116,7 +116,7 @@ def test_powered_off_standby_is_reported_as_offline_rather_than_unreachable(home
             assert get_standby_list_entry(mesh["atlas"]).state in {"ready", "away"}
         mesh.run(DETECTION_MS)
         assert get_standby_list_entry(mesh["atlas"]).state == "away"
-        assert list_notified_events(mesh["atlas"]) == []
+        assert ("standby.unreachable", "birch") not in list_notified_events(mesh["atlas"])
 
 
 def test_returning_standby_is_not_reported_unreachable_before_next_probe(home: Path) -> None:
@@ -134,7 +134,7 @@ def test_returning_standby_is_not_reported_unreachable_before_next_probe(home: P
         mesh["atlas"].tick()
         mesh.run(DETECTION_MS)
         assert get_standby_list_entry(mesh["atlas"]).state == "ready"
-        assert list_notified_events(mesh["atlas"]) == []
+        assert ("standby.unreachable", "birch") not in list_notified_events(mesh["atlas"])
 
 
 def test_primary_probe_alone_decides_reachability_of_a_standby_on_an_older_version(

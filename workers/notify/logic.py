@@ -56,6 +56,7 @@ def format_email_body_lines(notice: Notification) -> list[str]:
         ("summary", notice.summary),
         ("host", notice.subject),
         ("detail", notice.detail),
+        ("impact", notice.impact),
         ("action", notice.hint),
         ("time", format_rfc3339(notice.at)),
         ("mesh", notice.mesh),
@@ -68,7 +69,8 @@ def format_email_body_lines(notice: Notification) -> list[str]:
 
 def format_push_notification_body(notice: Notification) -> str:
     """Return the body of a push message, without the title."""
-    parts = [to_single_line(part, 1024) for part in (notice.detail, notice.hint) if part]
+    action = notice.hint and f"What to do: {notice.hint}"
+    parts = [to_single_line(part, 1024) for part in (notice.detail, notice.impact, action) if part]
     footer = f"{notice.event} on {notice.node}, {format_rfc3339(notice.at)}"
     text = "\n".join([*parts, to_single_line(footer, 1024)])
     return text.encode()[:BODY_LENGTH_MAX].decode(errors="ignore")

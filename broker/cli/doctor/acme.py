@@ -5,10 +5,11 @@ from collections.abc import Iterator
 from broker.cli.acme.dns_check import find_ca_dns_problems, format_enable_acme_hint
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding, abbreviate_list
-from broker.cli.node.readiness import accepts_tcp_connections
+from broker.cli.node.readiness import accepts_tcp_connections, is_mesh_port_reachable
 from broker.errors import MeshError
 from broker.runtime.endpoints import join_host_port
 from broker.wire.acme import ACMEEndpointsView
+from broker.wire.node import NodeEndpoint
 
 NAME = "acme"
 
@@ -22,31 +23,25 @@ def check_acme_dns_and_reachability(node: DoctorContext) -> Iterator[Finding]:
     except MeshError:
         yield Finding(NAME, "skip", "requires a running node")
         return
-    yield from build_acme_findings(acme, _find_unreachable_ca_nodes(acme))
+    findings = [Finding(NAME, "warn", *problem) for problem in find_ca_dns_problems(acme)]
+    findings += filter(None, (_check_acme_port(holder, acme.port) for holder in acme.holders))
+    hosts = abbreviate_list(holder.host for holder in acme.holders)
+    yield from findings or [
+        Finding(NAME, "ok", f"{acme.name or 'the ACME endpoint'} points to {hosts}")
+    ]
 
 
-def build_acme_findings(acme: ACMEEndpointsView, unreachable: dict[str, str]) -> Iterator[Finding]:
-    """Yield the ACME findings. `unreachable` maps hosts to their unreachable ACME address."""
-    is_healthy = True
-    for detail, remedy in find_ca_dns_problems(acme):
-        is_healthy = False
-        yield Finding(NAME, "warn", detail, remedy)
-    for host, address in unreachable.items():
-        is_healthy = False
-        detail = (
-            f"the ACME endpoint on {host} is unreachable at {address}: ACME clients cannot get "
-            "certificates while it is primary"
-        )
-        yield Finding(NAME, "warn", detail, format_enable_acme_hint(acme.port))
-    if is_healthy:
-        hosts = abbreviate_list(holder.host for holder in acme.holders)
-        yield Finding(NAME, "ok", f"{acme.name or 'the ACME endpoint'} points to {hosts}")
-
-
-def _find_unreachable_ca_nodes(acme: ACMEEndpointsView) -> dict[str, str]:
-    unreachable = {}
-    for holder in acme.holders:
-        endpoints = [join_host_port(address, acme.port) for address in holder.addresses]
-        if endpoints and not any(map(accepts_tcp_connections, endpoints)):
-            unreachable[holder.host] = endpoints[0]
-    return unreachable
+def _check_acme_port(holder: NodeEndpoint, port: int) -> Finding | None:
+    """Blame the ACME setting only if the host answers on its mesh port."""
+    endpoints = [join_host_port(address, port) for address in holder.addresses]
+    if not endpoints or any(map(accepts_tcp_connections, endpoints)):
+        return None
+    if not is_mesh_port_reachable(holder):
+        detail = f"{holder.host} is unreachable, so its ACME endpoint was not checked"
+        hint = f"on {holder.host}, run certmesh up; if it is already running, check the network"
+        return Finding(NAME, "warn", detail, hint)
+    detail = (
+        f"the ACME endpoint on {holder.host} is unreachable at {endpoints[0]}: ACME clients cannot "
+        "get certificates while it is primary"
+    )
+    return Finding(NAME, "warn", detail, format_enable_acme_hint(port))

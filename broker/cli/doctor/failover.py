@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding, abbreviate_list
 from broker.cli.node.options import derive_node_name_from_hostname
-from broker.cli.node.readiness import accepts_tcp_connections
+from broker.cli.node.readiness import is_mesh_port_reachable
 from broker.errors import MeshError
 from broker.runtime.endpoints import join_host_port
 from broker.runtime.standby_text import (
@@ -63,20 +63,13 @@ def check_standby_readiness(ctx: DoctorContext) -> Iterator[Finding]:
     node = ctx.status.node
     if node.mesh is not None and node.role == "member":
         unreachable = [
-            endpoint for endpoint in node.key_holders if not _is_mesh_port_reachable(endpoint)
+            endpoint for endpoint in node.key_holders if not is_mesh_port_reachable(endpoint)
         ]
         yield from evaluate_key_holder_reachability(node.key_holders, unreachable)
     else:
         yield from evaluate_standby_readiness(
             ctx.status, ctx.format_command("standby nominate HOST")
         )
-
-
-def _is_mesh_port_reachable(endpoint: NodeEndpoint) -> bool:
-    return any(
-        accepts_tcp_connections(join_host_port(address, endpoint.mesh_port))
-        for address in endpoint.addresses
-    )
 
 
 def evaluate_key_holder_reachability(

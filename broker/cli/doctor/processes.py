@@ -10,6 +10,7 @@ from broker.cli.node.process_status import fetch_worker_status_from_supervisord,
 from broker.cli.node.reload_plan import find_programs_with_stale_settings
 from broker.cli.node.supervisor import NOT_RUNNING_STATES, Supervisor
 from broker.errors import MeshError
+from broker.runtime.health import collect_concerns
 from broker.wire.node import WorkersView
 
 NAME = "processes"
@@ -54,9 +55,8 @@ def evaluate_processes(
     if facts.broker_error:
         yield Finding("broker", "fail", f"not responding: {facts.broker_error}", ps)
     else:
-        warning_note = (
-            f"; {facts.warnings} warnings in {format_command('status')}" if facts.warnings else ""
-        )
+        count = "1 warning" if facts.warnings == 1 else f"{facts.warnings} warnings"
+        warning_note = f"; {count} in {format_command('status')}" if facts.warnings else ""
         yield Finding("broker", "ok", f"responding{warning_note}")
     down = list_down_processes(view)
     if down:
@@ -88,7 +88,8 @@ def _collect_process_status(node: DoctorContext) -> NodeProcessStatus:
     except MeshError as error:
         fallback_view = fetch_worker_status_from_supervisord(supervisor, node.paths)
         return NodeProcessStatus(fallback_view, error.detail, given_up, outdated=outdated)
-    warnings = len(node.status.warnings) if node.status else 0
+    tick_ms = node.settings.failover.tick.ms
+    warnings = len(collect_concerns(node.status, tick_ms)) if node.status else 0
     return NodeProcessStatus(view, "", given_up, outdated=outdated, warnings=warnings)
 
 

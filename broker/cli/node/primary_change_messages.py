@@ -2,6 +2,7 @@
 
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
+from broker.cli.node.readiness import is_mesh_port_reachable
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.errors import MeshError
 from broker.wire.failover import StandbyListView
@@ -12,14 +13,19 @@ TAKEOVER_TIMEOUT_MS = 8_000
 
 
 def find_ready_standby(api: APIClient) -> str:
-    """Return the first ready standby; "" if there is none or this node is not the primary."""
+    """Return the first ready standby; "" if there is none or this node is not the primary.
+
+    A standby that has just stopped counts as ready for a grace period, so its port is checked too.
+    """
     try:
-        view = api.get("/v1/standbys", StandbyListView)
+        view, node = api.get("/v1/standbys", StandbyListView), api.get("/v1/node", NodeView)
     except MeshError:
         return ""
     if view.primary != view.host:
         return ""
-    return next((standby.host for standby in view.lines if standby.state == "ready"), "")
+    endpoints = {endpoint.host: endpoint for endpoint in node.key_holders}
+    ready = (line.host for line in view.lines if line.state == "ready" and line.host in endpoints)
+    return next((host for host in ready if is_mesh_port_reachable(endpoints[host])), "")
 
 
 def wait_for_takeover_and_print_result(ctx: CLIContext, api: APIClient, successor: str) -> None:
@@ -30,7 +36,7 @@ def wait_for_takeover_and_print_result(ctx: CLIContext, api: APIClient, successo
     if new_primary:
         ctx.screen.print_note(
             f"{new_primary} is now the primary; to make this node primary again: "
-            f"{_format_promote_command_hint(ctx, 'locked')}"
+            f"{ctx.format_command('ca unlock')}, then {ctx.format_command('standby promote')}"
         )
     else:
         ctx.screen.print_note(
@@ -42,8 +48,8 @@ def print_other_node_is_primary_note(ctx: CLIContext, leader: str) -> None:
     """Tell the user that the node `leader` is the primary. Do nothing if it is empty."""
     if leader:
         ctx.screen.print_note(
-            f"{leader} is the primary; to make this node primary again: "
-            f"{_format_promote_command_hint(ctx)}"
+            f"this node is a standby, and {leader} is the primary; to swap roles: "
+            f"{ctx.format_command('standby promote')}"
         )
 
 
@@ -55,8 +61,3 @@ def fetch_primary_name_if_standby(api: APIClient) -> str:
         return ""
     primary = node.mesh.primary if node.mesh is not None else None
     return primary.host if primary is not None and node.role == "standby" else ""
-
-
-def _format_promote_command_hint(ctx: CLIContext, state: str = "") -> str:
-    promote = ctx.format_command("standby promote")
-    return f"{ctx.format_command('ca unlock')}, then {promote}" if state else promote

@@ -9,11 +9,11 @@ from broker.cli.api.client import APIClient
 from broker.cli.node.subprocesses import read_log_tail
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.errors import MeshError, UnavailableError
-from broker.runtime.endpoints import WILDCARD_ADDRESSES
+from broker.runtime.endpoints import WILDCARD_ADDRESSES, join_host_port
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.wire.ids import Service
-from broker.wire.node import NodeView, WorkersView, WorkerView
+from broker.wire.node import NodeEndpoint, NodeView, WorkersView, WorkerView
 from broker.wire.watchdog import KEY_HOLDER_GROUPS
 
 CONNECT_TIMEOUT_S = 1.0
@@ -141,6 +141,14 @@ def accepts_tcp_connections(endpoint: str) -> bool:
             return True
     except (OSError, ValueError, OverflowError):
         return False
+
+
+def is_mesh_port_reachable(endpoint: NodeEndpoint) -> bool:
+    """Return whether another node accepts connections at any of its addresses."""
+    return any(
+        accepts_tcp_connections(join_host_port(address, endpoint.mesh_port))
+        for address in endpoint.addresses
+    )
 
 
 def _describe_exit(program: SupervisedProgram) -> str:

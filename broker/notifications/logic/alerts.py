@@ -40,8 +40,11 @@ ONE_SHOT_EVENTS: tuple[NoticeEvent, ...] = (
     "failover.promoted",
     "merge.review",
     "guest.registered",
+    "redundancy.restored",
 )
 """Events that are deleted once notified, because they have no resolution."""
+PLANNED_PROMOTION_STEP, UNPLANNED_PROMOTION_STEP = 0, 1
+PLANNED_CAUSES = frozenset({"handover", "operator"})
 
 
 class CertificateState(msgspec.Struct, frozen=True):
@@ -230,7 +233,7 @@ def describe_promotion_to_primary(previous: str, host: str, cause: str, evidence
     elif cause == "operator":
         text = f"Switchover {change}, requested by an operator."
     elif cause == "silence":
-        text = f"Failover: {evidence}."
+        text = f"{previous or 'The primary'} stopped responding, so {host} took over: {evidence}."
     elif cause == "lease":
         text = f"The leader lease moved {change}: {evidence}."
     elif cause == "restored":

@@ -1,4 +1,4 @@
-"""Sans-IO notification delivery: message text, rate limiting, retries and expiry.
+"""Sans-IO notification delivery: building messages, rate limiting, retries and expiry.
 
 For each event type, at most `INDIVIDUAL_MAX` individual notifications and one summary are sent per
 window, so that a network or CA outage does not produce a thousand messages.
@@ -11,8 +11,9 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.notifications.logic.alerts import DAY_S, Alert, sanitize_line
+from broker.notifications.logic.messages import TEXTS, get_alert_text
 from broker.units import Millis, UnixSeconds
-from broker.wire.notifications import NoticeEvent, Notification, NotificationOutboxEntry, Severity
+from broker.wire.notifications import NoticeEvent, Notification, NotificationOutboxEntry
 
 OUTBOX_ENTRIES_MAX = 256
 """Limit on outbox entries. Pending entries take priority over sent and dropped ones."""
@@ -97,30 +98,6 @@ LISTED_HOSTS_MAX = 20
 SUMMARY_LENGTH_MAX = 200
 
 
-_SEVERITY: Mapping[NoticeEvent, Severity] = MappingProxyType(
-    {
-        "renewal.failed": "warning",
-        "renewal.recovered": "info",
-        "hook.failed": "warning",
-        "served.mismatch": "warning",
-        "member.expiring": "warning",
-        "member.expired": "error",
-        "member.doubled": "error",
-        "standby.unreachable": "warning",
-        "failover.promoted": "warning",
-        "approval.pending": "info",
-        "storage.failed": "error",
-        "storage.recovered": "info",
-        "merge.review": "warning",
-        "ca.expiring": "warning",
-        "root.expiring": "warning",
-        "guest.expiring": "warning",
-        "guest.registered": "info",
-        "notify.test": "info",
-    }
-)
-
-
 _URGENT_S: Mapping[NoticeEvent, int] = MappingProxyType(
     {
         "member.expiring": DAY_S,
@@ -130,81 +107,6 @@ _URGENT_S: Mapping[NoticeEvent, int] = MappingProxyType(
     }
 )
 """Remaining validity at which an expiry warning becomes an error."""
-
-
-_ALERT_MESSAGES: Mapping[NoticeEvent, str] = MappingProxyType(
-    {
-        "renewal.failed": "certificate renewal is failing for {host}",
-        "renewal.recovered": "{host} has recovered",
-        "hook.failed": "{host} rolled back its renewal because a hook or probe failed",
-        "served.mismatch": "{host} is not serving its new certificate",
-        "member.expiring": "the certificate of {host} expires in {left} and has not been renewed",
-        "member.expired": "the certificate of {host} has expired",
-        "member.doubled": "two machines are running as {host}: one uses a copy of the other's disk",
-        "standby.unreachable": "standby {host} is unreachable; failover to it would fail",
-        "failover.promoted": "{host} is now the primary",
-        "approval.pending": "a request from {host} is waiting for approval",
-        "storage.failed": "{host} cannot write to its ledger",
-        "storage.recovered": "{host} can write to its ledger again",
-        "merge.review": "a merge conflict about {host} needs review after a network partition",
-        "ca.expiring": "the CA certificate expires in {left}, and all issued certificates with it",
-        "root.expiring": "the cross-signature by the external root expires in {left}",
-        "guest.expiring": "the certificate of guest {host} expires in {left}",
-        "guest.registered": "a new ACME client registered with the EAB key of guest {host}",
-    }
-)
-
-
-_SUMMARY_MESSAGES: Mapping[NoticeEvent, str] = MappingProxyType(
-    {
-        "renewal.failed": "certificate renewal is failing for {count} hosts",
-        "renewal.recovered": "{count} hosts have recovered",
-        "hook.failed": "{count} hosts rolled back a renewal because a hook or probe failed",
-        "served.mismatch": "{count} hosts are not serving their new certificate",
-        "member.expiring": "the certificates of {count} hosts expire soon and were not renewed",
-        "member.expired": "the certificates of {count} hosts have expired",
-        "member.doubled": "{count} hosts are each running on two machines",
-        "standby.unreachable": "{count} standbys are unreachable; failover to them would fail",
-        "failover.promoted": "the primary changed {count} times",
-        "approval.pending": "{count} requests are waiting for approval",
-        "storage.failed": "{count} nodes cannot write to their ledger",
-        "storage.recovered": "{count} nodes can write to their ledger again",
-        "merge.review": "{count} merge conflicts need review after a network partition",
-        "ca.expiring": "{count} CA certificates expire soon",
-        "root.expiring": "{count} cross-signatures by external roots expire soon",
-        "guest.expiring": "the certificates of {count} guests expire soon",
-        "guest.registered": "{count} new ACME clients registered with guest EAB keys",
-        "notify.test": "{count} test notifications",
-    }
-)
-
-
-_HINTS: Mapping[NoticeEvent, str] = MappingProxyType(
-    {
-        "renewal.failed": "certmesh member show {host}",
-        "hook.failed": "on {host}: certmesh hook log",
-        "served.mismatch": "on {host}: certmesh hook log",
-        "member.expiring": "certmesh member show {host}",
-        "member.expired": "certmesh member show {host}",
-        "member.doubled": "certmesh status",
-        "standby.unreachable": "certmesh standby list",
-        "failover.promoted": "certmesh status; certmesh peers",
-        "approval.pending": "certmesh approval list",
-        "merge.review": "certmesh review list",
-        "ca.expiring": "{detail}",
-        "root.expiring": "{detail}",
-        "guest.expiring": "{detail}",
-        "guest.registered": (
-            "certmesh guest show {host}; if you do not recognize a client: certmesh guest "
-            "revoke {host}"
-        ),
-    }
-)
-
-
-_SUMMARY_HINTS: Mapping[NoticeEvent, str] = MappingProxyType(
-    {event: _HINTS[event] for event in ("approval.pending", "merge.review")}
-)
 
 
 class NotificationRateLimitWindow(msgspec.Struct, frozen=True):
@@ -255,24 +157,24 @@ class NotificationBuilder(msgspec.Struct, frozen=True):
     def build_alert_notification(self, notice_id: str, alert: Alert) -> Notification:
         """Build the notification for a single alert."""
         left_s = int(alert.mark) - self.now if alert.mark else None
-        hint = _HINTS.get(alert.event, "").format(host=alert.host, detail=alert.detail)
+        text = get_alert_text(alert)
+        left = format_time_remaining(left_s or 0)
+        values = {"host": alert.host, "detail": alert.detail, "left": left}
+        hint = text.hint.format(**values)
+        is_urgent = left_s is not None and left_s <= _URGENT_S.get(alert.event, 0)
         return Notification(
             notice_id=notice_id,
             event=alert.event,
-            severity=_get_alert_severity(alert, left_s),
+            severity="error" if is_urgent else text.severity,
             at=alert.at,
             mesh=self.mesh,
             node=self.node,
             subject=alert.host,
-            summary=sanitize_line(
-                _ALERT_MESSAGES[alert.event].format(
-                    host=alert.host, left=format_time_remaining(left_s or 0)
-                ),
-                SUMMARY_LENGTH_MAX,
-            ),
+            summary=sanitize_line(text.summary.format(**values), SUMMARY_LENGTH_MAX),
             detail="" if hint == alert.detail else alert.detail,
             hint=hint,
             key=alert.key,
+            impact=text.impact.format(**values),
         )
 
     def build_summary_notification(
@@ -283,18 +185,20 @@ class NotificationBuilder(msgspec.Struct, frozen=True):
         more = f" and {count - len(hosts)} more" if count > len(hosts) else ""
         reasons = sorted({alert.detail for alert in alerts if alert.detail})
         example = f"; for example: {reasons[0]}" if reasons else ""
+        text = TEXTS[event]
         return Notification(
             notice_id=notice_id,
             event=event,
-            severity=_SEVERITY[event],
+            severity=text.severity,
             at=self.now,
             mesh=self.mesh,
             node=self.node,
             subject="",
-            summary=_SUMMARY_MESSAGES[event].format(count=count),
+            summary=text.many.format(count=count),
             detail=sanitize_line(f"{', '.join(hosts)}{more}{example}", 1000),
-            hint=_SUMMARY_HINTS.get(event, "certmesh status"),
+            hint=text.hint if text.hint and "{" not in text.hint else "certmesh status",
             key=f"{event}:*",
+            impact=text.impact,
         )
 
     def build_test_notification(self, notice_id: str, operator: str) -> Notification:
@@ -310,13 +214,6 @@ class NotificationBuilder(msgspec.Struct, frozen=True):
             detail=sanitize_line(f"requested by {operator}", SUMMARY_LENGTH_MAX),
             key=f"notify.test:{notice_id}",
         )
-
-
-def _get_alert_severity(alert: Alert, left_s: int | None) -> Severity:
-    urgent_s = _URGENT_S.get(alert.event, 0)
-    if left_s is not None and left_s <= urgent_s:
-        return "error"
-    return _SEVERITY[alert.event]
 
 
 def format_time_remaining(left_s: int) -> str:

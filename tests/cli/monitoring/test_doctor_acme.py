@@ -85,10 +85,7 @@ def test_doctor_checks_dns_and_acme_port_of_each_key_holder(
         console.answer(
             "GET", "/v1/acme", replace(make_acme_server_view(port), holders=(endpoint(), away))
         )
-        shut = (
-            f"the ACME endpoint on birch is unreachable at 127.0.0.2:{port}: ACME clients cannot "
-            "get certificates while it is primary"
-        )
+        dead = "birch is unreachable, so its ACME endpoint was not checked"
         assert run_doctor_acme_check(certmesh) == [
             (
                 "warn",
@@ -97,8 +94,14 @@ def test_doctor_checks_dns_and_acme_port_of_each_key_holder(
                     "the primary"
                 ),
             ),
-            ("warn", shut),
+            ("warn", dead),
         ]
+        with socket.create_server(("127.0.0.2", 0)) as mesh_port:
+            running = replace(away, mesh_port=mesh_port.getsockname()[1])
+            view = replace(make_acme_server_view(port), holders=(endpoint(), running))
+            console.answer("GET", "/v1/acme", view)
+            _state, detail = run_doctor_acme_check(certmesh)[-1]
+        assert detail.startswith(f"the ACME endpoint on birch is unreachable at 127.0.0.2:{port}")
 
 
 @pytest.mark.usefixtures("ipv4_only_name_resolution")

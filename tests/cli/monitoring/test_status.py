@@ -501,3 +501,20 @@ def test_status_watch_prints_json_lines_until_interrupted(
         watching.send_signal(signal.SIGINT)
         _, err = watching.communicate(timeout=20)
     assert (seen, watching.returncode, err.split()) == ([0, 1], Exit.INTERRUPTED, [b"interrupted"])
+
+
+def test_wait_healthy_keeps_waiting_while_a_standby_is_away(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    holders = (sample_primary_entry(), standby("nas", "away"))
+    for path in ("/v1/status?limit=1", STATUS[1]):
+        console.answer("GET", path, status(standbys=holders))
+    assert certmesh("status", "--wait", "healthy", "--timeout", "1s").status == Exit.WAITING
+
+
+def test_member_marks_a_standby_that_does_not_answer(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    desk = node(host="desk", role="member", key_holders=(endpoint(), endpoint("nas")))
+    console.answer(*STATUS, status(node=desk, standbys=(), unreachable=("nas",)))
+    assert "standby nas (unreachable)" in certmesh("status").out

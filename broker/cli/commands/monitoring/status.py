@@ -17,12 +17,10 @@ from broker.errors import UnavailableError
 from broker.runtime.duration import format_age, format_due_in, format_duration
 from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import format_expiry
+from broker.runtime.health import collect_concerns, get_primary_silence_s
 from broker.runtime.standby_text import (
     UNRESTRICTED_POWERS,
-    explain_why_primary_refuses_requests,
     format_standby_summary,
-    format_unready_standby_warnings,
-    get_notable_primary_silence_s,
     list_standbys,
 )
 from broker.wire.audit import ComplianceView
@@ -43,9 +41,9 @@ WAIT_STATES: Mapping[str, Callable[[StatusView], bool]] = {
     "standby": lambda view: any(
         entry.host == view.node.host and entry.state == "ready" for entry in view.standbys
     ),
-    "healthy": lambda view: view.node.mesh is not None and not view.warnings,
+    "healthy": lambda view: view.node.mesh is not None,
 }
-"""The states accepted by --wait, each with the predicate that detects it."""
+"""The states accepted by --wait, each with its predicate. `healthy` also needs no warnings."""
 
 NOTABLE_PHASES = frozenset({"suspecting", "pending", "caretaking"})
 """Failover phases that are shown next to the role."""
@@ -76,7 +74,7 @@ def status(
     """
     if compliance:
         return print_compliance_results(ctx)
-    if awaited and not _poll_status_until(ctx, WAIT_STATES[awaited]):
+    if awaited and not _wait_for_state(ctx, awaited):
         ctx.screen.print_note(f'timed out waiting for the state "{awaited}"')
         _show_status(ctx, limit)
         return Exit.WAITING
@@ -85,11 +83,14 @@ def status(
     return _show_status(ctx, limit)
 
 
-def _poll_status_until(ctx: CLIContext, predicate: Callable[[StatusView], bool]) -> bool:
-    """Poll the status until `predicate` holds. Return False on timeout."""
+def _wait_for_state(ctx: CLIContext, state: str) -> bool:
+    """Poll the status until the node is in `state`. Return False on timeout."""
 
     def poll_state() -> bool | None:
-        return predicate(ctx.create_api_client().get("/v1/status?limit=1", StatusView)) or None
+        view = ctx.create_api_client().get("/v1/status?limit=1", StatusView)
+        if state == "healthy" and _collect_concerns(ctx, view):
+            return None
+        return WAIT_STATES[state](view) or None
 
     try:
         return bool(
@@ -101,7 +102,7 @@ def _poll_status_until(ctx: CLIContext, predicate: Callable[[StatusView], bool])
 
 def _show_status(ctx: CLIContext, limit: int) -> int:
     view = ctx.create_api_client().get(f"/v1/status?limit={limit}", StatusView)
-    concerns = (*_collect_local_warnings(ctx, view), *_collect_broker_warnings(view))
+    concerns = _collect_concerns(ctx, view)
     if ctx.json:
         ctx.screen.print_json("status", to_json_value(view) | {"attention": list(concerns)})
     else:
@@ -111,62 +112,8 @@ def _show_status(ctx: CLIContext, limit: int) -> int:
     return Exit.ATTENTION if concerns else Exit.OK
 
 
-def _collect_local_warnings(ctx: CLIContext, view: StatusView) -> tuple[str, ...]:
-    """Return the warnings that the broker has not already reported."""
-    broker_text = " ".join(view.warnings)
-    warnings = []
-    if view.node.ca == "locked" and "lock" not in broker_text:
-        warnings.append(
-            f"the CA is locked and cannot issue certificates: {ctx.format_command('ca unlock')}"
-        )
-    warnings += [
-        warning for warning in _collect_failover_warnings(ctx, view) if warning not in broker_text
-    ]
-    if view.approvals_pending:
-        waiting = f"{view.approvals_pending} waiting for approval"
-        warnings.append(f"{waiting}: {ctx.format_command('approval list')}")
-    return tuple(warnings)
-
-
-def _collect_broker_warnings(view: StatusView) -> tuple[str, ...]:
-    """Return the broker's warnings, except the one that the primary is in caretaker mode.
-
-    `_collect_failover_warnings` replaces that warning with one that includes the command to run.
-    """
-    powers = view.node.powers
-    return tuple(
-        text for text in view.warnings if powers in UNRESTRICTED_POWERS or powers not in text
-    )
-
-
-def _collect_failover_warnings(ctx: CLIContext, view: StatusView) -> list[str]:
-    """Return warnings about an unresponsive or caretaker primary and about unready standbys.
-
-    A caretaker is a primary that restricts changes because another primary may exist.
-    """
-    warnings = []
-    silent_s = _get_seconds_since_primary_heard(ctx, view)
-    if silent_s and not any("silent" in text for text in view.warnings):
-        warnings.append(
-            f"the primary has been silent for {format_duration(silent_s)}: "
-            f"{ctx.format_command('standby list')}"
-        )
-    # A storage failure also restricts the primary, but the broker already reports that.
-    powers = "full" if view.node.storage else view.node.powers
-    restriction = explain_why_primary_refuses_requests(
-        powers, ctx.format_command("standby promote")
-    )
-    return [
-        *warnings,
-        *([restriction] if restriction else []),
-        *format_unready_standby_warnings(view.standbys),
-    ]
-
-
-def _get_seconds_since_primary_heard(ctx: CLIContext, view: StatusView) -> int:
-    """Return the number of seconds since this node last heard from the primary."""
-    tick_ms = ctx.settings.failover.tick.ms
-    return get_notable_primary_silence_s(view.standbys, view.node.host, tick_ms, view.now)
+def _collect_concerns(ctx: CLIContext, view: StatusView) -> tuple[str, ...]:
+    return collect_concerns(view, ctx.settings.failover.tick.ms, ctx.format_command)
 
 
 def _print_status(ctx: CLIContext, view: StatusView, concerns: tuple[str, ...]) -> None:
@@ -177,7 +124,7 @@ def _print_status(ctx: CLIContext, view: StatusView, concerns: tuple[str, ...]) 
         screen.line(f"next  {ctx.format_command('init NAME')}  or  {joining}")
         return
     screen.print_label_value_pairs(
-        _build_status_summary_rows(view, _get_seconds_since_primary_heard(ctx, view))
+        _build_status_summary_rows(view, get_primary_silence_s(view, ctx.settings.failover.tick.ms))
     )
     screen.line()
     print_member_table(screen, view.members, view.now)
@@ -233,10 +180,11 @@ def _describe_guests(guests: GuestsSummary, now: int) -> str:
 
 
 def _describe_standbys(view: StatusView, primary: str) -> list[str]:
-    """List the standbys. A node without the CA key knows only their names."""
+    """List the standbys. A node without the CA key knows only whether they answer."""
     names = [format_standby_summary(entry) for entry in list_standbys(view.standbys)]
     if not view.standbys:
-        names = [holder.host for holder in view.node.key_holders if holder.host != primary]
+        hosts = (holder.host for holder in view.node.key_holders if holder.host != primary)
+        names = [f"{host} (unreachable)" if host in view.unreachable else host for host in hosts]
     return [f"standby {', '.join(names)}"] if names else []
 
 

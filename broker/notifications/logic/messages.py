@@ -1,0 +1,179 @@
+"""The text of each notification: what happened, what it means and what to do."""
+
+from collections.abc import Mapping
+from types import MappingProxyType
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.notifications.logic.alerts import PLANNED_PROMOTION_STEP, Alert
+from broker.wire.notifications import NoticeEvent, Severity
+
+
+class AlertText(msgspec.Struct, frozen=True, kw_only=True):
+    """Format strings for one event, which may use `{host}`, `{detail}` and `{left}`.
+
+    Attributes:
+        summary: What happened.
+        many: The summary of `{count}` alerts of this kind.
+        impact: What it means for the operator's services.
+        hint: What to do, if anything.
+    """
+
+    severity: Severity
+    summary: str
+    many: str
+    impact: str
+    hint: str = ""
+
+
+TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
+    {
+        "renewal.failed": AlertText(
+            severity="warning",
+            summary="certificate renewal is failing for {host}",
+            many="certificate renewal is failing for {count} hosts",
+            impact="The current certificate works until it expires. Renewal is being retried.",
+            hint="certmesh member show {host}",
+        ),
+        "renewal.recovered": AlertText(
+            severity="info",
+            summary="{host} has recovered",
+            many="{count} hosts have recovered",
+            impact="No action is needed.",
+        ),
+        "hook.failed": AlertText(
+            severity="warning",
+            summary="{host} rolled back its renewal because a hook or probe failed",
+            many="{count} hosts rolled back a renewal because a hook or probe failed",
+            impact="Services keep the previous certificate, and fail when it expires.",
+            hint="on {host}: certmesh hook log",
+        ),
+        "served.mismatch": AlertText(
+            severity="warning",
+            summary="{host} is not serving its new certificate",
+            many="{count} hosts are not serving their new certificate",
+            impact="Clients still see another certificate, so renewing alone does not help.",
+            hint="on {host}: certmesh hook log",
+        ),
+        "member.expiring": AlertText(
+            severity="warning",
+            summary="the certificate of {host} expires in {left} and has not been renewed",
+            many="the certificates of {count} hosts expire soon and were not renewed",
+            impact="Clients and other hosts reject a certificate as soon as it expires.",
+            hint="certmesh member show {host}",
+        ),
+        "member.expired": AlertText(
+            severity="error",
+            summary="the certificate of {host} has expired",
+            many="the certificates of {count} hosts have expired",
+            impact="Clients and other hosts reject an expired certificate.",
+            hint="certmesh member show {host}",
+        ),
+        "member.doubled": AlertText(
+            severity="error",
+            summary="two machines are running as {host}: one uses a copy of the other's disk",
+            many="{count} hosts are each running on two machines",
+            impact="The copy has the same private key, so it can pose as the original.",
+            hint="certmesh status",
+        ),
+        "standby.unreachable": AlertText(
+            severity="warning",
+            summary="standby {host} is unreachable; failover to it would fail",
+            many="{count} standbys are unreachable; failover to them would fail",
+            impact="If such a standby took over, members could not reach it to renew.",
+            hint="certmesh standby list",
+        ),
+        "redundancy.lost": AlertText(
+            severity="warning",
+            summary="no standby can take over from {host}",
+            many="redundancy was lost {count} times",
+            impact="The CA works, but if the primary fails now, nothing is issued, renewed or "
+            "revoked until it is back. Existing certificates stay valid.",
+            hint="start or repair the standby (certmesh standby list), or add another: "
+            "certmesh standby nominate HOST",
+        ),
+        "redundancy.restored": AlertText(
+            severity="info",
+            summary="standby {host} is ready to take over",
+            many="redundancy was restored {count} times",
+            impact="The CA is redundant again. No action is needed.",
+        ),
+        "failover.promoted": AlertText(
+            severity="warning",
+            summary="{host} is now the primary",
+            many="the primary changed {count} times",
+            impact="Certificates stay valid, and members renew with the new primary.",
+            hint="on {host}: certmesh status; a former primary rejoins as a standby when it starts",
+        ),
+        "approval.pending": AlertText(
+            severity="info",
+            summary="a request from {host} is waiting for approval",
+            many="{count} requests are waiting for approval",
+            impact="No certificate is issued until an operator approves.",
+            hint="certmesh approval list",
+        ),
+        "storage.failed": AlertText(
+            severity="error",
+            summary="{host} cannot write to its ledger",
+            many="{count} nodes cannot write to their ledger",
+            impact="The node cannot issue, renew, revoke or replicate. Certificates stay valid.",
+            hint="on {host}: certmesh doctor",
+        ),
+        "storage.recovered": AlertText(
+            severity="info",
+            summary="{host} can write to its ledger again",
+            many="{count} nodes can write to their ledger again",
+            impact="No action is needed.",
+        ),
+        "merge.review": AlertText(
+            severity="warning",
+            summary="a merge conflict about {host} needs review after a network partition",
+            many="{count} merge conflicts need review after a network partition",
+            impact="Two primaries made conflicting changes, and only one of them was kept.",
+            hint="certmesh review list",
+        ),
+        "ca.expiring": AlertText(
+            severity="warning",
+            summary="the CA certificate expires in {left}, and all issued certificates with it",
+            many="{count} CA certificates expire soon",
+            impact="After that, clients reject every certificate and nothing can be issued.",
+            hint="{detail}",
+        ),
+        "root.expiring": AlertText(
+            severity="warning",
+            summary="the cross-signature by the external root expires in {left}",
+            many="{count} cross-signatures by external roots expire soon",
+            impact="After that, devices that trust only the external root reject all certificates.",
+            hint="{detail}",
+        ),
+        "guest.expiring": AlertText(
+            severity="warning",
+            summary="the certificate of guest {host} expires in {left}",
+            many="the certificates of {count} guests expire soon",
+            impact="Connections fail from then on, unless the device gets a new certificate.",
+            hint="{detail}",
+        ),
+        "guest.registered": AlertText(
+            severity="info",
+            summary="a new ACME client registered with the EAB key of guest {host}",
+            many="{count} new ACME clients registered with guest EAB keys",
+            impact="A registered client can get certificates for all names of its guest.",
+            hint="certmesh guest show {host}; if you do not recognize a client: "
+            "certmesh guest revoke {host}",
+        ),
+    }
+)
+PLANNED_PROMOTION = replace(
+    TEXTS["failover.promoted"],
+    severity="info",
+    summary="planned switchover: {host} is now the primary",
+    impact="Certificates are not affected. Commands that change the mesh now run on {host}.",
+    hint="",
+)
+
+
+def get_alert_text(alert: Alert) -> AlertText:
+    """Return the format strings for a single alert."""
+    is_planned = alert.event == "failover.promoted" and alert.step == PLANNED_PROMOTION_STEP
+    return PLANNED_PROMOTION if is_planned else TEXTS[alert.event]

@@ -1,0 +1,83 @@
+"""Notify when no standby can take over any longer, and when one can again.
+
+A mesh that never had a standby, or whose operator removed the last one, has lost nothing.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+
+from broker.clock import boottime_ms
+from broker.core.batch import Batch
+from broker.failover.reachability import UNREACHABLE, has_uptime_to_judge_reachability
+from broker.ledger.ledger import Ledger
+from broker.ledger.notifications import AlertRow
+from broker.notifications.logic.alerts import DETAIL_LENGTH_MAX, sanitize_line
+from broker.notifications.outbox import is_notification_enabled_for_event
+from broker.notifications.state import NotificationState
+from broker.replication.standbys import describe_standbys
+from broker.runtime.standby_text import format_standby_state
+from broker.units import UnixSeconds
+from broker.wire.failover import StandbyListEntry
+from broker.wire.notifications import NoticeEvent
+
+LOST: NoticeEvent = "redundancy.lost"
+RESTORED: NoticeEvent = "redundancy.restored"
+SUBJECT = "redundancy"
+
+
+def update_redundancy_alert(
+    notifications: NotificationState, batch: Batch, now: UnixSeconds
+) -> None:
+    """Raise or resolve the alert. Call this on the active primary only.
+
+    The loss must last for a grace period, because every standby is briefly unready after a restart
+    or a switchover.
+    """
+    if not is_notification_enabled_for_event(notifications, LOST):
+        return
+    cursor, now_ms = notifications.cursor, boottime_ms()
+    holders = describe_standbys(notifications.replication, now_ms, now)
+    standbys = [holder for holder in holders if holder.role == "standby"]
+    ready = next((standby for standby in standbys if standby.state == "ready"), None)
+    stored = {row.event: row for row in notifications.ledger.list_alerts_for_subjects([SUBJECT])}
+    if ready is not None or not standbys:
+        cursor.no_standby_since_ms = None
+        # Right after a restart, an unreachable standby still looks ready.
+        can_judge = has_uptime_to_judge_reachability(notifications.failover, now_ms)
+        if ready is not None and LOST in stored and can_judge:
+            _resolve_alert(notifications, batch, stored[LOST], ready.host, now)
+        return
+    if cursor.no_standby_since_ms is None or cursor.no_standby_since_ms < cursor.awake_ms:
+        cursor.no_standby_since_ms = now_ms
+    has_lasted = now_ms - cursor.no_standby_since_ms >= notifications.settings.failover.grace.ms
+    if has_lasted and LOST not in stored:
+        _raise_alert(notifications, batch, standbys, stored.get(RESTORED), now)
+
+
+def _raise_alert(
+    notifications: NotificationState,
+    batch: Batch,
+    standbys: Sequence[StandbyListEntry],
+    unsent_recovery: AlertRow | None,
+    now: UnixSeconds,
+) -> None:
+    """Store the alert, marked as sent if the operator already knows of the problem."""
+    if unsent_recovery is not None:
+        batch.run_unreplicated_ledger_write(partial(Ledger.delete_alert, alert=unsent_recovery))
+    is_known = unsent_recovery is not None or (
+        is_notification_enabled_for_event(notifications, "standby.unreachable")
+        and all(standby.state == UNREACHABLE for standby in standbys)
+    )
+    reasons = "; ".join(f"{line.host} is {format_standby_state(line)}" for line in standbys)
+    detail = sanitize_line(reasons, DETAIL_LENGTH_MAX)
+    row = AlertRow(LOST, SUBJECT, notifications.node.host, now, 0, "", detail, told=is_known)
+    batch.run_unreplicated_ledger_write(partial(Ledger.save_alert, alert=row))
+
+
+def _resolve_alert(
+    notifications: NotificationState, batch: Batch, lost: AlertRow, standby: str, now: UnixSeconds
+) -> None:
+    batch.run_unreplicated_ledger_write(partial(Ledger.delete_alert, alert=lost))
+    if lost.told and is_notification_enabled_for_event(notifications, RESTORED):
+        row = AlertRow(RESTORED, SUBJECT, standby, now, 0, "", "", told=False)
+        batch.run_unreplicated_ledger_write(partial(Ledger.save_alert, alert=row))
