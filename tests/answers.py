@@ -174,6 +174,10 @@ ANSWERS: dict[str, Shape] = {
         console_api.DrillReport,
         STEPS | {"heir": str | None, "takeover_s": float | None},
     ),
+    "trust-page": (
+        None,
+        {"url": str, "serving": bool, "pin": str, "sha1": str, "other_pins": list[str]},
+    ),
     "trust-status": (None, TRUST),
     "trust-install": (None, TRUST | DRY),
     "trust-uninstall": (None, TRUST | DRY),

@@ -26,11 +26,12 @@ ADVANCED: Mapping[str, str] = {
 """The rarely needed subcommands or options of each command."""
 
 EXAMPLES: Mapping[str, Sequence[str]] = {
-    "": ("init home", "invite create web", "hook add --help"),
+    "": ("init home", "trust page --enable", "invite create web", "hook add --help"),
     "init": ("init home",),
     "invite create": ("invite create web", "invite create web --san wiki.home.arpa --ttl 1d"),
     "join": ("join INVITE",),
-    "trust install": ("trust install",),
+    "trust install": ("trust install", "trust install --url http://192.168.1.10:7647 --pin HEX"),
+    "trust page": ("trust page --enable",),
     "cert add": ("cert add wiki --name wiki.home.arpa -- systemctl reload wiki",),
     "cert check": ("cert check nas.home.internal:443",),
     "cert path": ("cert path fullchain",),
@@ -59,7 +60,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "standby promote": ("standby promote --dry-run",),
     "backup create": ("backup create",),
     "backup restore": ("backup restore BACKUP_FILE --kit-file recovery-kit.txt",),
-    "ca export": ("ca export -o root.pem",),
+    "ca export": ("ca export -o root.pem", "ca export -o root.mobileconfig"),
     "ca policy set": ("ca policy set leaf_lifetime=60d",),
     "doctor": ("doctor", "doctor --fix"),
     "events": ("events --follow",),

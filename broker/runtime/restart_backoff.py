@@ -182,11 +182,15 @@ def record_loaded_settings_checksums(home: Path, settings: Settings) -> None:
 
 def compute_settings_section_checksums(settings: Settings) -> dict[str, str]:
     """Return a checksum of each settings section, for change detection only."""
+    sections = msgspec.structs.asdict(settings)
+    # The trust page counts separately, so that turning it on does not restart the broker.
+    sections["listen"] = msgspec.structs.replace(settings.listen, http="")
+    sections["listen.http"] = settings.listen.http
     checksums = {}
-    for section in msgspec.structs.fields(settings):
-        content = msgspec.json.encode(getattr(settings, section.name), enc_hook=str)
+    for name, section in sections.items():
+        content = msgspec.json.encode(section, enc_hook=str)
         # Avoid hashlib: it loads OpenSSL, which costs megabytes in processes that do not need it.
-        checksums[section.name] = f"{len(content)}-{zlib.crc32(content):08x}"
+        checksums[name] = f"{len(content)}-{zlib.crc32(content):08x}"
     return checksums
 
 

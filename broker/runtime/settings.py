@@ -63,7 +63,7 @@ class ListenSettings(SettingsSection, frozen=True):
     require TLS 1.3, except `acme`. `dashboard` is plain HTTP on a loopback address and requires an
     API token. `metrics` is plain HTTP for Prometheus; it exposes host names and dates, but no
     secrets. `workers` accepts remote renewal workers (ZeroMQ with CURVE). `acme` serves ACME
-    clients and also accepts TLS 1.2.
+    clients and also accepts TLS 1.2. `http` serves the public trust page and CRLs.
     """
 
     enroll: str = "[::]:7642"
@@ -74,6 +74,7 @@ class ListenSettings(SettingsSection, frozen=True):
     body_limit: Annotated[int, Meta(ge=1024, le=1_048_576)] = 65_536
     per_source: Annotated[int, Meta(ge=1, le=512)] = 64
     acme: str = ""
+    http: str = ""
 
 
 class CASettings(SettingsSection, frozen=True):

@@ -1,7 +1,6 @@
 """The logic behind the dashboard pages: history, search, layout and form parsing."""
 
 import asyncio
-import plistlib
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,6 @@ from broker.wire.console_api import CreateInviteBody
 from tests.cli.sample_views import (
     DAY_S,
     NOW,
-    authority,
     node,
     sample_outage_view,
     sample_primary_entry,
@@ -44,7 +42,6 @@ from workers.console.site.topology_map import (
     MapNode,
     compute_mesh_map_layout,
 )
-from workers.console.site.trust import build_apple_trust_profile
 
 
 @dataclass
@@ -255,11 +252,3 @@ def test_decode_form_splits_lists_and_ignores_empty_fields() -> None:
 def test_decode_form_rejects_malformed_input(raw: bytes) -> None:
     with pytest.raises(MalformedMessageError):
         decode_form(raw, CreateInviteBody)
-
-
-def test_apple_profile_contains_root_and_is_deterministic() -> None:
-    first, second = (
-        plistlib.loads(build_apple_trust_profile(b"root", authority())) for _ in range(2)
-    )
-    assert first == second
-    assert first["PayloadContent"][0]["PayloadContent"] == b"root"

@@ -15,7 +15,7 @@ TEST_SOURCES = "".join(
 
 
 def test_every_permission_table_has_a_test() -> None:
-    assert len(load_documented_permission_tables()) == 8
+    assert len(load_documented_permission_tables()) == 9
     assert [
         heading
         for heading in load_documented_permission_tables()

@@ -31,4 +31,4 @@ def main(settings: Settings, paths: Paths) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_process(main, privileges=RequiredPrivileges(listens=("enroll", "mesh"))))
+    sys.exit(run_process(main, privileges=RequiredPrivileges(listens=("enroll", "mesh", "http"))))

@@ -15,7 +15,7 @@ LISTENER_COUNT = 2
 
 
 def build_gateway_limits(listen: ListenSettings) -> HTTPServerLimits:
-    """Return the limits for both listeners, reduced to fit the file descriptor limit."""
+    """Return the limits for each listener, reduced to fit the file descriptor limit."""
     limits = HTTPServerLimits(
         body_bytes=listen.body_limit,
         per_source=listen.per_source,
@@ -24,4 +24,4 @@ def build_gateway_limits(listen: ListenSettings) -> HTTPServerLimits:
         requests_burst=REQUESTS_BURST,
         requests_every_ms=REQUESTS_EVERY_MS,
     )
-    return cap_connections_to_fd_limit(limits, LISTENER_COUNT)
+    return cap_connections_to_fd_limit(limits, LISTENER_COUNT + bool(listen.http))

@@ -62,6 +62,19 @@ BUNDLE_VERSION_QUERY = (
 REKEY_TIMEOUT_MS = 30_000
 INSTALL_TIMEOUT_MS = 120_000
 """If hooks take longer, the caller gets `timeout` and the member reports the result later."""
+TEST_PAGE = b"""<!doctype html>
+<html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">
+<meta name="color-scheme" content="light dark"><link rel="icon" href="data:,">
+<title>certmesh test page</title>
+<body style="max-width: 36rem; margin: 3rem auto; padding: 1rem; font: 1rem/1.5 system-ui">
+<h1>certmesh test page</h1>
+<p>If this page opened without a warning, your device trusts the root certificate. You are done.
+<p>If you had to click through a warning, it does not. Repeat the steps on the trust page.
+"""
+
+
+async def _serve_test_page(_request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
+    return HTTPResponse(TEST_PAGE, content_type=logic.HTML_TYPE, headers=logic.HTML_HEADERS)
 
 
 def _build_join_request(request: HTTPRequest) -> wire.JoinMeshRequest:
@@ -204,6 +217,14 @@ def _build_register_worker_key_request(request: HTTPRequest) -> RegisterRemoteWo
 
 
 ENROLL_ROUTES = (
+    Route(
+        method="GET",
+        path="/",
+        summary="Show a page that opens without a warning once a browser trusts the root.",
+        reply=Ack,
+        serve=_serve_test_page,
+        media="text/html",
+    ),
     Route(
         method="GET",
         path="/v1/mesh",

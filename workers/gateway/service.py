@@ -32,13 +32,13 @@ AUTH_FAILURE_CODES = frozenset({ErrorCode.REVOKED, ErrorCode.NOT_A_MEMBER, Error
 
 
 class Gateway:
-    """The enrollment and mesh servers of one gateway process."""
+    """The enrollment, mesh and trust page servers of one gateway process."""
 
     def __init__(
         self, settings: Settings, paths: Paths, broker: BrokerRequester, limits: HTTPServerLimits
     ) -> None:
         self._listen = settings.listen
-        for address in filter(None, (self._listen.enroll, self._listen.mesh)):
+        for address in filter(None, (self._listen.enroll, self._listen.mesh, self._listen.http)):
             parse_host_and_port(address)  # fail at startup: retrying cannot fix the setting
         self._paths = paths
         self._limits = limits
@@ -58,6 +58,12 @@ class Gateway:
         )
         self.enroll = HTTPServer("enroll", enroll.handle_request, limits, meter=broker.meter)
         self.mesh = HTTPServer("mesh", mesh.handle_request, limits, meter=broker.meter)
+        self.http: HTTPServer | None = None
+        if self._listen.http:
+            from workers.gateway.trust_page.server import TrustPage, build_trust_page_server  # noqa: PLC0415 (off by default)
+
+            page = TrustPage(settings, paths)
+            self.http = build_trust_page_server(page, broker, identify_caller_by_address, limits)
 
     @property
     def version(self) -> str:
@@ -77,16 +83,19 @@ class Gateway:
         assert self._contexts is not None
         self._open_listener(self.enroll, self._listen.enroll, self._contexts.enroll)
         self._open_listener(self.mesh, self._listen.mesh, self._contexts.mesh)
+        if self.http is not None:  # last, so that a busy port cannot keep the others closed
+            self._open_listener(self.http, self._listen.http, None)
 
     @property
     def is_open(self) -> bool:
-        """Whether every configured listener is accepting connections."""
+        """Whether the listeners that the mesh needs are accepting connections."""
         pairs = ((self.enroll, self._listen.enroll), (self.mesh, self._listen.mesh))
         return all(server.is_open for server, address in pairs if address)
 
     async def close(self) -> None:
-        """Shut down both servers gracefully."""
-        await asyncio.gather(self.enroll.close(), self.mesh.close())
+        """Shut down the servers gracefully."""
+        servers = filter(None, (self.enroll, self.mesh, self.http))
+        await asyncio.gather(*(server.close() for server in servers))
 
     def _swap_tls_contexts(self, material: TLSMaterial, contexts: TLSContexts) -> None:
         self._material, self._contexts = material, contexts
@@ -95,7 +104,9 @@ class Gateway:
                 server.swap_tls_context(context)
                 log(EventName.LISTENER_RELOADED, listener=server.name, version=self.version)
 
-    def _open_listener(self, server: HTTPServer, address: str, context: ssl.SSLContext) -> None:
+    def _open_listener(
+        self, server: HTTPServer, address: str, context: ssl.SSLContext | None
+    ) -> None:
         if server.is_open or not address:
             return
         server.open(self._bind_socket(address), context)

@@ -205,6 +205,7 @@ def _check_users_can_bind_their_ports(settings: Settings) -> None:
         "workers": BROKER,
         "enroll": Service.GATEWAY.value,
         "mesh": Service.GATEWAY.value,
+        "http": Service.GATEWAY.value,
         "acme": Service.ACME.value,
         "dashboard": Service.CONSOLE.value,
         "metrics": Service.CONSOLE.value,

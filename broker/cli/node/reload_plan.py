@@ -41,8 +41,8 @@ SECTIONS = {
     Service.HEARTBEAT: frozenset({"heartbeat"}),
     Service.NOTIFY: frozenset({"notify"}),
     Service.FAILOVER: frozenset({"failover", "discovery", "broker"}),
-    Service.GATEWAY: frozenset({"listen"}),
-    Service.CONSOLE: frozenset({"listen", "enrollment"}),
+    Service.GATEWAY: frozenset({"listen", "listen.http"}),
+    Service.CONSOLE: frozenset({"listen", "listen.http", "enrollment"}),
     Service.VALIDATOR: frozenset({"acme", "discovery"}),
     Service.WATCHDOG: frozenset({"broker"}),
 }

@@ -1,4 +1,4 @@
-"""The trust anchors to install: this node's trusted roots and their fingerprints. No I/O."""
+"""The trust anchors to install: this node's trusted roots and their fingerprints."""
 
 import hashlib
 import hmac
@@ -7,7 +7,9 @@ import ssl
 
 import msgspec
 
-from broker.errors import PinMismatchError
+from broker.cli.context import CLIContext
+from broker.errors import MalformedMessageError, NoMeshError, PinMismatchError
+from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 
 _PEM = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----")
@@ -26,6 +28,21 @@ class TrustAnchor(msgspec.Struct, frozen=True):
     def name(self) -> str:
         """The anchor's name in a trust store: unique per mesh and root, and safe as a file name."""
         return f"certmesh-{_UNSAFE.sub('-', self.mesh)}-{self.pin[:PIN_PREFIX_LENGTH]}"
+
+
+def load_node_trust_anchors(ctx: CLIContext) -> tuple[TrustAnchor, ...]:
+    """Return the roots that the node trusts. It need not be running."""
+    path = ctx.paths.membership
+    try:
+        membership = decode_json(path.read_bytes(), Membership)
+    except FileNotFoundError:
+        raise NoMeshError(
+            f"the node in {ctx.home} is not part of a mesh, so it has no root certificate",
+            hint=f"{ctx.format_command('init NAME')} or {ctx.format_command('join INVITE')}",
+        ) from None
+    except (OSError, MalformedMessageError) as error:
+        raise NoMeshError(f"cannot read {path}: {error}", hint="join the mesh again") from None
+    return get_trust_anchors(membership)
 
 
 def get_trust_anchors(membership: Membership) -> tuple[TrustAnchor, ...]:

@@ -1,19 +1,24 @@
-"""`certmesh ca export`: export the CA certificates and CRLs as PEM."""
+"""`certmesh ca export`: export the CA certificates and CRLs."""
 
 import base64
+import sys
 from pathlib import Path
+from typing import get_args
 
 import click
 
+from broker.certfiles.root_formats import RootFormat, encode_root
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.user_files import as_user_who_can_write, expand_user_path
 from broker.errors import ConflictError, StorageError
 from broker.runtime.files import write_atomic
 from broker.wire.enrollment import CACertificatesAndCRLsReply
+from broker.wire.node import NodeView
 
 PUBLIC_MODE = 0o644
 CERTIFICATE_LABEL, CRL_LABEL = "CERTIFICATE", "X509 CRL"
+FORMAT_BY_SUFFIX: dict[str, RootFormat] = {".der": "der", ".mobileconfig": "mobileconfig"}
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -22,15 +27,31 @@ CERTIFICATE_LABEL, CRL_LABEL = "CERTIFICATE", "X509 CRL"
 )
 @click.option("--next", "coming", is_flag=True, help="Export the new root during a `ca rollover`.")
 @click.option("--crl", is_flag=True, help="Export the current CRLs.")
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(get_args(RootFormat)),
+    help="File format; mobileconfig is an Apple profile (default: pem, unless FILE ends in .der or "
+    ".mobileconfig).",
+)
 @click.option("-o", "--output", default="", metavar="FILE", help="Write to FILE instead of stdout.")
 @pass_session
-def export(ctx: CLIContext, *, bundle: bool, coming: bool, crl: bool, output: str) -> None:
-    """Export the root certificate, chain or CRLs as PEM.
+def export(
+    ctx: CLIContext, *, bundle: bool, coming: bool, crl: bool, form: RootFormat | None, output: str
+) -> None:
+    """Export the root certificate, chain or CRLs.
 
     Works on any node. The output contains no secrets.
     """
     if bundle + coming + crl > 1:
         raise click.UsageError("--bundle, --next and --crl are mutually exclusive")
+    form = form or FORMAT_BY_SUFFIX.get(Path(output).suffix.lower(), "pem")
+    if form != "pem" and (bundle or (crl and form != "der")):
+        raise click.UsageError(
+            f"{'--bundle' if bundle else '--crl'} does not fit in {form} format; use --format pem"
+        )
+    if form != "pem" and not output and (ctx.json or sys.stdout.isatty()):
+        raise click.UsageError(f"--format {form} requires -o FILE")
     trust = ctx.create_api_client().get("/v1/ca/trust", CACertificatesAndCRLsReply)
     text = (
         _encode_next_root_pem(trust)
@@ -39,15 +60,24 @@ def export(ctx: CLIContext, *, bundle: bool, coming: bool, crl: bool, output: st
         if crl
         else _encode_ca_chain_pem(trust, bundle=bundle)
     )
+    if form == "pem":
+        content = text.encode()
+    elif crl:
+        content = trust.crl
+        ctx.screen.print_note("DER holds one CRL, so the root's CRL is left out")
+    else:
+        mesh = ctx.create_api_client().get("/v1/node", NodeView).mesh
+        root = trust.next_root if coming else trust.root
+        content = encode_root(root, form, mesh.name if mesh else "")
     if output:
-        _write_public_file(expand_user_path(output), text)
+        _write_public_file(expand_user_path(output), content)
     if ctx.json:
         payload = {"pem": text, "file": output, "crl_number": trust.crl_number}
         ctx.screen.print_json("ca-export", payload)
     elif output:
         ctx.screen.print_note(f"wrote {output}")
     else:
-        ctx.screen.print_multiline(text)
+        click.echo(content, nl=False)
 
 
 def _encode_ca_chain_pem(trust: CACertificatesAndCRLsReply, *, bundle: bool) -> str:
@@ -81,9 +111,9 @@ def _encode_pem(der: bytes, label: str) -> str:
     return f"-----BEGIN {label}-----\n{body}\n-----END {label}-----\n"
 
 
-def _write_public_file(path: Path, text: str) -> None:
+def _write_public_file(path: Path, content: bytes) -> None:
     try:
         with as_user_who_can_write(path):
-            write_atomic(path, text.encode(), PUBLIC_MODE)
+            write_atomic(path, content, PUBLIC_MODE)
     except OSError as error:
         raise StorageError(f"cannot write {path}: {error.strerror}") from None

@@ -6,17 +6,16 @@ from typing import Any
 import click
 from msgspec.structs import asdict
 
+from broker.cli.commands.certificates.trust_page import page
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.prompt import ask_yes_no
-from broker.cli.truststore.anchor import TrustAnchor, get_trust_anchors
+from broker.cli.truststore.anchor import TrustAnchor, load_node_trust_anchors
 from broker.cli.truststore.base import Finding, Store
 from broker.cli.truststore.discovery import STORE_KINDS, find_trust_stores
-from broker.errors import MalformedMessageError, MeshError, NoMeshError
+from broker.errors import MeshError, NoMeshError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import group_digits
-from broker.wire.json_files import decode_json
-from broker.wire.node import Membership
 
 INSTALLED_STATES = frozenset({"installed", "none"})
 UNINSTALLED_STATES = frozenset({"missing", "none"})
@@ -52,52 +51,67 @@ stores_option = click.option(
     metavar="NAMES",
     help="Comma-separated list of trust stores.",
 )
+url_option = click.option(
+    "--url", default="", metavar="URL", help="Without a node: get the root from this trust page."
+)
+pin_option = click.option(
+    "--pin", default="", metavar="HEX", help="With --url: the root's SHA-256 fingerprint."
+)
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would be done.")
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, commands=(page,))
 def trust() -> None:
-    """Manage the root certificate in local trust stores.
+    """Make browsers and devices trust the CA.
 
-    Supports the system, NSS and Firefox stores.
+    `page` serves the root certificate to any device. The other commands work on this machine's
+    system, NSS and Firefox stores.
     """
 
 
 @trust.command(as_owner=False)
+@url_option
+@pin_option
 @stores_option
 @dry_run_option
 @pass_session
-def install(ctx: CLIContext, *, names: tuple[str, ...], dry_run: bool) -> int:
+def install(ctx: CLIContext, *, url: str, pin: str, names: tuple[str, ...], dry_run: bool) -> int:
     """Add the root certificate to the trust stores."""
     question = "Make programs on this machine trust all certificates from this CA?"
     operation = _TrustStoreOperation(
         "install", INSTALLED_STATES, lambda store, anchor: store.install(anchor)
     )
-    return _run_trust_store_operation(ctx, names, operation, question, dry_run=dry_run)
+    anchors = _load_trust_anchors(ctx, url, pin)
+    return _run_trust_store_operation(ctx, anchors, names, operation, question, dry_run=dry_run)
 
 
 @trust.command(as_owner=False)
+@url_option
+@pin_option
 @stores_option
 @dry_run_option
 @pass_session
-def uninstall(ctx: CLIContext, *, names: tuple[str, ...], dry_run: bool) -> int:
+def uninstall(ctx: CLIContext, *, url: str, pin: str, names: tuple[str, ...], dry_run: bool) -> int:
     """Remove the root certificate from the trust stores. Other roots are not affected."""
     question = "Stop trusting this CA on this machine?"
     operation = _TrustStoreOperation(
         "uninstall", UNINSTALLED_STATES, lambda store, anchor: store.uninstall(anchor)
     )
-    return _run_trust_store_operation(ctx, names, operation, question, dry_run=dry_run)
+    anchors = _load_trust_anchors(ctx, url, pin)
+    return _run_trust_store_operation(ctx, anchors, names, operation, question, dry_run=dry_run)
 
 
 @trust.command(as_owner=False)
+@url_option
+@pin_option
 @stores_option
 @pass_session
-def status(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
+def status(ctx: CLIContext, *, url: str, pin: str, names: tuple[str, ...]) -> int:
     """Show which trust stores contain the root certificate.
 
     Exits with status 3 if any store lacks it.
     """
-    anchors = _load_trust_anchors(ctx)
+    anchors = _load_trust_anchors(ctx, url, pin)
     findings = [
         (anchor, store.get_anchor_install_status(anchor))
         for anchor in anchors
@@ -145,13 +159,14 @@ class _TrustStoreOperation:
 
 def _run_trust_store_operation(
     ctx: CLIContext,
+    anchors: tuple[TrustAnchor, ...],
     names: tuple[str, ...],
     operation: _TrustStoreOperation,
     question: str,
     *,
     dry_run: bool,
 ) -> int:
-    anchors, stores = _load_trust_anchors(ctx), find_trust_stores(names)
+    stores = find_trust_stores(names)
     pairs = [(anchor, store) for anchor in anchors for store in stores]
     findings = [(anchor, store.get_anchor_install_status(anchor)) for anchor, store in pairs]
     pending = [finding for _, finding in findings if finding.state not in operation.done]
@@ -182,18 +197,23 @@ def _run_trust_store_operation(
     )
 
 
-def _load_trust_anchors(ctx: CLIContext) -> tuple[TrustAnchor, ...]:
-    path = ctx.paths.membership
-    try:
-        membership = decode_json(path.read_bytes(), Membership)
-    except FileNotFoundError:
+def _load_trust_anchors(ctx: CLIContext, url: str, pin: str) -> tuple[TrustAnchor, ...]:
+    """Return the root at `url` that matches `pin`, or without them this node's roots."""
+    if bool(url) != bool(pin):
+        raise click.UsageError(
+            "--url and --pin must be used together; `certmesh trust page` on a node prints both"
+        )
+    if url:
+        from broker.cli.truststore.download import download_trust_anchor  # noqa: PLC0415 (slow import)
+
+        return (download_trust_anchor(url, pin, ctx.get_timeout_ms_or_default()),)
+    if not ctx.settings_file.exists():
         raise NoMeshError(
-            f"the node in {ctx.home} is not part of a mesh, so it has no root certificate",
-            hint=f"{ctx.format_command('init NAME')} or {ctx.format_command('join INVITE')}",
-        ) from None
-    except (OSError, MalformedMessageError) as error:
-        raise NoMeshError(f"cannot read {path}: {error}", hint="join the mesh again") from None
-    return get_trust_anchors(membership)
+            f"there is no certmesh node in {ctx.home}",
+            hint="pass the correct --home, or add --url URL --pin HEX; `certmesh trust page` on a "
+            "node prints both",
+        )
+    return load_node_trust_anchors(ctx)
 
 
 def _build_mesh_identity_json(anchors: tuple[TrustAnchor, ...]) -> dict[str, Any]:

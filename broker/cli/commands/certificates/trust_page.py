@@ -1,0 +1,87 @@
+"""`certmesh trust page`: turn the public trust page on or off, and print its address."""
+
+import ssl
+import sys
+
+import click
+
+from broker.certfiles.root_formats import compute_root_fingerprints
+from broker.cli.context import CLIContext
+from broker.cli.node.readiness import accepts_tcp_connections
+from broker.cli.node.settings_change import change_settings, print_how_change_applies
+from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.terminal.output import draw_qr
+from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.cli.truststore.anchor import load_node_trust_anchors
+from broker.runtime.endpoints import join_host_port, split_host_and_port
+from broker.runtime.exit_codes import Exit
+from broker.runtime.formatting import group_digits
+from broker.runtime.trust_page import DEFAULT_TRUST_PAGE_PORT, get_trust_page_url
+
+OPEN_TIMEOUT_MS = 5_000
+
+
+@click.command(cls=CommandWithGlobalOptions)
+@click.option("--enable/--disable", default=None, help="Turn the page on or off on this node.")
+@click.option(
+    "--port",
+    type=click.IntRange(1, 65_535),
+    help=f"Turn the page on, on this port (default: {DEFAULT_TRUST_PAGE_PORT}).",
+)
+@click.option("--qr/--no-qr", default=None, help="Print a QR code (default: on a terminal).")
+@pass_session
+def page(ctx: CLIContext, *, enable: bool | None, port: int | None, qr: bool | None) -> int:
+    """Show or enable the page where phones and laptops get the root certificate.
+
+    Any node can serve the page. It uses plain HTTP, so compare the fingerprint that the device
+    shows with the one printed here. Exits with status 3 if the page is on but not being served.
+    """
+    if enable is False and port:
+        raise click.UsageError("--disable cannot be used with --port")
+    anchors = load_node_trust_anchors(ctx)
+    is_starting = False
+    if enable is not None or port:
+        address = None if enable is False else _choose_listen_address(ctx, port)
+        change = change_settings(ctx, {"listen.http": address})
+        print_how_change_applies(ctx, change)
+        is_starting = change.reload is not None
+    url, listen = get_trust_page_url(ctx.settings), ctx.settings.listen.http
+    is_serving = bool(url) and bool(
+        poll_until_result_or_timeout(
+            lambda: accepts_tcp_connections(listen) or None, OPEN_TIMEOUT_MS if is_starting else 0
+        )
+    )
+    root, *others = (compute_root_fingerprints(ssl.PEM_cert_to_DER_cert(a.pem)) for a in anchors)
+    if ctx.json:
+        result = {"url": url, "serving": is_serving, "pin": root.sha256, "sha1": root.sha1}
+        ctx.screen.print_json("trust-page", result | {"other_pins": [o.sha256 for o in others]})
+    else:
+        rows = [("trust page", url or "off")]
+        for label, each in (("", root), *(("other root ", other) for other in others)):
+            rows.append((f"{label}SHA-256", group_digits(each.sha256)))
+            rows.append((f"{label}SHA-1", f"{group_digits(each.sha1)} (Windows thumbprint)"))
+        ctx.screen.print_label_value_pairs(rows)
+        if url and (sys.stdout.isatty() if qr is None else qr):
+            draw_qr(url, sys.stdout)
+        if is_serving:
+            ctx.screen.print_note(
+                "open the page on each device, and compare the fingerprint that the device shows"
+            )
+            ctx.screen.print_note(
+                f"on Linux: sudo certmesh trust install --url {url} --pin {root.sha256}"
+            )
+        elif not url and enable is None:
+            ctx.screen.print_note(f"to turn it on: {ctx.format_command('trust page --enable')}")
+    # Enabling the page of a stopped node has succeeded; the note above says when it takes effect.
+    if url and not is_serving and (is_starting or not (enable or port)):
+        ctx.screen.warn(f"nothing is listening on {listen}; see {ctx.format_command('doctor')}")
+        return Exit.ATTENTION
+    return Exit.OK
+
+
+def _choose_listen_address(ctx: CLIContext, port: int | None) -> str:
+    """Keep the configured address and port; default to the address of the enrollment port."""
+    listen = ctx.settings.listen
+    host, _ = split_host_and_port(listen.http or listen.enroll or listen.mesh)
+    port = port or split_host_and_port(listen.http)[1] or DEFAULT_TRUST_PAGE_PORT
+    return join_host_port(host or "::", port)

@@ -1,0 +1,28 @@
+"""The address of the public trust page."""
+
+from broker.runtime.addresses import detect_addresses, fallback_addresses
+from broker.runtime.endpoints import (
+    WILDCARD_ADDRESSES,
+    choose_advertised_addresses,
+    join_host_port,
+    split_host_and_port,
+)
+from broker.runtime.settings import Settings
+
+DEFAULT_TRUST_PAGE_PORT = 7647
+
+
+def get_trust_page_url(settings: Settings) -> str:
+    """Return the URL of this node's trust page, or "" if the page is off.
+
+    The URL has an IP address, because a new device may not resolve the mesh's names yet.
+    """
+    if not settings.listen.http:
+        return ""
+    host, port = split_host_and_port(settings.listen.http)
+    if host in WILDCARD_ADDRESSES:
+        addresses = choose_advertised_addresses(
+            settings.node.addresses, (settings.listen.http,), detect_addresses()
+        )
+        host = (addresses or fallback_addresses())[0]
+    return f"http://{join_host_port(host, port)}/"

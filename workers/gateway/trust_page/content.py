@@ -1,0 +1,171 @@
+"""Build everything that the trust page serves from the node's public certificates and CRLs.
+
+Every statement about the CA is read from the certificates themselves, never from the policy.
+"""
+
+import functools
+import hashlib
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import jinja2
+import msgspec
+import segno
+from cryptography import x509
+
+from broker.certfiles.describe import get_common_name, list_permitted_names
+from broker.certfiles.root_formats import (
+    MEDIA_TYPES,
+    ROOT_FILES,
+    RootFingerprints,
+    compute_root_fingerprints,
+    encode_root,
+)
+from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
+from broker.runtime.endpoints import filter_ip_literals, join_host_port, split_host_and_port
+from broker.runtime.formatting import escape_for_terminal, group_digits
+from broker.wire.enrollment import CACertificatesAndCRLsReply
+from workers.gateway.logic import CRL_TYPE, HTML_HEADERS, HTML_TYPE
+from workers.shared.httpserver.routes import HTTPResponse
+
+OWN_CHAIN_LENGTH = 2
+"""A leaf and its intermediate. Further certificates lead to an imported root."""
+_PLATFORM_BY_AGENT = {
+    "iPhone": "ios",
+    "iPad": "ios",
+    "Android": "android",
+    "Windows": "windows",
+    "Macintosh": "macos",
+    "Linux": "linux",
+}
+
+
+class TrustPageSource(msgspec.Struct, frozen=True):
+    """What the page is built from.
+
+    Attributes:
+        other_roots: The roots that the node trusts besides `trust.root`, during a rollover.
+        chain_pem: The node's own `fullchain.pem`; empty if it has none.
+        enroll: `listen.enroll`, which serves the test link.
+    """
+
+    trust: CACertificatesAndCRLsReply
+    mesh_name: str
+    other_roots: tuple[bytes, ...]
+    chain_pem: bytes
+    url: str
+    enroll: str
+
+
+class OfferedRoot(msgspec.Struct, frozen=True):
+    """A root certificate on the page. `permitted` is empty if it has no name constraints."""
+
+    directory: str
+    name: str
+    fingerprints: RootFingerprints
+    permitted: tuple[str, ...]
+
+
+class TrustPageContent:
+    """The responses for one state of the CA."""
+
+    def __init__(self, source: TrustPageSource) -> None:
+        self.source = source
+        trust = source.trust
+        previous = (root for root in source.other_roots if root != trust.next_root)
+        roots = {"/": trust.root, "/next/": trust.next_root, "/previous/": next(previous, b"")}
+        self._roots = {directory: root for directory, root in roots.items() if root}
+        self.files = {**self._build_root_downloads(), **_build_crl_downloads(trust)}
+        try:
+            self._chain = x509.load_pem_x509_certificates(source.chain_pem)
+        except PARSE_ERRORS:
+            self._chain = []
+        self._own_names = get_sans(self._chain[0]) if self._chain else ()
+        self._pages: dict[tuple[str, str], HTTPResponse] = {}
+
+    def get_page(self, user_agent: str, host_header: str) -> HTTPResponse:
+        """Return the page. The headers only choose among fixed values and are never echoed."""
+        matches = (name for word, name in _PLATFORM_BY_AGENT.items() if word in user_agent)
+        variant = (next(matches, ""), self._choose_test_url(host_header))
+        if variant not in self._pages:
+            html = self._render(*variant).encode()
+            self._pages[variant] = HTTPResponse(html, content_type=HTML_TYPE, headers=HTML_HEADERS)
+        return self._pages[variant]
+
+    def _choose_test_url(self, host_header: str) -> str:
+        """Return the enrollment port's URL, under a name that this node's certificate has."""
+        bound, port = split_host_and_port(self.source.enroll)
+        visited = host_header.lower().rpartition(":")[0].strip("[]") or host_header.lower()
+        names = self._own_names
+        candidates = (bound, visited, *filter_ip_literals(names), *names)
+        host = next((name for name in candidates if name in names and "*" not in name), "")
+        return f"https://{join_host_port(host, port)}/" if host and port else ""
+
+    def _render(self, platform: str, test_url: str) -> str:
+        issuing = self.source.trust.issuing
+        is_cross_signed = len(self._chain) > OWN_CHAIN_LENGTH
+        root, *other_roots = (_describe_root(*entry) for entry in self._roots.items())
+        qr_code = segno.make(self.source.url, error="m")
+        return _load_template().render(
+            mesh=self.source.mesh_name,
+            root=root,
+            other_roots=other_roots,
+            issued_for=_list_constraints(issuing) if issuing else (),
+            imported_root=get_common_name(self._chain[-1].issuer) if is_cross_signed else "",
+            url=self.source.url,
+            qr_code=qr_code.svg_data_uri(border=3, light="#fff", omitsize=True),
+            test_url=test_url,
+            platform=platform,
+        )
+
+    def _build_root_downloads(self) -> dict[str, HTTPResponse]:
+        downloads = {}
+        for directory, root in self._roots.items():
+            prefix = f"certmesh{directory.replace('/', '-')}"
+            for name, form in ROOT_FILES.items():
+                disposition = "inline" if form == "mobileconfig" else "attachment"
+                downloads[directory + name] = _build_file_response(
+                    encode_root(root, form, self.source.mesh_name),
+                    MEDIA_TYPES[form],
+                    {"Content-Disposition": f'{disposition}; filename="{prefix}{name}"'},
+                )
+        return downloads
+
+
+def _build_crl_downloads(trust: CACertificatesAndCRLsReply) -> dict[str, HTTPResponse]:
+    """Return each CRL under the key identifier of its issuer."""
+    downloads = {}
+    for der in filter(None, (*trust.other_lists, trust.root_crl, trust.crl)):
+        extensions = x509.load_der_x509_crl(der).extensions
+        key_id = extensions.get_extension_for_class(
+            x509.AuthorityKeyIdentifier
+        ).value.key_identifier
+        downloads[f"/crl/{(key_id or b'').hex()}.crl"] = _build_file_response(der, CRL_TYPE, {})
+    return downloads
+
+
+def _build_file_response(content: bytes, media: str, headers: Mapping[str, str]) -> HTTPResponse:
+    etag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
+    return HTTPResponse(content, 200, media, {**headers, "ETag": etag, "Cache-Control": "no-cache"})
+
+
+def _describe_root(directory: str, root: bytes) -> OfferedRoot:
+    name = get_common_name(x509.load_der_x509_certificate(root).subject)
+    fingerprints = compute_root_fingerprints(root)
+    return OfferedRoot(directory, name, fingerprints, tuple(_list_constraints(root)))
+
+
+def _list_constraints(certificate: bytes) -> Sequence[str]:
+    return list_permitted_names(x509.load_der_x509_certificate(certificate))
+
+
+@functools.cache
+def _load_template() -> jinja2.Template:
+    environment = jinja2.Environment(
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        finalize=lambda value: escape_for_terminal(value) if type(value) is str else value,
+    )
+    environment.filters["group_digits"] = group_digits
+    return environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))

@@ -1,0 +1,132 @@
+"""The listener of the trust page. It has its own routes and limits, and no authentication.
+
+However many requests arrive, the broker is asked at most once per `REFRESH_MS`.
+"""
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from broker.clock import boottime_ms
+from broker.errors import MeshError, NotFoundError, UnavailableError
+from broker.runtime.paths import Paths
+from broker.runtime.settings import Settings
+from broker.runtime.trust_page import get_trust_page_url
+from broker.wire.base import Ack
+from workers.gateway.logic import NOT_MODIFIED
+from workers.shared.certificates.root import load_trusted_roots
+from workers.shared.httpserver.dispatch import IdentifyCaller, RequestDispatcher
+from workers.shared.httpserver.limits import HTTPServerLimits
+from workers.shared.httpserver.routes import (
+    BrokerRequester,
+    HTTPRequest,
+    HTTPResponse,
+    Route,
+    RouteTable,
+)
+from workers.shared.httpserver.server import HTTPServer
+from workers.shared.httpserver.trust_cache import TrustDataCache
+from workers.shared.membership import load_membership
+
+if TYPE_CHECKING:
+    from workers.gateway.trust_page.content import TrustPageContent
+
+REFRESH_MS = 1_000
+CONNECTIONS_MAX = 128
+PER_SOURCE_MAX = 32
+KEEPALIVE_S = 5.0
+FILE_ROUTES = {
+    "/root.crt": "Download the root certificate as DER.",
+    "/root.pem": "Download the root certificate as PEM.",
+    "/root.mobileconfig": "Download the root certificate as an Apple profile.",
+    "/next/{file}": "Download the new root, between the start and the finish of a rollover.",
+    "/previous/{file}": "Download the old root, after a rollover's finish and until it retires.",
+    "/crl/{file}": "Download KEYID.crl, the DER CRL of the CA with that subject key identifier.",
+}
+
+
+class TrustPage:
+    """Answers the requests of the trust page from a cache."""
+
+    def __init__(self, settings: Settings, paths: Paths) -> None:
+        self._settings = settings
+        self._paths = paths
+        self._trust = TrustDataCache()
+        self._content: TrustPageContent | None = None
+        self._refresh_at_ms = 0
+        self._refreshing = asyncio.Lock()
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the route table."""
+        summary = "Show how to install the root certificate."
+        page = Route(method="GET", path="/", summary=summary, reply=Ack, serve=self._serve_page)
+        files = (
+            Route(method="GET", path=path, summary=summary, reply=Ack, serve=self._serve_file)
+            for path, summary in FILE_ROUTES.items()
+        )
+        return (page, *files)
+
+    async def _serve_page(self, request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+        return (await self._get_content(broker)).get_page(request.head.agent, request.head.host)
+
+    async def _serve_file(self, request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+        response = (await self._get_content(broker)).files.get(request.head.target)
+        if response is None:
+            raise NotFoundError("no such file")
+        if request.etag.removeprefix("W/") == response.headers["ETag"]:
+            return replace(response, body=b"", status=NOT_MODIFIED)
+        return response
+
+    async def _get_content(self, broker: BrokerRequester) -> "TrustPageContent":
+        """Return the current content, or the last known content while the broker is down."""
+        async with self._refreshing:
+            if boottime_ms() >= self._refresh_at_ms:
+                try:
+                    await self._refresh(broker)
+                except MeshError:
+                    pass  # its detail may name local paths, which anonymous clients must not see
+                finally:
+                    self._refresh_at_ms = boottime_ms() + REFRESH_MS
+        if self._content is None:
+            raise UnavailableError("this node is not ready yet", hint="retry in a moment")
+        return self._content
+
+    async def _refresh(self, broker: BrokerRequester) -> None:
+        # Importing cryptography and Jinja takes memory, so wait for the first visitor.
+        from workers.gateway.trust_page.content import TrustPageContent, TrustPageSource  # noqa: PLC0415
+
+        trust, membership = await self._trust.read(broker), load_membership(self._paths)
+        if membership is None:
+            return
+        try:
+            chain = (self._paths.certificates / membership.host / "live/fullchain.pem").read_bytes()
+        except OSError:
+            chain = b""
+        source = TrustPageSource(
+            trust=trust,
+            mesh_name=membership.mesh_name,
+            other_roots=tuple(
+                root for root in load_trusted_roots(membership) if root != trust.root
+            ),
+            chain_pem=chain,
+            url=get_trust_page_url(self._settings),
+            enroll=self._settings.listen.enroll,
+        )
+        if self._content is None or self._content.source != source:
+            self._content = TrustPageContent(source)
+
+
+def build_trust_page_server(
+    page: TrustPage, broker: BrokerRequester, identify: IdentifyCaller, limits: HTTPServerLimits
+) -> HTTPServer:
+    """Return the server, with a smaller budget than the `limits` of the gateway's other ports."""
+    limits = replace(
+        limits,
+        connections=min(limits.connections, CONNECTIONS_MAX),
+        per_source=min(limits.per_source, PER_SOURCE_MAX),
+        body_bytes=0,
+        keepalive_s=KEEPALIVE_S,
+    )
+    dispatcher = RequestDispatcher(RouteTable(page.routes()), broker, identify, limits)
+    return HTTPServer("http", dispatcher.handle_request, limits, meter=broker.meter)
