@@ -142,6 +142,7 @@ ANSWERS: dict[str, Shape] = {
     "ca-unlock": AUTHORITY,
     "ca-lock": AUTHORITY,
     "ca-renew": AUTHORITY,
+    "ca-reissue": (authority.CAInfoView, {"reissued": bool}),
     "ca-slot-list": (None, {"state": str, "slots": list[authority.KeySlotView]}),
     "ca-slot-add": (slot.KeySlotChangeReply, {}),
     "ca-slot-remove": (slot.KeySlotChangeReply, {}),

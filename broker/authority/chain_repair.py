@@ -13,6 +13,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.authority.vault import CERTIFICATE_MODE, ISSUING_FILE, KEYS_FILE, ROOT_FILE
+from broker.certfiles.ca_certificate import get_revision
 from broker.errors import MalformedMessageError
 from broker.pki.authority import der_to_pem, pem_to_der
 from broker.pki.chain import check_is_ca, check_issued_by, parse_der_certificate
@@ -52,7 +53,11 @@ def repair_damaged_ca_certificate_files(paths: Paths, membership: Membership | N
         )
         _write_certificate(
             directory / ISSUING_FILE,
-            max(issuers, key=lambda issuer: issuer.not_valid_after_utc, default=None),
+            max(
+                issuers,
+                key=lambda issuer: (get_revision(issuer), issuer.not_valid_after_utc),
+                default=None,
+            ),
         )
 
 

@@ -284,6 +284,7 @@ def sign_member_certificate(
         mesh_id=mesh.mesh_id,
         member_id=subject.member_id,
         wildcards=policy.wildcards,
+        crl_url=policy.crl_url,
     )
     leaf = issuer.sign_member_certificate(request, profile)
     jitter = authority.settings.renewal.jitter * authority.core.random_fraction()

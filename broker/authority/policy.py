@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from broker.authority.state import AuthorityState
+from broker.certfiles.ca_certificate import get_crl_url
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
@@ -167,10 +168,38 @@ def get_issuing_ca_constraints(authority: AuthorityState) -> rules.IssuerPolicyL
             f"{authority.node.host} does not have the CA key yet",
             hint="certmesh standby sync, then try again",
         )
-    constraints = read_issuer_constraints(parse_der_certificate(vault.issuing))
+    return read_policy_limits(vault.issuing)
+
+
+def read_policy_limits(der: bytes) -> rules.IssuerPolicyLimits:
+    """Return the limits that a name-constrained CA certificate places on a policy."""
+    certificate = parse_der_certificate(der)
+    constraints = read_issuer_constraints(certificate)
+    networks = tuple(map(str, constraints.networks))
     return rules.IssuerPolicyLimits(
-        constraints.names, tuple(map(str, constraints.networks)), constraints.not_after
+        constraints.names, networks, constraints.not_after, get_crl_url(certificate)
     )
+
+
+def derive_policy_from_reissue(policy: Policy, old: bytes, new: bytes) -> Policy:
+    """Apply to `policy` what the issuing certificate `new` adds to or changes in `old`.
+
+    This is how a reissue on a standby, which cannot write to the journal, reaches the policy.
+    """
+    before, after = read_policy_limits(old), read_policy_limits(new)
+    permitted = Policy(names=format_permitted_domains(after), networks=after.networks)
+    widened = rules.widen_policy(policy, *rules.find_policy_excess(permitted, before))
+    crl_url = after.crl_url if after.crl_url != before.crl_url else policy.crl_url
+    return msgspec.structs.replace(widened, crl_url=crl_url)
+
+
+def journal_policy_change(batch: Batch, old: Policy, new: Policy, operator: str) -> None:
+    """Record the new policy, unless it equals the old one."""
+    if changed := rules.list_changed_policy_fields(old, new):
+        batch.append(PolicyChanged(new, changed), operator)
+        batch.after_commit.append(
+            lambda: log(EventName.POLICY_CHANGED, fields=",".join(changed), operator=operator)
+        )
 
 
 def format_permitted_domains(bounds: rules.IssuerPolicyLimits) -> tuple[str, ...]:
@@ -222,13 +251,8 @@ def set_policy(
                 "the policy was changed by another request in the meantime",
                 hint="certmesh ca policy show",
             )
-        if changed and not request.dry_run:
-            final_batch.append(PolicyChanged(new_policy, changed), request.operator)
-            final_batch.after_commit.append(
-                lambda: log(
-                    EventName.POLICY_CHANGED, fields=",".join(changed), operator=request.operator
-                )
-            )
+        if not request.dry_run:
+            journal_policy_change(final_batch, mesh.policy, new_policy, request.operator)
         return _build_policy_view(authority, caller.now, mesh, scan, changed)
 
     return scan_for_policy_violations(

@@ -1,17 +1,20 @@
 """Renew the issuing certificate: the root re-signs the same key, and all nodes install it.
 
-Of two issuing certificates, the one that expires later wins, regardless of its source. A standby
-installs the one in the newest bundle. The primary uses its local one, or one from a standby's
-heartbeat, and journals any that no bundle contains yet, which triggers a new bundle. It therefore
-does not matter which node was primary when the root signed, or which journal entries a failover,
-merge or restore lost.
+Of two issuing certificates, the later reissue wins, and then the later expiry, regardless of the
+source. A standby installs the one in the newest bundle. The primary uses its local one, or one from
+a standby's heartbeat, and journals any that no bundle contains yet, which triggers a new bundle. It
+therefore does not matter which node was primary when the root signed, or which journal entries a
+failover, merge or restore lost.
 """
 
+import contextlib
+from collections.abc import Callable
 from functools import partial
 
 from broker import errors
 from broker.authority.ca_expiry import find_root_key_host
 from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
+from broker.authority.policy import derive_policy_from_reissue, journal_policy_change
 from broker.authority.state import AuthorityState
 from broker.authority.trust import (
     adopt_issuing_certificate_if_newer,
@@ -23,7 +26,7 @@ from broker.authority.unlock import (
     make_passphrase_rate_limit_key,
 )
 from broker.authority.vault import StoredCA, find_sealed_root_key
-from broker.core.batch import Batch
+from broker.core.batch import Batch, StandbyTooOldError
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
 from broker.ledger.rows import MemberRow
@@ -32,7 +35,7 @@ from broker.pki.renew_issuer import is_renewal_of_issuing_certificate, resign_is
 from broker.pki.seal import SealedKeys, decrypt_root_key
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from broker.wire.authority import CAInfoView, RenewIssuingCertificate
+from broker.wire.authority import CAInfoView, ReissueIssuingCertificate, RenewIssuingCertificate
 from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply
 from broker.wire.events import BundleChanged, CALockStateChanged
@@ -55,35 +58,58 @@ def renew_issuing_certificate(
         ConflictError: A rollover is in progress.
         BadPassphraseError: The passphrase does not unlock the root key; nothing was signed.
     """
-    core = authority.core
-    if caller.request_id in core.waiting:
-        core.defer_reply(caller, caller.now_ms + caller.ttl_ms)
+    if defer_reply_if_signing(authority, caller):
         return DEFERRED
     vault = get_stored_ca_or_raise(authority)
-    sealed = _get_sealed_root_key_or_raise(authority, vault)
+    _get_sealed_root_key_or_raise(authority, vault, "renew")
     not_after = min(
         find_earliest_not_after(vault.root), caller.now + authority.settings.ca.issuer_lifetime.s
     )
     if not_after < find_earliest_not_after(vault.issuing) + MIN_EXTENSION_S:
         return build_ca_info_view(authority)
+    serial = make_serial_from_random_bytes(authority.core.random_bytes(SERIAL_BYTES))
+    sign = partial(
+        resign_issuing_certificate, vault.issuing, vault.root, serial=serial, not_after=not_after
+    )
+    return sign_with_root_key_in_background(authority, caller, request, sign)
+
+
+def defer_reply_if_signing(authority: AuthorityState, caller: Caller) -> bool:
+    """Return whether this is a retry of a request whose background job is still running."""
+    is_retry = caller.request_id in authority.core.waiting
+    if is_retry:
+        authority.core.defer_reply(caller, caller.now_ms + caller.ttl_ms)
+    return is_retry
+
+
+def sign_with_root_key_in_background(
+    authority: AuthorityState,
+    caller: Caller,
+    request: RenewIssuingCertificate | ReissueIssuingCertificate,
+    sign: Callable[[bytes], bytes],
+    on_recorded: Callable[[Batch], None] = lambda _batch: None,
+) -> DeferredReply:
+    """Decrypt the root key, sign a new issuing certificate, install it and reply.
+
+    `sign` takes the root key and returns the certificate. On the active primary, `on_recorded`
+    runs in the batch that journals it.
+    """
+    core, vault = authority.core, get_stored_ca_or_raise(authority)
+    verb = "renew" if isinstance(request, RenewIssuingCertificate) else "reissue"
+    sealed = _get_sealed_root_key_or_raise(authority, vault, verb)
     core.limiter.raise_if_local_auth_locked_out(
         make_passphrase_rate_limit_key(request.operator), caller.now_ms
     )
-    serial = make_serial_from_random_bytes(core.random_bytes(SERIAL_BYTES))
 
     def sign_with_root_key() -> bytes:
-        key = decrypt_root_key(sealed, request.passphrase)
-        return resign_issuing_certificate(
-            vault.issuing, vault.root, key, serial=serial, not_after=not_after
-        )
+        return sign(decrypt_root_key(sealed, request.passphrase))
 
     def on_signed(batch: Batch, outcome: object) -> None:
-        if isinstance(outcome, bytes) and authority.keys.vault is not vault:
-            outcome = errors.ConflictError(
-                "the CA files changed during the renewal", hint="try again"
-            )
+        is_changed = authority.keys.vault is not vault or authority.node.rollover() is not None
+        if isinstance(outcome, bytes) and is_changed:
+            outcome = errors.ConflictError("the CA changed in the meantime", hint="try again")
         rollback_error = errors.StorageError(
-            "the ledger write failed; the renewed certificate will be recorded later"
+            "the ledger write failed; the new certificate will be recorded later"
         )
         batch.on_rollback.append(
             partial(
@@ -93,6 +119,11 @@ def renew_issuing_certificate(
             )
         )
         reply = _finish_issuing_ca_renewal(authority, batch, caller, request.operator, outcome)
+        if isinstance(reply, CAInfoView) and authority.node.is_active_primary:
+            try:
+                on_recorded(batch)
+            except (errors.PolicyRefusedError, StandbyTooOldError) as error:
+                reply = convert_error_to_reply(error)
         batch.after_commit.append(partial(core.resolve_deferred_reply, caller.request_id, reply))
 
     if not core.background.submit(sign_with_root_key, on_signed):
@@ -129,7 +160,7 @@ def get_unpublished_issuing_certificate(authority: AuthorityState) -> bytes:
 def adopt_standby_issuing_cert_if_newer(
     authority: AuthorityState, batch: Batch, member: MemberRow, issuing: bytes
 ) -> None:
-    """Adopt a standby's issuing certificate if it expires later than the primary's.
+    """Adopt a standby's issuing certificate if it supersedes the primary's.
 
     The root's signature authenticates it. Nothing changes during a rollover, because the rollover's
     journal rows refer to specific certificates.
@@ -140,6 +171,11 @@ def adopt_standby_issuing_cert_if_newer(
     if authority.node.rollover() is None and is_renewal_of_issuing_certificate(
         issuing, vault.issuing, vault.root
     ):
+        policy = authority.node.require_active_primary_role().policy
+        # If the policy cannot take the change, the certificate is still adopted.
+        with contextlib.suppress(errors.PolicyRefusedError, StandbyTooOldError):
+            widened = derive_policy_from_reissue(policy, vault.issuing, issuing)
+            journal_policy_change(batch, policy, widened, member.host)
         batch.after_commit.append(
             partial(_install_issuing_certificate_from_standby, authority, issuing, member.host)
         )
@@ -158,7 +194,9 @@ def _install_issuing_certificate_from_standby(
         )
 
 
-def _get_sealed_root_key_or_raise(authority: AuthorityState, vault: StoredCA) -> SealedKeys:
+def _get_sealed_root_key_or_raise(
+    authority: AuthorityState, vault: StoredCA, verb: str
+) -> SealedKeys:
     """Return the sealed keys that contain the root key.
 
     Raise if the root key is not on this node or a CA rollover is in progress.
@@ -166,15 +204,20 @@ def _get_sealed_root_key_or_raise(authority: AuthorityState, vault: StoredCA) ->
     sealed = find_sealed_root_key(authority.paths.authority, vault)
     if sealed is None:
         holder = find_root_key_host(authority)
+        advice = (
+            f"on {holder}: certmesh ca renew"
+            if verb == "renew"
+            else f"repeat the command on {holder}"
+        )
         raise errors.NotFoundError(
             f"the root key is on {holder}, not on {authority.node.host}"
             if holder
             else "the root key is no longer on any key holder",
-            hint=f"on {holder}: certmesh ca renew" if holder else "certmesh ca rollover start",
+            hint=advice if holder else "certmesh ca rollover start",
         )
     if authority.node.rollover() is not None:
         raise errors.ConflictError(
-            "cannot renew the CA certificate during a rollover; the next CA is valid for longer",
+            f"cannot {verb} the CA certificate during a rollover",
             hint="check its progress: certmesh ca rollover status; or abort it first: "
             "certmesh ca rollover abort",
         )
@@ -191,7 +234,7 @@ def _finish_issuing_ca_renewal(
         log(
             EventName.CA_UNLOCK_FAILED,
             operator=operator,
-            detail="wrong passphrase for the CA certificate renewal",
+            detail="wrong passphrase for the root key",
         )
         if authority.node.is_active_primary:
             batch.append(AuthorityUnlockFailed("root"), operator)

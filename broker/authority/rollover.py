@@ -34,7 +34,9 @@ from broker.authority.rollover_readiness import (
 )
 from broker.authority.state import AuthorityState
 from broker.authority.trust import sync_trusted_roots_and_notify_workers
+from broker.authority.unlock import get_stored_ca_or_raise
 from broker.authority.vault import INACTIVE_PIN_DIGITS
+from broker.certfiles.ca_certificate import get_name_constraints, has_critical_name_constraints
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
@@ -48,6 +50,7 @@ from broker.errors import (
 )
 from broker.ledger.rows import MeshRow, RolloverRow
 from broker.pki.authority import CAProfile
+from broker.pki.chain import parse_der_certificate
 from broker.pki.cross_sign import does_root_allow_two_intermediates, find_earliest_not_after
 from broker.pki.seal_format import make_argon2_cost
 from broker.policy.rules import apply_policy_patch
@@ -290,6 +293,9 @@ def _build_next_ca_profile(
         networks=(*mesh.policy.networks, *request.networks),
     )
     permitted = apply_policy_patch(mesh.policy, extension)
+    vault = get_stored_ca_or_raise(authority)
+    root, issuing = parse_der_certificate(vault.root), parse_der_certificate(vault.issuing)
+    is_constrained = get_name_constraints(root) is not None
     return CAProfile(
         mesh_id=mesh.mesh_id,
         mesh_name=mesh.name,
@@ -298,6 +304,9 @@ def _build_next_ca_profile(
         root_lifetime_s=authority.settings.ca.root_lifetime.s,
         issuer_lifetime_s=authority.settings.ca.issuer_lifetime.s,
         generation=len(authority.ledger.rollovers()) + 2,
+        critical_constraints=has_critical_name_constraints(issuing),
+        constrain_root=is_constrained if request.constrain_root is None else request.constrain_root,
+        crl_url=mesh.policy.crl_url,
     )
 
 

@@ -27,6 +27,7 @@ from broker.authority.unlock import (
     try_unlock_ca_without_operator,
 )
 from broker.authority.vault import StoredCA, install_ca_key_directory
+from broker.certfiles.ca_certificate import is_later_revision
 from broker.core.batch import Batch
 from broker.errors import MeshError, StorageError
 from broker.node.membership import write_membership
@@ -141,7 +142,8 @@ def schedule_renewal_if_chain_outdated(authority: AuthorityState, now: UnixSecon
     """Schedule a renewal if this node's chain is outdated; return whether it is newly scheduled.
 
     The node's certificate must come from the active CA, and its services must trust the same roots
-    as the node. A renewal updates both, and runs the hooks and probes.
+    as the node. The intermediate in the chain must not have been reissued since. A renewal updates
+    all three, and runs the hooks and probes.
     """
     node = authority.node
     state, certificate = authority.trust, node.own_certificate
@@ -154,7 +156,10 @@ def schedule_renewal_if_chain_outdated(authority: AuthorityState, now: UnixSecon
         for r in anchors.others
         if is_newer_certificate(anchors.pinned, r)
     )
-    if not is_chain_outdated(certificate.roots, trusted, retiring):
+    is_reissued = is_later_revision(
+        get_issuing_certificate_from_bundle(authority), certificate.issuing
+    )
+    if not is_reissued and not is_chain_outdated(certificate.roots, trusted, retiring):
         state.due_at = None
         return False
     if state.due_at is not None and (state.target_pins, state.serial) == (
@@ -249,12 +254,12 @@ def _activate_ca_named_in_ledger(authority: AuthorityState) -> None:
 
 
 def _adopt_issuing_cert_from_bundle(authority: AuthorityState) -> None:
-    """Install the newest bundle's issuing certificate if it expires later than the current one."""
+    """Install the newest bundle's issuing certificate if it supersedes the current one."""
     adopt_issuing_certificate_if_newer(authority, get_issuing_certificate_from_bundle(authority))
 
 
 def adopt_issuing_certificate_if_newer(authority: AuthorityState, issuing: bytes) -> None:
-    """Switch to a renewed certificate for the same issuing key, if it expires later.
+    """Switch to a renewed or reissued certificate for the same key, if it is newer.
 
     Raises:
         StorageError: The write failed; the current certificate is still in place.

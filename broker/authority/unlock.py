@@ -21,11 +21,13 @@ from broker.authority.key_slot_secret_files import read_slot_secret, read_system
 from broker.authority.policy import format_permitted_domains, get_issuing_ca_constraints
 from broker.authority.state import AuthorityState
 from broker.authority.vault import StoredCA, read_key_slot_secret
+from broker.certfiles.ca_certificate import has_critical_name_constraints, list_permitted_subtrees
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
 from broker.ledger.rows import MeshRow
 from broker.pki.authority import der_to_pem
+from broker.pki.chain import parse_der_certificate
 from broker.pki.issuer import Issuer
 from broker.pki.seal import (
     DecryptedCAKeys,
@@ -264,6 +266,9 @@ def build_ca_info_view(authority: AuthorityState) -> CAInfoView:
         root_key=find_root_key_host(authority),
         outside_root=outside_root,
         outside_until=outside_until,
+        critical_constraints=has_critical_name_constraints(parse_der_certificate(vault.issuing)),
+        crl_url=bounds.crl_url,
+        root_constraints=list_permitted_subtrees(parse_der_certificate(vault.root)),
     )
 
 

@@ -11,7 +11,8 @@ import click
 ADVANCED: Mapping[str, str] = {
     "": "--config --node --quiet --color --no-input --operator --print-request --timeout",
     "init": "--open-enrollment --approval --operator-required --root --root-key "
-    "--root-password-file --request --listen --enroll-port --mesh-port --setting",
+    "--root-password-file --request --critical-constraints --crl-url "
+    "--listen --enroll-port --mesh-port --setting",
     "join": "--totp-file --again --listen --enroll-port --mesh-port --setting",
     "backup restore": "--unsigned --node-name --listen --enroll-port --mesh-port --setting",
     "ca": "slot request install rollover destroy",
@@ -27,7 +28,7 @@ ADVANCED: Mapping[str, str] = {
 
 EXAMPLES: Mapping[str, Sequence[str]] = {
     "": ("init home", "trust page --enable", "invite create web", "hook add --help"),
-    "init": ("init home",),
+    "init": ("init home", "init home --domain lan --network 100.64.0.0/10"),
     "invite create": ("invite create web", "invite create web --san wiki.home.arpa --ttl 1d"),
     "join": ("join INVITE",),
     "trust install": ("trust install", "trust install --url http://192.168.1.10:7647 --pin HEX"),
@@ -61,6 +62,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "backup create": ("backup create",),
     "backup restore": ("backup restore BACKUP_FILE --kit-file recovery-kit.txt",),
     "ca export": ("ca export -o root.pem", "ca export -o root.mobileconfig"),
+    "ca reissue": ("ca reissue --domain lan", "ca reissue --no-critical-constraints"),
     "ca policy set": ("ca policy set leaf_lifetime=60d",),
     "doctor": ("doctor", "doctor --fix"),
     "events": ("events --follow",),

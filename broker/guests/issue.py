@@ -97,6 +97,7 @@ def issue_guest_certificate(
         guest_id=guest.guest_id,
         use=guest.use,
         wildcards=mesh.policy.wildcards,
+        crl_url=mesh.policy.crl_url,
     )
     leaf = issuer.sign_guest_certificate(order.request, profile)
     fact = GuestCertificateIssued(

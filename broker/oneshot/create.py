@@ -7,7 +7,6 @@ are moved to a separate directory; they are never reused or deleted.
 import os
 import secrets
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -30,7 +29,6 @@ from broker.pki.authority import (
     der_to_pem,
 )
 from broker.pki.external_root import (
-    RequiredCASubjectNames,
     build_chain_to_external_root,
     cross_sign_mesh_root,
     get_ca_subjects_for_path_length,
@@ -51,18 +49,18 @@ from broker.policy.names import (
     validate_joining_host_name,
 )
 from broker.policy.renewal_schedule import suggest_fix_for_few_renewal_attempts
-from broker.policy.rules import build_policy_allowed_host_sans, require_sans_allowed
+from broker.policy.rules import build_policy_allowed_host_sans, require_sans_allowed, widen_policy
 from broker.runtime.addresses import detect_addresses, fallback_addresses
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory
 from broker.runtime.formatting import format_datetime
 from broker.runtime.paths import Paths
-from broker.runtime.settings import DEFAULT_NAMES, Settings
+from broker.runtime.settings import Settings
 from broker.text import normalize_text
 from broker.wire.authority import CreateMeshParams, CreateMeshResult
 from broker.wire.facts import MemberJoined, MeshCreated, RootCrossSigned
 from broker.wire.node import Membership, NodeEndpoint
-from broker.wire.policy import Policy
+from broker.wire.policy import Policy, normalize_crl_url
 
 PASSPHRASE_LENGTH_MIN = 12
 TOTP_SECRET_BYTES = 20
@@ -101,6 +99,7 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
             f"the passphrase must have at least {PASSPHRASE_LENGTH_MIN} characters",
             hint="use a longer one, or omit it to have a six-word passphrase generated",
         )
+    request = replace(request, policy=_build_initial_policy(request))
     host = validate_joining_host_name(
         get_local_node_name(settings), make_mesh_internal_domain(request.name)
     )
@@ -133,6 +132,9 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
             permitted_networks=request.policy.networks,
             root_lifetime_s=settings.ca.root_lifetime.s,
             issuer_lifetime_s=settings.ca.issuer_lifetime.s,
+            critical_constraints=request.critical_constraints,
+            constrain_root=request.constrain_root,
+            crl_url=request.policy.crl_url,
         ),
         now=now,
         serials=serials,
@@ -192,9 +194,16 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         recovery=format_recovery_secret(recovery),
         warnings=(
             *_collect_policy_warnings(settings, request),
-            *_iter_ca_migration_warnings(request, names),
+            *list_tls_client_compatibility_warnings(names, signs=bool(request.outside_key)),
         ),
+        permitted_names=request.policy.names,
+        permitted_networks=request.policy.networks,
     )
+
+
+def _build_initial_policy(request: CreateMeshParams) -> Policy:
+    policy = widen_policy(request.policy, request.domains, request.networks)
+    return replace(policy, crl_url=normalize_crl_url(request.crl_url))
 
 
 def _build_external_root_journal_records(
@@ -223,23 +232,6 @@ def _collect_policy_warnings(settings: Settings, request: CreateMeshParams) -> t
     return tuple(text for text in warnings if text)
 
 
-def _iter_ca_migration_warnings(
-    request: CreateMeshParams, names: RequiredCASubjectNames
-) -> Iterator[str]:
-    """Yield warnings for operators who are migrating from another CA.
-
-    One warning is shown if the permitted names were left at their default, because name constraints
-    cannot be changed after the CA is created.
-    """
-    if request.outside and request.policy.names == DEFAULT_NAMES:
-        yield (
-            f"this CA can only issue for names under {', '.join(DEFAULT_NAMES)}; if your "
-            "services use other names: certmesh ca destroy, then init with --setting "
-            "policy.names=... (docs/moving.md)"
-        )
-    yield from list_tls_client_compatibility_warnings(names, signs=bool(request.outside_key))
-
-
 def _build_first_node_sans(
     settings: Settings, policy: Policy, endpoint: NodeEndpoint, domain: str
 ) -> tuple[str, ...]:
@@ -248,7 +240,13 @@ def _build_first_node_sans(
         policy, endpoint.host, domain, endpoint.addresses, settings.node.sans
     )
     # Wildcards can only be granted by an operator's invite; a host cannot claim one for itself.
-    require_sans_allowed(replace(policy, wildcards=False), domain, sans)
+    try:
+        require_sans_allowed(replace(policy, wildcards=False), domain, sans)
+    except NameNotAllowedError as error:
+        # There is no CA to reissue yet, and `init` takes the same options.
+        _, has_command, options = error.hint.partition("certmesh ca reissue")
+        hint = f"repeat init with{options}" if has_command else error.hint
+        raise NameNotAllowedError(error.detail, hint=hint) from None
     return sans
 
 

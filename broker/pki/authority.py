@@ -6,10 +6,14 @@ recovery kit. Its path length is 2 because it later cross-signs the next root (s
 domains and networks, so a stolen key is useless for public names. Both DNS names and IP addresses
 are always constrained: a name type with no permitted subtree is excluded entirely, because RFC 5280
 4.2.1.10 leaves an unmentioned type unrestricted.
+
+The constraints are not critical by default, because Mbed TLS cannot parse a certificate in which
+they are. Clients that understand them enforce them either way. The root has them only on request.
 """
 
 import hashlib
 import ipaddress
+from collections.abc import Iterable
 
 import msgspec
 from cryptography import x509
@@ -18,6 +22,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from broker.certfiles.ca_certificate import build_crl_distribution_point
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.errors import MalformedMessageError, SettingsError
 from broker.pki.chain import compute_key_identifier, convert_to_utc_datetime, encode_public_key_info
@@ -52,6 +57,9 @@ class CAProfile(msgspec.Struct, frozen=True):
     root_lifetime_s: int
     issuer_lifetime_s: int
     generation: int = 1
+    critical_constraints: bool = False
+    constrain_root: bool = False
+    crl_url: str = ""
 
 
 class CreatedAuthority(RedactedRepr, msgspec.Struct, frozen=True):
@@ -85,7 +93,7 @@ def create_authority(
     """
     if min(profile.root_lifetime_s, profile.issuer_lifetime_s) <= 0:
         raise SettingsError("ca.root_lifetime and ca.issuer_lifetime must be positive")
-    constraints = _build_name_constraints(profile)
+    constraints = build_name_constraints(profile.permitted_names, profile.permitted_networks)
     root_key = ec.generate_private_key(ec.SECP256R1())
     issuing_key = ec.generate_private_key(ec.SECP256R1())
     root_name, issuing_name = root_subject or _build_ca_subject(profile, "root"), issuing_subject
@@ -93,12 +101,14 @@ def create_authority(
     root_id = _compute_root_key_identifier(root_key)
     root = _make_ca_certificate_builder(root_key, root_name, serials[0], root_id, ROOT_PATH_LENGTH)
     root = _set_validity_period(root, now, profile.root_lifetime_s).issuer_name(root_name)
+    if profile.constrain_root:
+        root = root.add_extension(constraints, critical=profile.critical_constraints)
     issuing_id = compute_key_identifier(encode_public_key_info(issuing_key.public_key()))
     issuing = _make_ca_certificate_builder(issuing_key, issuing_name, serials[1], issuing_id, 0)
     # The issuing CA must not outlive its root, or its certificates could not be verified.
     lifetime_s = min(profile.issuer_lifetime_s, profile.root_lifetime_s)
     issuing = _set_validity_period(issuing, now, lifetime_s).issuer_name(root_name)
-    issuing = _add_issuing_ca_extensions(issuing, constraints, root_id)
+    issuing = _add_issuing_ca_extensions(issuing, profile, constraints, root_id)
     return CreatedAuthority(
         root=root.sign(root_key, hashes.SHA256()).public_bytes(Encoding.DER),
         issuing=issuing.sign(root_key, hashes.SHA256()).public_bytes(Encoding.DER),
@@ -194,13 +204,19 @@ def _sign_root_crl(
 
 
 def _add_issuing_ca_extensions(
-    builder: x509.CertificateBuilder, constraints: x509.NameConstraints, root_identifier: bytes
+    builder: x509.CertificateBuilder,
+    profile: CAProfile,
+    constraints: x509.NameConstraints,
+    root_identifier: bytes,
 ) -> x509.CertificateBuilder:
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     authority = x509.AuthorityKeyIdentifier(root_identifier, None, None)
+    if profile.crl_url:
+        point = build_crl_distribution_point(profile.crl_url, root_identifier)
+        builder = builder.add_extension(point, critical=False)
     return (
         builder.add_extension(authority, critical=False)
-        .add_extension(constraints, critical=True)
+        .add_extension(constraints, critical=profile.critical_constraints)
         # Restrict the issuing CA to TLS: no email or code signing under this root.
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
     )
@@ -221,9 +237,10 @@ def build_ca_key_usage() -> x509.KeyUsage:
     )
 
 
-def _build_name_constraints(profile: CAProfile) -> x509.NameConstraints:
-    names = [x509.DNSName(_parse_domain(name)) for name in profile.permitted_names]
-    networks = [_parse_network(text) for text in profile.permitted_networks]
+def build_name_constraints(domains: Iterable[str], cidrs: Iterable[str]) -> x509.NameConstraints:
+    """Return constraints that permit only these domains and networks."""
+    names = [x509.DNSName(_parse_domain(name)) for name in domains]
+    networks = [_parse_network(text) for text in cidrs]
     versions = {network.version for network in networks}
     excluded: list[x509.GeneralName] = [
         x509.IPAddress(net) for net in (ALL_IPV4, ALL_IPV6) if net.version not in versions

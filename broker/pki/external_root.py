@@ -331,7 +331,10 @@ def _issue_cross_certificate(
         .not_valid_after(not_after)
     )
     for extension in subject.extensions:
-        if not isinstance(extension.value, x509.AuthorityKeyIdentifier | x509.ExtendedKeyUsage):
+        if not isinstance(
+            extension.value,
+            x509.AuthorityKeyIdentifier | x509.ExtendedKeyUsage | x509.CRLDistributionPoints,
+        ):
             builder = builder.add_extension(extension.value, critical=extension.critical)
     builder = builder.add_extension(SERVER_AUTH_ONLY, critical=False)
     issuer_key_id = _get_extension(issuer, x509.SubjectKeyIdentifier)

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from broker.certfiles.ca_certificate import build_crl_distribution_point
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.errors import InternalError, LedgerDamagedError
 from broker.pki import profile
@@ -126,6 +127,10 @@ class Issuer:
         subject: x509.Name,
         extensions: Extensions,
     ) -> bytes:
+        if leaf.crl_url:
+            key_id = self.get_authority_key_identifier().key_identifier or b""
+            point = build_crl_distribution_point(leaf.crl_url, key_id)
+            extensions = [*extensions, _build_extension(point)]
         certificate = x509.CertificateBuilder(
             issuer_name=self._name,
             subject_name=subject,

@@ -40,6 +40,7 @@ class LeafProfile(msgspec.Struct, frozen=True):
         mesh_id: Hex; part of the subject.
         member_id: Hex; part of the subject.
         wildcards: Whether wildcard SANs are allowed.
+        crl_url: The base URL of the CRL distribution point; empty for none.
     """
 
     serial: int
@@ -50,6 +51,7 @@ class LeafProfile(msgspec.Struct, frozen=True):
     mesh_id: str
     member_id: str
     wildcards: bool = False
+    crl_url: str = ""
 
 
 class GuestProfile(msgspec.Struct, frozen=True):
@@ -64,6 +66,7 @@ class GuestProfile(msgspec.Struct, frozen=True):
         guest_id: Hex; part of the subject.
         use: The certificate's only extended key usage: server or client.
         wildcards: Whether wildcard SANs are allowed.
+        crl_url: The base URL of the CRL distribution point; empty for none.
     """
 
     serial: int
@@ -75,6 +78,7 @@ class GuestProfile(msgspec.Struct, frozen=True):
     guest_id: str
     use: GuestUse
     wildcards: bool = False
+    crl_url: str = ""
 
 
 Profile = LeafProfile | GuestProfile
@@ -151,7 +155,10 @@ def lint_guest_certificate_profile(guest: GuestProfile, constraints: IssuerConst
 def _raise_if_problems(name_problems: list[str], other_problems: list[str]) -> None:
     problems = [*name_problems, *other_problems]
     if name_problems:
-        raise NameNotAllowedError("; ".join(problems))
+        # A merge or restore can leave the policy wider than the issuing certificate.
+        is_outside = any(" is outside the " in problem for problem in name_problems)
+        hint = "if the policy allows it, run on the CA: certmesh ca reissue" if is_outside else ""
+        raise NameNotAllowedError("; ".join(problems), hint=hint)
     if problems:
         raise CSRRejectedError("; ".join(problems))
 

@@ -1,22 +1,45 @@
-"""Renew the issuing certificate with the same key, subject, constraints and root.
+"""Renew or reissue the issuing certificate, keeping its key, subject and root.
 
-Everything that the key has signed verifies under both the old and the new certificate, so nodes
-need not switch at any particular time. This is renewal without rekeying, as in RFC 3647 4.4.6.
+A renewal changes only the expiry (RFC 3647 4.4.6). A reissue changes the name constraints or the
+CRL distribution point (RFC 3647 4.4.8) and raises the certificate's revision. Every signature by
+the key verifies under all of its certificates, so nodes need not switch at any particular time.
 """
 
 import functools
+from collections.abc import Iterable
+from datetime import datetime
 
+import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from broker.certfiles.ca_certificate import (
+    build_crl_distribution_point,
+    get_name_constraints,
+    get_revision,
+    make_serial_with_revision,
+)
+from broker.pki.authority import build_name_constraints
 from broker.pki.chain import (
     check_issued_by,
     convert_to_utc_datetime,
     get_p256_public_key,
+    get_subject_key_identifier,
     parse_der_certificate,
 )
 from broker.pki.cross_sign import load_root_key
+
+Extension = x509.Extension[x509.ExtensionType]
+
+
+class IntermediateProfile(msgspec.Struct, frozen=True):
+    """What a reissue can change. `names` use the policy's syntax (`*.home.arpa`)."""
+
+    names: tuple[str, ...]
+    networks: tuple[str, ...]
+    critical: bool
+    crl_url: str
 
 
 def resign_issuing_certificate(
@@ -31,35 +54,92 @@ def resign_issuing_certificate(
         ValueError: The key does not match the root.
     """
     current, issuer = parse_der_certificate(issuing), parse_der_certificate(root)
-    builder = (
-        x509.CertificateBuilder()
-        .subject_name(current.subject)
-        .issuer_name(issuer.subject)
-        .public_key(get_p256_public_key(current))
-        .serial_number(serial)
-        .not_valid_before(current.not_valid_before_utc)
-        .not_valid_after(min(convert_to_utc_datetime(not_after), issuer.not_valid_after_utc))
-    )
-    for extension in current.extensions:
-        builder = builder.add_extension(extension.value, critical=extension.critical)
-    return builder.sign(load_root_key(issuer, root_key), hashes.SHA256()).public_bytes(Encoding.DER)
+    end = min(convert_to_utc_datetime(not_after), issuer.not_valid_after_utc)
+    serial = make_serial_with_revision(get_revision(current), serial)
+    return _sign(current, issuer, root_key, serial, end, current.extensions)
+
+
+def reissue_issuing_certificate(
+    issuing: bytes,
+    root: bytes,
+    root_key: bytes,
+    *,
+    profile: IntermediateProfile,
+    serial: int,
+    now: int,
+) -> bytes:
+    """Re-sign the issuing certificate with another profile and the same validity period.
+
+    The revision is the current time if possible, so that the later of two independent reissues
+    wins, for example after a restore.
+
+    Raises:
+        ValueError: The key does not match the root.
+    """
+    current, issuer = parse_der_certificate(issuing), parse_der_certificate(root)
+    constraints = build_name_constraints(profile.names, profile.networks)
+    extensions = _list_fixed_extensions(current)
+    extensions.append(x509.Extension(constraints.oid, profile.critical, constraints))
+    if profile.crl_url:
+        point = build_crl_distribution_point(profile.crl_url, get_subject_key_identifier(root))
+        extensions.append(x509.Extension(point.oid, critical=False, value=point))
+    serial = make_serial_with_revision(max(now, get_revision(current) + 1), serial)
+    return _sign(current, issuer, root_key, serial, current.not_valid_after_utc, extensions)
 
 
 @functools.lru_cache(maxsize=16)
 def is_renewal_of_issuing_certificate(candidate: bytes, current: bytes, root: bytes) -> bool:
-    """Return whether `candidate` is a valid renewal of the `current` issuing certificate.
+    """Return whether `candidate` is a renewal or reissue that supersedes `current`.
 
-    It must be signed by the same root, have the same key, subject and extensions, and expire later.
-    `candidate` is untrusted and may be malformed; `current` is already verified.
+    It must be signed by the same root and have the same key and subject. A renewal has the same
+    revision and extensions and expires later. A reissue has a higher revision and may differ in
+    its name constraints and CRL distribution point. `candidate` is untrusted and may be malformed;
+    `current` is already verified.
     """
     try:
         new, old = parse_der_certificate(candidate), parse_der_certificate(current)
         check_issued_by(new, parse_der_certificate(root))
     except ValueError:
         return False
-    return (
-        new.not_valid_after_utc > old.not_valid_after_utc
-        and new.subject == old.subject
-        and new.public_key() == old.public_key()
-        and list(new.extensions) == list(old.extensions)
+    if new.subject != old.subject or new.public_key() != old.public_key():
+        return False
+    if get_revision(new) != get_revision(old):
+        return (
+            get_revision(new) > get_revision(old)
+            and get_name_constraints(new) is not None
+            and _list_fixed_extensions(new) == _list_fixed_extensions(old)
+        )
+    return new.not_valid_after_utc > old.not_valid_after_utc and list(new.extensions) == list(
+        old.extensions
     )
+
+
+def _list_fixed_extensions(certificate: x509.Certificate) -> list[Extension]:
+    """Return the extensions that a reissue keeps."""
+    return [
+        extension
+        for extension in certificate.extensions
+        if not isinstance(extension.value, x509.NameConstraints | x509.CRLDistributionPoints)
+    ]
+
+
+def _sign(
+    current: x509.Certificate,
+    root: x509.Certificate,
+    root_key: bytes,
+    serial: int,
+    not_after: datetime,
+    extensions: Iterable[Extension],
+) -> bytes:
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(current.subject)
+        .issuer_name(root.subject)
+        .public_key(get_p256_public_key(current))
+        .serial_number(serial)
+        .not_valid_before(current.not_valid_before_utc)
+        .not_valid_after(not_after)
+    )
+    for extension in extensions:
+        builder = builder.add_extension(extension.value, critical=extension.critical)
+    return builder.sign(load_root_key(root, root_key), hashes.SHA256()).public_bytes(Encoding.DER)

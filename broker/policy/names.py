@@ -17,6 +17,7 @@ from broker.wire.hostname import (
     LABEL_LENGTH_MAX,
     is_dns_name,
     looks_like_ip_address,
+    normalize_dns_name,
 )
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -126,8 +127,8 @@ def is_permitted_san(san: str, *, names: Sequence[str], networks: Sequence[str])
 
 
 def canonicalize_sans(texts: Iterable[str]) -> tuple[str, ...]:
-    """Lowercase DNS names and convert IP addresses to their canonical form."""
-    return tuple(canonicalize_ip_address(text.lower()) for text in texts)
+    """Convert DNS names and IP addresses to the form that certificates use."""
+    return tuple(canonicalize_ip_address(normalize_dns_name(text)) for text in texts)
 
 
 def filter_addresses_in_networks(

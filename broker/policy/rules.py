@@ -29,8 +29,8 @@ from broker.policy.names import (
 from broker.runtime.duration import format_duration_floor
 from broker.units import UnixSeconds
 from broker.wire.approval import WITHIN_POLICY_NOTE
-from broker.wire.hostname import SANS_MAX, is_dns_name
-from broker.wire.policy import Policy, PolicyPatch
+from broker.wire.hostname import SANS_MAX, is_dns_name, is_forbidden_in_label, normalize_dns_name
+from broker.wire.policy import PATTERNS_MAX, Policy, PolicyPatch, normalize_crl_url
 from broker.wire.profiles import PROFILES
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -39,6 +39,12 @@ NAMES_LISTED_MAX = 8
 NOTE_LENGTH_MAX = 1024
 """The length limit of `Text`; a longer note would invalidate its journal row."""
 WILDCARD_PREFIX = "*."
+PRIVATE_DOMAINS = (
+    *("lan", "home", "corp", "intranet", "private", "localdomain", "localhost", "test"),
+    *("fritz.box", "home.arpa", "internal", "local"),
+)
+"""Domains that local networks commonly use and in which nobody can register a name."""
+PRIVATE_NETWORKS = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")
 
 
 def describe_enrollment_policy_concerns(policy: Policy, source: str, sans: Iterable[str]) -> str:
@@ -93,18 +99,68 @@ def require_sans_allowed(policy: Policy, domain: str, sans: Iterable[str]) -> No
     invalid = [san for san in disallowed if not _is_valid_san(san.removeprefix(WILDCARD_PREFIX))]
     if invalid:
         raise NameNotAllowedError(
-            f"not a valid host name or IP address: {_format_names(invalid)}",
+            f"not a valid host name or IP address: {_format_names(invalid)}"
+            f"{_describe_forbidden_character(invalid[0])}",
             hint=f"use a value such as nas.{domain} or 192.168.1.20",
         )
-    allowed = (
-        f"use names under {', '.join(policy.names)} or addresses in {', '.join(policy.networks)}"
-    )
-    if any(san.startswith(WILDCARD_PREFIX) for san in disallowed):
-        allowed += f"; wildcards {_describe_wildcard_rule(policy, domain)}"
     raise NameNotAllowedError(
         f"not allowed by this mesh's policy: {_format_names(disallowed)}",
-        hint=f"{allowed} (certmesh ca policy show)",
+        hint=_advise_on_disallowed_sans(policy, domain, disallowed),
     )
+
+
+def _describe_forbidden_character(san: str) -> str:
+    letters = san.removeprefix(WILDCARD_PREFIX).lower().replace(".", "")
+    forbidden = next(filter(is_forbidden_in_label, letters), "")
+    return f" (a host name cannot contain {forbidden!r})" if forbidden else ""
+
+
+def _advise_on_disallowed_sans(policy: Policy, domain: str, sans: Sequence[str]) -> str:
+    """Return how to get valid names that the policy does not allow."""
+    advice, domains, networks = [], [], []
+    for san in sans[:NAMES_LISTED_MAX]:
+        base = san.removeprefix(WILDCARD_PREFIX)
+        if base != san and (not policy.wildcards or base == domain or not _is_dotted_name(base)):
+            advice.append(f"wildcards {_describe_wildcard_rule(policy, domain)}")
+        if is_permitted_san(base, names=policy.names, networks=policy.networks):
+            continue
+        if _is_dotted_name(base):
+            domains.append(_suggest_domain(base))
+        elif base == san and is_dns_name(san):
+            advice.append(f"a name needs a domain, such as {san}.{domain}")
+        elif base == san:
+            networks.append(_suggest_network(san))
+    if domains or networks:
+        options = format_widening_options(domains, networks)
+        advice.append(
+            f"see certmesh ca policy show; "
+            f"to permit it, run on the CA: certmesh ca reissue {options}"
+        )
+    return "; ".join(dict.fromkeys(advice))[:NOTE_LENGTH_MAX]
+
+
+def _is_dotted_name(text: str) -> bool:
+    return "." in text and is_dns_name(text)
+
+
+def _suggest_domain(name: str) -> str:
+    """Return the private domain that `name` is in, or else `name` itself.
+
+    The parent of any other name may belong to strangers, as `com` and `duckdns.org` do.
+    """
+    return next((domain for domain in PRIVATE_DOMAINS if name.endswith(f".{domain}")), name)
+
+
+def _suggest_network(address: str) -> str:
+    private = (net for net in PRIVATE_NETWORKS if filter_addresses_in_networks([address], [net]))
+    return next(private, address.partition("%")[0])
+
+
+def format_widening_options(names: Iterable[str], networks: Iterable[str]) -> str:
+    """Return the `--domain` and `--network` options for validated domains and networks."""
+    options = [f"--domain {name.removeprefix(WILDCARD_PREFIX)}" for name in names]
+    options += [f"--network {network}" for network in networks]
+    return " ".join(list(dict.fromkeys(options))[:NAMES_LISTED_MAX])
 
 
 def _is_valid_san(san: str) -> bool:
@@ -169,6 +225,7 @@ class IssuerPolicyLimits(msgspec.Struct, frozen=True):
     names: tuple[str, ...]
     networks: tuple[str, ...]
     not_after: int
+    crl_url: str = ""
 
 
 def list_changed_policy_fields(before: Policy, after: Policy) -> tuple[str, ...]:
@@ -197,7 +254,42 @@ def apply_policy_patch(policy: Policy, patch: PolicyPatch) -> Policy:
         changes["names"] = _canonicalize_domain_patterns(changes["names"])
     if "networks" in changes:
         changes["networks"] = _canonicalize_networks(changes["networks"])
+    if "crl_url" in changes:
+        changes["crl_url"] = normalize_crl_url(changes["crl_url"])
     return replace(policy, **changes)
+
+
+def widen_policy(policy: Policy, domains: Sequence[str], networks: Sequence[str]) -> Policy:
+    """Add the domains and networks that the policy does not cover yet.
+
+    Raises:
+        PolicyRefusedError: One is malformed, or the policy would have too many.
+    """
+    requested = Policy(
+        names=_canonicalize_domain_patterns(domains) if domains else (),
+        networks=_canonicalize_networks(networks),
+    )
+    covered = tuple(name.removeprefix(WILDCARD_PREFIX) for name in policy.names)
+    valid_networks = _canonicalize_networks(policy.networks)
+    names, added = find_policy_excess(requested, IssuerPolicyLimits(covered, valid_networks, 0))
+    widened = replace(policy, names=policy.names + names, networks=policy.networks + added)
+    if max(len(widened.names), len(widened.networks)) > PATTERNS_MAX:
+        raise PolicyRefusedError(
+            f"a CA can permit at most {PATTERNS_MAX} domains and {PATTERNS_MAX} networks",
+            hint="use a parent domain or a larger network",
+        )
+    return widened
+
+
+def find_policy_excess(
+    policy: Policy, bounds: IssuerPolicyLimits
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the policy's names and networks that a CA certificate does not permit."""
+    names = (name for name in policy.names if not _is_within_permitted_domains(name, bounds.names))
+    networks = (
+        text for text in policy.networks if not _is_within_permitted_networks(text, bounds.networks)
+    )
+    return tuple(names), tuple(networks)
 
 
 def check_policy_within_issuer_constraints(policy: Policy, bounds: IssuerPolicyLimits) -> None:
@@ -206,17 +298,12 @@ def check_policy_within_issuer_constraints(policy: Policy, bounds: IssuerPolicyL
     Raises:
         PolicyRefusedError: The detail lists the offending names and networks.
     """
-    excess = [name for name in policy.names if not _is_within_permitted_domains(name, bounds.names)]
-    excess += [
-        text for text in policy.networks if not _is_within_permitted_networks(text, bounds.networks)
-    ]
-    if excess:
+    names, networks = find_policy_excess(policy, bounds)
+    if names or networks:
         raise PolicyRefusedError(
-            f"not permitted by the issuing certificate's name constraints: {_format_names(excess)}",
-            hint=f"it permits names under {', '.join(bounds.names) or 'nothing'} and "
-            f"addresses in {', '.join(bounds.networks) or 'nothing'}; to create a "
-            "CA that permits more: certmesh ca rollover start --name NAME "
-            "--network NET",
+            "not permitted by the issuing certificate's name constraints: "
+            + _format_names(names + networks),
+            hint=f"to permit it: certmesh ca reissue {format_widening_options(names, networks)}",
         )
 
 
@@ -225,6 +312,17 @@ def list_risky_policy_warnings(
 ) -> tuple[str, ...]:
     """Return warnings for the operator about a policy that is valid but risky."""
     warnings = []
+    names, networks = find_policy_excess(policy, bounds)
+    if names or networks:
+        warnings.append(
+            f"the issuing certificate does not permit {_format_names(names + networks)}, which "
+            "the policy allows: certmesh ca reissue"
+        )
+    if policy.crl_url != bounds.crl_url:
+        warnings.append(
+            "the issuing certificate does not have this crl_url, which matters to clients that "
+            "check the whole chain, such as Java: certmesh ca reissue"
+        )
     if advice := suggest_settings_to_survive_ca_outage(policy):
         warnings.append(advice)
     if now + policy.leaf_lifetime_s > bounds.not_after:
@@ -270,7 +368,7 @@ def _canonicalize_domain_patterns(names: Sequence[str]) -> tuple[str, ...]:
         )
     canonical = []
     for name in names:
-        base = name.strip().lower().removeprefix(WILDCARD_PREFIX)
+        base = normalize_dns_name(name.strip()).removeprefix(WILDCARD_PREFIX).removeprefix(".")
         if base.rpartition(".")[2].isdigit():
             raise PolicyRefusedError(
                 f"{name[:80]!r} is a number, not a domain",
@@ -280,7 +378,8 @@ def _canonicalize_domain_patterns(names: Sequence[str]) -> tuple[str, ...]:
             validate_host_name_syntax(base)
         except MeshError:
             raise PolicyRefusedError(
-                f"{name[:80]!r} is not a valid domain", hint='use the form "*.home.arpa"'
+                f"{name[:80]!r} is not a valid domain{_describe_forbidden_character(base)}",
+                hint="use a domain such as lan or home.example.com",
             ) from None
         canonical.append(f"{WILDCARD_PREFIX}{base}")
     return tuple(dict.fromkeys(canonical))
@@ -290,7 +389,8 @@ def _canonicalize_networks(networks: Sequence[str]) -> tuple[str, ...]:
     canonical = []
     for text in networks:
         try:
-            canonical.append(str(ipaddress.ip_network(text.strip())))
+            # ipaddress accepts a zone ID after "%", which a name constraint cannot hold.
+            canonical.append(str(ipaddress.ip_network(text.strip().replace("%", " "))))
         except ValueError:
             raise PolicyRefusedError(
                 f"{text[:80]!r} is not a valid IP network", hint=_suggest_valid_cidr(text.strip())

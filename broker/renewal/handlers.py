@@ -212,6 +212,7 @@ def record_own_certificate(
         state=request.state,
         detail=request.detail,
         roots=request.roots,
+        issuing=request.issuing,
         damage=request.damage,
         serving_until=before.compute_served_certificate_expiry(
             request.state, request.not_after, caller.now

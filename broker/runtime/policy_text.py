@@ -51,6 +51,7 @@ def format_policy_items(policy: Policy) -> list[tuple[str, str]]:
         ("approval", _format_bool(yes=policy.approval)),
         ("operator_required", _format_bool(yes=policy.operator_required)),
         ("unattended", _format_bool(yes=policy.unattended)),
+        ("crl_url", policy.crl_url or NONE),
     ]
 
 
@@ -134,4 +135,5 @@ _PARSERS: Mapping[str, tuple[str, Callable[[str], Any]]] = {
     "approval": ("approval", _parse_bool),
     "operator_required": ("operator_required", _parse_bool),
     "unattended": ("unattended", _parse_bool),
+    "crl_url": ("crl_url", lambda text: "" if text == NONE else text),
 }

@@ -6,7 +6,7 @@ from msgspec import Meta
 
 from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
 from broker.wire.ids import DER, CAState, Hex, Host, Term, Text, UnixSeconds
-from broker.wire.policy import Policy
+from broker.wire.policy import Patterns, Policy
 
 Passphrase = Annotated[bytes, Meta(max_length=1024)]
 
@@ -17,7 +17,7 @@ class CreateMeshParams(RedactedRepr, Body, frozen=True):
     It is passed on standard input so that the passphrase never appears in argv or the environment.
     `credential` adds a key file slot, so that the node unlocks itself at boot. `outside` is an
     external root that devices already trust, with any intermediate that will cross-sign.
-    `outside_key` is used once and never stored.
+    `outside_key` is used once and never stored. `domains` and `networks` are added to the policy.
     """
 
     name: Text
@@ -27,6 +27,11 @@ class CreateMeshParams(RedactedRepr, Body, frozen=True):
     policy: Policy
     outside: tuple[DER, ...] = ()
     outside_key: bytes = b""
+    domains: tuple[str, ...] = ()
+    networks: tuple[str, ...] = ()
+    crl_url: str = ""
+    critical_constraints: bool = False
+    constrain_root: bool = False
 
 
 class CreateMeshResult(RedactedRepr, Body, frozen=True):
@@ -44,6 +49,8 @@ class CreateMeshResult(RedactedRepr, Body, frozen=True):
     totp_key: Text
     recovery: Text = ""
     warnings: tuple[Text, ...] = ()
+    permitted_names: tuple[Text, ...] = ()
+    permitted_networks: tuple[Text, ...] = ()
 
 
 @with_schema_name("SlotView")
@@ -65,6 +72,10 @@ class CAInfoView(Reply, frozen=True, tag="authority-view"):
 
     `outside_root` names the external root that cross-signed this CA, or was asked to.
     `outside_until` is the expiry of the cross-signature.
+
+    `permitted_names`, `permitted_networks`, `critical_constraints` and `crl_url` describe the
+    intermediate. `root_constraints` lists the domains and networks that the root permits, and is
+    empty if the root is unconstrained. `warnings` name clients that will reject the chain.
     """
 
     state: CAState
@@ -82,6 +93,10 @@ class CAInfoView(Reply, frozen=True, tag="authority-view"):
     root_key: Text = ""
     outside_root: Text = ""
     outside_until: UnixSeconds | None = None
+    critical_constraints: bool = False
+    crl_url: Text = ""
+    root_constraints: tuple[Text, ...] = ()
+    warnings: tuple[Text, ...] = ()
 
 
 class GetCAInfo(Request, frozen=True, tag="get-authority"):
@@ -100,6 +115,34 @@ class RenewIssuingCertificate(RedactedRepr, Request, frozen=True, tag="renew-aut
 
     passphrase: Passphrase
     operator: Text
+
+
+class ReissueBody(RedactedRepr, Body, frozen=True):
+    """Body of POST /v1/ca/reissue.
+
+    `domains` and `networks` are added to the intermediate and the policy. `critical` sets the
+    criticality of the name constraints, and `crl_url` the policy's CRL URL; null keeps them.
+    `narrow` drops the constraints that the policy does not need.
+    """
+
+    passphrase: Annotated[str, Meta(min_length=1, max_length=256)]
+    domains: Patterns = ()
+    networks: Patterns = ()
+    critical: bool | None = None
+    crl_url: Text | None = None
+    narrow: bool = False
+
+
+class ReissueIssuingCertificate(RedactedRepr, Request, frozen=True, tag="reissue-authority"):
+    """Reissue the intermediate certificate with other constraints or another CRL URL."""
+
+    passphrase: Passphrase
+    operator: Text
+    domains: Patterns = ()
+    networks: Patterns = ()
+    critical: bool | None = None
+    crl_url: Text | None = None
+    narrow: bool = False
 
 
 class InstallCrossCertificate(Request, frozen=True, tag="install-cross"):

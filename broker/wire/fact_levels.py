@@ -38,7 +38,10 @@ _RELEASED_TAGS = {
 }
 _TAG_LEVELS = {tag: level for level, tags in _RELEASED_TAGS.items() for tag in tags.split()}
 
-FIELD_LEVELS: dict[str, dict[str, int]] = {}
+FIELD_LEVELS: dict[str, dict[str, int]] = {
+    "mesh.created": {"crl_url": CURRENT_LEVEL},
+    "policy.changed": {"crl_url": CURRENT_LEVEL},
+}
 """By tag, the fields added to a released record that a standby must not ignore, with their levels.
 
 A field counts only in records where it is set, so its default must be empty, zero or false.

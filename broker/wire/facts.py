@@ -176,6 +176,10 @@ class MeshCreated(JournalRecord, frozen=True, tag="mesh.created"):
     root_crl: DER = b""
     recovery_key: Hex = ""
 
+    @property
+    def crl_url(self) -> str:
+        return self.policy.crl_url if self.policy is not None else ""
+
 
 RESTORE_METHOD = "restore"
 """The join method of a primary restored from a backup, which is entitled to its host name."""

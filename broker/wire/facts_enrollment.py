@@ -64,6 +64,10 @@ class PolicyChanged(JournalRecord, frozen=True, tag="policy.changed"):
     policy: Policy
     changed: tuple[ids.Text, ...]
 
+    @property
+    def crl_url(self) -> str:
+        return self.policy.crl_url
+
 
 class JoinRefused(JournalRecord, frozen=True, tag="join.refused"):
     """A join request was rejected. `host` is the claimed name, checked only for syntax."""

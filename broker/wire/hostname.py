@@ -7,6 +7,7 @@ could never be resolved.
 
 import ipaddress
 import re
+import unicodedata
 
 HOST_LENGTH_MAX = 253
 """RFC 1035 2.3.4: 255 octets on the wire, 253 as text."""
@@ -28,6 +29,40 @@ _NUMBER = re.compile(r"[0-9]+|0x[0-9a-f]*")
 def is_dns_name(text: str) -> bool:
     """Return whether `text` is a valid host name."""
     return consists_of_dns_labels(text) and not looks_like_ip_address(text)
+
+
+def normalize_dns_name(text: str) -> str:
+    """Return a name as it appears in a certificate, without validating it.
+
+    The result is lowercase, has no trailing dot, and has its international labels in `xn--` form
+    (RFC 5891).
+    """
+    name = text.lower().removesuffix(".") if text.strip(".") and ".." not in text else text
+    if name.isascii() or len(name) > HOST_LENGTH_MAX:
+        return name
+    return ".".join(map(_encode_label, unicodedata.normalize("NFC", name).split(".")))
+
+
+def _encode_label(label: str) -> str:
+    """Return the `xn--` form of an international label, and any other label unchanged.
+
+    The standard library's `idna` codec implements IDNA 2003, which turns `ß` into `ss`, so that
+    browsers would ask for another name.
+    """
+    is_international = (
+        not label.isascii()
+        and label == label.strip("-")
+        and not any(map(is_forbidden_in_label, label))
+    )
+    return f"xn--{label.encode('punycode').decode()}" if is_international else label
+
+
+def is_forbidden_in_label(character: str) -> bool:
+    """Return whether a character is impossible even in an international label."""
+    return character != "-" and (
+        unicodedata.category(character) not in {"Ll", "Lo", "Lm", "Mn", "Mc", "Nd"}
+        or not unicodedata.is_normalized("NFKC", character)
+    )
 
 
 def looks_like_ip_address(text: str) -> bool:

@@ -4,18 +4,59 @@ The settings file is read only at init. After that the policy is stored in the j
 on every key holder, and is changed with `certmesh ca policy set`.
 """
 
+import ipaddress
+import re
 from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from broker.errors import PolicyRefusedError
 from broker.wire.base import Body, Reply, Request, with_schema_name
+from broker.wire.hostname import is_dns_name
 from broker.wire.ids import Count, Hex, Host, Term, Text
 
 Profile = Literal["just-me", "my-team", "my-organization"]
-Patterns = Annotated[tuple[Text, ...], Meta(max_length=64)]
+PATTERNS_MAX = 64
+Patterns = Annotated[tuple[Text, ...], Meta(max_length=PATTERNS_MAX)]
 Fraction = Annotated[float, Meta(gt=0.0, lt=1.0)]
 LifetimeS = Annotated[int, Meta(ge=1, le=366 * 86_400)]
 GraceS = Annotated[int, Meta(ge=0, le=366 * 86_400)]
+
+CRL_URL_LENGTH_MAX = 200
+PORT_MAX = 65_535
+_CRL_URL = re.compile(
+    r"http://(?P<host>[A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\])(?::(?P<port>[0-9]+))?(?:/[A-Za-z0-9._~-]+)*"
+)
+
+
+def normalize_crl_url(text: str) -> str:
+    """Validate the base URL of the CRL distribution points; return it without a final slash.
+
+    Raises:
+        PolicyRefusedError: It is neither empty nor a plain `http://` URL.
+    """
+    url = text.strip().rstrip("/")
+    match = _CRL_URL.fullmatch(url) if len(url) <= CRL_URL_LENGTH_MAX else None
+    if not text.strip() or (
+        match and _is_url_host(match["host"]) and 0 < int(match["port"] or 1) <= PORT_MAX
+    ):
+        return url
+    reason = (
+        "clients do not download CRLs over HTTPS"
+        if url.startswith("https:")
+        else f"expected http://HOST[:PORT][/PATH], up to {CRL_URL_LENGTH_MAX} characters"
+    )
+    raise PolicyRefusedError(
+        f"{text[:80]!r} is not a valid CRL URL: {reason}",
+        hint="use the address of the trust page, such as http://ca.home.internal:7647",
+    )
+
+
+def _is_url_host(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host.strip("[]")).version == (6 if "[" in host else 4)
+    except ValueError:
+        return is_dns_name(host.lower())
 
 
 class Policy(Body, frozen=True):
@@ -26,7 +67,8 @@ class Policy(Body, frozen=True):
     every member must keep working without a CA. `expired_grace_s` is how long after expiry a member
     may still renew with its old key. `approval` requires approval for TOTP joins.
     `operator_required` rejects decisions without an operator name. `unattended` allows key slots
-    that unlock the CA automatically.
+    that unlock the CA automatically. If `crl_url` is set, new certificates have the CRL
+    distribution point `crl_url/crl/KEYID.crl`.
     """
 
     profile: Profile = "my-team"
@@ -40,6 +82,7 @@ class Policy(Body, frozen=True):
     approval: bool = True
     operator_required: bool = True
     unattended: bool = True
+    crl_url: Text = ""
 
 
 class PolicyPatch(Body, frozen=True):
@@ -56,6 +99,7 @@ class PolicyPatch(Body, frozen=True):
     approval: bool | None = None
     operator_required: bool | None = None
     unattended: bool | None = None
+    crl_url: Text | None = None
 
 
 @with_schema_name("PolicyBody")
@@ -93,7 +137,7 @@ class PolicyView(Reply, frozen=True, tag="policy-view"):
     `changed` lists the fields that the request changed or would change. `outside` lists members
     whose certificates the policy would not allow, and `outside_total` is their full count.
     `permitted_names` and `permitted_networks` are the issuing certificate's name constraints; a
-    wider policy requires a rollover first. `warnings` are full sentences.
+    wider policy requires a reissue. `warnings` are full sentences.
     """
 
     policy: Policy

@@ -74,6 +74,7 @@ class ReportOwnCertificate(Request, frozen=True, tag="note-own-certificate"):
     If there is no usable certificate on disk, `present` is false and the other fields are zero or
     empty. `roots` are the pins of the roots in the chain file, the certificate's own root first.
     `damage` describes a problem with the latest version on disk, which calls for a new certificate.
+    `issuing` is the intermediate certificate in the chain file.
     """
 
     present: bool
@@ -84,6 +85,7 @@ class ReportOwnCertificate(Request, frozen=True, tag="note-own-certificate"):
     detail: Text
     roots: Annotated[tuple[Hex, ...], Meta(max_length=4)] = ()
     damage: Text = ""
+    issuing: DER = b""
 
 
 class StartRekey(Request, frozen=True, tag="start-rekey"):

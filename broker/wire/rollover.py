@@ -21,24 +21,26 @@ class StartRolloverBody(RedactedRepr, Body, frozen=True):
     """Body of POST /v1/ca/rollover. The passphrase encrypts the new root key.
 
     `names` and `networks` extend the new CA's name constraints beyond the current policy.
+    `constrain_root` puts them into the new root too; null follows the current root.
     """
 
     passphrase: Annotated[str, Meta(min_length=1, max_length=1024)]
     names: Patterns = ()
     networks: Patterns = ()
+    constrain_root: bool | None = None
 
 
 class StartRollover(RedactedRepr, Request, frozen=True, tag="start-rollover"):
     """Create the next CA and announce its root. Key derivation runs in the background.
 
-    Its name constraints cover the current policy plus `names` and `networks`. A policy cannot
-    exceed the CA's constraints, so widening it requires a wider CA first.
+    Its name constraints cover the current policy plus `names` and `networks`.
     """
 
     passphrase: Passphrase
     operator: Text
     names: Patterns = ()
     networks: Patterns = ()
+    constrain_root: bool | None = None
 
 
 class GetRollover(Request, frozen=True, tag="get-rollover"):

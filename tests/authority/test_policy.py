@@ -216,7 +216,7 @@ def test_policy_exceeding_ca_name_constraints_is_rejected(broker: InProcessBroke
     assert "*.home.arpa" in get_policy(broker).permitted_names
     with pytest.raises(PolicyRefusedError) as raised:
         set_policy(broker, names=("*.internal", "*.local", "*.example.com"))
-    assert "certmesh ca rollover start" in raised.value.hint
+    assert "certmesh ca reissue --domain example.com" in raised.value.hint
     assert "8.0.0.0/8" not in get_policy(broker).permitted_networks
     with pytest.raises(PolicyRefusedError, match=r"8\.0\.0\.0/8"):
         set_policy(broker, networks=("127.0.0.0/8", "8.0.0.0/8"))

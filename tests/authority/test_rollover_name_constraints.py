@@ -29,12 +29,12 @@ def add_domain_and_network_to_policy(mesh: RolloverMesh) -> PolicyView:
     return console.ask(Service.CONSOLE, SetPolicy(patch, "ann"), PolicyView)
 
 
-def test_policy_can_be_widened_only_after_switch_to_ca_with_wider_constraints(
+def test_policy_can_be_widened_after_switch_to_ca_with_wider_constraints(
     mesh: RolloverMesh,
 ) -> None:
     with pytest.raises(PolicyRefusedError, match="name constraints") as refused:
         add_domain_and_network_to_policy(mesh)
-    assert "rollover start --name" in refused.value.hint
+    assert "ca reissue --domain example.org --network 203.0.113.0/24" in refused.value.hint
     mesh.start(names=("*.example.org",), networks=("203.0.113.0/24",))
     with pytest.raises(PolicyRefusedError, match="name constraints"):
         add_domain_and_network_to_policy(mesh)

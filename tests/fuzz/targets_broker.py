@@ -15,7 +15,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.core.dispatch import IncomingMessage
 from broker.wire import codec
-from broker.wire.authority import RenewIssuingCertificate, UnlockAuthority
+from broker.wire.authority import (
+    ReissueIssuingCertificate,
+    RenewIssuingCertificate,
+    UnlockAuthority,
+)
 from broker.wire.backup import TakeBackup
 from broker.wire.base import ErrorReply, Request
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
@@ -44,6 +48,7 @@ BACKGROUND_REQUESTS: frozenset[type[Request]] = frozenset(
         AddKeySlot,
         FinishRollover,
         RemoveKeySlot,
+        ReissueIssuingCertificate,
         RenewIssuingCertificate,
         StartRollover,
         TakeBackup,

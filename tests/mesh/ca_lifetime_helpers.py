@@ -2,16 +2,22 @@
 
 import subprocess
 from pathlib import Path
+from typing import Any
 
 from broker.authority.vault import StoredCA
 from broker.clock import wall_clock_s
 from broker.pki.authority import der_to_pem
 from broker.pki.cross_sign import find_earliest_not_after
-from broker.wire.authority import CAInfoView, RenewIssuingCertificate
-from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.authority import CAInfoView, ReissueIssuingCertificate, RenewIssuingCertificate
+from broker.wire.enrollment import (
+    CACertificatesAndCRLsReply,
+    GetCACertificatesAndCRLs,
+    IssuedCertificateChain,
+)
+from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from tests.mesh.deferred_replies import wait_for_deferred_reply
-from tests.mesh.in_process_broker import PASSPHRASE, make_broker_settings
+from tests.mesh.in_process_broker import PASSPHRASE, make_broker_settings, make_csr
 from tests.mesh.in_process_mesh import FakeClock, InProcessMesh, InProcessNode
 from tests.mesh.rollover_mesh import RolloverMesh
 from workers.shared.certificates.pem import encode_crl_pem
@@ -65,6 +71,22 @@ def renew_issuing_ca_certificate(node: InProcessNode, passphrase: str = PASSPHRA
     return wait_for_deferred_reply(
         node.broker, RenewIssuingCertificate(passphrase.encode(), "ann"), CAInfoView
     )
+
+
+def reissue_intermediate(
+    node: InProcessNode, passphrase: str = PASSPHRASE, **options: Any
+) -> CAInfoView:
+    """Do the equivalent of `certmesh ca reissue` on a node."""
+    request = ReissueIssuingCertificate(passphrase.encode(), "ann", **options)
+    return wait_for_deferred_reply(node.broker, request, CAInfoView)
+
+
+def issue_server_certificate(
+    node: InProcessNode, label: str, *names: str, csr: bytes = b""
+) -> IssuedCertificateChain:
+    """Do the equivalent of `certmesh guest sign` on a node."""
+    request = IssueGuestCertificate(label, csr or make_csr(label), names, None, 0, "csr", "ann")
+    return node.ask(Service.CONSOLE, request, GuestCertificateIssued).issued
 
 
 def advance_one_renewal_cycle(mesh: RolloverMesh) -> None:

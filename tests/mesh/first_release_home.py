@@ -22,23 +22,35 @@ CREATED_AT = 1_797_956_229
 
 The fake clock starts here so that tests still pass after the CA expires.
 """
+SECOND_CREATED_AT = 1_798_261_464
 
 
 def open_first_release_mesh(home: Path, clock: FakeClock) -> InProcessMesh:
     """Open the first release's mesh one hour after its creation and certify the primary."""
-    clock.wall_ns = (CREATED_AT + 3600) * 1_000_000_000
+    return _open_released_mesh(home, clock, FIXTURE_DIR, CREATED_AT)
+
+
+def open_second_release_mesh(home: Path, clock: FakeClock) -> InProcessMesh:
+    """Do the same for a mesh that commit ebe1fb4 created with the same command."""
+    return _open_released_mesh(home, clock, FIXTURE_DIR / "ebe1fb4", SECOND_CREATED_AT)
+
+
+def _open_released_mesh(
+    home: Path, clock: FakeClock, fixture: Path, created_at: int
+) -> InProcessMesh:
+    clock.wall_ns = (created_at + 3600) * 1_000_000_000
     settings = make_broker_settings()
     paths = resolve_node_paths(home / "certmesh.toml", settings)
-    sealed = json.loads((FIXTURE_DIR / "sealed.json").read_text(encoding="utf-8"))
+    sealed = json.loads((fixture / "sealed.json").read_text(encoding="utf-8"))
     files = {relative_path: base64.b64decode(text) for relative_path, text in sealed.items()}
-    files |= {f"ca/{name}": (FIXTURE_DIR / name).read_bytes() for name in (ROOT_FILE, ISSUING_FILE)}
-    files["membership.json"] = (FIXTURE_DIR / "membership.json").read_bytes()
+    files |= {f"ca/{name}": (fixture / name).read_bytes() for name in (ROOT_FILE, ISSUING_FILE)}
+    files["membership.json"] = (fixture / "membership.json").read_bytes()
     for relative_path, content in files.items():
         (home / relative_path).parent.mkdir(mode=0o700, exist_ok=True)
         (home / relative_path).write_bytes(content)
         (home / relative_path).chmod(0o600)
     connection = sqlite3.connect(paths.ledger, isolation_level=None)
-    connection.executescript((FIXTURE_DIR / "ledger.sql").read_text(encoding="utf-8"))
+    connection.executescript((fixture / "ledger.sql").read_text(encoding="utf-8"))
     connection.close()
     paths.ledger.chmod(0o600)
     creation = CreateMeshResult("", "home", "home.internal", "", "atlas", "", "")

@@ -176,10 +176,15 @@ class RolloverMesh(InProcessMesh):
         rest = tuple(pin for pin in self.get_trusted_root_fingerprints(node) if pin != issuer_pin)
         self.report_trusted_roots(node, (issuer_pin, *rest))
 
-    def report_trusted_roots(self, node: InProcessNode, roots: tuple[str, ...]) -> None:
+    def report_trusted_roots(
+        self, node: InProcessNode, roots: tuple[str, ...], issuing: bytes = b""
+    ) -> None:
         """Report the node's installed certificate and its chain file's roots to its broker."""
         serial, not_after = node.peer.serial, node.peer.not_after
-        note = ReportOwnCertificate(True, serial, wall_clock_s(), not_after, "installed", "", roots)
+        issuing = self.issued[node.host].issuing if node.host in self.issued else issuing
+        note = ReportOwnCertificate(
+            True, serial, wall_clock_s(), not_after, "installed", "", roots, issuing=issuing
+        )
         node.ask(Service.RENEWAL, note, Ack)
 
     def get_trusted_root_fingerprints(self, node: InProcessNode) -> tuple[str, ...]:

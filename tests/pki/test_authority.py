@@ -49,9 +49,9 @@ def test_ca_key_usage_is_critical_and_limited_to_certificates_and_crls() -> None
         assert not usage.value.digital_signature
 
 
-def test_name_constraints_are_critical_and_list_permitted_subtrees() -> None:
+def test_name_constraints_are_not_critical_and_list_permitted_subtrees() -> None:
     constraints = _get_extension(authority().issuing, x509.NameConstraints)
-    assert constraints.critical
+    assert not constraints.critical
     permitted = constraints.value.permitted_subtrees or []
     assert [name.value for name in permitted] == [
         "home.arpa",

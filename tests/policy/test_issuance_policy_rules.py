@@ -44,7 +44,7 @@ def test_check_names_reports_every_san_outside_policy() -> None:
     assert "bank.example.com" in caught.value.detail
     assert "8.8.8.8" in caught.value.detail
     assert "nas.home.internal" not in caught.value.detail
-    assert "192.168.0.0/16" in caught.value.hint
+    assert caught.value.hint.endswith("ca reissue --domain bank.example.com --network 8.8.8.8")
     require_sans_allowed(
         POLICY, DOMAIN, ["nas.home.internal", "nas.local", "192.168.4.7", "fd00::7"]
     )
@@ -202,13 +202,13 @@ def test_policy_profile_applies_its_defaults_unless_the_patch_overrides_them() -
         ({"networks": ("::/0",)}, "::/0"),
     ],
 )
-def test_policy_wider_than_ca_name_constraints_suggests_rollover(
+def test_policy_wider_than_ca_name_constraints_suggests_reissue(
     change: dict[str, tuple[str, ...]], named: str
 ) -> None:
     with pytest.raises(PolicyRefusedError) as caught:
         check_policy_within_issuer_constraints(replace(POLICY, **change), BOUNDS)
     assert named in caught.value.detail
-    assert "certmesh ca rollover start" in caught.value.hint
+    assert "certmesh ca reissue --" in caught.value.hint
 
 
 def test_policy_within_ca_name_constraints_is_allowed() -> None:
@@ -250,3 +250,18 @@ def test_grace_period_longer_than_certificate_lifetime_produces_warning() -> Non
     long = replace(POLICY, expired_grace_s=POLICY.leaf_lifetime_s + 1)
     (warnings,) = list_risky_policy_warnings(long, BOUNDS, NOW)
     assert "lost disk renew for 30d" in warnings
+
+
+@pytest.mark.parametrize(
+    ("san", "expected"),
+    [
+        ("my_app.home.arpa", "cannot contain '_'"),
+        ("proxmox", f"such as proxmox.{DOMAIN}"),
+        ("nas.fritz.box", "ca reissue --domain fritz.box"),
+        ("me.duckdns.org", "ca reissue --domain me.duckdns.org"),
+    ],
+)
+def test_refused_name_gets_advice_that_fits(san: str, expected: str) -> None:
+    with pytest.raises(NameNotAllowedError) as caught:
+        require_sans_allowed(POLICY, DOMAIN, [san])
+    assert expected in f"{caught.value.detail} {caught.value.hint}"

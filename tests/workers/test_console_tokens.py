@@ -63,6 +63,7 @@ KEY_EXPOSING_ROUTES = (
     ("DELETE", "/v1/ca/slots/beef"),
     ("POST", "/v1/ca/unlock"),
     ("POST", "/v1/ca/unlock-code"),
+    ("POST", "/v1/ca/reissue"),
     ("POST", "/v1/ca/renew"),
     ("POST", "/v1/backups"),
     ("POST", "/v1/ca/rollover"),

@@ -129,6 +129,17 @@ AUTHORITY_ROUTES = (
     ),
     Route(
         method="POST",
+        path="/v1/ca/reissue",
+        summary="Reissue the intermediate CA certificate with other constraints or CRL URL.",
+        body=wire.ReissueBody,
+        build_request=make_broker_request_builder(
+            wire.ReissueIssuingCertificate, utf8=("passphrase",)
+        ),
+        reply=wire.CAInfoView,
+        timeout_ms=UNLOCK_TIMEOUT_MS,
+    ),
+    Route(
+        method="POST",
         path="/v1/ca/renew",
         summary="Renew the intermediate CA certificate under the same root.",
         body=CAPassphraseBody,

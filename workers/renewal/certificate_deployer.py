@@ -225,6 +225,7 @@ class CertificateDeployer(msgspec.Struct):
             state=record.state if record else "installed",
             detail=record.detail if record else "",
             roots=live.trusted_root_fingerprints()[:ROOTS_MAX],
+            issuing=live.read_issuing_certificate(),
             damage=damage,
         )
 

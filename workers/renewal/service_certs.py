@@ -70,6 +70,7 @@ class ServiceCertManager:
         roots: The trusted roots in DER, with the pinned root first.
         crl_file: PEM file of CRLs.
         build: Creates the `CertificateDeployer` for a service.
+        load_node_certificate: Returns the node's own certificate, whose chain services follow.
     """
 
     def __init__(
@@ -78,7 +79,9 @@ class ServiceCertManager:
         roots: tuple[bytes, ...],
         crl_file: Path,
         build: Callable[[ServiceCertificateConfig], CertificateDeployer],
+        load_node_certificate: Callable[[], LiveCertificate | None] = lambda: None,
     ) -> None:
+        self._load_node_certificate = load_node_certificate
         self._directory = directory
         self._roots = roots
         self._crl_file = crl_file
@@ -150,6 +153,8 @@ class ServiceCertManager:
 
     def _is_renewal_due(self, live: LiveCertificate | None, now: UnixSeconds) -> bool:
         if live is None or is_serial_revoked(self._crl_file, int(live.serial, 16)):
+            return True
+        if live.has_older_intermediate_than(self._load_node_certificate()):
             return True
         pins, expected = (
             live.trusted_root_fingerprints(),
@@ -269,7 +274,11 @@ def build_service_cert_manager(
         )
 
     return ServiceCertManager(
-        directory, load_trusted_roots(membership), paths.trust / "crl.pem", build_deployer
+        directory,
+        load_trusted_roots(membership),
+        paths.trust / "crl.pem",
+        build_deployer,
+        CertificateStore(paths.certificates, membership.host).load_live_certificate,
     )
 
 

@@ -30,6 +30,8 @@ class LocalCertificateState(msgspec.Struct, frozen=True):
     """Pins of the roots in the chain file, starting with the certificate's own root."""
     serving_until: UnixSeconds | None = None
     """Expiry of the certificate that services actually use. Older ones are forgotten on restart."""
+    issuing: bytes = b""
+    """The intermediate certificate in the chain file."""
     damage: str = ""
     """Why the newest version on disk is unusable.
 

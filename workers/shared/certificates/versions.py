@@ -9,6 +9,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from broker.certfiles.ca_certificate import is_later_revision
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
 from broker.units import UnixSeconds
 from workers.shared.certificates.files import VERSION_FILES
@@ -64,6 +65,25 @@ class LiveCertificate(msgspec.Struct, frozen=True):
         except READ_ERRORS:
             return ()
         return tuple(compute_sha256_fingerprint(root.public_bytes(Encoding.DER)) for root in roots)
+
+    def read_issuing_certificate(self) -> bytes:
+        """Return the intermediate in the chain file as DER, or b"" if it is unreadable."""
+        try:
+            issuing = x509.load_pem_x509_certificate(self.chain.read_bytes())
+        except READ_ERRORS:
+            return b""
+        return issuing.public_bytes(Encoding.DER)
+
+    def has_older_intermediate_than(self, other: "LiveCertificate | None") -> bool:
+        """Return whether the intermediate was reissued between this certificate and `other`.
+
+        If this one is the more recent, the CA lacks the reissue and a renewal would not help.
+        """
+        return (
+            other is not None
+            and self.not_before <= other.not_before
+            and is_later_revision(other.read_issuing_certificate(), self.read_issuing_certificate())
+        )
 
     @property
     def tls_listener_chain_path(self) -> Path:

@@ -7,6 +7,7 @@ from broker.cli.commands.authority.destroy import destroy
 from broker.cli.commands.authority.export import export
 from broker.cli.commands.authority.key_slots import slot as slot_noun
 from broker.cli.commands.authority.policy import policy
+from broker.cli.commands.authority.reissue import build_constraint_rows, reissue
 from broker.cli.commands.authority.rollover import rollover
 from broker.cli.context import CLIContext
 from broker.cli.node.primary_change_messages import (
@@ -29,7 +30,8 @@ UNLOCK_TIMEOUT_MS = 60_000
 
 
 @click.group(
-    cls=CommandGroup, commands=[policy, export, destroy, rollover, slot_noun, request, install]
+    cls=CommandGroup,
+    commands=[policy, export, destroy, reissue, rollover, slot_noun, request, install],
 )
 def ca() -> None:
     """Manage the certificate authority."""
@@ -54,6 +56,8 @@ def show(ctx: CLIContext, *, pem: bool) -> None:
         ctx.screen.print_json("ca-show", to_json_value(view) | node_fields)
     else:
         ctx.screen.print_label_value_pairs(_build_ca_summary_rows(view, node))
+        for text in view.warnings:
+            ctx.screen.warn(text)
 
 
 def _get_primary_host(node: NodeView) -> str:
@@ -80,8 +84,7 @@ def _build_ca_summary_rows(view: CAInfoView, node: NodeView) -> list[tuple[str, 
         ("sha256", group_digits(view.pin)),
         ("root", f"valid until {format_date(view.root_not_after)}"),
         ("issuing", f"valid until {format_date(view.issuing_not_after)}"),
-        ("names", ", ".join(view.permitted_names) or "any"),
-        ("networks", ", ".join(view.permitted_networks) or "any"),
+        *build_constraint_rows(view),
         ("root key", f"on {view.root_key}" if view.root_key else "not on any CA node"),
         ("unlocked by", slots or "-"),
         *([("cross-signed", _describe_cross_signature(view))] if view.outside_root else []),

@@ -3,6 +3,7 @@
 import click
 
 from broker.cli.context import CLIContext
+from broker.cli.node.crl_url import confirm_crl_url_works
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
@@ -20,7 +21,7 @@ def policy() -> None:
     """Show or change the issuance policy.
 
     The policy covers certificate lifetime, allowed names and networks, minimum remaining validity
-    (outage budget) and approval.
+    (outage budget), approval and the CRL URL in certificates.
     """
 
 
@@ -72,6 +73,9 @@ def set_(ctx: CLIContext, *, words: tuple[str, ...], dry_run: bool) -> int:
     if dry_run:
         _print_policy_change(ctx, view, dry_run=True)
         return Exit.ATTENTION if view.outside_total else Exit.OK
+    crl_url = view.policy.crl_url
+    if "crl_url" in view.changed and crl_url and not confirm_crl_url_works(ctx, crl_url):
+        return Exit.FAILED
     if view.changed and view.outside_total:
         if not ctx.json:
             _print_violations(ctx, view, "would get")

@@ -43,13 +43,22 @@ def rollover() -> None:
     "--passphrase-file", metavar="PATH|-", help="Read the passphrase from a file or stdin."
 )
 @click.option(
-    "--name", "names", multiple=True, help="Permit this domain in addition to those in the policy."
+    "--domain",
+    "--name",
+    "names",
+    multiple=True,
+    help="Permit this domain in addition to those in the policy.",
 )
 @click.option(
     "--network",
     "networks",
     multiple=True,
     help="Permit this network in addition to those in the policy.",
+)
+@click.option(
+    "--constrain-root/--no-constrain-root",
+    default=None,
+    help="Whether the new root has name constraints (default: as the current root).",
 )
 @pass_session
 def start(
@@ -58,12 +67,13 @@ def start(
     passphrase_file: str | None,
     names: tuple[str, ...],
     networks: tuple[str, ...],
+    constrain_root: bool | None,
 ) -> int:
     """Create the new CA and distribute its root certificate.
 
-    The current CA keeps issuing certificates until `ca rollover finish`. The policy cannot exceed
-    the CA's name constraints: to allow more names, add them here, finish the rollover, then change
-    the policy.
+    The current CA keeps issuing certificates until `ca rollover finish`. To permit more names under
+    the same root, use `ca reissue` instead. If the root is constrained, add them here, finish the
+    rollover, and then run `ca reissue` with the same options to add them to the policy.
     """
     secret = (
         read_secret_from_file_or_stdin(passphrase_file)
@@ -71,8 +81,11 @@ def start(
         else ask_secret(ctx, "CA passphrase", "--passphrase-file")
     )
     api = ctx.create_api_client(START_TIMEOUT_MS)
-    body = StartRolloverBody(passphrase=secret, names=names, networks=networks)
-    if names or networks:  # a pending CA may lack these, so "already started" is an error
+    body = StartRolloverBody(
+        passphrase=secret, names=names, networks=networks, constrain_root=constrain_root
+    )
+    # A pending CA may lack what the options ask for, so "already started" is an error.
+    if names or networks or constrain_root is not None:
         return _print_rollover_status(ctx, api.post(ROLLOVER_ROUTE, RolloverView, body))
     started = run_ignoring_already_done_error(
         ctx.screen, lambda: api.post(ROLLOVER_ROUTE, RolloverView, body)

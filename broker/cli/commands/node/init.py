@@ -23,6 +23,13 @@ from broker.cli.commands.node.recovery_kit import (
     write_recovery_kit,
 )
 from broker.cli.context import OPERATOR_VARIABLE, CLIContext
+from broker.cli.node.ca_options import (
+    CAOptions,
+    domain_option,
+    network_option,
+    prompt_for_domains,
+    require_existing_ca_satisfies,
+)
 from broker.cli.node.external_root import (
     PASSWORD_FLAG,
     ExternalRoot,
@@ -33,7 +40,12 @@ from broker.cli.node.external_root import (
 )
 from broker.cli.node.home import NodeHome, check_not_enrolled, prepare_node_home_directory
 from broker.cli.node.idempotency import find_membership_from_earlier_init
-from broker.cli.node.options import add_node_options, build_default_node_settings, pop_node_options
+from broker.cli.node.options import (
+    NodeOptions,
+    add_node_options,
+    build_default_node_settings,
+    pop_node_options,
+)
 from broker.cli.node.subprocesses import run_broker_subcommand
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.arguments import HOST
@@ -51,10 +63,13 @@ from broker.wire.node import Membership
 from broker.wire.profiles import PROFILE_ALIASES, PROFILES, ProfileDefaults
 
 DEFAULT_MESH_NAME = "home"
+NODE_NAME_VARIABLE = "CERTMESH_NODE_NAME"
 
 
 @click.command(cls=CommandWithGlobalOptions)
 @click.argument("name", required=False, type=HOST)
+@domain_option
+@network_option
 @click.option(
     "--profile",
     type=click.Choice([*PROFILES, *PROFILE_ALIASES]),
@@ -109,23 +124,43 @@ DEFAULT_MESH_NAME = "home"
     metavar="FILE",
     help="Write a CSR to FILE, to be signed by the existing root.",
 )
+@click.option(
+    "--constrain-root",
+    is_flag=True,
+    help="Limit the root, too, to the permitted domains and networks. Permitting more later then "
+    "requires a new root on every device.",
+)
+@click.option(
+    "--critical-constraints",
+    is_flag=True,
+    help="Mark the name constraints critical. Mbed TLS clients then cannot connect.",
+)
+@click.option(
+    "--crl-url",
+    default="",
+    metavar="URL",
+    help="Put a CRL distribution point under this http:// URL into certificates.",
+)
 @click.option("--kit", default="", metavar="FILE", help="Write a printable recovery kit to FILE.")
 @add_node_options
 @pass_session
 def init(ctx: CLIContext, /, **options: Any) -> int:
     """Create a new mesh with this node as its CA.
 
-    On a terminal, prompts for NAME and the profile if they are not given; both have defaults. The
-    passphrase, TOTP key and recovery secret are shown only once. A failed attempt is rolled back.
+    On a terminal, prompts for NAME, other domains and the profile if they are not given; all have
+    defaults. The passphrase, TOTP key and recovery secret are shown only once. A failed attempt is
+    rolled back.
 
     Exit status: 0 created or already exists, 3 created but the recovery kit could not be written.
     """
-    node = pop_node_options(options)
+    node = _apply_node_name_variable(ctx, pop_node_options(options))
+    ca_options = CAOptions(**{field: options[field] for field in CAOptions.__struct_fields__})
     if (
         membership := find_membership_from_earlier_init(
             ctx, options["name"] or "", node.requested_settings()
         )
     ) is not None:
+        require_existing_ca_satisfies(ctx.paths.authority, ca_options)
         _report_mesh_already_exists(ctx, membership)
         return Exit.OK
     check_not_enrolled(ctx.home)
@@ -139,10 +174,16 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     source = options["passphrase_file"]
     ca_passphrase = read_secret_from_file_or_stdin(source) if source else generate_passphrase()
     home = prepare_node_home_directory(
-        ctx.home, node.requested_settings(), build_default_node_settings()
+        ctx.home,
+        node.requested_settings(),
+        build_default_node_settings(os.environ.get(NODE_NAME_VARIABLE, "").lower()),
     )
     try:
-        created = _create_mesh(home, name, ca_passphrase, profile, external_root)
+        # Someone who passes the name and the profile expects no questions.
+        if not ca_options.domains and not (options["name"] and options["profile"]):
+            domains = prompt_for_domains(ctx, home.settings.policy.names)
+            ca_options = msgspec.structs.replace(ca_options, domains=domains)
+        created = _create_mesh(home, name, ca_passphrase, profile, external_root, ca_options)
         sign = (
             write_cross_sign_csr(home.paths, csr_path, ca_passphrase, options["root"])
             if csr_path
@@ -156,8 +197,24 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         created = msgspec.structs.replace(created, recovery="")
     elif kit is not None:
         status = Exit.ATTENTION
-    _print_new_mesh(ctx, created, words="" if source else ca_passphrase, profile=profile, sign=sign)
+    _print_new_mesh(
+        ctx,
+        created,
+        words="" if source else ca_passphrase,
+        profile=profile,
+        sign=sign,
+        is_root_constrained=ca_options.constrain_root,
+    )
     return status
+
+
+def _apply_node_name_variable(ctx: CLIContext, node: NodeOptions) -> NodeOptions:
+    """Use the name from the environment, which overrides the settings file at every start."""
+    name = os.environ.get(NODE_NAME_VARIABLE, "").lower()
+    if name and node.node_name not in {"", name}:
+        ctx.screen.warn(f"{NODE_NAME_VARIABLE} overrides --node-name: this node is {name}")
+        return msgspec.structs.replace(node, node_name=name)
+    return node
 
 
 def _report_mesh_already_exists(ctx: CLIContext, membership: Membership) -> None:
@@ -227,6 +284,7 @@ def _create_mesh(
     ca_passphrase: str,
     profile: ProfileDefaults,
     external_root: ExternalRoot,
+    ca_options: CAOptions,
 ) -> CreateMeshResult:
     """Run `python -m broker create` to create the CA and initialize the ledger."""
     params = CreateMeshParams(
@@ -237,6 +295,7 @@ def _create_mesh(
         policy=build_initial_policy(profile, home.settings.policy),
         outside=external_root.certificates,
         outside_key=external_root.key,
+        **asdict(ca_options),
     )
     return run_broker_subcommand(
         home.paths, "create", params, CreateMeshResult, progress_text="creating the CA"
@@ -250,6 +309,7 @@ def _print_new_mesh(
     words: str,
     profile: ProfileDefaults,
     sign: tuple[str, str] | None,
+    is_root_constrained: bool,
 ) -> None:
     # Hosts cannot join while the CA is locked.
     unlock = () if profile.unattended else ("ca unlock",)
@@ -275,7 +335,9 @@ def _print_new_mesh(
         f'mesh "{created.name}" created; this node is {created.host}, domain {created.domain}'
     )
     screen.line()
-    screen.print_label_value_pairs(_build_new_mesh_summary_rows(ctx, created, words, profile))
+    rows = _build_new_mesh_summary_rows(ctx, created, words, profile)
+    rows += _build_permitted_name_rows(ctx, created, is_root_constrained=is_root_constrained)
+    screen.print_label_value_pairs(rows)
     _print_totp_qr(ctx, created)
     screen.line()
     screen.line("next")
@@ -310,6 +372,21 @@ def _build_new_mesh_summary_rows(
     rows.append(("profile", f"{profile.name}: {describe_profile(profile)}"))
     rows.append(("settings", str(ctx.settings_file)))
     return rows
+
+
+def _build_permitted_name_rows(
+    ctx: CLIContext, created: CreateMeshResult, *, is_root_constrained: bool
+) -> list[tuple[str, str]]:
+    remark = (
+        "the root has the same limits: permitting more requires a new root on every device"
+        if is_root_constrained
+        else f"to permit more: {ctx.format_command('ca reissue --domain DOMAIN')}"
+    )
+    return [
+        ("may sign", ", ".join(created.permitted_names)),
+        ("", ", ".join(created.permitted_networks) or "no IP addresses"),
+        ("", remark),
+    ]
 
 
 def _build_recovery_secret_rows(created: CreateMeshResult) -> list[tuple[str, str]]:

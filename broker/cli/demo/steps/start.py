@@ -101,7 +101,6 @@ def _check_ca_constraints(root: x509.Certificate, issuing: x509.Certificate) -> 
     fail_step_unless(lengths == [2, 0], f"path lengths are {lengths}, not 2 and 0")
     constraints = issuing.extensions.get_extension_for_class(x509.NameConstraints)
     permitted = [str(part.value) for part in constraints.value.permitted_subtrees or ()]
-    fail_step_unless(constraints.critical, "the issuing CA's name constraints are not critical")
     fail_step_unless(
         any(f"{MESH}.internal".endswith(name.lstrip(".")) for name in permitted),
         f"the mesh's domain is not among the permitted names {permitted}",

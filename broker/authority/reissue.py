@@ -1,0 +1,157 @@
+"""Reissue the intermediate certificate with other name constraints or another CRL URL.
+
+The key, the root and the pin stay the same. The new certificate spreads like a renewed one (see
+`broker.authority.renew`), and each node then renews its own certificate to pick up the new chain.
+
+The new constraints always cover the policy. A reissue without options therefore repairs a mesh in
+which a merge or a restore has left the policy wider than the intermediate.
+"""
+
+from functools import partial
+
+from broker import errors
+from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
+from broker.authority.policy import (
+    format_permitted_domains,
+    journal_policy_change,
+    read_policy_limits,
+)
+from broker.authority.renew import defer_reply_if_signing, sign_with_root_key_in_background
+from broker.authority.state import AuthorityState
+from broker.authority.unlock import build_ca_info_view, get_stored_ca_or_raise
+from broker.authority.vault import StoredCA
+from broker.certfiles.ca_certificate import (
+    get_crl_url,
+    get_name_constraints,
+    has_critical_name_constraints,
+)
+from broker.core.batch import Batch
+from broker.core.caller import DEFERRED, Caller, DeferredReply
+from broker.core.handler import handler
+from broker.node.standby_levels import load_primary_level, require_standbys_at_level
+from broker.node.state import NodeState
+from broker.pki.chain import parse_der_certificate
+from broker.pki.renew_issuer import IntermediateProfile, reissue_issuing_certificate
+from broker.policy import rules
+from broker.wire.authority import CAInfoView, ReissueIssuingCertificate
+from broker.wire.fact_levels import CURRENT_LEVEL
+from broker.wire.ids import Service
+from broker.wire.policy import Policy, PolicyPatch
+
+
+@handler(by=Service.CONSOLE, decision=True)
+def reissue_intermediate(
+    authority: AuthorityState, batch: Batch, caller: Caller, request: ReissueIssuingCertificate
+) -> CAInfoView | DeferredReply:
+    """Widen the policy as requested and, if necessary, have the root sign a new intermediate.
+
+    Raises:
+        PolicyRefusedError: A value is malformed, or a constrained root does not permit it.
+        NotFoundError: The root key is not on this node; the hint names the node that has it.
+        ConflictError: A rollover is in progress, or a standby runs an older release.
+        BadPassphraseError: The passphrase does not unlock the root key; nothing was changed.
+    """
+    if defer_reply_if_signing(authority, caller):
+        return DEFERRED
+    node, vault = authority.node, get_stored_ca_or_raise(authority)
+    current = node.require_key_holder_role().policy
+    policy = _apply_request_to_policy(current, request)
+    if policy != current and node.role == "primary":
+        node.require_active_primary_role()
+        node.require_no_other_primary_possible(caller.now_ms)
+    elif policy != current:
+        _require_certificate_carries_policy_change(vault, current, policy)
+    present = _read_profile(vault)
+    permitted = policy
+    if not request.narrow:
+        kept = Policy(names=present.names, networks=present.networks)
+        permitted = rules.widen_policy(kept, policy.names, policy.networks)
+    profile = IntermediateProfile(
+        names=permitted.names,
+        networks=permitted.networks,
+        critical=present.critical if request.critical is None else request.critical,
+        crl_url=policy.crl_url,
+    )
+
+    def update_policy(final_batch: Batch) -> None:
+        # The policy may have changed while the root key was being decrypted.
+        latest = node.require_active_primary_role().policy
+        widened = _apply_request_to_policy(latest, request)
+        journal_policy_change(final_batch, latest, widened, request.operator)
+
+    if profile == present:
+        if policy != current:
+            update_policy(batch)
+        return build_ca_info_view(authority)
+    _require_root_permits(vault, permitted)
+    _require_key_holders_accept_reissue(node)
+    sign = partial(
+        reissue_issuing_certificate,
+        vault.issuing,
+        vault.root,
+        profile=profile,
+        serial=make_serial_from_random_bytes(authority.core.random_bytes(SERIAL_BYTES)),
+        now=caller.now,
+    )
+    return sign_with_root_key_in_background(authority, caller, request, sign, update_policy)
+
+
+def _apply_request_to_policy(policy: Policy, request: ReissueIssuingCertificate) -> Policy:
+    widened = rules.widen_policy(policy, request.domains, request.networks)
+    return rules.apply_policy_patch(widened, PolicyPatch(crl_url=request.crl_url))
+
+
+def _read_profile(vault: StoredCA) -> IntermediateProfile:
+    certificate, limits = parse_der_certificate(vault.issuing), read_policy_limits(vault.issuing)
+    return IntermediateProfile(
+        names=format_permitted_domains(limits),
+        networks=limits.networks,
+        critical=has_critical_name_constraints(certificate),
+        crl_url=get_crl_url(certificate),
+    )
+
+
+def _require_root_permits(vault: StoredCA, permitted: Policy) -> None:
+    if get_name_constraints(parse_der_certificate(vault.root)) is None:
+        return
+    names, networks = rules.find_policy_excess(permitted, read_policy_limits(vault.root))
+    if names or networks:
+        options = rules.format_widening_options(names, networks)
+        raise errors.PolicyRefusedError(
+            f"the name constraints of this mesh's root exclude {', '.join((names + networks)[:8])}",
+            hint="replace the root, then install the new one on every device: certmesh ca "
+            f"rollover start {options}",
+        )
+
+
+def _require_key_holders_accept_reissue(node: NodeState) -> None:
+    """Refuse if a key holder runs an older release, which would keep the old certificate."""
+    if node.role == "primary":
+        require_standbys_at_level(node, "a reissued intermediate")
+    elif (primary := load_primary_level(node)) is not None and primary.level < CURRENT_LEVEL:
+        raise errors.ConflictError(
+            f"the primary {primary.host} runs an older certmesh release that cannot use a reissued "
+            "intermediate",
+            hint=f"upgrade certmesh on {primary.host} and restart it, then try again",
+        )
+
+
+def _require_certificate_carries_policy_change(
+    vault: StoredCA, current: Policy, policy: Policy
+) -> None:
+    """On a standby, refuse a policy change that the primary could not read from the certificate."""
+    limits = read_policy_limits(vault.issuing)
+    new_names, new_networks = rules.find_policy_excess(policy, limits)
+    names = [name for name in policy.names if name not in (*current.names, *new_names)]
+    networks = [net for net in policy.networks if net not in (*current.networks, *new_networks)]
+    if names or networks:
+        options = rules.format_widening_options(names, networks)
+        command = f"certmesh ca reissue {options}"
+    elif current.crl_url != policy.crl_url == limits.crl_url:
+        command = f"certmesh ca policy set crl_url={policy.crl_url}"
+    else:
+        return
+    raise errors.ConflictError(
+        "part of this change affects only the policy, which a standby cannot change",
+        hint=f"first run on the primary: {command}",
+    )

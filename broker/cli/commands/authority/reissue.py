@@ -1,0 +1,90 @@
+"""`certmesh ca reissue`: change the intermediate's name constraints or CRL URL."""
+
+import click
+
+from broker.cli.context import CLIContext
+from broker.cli.node.ca_options import domain_option, network_option
+from broker.cli.node.crl_url import confirm_crl_url_works
+from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
+from broker.runtime.exit_codes import Exit
+from broker.wire.authority import CAInfoView, ReissueBody
+
+TIMEOUT_MS = 60_000
+
+
+@click.command(cls=CommandWithGlobalOptions)
+@domain_option
+@network_option
+@click.option(
+    "--critical-constraints/--no-critical-constraints",
+    "critical",
+    default=None,
+    help="Whether to mark the name constraints critical. Mbed TLS clients cannot connect if so.",
+)
+@click.option("--crl-url", metavar="URL", help="Set the policy's crl_url; '' removes it.")
+@click.option(
+    "--narrow", is_flag=True, help="Drop the domains and networks that the policy does not allow."
+)
+@click.option(
+    "--passphrase-file", metavar="PATH|-", help="Read the passphrase from a file or stdin."
+)
+@pass_session
+def reissue(
+    ctx: CLIContext,
+    *,
+    domains: tuple[str, ...],
+    networks: tuple[str, ...],
+    critical: bool | None,
+    crl_url: str | None,
+    narrow: bool,
+    passphrase_file: str | None,
+) -> int:
+    """Change what the intermediate CA may sign.
+
+    Adds the domains and networks to both the intermediate certificate and the policy. The root
+    stays the same, so clients need no changes. Run this on the node that has the root key. On any
+    other node, the error names that node.
+    """
+    api = ctx.create_api_client(TIMEOUT_MS)
+    before = api.get("/v1/ca", CAInfoView)
+    if crl_url and crl_url != before.crl_url and not confirm_crl_url_works(ctx, crl_url):
+        return Exit.FAILED
+    secret = (
+        read_secret_from_file_or_stdin(passphrase_file)
+        if passphrase_file
+        else ask_secret(ctx, "CA passphrase", "--passphrase-file")
+    )
+    body = ReissueBody(secret, domains, networks, critical, crl_url, narrow)
+    view = api.post("/v1/ca/reissue", CAInfoView, body)
+    is_reissued = view.issuing_pem != before.issuing_pem
+    if ctx.json:
+        ctx.screen.print_json("ca-reissue", to_json_value(view) | {"reissued": is_reissued})
+        return Exit.OK
+    ctx.screen.line(
+        "reissued the intermediate CA certificate; the root is unchanged"
+        if is_reissued
+        else "the intermediate CA certificate needed no change"
+    )
+    ctx.screen.print_label_value_pairs(build_constraint_rows(view))
+    for text in view.warnings:
+        ctx.screen.warn(text)
+    if is_reissued:
+        ctx.screen.print_note(
+            "members and their services get the new chain automatically, and other guests with "
+            "their next certificate; replace any copy of `ca export --bundle`"
+        )
+    return Exit.OK
+
+
+def build_constraint_rows(view: CAInfoView) -> list[tuple[str, str]]:
+    """Return the rows that show what the CA may sign."""
+    where = "root and intermediate" if view.root_constraints else "intermediate only"
+    criticality = "critical" if view.critical_constraints else "not critical"
+    return [
+        ("names", ", ".join(view.permitted_names) or "none"),
+        ("networks", ", ".join(view.permitted_networks) or "none"),
+        ("constraints", f"{where}, {criticality}"),
+        *([("CRL URL", view.crl_url)] if view.crl_url else []),
+    ]

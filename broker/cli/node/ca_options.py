@@ -1,0 +1,102 @@
+"""The options that decide what a CA may sign, shared by `init` and `ca reissue`."""
+
+import ipaddress
+import shlex
+from pathlib import Path
+
+import click
+import msgspec
+
+from broker.cli.context import CLIContext
+from broker.cli.terminal.prompt import ask_text
+from broker.errors import MeshExistsError
+from broker.wire.hostname import normalize_dns_name
+
+NO_DOMAIN = "none"
+
+domain_option = click.option(
+    "--domain",
+    "domains",
+    multiple=True,
+    metavar="DOMAIN",
+    help="Also permit this domain and all names under it, such as lan. Repeatable.",
+)
+network_option = click.option(
+    "--network",
+    "networks",
+    multiple=True,
+    metavar="CIDR",
+    help="Also permit this IP network, such as 100.64.0.0/10. Repeatable.",
+)
+
+
+class CAOptions(msgspec.Struct, frozen=True):
+    """The options of `init` that end up in the CA certificates."""
+
+    domains: tuple[str, ...]
+    networks: tuple[str, ...]
+    crl_url: str
+    critical_constraints: bool
+    constrain_root: bool
+
+
+def prompt_for_domains(ctx: CLIContext, defaults: tuple[str, ...]) -> tuple[str, ...]:
+    """Ask which domains to permit besides `defaults`. Return () if there is no terminal."""
+    if ctx.is_interactive and not ctx.yes:
+        ctx.screen.print_note(f"The CA may sign names under {', '.join(defaults)}.")
+    answer = ask_text(ctx, "Other domains, such as lan or home.example.com", NO_DOMAIN)
+    return tuple(word for word in answer.replace(",", " ").split() if word.lower() != NO_DOMAIN)
+
+
+def require_existing_ca_satisfies(directory: Path, options: CAOptions) -> None:
+    """Reject a repeated `init` that asks for something that the existing CA lacks.
+
+    Raises:
+        MeshExistsError: The hint is the command that changes the existing CA.
+    """
+    if not any(msgspec.structs.astuple(options)):
+        return
+    from cryptography import x509  # noqa: PLC0415 (takes 0.1 s and few commands need it)
+
+    from broker.certfiles import ca_certificate  # noqa: PLC0415 (as above)
+
+    try:
+        root, issuing = (
+            x509.load_pem_x509_certificate((directory / name).read_bytes())
+            for name in ("root.pem", "issuing.pem")
+        )
+    except (OSError, ValueError):
+        raise MeshExistsError(
+            f"the mesh already exists, but the CA certificates in {directory} are unreadable",
+            hint="certmesh doctor",
+        ) from None
+    if options.constrain_root and ca_certificate.get_name_constraints(root) is None:
+        raise MeshExistsError(
+            "the mesh already exists, and its root has no name constraints; nothing was changed",
+            hint="to replace the root: certmesh ca rollover start --constrain-root",
+        )
+    permitted = ca_certificate.list_permitted_subtrees(issuing)
+    missing = [
+        f"{option} {shlex.quote(value)}"
+        for option, values in (("--domain", options.domains), ("--network", options.networks))
+        for value in values
+        if not any(_is_within(value, subtree) for subtree in permitted)
+    ]
+    if options.crl_url and options.crl_url.rstrip("/") != ca_certificate.get_crl_url(issuing):
+        missing.append(f"--crl-url {shlex.quote(options.crl_url)}")
+    if options.critical_constraints and not ca_certificate.has_critical_name_constraints(issuing):
+        missing.append("--critical-constraints")
+    if missing:
+        raise MeshExistsError(
+            "the mesh already exists, and its CA was created with other options; nothing was "
+            "changed",
+            hint=f"certmesh ca reissue {' '.join(missing)}",
+        )
+
+
+def _is_within(value: str, subtree: str) -> bool:
+    try:
+        inner, outer = ipaddress.ip_network(value), ipaddress.ip_network(subtree)
+    except ValueError:
+        return f".{normalize_dns_name(value)}".endswith(f".{subtree}")
+    return inner.network_address in outer and inner.broadcast_address in outer

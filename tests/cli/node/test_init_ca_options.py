@@ -1,0 +1,85 @@
+"""The options of `certmesh init` that decide what the CA may sign."""
+
+import tomllib
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+from broker.certfiles.ca_certificate import (
+    get_crl_url,
+    has_critical_name_constraints,
+    list_permitted_subtrees,
+)
+from broker.runtime.exit_codes import Exit
+from tests.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
+from tests.cli.node.test_init_join import FAST_KDF, LOCAL
+
+pytestmark = pytest.mark.long
+
+
+def load_ca_certificates(home: Path) -> list[x509.Certificate]:
+    files = (home / "ca" / name for name in ("root.pem", "issuing.pem"))
+    return [x509.load_pem_x509_certificate(file.read_bytes()) for file in files]
+
+
+def test_domains_and_networks_are_added_to_the_defaults(home: Path, certmesh: Certmesh) -> None:
+    options = ("--domain", ".LAN", "--domain", "büro.example.", "--network", "100.64.0.0/10")
+    result = certmesh("init", "home", *options, *LOCAL)
+
+    assert result.status == Exit.OK, result.err
+    assert "*.internal, *.lan, *.xn--bro-hoa.example" in result.out
+    root, issuing = load_ca_certificates(home)
+    assert {"internal", "lan", "10.0.0.0/8", "100.64.0.0/10"} < {*list_permitted_subtrees(issuing)}
+    assert not has_critical_name_constraints(issuing)
+    assert (list_permitted_subtrees(root), get_crl_url(issuing)) == ((), "")
+
+    assert certmesh("init", "home", *options, *LOCAL).status == Exit.OK
+    other = certmesh("init", "home", *options, "--domain", "fritz.box", *LOCAL)
+    assert other.status == Exit.CONFLICT
+    assert "ca reissue --domain fritz.box\n" in other.err
+    assert certmesh("init", "home", "--constrain-root", *LOCAL).status == Exit.CONFLICT
+
+
+def test_root_constraints_criticality_and_crl_url(home: Path, certmesh: Certmesh) -> None:
+    options = ("--constrain-root", "--critical-constraints", "--crl-url", "http://10.0.0.1:7647/")
+    result = certmesh("init", "home", *options, *LOCAL)
+
+    assert "requires a new root on every device" in result.out
+    root, issuing = load_ca_certificates(home)
+    assert list_permitted_subtrees(root) == list_permitted_subtrees(issuing) != ()
+    assert has_critical_name_constraints(root)
+    assert has_critical_name_constraints(issuing)
+    assert (get_crl_url(root), get_crl_url(issuing)) == ("", "http://10.0.0.1:7647")
+
+
+def test_terminal_user_is_asked_for_domains(home: Path) -> None:
+    words = ("--home", str(home), "init", "home", *LOCAL)
+    status, shown = run_cli_on_pseudo_terminal(words, b"just-me\nlan, fritz.box\n")
+    assert status == Exit.OK, shown
+    assert {"lan", "fritz.box"} < {*list_permitted_subtrees(load_ca_certificates(home)[1])}
+
+
+@pytest.mark.parametrize(
+    ("option", "value", "expected"),
+    [
+        ("--domain", "my_lan", "'_'"),
+        ("--network", "100.64.0.1/10", "use 100.64.0.0/10"),
+        ("--setting", 'node.sans=["web.lan"]', "repeat init with --domain lan"),
+    ],
+)
+def test_bad_option_creates_nothing(
+    home: Path, certmesh: Certmesh, option: str, value: str, expected: str
+) -> None:
+    result = certmesh("init", "home", option, value, *LOCAL)
+    assert result.status != Exit.OK
+    assert expected in result.err
+    assert not (home / "ca").exists()
+
+
+def test_node_name_from_the_environment_is_stored(
+    home: Path, certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CERTMESH_NODE_NAME", "atlas")
+    assert certmesh("init", "home", "--listen", "127.0.0.1", *FAST_KDF).status == Exit.OK
+    assert tomllib.loads((home / "certmesh.toml").read_text())["node"]["name"] == "atlas"
