@@ -15,6 +15,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
+from broker.certfiles.describe import Description
 from broker.units import UnixSeconds
 from broker.wire import (
     approval,
@@ -120,6 +121,14 @@ ANSWERS: dict[str, Shape] = {
     "up": (None, {"started": bool, "programs": int, "ca_locked": bool, "took_s": float}),
     "down": (None, {"stopped": bool, "took_s": float}),
     "config-show": (None, {"file": str, "settings": dict[str, SETTING]}),  # type: ignore[valid-type]  # created by defstruct
+    "restart": (None, {"restarted": list[str], "ca_locked": bool, "took_s": float}),
+    "log-line": (
+        None,
+        {"at": str, "program": str, "level": str, "message": str, "fields": dict[str, Any]},
+    ),
+    "notify-add": (None, {"target": str, "changed": bool}),
+    "notify-remove": (None, {"target": str, "changed": bool}),
+    "cert-inspect": (None, {"items": list[Description]}),
     "config-set": (None, SETTINGS_CHANGE),
     "config-unset": (None, SETTINGS_CHANGE),
     "config-validate": (None, {"file": str, "ok": bool}),

@@ -1,8 +1,113 @@
 """Describe certificates, CSRs and CRLs for people."""
 
-from cryptography import x509
+import hashlib
+import re
+from collections.abc import Iterator
+from typing import TypeVar
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
+import msgspec
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, load_der_private_key
+from msgspec.structs import replace
+
+from broker.certfiles.contents import PKIFileContents, is_ca_certificate
+from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
+from broker.errors import FileRejectedError
+from broker.units import UnixSeconds
+
+E = TypeVar("E", bound=x509.ExtensionType)
+_USAGES = {
+    x509.ExtendedKeyUsageOID.SERVER_AUTH: "server",
+    x509.ExtendedKeyUsageOID.CLIENT_AUTH: "client",
+}
+_CRL_PEM = re.compile(rb"-----BEGIN X509 CRL-----[^-]*-----END X509 CRL-----")
+
+
+class Description(msgspec.Struct, frozen=True, kw_only=True):
+    """One object in a file. Fields that do not apply to its `kind` are empty or null."""
+
+    kind: str
+    subject: str = ""
+    issuer: str = ""
+    names: tuple[str, ...] = ()
+    permitted: tuple[str, ...] = ()
+    usage: tuple[str, ...] = ()
+    key: str = ""
+    serial: str = ""
+    not_before: UnixSeconds | None = None
+    not_after: UnixSeconds | None = None
+    crl_urls: tuple[str, ...] = ()
+    entries: int | None = None
+    sha256: str = ""
+    from_this_mesh: bool | None = None
+    note: str = ""
+    problem: str = ""
+
+
+def describe_file(
+    contents: PKIFileContents, mesh_files: tuple[bytes, bytes] | None, now: int
+) -> list[Description]:
+    """Describe everything in a file. `mesh_files` are the node's CA certificates and CRLs as PEM.
+
+    Raises:
+        PasswordNeededError: The whole file is encrypted.
+        FileRejectedError: An object is malformed.
+    """
+    if contents.is_encrypted:
+        contents.chain()
+    try:
+        return [_check_dates(item, now) for item in _describe_objects(contents, mesh_files)]
+    except PARSE_ERRORS as error:
+        raise FileRejectedError(f"{contents.name} is malformed: {error}") from None
+
+
+def _describe_objects(
+    contents: PKIFileContents, mesh_files: tuple[bytes, bytes] | None
+) -> Iterator[Description]:
+    certificates = [x509.load_der_x509_certificate(der) for der in contents.certificates]
+    for certificate in certificates:
+        item = describe_certificate(certificate)
+        yield _compare_with_mesh(item, certificate, *mesh_files) if mesh_files else item
+    for der in contents.keys:
+        key = load_der_private_key(der, password=None).public_key()
+        owner = next((each for each in certificates if each.public_key() == key), None)
+        note = f"belongs to the certificate with serial {owner.serial_number:x}" if owner else ""
+        problem = "matches no certificate in this file" if certificates and not owner else ""
+        yield Description(
+            kind="private key", key=describe_public_key(key), note=note, problem=problem
+        )
+    if contents.has_encrypted_key:
+        yield Description(kind="private key", note="encrypted")
+    yield from (describe_csr(x509.load_der_x509_csr(der)) for der in contents.requests)
+    yield from (describe_crl(x509.load_der_x509_crl(der)) for der in contents.crls)
+
+
+def _check_dates(item: Description, now: int) -> Description:
+    if item.not_after is not None and item.not_after < now:
+        return replace(item, problem=item.problem or "expired")
+    if item.not_before is not None and now < item.not_before:
+        return replace(item, problem=item.problem or "not yet valid")
+    return item
+
+
+def _compare_with_mesh(
+    item: Description, certificate: x509.Certificate, ca_pem: bytes, crl_pem: bytes
+) -> Description:
+    for issuer in x509.load_pem_x509_certificates(ca_pem):
+        try:
+            certificate.verify_directly_issued_by(issuer)
+        except (InvalidSignature, *PARSE_ERRORS):
+            continue
+        crls = map(x509.load_pem_x509_crl, _CRL_PEM.findall(crl_pem))
+        is_revoked = any(
+            crl.get_revoked_certificate_by_serial_number(certificate.serial_number) is not None
+            for crl in crls
+            if crl.issuer == certificate.issuer
+        )
+        return replace(item, from_this_mesh=True, problem="revoked" if is_revoked else "")
+    return replace(item, from_this_mesh=False)
 
 
 def get_common_name(name: x509.Name) -> str:
@@ -13,12 +118,73 @@ def get_common_name(name: x509.Name) -> str:
 
 def list_permitted_names(certificate: x509.Certificate) -> list[str]:
     """Return the domains and networks in the name constraints; empty if there are none."""
-    try:
-        constraints = certificate.extensions.get_extension_for_class(x509.NameConstraints).value
-    except PARSE_ERRORS:
+    constraints = _get_extension(certificate, x509.NameConstraints)
+    if constraints is None:
         return []
     return [
         f"*.{name.value.lstrip('.')}" if isinstance(name, x509.DNSName) else str(name.value)
         for name in constraints.permitted_subtrees or ()
         if isinstance(name, (x509.DNSName, x509.IPAddress))
     ]
+
+
+def describe_certificate(certificate: x509.Certificate) -> Description:
+    """Return the fields of a certificate that matter when it is deployed."""
+    der = certificate.public_bytes(Encoding.DER)
+    usages = _get_extension(certificate, x509.ExtendedKeyUsage) or ()
+    points = _get_extension(certificate, x509.CRLDistributionPoints) or ()
+    return Description(
+        kind="CA certificate" if is_ca_certificate(der) else "certificate",
+        subject=certificate.subject.rfc4514_string(),
+        issuer=certificate.issuer.rfc4514_string(),
+        names=get_sans(certificate),
+        permitted=tuple(list_permitted_names(certificate)),
+        usage=tuple(_USAGES.get(usage, usage.dotted_string) for usage in usages),
+        key=_describe_key_of(certificate),
+        serial=f"{certificate.serial_number:x}",
+        not_before=UnixSeconds(int(certificate.not_valid_before_utc.timestamp())),
+        not_after=UnixSeconds(int(certificate.not_valid_after_utc.timestamp())),
+        crl_urls=tuple(str(name.value) for point in points for name in point.full_name or ()),
+        sha256=hashlib.sha256(der).hexdigest(),
+    )
+
+
+def describe_csr(request: x509.CertificateSigningRequest) -> Description:
+    """Return what a CSR asks for."""
+    subject, key = request.subject.rfc4514_string(), _describe_key_of(request)
+    return Description(kind="CSR", subject=subject, names=get_sans(request), key=key)
+
+
+def describe_crl(crl: x509.CertificateRevocationList) -> Description:
+    """Return a CRL's issuer, validity and number of entries."""
+    next_update = crl.next_update_utc
+    return Description(
+        kind="CRL",
+        issuer=crl.issuer.rfc4514_string(),
+        not_before=UnixSeconds(int(crl.last_update_utc.timestamp())),
+        not_after=UnixSeconds(int(next_update.timestamp())) if next_update else None,
+        entries=len(crl),
+    )
+
+
+def describe_public_key(key: object) -> str:
+    """Return a key's algorithm and size, such as `RSA 2048`."""
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return f"ECDSA {key.curve.name}"
+    if isinstance(key, rsa.RSAPublicKey):
+        return f"RSA {key.key_size}"
+    return type(key).__name__.removesuffix("PublicKey")
+
+
+def _describe_key_of(holder: x509.Certificate | x509.CertificateSigningRequest) -> str:
+    try:
+        return describe_public_key(holder.public_key())
+    except PARSE_ERRORS:
+        return "unsupported"
+
+
+def _get_extension(certificate: x509.Certificate, kind: type[E]) -> E | None:
+    try:
+        return certificate.extensions.get_extension_for_class(kind).value
+    except PARSE_ERRORS:
+        return None

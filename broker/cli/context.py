@@ -9,7 +9,7 @@ from shlex import quote
 from typing import TYPE_CHECKING
 
 from broker.cli.terminal.output import ColorMode, Screen
-from broker.errors import NoMeshError, SettingsError, UnavailableError
+from broker.errors import MeshError, NoMeshError, SettingsError, UnavailableError
 
 if TYPE_CHECKING:
     from broker.cli.api.client import APIClient
@@ -42,6 +42,9 @@ class CLIContext:
     yes: bool = False
     timeout_ms: int | None = None
     operator_option: str = ""
+    tolerates_invalid_settings: bool = False
+    settings_error: SettingsError | None = None
+    """Set once the command has gone on despite an error in the settings file."""
 
     @property
     def operator(self) -> str:
@@ -92,7 +95,36 @@ class CLIContext:
 
         if not self.settings_file.exists() and self.node_option:
             return Settings()
-        return load_settings(self.require_settings_file())
+        try:
+            return load_settings(self.require_settings_file())
+        except SettingsError as error:
+            if not self.tolerates_invalid_settings:
+                raise
+            return self._salvage_settings(error)
+
+    def _salvage_settings(self, error: SettingsError) -> "Settings":
+        """Warn about `error` and return the valid settings. Raises it if they lead to no node."""
+        from broker.cli.node.settings_backup import salvage_settings  # noqa: PLC0415 (help needs no msgspec)
+        from broker.runtime.paths import resolve_node_paths  # noqa: PLC0415 (as above)
+
+        settings = salvage_settings(self.settings_file)
+        if not resolve_node_paths(self.settings_file, settings).membership.exists():
+            raise error
+        if self.settings_error is None:
+            self.settings_error = error
+            self.screen.warn(
+                f"{error.detail}; the node cannot start or restart like this: {error.hint}"
+            )
+        return settings
+
+    def _get_paths_of_running_node(self) -> "Paths":
+        """Return `paths`, even if the settings file was broken after the node started."""
+        from broker.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
+
+        try:
+            return self.paths
+        except SettingsError as error:
+            return resolve_node_paths(self.settings_file, self._salvage_settings(error))
 
     def require_settings_file(self) -> Path:
         """Return the path of the settings file, or raise `NoMeshError` if there is none."""
@@ -129,9 +161,8 @@ class CLIContext:
         if self.node_option:
             api = create_client_for_node(self.node_option, timeout_ms, self.operator)
         else:
-            api = APIClient(
-                self.paths.api_socket, timeout_ms, self.build_api_unreachable_error(), self.operator
-            )
+            socket = self._get_paths_of_running_node().api_socket
+            api = APIClient(socket, timeout_ms, self.build_api_unreachable_error(), self.operator)
         api.primary_wait_ms = self.get_timeout_ms_or_default(PRIMARY_WAIT_MS)
         return PrintRequestClient(api) if self.print_request else api
 
@@ -149,8 +180,10 @@ class CLIContext:
         other = self.home != SYSTEM_HOME and SYSTEM_HOME.exists()
         return "; for this host's system-wide node, use sudo certmesh" if other else ""
 
-    def build_api_unreachable_error(self) -> NoMeshError | UnavailableError:
+    def build_api_unreachable_error(self) -> MeshError:
         """Build the error to raise when the local admin API is unreachable."""
+        if self.settings_error is not None:
+            return self.settings_error  # `up` would fail, so report the cause
         if not self.paths.membership.exists():
             return NoMeshError(
                 f"the node in {self.home} is not a member of any mesh",

@@ -1,8 +1,9 @@
 """The layout of `--help`: examples, and which subcommands and options are listed as advanced.
 
-Both tables are keyed by the words after `certmesh`. A test checks them against the real commands.
+The tables are keyed by the words after `certmesh`. A test checks them against the real commands.
 """
 
+import difflib
 import inspect
 from collections.abc import Mapping, Sequence
 
@@ -35,15 +36,17 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "trust page": ("trust page --enable",),
     "cert add": ("cert add wiki --name wiki.home.arpa -- systemctl reload wiki",),
     "cert check": ("cert check nas.home.internal:443",),
+    "cert inspect": ("cert inspect phone.p12",),
     "cert path": ("cert path fullchain",),
     "cert renew": ("cert renew",),
-    "hook add": ("hook add nginx --user root -- systemctl reload nginx",),
+    "hook add": ("hook add nginx --probe 443 --user root -- systemctl reload nginx",),
     "hook test": ("hook test nginx",),
     "guest invite": ("guest invite caddy --name photos.home.arpa --for caddy",),
     "guest sign": ("guest sign printer printer.csr -o printer.pem",),
-    "guest make": ("guest make phone --use client --format p12 -o phone.p12",),
+    "guest make": ("guest make phone --use client -o phone.p12",),
     "guest revoke": ("guest revoke phone",),
     "up": ("up",),
+    "restart": ("restart", "restart gateway"),
     "status": ("status", "status --watch"),
     "config show": ("config show listen --origin",),
     "config set": (
@@ -65,9 +68,46 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "ca reissue": ("ca reissue --domain lan", "ca reissue --no-critical-constraints"),
     "ca policy set": ("ca policy set leaf_lifetime=60d",),
     "doctor": ("doctor", "doctor --fix"),
+    "logs": ("logs --level warning", "logs renewal --follow"),
+    "notify add": (
+        "notify add ntfy https://ntfy.example.org/certmesh --secret-file token.txt",
+        "notify add ntfy http://192.168.1.20:9000/certmesh --allow-http",
+        "notify add smtp smtp://mail.example.org:587 --from ca@example.org --to me@example.org",
+    ),
     "events": ("events --follow",),
 }
 """Command lines to show in each command's help, without the leading `certmesh`."""
+
+GUESSED_COMMANDS: Mapping[str, str] = {
+    "start": "use certmesh up",
+    "stop": "use certmesh down",
+    "dashboard": "use certmesh open",
+    "login": "use certmesh open",
+    "issue": "use certmesh cert add for a local service, or certmesh guest make for a device",
+    "sign": "use certmesh guest sign",
+    "renew": "use certmesh cert renew",
+    "revoke": "use certmesh cert revoke, member revoke or guest revoke",
+    "config get": "use certmesh config show",
+    "guest renew": "run certmesh guest make or guest sign again with the same GUEST, which keeps "
+    "its names; ACME clients and services renew automatically",
+    "guest remove": "use certmesh guest revoke",
+    "member remove": "use certmesh member revoke, or run certmesh leave on that host",
+    "member add": "use certmesh invite create",
+    "standby add": "use certmesh standby nominate",
+}
+"""Advice for commands that people try but that do not exist."""
+TYPO_SIMILARITY_MIN = 0.75
+"""Stricter than click, which takes `revoke` for a misspelling of `remove`."""
+
+
+def build_unknown_command_error(
+    ctx: click.Context, name: str, known: Sequence[str]
+) -> click.UsageError:
+    """Return the error for an unknown command, with advice or the likely intended spelling."""
+    if advice := GUESSED_COMMANDS.get(f"{get_command_words(ctx)} {name}".strip()):
+        return click.UsageError(f"No such command {name!r}: {advice}.", ctx)
+    similar = difflib.get_close_matches(name, known, cutoff=TYPO_SIMILARITY_MIN)
+    return click.NoSuchCommand(name, possibilities=similar, ctx=ctx)
 
 
 def get_command_words(ctx: click.Context) -> str:

@@ -11,6 +11,8 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
+from broker.cli.help import build_unknown_command_error
+
 
 class LazyGroup(click.Group):
     """A group whose commands are declared as a `module:attribute` path and a static summary."""
@@ -40,8 +42,7 @@ class LazyGroup(click.Group):
         try:
             return super().resolve_command(ctx, args)
         except click.NoSuchCommand as error:
-            known = self.list_commands(ctx)
-            raise click.NoSuchCommand(args[0], possibilities=known, ctx=ctx) from error
+            raise build_unknown_command_error(ctx, args[0], self.list_commands(ctx)) from error
 
     def shell_complete(  # type: ignore[explicit-override]  # typing.override is 3.12
         self, ctx: click.Context, incomplete: str

@@ -7,7 +7,13 @@ from typing import Any
 import click
 
 from broker.cli.context import SETTINGS_FILE, CLIContext
-from broker.cli.help import write_examples, write_options, write_subcommands
+from broker.cli.help import (
+    build_unknown_command_error,
+    get_command_words,
+    write_examples,
+    write_options,
+    write_subcommands,
+)
 from broker.cli.node.privileges import switch_to_home_owner_temporarily
 from broker.cli.terminal.exit_status import print_error_and_get_exit_status
 from broker.cli.terminal.progress import QUIET
@@ -15,6 +21,25 @@ from broker.errors import MeshError
 from broker.runtime.duration import Duration
 
 pass_session = click.make_pass_decorator(CLIContext, ensure=True)
+
+TOLERATE_INVALID_SETTINGS = frozenset(
+    {
+        *("status", "ps", "down", "standby list", "ca show", "ca rollover status"),
+        *(
+            "cert show",
+            "cert list",
+            "cert path",
+            "cert check",
+            "cert inspect",
+            "cert needs-renewal",
+        ),
+        *("trust status", "trust install", "trust uninstall", "acme show", "notify test"),
+    }
+)
+"""Commands that read the settings or the node's files, but also run if the settings have an error.
+
+Commands that only call the admin API always do.
+"""
 
 
 class DurationType(click.ParamType[Duration]):
@@ -150,6 +175,7 @@ class CommandWithGlobalOptions(click.Command):
     def invoke(self, ctx: click.Context) -> Any:  # type: ignore[explicit-override]  # typing.override is 3.12
         """Run the command, converting a `MeshError` to an error message and exit status."""
         cli = ctx.ensure_object(CLIContext)
+        cli.tolerates_invalid_settings = get_command_words(ctx) in TOLERATE_INVALID_SETTINGS
         try:
             with (
                 switch_to_home_owner_temporarily(cli.cache_home_dir_and_operator_name())
@@ -180,3 +206,12 @@ class CommandGroup(click.Group):
         write_subcommands(self, ctx, formatter)
         write_examples(ctx, formatter)
         write_options(ctx, formatter)
+
+    def resolve_command(  # type: ignore[explicit-override]  # typing.override is 3.12
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Resolve the subcommand's name, suggesting what was meant if it is unknown."""
+        try:
+            return super().resolve_command(ctx, args)
+        except click.NoSuchCommand as error:
+            raise build_unknown_command_error(ctx, args[0], self.list_commands(ctx)) from error

@@ -42,6 +42,7 @@ _COMMANDS_BY_TASK = {
     "Run this node": {
         "up": ("node.up:up", "Start the node and wait until it is ready."),
         "down": ("node.up:down", "Stop the node."),
+        "restart": ("node.restart:restart", "Restart the node, or some of its programs."),
         "status": ("monitoring.status:status", "Show the health of the mesh and this node."),
         "config": ("node.config:config", "Show, change and validate settings."),
         "service": ("node.service:service", "Manage the systemd service for this node."),
@@ -59,8 +60,9 @@ _COMMANDS_BY_TASK = {
             "monitoring.doctor:doctor",
             "Diagnose problems with this node and suggest fixes.",
         ),
+        "logs": ("monitoring.logs:logs", "Show the logs of this node's programs."),
         "events": ("monitoring.events:events", "Show recent events, or follow new ones."),
-        "notify": ("monitoring.notify:notify", "List and test notifications."),
+        "notify": ("monitoring.notify:notify", "Set up, list and test alerts."),
     },
     "Advanced": {
         "audit": ("monitoring.audit:audit", "Read, verify and export the audit log."),

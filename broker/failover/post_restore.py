@@ -30,6 +30,7 @@ from broker.failover.restored_identity import (
 from broker.failover.state import FailoverState, RestoreMarker, RestoreProgress
 from broker.failover.takeover import promote_to_primary
 from broker.ledger.rows import MemberRow
+from broker.runtime.formatting import format_count
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
@@ -262,7 +263,9 @@ def _build_revocation_record(poll: PostRestoreMemberPoll, member: MemberRow) -> 
 def _describe_member_poll_result(poll: PostRestoreMemberPoll) -> str:
     lost = max(0, poll.newest.sequence - poll.own.sequence)
     answered = poll.polled_host_count - len(poll.unresponsive_hosts)
-    text = f"{answered} of {poll.polled_host_count} members answered after the restore"
+    text = (
+        f"{answered} of {format_count(poll.polled_host_count, 'member')} answered after the restore"
+    )
     if poll.newest.term == poll.own.term and lost:
         text += f"; {lost} rows after row {poll.own.sequence} are lost"
     if poll.unresponsive_hosts:

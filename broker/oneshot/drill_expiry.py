@@ -14,6 +14,7 @@ from broker.ledger.rows import CertificateRow, MemberRow
 from broker.oneshot.drill_failover import CheckResult, FailoverDrill, run_drill
 from broker.policy.rules import find_disallowed_sans
 from broker.runtime.duration import format_duration_floor
+from broker.runtime.formatting import format_count
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.units import UnixSeconds
@@ -70,7 +71,7 @@ class ExpiryDrill(FailoverDrill):
             )
         return CheckResult(
             "ok",
-            f"test renewals at expiry succeeded for {count} members; the "
+            f"test renewals at expiry succeeded for {format_count(count, 'member')}; the "
             "certificates were discarded",
         )
 

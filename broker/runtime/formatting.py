@@ -55,6 +55,11 @@ def format_expiry(at: int, now: int) -> str:
     return text[:10] if at - now >= 2 * 86_400 else f"{text[:10]} {text[11:16]} UTC"
 
 
+def format_count(count: int, singular: str, plural: str = "") -> str:
+    """Return `1 node` or `2 nodes`. Pass `plural` if it is not `singular` plus an s."""
+    return f"{count} {singular if count == 1 else plural or f'{singular}s'}"
+
+
 def format_size(size_bytes: int) -> str:
     """Format a size in the largest unit that gives at least 2: `512 MiB`, `76 GiB`."""
     for unit, shift in (("GiB", 30), ("MiB", 20), ("KiB", 10)):

@@ -183,9 +183,11 @@ def record_loaded_settings_checksums(home: Path, settings: Settings) -> None:
 def compute_settings_section_checksums(settings: Settings) -> dict[str, str]:
     """Return a checksum of each settings section, for change detection only."""
     sections = msgspec.structs.asdict(settings)
-    # The trust page counts separately, so that turning it on does not restart the broker.
+    # These keys count separately, so that changing them does not restart the broker.
     sections["listen"] = msgspec.structs.replace(settings.listen, http="")
     sections["listen.http"] = settings.listen.http
+    sections["renewal"] = msgspec.structs.replace(settings.renewal, probe=())
+    sections["renewal.probe"] = settings.renewal.probe
     checksums = {}
     for name, section in sections.items():
         content = msgspec.json.encode(section, enc_hook=str)

@@ -223,7 +223,8 @@ class NotifySettings(SettingsSection, frozen=True):
 
     `webhook` receives a JSON object by POST, and `ntfy` a short text message in the format of
     ntfy.sh. `smtp` is `smtp://host:port` (STARTTLS if offered, and required for a login),
-    `smtps://host:port`, or `smtp+plain://host:port` for a relay on this machine.
+    `smtps://host:port`, or `smtp+plain://host:port` for a relay on this machine. `allow_http`
+    permits http:// URLs on the LAN.
     """
 
     webhook: str = ""
@@ -238,6 +239,7 @@ class NotifySettings(SettingsSection, frozen=True):
     ca_file: str = ""
     on: tuple[NotificationEvent, ...] = NOTIFICATION_EVENTS
     timeout: Duration = Duration.parse("10s")
+    allow_http: bool = False
 
     def __post_init__(self) -> None:
         validate_notify_settings(self)
@@ -426,7 +428,8 @@ def parse_settings(raw: Mapping[str, Any], source: str) -> Settings:
         return msgspec.convert(raw, Settings, strict=True, dec_hook=_decode_duration)
     except (msgspec.ValidationError, ValueError) as error:
         raise SettingsError(
-            f"{source}: {error}", hint="fix or remove that key, then restart"
+            f"{source}: {error}",
+            hint="correct that key with certmesh config set, or remove it with config unset",
         ) from None
 
 

@@ -25,6 +25,12 @@ def validate_database_url(text: str) -> None:
 TIMEOUT_MS_MIN = 100
 TIMEOUT_MS_MAX = 40_000
 """Shorter than a notification's lease, so that the lease outlasts the wait for a target."""
+_LAN_NETWORKS = tuple(
+    map(
+        ipaddress.ip_network,
+        ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"),
+    )
+)
 MAIL_SCHEMES = ("smtp", "smtps", "smtp+plain")
 
 
@@ -61,6 +67,9 @@ class NotifySection(Protocol):
     @property
     def timeout(self) -> Duration: ...
 
+    @property
+    def allow_http(self) -> bool: ...
+
 
 def validate_notify_settings(notify: NotifySection) -> None:
     """Validate the `[notify]` section.
@@ -69,8 +78,8 @@ def validate_notify_settings(notify: NotifySection) -> None:
         ValueError: A URL is invalid or would send plaintext off this machine, or a required key is
             missing.
     """
-    _check_http_url("webhook", notify.webhook)
-    _check_http_url("ntfy", notify.ntfy)
+    _check_http_url("webhook", notify.webhook, allow_http=notify.allow_http)
+    _check_http_url("ntfy", notify.ntfy, allow_http=notify.allow_http)
     if notify.webhook_secret_file and not notify.webhook:
         raise ValueError("webhook_secret_file requires webhook")
     if notify.ntfy_token_file and not notify.ntfy:
@@ -90,14 +99,33 @@ def is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def _check_http_url(name: str, url: str) -> None:
+def is_public_address(host: str) -> bool:
+    """Return whether `host` is an IP address outside this machine, a LAN and a mesh VPN."""
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    address = getattr(address, "ipv4_mapped", None) or address
+    return not (address.is_loopback or any(address in network for network in _LAN_NETWORKS))
+
+
+def _check_http_url(name: str, url: str, *, allow_http: bool) -> None:
     if not url:
         return
     parts = _parse_url(name, url)
     if parts.scheme not in {"https", "http"}:
         raise ValueError(f"{name} must start with https://")
-    if parts.scheme == "http" and not is_loopback(parts.hostname or ""):
-        raise ValueError(f"{name} must use https:// unless the server is on this machine")
+    if parts.scheme != "http" or is_loopback(parts.hostname or ""):
+        return
+    if is_public_address(parts.hostname or ""):
+        raise ValueError(
+            f"{name} must use https:// unless the server is on this machine or the LAN"
+        )
+    if not allow_http:
+        raise ValueError(
+            f"{name} must use https:// unless the server is on this machine; for plain HTTP on "
+            "the LAN, use notify add --allow-http or set notify.allow_http"
+        )
 
 
 def _validate_smtp_settings(notify: NotifySection) -> None:

@@ -179,6 +179,28 @@ def test_plain_http_is_rejected_for_non_loopback_hosts() -> None:
         )
 
 
+def test_allow_http_accepts_only_lan_addresses() -> None:
+    for host in ("10.1.2.3", "100.101.102.103", "[fd00::1]", "ntfy.lan"):
+        assert make_notify_settings(ntfy=f"http://{host}/x", allow_http=True).allow_http
+    for host in ("192.0.2.1", "[2001:db8::1]", "[::ffff:192.0.2.1]"):
+        with pytest.raises(SettingsError, match="use https"):
+            make_notify_settings(ntfy=f"http://{host}/x", allow_http=True)
+
+
+def test_plain_http_sends_nothing_if_the_name_leads_to_a_public_address(
+    paths: Paths, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module = "workers.shared.peers"
+    monkeypatch.setattr(f"{module}.external_post.is_loopback", lambda _host: False)
+    with PlainHTTPServer() as server:
+        target = WebhookTarget(make_notify_settings(webhook=server.url, allow_http=True), paths.home)
+        target.deliver(NOTICE, OpenSockets())
+        monkeypatch.setattr(f"{module}.abortable_sockets.is_public_address", lambda _host: True)
+        with pytest.raises(NotificationSendError, match="not on the LAN"):
+            target.deliver(NOTICE, OpenSockets())
+        assert len(server.visits) == 1
+
+
 def test_ntfy_request_has_title_priority_tags_and_token(paths: Paths) -> None:
     write_secret_file(paths, "ntfy.token", b"tk_abc")
     with PlainHTTPServer() as server:

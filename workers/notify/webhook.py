@@ -134,7 +134,10 @@ def _post_notification(
     notify = target.notify
     context = build_tls_context(notify, target.home)
     try:
-        with contextlib.closing(open_session_to_external_server(context, url, sockets)) as session:
+        session = open_session_to_external_server(
+            context, url, sockets, allow_http=notify.allow_http
+        )
+        with contextlib.closing(session):
             reply = post_to_external_server(session, url, body, headers, notify.timeout.seconds)
     except requests.RequestException as error:
         raise NotificationSendError(describe_request_error(error)) from None
@@ -148,6 +151,7 @@ def describe_request_error(error: requests.RequestException) -> str:
     text = str(error)
     for marker, description in (
         ("CERTIFICATE_VERIFY_FAILED", "server certificate is not trusted (see notify.ca_file)"),
+        ("to a public address", "the host is not on the LAN; use https://"),
         ("timed out", "timed out"),
         ("refused", "connection refused"),
         ("NameResolution", "cannot resolve the host name"),

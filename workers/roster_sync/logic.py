@@ -7,6 +7,7 @@ untrusted until the broker has verified it against the pinned root.
 import msgspec
 
 from broker import errors
+from broker.runtime.formatting import format_count
 from broker.wire.node import NodeEndpoint, NodeView
 from broker.wire.replication import JournalPageApplied
 from broker.wire.roster import SignedTrustBundle
@@ -158,7 +159,7 @@ def compute_member_retry_delay_ms(failures: int, period_ms: int) -> int:
 def format_replication_state(source: str, installed: JournalPageApplied) -> str:
     """Return a standby's replication state for `certmesh ps`."""
     if installed.behind:
-        return f"{installed.behind} rows behind {source}"
+        return f"{format_count(installed.behind, 'row')} behind {source}"
     return f"in sync with {source}"
 
 

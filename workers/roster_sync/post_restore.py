@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from broker.errors import MeshError
+from broker.runtime.formatting import format_count
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
@@ -56,7 +57,7 @@ class PostRestoreBundleFetchTask:
             if ctx.stopping():
                 break
             answered += self._submit_fetched_bundle_to_broker(ctx, host, answer)
-        state = f"restored: {answered} of {len(sources)} members responded"
+        state = f"restored: {answered} of {format_count(len(sources), 'member')} responded"
         return IterationResult(next_in_ms=POLL_INTERVAL_MS, state=state)
 
     def _submit_fetched_bundle_to_broker(

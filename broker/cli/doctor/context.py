@@ -1,11 +1,10 @@
 """Cached access to the node that `certmesh doctor` inspects.
 
-The node may be broken, so the properties here do not raise. Invalid settings are loaded section by
-section, and once the broker fails to respond, later checks do not wait for it again.
+The node may be broken, so the properties here do not raise. Invalid settings are skipped, and
+once the broker fails to respond, later checks do not wait for it again.
 """
 
 import contextlib
-import tomllib
 from functools import cached_property
 from pathlib import Path
 from typing import TypeVar
@@ -14,12 +13,12 @@ import msgspec
 
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
+from broker.cli.node.settings_backup import salvage_settings
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.clock import wall_clock_s
 from broker.errors import MeshError, SettingsError, UnavailableError
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import Settings, load_settings, parse_settings
-from broker.runtime.toml_parsing import parse_lenient_toml, read_toml_text
+from broker.runtime.settings import Settings, load_settings
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership, StatusView
 
@@ -46,12 +45,12 @@ class DoctorContext:
             settings = load_settings(file)
             resolve_node_paths(file, settings)
         except SettingsError as error:
-            return load_settings_skipping_bad_sections(file), error
+            return salvage_settings(file), error
         return settings, None
 
     @property
     def settings(self) -> Settings:
-        """The node's settings, with defaults in place of any invalid section."""
+        """The node's settings, with defaults in place of any invalid ones."""
         return self._settings_and_load_error[0]
 
     @property
@@ -118,17 +117,3 @@ class DoctorContext:
         with contextlib.suppress(MeshError):
             return self.get("/v1/status?limit=1", StatusView)
         return None
-
-
-def load_settings_skipping_bad_sections(file: Path) -> Settings:
-    """Load the valid sections of a settings file and use defaults for the rest."""
-    try:
-        raw = parse_lenient_toml(read_toml_text(file))
-    except (OSError, tomllib.TOMLDecodeError):
-        return Settings()
-    valid_sections = {}
-    for name, section in raw.items():
-        with contextlib.suppress(SettingsError):
-            parse_settings({name: section}, str(file))
-            valid_sections[name] = section
-    return parse_settings(valid_sections, str(file))

@@ -8,6 +8,7 @@ from broker.cli.node.options import derive_node_name_from_hostname
 from broker.cli.node.readiness import is_mesh_port_reachable
 from broker.errors import MeshError
 from broker.runtime.endpoints import join_host_port
+from broker.runtime.formatting import format_count
 from broker.runtime.standby_text import (
     describe_members_that_cannot_reach,
     format_standby_state,
@@ -141,7 +142,7 @@ def evaluate_peer_discovery(view: PeersView, *, mdns: bool) -> Iterator[Finding]
     if not mdns:
         yield Finding(DISCOVERY, "skip", "mDNS is disabled ([discovery] mdns)")
     elif view.hints:
-        yield Finding(DISCOVERY, "ok", f"mDNS found {len(view.hints)} nodes")
+        yield Finding(DISCOVERY, "ok", f"mDNS found {format_count(len(view.hints), 'node')}")
     elif reached and all(report.role != "primary" for report in reports):
         yield Finding(
             DISCOVERY, "skip", "only the primary announces itself, and this node is the primary"

@@ -59,7 +59,8 @@ def check_readiness(supervisor: Supervisor, api: APIClient, settings: Settings) 
                 hint=f"see {program.log}",
             )
     for program in programs:
-        if program.state not in STARTED_STATES:
+        # A member stops the key-holder programs, so check those only once the role is known.
+        if program.state not in STARTED_STATES and program.group not in KEY_HOLDER_GROUPS:
             return NodeReadiness(
                 _format_program_name_and_state(program), len(programs), blocking_log=program.log
             )
@@ -119,7 +120,7 @@ def _find_first_unready_program(
 
 
 def _format_program_name_and_state(program: SupervisedProgram) -> str:
-    return f"{program.name} ({program.state})"
+    return f"the {program.name} process ({program.state})"
 
 
 def _is_awaiting_first_renewal_check(workers: list[WorkerView]) -> bool:

@@ -35,7 +35,7 @@ NON_BROKER_SECTIONS = frozenset({"hook", "pool", "sync"})
 SECTIONS = {
     Service.ACME: frozenset({"listen"}),
     Service.APPROVAL: frozenset({"approval"}),
-    Service.RENEWAL: frozenset({"renewal"}),
+    Service.RENEWAL: frozenset({"renewal", "renewal.probe"}),
     Service.REMOTE_RENEWAL: frozenset({"renewal"}),
     Service.ROSTER_SYNC: frozenset({"sync"}),
     Service.HEARTBEAT: frozenset({"heartbeat"}),
@@ -83,7 +83,7 @@ def find_programs_with_stale_settings(
                 ProgramWithStaleSettings(program, tuple(sorted(relevant)) if in_use else ())
             )
     return tuple(
-        sorted(stale, key=lambda entry: (_get_restart_sort_key(entry.program), entry.program.name))
+        sorted(stale, key=lambda entry: (get_restart_sort_key(entry.program), entry.program.name))
     )
 
 
@@ -97,7 +97,8 @@ def get_settings_sections_for_service(service: str) -> frozenset[str]:
         return frozenset()  # a program that the user added to supervisord.conf
 
 
-def _get_restart_sort_key(program: SupervisedProgram) -> int:
+def get_restart_sort_key(program: SupervisedProgram) -> int:
+    """Return a program's place in the restart order."""
     return _RESTART_LAST.index(program.service) + 1 if program.service in _RESTART_LAST else 0
 
 

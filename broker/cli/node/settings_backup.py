@@ -5,10 +5,14 @@ interfaces and run no hooks.
 """
 
 import contextlib
+import os
+import tomllib
 from pathlib import Path
 
+from broker.errors import SettingsError
 from broker.runtime.files import write_atomic_keep_group_read
-from broker.runtime.toml_parsing import read_settings_bytes
+from broker.runtime.settings import Settings, apply_environment_overrides, parse_settings
+from broker.runtime.toml_parsing import parse_lenient_toml, read_settings_bytes, read_toml_text
 
 
 def get_settings_backup_path(file: Path) -> Path:
@@ -33,4 +37,39 @@ def restore_empty_settings_from_backup(file: Path) -> bool:
     if not file.exists() or file.stat().st_size or not get_settings_backup_path(file).exists():
         return False
     write_atomic_keep_group_read(file, get_settings_backup_path(file).read_bytes())
+    return True
+
+
+def salvage_settings(file: Path) -> Settings:
+    """Return the valid part of an invalid settings file, with defaults for the rest.
+
+    If the file is not even TOML, the copy from the last start is used.
+    """
+    for source in (file, get_settings_backup_path(file)):
+        try:
+            raw = apply_environment_overrides(
+                parse_lenient_toml(read_toml_text(source)), os.environ
+            )
+        except (OSError, tomllib.TOMLDecodeError):
+            continue
+        valid = {name: _drop_invalid_keys(name, section) for name, section in raw.items()}
+        return parse_settings({name: kept for name, kept in valid.items() if kept}, str(source))
+    return Settings()
+
+
+def _drop_invalid_keys(name: str, section: object) -> object:
+    if _is_valid_section(name, section):
+        return section
+    kept: dict[str, object] = {}
+    for key, value in section.items() if isinstance(section, dict) else ():
+        if _is_valid_section(name, kept | {key: value}):
+            kept[key] = value
+    return kept
+
+
+def _is_valid_section(name: str, section: object) -> bool:
+    try:
+        parse_settings({name: section}, "")
+    except SettingsError:
+        return False
     return True

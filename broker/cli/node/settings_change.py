@@ -72,11 +72,12 @@ def set_toml_values(text: str, values: Mapping[str, object]) -> str:
 
 
 def edit_settings(
-    ctx: CLIContext, edit: Callable[[str], str], *, dry_run: bool = False
+    ctx: CLIContext, edit: Callable[[str], str], *, dry_run: bool = False, reload: bool = True
 ) -> SettingsChange:
     """Replace the text of certmesh.toml with `edit(text)` and restart the programs that it affects.
 
-    Afterward, `ctx.settings` returns the new settings.
+    Afterward, `ctx.settings` returns the new settings. Pass `reload=False` for an edit that needs
+    no restart.
 
     Raises:
         NoMeshError: There is no settings file.
@@ -86,17 +87,17 @@ def edit_settings(
     with lock_settings_file(file):
         old_text = read_settings_text(file)
         new_text = edit(old_text)
-        settings = _parse_new_settings(new_text, file)
-        check_listen_addresses_well_formed(settings)
         try:
             old_settings = parse_settings_text(old_text, file)
         except SettingsError:
-            old_settings = None  # this edit repairs the file
+            old_settings = None  # this edit may repair the file
+        settings = _parse_new_settings(new_text, file, was_valid=old_settings is not None)
+        check_listen_addresses_well_formed(settings)
         if old_settings is not None:
             _check_node_stays_reachable(ctx, old_settings, settings)
         supervisor = Supervisor(resolve_node_paths(file, settings))
         supervisor.resume_if_suspended()
-        is_running = supervisor.list_programs() is not None
+        is_running = reload and supervisor.list_programs() is not None
         if is_running:
             check_listen_addresses_bindable(settings, old_settings)
         plan = _plan_reload_with(ctx, settings, supervisor) if is_running else None
@@ -147,15 +148,16 @@ def lock_settings_file(file: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _parse_new_settings(text: str, file: Path) -> Settings:
+def _parse_new_settings(text: str, file: Path, *, was_valid: bool) -> Settings:
     try:
         # Check the file alone too, since an environment variable can hide an invalid value.
         parse_settings(parse_toml(text, str(file)), str(file))
         return parse_settings_text(text, file)
     except SettingsError as error:
+        advice = "correct the value" if was_valid else f"correct every error in {file} at once"
         raise SettingsError(
             error.detail.removeprefix(f"{file}: "),
-            hint="correct the value and try again; nothing was changed",
+            hint=f"{advice} and try again; nothing was changed",
         ) from None
 
 

@@ -161,6 +161,26 @@ def add_hook_table_to_toml(text: str, hook: Mapping[str, object]) -> str:
     )
 
 
+def replace_hook_table_in_toml(text: str, hook: Mapping[str, object]) -> str:
+    """Return `text` with the first hook of that name replaced. It keeps its place in the order.
+
+    Raises:
+        SettingsError: No valid edit was found.
+    """
+    expected, name = parse_toml(text, "settings"), str(hook["name"])
+    index = [table.get("name") for table in expected["hook"]].index(name)
+    expected["hook"][index] = dict(hook)
+    entries = [f"{key} = {format_toml_value(value)}" for key, value in hook.items()]
+    table = "".join(f"{line}{_detect_newline(text)}" for line in ("[[hook]]", *entries))
+    inline = f"{{{', '.join(entries)}}}"
+    edits = (
+        f"{before}{replacement}{after}"
+        for before, after in _iter_text_around_spans(text, _HOOK, name)
+        for replacement in (table, inline, f", {inline}")
+    )
+    return _find_edit_with_expected_values(edits, expected)
+
+
 def remove_hook_table_from_toml(text: str, name: str) -> str:
     """Return `text` without the hooks named `name`, keeping comments that precede the next one.
 
@@ -221,7 +241,14 @@ def _iter_inline_insertion_candidates(text: str, closing: str, entry: str) -> It
 def _iter_texts_with_span_removed(
     text: str, start_pattern: re.Pattern[str], keyword: str
 ) -> Iterator[str]:
-    """Yield `text` with each candidate span removed, shortest first.
+    for before, after in _iter_text_around_spans(text, start_pattern, keyword):
+        yield _join_around_removed_text(before, after)
+
+
+def _iter_text_around_spans(
+    text: str, start_pattern: re.Pattern[str], keyword: str
+) -> Iterator[tuple[str, str]]:
+    """Yield the text before and after each candidate span, shortest span first.
 
     A span starts at a match of `start_pattern`, contains `keyword`, and consists of whole lines or
     of items delimited by commas and braces.
@@ -232,7 +259,7 @@ def _iter_texts_with_span_removed(
         for start in starts:
             begin, end = edges[start], edges[min(start + length, len(edges) - 1)]
             if text.find(keyword, begin, end) >= 0:
-                yield _join_around_removed_text(text[:begin], text[end:])
+                yield text[:begin], text[end:]
 
 
 def _join_around_removed_text(before: str, after: str) -> str:

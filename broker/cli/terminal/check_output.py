@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Literal, Protocol
 
 from broker.cli.terminal.output import Screen
-from broker.runtime.formatting import escape_for_terminal
+from broker.runtime.formatting import escape_for_terminal, format_count
 
 State = Literal["ok", "warn", "fail", "skip"]
 COLUMNS_MIN = 24
@@ -66,11 +66,7 @@ def count_failures_and_warnings(results: Iterable[CheckOutcome]) -> tuple[int, i
 
 def format_problem_counts(failures: int, warnings: int) -> str:
     """Format the counts, for example as `1 failure, 2 warnings`."""
-    return f"{_pluralize(failures, 'failure')}, {_pluralize(warnings, 'warning')}"
-
-
-def _pluralize(number: int, word: str) -> str:
-    return f"{number} {word}" if number == 1 else f"{number} {word}s"
+    return f"{format_count(failures, 'failure')}, {format_count(warnings, 'warning')}"
 
 
 def _wrap_to_terminal(text: str, margin: int) -> list[str]:

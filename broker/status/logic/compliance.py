@@ -10,6 +10,7 @@ from typing import Literal
 
 import msgspec
 
+from broker.runtime.formatting import format_count
 from broker.units import UnixSeconds
 from broker.wire.audit import ComplianceRuleResult
 from broker.wire.node import OutageToleranceView
@@ -216,7 +217,7 @@ def _evaluate_audit_log_rules(inputs: ComplianceInputs) -> Iterator[ComplianceRu
         yield _make_rule_result("witnesses", "fail", detail, "certmesh audit verify")
     elif inputs.witnesses:
         yield _make_rule_result(
-            "witnesses", "ok", f"{inputs.witnesses} members confirm the journal"
+            "witnesses", "ok", f"the journal is confirmed by {format_count(inputs.witnesses, 'member')}"
         )
     elif not inputs.is_primary:
         detail = "only the primary receives journal confirmations from members"

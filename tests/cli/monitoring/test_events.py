@@ -16,6 +16,8 @@ from broker.wire.console_api import DashboardLoginLink
 from broker.wire.facts import AnyFact, MemberEndpointOrKeyChanged
 from broker.wire.hash_chain import decode_record_fields_for_display
 from broker.wire.node import NodeEndpoint
+from msgspec.structs import replace
+from tests.small_mesh import build_console_responses
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole, RecordedRequest
 from tests.cli.sample_views import NOW, status
@@ -162,9 +164,13 @@ def test_open_command_prints_dashboard_link_on_stdout_and_link_lifetime_on_stder
     assert "login" not in repr(link)
 
 
-def test_open_command_without_operator_name_suggests_operator_option(
+def test_open_command_asks_for_operator_name_only_if_the_policy_requires_one(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
     link = DashboardLoginLink("http://127.0.0.1:1/login/x", 120, "unnamed (as root)", ("admin",))
     console.answer("POST", "/v1/dashboard/open", link)
-    assert "--operator NAME" in certmesh("open").err
+    view = build_console_responses()["/v1/ca/policy"]
+    for required in (True, False):
+        policy = replace(view.policy, operator_required=required)
+        console.answer("GET", "/v1/ca/policy", replace(view, policy=policy))
+        assert ("--operator NAME" in certmesh("open").err) is required

@@ -1,6 +1,7 @@
 """The readiness check of `certmesh up`, which waits only for processes on this machine."""
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -70,9 +71,9 @@ def test_readiness_waits_for_local_worker_to_register_with_broker() -> None:
     ("name", "state", "expected"),
     [
         ("renewal-0", "STARTING", ""),
-        ("renewal-0", "BACKOFF", "renewal-0 (BACKOFF)"),
+        ("renewal-0", "BACKOFF", "the renewal-0 process (BACKOFF)"),
         ("broker", "STARTING", ""),
-        ("renewal-1", "STARTING", "renewal-1 (STARTING)"),
+        ("renewal-1", "STARTING", "the renewal-1 process (STARTING)"),
     ],
 )
 def test_readiness_accepts_registered_program_that_is_still_starting(
@@ -121,3 +122,10 @@ def test_readiness_fails_immediately_on_restored_node_if_another_node_is_primary
     closed_port = Settings(listen=ListenSettings(mesh="127.0.0.1:1"))
     with pytest.raises(UnavailableError, match="certmesh ca destroy here"):
         check_readiness(cast("Any", FakeSupervisor()), cast("Any", console), closed_port)
+
+
+def test_readiness_does_not_wait_for_a_key_holder_program_that_a_member_is_stopping() -> None:
+    stopping = replace(RENEWAL, name="approval", group="approval", state="STOPPING")
+    replies = {"/v1/node": replace(node(), role="member", mesh=None)}
+    api = SimpleNamespace(get=lambda path, _kind: replies.get(path, WorkersView((), 1, 1)))
+    assert check_readiness(FakeSupervisor(stopping), api, Settings()).waiting_for == ""

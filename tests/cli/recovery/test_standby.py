@@ -203,7 +203,7 @@ def test_nominate_wait_for_unreachable_standby_times_out_with_hint(
     assert result.out == f"nas is not ready yet: {UNREACHABLE_STANDBY.reason}\n"
     assert result.err.splitlines() == [
         f"nas  {UNREACHABLE_STANDBY.reason}",
-        f"to fix: {UNREACHABLE_STANDBY.hint}",
+        f"do: {UNREACHABLE_STANDBY.hint}",
     ]
 
 

@@ -4,7 +4,8 @@ import shlex
 
 import click
 
-from broker.cli.help import ADVANCED, EXAMPLES
+from broker.cli.help import ADVANCED, EXAMPLES, GUESSED_COMMANDS
+from broker.cli.options import TOLERATE_INVALID_SETTINGS
 from broker.cli.root_command import COMMANDS, root
 from tests.cli.cli_runner import Certmesh
 
@@ -59,3 +60,18 @@ def test_advanced_options_follow_the_example_and_the_common_options(certmesh: Ce
     )
     positions = [shown.index(mark) for mark in marks]
     assert positions == sorted(positions)
+
+
+def test_unknown_command_suggests_typos_but_not_a_different_action(certmesh: Certmesh) -> None:
+    assert "'status'" in certmesh("statsu").err
+    assert "'remove'" in certmesh("hook", "remov").err
+    assert "remove" not in certmesh("hook", "revoke").err
+    assert "guest make" in certmesh("guest", "renew", "phone").err
+
+
+def test_guessed_commands_do_not_exist_and_tolerant_commands_do() -> None:
+    for path in GUESSED_COMMANDS:
+        *group, name = path.split()
+        assert find_command(group)[0].get_command(click.Context(root), name) is None, path
+    for path in TOLERATE_INVALID_SETTINGS:
+        assert not isinstance(find_command(path.split())[0], click.Group), path

@@ -11,6 +11,8 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
+from broker.runtime.settings_validation import is_public_address
+
 if TYPE_CHECKING:
     from urllib3.connectionpool import HTTPConnectionPool, HTTPSConnectionPool
 
@@ -68,7 +70,10 @@ class OpenSockets:
         return Pool
 
     def make_abortable_http_pool_class(self) -> "type[HTTPConnectionPool]":
-        """Return a plain HTTP pool class whose connections are registered here, for loopback."""
+        """Return a plain HTTP pool class whose connections are registered here.
+
+        They refuse a public address before sending anything, whatever a host name resolved to.
+        """
         from urllib3.connection import HTTPConnection  # noqa: PLC0415 (as above)
         from urllib3.connectionpool import HTTPConnectionPool  # noqa: PLC0415 (as above)
 
@@ -77,6 +82,9 @@ class OpenSockets:
         class Connection(HTTPConnection):
             def connect(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
                 super().connect()
+                if self.sock is not None and is_public_address(self.sock.getpeername()[0]):
+                    self.close()
+                    raise PermissionError("plain HTTP is not allowed to a public address")
                 sockets.register(self)
 
             def close(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12

@@ -70,17 +70,17 @@ class _AbortableHTTPAdapter(HTTPAdapter):
 
 
 def open_session_to_external_server(
-    context: ssl.SSLContext, url: str, sockets: OpenSockets
+    context: ssl.SSLContext, url: str, sockets: OpenSockets, *, allow_http: bool = False
 ) -> requests.Session:
     """Return a session for this URL only, with its connections registered in `sockets`.
 
     Raises:
-        ValueError: The URL uses plain HTTP to a host other than loopback.
+        ValueError: The URL uses plain HTTP to a host other than loopback, without `allow_http`.
     """
     parts = urlsplit(url)
     session = open_https_session(context, parts.hostname, sockets)
     if parts.scheme == "http":
-        if not is_loopback(parts.hostname or ""):
+        if not allow_http and not is_loopback(parts.hostname or ""):
             raise ValueError("plain HTTP is allowed only to loopback addresses")
         session.mount("http://", _AbortableHTTPAdapter(sockets))
     return session

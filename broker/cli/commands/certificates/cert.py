@@ -8,6 +8,7 @@ import click
 import msgspec
 
 from broker.cli.api.client import APIClient
+from broker.cli.commands.certificates.inspect_file import inspect_file
 from broker.cli.commands.certificates.service_certs import add, list_, remove
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import (
@@ -21,6 +22,7 @@ from broker.cli.node.certificates import (
 from broker.cli.options import DURATION, CommandGroup, CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.exit_status import print_error_and_get_exit_status
 from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.progress import show_progress
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import (
@@ -29,6 +31,7 @@ from broker.errors import (
     MeshError,
     NoMeshError,
     RenewalFailedError,
+    ThrottledError,
 )
 from broker.runtime.duration import Duration, format_due_in, format_time_left
 from broker.runtime.exit_codes import Exit
@@ -46,7 +49,7 @@ EXIT_DUE, EXIT_NOT_DUE, EXIT_MISSING, EXIT_ERROR = 0, 1, 2, 255
 """Exit statuses of `needs-renewal`. They match the step CLI, so its systemd units can be reused."""
 
 
-@click.group(cls=CommandGroup, commands=(add, list_, remove))
+@click.group(cls=CommandGroup, commands=(add, list_, remove, inspect_file))
 def cert() -> None:
     """Manage the certificates of this host and its services."""
 
@@ -139,13 +142,14 @@ def _build_certificate_summary_rows(view: CertificateView, now: int) -> list[tup
 def renew(ctx: CLIContext, *, wait: bool, dry_run: bool) -> None:
     """Renew this host's certificate now, even if it is not due.
 
-    Generates a new key, runs the hooks and probes the service.
+    Generates a new key, runs the hooks and probes the service. If the last attempt was less than
+    renewal.attempt_every ago, this waits for its turn.
     """
     api = ctx.create_api_client()
     before = api.get(CERTIFICATE_ROUTE, CertificateView)
     after = before
     if not dry_run:
-        api.post(f"{CERTIFICATE_ROUTE}/renew", Ack)
+        _request_renewal(ctx, api, before, wait=wait)
         with show_progress("waiting for the new certificate"):
             after = (
                 _wait_for_renewal(ctx, api, _refetch_last_renewal_error(api, before))
@@ -163,6 +167,28 @@ def renew(ctx: CLIContext, *, wait: bool, dry_run: bool) -> None:
         ctx.screen.line(f"{after.host} renewed: {serials}, {after.served}")
     else:
         ctx.screen.line(f"requested renewal of {before.host}")
+
+
+def _request_renewal(
+    ctx: CLIContext, api: APIClient, before: CertificateView, *, wait: bool
+) -> None:
+    """Request a renewal, waiting out the minimum interval between attempts if `wait` is set."""
+    deadline_ms = boottime_ms() + ctx.get_timeout_ms_or_default(RENEW_TIMEOUT_MS)
+    while True:
+        try:
+            api.post(f"{CERTIFICATE_ROUTE}/renew", Ack)
+        except ThrottledError as error:
+            wait_ms = error.retry_after_ms
+            if not wait or not wait_ms or boottime_ms() + wait_ms > deadline_ms:
+                raise
+            ctx.screen.print_note(f"{error.detail}; waiting {wait_ms / 1000:.0f} s")
+            # An automatic retry may take the next turn. If it succeeds, the renewal is done.
+            if not poll_until_result_or_timeout(
+                lambda: api.get(CERTIFICATE_ROUTE, CertificateView).serial != before.serial or None,
+                wait_ms,
+            ):
+                continue
+        return
 
 
 def _refetch_last_renewal_error(api: APIClient, before: CertificateView) -> CertificateView:

@@ -9,11 +9,14 @@ import msgspec
 
 from broker.cli.api.client import quote_path_segment
 from broker.cli.context import CLIContext
+from broker.cli.node.readiness import accepts_tcp_connections
+from broker.cli.node.settings_change import edit_settings, print_how_change_applies
 from broker.cli.node.settings_file import (
     add_hook_table_to_toml,
     parse_toml,
-    read_settings_text,
     remove_hook_table_from_toml,
+    replace_hook_table_in_toml,
+    set_toml_key,
 )
 from broker.cli.node.subprocesses import build_helper_crash_error, run_python_module_in_subprocess
 from broker.cli.options import DURATION, CommandGroup, pass_session
@@ -31,11 +34,11 @@ from broker.clock import wall_clock_s
 from broker.errors import ConflictError, MeshError, NotFoundError
 from broker.runtime.duration import Duration, format_age, format_duration_exact
 from broker.runtime.exit_codes import Exit
-from broker.runtime.files import write_atomic_keep_group_read
 from broker.runtime.formatting import format_rfc3339
 from broker.runtime.hooks import RELOAD_EVENTS, HookEvent
 from broker.runtime.hooks import get_default_hook_events as usual_events
-from broker.runtime.settings import HookSettings, Settings, parse_settings
+from broker.runtime.probe_target import parse_tls_probe_target
+from broker.runtime.settings import HookSettings, Settings
 from broker.wire.console_api import HookRun, HookRunsView, HooksView, HookTestResult
 
 RENEWAL_MODULE = "workers.renewal"
@@ -93,12 +96,22 @@ def list_(ctx: CLIContext) -> None:
 @click.option(
     "--retries", type=click.IntRange(0, 10), default=0, help="Number of retries on failure."
 )
+@click.option(
+    "--probe",
+    "probes",
+    multiple=True,
+    metavar="[HOST:]PORT",
+    callback=lambda _ctx, _param, values: tuple(map(_parse_probe, values)),
+    help="After each renewal, check that this port serves the new certificate, and roll back if "
+    "it does not. Adds to renewal.probe. Also accepts postgresql://HOST:PORT. Repeatable.",
+)
+@click.option("--replace", is_flag=True, help="Replace the hook of this name if there is one.")
 @click.option("--dry-run", is_flag=True, help="Validate the hook without adding it.")
 @pass_session
 def add(
     ctx: CLIContext, /, name: str, command: tuple[str, ...], *, dry_run: bool, **options: Any
 ) -> None:
-    """Add a hook to certmesh.toml.
+    """Run a command, such as a service reload, after each renewal.
 
     COMMAND is an argument list and is not run through a shell. The hook takes effect at the next
     renewal, without a restart. A reload command also runs after each revocation, because services
@@ -122,9 +135,19 @@ def add(
         "retries": options["retries"],
     }
     entry |= {key: value for key, value in optional.items() if value}
-    if is_new := _is_new_hook(ctx, entry):
-        text = add_hook_table_to_toml(read_settings_text(ctx.settings_file), entry)
-        _write_settings(ctx, text, dry_run=dry_run)
+    previous = next((hook for hook in ctx.settings.hook if hook.name == name), None)
+    probes = options["probes"]
+    change = edit_settings(
+        ctx,
+        lambda text: _add_probes(_put_hook(text, entry, replace=options["replace"]), probes),
+        dry_run=dry_run,
+        reload=bool(probes),
+    )
+    if probes and not dry_run:
+        print_how_change_applies(ctx, change)
+    _warn_about_closed_probe_ports(ctx, probes)
+    if previous is not None and previous.command != command and not dry_run:
+        _remove_polkit_rule(ctx, previous)
     if os.geteuid() == 0 and not options["user"]:
         hook_user = ctx.settings.node.hook_user
         ctx.screen.print_note(
@@ -135,28 +158,67 @@ def add(
             ctx.screen.print_note(install_polkit_rule_for_hook(ctx.home, name, grant).description)
     except MeshError as error:  # the hook is already saved, so only warn
         ctx.screen.warn(f"{error.detail}: {error.hint}")
-    outcome = "added" if is_new else "already exists with the same settings"
+    outcome = "added" if previous is None else "updated"
+    outcome = outcome if change.changed else "already exists with the same settings"
     message = f"hook {name} {outcome}; to test it: {ctx.format_command(f'hook test {name}')}"
     _print_hook_change_result(
         ctx, "hook-add", name, f"would add hook {name}" if dry_run else message, dry_run=dry_run
     )
 
 
-def _is_new_hook(ctx: CLIContext, entry: Mapping[str, object]) -> bool:
-    """Return True if certmesh.toml has no hook of this name, False if it has an identical one.
+def _put_hook(text: str, entry: Mapping[str, object], *, replace: bool) -> str:
+    """Return the settings text with the hook in it.
 
     Raises:
-        ConflictError: A different hook with this name exists.
+        ConflictError: A different hook has this name, and `replace` is not set.
     """
-    name, file = entry["name"], ctx.settings_file
-    hooks = parse_toml(read_settings_text(file), str(file)).get("hook", [])
+    name, hooks = entry["name"], parse_toml(text, "settings").get("hook", [])
     existing = next((table for table in hooks if table.get("name") == name), None)
-    if existing is not None and existing != entry:
+    if existing is None:
+        return add_hook_table_to_toml(text, entry)
+    if existing == entry:
+        return text
+    if not replace:
         raise ConflictError(
             f"a different hook named {name} already exists",
-            hint=ctx.format_command(f"hook remove {name}"),
+            hint="to replace it, add --replace before the --",
         )
-    return existing is None
+    return replace_hook_table_in_toml(text, entry)
+
+
+def _parse_probe(text: str) -> str:
+    """Expand `443` and `HOST:443` to a probe target."""
+    address = f"127.0.0.1:{text}" if text.isdecimal() else text
+    target = address if "://" in address else f"tcp://{address}"
+    try:
+        parse_tls_probe_target(target)
+    except ValueError:
+        raise click.BadParameter(
+            f"{text!r} is not PORT, HOST:PORT or postgresql://HOST:PORT"
+        ) from None
+    return target
+
+
+def _add_probes(text: str, probes: tuple[str, ...]) -> str:
+    existing = parse_toml(text, "settings").get("renewal", {}).get("probe", [])
+    merged = list(dict.fromkeys((*existing, *probes)))
+    return set_toml_key(text, "renewal", "probe", merged) if probes else text
+
+
+def _warn_about_closed_probe_ports(ctx: CLIContext, probes: tuple[str, ...]) -> None:
+    for probe in probes:
+        if not accepts_tcp_connections(endpoint := probe.partition("://")[2]):
+            ctx.screen.warn(
+                f"nothing is listening on {endpoint} yet; renewals cannot be verified until the "
+                "service runs"
+            )
+
+
+def _remove_polkit_rule(ctx: CLIContext, hook: HookSettings) -> None:
+    is_removed = remove_polkit_rule_for_hook(ctx.home, hook.name)
+    if not is_removed and _needs_polkit_rule(ctx.settings, hook):
+        rule = get_rule_file_path(ctx.home, hook.name)
+        ctx.screen.warn(f"the hook may still have a polkit rule; to remove it: sudo rm -f {rule}")
 
 
 @hook.command()
@@ -174,17 +236,16 @@ def remove(ctx: CLIContext, *, name: str, dry_run: bool) -> int:
         return Exit.FAILED
     # Remove the polkit rule first: a hook without its rule fails visibly, but a leftover rule would
     # go unnoticed.
-    if (
-        not dry_run
-        and not remove_polkit_rule_for_hook(ctx.home, name)
-        and _needs_polkit_rule(ctx.settings, existing)
-    ):
-        rule = get_rule_file_path(ctx.home, name)
-        ctx.screen.warn(f"the hook may still have a polkit rule; to remove it: sudo rm -f {rule}")
-    file = ctx.settings_file
-    _write_settings(
-        ctx, remove_hook_table_from_toml(read_settings_text(file), name), dry_run=dry_run
+    if not dry_run:
+        _remove_polkit_rule(ctx, existing)
+    edit_settings(
+        ctx, lambda text: remove_hook_table_from_toml(text, name), dry_run=dry_run, reload=False
     )
+    if probes := ctx.settings.renewal.probe:
+        ctx.screen.print_note(
+            f"renewals still probe {', '.join(probes)}; to stop that: "
+            f"{ctx.format_command('config unset renewal.probe')}"
+        )
     message = f"would remove hook {name}" if dry_run else f"hook {name} removed"
     _print_hook_change_result(ctx, "hook-remove", name, message, dry_run=dry_run)
     return Exit.OK
@@ -234,15 +295,6 @@ def _needs_polkit_rule(settings: Settings, hook: HookSettings) -> bool:
         return find_polkit_grant_for_command(settings, hook.command) is not None
     except MeshError:
         return False
-
-
-def _write_settings(ctx: CLIContext, text: str, *, dry_run: bool) -> Settings:
-    """Validate the new settings text, write it unless `dry_run`, and return the parsed settings."""
-    file = ctx.settings_file
-    settings = parse_settings(parse_toml(text, str(file)), str(file))
-    if not dry_run:
-        write_atomic_keep_group_read(file, text.encode())
-    return settings
 
 
 def _print_hook_change_result(

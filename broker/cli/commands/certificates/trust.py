@@ -238,4 +238,4 @@ def _print_trust_store_states(
         ],
     )
     for hint in dict.fromkeys(finding.hint for _, finding in rows if finding.hint):
-        ctx.screen.print_note(f"to fix: {hint}")
+        ctx.screen.print_note(f"do: {hint}")

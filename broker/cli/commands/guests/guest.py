@@ -13,6 +13,7 @@ from broker.cli.api.client import quote_path_segment
 from broker.cli.commands.guests.invite import invite
 from broker.cli.commands.guests.output import (
     below_option,
+    choose_output_format,
     format_granted_names,
     read_input_file,
     resolve_output_paths,
@@ -92,8 +93,7 @@ def guest() -> None:
     "--format",
     "form",
     type=click.Choice(SIGN_FORMATS),
-    default="pem",
-    help="Output format (default: pem).",
+    help="Output format (default: pem, unless FILE ends in .der or .p7b).",
 )
 @_output_option
 @pass_session
@@ -105,7 +105,7 @@ def sign(
     names: tuple[str, ...],
     use: GuestUse | None,
     lifetime: Duration | None,
-    form: certificate_formats.OutputFormat,
+    form: certificate_formats.OutputFormat | None,
     output: str,
 ) -> None:
     """Sign a CSR from a device.
@@ -113,6 +113,7 @@ def sign(
     The certificate contains the names given with --name. Names in the CSR are only compared with
     them. A GUEST that already has a certificate keeps its names.
     """
+    form = choose_output_format(form, output, has_key=False)
     request = load_pki_file(read_input_file(csr), csr).request()
     csr_names = names_in(request)
     suffixes = tuple(suffix for suffix in SUFFIXES[form] if "key" not in suffix)
@@ -159,8 +160,7 @@ def _request_certificate(
     "--format",
     "form",
     type=click.Choice(OUTPUT_FORMATS),
-    default="pem",
-    help="Output format (default: pem).",
+    help="Output format (default: p12 if FILE ends in .p12 or .pfx, otherwise pem).",
 )
 @click.option(
     "--modern", is_flag=True, help="Use modern p12 encryption (not supported by Apple devices)."
@@ -178,7 +178,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
     names: tuple[str, ...],
     use: GuestUse | None,
     kind: certificate_formats.KeyType | None,
-    form: certificate_formats.OutputFormat,
+    form: certificate_formats.OutputFormat | None,
     modern: bool,
     password_file: str | None,
     lifetime: Duration | None,
@@ -189,6 +189,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
     Use this for devices that cannot create a CSR. The private key is stored only in the output
     file.
     """
+    form = choose_output_format(form, output, has_key=True)
     if form == "p7b":
         raise click.UsageError(
             "the p7b format cannot hold a private key; use p12, pem, der or split"

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from broker.certfiles.certificate_formats import OutputFile
+from broker.certfiles.certificate_formats import OutputFile, OutputFormat
 from broker.certfiles.loader import FILE_BYTES_MAX
 from broker.cli.user_files import (
     as_user_who_can_write,
@@ -30,6 +30,27 @@ def format_granted_names(names: Sequence[str], domains: Sequence[str]) -> list[s
 
 
 SECRET_MODE, PUBLIC_MODE = 0o600, 0o644
+
+
+def choose_output_format(form: OutputFormat | None, output: str, *, has_key: bool) -> OutputFormat:
+    """Return the requested format, or the one that the output file's extension promises.
+
+    Raises:
+        click.UsageError: The file would be named like PKCS #12 without being one.
+    """
+    suffix = Path(output).suffix.lower()
+    if suffix in (".p12", ".pfx"):
+        if not has_key:
+            raise click.UsageError(
+                f"a {suffix} file needs the private key, which a CSR does not include; use "
+                "-o FILE.pem, or certmesh guest make"
+            )
+        if form not in (None, "p12"):
+            raise click.UsageError(f"--format {form} cannot be written to a {suffix} file")
+        return "p12"
+    if form is None and suffix == ".p7b":
+        return "p7b"
+    return form or ("der" if suffix == ".der" and not has_key else "pem")
 
 
 def resolve_output_paths(output: str, label: str, suffixes: Sequence[str]) -> tuple[Path, ...]:

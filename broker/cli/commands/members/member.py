@@ -20,7 +20,7 @@ from broker.clock import wall_clock_s
 from broker.errors import MeshError
 from broker.runtime.duration import Duration, format_time_left
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_rfc3339
+from broker.runtime.formatting import format_count, format_rfc3339
 from broker.wire.base import Ack
 from broker.wire.console_api import ChangeMemberSANsBody, RenameMemberBody, RevokeMemberBody
 from broker.wire.roster import MemberView, RevocationAnswer
@@ -284,7 +284,7 @@ def wait_until_nodes_enforce_revocation(
 def print_revocation_enforcement(ctx: CLIContext, answer: RevocationAnswer) -> None:
     """Print how many nodes enforce a revocation and how many standbys have stored it."""
     screen = ctx.screen
-    screen.line(f"enforced by {answer.enforced_by} of {answer.members} nodes")
+    screen.line(f"enforced by {answer.enforced_by} of {format_count(answer.members, 'node')}")
     if answer.lacking:
         screen.line(
             f"not yet enforced by {_format_truncated_host_list(answer.lacking)}; this normally "

@@ -15,7 +15,7 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_rfc3339
+from broker.runtime.formatting import format_count, format_rfc3339
 from broker.wire.audit import EMPTY_BYTES_TEXT, AuditLogEntry, AuditVerificationResult, AuditView
 from broker.wire.hash_chain import verify_audit_export
 
@@ -100,7 +100,9 @@ def verify(ctx: CLIContext, *, export: Path | None) -> int:
         )
         return Exit.OK if is_intact and not contradicting else Exit.FAILED
     if is_intact:
-        ctx.screen.line(f"ok    {verdict.rows} entries, head {verdict.head_hash}")
+        ctx.screen.line(
+            f"ok    {format_count(verdict.rows, 'entry', 'entries')}, head {verdict.head_hash}"
+        )
     else:
         ctx.screen.line(f"fail  entry {verdict.first_bad}: {verdict.detail}")
     if contradicting:
@@ -108,7 +110,7 @@ def verify(ctx: CLIContext, *, export: Path | None) -> int:
         command = ctx.format_command("audit show")
         ctx.screen.line(f"      entries were lost or replaced; look for audit.broken in {command}")
     elif verdict.witnesses:
-        ctx.screen.line(f"ok    confirmed by {verdict.witnesses} members")
+        ctx.screen.line(f"ok    confirmed by {format_count(verdict.witnesses, 'member')}")
     return Exit.OK if is_intact and not contradicting else Exit.FAILED
 
 
@@ -120,7 +122,9 @@ def _verify_audit_export_file(ctx: CLIContext, export: Path) -> int:
         ctx.screen.print_json("audit-verify", payload | {"file": str(export), "ok": is_intact})
     elif is_intact:
         start_text = "from the beginning" if verdict.first == 1 else f"from entry {verdict.first}"
-        ctx.screen.line(f"ok    {verdict.rows} entries {start_text}, head {verdict.head_hash}")
+        ctx.screen.line(
+            f"ok    {format_count(verdict.rows, 'entry', 'entries')} {start_text}, " f"head {verdict.head_hash}"
+        )
     elif verdict.first_bad is None:
         ctx.screen.line("fail  the file contains no entries")
     else:
@@ -158,4 +162,6 @@ def export_(ctx: CLIContext, *, after: int, output: Path | None) -> None:
     if output is not None and ctx.json:
         ctx.screen.print_json("audit-export", {"file": str(output), "rows": rows, "last": last})
     elif output is not None:
-        ctx.screen.line(f"exported {rows} entries, up to entry {last}, to {output}")
+        ctx.screen.line(
+            f"exported {format_count(rows, 'entry', 'entries')}, up to entry {last}, to {output}"
+        )

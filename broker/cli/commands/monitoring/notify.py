@@ -1,7 +1,8 @@
-"""`certmesh notify`: list and test notifications."""
+"""`certmesh notify`: set up, list and test alerts."""
 
 import click
 
+from broker.cli.commands.monitoring.notify_targets import add, remove
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
@@ -17,9 +18,9 @@ TIMEOUT_MARGIN_MS = 5_000
 NOT_ATTEMPTED_MESSAGE = "no delivery attempt yet; is the notify process running?"
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, commands=(add, remove))
 def notify() -> None:
-    """List and test notifications."""
+    """Set up, list and test alerts."""
 
 
 @notify.command("list")
@@ -52,7 +53,9 @@ def list_(ctx: CLIContext, *, limit: int) -> None:
         ],
     )
     if not view.targets:
-        ctx.screen.print_note("no notification targets; set webhook, ntfy or smtp under [notify]")
+        ctx.screen.print_note(
+            f"no notification targets; see {ctx.format_command('notify add --help')}"
+        )
 
 
 @notify.command()

@@ -9,9 +9,11 @@ import click
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
+from broker.errors import MeshError
 from broker.runtime.duration import format_duration
 from broker.wire.console_api import DashboardLoginLink, OpenDashboardSessionBody
 from broker.wire.operator_names import is_operator_an_identified_person
+from broker.wire.policy import PolicyView
 from broker.wire.tokens import Scope
 
 SCOPES: tuple[Scope, ...] = get_args(Scope)
@@ -42,7 +44,7 @@ def open_(ctx: CLIContext, *, scopes: tuple[Scope, ...]) -> None:
     ctx.screen.print_note(
         f"single-use link for {link.operator}, valid for {format_duration(link.ttl_s)}"
     )
-    if not is_operator_an_identified_person(link.operator):
+    if not is_operator_an_identified_person(link.operator) and _requires_operator_name(ctx):
         ctx.screen.warn(
             "no operator name is set; to make changes, use "
             f"{ctx.format_command('open --operator NAME')}"
@@ -52,3 +54,10 @@ def open_(ctx: CLIContext, *, scopes: tuple[Scope, ...]) -> None:
         ctx.screen.print_note(
             f"first forward the port from your own machine:  ssh -L {port}:127.0.0.1:{port} HOST"
         )
+
+
+def _requires_operator_name(ctx: CLIContext) -> bool:
+    try:
+        return ctx.create_api_client().get("/v1/ca/policy", PolicyView).policy.operator_required
+    except MeshError:
+        return False  # a member has no policy, and its dashboard makes no such changes

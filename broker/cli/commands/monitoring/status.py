@@ -16,7 +16,7 @@ from broker.cli.terminal.polling import poll_until_result_or_timeout, redraw_for
 from broker.errors import UnavailableError
 from broker.runtime.duration import format_age, format_due_in, format_duration
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_expiry
+from broker.runtime.formatting import format_count, format_expiry
 from broker.runtime.health import collect_concerns, get_primary_silence_s
 from broker.runtime.standby_text import (
     UNRESTRICTED_POWERS,
@@ -113,7 +113,10 @@ def _show_status(ctx: CLIContext, limit: int) -> int:
 
 
 def _collect_concerns(ctx: CLIContext, view: StatusView) -> tuple[str, ...]:
-    return collect_concerns(view, ctx.settings.failover.tick.ms, ctx.format_command)
+    concerns = collect_concerns(view, ctx.settings.failover.tick.ms, ctx.format_command)
+    if ctx.settings_error is None:
+        return concerns
+    return (*concerns, f"certmesh.toml is invalid: {ctx.format_command('config validate')}")
 
 
 def _print_status(ctx: CLIContext, view: StatusView, concerns: tuple[str, ...]) -> None:
@@ -274,7 +277,7 @@ def _describe_members_below_outage_target(outage: OutageToleranceView) -> str:
     """Name the member least able to outlast a CA outage, with a count if several fall short."""
     if outage.short_members <= 1:
         return outage.weakest
-    return f"{outage.short_members} members (worst: {outage.weakest})"
+    return f"{format_count(outage.short_members, 'member')} (worst: {outage.weakest})"
 
 
 def print_compliance_results(ctx: CLIContext) -> int:
@@ -290,6 +293,6 @@ def print_compliance_results(ctx: CLIContext) -> int:
         for result in view.lines:
             ctx.screen.line(f"{result.state:<5} {result.rule:<17} {result.detail}")
             if result.hint and result.state != "ok":
-                ctx.screen.line(f"{'to fix: ':>{HINT_COLUMN}}{result.hint}")
+                ctx.screen.line(f"{'do: ':>{HINT_COLUMN}}{result.hint}")
         ctx.screen.line(f"{len(view.lines)} rules checked: {fails} failed, {warns} with warnings")
     return Exit.ATTENTION if fails else Exit.OK

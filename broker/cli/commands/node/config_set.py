@@ -15,6 +15,7 @@ from broker.errors import ConflictError, SettingsError
 from broker.runtime.duration import Duration
 from broker.runtime.settings import Settings
 from broker.runtime.toml_parsing import parse_lenient_toml
+from broker.wire.hostname import consists_of_dns_labels
 
 dry_run_option = click.option("--dry-run", is_flag=True, help="Validate without changing anything.")
 
@@ -93,6 +94,8 @@ def _parse_value(name: str, text: str) -> object:
         raise click.UsageError(f"the value of {name} is not valid UTF-8") from None
     except tomllib.TOMLDecodeError:
         literal = text
+    if name == "node.name" and text and not consists_of_dns_labels(str(literal).lower()):
+        raise click.UsageError("node.name may contain only letters, digits and hyphens")
     if get_origin(kind) is tuple:
         if isinstance(literal, list) and all(isinstance(item, str) for item in literal):
             return literal

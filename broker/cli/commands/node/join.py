@@ -48,7 +48,7 @@ from broker.errors import (
 )
 from broker.runtime.duration import Duration
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_rfc3339, group_digits
+from broker.runtime.formatting import format_count, format_rfc3339, group_digits
 from broker.text import EncodingError, iter_numbered_decoded_lines, remove_whitespace
 from broker.wire.invite import PASTED_LENGTH_MAX, decode_invite, encode_invite
 from broker.wire.mesh_api import InviteTicket
@@ -253,7 +253,7 @@ def _read_invite(invite_args: tuple[str, ...]) -> InviteTicket:
                 return decode_invite(text)
             if len(text) > PASTED_LENGTH_MAX or number >= PASTED_LINES_MAX:
                 raise click.UsageError(
-                    f"found no invite in the first {number} lines of standard input; pass only the "
+                    f"found no invite in the first {format_count(number, 'line')} of standard input; " "pass only the "
                     "cm1:... line that `certmesh invite create` printed"
                 )
     except EncodingError as error:

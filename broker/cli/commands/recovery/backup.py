@@ -27,7 +27,7 @@ from broker.cli.user_files import expand_user_path, stage_output_in_data_dir
 from broker.clock import wall_clock_s
 from broker.errors import ConflictError
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_rfc3339, group_digits
+from broker.runtime.formatting import format_count, format_rfc3339, group_digits
 from broker.wire.backup import (
     BackupListView,
     BackupView,
@@ -262,4 +262,4 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
 def _describe_backup_contents(info: RestoreResult) -> str:
     if not info.opened:
         return "not decrypted (no recovery kit given)"
-    return f"{info.rows} journal entries, {info.members} members; keys and hash chain verified"
+    return f"{info.rows} journal entries, {format_count(info.members, 'member')}; " "keys and hash chain verified"

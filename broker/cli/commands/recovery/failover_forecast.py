@@ -10,7 +10,7 @@ from types import MappingProxyType
 import msgspec
 
 from broker.runtime.duration import format_age, format_duration, format_duration_exact
-from broker.runtime.formatting import format_rfc3339
+from broker.runtime.formatting import format_count, format_rfc3339
 from broker.runtime.settings import FailoverSettings
 from broker.runtime.standby_text import (
     SUSPECT_TICKS,
@@ -162,7 +162,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
             and witnesses < self.settings.witnesses
         ):
             return (
-                f"failover requires {self.settings.witnesses} witnesses, but the mesh has "
+                f"failover requires " f"{format_count(self.settings.witnesses, 'witness', 'witnesses')}, " "but the mesh has "
                 f"{max(0, witnesses)}"
             )
         return ""

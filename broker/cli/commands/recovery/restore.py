@@ -27,6 +27,7 @@ from broker.runtime.addresses import is_local_address
 from broker.runtime.duration import format_age, format_duration
 from broker.runtime.endpoints import WILDCARD_ADDRESSES, split_host_and_port
 from broker.runtime.files import ensure_private_directory, write_atomic
+from broker.runtime.formatting import format_count
 from broker.runtime.paths import Paths, resolve_node_paths
 from broker.runtime.settings import parse_settings
 from broker.wire.audit import AuditVerificationResult
@@ -81,7 +82,7 @@ def run_restore_drill(ctx: CLIContext, file: Path | None, kit: str) -> Iterator[
                     "kit", "warn", "no recovery kit given, so the backup was not decrypted", hint
                 )
                 return
-            detail = f"decrypted the backup: {info.rows} journal entries, {info.members} members"
+            detail = f"decrypted the backup: {info.rows} journal entries, " f"{format_count(info.members, 'member')}"
             yield DrillCheckResult("kit", "ok", detail)
             restored = verify_or_restore_backup(
                 paths, file, RestoreParams(kit=kit, unsigned=not info.signed)

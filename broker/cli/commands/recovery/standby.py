@@ -114,7 +114,7 @@ def nominate(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
             ctx, "standby-nominate", message, payload | {"reason": watch.reason, "hint": watch.hint}
         )
         if watch.hint:
-            ctx.screen.print_note(f"to fix: {watch.hint}")
+            ctx.screen.print_note(f"do: {watch.hint}")
         return Exit.WAITING
     _print_message_or_json(
         ctx, "standby-nominate", f"{host} is ready after {took_s:.1f} s", payload

@@ -1,0 +1,72 @@
+"""`certmesh cert inspect`: show what a certificate, key, CSR or CRL file contains."""
+
+import click
+
+from broker.cli.context import CLIContext
+from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
+from broker.clock import wall_clock_s
+from broker.errors import MeshError
+from broker.runtime.duration import format_time_left
+from broker.runtime.exit_codes import Exit
+from broker.runtime.formatting import format_rfc3339, group_digits
+
+
+@click.command("inspect", cls=CommandWithGlobalOptions)
+@click.argument("file")
+@click.option("--password-file", default="", metavar="FILE", help="Read the password from FILE.")
+@pass_session
+def inspect_file(ctx: CLIContext, *, file: str, password_file: str) -> int:
+    """Show the certificates, keys, CSRs and CRLs in a file.
+
+    FILE is PEM, DER, PKCS #7 or PKCS #12, or - for stdin. Private keys are never printed. On a
+    node, this also shows whether the mesh issued or revoked each certificate. Exits with status 3
+    if something has expired, is not yet valid or was revoked.
+    """
+    from broker.certfiles.describe import describe_file  # noqa: PLC0415 (slow import)
+
+    now, mesh_files = wall_clock_s(), _read_mesh_trust_files(ctx)
+    items = read_cert_key_or_csr_file(
+        ctx,
+        file,
+        lambda contents: describe_file(contents, mesh_files, now),
+        password=password_file,
+        flag="--password-file",
+    )
+    if ctx.json:
+        ctx.screen.print_json("cert-inspect", {"items": [to_json_value(item) for item in items]})
+    for index, item in enumerate(() if ctx.json else items):
+        until = item.not_after
+        left = f" ({format_time_left(until, now)})" if until and until > now else ""
+        rows = {
+            "type": item.kind,
+            "subject": item.subject,
+            "names": ", ".join(item.names),
+            "may sign for": ", ".join(item.permitted),
+            "usage": ", ".join(item.usage),
+            "issuer": item.issuer,
+            "valid from": format_rfc3339(item.not_before) if item.not_before else "",
+            "valid until": f"{format_rfc3339(until)}{left}" if until else "",
+            "key": item.key,
+            "serial": item.serial,
+            "CRL": ", ".join(item.crl_urls),
+            "entries": "" if item.entries is None else str(item.entries),
+            "SHA-256": group_digits(item.sha256),
+            "this mesh": {True: "yes", False: "no", None: ""}[item.from_this_mesh],
+            "note": item.note,
+            "problem": item.problem,
+        }
+        if index:
+            ctx.screen.line()
+        ctx.screen.print_label_value_pairs(row for row in rows.items() if row[1])
+    return Exit.ATTENTION if any(item.problem for item in items) else Exit.OK
+
+
+def _read_mesh_trust_files(ctx: CLIContext) -> tuple[bytes, bytes] | None:
+    """Return the node's `ca.pem` and `crl.pem`, or None if there is no node with both."""
+    try:
+        directory = ctx.paths.trust
+        return (directory / "ca.pem").read_bytes(), (directory / "crl.pem").read_bytes()
+    except (OSError, MeshError):
+        return None

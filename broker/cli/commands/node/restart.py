@@ -1,0 +1,98 @@
+"""`certmesh restart`: restart this node's programs."""
+
+import click
+from msgspec.structs import replace
+
+from broker.cli.commands.node.up import start_node, stop_node, wait_until_ready
+from broker.cli.context import CLIContext
+from broker.cli.node.reload import (
+    ReloadResult,
+    apply_reload,
+    check_reload_is_possible,
+    confirm_locking_ca,
+    plan_reload,
+    restart_would_lock_ca,
+)
+from broker.cli.node.reload_plan import (
+    BROKER,
+    ProgramWithStaleSettings,
+    check_listen_addresses_bindable,
+    get_restart_sort_key,
+    get_settings_sections_for_service,
+)
+from broker.cli.node.supervisor import SupervisedProgram, Supervisor
+from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.clock import boottime_ms
+from broker.errors import ConflictError, NotFoundError
+from broker.runtime.duration import format_duration
+from broker.runtime.exit_codes import Exit
+
+
+@click.command(cls=CommandWithGlobalOptions)
+@click.argument("names", nargs=-1, metavar="[PROGRAM]...")
+@pass_session
+def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
+    """Restart the node, or some of its programs.
+
+    Programs restart one at a time, so a primary does not hand over to its standby as it does with
+    `certmesh down`. After an upgrade, the whole node stops and starts. A stopped node is started.
+    Nothing is stopped if the settings are invalid.
+    """
+    started_ms = boottime_ms()
+    check_listen_addresses_bindable(ctx.settings)
+    supervisor = Supervisor(ctx.paths)
+    supervisor.resume_if_suspended()
+    programs = supervisor.list_programs()
+    selected = _select_programs(ctx, programs or (), names)
+    restarts_broker = any(program.group == BROKER for program in selected)
+    locks_ca = restarts_broker and restart_would_lock_ca(ctx.create_api_client())
+    if not confirm_locking_ca(ctx, ReloadResult((), locks_ca=locks_ca)):
+        ctx.screen.print_note("nothing was changed")
+        return Exit.FAILED
+    if programs is not None and _can_restart_in_place(ctx, supervisor, required=bool(names)):
+        supervisor.restart_failed_programs()
+        running = (ProgramWithStaleSettings(program, ()) for program in selected if program.pid)
+        plan = replace(plan_reload(ctx, supervisor), stale=tuple(running))
+        apply_reload(ctx, supervisor, plan)
+    else:
+        stop_node(ctx)
+        start_node(ctx)
+    wait_until_ready(ctx)
+    took_s = (boottime_ms() - started_ms) / 1000
+    restarted = [program.name for program in selected]
+    if ctx.json:
+        result = {"restarted": restarted, "ca_locked": locks_ca, "took_s": round(took_s, 3)}
+        ctx.screen.print_json("restart", result)
+    else:
+        subject = ", ".join(restarted) if names else "node"
+        ctx.screen.line(f"{subject} {'re' if programs else ''}started in {format_duration(took_s)}")
+    if locks_ca:
+        unlock = ctx.format_command("ca unlock")
+        ctx.screen.warn(f"the CA is now locked; to issue certificates: {unlock}")
+    return Exit.OK
+
+
+def _select_programs(
+    ctx: CLIContext, programs: tuple[SupervisedProgram, ...], names: tuple[str, ...]
+) -> list[SupervisedProgram]:
+    """Return the named programs, or all of certmesh's own, in the order to restart them."""
+    own = [program for program in programs if get_settings_sections_for_service(program.service)]
+    for name in names:
+        if not any(name in (program.name, program.service) for program in own):
+            known = ", ".join(sorted({program.service for program in own}))
+            raise NotFoundError(
+                f"no program named {name} is running on this node",
+                hint=f"choose from: {known}" if known else ctx.format_command("up"),
+            )
+    selected = [p for p in own if not names or p.name in names or p.service in names]
+    return sorted(selected, key=get_restart_sort_key)
+
+
+def _can_restart_in_place(ctx: CLIContext, supervisor: Supervisor, *, required: bool) -> bool:
+    try:
+        check_reload_is_possible(ctx, supervisor)
+    except ConflictError:
+        if required:
+            raise
+        return False
+    return True
