@@ -193,7 +193,9 @@ def test_plain_http_sends_nothing_if_the_name_leads_to_a_public_address(
     module = "workers.shared.peers"
     monkeypatch.setattr(f"{module}.external_post.is_loopback", lambda _host: False)
     with PlainHTTPServer() as server:
-        target = WebhookTarget(make_notify_settings(webhook=server.url, allow_http=True), paths.home)
+        target = WebhookTarget(
+            make_notify_settings(webhook=server.url, allow_http=True), paths.home
+        )
         target.deliver(NOTICE, OpenSockets())
         monkeypatch.setattr(f"{module}.abortable_sockets.is_public_address", lambda _host: True)
         with pytest.raises(NotificationSendError, match="not on the LAN"):

@@ -33,7 +33,7 @@ EDITS_MAX = 500
 
 _HEADING = re.compile(r"^[ \t]*\[.*\n?", re.MULTILINE)
 _HOOK = re.compile(r"[ \t]*\[\[|[ \t,]*\{")
-_EDGE = re.compile(r"(?<=[\n{,])|(?=[{},])")
+_EDGE = re.compile(r"(?<=[\n{},])|(?=[{},])")
 _VALUE_END = re.compile(r"\S(?=[ \t]*(?:[#,}\r\n]|\Z))")
 COLUMNS = 96
 HEADER = """\

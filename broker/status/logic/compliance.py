@@ -217,7 +217,9 @@ def _evaluate_audit_log_rules(inputs: ComplianceInputs) -> Iterator[ComplianceRu
         yield _make_rule_result("witnesses", "fail", detail, "certmesh audit verify")
     elif inputs.witnesses:
         yield _make_rule_result(
-            "witnesses", "ok", f"the journal is confirmed by {format_count(inputs.witnesses, 'member')}"
+            "witnesses",
+            "ok",
+            f"the journal is confirmed by {format_count(inputs.witnesses, 'member')}",
         )
     elif not inputs.is_primary:
         detail = "only the primary receives journal confirmations from members"

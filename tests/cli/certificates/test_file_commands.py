@@ -35,7 +35,9 @@ def test_inspect_opens_pkcs12_without_a_node_and_prints_no_key(
     write_key_and_certificate(tmp_path, serial=0xAB, from_days=-1, to_days=9)
     encryption = serialization.BestAvailableEncryption(b"open")
     file = tmp_path / "x.p12"
-    file.write_bytes(pkcs12.serialize_key_and_certificates(b"x", *load_pair(tmp_path), None, encryption))
+    file.write_bytes(
+        pkcs12.serialize_key_and_certificates(b"x", *load_pair(tmp_path), None, encryption)
+    )
     assert "--password-file" in certmesh("cert", "inspect", str(file)).err
     words = ("cert", "inspect", str(file), "--password-file", "-")
     certificate, key = certmesh(*words, "--json", typed="open\n").body["items"]
@@ -77,7 +79,9 @@ def test_inspect_checks_the_mesh_crl(paths: Paths, tmp_path: Path, certmesh: Cer
 def test_ca_export_writes_each_format(
     console: FakeConsole, tmp_path: Path, certmesh: Certmesh
 ) -> None:
-    console.answer("GET", "/v1/ca/trust", CACertificatesAndCRLsReply(b"root", b"issuing", b"crl", 1))
+    console.answer(
+        "GET", "/v1/ca/trust", CACertificatesAndCRLsReply(b"root", b"issuing", b"crl", 1)
+    )
     console.answer("GET", "/v1/node", node())
 
     def export(name: str, *words: str) -> bytes:

@@ -5,6 +5,7 @@ from typing import Any, get_args
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from broker.errors import ForbiddenError
 from broker.runtime.exit_codes import Exit
@@ -16,11 +17,10 @@ from broker.wire.console_api import DashboardLoginLink
 from broker.wire.facts import AnyFact, MemberEndpointOrKeyChanged
 from broker.wire.hash_chain import decode_record_fields_for_display
 from broker.wire.node import NodeEndpoint
-from msgspec.structs import replace
-from tests.small_mesh import build_console_responses
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole, RecordedRequest
 from tests.cli.sample_views import NOW, status
+from tests.small_mesh import build_console_responses
 
 ID = "cd" * 16
 

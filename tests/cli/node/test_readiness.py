@@ -12,6 +12,7 @@ from broker.cli.node.supervisor import SupervisedProgram
 from broker.errors import UnavailableError
 from broker.runtime.settings import ListenSettings, Settings
 from broker.wire.node import NodeView, WorkersView, WorkerView
+from tests.cli.sample_views import node
 
 RENEWAL = SupervisedProgram("renewal-0", "renewal", "RUNNING", 7, 0, "", Path("renewal-0.log"))
 

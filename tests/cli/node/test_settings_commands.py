@@ -47,7 +47,12 @@ def test_value_is_replaced_in_place_in_every_toml_syntax(template: str) -> None:
 def test_set_keeps_comments_and_parses_values_by_type(file: Path, certmesh: Certmesh) -> None:
     assert certmesh("config", "set", "log.level", "debug", "--json").body["changed"] is True
     assert file.read_text() == ORIGINAL.replace("info", "debug")
-    words = ("backup.directory=2024", "backup.keep=3", "discovery.peers=a:1, b:2", "backup.every=2h")
+    words = (
+        "backup.directory=2024",
+        "backup.keep=3",
+        "discovery.peers=a:1, b:2",
+        "backup.every=2h",
+    )
     assert certmesh("config", "set", *words, "discovery.mdns=false").status == Exit.OK
     settings = load_settings(file)
     assert (settings.backup.directory, settings.backup.keep) == ("2024", 3)
@@ -111,7 +116,7 @@ def test_status_and_api_commands_work_despite_invalid_settings(
 ) -> None:
     back_up_settings(file)
     file.write_text(ORIGINAL + damage)
-    console.answer("GET", "/v1/status*", status())
+    console.answer("GET", "/v1/status?*", status())
     console.answer("GET", "/v1/hooks", build_console_responses()["/v1/hooks"])
     result = certmesh("status")
     assert (result.status, "atlas" in result.out) == (Exit.ATTENTION, True)
@@ -137,7 +142,10 @@ def test_hook_replace_keeps_the_order_and_adds_probes_once(file: Path, certmesh:
     for _ in range(2):
         assert certmesh(*words, "--replace", "--", "false").status == Exit.OK
     settings = load_settings(file)
-    assert [(hook.name, *hook.command) for hook in settings.hook] == [("first", "false"), ("second", "true")]
+    assert [(hook.name, *hook.command) for hook in settings.hook] == [
+        ("first", "false"),
+        ("second", "true"),
+    ]
     assert settings.renewal.probe == ("tcp://127.0.0.1:9", "postgresql://127.0.0.1:9")
     assert certmesh("hook", "add", "x", "--probe", "99999", "--", "true").status == Exit.USAGE
     assert "config unset renewal.probe" in certmesh("hook", "remove", "first").err

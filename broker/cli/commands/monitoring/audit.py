@@ -123,7 +123,8 @@ def _verify_audit_export_file(ctx: CLIContext, export: Path) -> int:
     elif is_intact:
         start_text = "from the beginning" if verdict.first == 1 else f"from entry {verdict.first}"
         ctx.screen.line(
-            f"ok    {format_count(verdict.rows, 'entry', 'entries')} {start_text}, " f"head {verdict.head_hash}"
+            f"ok    {format_count(verdict.rows, 'entry', 'entries')} {start_text}, "
+            f"head {verdict.head_hash}"
         )
     elif verdict.first_bad is None:
         ctx.screen.line("fail  the file contains no entries")

@@ -253,8 +253,8 @@ def _read_invite(invite_args: tuple[str, ...]) -> InviteTicket:
                 return decode_invite(text)
             if len(text) > PASTED_LENGTH_MAX or number >= PASTED_LINES_MAX:
                 raise click.UsageError(
-                    f"found no invite in the first {format_count(number, 'line')} of standard input; " "pass only the "
-                    "cm1:... line that `certmesh invite create` printed"
+                    f"found no invite in the first {format_count(number, 'line')} of standard "
+                    "input; pass only the cm1:... line that `certmesh invite create` printed"
                 )
     except EncodingError as error:
         raise click.UsageError(f"standard input: {error}") from None

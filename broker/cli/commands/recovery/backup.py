@@ -262,4 +262,7 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
 def _describe_backup_contents(info: RestoreResult) -> str:
     if not info.opened:
         return "not decrypted (no recovery kit given)"
-    return f"{info.rows} journal entries, {format_count(info.members, 'member')}; " "keys and hash chain verified"
+    return (
+        f"{info.rows} journal entries, {format_count(info.members, 'member')}; "
+        "keys and hash chain verified"
+    )

@@ -162,7 +162,9 @@ class FailoverForecast(msgspec.Struct, frozen=True):
             and witnesses < self.settings.witnesses
         ):
             return (
-                f"failover requires " f"{format_count(self.settings.witnesses, 'witness', 'witnesses')}, " "but the mesh has "
+                f"failover requires "
+                f"{format_count(self.settings.witnesses, 'witness', 'witnesses')}, "
+                "but the mesh has "
                 f"{max(0, witnesses)}"
             )
         return ""

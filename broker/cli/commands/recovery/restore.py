@@ -82,7 +82,10 @@ def run_restore_drill(ctx: CLIContext, file: Path | None, kit: str) -> Iterator[
                     "kit", "warn", "no recovery kit given, so the backup was not decrypted", hint
                 )
                 return
-            detail = f"decrypted the backup: {info.rows} journal entries, " f"{format_count(info.members, 'member')}"
+            detail = (
+                f"decrypted the backup: {info.rows} journal entries, "
+                f"{format_count(info.members, 'member')}"
+            )
             yield DrillCheckResult("kit", "ok", detail)
             restored = verify_or_restore_backup(
                 paths, file, RestoreParams(kit=kit, unsigned=not info.signed)
