@@ -119,6 +119,8 @@ ANSWERS: dict[str, Shape] = {
     ),
     "completion": (None, {"shell": str, "script": str}),
     "up": (None, {"started": bool, "programs": int, "ca_locked": bool, "took_s": float}),
+    "sync": (None, {"ran": bool, "reached": bool, "updated": list[str], "attention": list[str]}),
+    "service-crontab": (None, {"line": str}),
     "down": (None, {"stopped": bool, "took_s": float}),
     "config-show": (None, {"file": str, "settings": dict[str, SETTING]}),  # type: ignore[valid-type]  # created by defstruct
     "restart": (None, {"restarted": list[str], "ca_locked": bool, "took_s": float}),

@@ -162,9 +162,17 @@ class CLIContext:
             api = create_client_for_node(self.node_option, timeout_ms, self.operator)
         else:
             socket = self._get_paths_of_running_node().api_socket
+            self.start_timer_member()
             api = APIClient(socket, timeout_ms, self.build_api_unreachable_error(), self.operator)
         api.primary_wait_ms = self.get_timeout_ms_or_default(PRIMARY_WAIT_MS)
         return PrintRequestClient(api) if self.print_request else api
+
+    def start_timer_member(self) -> None:
+        """If this is a timer member, run it until the current command ends."""
+        if self.settings_error is None and self.paths.timer.exists():
+            from broker.cli.node.timer import start_node_for_this_command  # noqa: PLC0415 (rarely needed)
+
+            start_node_for_this_command(self.paths)
 
     def format_command(self, arguments: str) -> str:
         """Format a `certmesh` command for the user to copy, with `--home` if one was specified."""
@@ -188,6 +196,11 @@ class CLIContext:
             return NoMeshError(
                 f"the node in {self.home} is not a member of any mesh",
                 hint=f"{self.format_command('init NAME')} or {self.format_command('join INVITE')}",
+            )
+        if self.paths.timer.exists():
+            return UnavailableError(
+                f"the node in {self.home} runs from a timer, but this command needs a full node",
+                hint=f"run it on the primary, or leave timer mode: {self.format_command('up')}",
             )
         return UnavailableError(
             f"the node in {self.home} is not running (cannot connect to {self.paths.api_socket})",

@@ -43,6 +43,7 @@ _COMMANDS_BY_TASK = {
         "up": ("node.up:up", "Start the node and wait until it is ready."),
         "down": ("node.up:down", "Stop the node."),
         "restart": ("node.restart:restart", "Restart the node, or some of its programs."),
+        "sync": ("node.sync:sync", "Renew what is due, fetch the CRL, and exit."),
         "status": ("monitoring.status:status", "Show the health of the mesh and this node."),
         "config": ("node.config:config", "Show, change and validate settings."),
         "service": ("node.service:service", "Manage the systemd service for this node."),

@@ -84,7 +84,8 @@ class ElectionInputs(msgspec.Struct, frozen=True):
 
     Args:
         key_holders: Hosts that the roster lists as primary or standby, including this one.
-        others: Number of other active nodes in the roster, including plain members.
+        others: Number of other active nodes in the roster, including plain members but not timer
+            members.
         version: The head of this node's journal.
         unready: Why this node cannot issue now (`locked`, or a clock or ledger problem), or "".
         held: Why this node must not lead even if the primary is silent (it was restored from a

@@ -286,7 +286,8 @@ class NodeState(Subsystem):
     def get_election_inputs(self) -> ElectionInputs:
         """Return this node's inputs to the election, cached per journal head."""
         unready, held = self._get_reason_cannot_become_primary(), self.hold_reason()
-        key = (self.ledger.head.hash, self.mesh_view.bundle_bytes, unready, held)
+        timers = self.presence.timer_ids
+        key = (self.ledger.head.hash, self.mesh_view.bundle_bytes, timers, unready, held)
         return self._election_inputs.get(key, lambda: self._read_election_inputs(unready, held))
 
     def _read_election_inputs(self, unready: str, held: str) -> ElectionInputs:
@@ -294,7 +295,9 @@ class NodeState(Subsystem):
         if self.get_mesh_row() is not None:
             roster = self.get_roster_summary()
             holders = tuple(holder.endpoint.host for holder in roster.key_holders)
-            others = max(0, roster.members - 1)
+            # A timer member cannot witness a failure, so nobody may wait for it to do so.
+            timers = filter(None, map(self.ledger.member, self.presence.timer_ids))
+            others = max(0, roster.members - 1 - sum(row.state == "active" for row in timers))
         else:
             bundle = self.mesh_view.bundle
             holders = tuple(h.endpoint.host for h in bundle.key_holders) if bundle else ()

@@ -83,6 +83,7 @@ def assess_outage_tolerance(
     *,
     now: UnixSeconds,
     ca_not_after: int | None,
+    timer_s: int = 0,
 ) -> OutageToleranceView:
     """Compare the mesh's current outage tolerance with the policy's budget.
 
@@ -92,8 +93,11 @@ def assess_outage_tolerance(
         short_members: The number of members that expire within the budget.
         now: Wall-clock time.
         ca_not_after: The issuing certificate's expiry; None if this node does not have it.
+        timer_s: The longest interval of a timer member, by which its renewal can be late.
     """
-    plan_s, budget_s = compute_survivable_ca_outage_s(policy), policy.outage_budget_s
+    timer_plan_s = max(0, int(policy.leaf_lifetime_s * (1 - policy.renew_at)) - timer_s)
+    plan_s = min(compute_survivable_ca_outage_s(policy), timer_plan_s)
+    budget_s = policy.outage_budget_s
     until = weakest.survives_until if weakest is not None else None
     if weakest is None or until is None:
         return OutageToleranceView(
@@ -101,6 +105,11 @@ def assess_outage_tolerance(
         )
     met = until - now >= budget_s
     advice = suggest_settings_to_survive_ca_outage(policy)
+    if not advice and timer_s and timer_plan_s < budget_s:
+        advice = (
+            f"a timer member that runs every {format_duration_floor(timer_s)} renews too late for "
+            "the outage budget: choose a shorter --every on the hosts shown as timer"
+        )
     if not advice and not met and ca_not_after is not None and ca_not_after < now + budget_s:
         advice = "the issuing certificate expires within the outage budget: certmesh ca renew"
     elif not advice and not met:

@@ -139,7 +139,8 @@ def _can_attempt_member_renewal_now(renewal: RenewalState, row: DueRow, caller: 
     member, certificate = row
     expired = certificate.not_after <= caller.now
     is_leased = renewal.processes.leases.is_item_leased(("member", member.member_id))
-    if member.host == renewal.node.host or expired or is_leased:
+    has_no_listener = member.member_id in renewal.node.presence.timer_ids
+    if member.host == renewal.node.host or expired or is_leased or has_no_listener:
         return False
     allowed_at_ms = get_earliest_push_renewal_time_ms(renewal, member, certificate, caller)
     if allowed_at_ms > caller.now_ms:

@@ -180,7 +180,7 @@ def describe_certificate_recovery(renewal: RenewalState, now: UnixSeconds) -> st
 
 
 def mark_own_certificate_for_renewal(renewal: RenewalState, batch: Batch, serial: str) -> None:
-    """Mark this node's certificate for immediate renewal because its SANs have changed.
+    """Mark this node's certificate for immediate renewal, for example after its SANs changed.
 
     The mark survives a restart. For other members, the roster triggers a push renewal instead.
     """

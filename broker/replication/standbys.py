@@ -91,6 +91,11 @@ def nominate_standby(
         raise ConflictError(
             f"{member.host} is already a {member.role}", hint=hint, already=is_standby
         )
+    if member.member_id in replication.node.presence.timer_ids:
+        raise ConflictError(
+            f"{member.host} runs from a timer, but a standby must run all the time",
+            hint=f"run certmesh up on {member.host}, then try again",
+        )
     reject_possibly_impersonated_member(replication.authority, member, caller.now)
     require_can_read_journal(replication.node, member)
     if not member.nominated or is_role_adopted(replication, member):

@@ -52,6 +52,7 @@ from broker.node.state import AlertDelegationToPrimary, NodeState
 from broker.policy.names import make_tls_server_name
 from broker.policy.rules import validate_endpoint
 from broker.renewal.deployment_reports import record_deployment_report
+from broker.renewal.local_retry import mark_own_certificate_for_renewal
 from broker.roster.lifecycle import (
     apply_primary_signed_host_rename,
     sign_new_name_for_renamed_member,
@@ -99,7 +100,8 @@ def record_heartbeat(
     try:
         member = peer_auth.authorize_member(node, batch, caller, request.peer)
     except MeshError:
-        _record_contact_from_unknown_certificate(node, caller, request.peer)
+        if not request.timer_s:
+            _record_contact_from_unknown_certificate(node, caller, request.peer)
         raise
     presence = MemberPresence(
         seen_at=caller.now,
@@ -111,6 +113,7 @@ def record_heartbeat(
         bundle_term=request.bundle_term,
         next_key=request.next_key,
         crl_until=request.crl_until,
+        timer_s=request.timer_s if member.role == "member" else 0,
         fact_level=request.fact_level,
     )
     original_address = detect_clone_and_get_original_address(
@@ -121,13 +124,8 @@ def record_heartbeat(
         compare_member_head_with_journal(
             roster.audit, member, request.witness, caller.now_ms, caller.now
         )
-    observation = verify_gossip(roster.failover, caller.now_ms, member.host, request.gossip)
-    feed_peer_message_to_election(
-        roster.failover, batch, observation, request.gossip, caller.now_ms
-    )
-    if member.role == "member":
-        record_inbound_member_heartbeat(roster.failover, member.host, caller.now_ms)
-    record_hosts_caller_cannot_reach(roster.failover, member.host, request.missed, caller.now_ms)
+    if not presence.timer_s:
+        _record_member_as_witness(roster, batch, caller, member, request)
     if node.is_active_primary and not original_address:
         _update_member_endpoint(roster, batch, caller, member, request)
         mark_member_reconnected_after_restore(roster.failover, batch, member.host)
@@ -145,7 +143,12 @@ def record_heartbeat(
         clock=caller.now,
         next_beat_ms=compute_heartbeat_interval_ms(node),
         gossip=build_outgoing_gossip(roster.failover, caller.now_ms, caller.now),
-        nominated=node.is_active_primary and (member.nominated or member.role == "standby"),
+        nominated=node.is_active_primary
+        and not presence.timer_s
+        and (member.nominated or member.role == "standby"),
+        renew_serial=_get_serial_due_for_renewal(roster, member, caller.now)
+        if presence.timer_s
+        else "",
         named=sign_new_name_for_renamed_member(roster, member, request),
         renew_at=mesh.policy.renew_at,
         twin=original_address,
@@ -154,6 +157,24 @@ def record_heartbeat(
         else None,
         fact_level=CURRENT_LEVEL,
     )
+
+
+def _record_member_as_witness(
+    roster: RosterState, batch: Batch, caller: Caller, member: MemberRow, request: RecordHeartbeat
+) -> None:
+    """Pass on what a member has observed. A timer member has only just started to listen."""
+    observation = verify_gossip(roster.failover, caller.now_ms, member.host, request.gossip)
+    feed_peer_message_to_election(
+        roster.failover, batch, observation, request.gossip, caller.now_ms
+    )
+    if member.role == "member":
+        record_inbound_member_heartbeat(roster.failover, member.host, caller.now_ms)
+    record_hosts_caller_cannot_reach(roster.failover, member.host, request.missed, caller.now_ms)
+
+
+def _get_serial_due_for_renewal(roster: RosterState, member: MemberRow, now: UnixSeconds) -> str:
+    found = roster.ledger.certificate(member.current_serial)
+    return member.current_serial if found is not None and found[1].renew_at <= now else ""
 
 
 def _record_contact_from_unknown_certificate(
@@ -303,6 +324,8 @@ def handle_heartbeat_reply(
         _record_standby_nomination(roster, batch, offered=answer.nominated)
         view.renew_at = answer.renew_at or view.renew_at
         view.original_address = answer.twin
+        if answer.renew_serial and answer.renew_serial != roster.renewal.outdated:
+            mark_own_certificate_for_renewal(roster.renewal, batch, answer.renew_serial)
         record_primary_level(node, batch, leader.host, answer, caller.now)
         if answer.tells is not None:
             view.notify_delegation = AlertDelegationToPrimary(caller.now_ms, answer.tells)

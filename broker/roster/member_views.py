@@ -39,15 +39,18 @@ class MemberSummaryBuilder:
         delivery = compute_deployment_status(
             self._build_deployment_status_inputs(row, certificate, seen_at), self._now
         )
+        presence = self._roster.node.presence.get(row.member_id)
+        timer_s = presence.timer_s if presence else 0
+        state = compute_member_liveness_state(
+            seen_at, self._now, self._get_timeout_s(row), expired=delivery == "expired"
+        )
+        if timer_s and state == "up":
+            state = "timer"
         return MemberListEntry(
             host=row.host,
             member_id=row.member_id,
             role=row.role,
-            state=compute_member_liveness_state(
-                seen_at, self._now, self._silent_s, expired=delivery == "expired"
-            )
-            if active
-            else "revoked",
+            state=state if active else "revoked",
             serial=row.current_serial,
             not_before=UnixSeconds(certificate.not_before) if certificate else None,
             not_after=UnixSeconds(certificate.not_after) if certificate else None,
@@ -64,7 +67,11 @@ class MemberSummaryBuilder:
             served_detail=row.served_detail,
             served_at=row.served_at,
             ends_first=end.part if end is not None else "certificate",
+            timer_s=timer_s,
         )
+
+    def _get_timeout_s(self, row: MemberRow) -> int:
+        return self._roster.node.presence.get_timeout_s(row.member_id, self._silent_s)
 
     def _get_planned_renewal_time(self, certificate: CertificateRow) -> UnixSeconds:
         """Return the renewal time to display, the same one that the host itself shows.
@@ -113,7 +120,7 @@ class MemberSummaryBuilder:
             served_serial=row.served_serial,
             serving_until=row.serving_until,
             seen_at=seen_at,
-            silent_s=self._silent_s,
+            silent_s=self._get_timeout_s(row),
         )
 
     def _get_member_last_seen_time(self, row: MemberRow) -> UnixSeconds | None:

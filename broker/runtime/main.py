@@ -26,6 +26,7 @@ from broker.runtime.settings import Settings, load_settings
 
 ONCE = "--once"
 FOREGROUND = "--foreground"
+MANAGED = "--managed"
 GC_THRESHOLDS = (10_000, 10, 50)
 """Collect rarely: there is little cyclic garbage, and a large mesh has many live objects."""
 DESCRIPTORS_MAX = 65_536
@@ -42,9 +43,11 @@ def run_process(
 
     Usage: `python -m PACKAGE SETTINGS [--once] [--foreground]`. Either flag means that a user
     started the process, so it does not exit with its parent and keeps the user's privileges.
+    `certmesh sync` adds `--managed`, which cancels that meaning.
     """
     args = list(sys.argv[1:] if argv is None else argv)
-    flags = {arg for arg in args if arg in (ONCE, FOREGROUND)}
+    flags = {arg for arg in args if arg in (ONCE, FOREGROUND, MANAGED)}
+    is_managed = not flags or MANAGED in flags
     positional = [arg for arg in args if arg not in flags]
     if len(positional) != 1 or positional[0].startswith("-"):
         sys.stderr.write(f"usage: python -m PACKAGE SETTINGS [{ONCE}] [{FOREGROUND}]\n")
@@ -52,13 +55,13 @@ def run_process(
     os.umask(0o077)
     try:
         disable_memory_dumps()
-        if not flags:
+        if is_managed:
             die_with_parent()
             wait_for_restart_backoff(Path(positional[0]).parent)
         settings = load_settings(Path(positional[0]))
         paths = resolve_node_paths(Path(positional[0]), settings)
         _raise_descriptor_limit()
-        if not flags:
+        if is_managed:
             record_loaded_settings_checksums(paths.home, settings)
             drop_privileges(privileges, paths, settings)
         gc.freeze()  # imported objects are permanent, so exclude them from collections

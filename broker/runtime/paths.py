@@ -67,6 +67,11 @@ class Paths(msgspec.Struct, frozen=True):
         return self.data / "membership.json"
 
     @property
+    def timer(self) -> Path:
+        """The interval of a timer member in seconds. It exists only in timer mode."""
+        return self.data / "timer"
+
+    @property
     def ca_unlock_secret_file(self) -> Path:
         """The file with the secret that unlocks the CA key automatically (the credential slot)."""
         return self.data / "credentials" / "ca-unlock"

@@ -48,6 +48,7 @@ def build_outage_tolerance_view(
         _estimate_members_expiring_before(status, now, limit) if below_budget else 0,
         now=now,
         ca_not_after=_get_issuing_ca_expiry(status) if below_budget else None,
+        timer_s=status.node.presence.get_longest_timer_interval_s(),
     )
 
 

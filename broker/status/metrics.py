@@ -62,11 +62,12 @@ def _count_members(
         presence, is_own = node.presence.get(row.member_id), row.member_id == own_id
         seen_at = now if is_own else presence.seen_at if presence else None
         expired = row.serving_until is not None and row.serving_until <= now
-        state = compute_member_liveness_state(seen_at, now, silent_s, expired=expired)
+        timeout_s = node.presence.get_timeout_s(row.member_id, silent_s)
+        state = compute_member_liveness_state(seen_at, now, timeout_s, expired=expired)
         has_newest = (
             presence is not None and (presence.bundle_term, presence.bundle_sequence) >= newest
         )
-        is_online = seen_at is not None and now - seen_at <= silent_s
+        is_online = seen_at is not None and now - seen_at <= timeout_s
         census.add_member(row.role, state, enforces=is_own or (has_newest and is_online))
 
 

@@ -143,7 +143,8 @@ class MemberListEntry(Body, frozen=True):
 
     `delivery` is the status of its certificate. Without a CA, its services keep working until
     `survives_until`, when `ends_first` expires. This uses the certificate that is actually served.
-    `served_detail` says why that has not been the latest one since `served_at`.
+    `served_detail` says why that has not been the latest one since `served_at`. `timer_s` is the
+    interval of a timer member, or 0.
     """
 
     host: ids.Host
@@ -166,6 +167,7 @@ class MemberListEntry(Body, frozen=True):
     served_detail: ids.Text = ""
     served_at: ids.UnixSeconds | None = None
     ends_first: ExpiringPart = "certificate"
+    timer_s: ids.Count = 0
 
 
 @with_schema_name("OutageView")

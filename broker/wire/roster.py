@@ -13,6 +13,7 @@ from broker.wire.signed_statements import (
     SignedMemberName,
     SignedStatementGossip,
 )
+from broker.wire.timer import INTERVAL_S_MAX
 
 
 class AuthenticatedPeer(Body, frozen=True):
@@ -248,6 +249,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
         life: A random ID for this run of its broker. Two alternating IDs reveal a clone.
         audience: A checksum of its notification targets, or empty if it has none.
         missed: The key holders that have not responded to it for a grace period.
+        timer_s: The interval between the runs of a timer member, or 0 for a full node.
         fact_level: The newest fact level that it can read, or 0 from releases that do not say.
     """
 
@@ -272,6 +274,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
     audience: ids.Hex = ""
     missed: Annotated[tuple[ids.Host, ...], Meta(max_length=UNREACHABLE_KEY_HOLDERS_MAX)] = ()
     fact_level: ids.Count = 0
+    timer_s: Annotated[int, Meta(ge=0, le=INTERVAL_S_MAX)] = 0
 
 
 class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
@@ -282,7 +285,8 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     roster use to schedule renewal. `twin` is the address of another machine that used the caller's
     identity first; the caller's report is then not recorded. `tells` says whether the primary
     notifies the same targets about the caller's alerts, and is null from other nodes. `fact_level`
-    is the responder's, as in `RecordHeartbeat`.
+    is the responder's, as in `RecordHeartbeat`. `renew_serial` asks a timer member to renew that
+    certificate, in place of a push renewal.
     """
 
     valid: bool
@@ -298,6 +302,7 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     twin: ids.Text = ""
     tells: bool | None = None
     fact_level: ids.Count = 0
+    renew_serial: ids.Hex = ""
 
 
 class GetHeartbeatPlan(Request, frozen=True, tag="prepare-heartbeat"):

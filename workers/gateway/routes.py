@@ -179,6 +179,7 @@ def _build_heartbeat_request(request: HTTPRequest) -> RecordHeartbeat:
         life=body.life,
         audience=body.audience,
         missed=body.missed,
+        timer_s=body.timer_s,
         fact_level=body.fact_level,
     )
 

@@ -41,7 +41,7 @@ def get_reason_to_skip_heartbeat(plan: HeartbeatPlan, targets: Sequence[NodeEndp
     return ""
 
 
-def build_heartbeat(plan: HeartbeatPlan, now: UnixSeconds) -> HeartbeatBody:
+def build_heartbeat(plan: HeartbeatPlan, now: UnixSeconds, timer_s: int = 0) -> HeartbeatBody:
     """Build the heartbeat request from the broker's plan and the wall-clock time `now`."""
     return HeartbeatBody(
         pin=plan.pin,
@@ -63,6 +63,7 @@ def build_heartbeat(plan: HeartbeatPlan, now: UnixSeconds) -> HeartbeatBody:
         life=plan.life,
         audience=plan.audience,
         missed=plan.missed,
+        timer_s=timer_s,
         fact_level=plan.fact_level,
     )
 

@@ -5,6 +5,7 @@ heartbeats, which must not go stale while an unreachable key holder times out. A
 interrupts the current iteration and starts a new one.
 """
 
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -30,6 +31,7 @@ from broker.wire.roster import (
     ReportHeartbeatReply,
     ReportMembershipRejected,
 )
+from broker.wire.timer import INTERVAL_VARIABLE
 from workers.heartbeat.logic import (
     build_heartbeat,
     compute_clock_skew_s,
@@ -67,6 +69,7 @@ class HeartbeatLoop:
         self._skew_warn_s = settings.heartbeat.skew_warn.s
         self._fanout: ParallelPeerCaller[str] = ParallelPeerCaller(open_session)
         self._wall = wall
+        self._timer_s = int(os.environ.get(INTERVAL_VARIABLE, "0"))
         self._log_dedup = LogDeduplicator()
         self._skipped_last = False
 
@@ -87,7 +90,8 @@ class HeartbeatLoop:
             return IterationResult(state=reason)
         self._skipped_last = False
         waiter = InterruptibleWait(ctx, INTERRUPT_GRACE_MS)
-        replies = self._send_heartbeats(ctx, waiter, targets, build_heartbeat(plan, self._wall()))
+        heartbeat = build_heartbeat(plan, self._wall(), self._timer_s)
+        replies = self._send_heartbeats(ctx, waiter, targets, heartbeat)
         if ctx.stopping():
             return IterationResult()
         if waiter.interrupted:

@@ -32,6 +32,7 @@ from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.liveness import SILENCE_MS_MAX, WorkerHeartbeat
 from broker.wire.node import GetNode, NodeView
+from broker.wire.timer import INTERVAL_VARIABLE
 
 STARTUP_JITTER_MS = 200
 """Maximum random delay before the first iteration, which staggers the workers of a node."""
@@ -407,5 +408,7 @@ def get_process_instance_name(service: Service) -> str:
     A process started by hand gets a unique name. Otherwise it would replace the supervised process
     in the broker's registry.
     """
+    if INTERVAL_VARIABLE in os.environ:  # a timer run has one process of each service at a time
+        return service.value
     supervised = os.environ.get("SUPERVISOR_PROCESS_NAME")
     return supervised or f"{service.value}-once-{os.getpid()}"

@@ -104,6 +104,8 @@ class DoctorContext:
 
     @cached_property
     def _api_client(self) -> APIClient:
+        if self.settings_error is None:
+            self.cli.start_timer_member()
         unreachable = UnavailableError("the node is not responding", hint=self.format_command("up"))
         return APIClient(
             self.paths.api_socket,

@@ -9,7 +9,9 @@ from broker.cli.doctor.finding import Finding, RestartProgramsFix, abbreviate_li
 from broker.cli.node.process_status import fetch_worker_status_from_supervisord, list_down_processes
 from broker.cli.node.reload_plan import find_programs_with_stale_settings
 from broker.cli.node.supervisor import NOT_RUNNING_STATES, Supervisor
+from broker.cli.node.timer import read_interval_s
 from broker.errors import MeshError
+from broker.runtime.duration import format_age, format_duration
 from broker.runtime.health import collect_concerns
 from broker.wire.node import WorkersView
 
@@ -38,7 +40,20 @@ class NodeProcessStatus(msgspec.Struct, frozen=True):
 
 def check_processes(node: DoctorContext) -> Iterator[Finding]:
     """Check the processes through the broker, or through supervisord if the broker is down."""
+    if node.supervised_programs is None and (every_s := read_interval_s(node.paths)):
+        yield _check_timer(node, every_s)
+        return
     yield from evaluate_processes(_collect_process_status(node), node.format_command)
+
+
+def _check_timer(node: DoctorContext, every_s: int) -> Finding:
+    """Check that something runs `certmesh sync` as often as it promised."""
+    last_run = int(node.paths.timer.stat().st_mtime)
+    age = format_age(last_run, node.now)
+    detail = f"timer mode, every {format_duration(every_s)}; last run {age}"
+    if node.now - last_run > 2 * every_s:
+        return Finding(NAME, "warn", detail, node.format_command("service install --timer"))
+    return Finding(NAME, "ok", detail)
 
 
 def evaluate_processes(

@@ -5,7 +5,9 @@ from pathlib import Path
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import working_as_root
 from broker.cli.node.system_tools import run_system_command
-from broker.cli.service.unit import SystemdUnit, build_systemd_unit
+from broker.cli.service.install import build_install_steps
+from broker.cli.service.undoable_steps import apply_steps_or_roll_back
+from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
 from broker.errors import ForbiddenError, InternalError, MeshError, SettingsError
 
 INACTIVE_STATES = frozenset({"inactive", "failed"})
@@ -18,15 +20,15 @@ def find_installed_systemd_unit(home: Path) -> SystemdUnit | None:
             unit = build_systemd_unit(home, system=system)
         except SettingsError:  # this path is not valid in a unit, so there is none
             return None
-        if unit.host_runs_systemd and unit.installed is not None:
+        if is_systemd_running() and unit.installed is not None:
             return unit
     return None
 
 
-def get_systemd_unit_state(unit: SystemdUnit) -> dict[str, str]:
-    """Return the unit's `ActiveState` and `UnitFileState` properties."""
+def get_systemd_unit_state(unit: SystemdUnit, name: str = "") -> dict[str, str]:
+    """Return `ActiveState` and `UnitFileState` of the service, or of the unit called `name`."""
     command = unit.build_systemctl_command(
-        "show", unit.name, "--property=ActiveState,UnitFileState"
+        "show", name or unit.name, "--property=ActiveState,UnitFileState"
     )
     return dict(
         line.split("=", 1) for line in run_system_command(command).splitlines() if "=" in line
@@ -34,7 +36,7 @@ def get_systemd_unit_state(unit: SystemdUnit) -> dict[str, str]:
 
 
 def start_with_systemd(ctx: CLIContext) -> bool:
-    """Start the node's unit. Return False if it has no unit.
+    """Start the node's unit, which ends timer mode. Return False if it has no unit.
 
     Raises:
         ForbiddenError: It is a system unit and the caller is not root.
@@ -49,6 +51,9 @@ def start_with_systemd(ctx: CLIContext) -> bool:
                 f"{unit.name} is a system service, which only root can start",
                 hint=f"sudo {ctx.format_command('up')}",
             )
+        if unit.timer_file.exists():
+            apply_steps_or_roll_back(build_install_steps(unit), ctx.screen.warn)
+            ctx.screen.print_note(f"replaced {unit.timer_file.name} with {unit.name}")
         _run_systemctl(unit, "start")
     return True
 

@@ -26,7 +26,23 @@ def build_install_steps(unit: SystemdUnit) -> list[UndoableStep]:
         ConflictError: The home directory belongs to another user.
     """
     steps = _build_service_user_setup_steps(unit) if unit.system else []
-    return [*steps, _build_write_unit_file_step(unit), _build_enable_unit_step(unit)]
+    if unit.every_s:
+        if unit.installed is not None and not unit.timer_file.exists():
+            steps.append(_build_disable_step(unit, unit.name))
+        return [
+            *steps,
+            _build_set_unit_file_step(unit, unit.file, unit.text),
+            _build_set_unit_file_step(unit, unit.timer_file, unit.timer_text),
+            _build_enable_unit_step(unit, unit.timer_file.name),
+        ]
+    # In timer mode, the service file overrides the one from a package.
+    text = "" if unit.system and unit.distro_package_unit_path.exists() else unit.text
+    return [
+        *steps,
+        *_build_remove_timer_steps(unit),
+        _build_set_unit_file_step(unit, unit.file, text),
+        _build_enable_unit_step(unit, unit.name),
+    ]
 
 
 def build_uninstall_steps(unit: SystemdUnit) -> list[UndoableStep]:
@@ -35,6 +51,7 @@ def build_uninstall_steps(unit: SystemdUnit) -> list[UndoableStep]:
     disable = unit.build_systemctl_command("disable", "--now", unit.name)
     reload = unit.build_systemctl_command("daemon-reload")
     steps = [
+        *_build_remove_timer_steps(unit),
         UndoableStep(f"run: {shlex.join(disable)}", lambda: _run_command(disable)),
         UndoableStep(f"remove {unit.file}", unit.file.unlink),
         UndoableStep(f"run: {shlex.join(reload)}", lambda: _run_command(reload)),
@@ -122,44 +139,56 @@ def _build_etc_symlink_step(link: Path, target: Path) -> UndoableStep:
     )
 
 
-def _build_write_unit_file_step(unit: SystemdUnit) -> UndoableStep:
-    previous = unit.file.read_bytes() if unit.file.exists() else None
+def _build_set_unit_file_step(unit: SystemdUnit, file: Path, text: str) -> UndoableStep:
+    """Return the step that writes a unit file, or removes it if `text` is empty."""
+    previous = file.read_bytes() if file.exists() else b""
 
-    def write_unit_file() -> None:
-        unit.file.parent.mkdir(parents=True, exist_ok=True)
-        write_atomic(unit.file, unit.text.encode(), FILE_MODE)
-        _run_systemctl_daemon_reload(unit)
-
-    def restore_unit_file() -> None:
-        if previous is None:
-            unit.file.unlink(missing_ok=True)
+    def set_content(content: bytes) -> None:
+        if content:
+            file.parent.mkdir(parents=True, exist_ok=True)
+            write_atomic(file, content, FILE_MODE)
         else:
-            write_atomic(unit.file, previous, FILE_MODE)
+            file.unlink(missing_ok=True)
         _run_systemctl_daemon_reload(unit)
 
     reload = shlex.join(unit.build_systemctl_command("daemon-reload"))
     return UndoableStep(
-        f"write {unit.file}, then run: {reload}", write_unit_file, restore_unit_file
+        f"{'write' if text else 'remove'} {file}, then run: {reload}",
+        lambda: set_content(text.encode()),
+        lambda: set_content(previous),
     )
 
 
-def _build_enable_unit_step(unit: SystemdUnit) -> UndoableStep:
-    """Return the step that enables the unit, and starts it if the node is already configured."""
-    now = (
-        ["--now"]
-        if (relocate_path_under_root(unit.root, unit.home) / SETTINGS_FILE).exists()
-        else []
+def _build_remove_timer_steps(unit: SystemdUnit) -> list[UndoableStep]:
+    if not unit.timer_file.exists():
+        return []
+    return [
+        _build_disable_step(unit, unit.timer_file.name),
+        _build_set_unit_file_step(unit, unit.timer_file, ""),
+    ]
+
+
+def _build_disable_step(unit: SystemdUnit, name: str) -> UndoableStep:
+    disable, enable = (
+        unit.build_systemctl_command(verb, "--now", name) for verb in ("disable", "enable")
     )
-    was_installed = unit.installed is not None
     return UndoableStep(
-        f"run: {shlex.join(unit.build_systemctl_command('enable', *now, unit.name))}",
-        lambda: _run_systemctl(unit, "enable", *now),
-        (lambda: None) if was_installed else (lambda: _run_systemctl(unit, "disable", "--now")),
+        f"run: {shlex.join(disable)}", lambda: _run_command(disable), lambda: _run_command(enable)
     )
 
 
-def _run_systemctl(unit: SystemdUnit, *args: str) -> None:
-    _run_command(unit.build_systemctl_command(*args, unit.name))
+def _build_enable_unit_step(unit: SystemdUnit, name: str) -> UndoableStep:
+    """Return the step that enables a unit. A service is started only if the node is configured."""
+    is_configured = (relocate_path_under_root(unit.root, unit.home) / SETTINGS_FILE).exists()
+    now = ["--now"] if is_configured or unit.every_s else []
+    enable = unit.build_systemctl_command("enable", *now, name)
+    disable = unit.build_systemctl_command("disable", "--now", name)
+    was_enabled = unit.installed is not None and unit.timer_file.exists() == bool(unit.every_s)
+    return UndoableStep(
+        f"run: {shlex.join(enable)}",
+        lambda: _run_command(enable),
+        (lambda: None) if was_enabled else (lambda: _run_command(disable)),
+    )
 
 
 def _run_systemctl_daemon_reload(unit: SystemdUnit) -> None:

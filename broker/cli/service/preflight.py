@@ -4,17 +4,21 @@ import stat
 import sys
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from broker.cli.context import CLIContext
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.node.system_tools import relocate_path_under_root
-from broker.cli.service.unit import ACCOUNT, SystemdUnit, build_systemd_unit
+from broker.cli.service.unit import ACCOUNT, SystemdUnit, build_systemd_unit, is_systemd_running
 from broker.errors import ConflictError, SettingsError, UnavailableError
 
 HIDDEN_DIRECTORIES = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 (rejected, not used)
 """Directories that ProtectHome and PrivateTmp hide from the system unit."""
 
 
-def run_preflight_checks_and_build_unit(ctx: CLIContext, *, system: bool) -> SystemdUnit:
+def run_preflight_checks_and_build_unit(
+    ctx: CLIContext, *, system: bool, every_s: int = 0
+) -> SystemdUnit:
     """Run the preflight checks and return the unit to install.
 
     Raises:
@@ -23,14 +27,14 @@ def run_preflight_checks_and_build_unit(ctx: CLIContext, *, system: bool) -> Sys
             already running.
         SettingsError: The unit could not access certmesh or the home, or `[users]` is set.
     """
-    unit = build_systemd_unit(ctx.home, system=system)
-    if not unit.host_runs_systemd:
+    unit = replace(build_systemd_unit(ctx.home, system=system), every_s=every_s)
+    if not is_systemd_running():
         raise UnavailableError(
             "systemd is not running on this host, so the service cannot be installed",
             hint=f"configure your init system to run: {ctx.format_command('up --foreground')}",
         )
     if system:
-        if unit.distro_package_unit_path.exists():
+        if unit.distro_package_unit_path.exists() and not (every_s or unit.timer_file.exists()):
             raise ConflictError(
                 f"{unit.distro_package_unit_path} is already provided by a package; nothing was "
                 "changed",

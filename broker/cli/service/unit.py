@@ -29,14 +29,39 @@ SYSTEMD_RUNTIME_DIR = Path("/run/systemd/system")
 _SAFE_PATH = re.compile(r"/[A-Za-z0-9/._@+-]+")
 """Paths with no characters that systemd would expand, split or unquote."""
 
+_LONG_RUNNING_ONLY = re.compile(
+    r"^(ExecReload=|Restart|# Do not restart|# The unit becomes active|\[Install]|WantedBy=).*\n",
+    re.MULTILINE,
+)
+_TIMER = """\
+# Runs a certmesh member in timer mode. Installed by `certmesh service install --timer`.
+
+[Unit]
+Description=certmesh sync
+
+[Timer]
+OnActiveSec=1
+OnUnitInactiveSec={pause_s}
+RandomizedDelaySec={delay_s}
+AccuracySec=1
+
+[Install]
+WantedBy=timers.target
+"""
+
 
 class SystemdUnit(msgspec.Struct, frozen=True):
-    """The systemd unit for the node in `home`. Paths are as seen from inside `root`, if set."""
+    """The systemd unit for the node in `home`. Paths are as seen from inside `root`, if set.
+
+    With `every_s`, it is a one-shot unit that a timer starts. It keeps its name, so drop-ins and
+    polkit rules apply in both modes.
+    """
 
     home: Path
     program: Path
     system: bool
     root: Path | None = None
+    every_s: int = 0
 
     @property
     def name(self) -> str:
@@ -60,18 +85,27 @@ class SystemdUnit(msgspec.Struct, frozen=True):
         template = "system.service" if self.system else "user.service"
         packaged = resources.files(__package__).joinpath(template).read_text(encoding="utf-8")
         text = packaged.replace(PACKAGED_PROGRAM, str(self.program))
+        if self.every_s:
+            text = _LONG_RUNNING_ONLY.sub("", text).replace("Type=exec", "Type=oneshot")
+            text = text.replace(" up --foreground", f" sync --every {self.every_s}s")
         return text.replace(str(SYSTEM_HOME), str(self.home))
+
+    @property
+    def timer_file(self) -> Path:
+        """The path of the timer unit, which exists only in timer mode."""
+        return self.file.with_suffix(".timer")
+
+    @property
+    def timer_text(self) -> str:
+        """The contents of the timer unit. The random delay is part of the interval."""
+        delay_s = self.every_s // 5
+        return _TIMER.format(pause_s=self.every_s - delay_s, delay_s=delay_s)
 
     @property
     def installed(self) -> Path | None:
         """The installed unit file for this node, or None if there is none."""
         candidates = (self.file, self.distro_package_unit_path) if self.system else (self.file,)
         return next((path for path in candidates if self._is_unit_for_this_node(path)), None)
-
-    @property
-    def host_runs_systemd(self) -> bool:
-        """Whether the host was booted with systemd."""
-        return relocate_path_under_root(self.root, SYSTEMD_RUNTIME_DIR).is_dir()
 
     def build_systemctl_command(self, *args: str) -> list[str]:
         """Build a systemctl command for this unit's service manager (system or user)."""
@@ -95,9 +129,15 @@ class SystemdUnit(msgspec.Struct, frozen=True):
 
     def _is_unit_for_this_node(self, path: Path) -> bool:
         try:
-            return f" --home {self.home} up " in path.read_text(encoding="utf-8")
+            text = path.read_text(encoding="utf-8")
         except OSError:
             return False
+        return any(f" --home {self.home} {command} " in text for command in ("up", "sync"))
+
+
+def is_systemd_running() -> bool:
+    """Return whether this host was booted with systemd."""
+    return Path(os.environ.get(ROOT_VARIABLE, "") + str(SYSTEMD_RUNTIME_DIR)).is_dir()
 
 
 def build_systemd_unit(home: Path, *, system: bool) -> SystemdUnit:

@@ -25,7 +25,9 @@ PIPE_COLUMNS = 400
 """The table width for files and pipes, large enough that scripts never see truncated cells."""
 
 _STYLES: Mapping[str, str] = {
-    **dict.fromkeys(("ok", "up", "yes", "ready", "RUNNING", "active", "open", "approved"), "green"),
+    **dict.fromkeys(
+        ("ok", "up", "timer", "yes", "ready", "RUNNING", "active", "open", "approved"), "green"
+    ),
     **dict.fromkeys(("due", "away", "suspect", "pending", "STARTING", "warn", "locked"), "yellow"),
     **dict.fromkeys(("nominated", "lagging", "unready"), "yellow"),
     **dict.fromkeys(

@@ -16,6 +16,8 @@ SKEW_SAMPLES_MAX = 64
 SKEW_SAMPLES_MIN = 3
 SKEW_FRESH_S = 60
 """Clock offsets from heartbeats older than this are ignored."""
+MISSED_RUNS_MAX = 3
+"""A timer member is offline after this many intervals without a run."""
 
 
 class MemberPresence(Body, frozen=True):
@@ -31,6 +33,7 @@ class MemberPresence(Body, frozen=True):
     next_key: Hex | None = None
     crl_until: UnixSeconds | None = None
     fact_level: int = 0
+    timer_s: int = 0
 
 
 def compute_member_liveness_state(
@@ -68,6 +71,7 @@ class PresenceTable:
         self._timestamp_only: dict[str, UnixSeconds] = {}
         self._skews: dict[str, tuple[UnixSeconds, int]] = {}
         self._by_crl_expiry: dict[UnixSeconds, set[str]] = {}
+        self.timer_ids = frozenset(key for key, row in rows.items() if row.timer_s)
         for member_id, presence in rows.items():
             self._index_crl_expiry(member_id, presence.crl_until)
 
@@ -77,6 +81,8 @@ class PresenceTable:
         self._index_crl_expiry(member_id, presence.crl_until)
         before = self._rows.get(member_id)
         self._rows[member_id] = presence
+        if bool(presence.timer_s) != (member_id in self.timer_ids):
+            self.timer_ids ^= {member_id}
         if before is None or presence != replace(
             before, seen_at=presence.seen_at, skew_s=presence.skew_s
         ):
@@ -95,6 +101,14 @@ class PresenceTable:
     def get(self, member_id: str) -> MemberPresence | None:
         return self._rows.get(member_id)
 
+    def get_timeout_s(self, member_id: str, full_node_s: int) -> int:
+        """Return how long after its last heartbeat a member still counts as online."""
+        presence = self._rows.get(member_id)
+        return full_node_s + (presence.timer_s * MISSED_RUNS_MAX if presence else 0)
+
+    def get_longest_timer_interval_s(self) -> int:
+        return max((self._rows[member_id].timer_s for member_id in self.timer_ids), default=0)
+
     def ids(self) -> KeysView[str]:
         return self._rows.keys()
 
@@ -103,6 +117,7 @@ class PresenceTable:
         for member_id in member_ids:
             self._unindex_crl_expiry(member_id)
             self._rows.pop(member_id, None)
+            self.timer_ids -= {member_id}
             self._skews.pop(member_id, None)
             self._dirty.discard(member_id)
             self._timestamp_only.pop(member_id, None)
@@ -172,10 +187,12 @@ class PresenceTable:
         """
         enforcing, lacking, away = 0, [], []
         for member_id, row in self._rows.items():
-            if now - row.seen_at > fresh_s:
+            if now - row.seen_at > self.get_timeout_s(member_id, fresh_s):
                 away.append(member_id)
             elif (row.bundle_term, row.bundle_sequence) >= version:
                 enforcing += 1
+            elif row.timer_s:
+                away.append(member_id)  # nobody should wait for its next run
             else:
                 lacking.append(member_id)
         return TrustBundlePropagation(enforcing, lacking, away)

@@ -293,9 +293,8 @@ def print_revocation_enforcement(ctx: CLIContext, answer: RevocationAnswer) -> N
         )
     if answer.away:
         screen.line(
-            f"offline: {_format_truncated_host_list(answer.away)}; they will get the revocation "
-            "first when "
-            "they reconnect"
+            f"offline or between timer runs: {_format_truncated_host_list(answer.away)}; they "
+            "will get the revocation when they next connect"
         )
     if answer.standbys:
         count = "1 standby" if answer.standbys == 1 else f"{answer.standbys} standbys"

@@ -6,20 +6,24 @@ from collections.abc import Sequence
 
 import click
 
+from broker.cli.commands.node.sync import check_node_can_run_from_timer
 from broker.cli.commands.node.up import stop_node
 from broker.cli.context import CLIContext
 from broker.cli.node.confirm_mesh_destruction import confirm_mesh_name, load_own_membership
 from broker.cli.node.home import check_home_has_no_unrelated_files
 from broker.cli.node.privileges import ROOT
 from broker.cli.node.system_tools import run_system_command
-from broker.cli.options import CommandGroup, pass_session
+from broker.cli.node.timer import DEFAULT_INTERVAL_S
+from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.service.control import find_installed_systemd_unit, get_systemd_unit_state
+from broker.cli.service.crontab import format_crontab_line
 from broker.cli.service.install import build_install_steps, build_uninstall_steps
 from broker.cli.service.preflight import run_preflight_checks_and_build_unit
 from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
-from broker.cli.service.unit import SystemdUnit, build_systemd_unit
+from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.errors import ConflictError, MeshError
+from broker.runtime.duration import Duration
 from broker.runtime.exit_codes import Exit
 
 LINGER_HINT = (
@@ -38,14 +42,28 @@ def service() -> None:
 
 
 @service.command(as_owner=False)
+@click.option("--timer", is_flag=True, help="Run a plain member from a timer instead.")
+@click.option("--every", type=DURATION, help="Interval for --timer (default: 15m).")
 @dry_run_option
 @pass_session
-def install(ctx: CLIContext, *, dry_run: bool) -> int:
+def install(ctx: CLIContext, *, timer: bool, every: Duration | None, dry_run: bool) -> int:
     """Install and enable the systemd unit.
 
     Also starts the node if it is already set up. If a step fails, all earlier steps are undone.
+
+    With --timer, no process runs between runs of `certmesh sync`, and revocations reach this host
+    at its next run. Without systemd, this prints a crontab line.
     """
-    unit = run_preflight_checks_and_build_unit(ctx, system=os.geteuid() == ROOT)
+    if every is not None and not timer:
+        raise click.UsageError("--every requires --timer")
+    every_s, system = 0, os.geteuid() == ROOT
+    if timer:
+        check_node_can_run_from_timer(ctx, every)
+        every_s = every.s if every else DEFAULT_INTERVAL_S
+        if not is_systemd_running():
+            _print_crontab_line(ctx, every_s)
+            return Exit.OK
+    unit = run_preflight_checks_and_build_unit(ctx, system=system, every_s=every_s)
     steps = build_install_steps(unit)
     if not dry_run:
         apply_steps_or_roll_back(steps, ctx.screen.warn)
@@ -55,13 +73,15 @@ def install(ctx: CLIContext, *, dry_run: bool) -> int:
     if dry_run:
         ctx.screen.line()
         ctx.screen.print_multiline(unit.text)
+    elif ctx.settings_file.exists() and timer:
+        ctx.screen.line(f"next: {ctx.format_command(f'sync --every {every_s}s')}")
     elif ctx.settings_file.exists():
         ctx.screen.line(f"next: {ctx.format_command('status')}")
     else:
         ctx.screen.line(
             f"next: {ctx.format_command('init')} or {ctx.format_command('join INVITE')}"
         )
-        ctx.screen.line(f"then: {ctx.format_command('up')}")
+        ctx.screen.line(f"then: {ctx.format_command('sync' if timer else 'up')}")
     if not unit.system and not _is_linger_enabled():
         ctx.screen.print_note(LINGER_HINT)
     return Exit.OK
@@ -114,9 +134,10 @@ def status(ctx: CLIContext) -> int:
             ctx.screen.line(f"no systemd unit is installed for the node in {ctx.home}")
             ctx.screen.print_note(f"to install one: {ctx.format_command('service install')}")
         return Exit.ATTENTION
-    properties = get_systemd_unit_state(unit)
+    name = unit.timer_file.name if unit.timer_file.exists() else unit.name
+    properties = get_systemd_unit_state(unit, name)
     fields = {
-        "unit": unit.name,
+        "unit": name,
         "file": str(unit.installed),
         "home": str(unit.home),
         "state": properties.get("ActiveState", "unknown"),
@@ -131,6 +152,18 @@ def status(ctx: CLIContext) -> int:
         if not unit.system and not _is_linger_enabled():
             ctx.screen.print_note(LINGER_HINT)
     return Exit.OK if fields["state"] == "active" else Exit.ATTENTION
+
+
+def _print_crontab_line(ctx: CLIContext, every_s: int) -> None:
+    line = format_crontab_line(ctx.home, every_s)
+    if ctx.json:
+        ctx.screen.print_json("service-crontab", {"line": line})
+        return
+    ctx.screen.print_note(
+        "systemd is not running, so nothing was installed; stop the node with "
+        f"{ctx.format_command('down')}, and add this line with crontab -e:"
+    )
+    ctx.screen.line(line)
 
 
 def _confirm_purge(ctx: CLIContext, mesh: str) -> bool:

@@ -28,6 +28,7 @@ from broker.cli.node.supervisord_conf import (
     is_supervisord_conf_generated,
     write_supervisord_conf,
 )
+from broker.cli.node.timer import leave_timer_mode
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.service.control import (
     find_installed_systemd_unit,
@@ -73,6 +74,7 @@ def up(ctx: CLIContext, *, wait: bool, foreground: bool) -> int:
     reject_dirs_other_users_could_create(ctx.paths)
     reject_read_only_directories(ctx.paths)
     back_up_settings(ctx.settings_file)
+    leave_timer_mode(ctx.paths)
     supervisor = Supervisor(ctx.paths)
     write_supervisord_conf(ctx.paths, ctx.settings)
     missing = find_programs_missing_from_conf(ctx.paths, ctx.settings)

@@ -1,0 +1,31 @@
+"""The crontab line that runs a timer member on a host without systemd."""
+
+import secrets
+import shlex
+import sys
+from pathlib import Path
+
+import click
+
+MINUTES_PER_HOUR, HOURS_PER_DAY = 60, 24
+
+
+def format_crontab_line(home: Path, every_s: int) -> str:
+    """Return the line, with a random offset so that members do not all run at once.
+
+    Raises:
+        click.UsageError: cron cannot express the interval.
+    """
+    minutes, seconds = divmod(every_s, 60)
+    hours, extra_minutes = divmod(minutes, MINUTES_PER_HOUR)
+    if not seconds and MINUTES_PER_HOUR % minutes == 0:
+        schedule = f"{secrets.randbelow(minutes)}-59/{minutes} *"
+    elif not (seconds or extra_minutes) and HOURS_PER_DAY % hours == 0:
+        schedule = f"{secrets.randbelow(MINUTES_PER_HOUR)} {secrets.randbelow(hours)}-23/{hours}"
+    else:
+        raise click.UsageError(
+            "cron needs an interval that divides an hour or a day, such as --every 15m or 6h"
+        )
+    program = str(Path(sys.executable).with_name("certmesh"))
+    command = shlex.join([program, "--home", str(home), "sync", "--every", f"{every_s}s"])
+    return f"{schedule} * * * " + command.replace("%", r"\%")

@@ -1,0 +1,22 @@
+"""What `certmesh sync` and the process that runs one cycle of a timer member exchange."""
+
+import msgspec
+
+INTERVAL_VARIABLE = "TIMER_INTERVAL_S"
+"""The environment variable that tells the heartbeat worker the time until the next run."""
+INTERVAL_S_MAX = 86_400
+
+
+class SyncParameters(msgspec.Struct, frozen=True):
+    """Input of a run. With `serve`, the node then answers its admin API until stdin closes."""
+
+    every_s: int
+    timeout_ms: int
+    serve: bool = False
+
+
+class SyncResult(msgspec.Struct, frozen=True):
+    """Result of a run. `reached` says whether a CA key holder answered."""
+
+    reached: bool
+    attention: tuple[str, ...] = ()

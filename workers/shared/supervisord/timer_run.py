@@ -1,0 +1,233 @@
+"""`python -m workers.shared.supervisord.timer_run SETTINGS`: one cycle of a timer member.
+
+This takes supervisord's place. It forks the broker, then runs each worker with `--once`, one after
+the other, and stops the broker. It reads `SyncParameters` from stdin and prints a `SyncResult`.
+Every child is killed if this process dies, and this process if its parent does.
+"""
+
+import contextlib
+import gc
+import importlib
+import os
+import select
+import signal
+import socket
+import sys
+from pathlib import Path
+from typing import Self
+
+import msgspec
+
+from broker.client import BrokerClient
+from broker.clock import boottime_ms
+from broker.errors import DeadlineError, InternalError, MeshError
+from broker.runtime.exit_codes import Exit
+from broker.runtime.log_events import EventName
+from broker.runtime.logfile import LogFile
+from broker.runtime.main import FOREGROUND, MANAGED, ONCE, run_process
+from broker.runtime.parent_death import die_with_parent
+from broker.runtime.paths import Paths
+from broker.runtime.settings import Settings
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.timer import INTERVAL_VARIABLE, SyncParameters, SyncResult
+from workers.shared.supervisord.child import run_in_process
+
+BROKER, RENEWAL, HEARTBEAT = "broker", "workers.renewal", "workers.heartbeat"
+ROSTER_SYNC, FAILOVER, NOTIFY = "workers.roster_sync", "workers.failover", "workers.notify"
+CONSOLE = "workers.console"
+SHARED_MODULES = ("workers.shared.peers.session", "workers.renewal.job")
+"""Modules that several children would otherwise import lazily, each for itself."""
+LOG_FILE = "sync.log"
+LOG_BYTES_MAX = 1024 * 1024
+POLL_INTERVAL_MS = 20
+CHECK_INTERVAL_MS = 500
+STOP_TIMEOUT_MS = 10_000
+SEARCH_INTERVAL_MS = 3_000
+ENVIRONMENT = {
+    "CERTMESH_LOG_FORMAT": "json",
+    "CERTMESH_LISTEN_METRICS": "",
+}
+
+
+class LogLine(msgspec.Struct, frozen=True):
+    """The fields of a log line that explain a failed iteration."""
+
+    event: str = ""
+    detail: str = ""
+
+
+class TimerRun:
+    """The processes of one run. Leaving the context stops them in reverse order of their start."""
+
+    def __init__(self, settings: Settings, paths: Paths, parameters: SyncParameters) -> None:
+        self._settings, self._paths = settings, paths
+        self._deadline_ms = boottime_ms() + parameters.timeout_ms
+        self._environment = {
+            **os.environ,
+            **ENVIRONMENT,
+            INTERVAL_VARIABLE: str(parameters.every_s),
+        }
+        self._log_path = paths.log / LOG_FILE
+        self._log = LogFile(self._log_path, LOG_BYTES_MAX).fileno()
+        self._children: dict[int, str] = {}
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})  # for `_wait`
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        for pid in reversed(list(self._children)):
+            self._stop(pid)
+
+    def run_cycle(self, *, search: bool) -> SyncResult:
+        """Run the workers once. With `search`, look for the CA by mDNS if it does not answer."""
+        self._start(BROKER)
+        # The broker learns from the renewal worker that there is a certificate to connect with.
+        self._run_once(RENEWAL)
+        unreachable = self._run_once(HEARTBEAT)
+        if unreachable and search and self._settings.discovery.mdns:
+            unreachable = self._search_for_ca()
+        errors = [self._run_once(ROSTER_SYNC), self._run_once(RENEWAL)]
+        unreachable = self._run_once(HEARTBEAT)  # reports what this run has installed
+        if self._settings.notify.recipients_checksum:
+            errors.append(self._run_once(NOTIFY))
+        return SyncResult(
+            not unreachable, tuple(filter(None, [unreachable] if unreachable else errors))
+        )
+
+    def add_status_warnings(self, result: SyncResult) -> SyncResult:
+        """Add the warnings of `certmesh status`. This starts threads, so fork nothing after it."""
+        with BrokerClient(self._paths, Service.CONSOLE, "sync") as client:
+            client.introduce()
+            status = client.ask(GetStatus(limit=1), StatusView)
+        if status.node.put_out:  # the CA answered, with a refusal
+            return SyncResult(reached=True, attention=status.warnings)
+        return SyncResult(result.reached, (*result.attention, *status.warnings))
+
+    def start_serving(self) -> None:
+        """Start the admin API and the workers that its requests need, and wait for the API."""
+        for module in (HEARTBEAT, ROSTER_SYNC, RENEWAL):
+            self._start(module)
+        console = self._start(CONSOLE)
+        while True:
+            with socket.socket(socket.AF_UNIX) as probe:
+                if probe.connect_ex(str(self._paths.api_socket)) == 0:
+                    return
+            if self._wait(console, POLL_INTERVAL_MS) is not None:
+                raise InternalError("the admin API did not start", hint=f"see {self._log_path}")
+            self._check_broker_and_deadline(CONSOLE)
+
+    def _search_for_ca(self) -> str:
+        """Repeat the heartbeat until the broker has tried the addresses that mDNS finds."""
+        until_ms = boottime_ms() + self._settings.failover.grace.ms + 2 * SEARCH_INTERVAL_MS
+        failover = self._start(FAILOVER)
+        while True:
+            select.poll().poll(SEARCH_INTERVAL_MS)
+            error = self._run_once(HEARTBEAT)
+            if not error or boottime_ms() >= until_ms:
+                self._stop(failover)
+                return error
+
+    def _run_once(self, module: str) -> str:
+        """Run one iteration of a worker. Return why it failed, or ""."""
+        offset, status = os.fstat(self._log).st_size, None
+        while status in {None, Exit.TEMPORARY}:  # TEMPORARY: the broker is still starting
+            pid = self._start(module, ONCE)
+            while (status := self._wait(pid, CHECK_INTERVAL_MS)) is None:
+                self._check_broker_and_deadline(module)
+        if status == Exit.OK:
+            return ""
+        reason = _read_last_failure(self._log_path, offset) or f"see {self._log_path}"
+        return f"{_get_program_name(module)} failed: {reason}"
+
+    def _check_broker_and_deadline(self, waiting_for: str) -> None:
+        if self._wait(next(iter(self._children)), 0) is not None:
+            raise InternalError("the broker has stopped", hint=f"see {self._log_path}")
+        if boottime_ms() >= self._deadline_ms:
+            raise DeadlineError(
+                f"timed out waiting for {_get_program_name(waiting_for)}",
+                hint=f"see {self._log_path}, or wait longer with --timeout",
+            )
+
+    def _start(self, module: str, *flags: str) -> int:
+        importlib.import_module(f"{module}.__main__")  # so that later children share it
+        pid = os.fork()
+        if pid == 0:
+            gc.freeze()
+            gc.enable()
+            os.setsid()
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
+            os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+            os.dup2(self._log, 1)
+            os.dup2(self._log, 2)
+            argv = [sys.executable, "-P", "-m", module, str(self._paths.settings), MANAGED, *flags]
+            run_in_process(module, argv, self._environment)
+        self._children[pid] = module
+        return pid
+
+    def _wait(self, pid: int, timeout_ms: int) -> int | None:
+        """Return a child's exit status, or None if it is still running after `timeout_ms`."""
+        until_ms = boottime_ms() + timeout_ms
+        while True:
+            exited, status = os.waitpid(pid, os.WNOHANG)
+            if exited:
+                del self._children[pid]
+                return os.waitstatus_to_exitcode(status)
+            if (left_ms := until_ms - boottime_ms()) <= 0:
+                return None
+            signal.sigtimedwait({signal.SIGCHLD}, left_ms / 1000)
+
+    def _stop(self, pid: int) -> None:
+        os.kill(pid, signal.SIGTERM)
+        if self._wait(pid, STOP_TIMEOUT_MS) is None:
+            os.killpg(pid, signal.SIGKILL)
+            self._wait(pid, STOP_TIMEOUT_MS)
+
+
+def _get_program_name(module: str) -> str:
+    return module.removeprefix("workers.").replace("_", "-")
+
+
+def _read_last_failure(log: Path, offset: int) -> str:
+    """Return the last error that a worker logged after `offset`, or ""."""
+    with log.open("rb") as file:
+        file.seek(offset)
+        lines = file.read(LOG_BYTES_MAX).splitlines()
+    for text in reversed(lines):
+        with contextlib.suppress(msgspec.DecodeError):
+            line = msgspec.json.decode(text, type=LogLine)
+            if line.event == EventName.ROUND_FAILED:
+                return line.detail
+    return ""
+
+
+def _print_json(value: object) -> None:
+    os.write(1, msgspec.json.encode(value) + b"\n")
+
+
+def main(settings: Settings, paths: Paths) -> int:
+    """Run one cycle, print its result or error, and return the exit status."""
+    die_with_parent()
+    parameters = msgspec.json.decode(sys.stdin.readline(), type=SyncParameters)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the children in order
+    gc.disable()  # the imports below create no garbage, and this process is short-lived
+    for module in SHARED_MODULES:
+        importlib.import_module(module)
+    try:
+        with TimerRun(settings, paths, parameters) as run:
+            result = run.run_cycle(search=not parameters.serve)
+            if parameters.serve:
+                run.start_serving()
+                _print_json(result)
+                sys.stdin.read()
+            else:
+                _print_json(run.add_status_warnings(result))
+    except MeshError as error:
+        _print_json({"code": error.code, "detail": error.detail, "hint": error.hint})
+        return Exit.FAILED
+    return Exit.OK
+
+
+if __name__ == "__main__":
+    sys.exit(run_process(main, [*sys.argv[1:], FOREGROUND]))
