@@ -165,7 +165,8 @@ def test_shutdown_interrupts_hook_and_next_start_reruns_it(crashable_node: Crash
     assert json.loads(runs[-1])["cut_short"] is True
     newest = eventually(lambda: _last_successful_hook_run(home), within_s=20)
     assert newest is not None
-    assert newest["serial"] == json.loads(runs[-1])["serial"]
+    # The second renewal worker stops later, and may have installed yet another certificate.
+    assert newest["serial"] == crashable_node.node.certmesh("cert", "show")["serial"]
     shown = crashable_node.node.certmesh("hook", "log")["runs"]
     assert any(run["cut_short"] for run in shown)
 

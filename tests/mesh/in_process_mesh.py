@@ -215,6 +215,8 @@ class InProcessMesh:
     journal."""
     levels: dict[str, int] = field(default_factory=dict)
     """Hosts whose heartbeats are those of the release with this fact level."""
+    timers: dict[str, int] = field(default_factory=dict)
+    """Hosts whose heartbeats announce this timer interval in seconds."""
 
     @classmethod
     def open(cls, home: Path, clock: FakeClock, *hosts: str, **sections: Any) -> "InProcessMesh":
@@ -364,6 +366,7 @@ class InProcessMesh:
                 issuing=plan.issuing,
                 audience=plan.audience,
                 missed=plan.missed,
+                timer_s=self.timers.get(node.host, 0),
                 fact_level=0 if level else plan.fact_level,
             )
             try:

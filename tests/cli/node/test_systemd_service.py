@@ -126,6 +126,43 @@ def test_service_install_chowns_root_owned_node_and_starts_it(
     assert fake_systemd_machine.commands_run[-1].endswith(" enable --now certmesh.service")
 
 
+@pytest.mark.parametrize("packaged", [False, True])
+def test_service_install_switches_between_timer_and_full_node(
+    fake_systemd_machine: FakeSystemdMachine, run_service_command: Certmesh, *, packaged: bool
+) -> None:
+    machine, timer = fake_systemd_machine, fake_systemd_machine.unit.with_suffix(".timer")
+    machine.create_node()
+    assert run_service_command("install").status == Exit.OK
+    if packaged:
+        (machine.root / "usr/lib/systemd/system").mkdir(parents=True)
+        machine.unit.rename(machine.root / "usr/lib/systemd/system/certmesh.service")
+    full_node = machine.files()
+
+    assert run_service_command("install", "--timer", "--every", "1h").status == Exit.OK
+    service = machine.unit.read_text()
+    assert "--home /var/lib/certmesh sync --every 3600s\n" in service
+    assert {"Type=oneshot", "ProtectSystem=strict"} <= set(service.splitlines())
+    assert "Restart=" not in service
+    assert "OnUnitInactiveSec=2880\nRandomizedDelaySec=720\n" in timer.read_text()
+    assert any(line.endswith("disable --now certmesh.service") for line in machine.commands_run)
+    assert machine.commands_run[-1].endswith("enable --now certmesh.timer")
+    assert run_service_command("status", "--json").body["unit"] == "certmesh.timer"
+
+    assert run_service_command("install").status == Exit.OK
+    assert machine.files() == full_node
+    assert machine.commands_run[-1].endswith("enable --now certmesh.service")
+
+
+def test_service_install_timer_without_systemd_prints_a_crontab_line(
+    fake_systemd_machine: FakeSystemdMachine, run_service_command: Certmesh
+) -> None:
+    (fake_systemd_machine.root / "run/systemd/system").rmdir()
+    fields = run_service_command("install", "--timer", "--json").body["line"].split()
+    assert fields[0].endswith("-59/15")
+    assert fields[-3:] == ["sync", "--every", "900s"]
+    assert run_service_command("install", "--timer", "--every", "7m").status == Exit.USAGE
+
+
 def test_service_install_dry_run_lists_steps_and_changes_nothing(
     fake_systemd_machine: FakeSystemdMachine, run_service_command: Certmesh
 ) -> None:
