@@ -1,0 +1,109 @@
+"""A real member that runs from a timer, with a real primary and standby."""
+
+import contextlib
+import json
+import os
+import pwd
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+from broker.runtime.exit_codes import Exit
+from tests.faults.real_node import RealNode
+from tests.support import eventually
+
+pytestmark = [pytest.mark.mesh, pytest.mark.timeout(300)]
+PORT = 27_310
+GRACE = 'failover.grace="4s"'
+
+
+@pytest.fixture
+def nodes():
+    with contextlib.ExitStack() as stack:
+        atlas = RealNode.create(PORT, GRACE)
+        stack.callback(atlas.stop_and_delete)
+        atlas.certmesh("up")
+        birch = atlas.enroll_new_node("birch", "127.0.0.2", GRACE)
+        stack.callback(birch.stop_and_delete)
+        birch.certmesh("up", "--no-wait")
+        user = f'node.hook_user="{pwd.getpwuid(os.geteuid()).pw_name}"'
+        pi = atlas.enroll_new_node("pi", "127.0.0.3", GRACE, user)
+        stack.callback(pi.stop_and_delete)
+        atlas.certmesh("standby", "nominate", "birch", "--wait", "50s")
+        yield atlas, birch, pi
+
+
+def list_processes(node):
+    commands = []
+    for file in Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            commands.append(file.read_bytes())
+    return [command for command in commands if bytes(node.home) in command]
+
+
+def sync(node):
+    answer = node.certmesh("sync")
+    assert list_processes(node) == []
+    return answer
+
+
+def read_certificate(node):
+    return x509.load_pem_x509_certificate((node.home / "certs/pi/live/cert.pem").read_bytes())
+
+
+def has_name(node, name):
+    names = read_certificate(node).extensions.get_extension_for_class(x509.SubjectAlternativeName)
+    return name in names.value.get_values_for_type(x509.DNSName)
+
+
+def get_status(node):
+    return json.loads(node.run("status").stdout)
+
+
+def get_state(node, host):
+    return next(row["state"] for row in get_status(node)["members"] if row["host"] == host)
+
+
+def test_timer_member_renews_learns_revocations_and_follows_a_failover(nodes):
+    atlas, birch, pi = nodes
+    assert atlas.run("sync").returncode == Exit.CONFLICT
+    serials = pi.home / "serials"
+    hook = ("/bin/sh", "-c", f"echo $CERTMESH_SERIAL >>{serials}")
+    assert pi.run("hook", "add", "note", "--", *hook).returncode == 0
+    assert str(pi.home / "trust/crl.pem") in sync(pi)["updated"]
+    with ThreadPoolExecutor() as pool:
+        runs = list(pool.map(pi.certmesh, ["sync", "sync"]))
+    assert [run["updated"] for run in runs] == [[], []]
+
+    atlas.certmesh("member", "names", "pi", "--add", "one.home.arpa")
+    sync(pi)
+    assert has_name(pi, "one.home.arpa")
+    assert int(serials.read_text().split()[-1], 16) == read_certificate(pi).serial_number
+    assert (get_state(atlas, "pi"), get_status(atlas)["attention"]) == ("timer", [])
+
+    phone = atlas.home / "phone.pem"
+    atlas.certmesh("guest", "make", "phone", "--use", "client", "-o", str(phone))
+    atlas.certmesh("guest", "revoke", "phone", "--yes")
+    sync(pi)
+    crl = x509.load_pem_x509_crl((pi.home / "trust/crl.pem").read_bytes())
+    revoked = x509.load_pem_x509_certificates(phone.read_bytes())[0]
+    assert revoked.serial_number in {entry.serial_number for entry in crl}
+
+    os.kill(atlas.read_supervisord_pid(), signal.SIGKILL)
+    eventually(lambda: get_status(birch)["node"]["role"] == "primary", within_s=60)
+    birch.certmesh("standby", "promote", "--yes")  # alone, it has taken over as a caretaker
+    birch.certmesh("member", "names", "pi", "--add", "two.home.arpa")
+    sync(pi)
+    assert has_name(pi, "two.home.arpa")
+    assert pi.certmesh("status")["node"]["mesh"]["primary"]["host"] == "birch"
+    assert list_processes(pi) == []
+
+    pi.certmesh("up")
+    assert pi.certmesh("sync")["ran"] is False
+    eventually(lambda: get_state(birch, "pi") == "up", within_s=30)
+    pi.certmesh("down")
+    birch.certmesh("down")
+    assert pi.run("sync").returncode == Exit.UNREACHABLE
