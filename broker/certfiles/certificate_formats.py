@@ -1,12 +1,10 @@
 """Key generation and certificate file formats (PEM, DER, PKCS #7, PKCS #12) for guests."""
 
-from collections.abc import Mapping
 from typing import Literal
 
 import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import (
     BestAvailableEncryption,
     Encoding,
@@ -17,18 +15,17 @@ from cryptography.hazmat.primitives.serialization import (
     pkcs12,
 )
 
+from broker.certfiles.key_types import PrivateKey as PrivateKey  # noqa: PLC0414 (re-exported)
+from broker.certfiles.key_types import generate_key as generate_key  # noqa: PLC0414 (re-exported)
 from broker.certfiles.pem import split_concatenated_der
 from broker.wire.base import RedactedRepr
 from broker.wire.enrollment import IssuedCertificateChain
+from broker.wire.guests import KeyType as KeyType  # noqa: PLC0414 (re-exported)
 
 OutputFormat = Literal["pem", "der", "p7b", "split", "p12"]
-KeyType = Literal["p256", "p384", "rsa2048", "rsa3072", "rsa4096"]
-PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 KDF_ROUNDS = 50_000
 """Kept low so that slow devices open the file quickly. The default password is long and random."""
-_CURVES: Mapping[str, ec.EllipticCurve] = {"p256": ec.SECP256R1(), "p384": ec.SECP384R1()}
-_RSA_EXPONENT = 65_537
 
 
 class OutputFile(RedactedRepr, msgspec.Struct, frozen=True):
@@ -37,13 +34,6 @@ class OutputFile(RedactedRepr, msgspec.Struct, frozen=True):
     suffix: str
     content: bytes
     is_secret: bool
-
-
-def generate_key(kind: KeyType) -> PrivateKey:
-    curve = _CURVES.get(kind)
-    if curve is not None:
-        return ec.generate_private_key(curve)
-    return rsa.generate_private_key(_RSA_EXPONENT, int(kind.removeprefix("rsa")))
 
 
 def build_csr(key: PrivateKey, label: str) -> bytes:

@@ -39,6 +39,7 @@ class GuestCertificateParams(msgspec.Struct, frozen=True):
         proven: Names validated by an ACME challenge.
         operator: The requesting operator, if any.
         order_id: The ACME order that this certificate fulfills, if any.
+        dns_common_name: Give a member's service a DNS name as its common name, not its label.
     """
 
     request: CertificateRequest
@@ -48,6 +49,7 @@ class GuestCertificateParams(msgspec.Struct, frozen=True):
     proven: tuple[str, ...] = ()
     operator: str = ""
     order_id: str = ""
+    dns_common_name: bool = False
 
 
 def issue_guest_certificate(
@@ -89,7 +91,7 @@ def issue_guest_certificate(
     )
     profile = GuestProfile(
         serial=make_serial_from_random_bytes(guests.core.random_bytes(SERIAL_BYTES)),
-        common_name=_choose_common_name(guest, order.request, names),
+        common_name=_choose_common_name(guest, order, names),
         sans=names,
         not_before=caller.now - BACKDATE_S,
         not_after=not_after,
@@ -128,14 +130,14 @@ def issue_guest_certificate(
 
 
 def _choose_common_name(
-    guest: GuestRow, request: CertificateRequest, names: tuple[str, ...]
+    guest: GuestRow, order: GuestCertificateParams, names: tuple[str, ...]
 ) -> str:
     """Choose the certificate's common name, or return an empty string for none.
 
-    Client certificates and certificates for a member's service use the guest's label. Other guests
+    Client certificates use the guest's label, and so by default do members' services. Other guests
     get the first DNS name that fits, but only if the CSR has a common name.
     """
-    if guest.use == "client" or guest.owner:
+    if guest.use == "client" or (guest.owner and not order.dns_common_name):
         return guest.label if len(guest.label) <= COMMON_NAME_LENGTH_MAX else ""
     fitting = (n for n in names if parse_ip_san(n) is None and len(n) <= COMMON_NAME_LENGTH_MAX)
-    return next(fitting, "") if request.common_name else ""
+    return next(fitting, "") if order.request.common_name else ""

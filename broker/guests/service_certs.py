@@ -4,12 +4,20 @@ A service is a guest with an owning member. The operator grants its names once. 
 obtain and renew its certificates, and revoking the owner revokes the service.
 """
 
+from msgspec.structs import replace
+
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.write_limits import RateQuota
-from broker.errors import ConflictError, MalformedMessageError, NotFoundError, ThrottledError
-from broker.guests.grants import GuestSpec, create_guest
+from broker.errors import (
+    ConflictError,
+    MalformedMessageError,
+    NotFoundError,
+    RenewalNotDueError,
+    ThrottledError,
+)
+from broker.guests.grants import GuestSpec, create_guest, update_guest_names_and_lifetime
 from broker.guests.handlers import get_guest
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.guests.state import GuestState
@@ -47,7 +55,7 @@ def authorize_member_for_service_certs(
         raise NotFoundError(f"no active member {host!r}", hint="certmesh member list")
     existing = guests.ledger.find_active_guest_by_label(request.label)
     if existing is None:
-        use, lifetime_s = request.use or "server", mesh.policy.leaf_lifetime_s
+        use, lifetime_s = request.use or "server", request.lifetime_s or mesh.policy.leaf_lifetime_s
         spec = GuestSpec(request.label, request.names, use, lifetime_s, owner=member.member_id)
         create_guest(guests, batch, caller, spec, request.operator)
     elif existing.owner != member.member_id:
@@ -60,6 +68,9 @@ def authorize_member_for_service_certs(
             f"{existing.label} already exists with different names: {', '.join(existing.names)}",
             hint=f"certmesh guest names {existing.label} --add NAME",
         )
+    elif request.lifetime_s not in {0, existing.lifetime_s}:
+        changed = replace(existing, lifetime_s=request.lifetime_s)
+        update_guest_names_and_lifetime(guests, batch, caller, changed, request.operator)
     return get_guest(guests, batch, caller, GetGuest(request.label))
 
 
@@ -71,6 +82,7 @@ def sign_service_csr(
 
     Raises:
         NotFoundError: The service was not granted to this member.
+        RenewalNotDueError: The request was conditional, and the names have not changed.
         ThrottledError: The service exceeded its issuance quota.
     """
     guests.node.require_active_primary_role()
@@ -81,6 +93,13 @@ def sign_service_csr(
             f"service {request.label} has not been granted to {member.host}",
             hint=f"on the CA: certmesh guest grant {request.label} --to {member.host} --name NAME",
         )
+    held = guests.ledger.get_guest_certificate(request.unless_names_match)
+    if held and (held.guest_id, held.state, set(held.names)) == (
+        guest.guest_id,
+        "active",
+        set(guest.names),
+    ):
+        raise RenewalNotDueError(f"{guest.label} already has all its names", already=True)
     if not guests.core.write_limiter.try_acquire(
         ("service", guest.guest_id), caller.now_ms, ISSUANCE_QUOTA
     ):
@@ -90,7 +109,9 @@ def sign_service_csr(
             "short time",
             retry_after_ms=ISSUANCE_QUOTA.every_ms,
         )
-    order = GuestCertificateParams(parse_csr(request.csr), guest.names, "member")
+    order = GuestCertificateParams(
+        parse_csr(request.csr), guest.names, "member", dns_common_name=request.dns_common_name
+    )
     return RenewalAnswer(issue_guest_certificate(guests, batch, caller, guest, order))
 
 

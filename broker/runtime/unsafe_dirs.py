@@ -15,6 +15,7 @@ from broker.runtime.paths import Paths
 
 ROOT_UID = 0
 SYMLINKS_MAX = 40
+UNTRUSTED_BYTES_MAX = 1 << 20
 
 
 def reject_path_other_users_could_create(path: Path) -> None:
@@ -75,3 +76,20 @@ def open_directory_safely(path: Path) -> int:
     finally:
         for descriptor in descriptors:
             os.close(descriptor)
+
+
+def read_file_in_untrusted_directory(directory: Path, name: str) -> bytes:
+    """Read the start of a file, or return b"" if it is missing or is not a regular file.
+
+    Raises the errors of `open_directory_safely`.
+    """
+    directory_fd = open_directory_safely(directory)
+    try:
+        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+        with os.fdopen(os.open(name, flags, dir_fd=directory_fd), "rb") as file:
+            is_regular = stat.S_ISREG(os.fstat(file.fileno()).st_mode)
+            return file.read(UNTRUSTED_BYTES_MAX) if is_regular else b""
+    except OSError:
+        return b""
+    finally:
+        os.close(directory_fd)

@@ -11,6 +11,8 @@ from broker.wire.roster import AuthenticatedPeer
 GuestUse = Literal["server", "client"]
 """A guest certificate is for a server or a client. With both, a proxy could pose as a member."""
 
+KeyType = Literal["p256", "p384", "rsa2048", "rsa3072", "rsa4096"]
+
 MANUAL_ISSUE_METHODS = frozenset({"csr", "made"})
 """Values of `GuestCertified.way` for certificates that are installed manually."""
 
@@ -148,7 +150,8 @@ class RevokeGuest(Request, frozen=True, tag="revoke-guest"):
 class AuthorizeServiceCertificate(Request, frozen=True, tag="grant-service"):
     """Allow a member to hold a certificate with these names for one of its services.
 
-    An empty `host` means the node that receives the request.
+    An empty `host` means the node that receives the request. A `lifetime_s` of 0 keeps the current
+    lifetime, which starts as the policy's.
     """
 
     label: Host
@@ -156,6 +159,7 @@ class AuthorizeServiceCertificate(Request, frozen=True, tag="grant-service"):
     use: GuestUse | None
     host: Text
     operator: Text
+    lifetime_s: Count = 0
 
 
 class IssueServiceCertificate(Request, frozen=True, tag="certify-service"):
@@ -164,6 +168,8 @@ class IssueServiceCertificate(Request, frozen=True, tag="certify-service"):
     label: Host
     csr: DER
     peer: AuthenticatedPeer | None = None
+    dns_common_name: bool = False
+    unless_names_match: Hex = ""
 
 
 @with_schema_name("GrantBody")
@@ -173,10 +179,22 @@ class AuthorizeServiceCertificateBody(Body, frozen=True):
     names: tuple[Text, ...] = ()
     use: GuestUse | None = None
     host: Text = ""
+    lifetime_s: Count = 0
 
 
-SERVICES_DIR = "services"
-"""Subdirectory of a host's certificate directory that holds its service certificates."""
+class RenewServiceBody(Body, frozen=True):
+    """Body of POST /v1/services/{name}/renew.
+
+    `dns_common_name` asks for the first DNS name as the common name, instead of the label. If
+    `unless_names_match` is the serial of a current certificate with exactly the granted names, the
+    request fails with `renewal_not_due`.
+    """
+
+    csr: DER
+    dns_common_name: bool = False
+    unless_names_match: Hex = ""
+
+
 SERVICE_ERROR_FILE = "trouble"
 """Name of the file, next to a service's certificates, that holds its last renewal error."""
 
@@ -189,7 +207,14 @@ class ServiceCertificateConfig(Body, frozen=True):
         command: The command that makes the service load a new certificate.
         run_as: The user that runs the command, as in `hook.user`.
         place: A directory that receives copies of the files, or empty for none.
-        owner: The owner of the copies, or empty for the node's user.
+        owner: The owner of the copies as USER[:GROUP], or empty for the node's user.
+        group_readable: Whether the owner's group may read the copies.
+        crl_reload: Whether the command also runs for a new CRL. None means that it does if the
+            files are copied or the command is a reload.
+        key: The kind of key to generate.
+        dns_common_name: See `RenewServiceBody`.
+        probes: Ports that must serve a new certificate within `probe_wait_ms`.
+        hook_timeout_ms: How long the command may run.
     """
 
     label: Host
@@ -197,6 +222,13 @@ class ServiceCertificateConfig(Body, frozen=True):
     run_as: Text = ""
     place: Text = ""
     owner: Text = ""
+    group_readable: bool = False
+    crl_reload: bool | None = None
+    key: KeyType = "p256"
+    dns_common_name: bool = False
+    probes: tuple[Text, ...] = ()
+    probe_wait_ms: Count = 10_000
+    hook_timeout_ms: Count = 30_000
 
 
 @with_schema_name("GuestBody")

@@ -9,10 +9,16 @@ from broker.errors import (
     MalformedMessageError,
     NameNotAllowedError,
     NotFoundError,
+    RenewalNotDueError,
     ThrottledError,
 )
 from broker.guests.service_certs import ISSUANCE_QUOTA
-from broker.wire.guests import AuthorizeServiceCertificate, GuestView, IssueServiceCertificate
+from broker.wire.guests import (
+    AuthorizeServiceCertificate,
+    ChangeGuestNames,
+    GuestView,
+    IssueServiceCertificate,
+)
 from broker.wire.ids import Service
 from broker.wire.renewal import RenewalAnswer
 from broker.wire.roster import RevocationAnswer, RevokeMember
@@ -107,3 +113,26 @@ def test_revoking_member_revokes_its_service_certificates(three_node_mesh: InPro
     ledger = three_node_mesh.primary().broker.ledger
     assert len(list_revoked(ledger, 0, "guest")) == 1
     assert grant_service_certificate(three_node_mesh, "cedar", WIKI).guest.owner == "cedar"
+
+
+def test_conditional_request_is_signed_only_after_the_names_changed(
+    three_node_mesh: InProcessMesh,
+) -> None:
+    atlas, peer = three_node_mesh["atlas"], three_node_mesh["birch"].peer
+    grant_service_certificate(three_node_mesh, "birch", WIKI)
+    serial = f"{request_service_certificate(three_node_mesh, 'birch').serial_number:x}"
+    request = IssueServiceCertificate("wiki", make_csr("wiki"), peer, True, serial)  # noqa: FBT003
+    with pytest.raises(RenewalNotDueError):
+        atlas.ask(Service.GATEWAY, request, RenewalAnswer)
+    atlas.ask(Service.CONSOLE, ChangeGuestNames("wiki", ("docs.home.arpa",), (), "ann"), GuestView)
+    leaf = x509.load_der_x509_certificate(
+        atlas.ask(Service.GATEWAY, request, RenewalAnswer).issued.leaf
+    )
+    assert leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value == WIKI
+
+
+def test_grant_sets_and_changes_the_lifetime(three_node_mesh: InProcessMesh) -> None:
+    for days, expected in ((365, 365), (0, 365), (90, 90)):
+        request = AuthorizeServiceCertificate("wiki", (WIKI,), None, "birch", "ann", days * 86_400)
+        view = three_node_mesh["atlas"].ask(Service.CONSOLE, request, GuestView)
+        assert view.guest.lifetime_s == expected * 86_400

@@ -3,27 +3,31 @@
 import os
 import pwd
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from broker.cli.node.certificates import read_last_deployment_result, read_leaf_summary
 from broker.clock import wall_clock_s
-from broker.errors import NotFoundError
+from broker.errors import NotFoundError, RenewalNotDueError
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.pki.csr import parse_csr
 from broker.pki.profile import GuestProfile
 from broker.runtime.metrics import MetricsRecorder
 from broker.runtime.paths import Paths
+from broker.runtime.service_files import SERVICES_DIR
 from broker.runtime.settings import Settings
 from broker.units import UnixSeconds
 from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.guests import SERVICE_ERROR_FILE, SERVICES_DIR, ServiceCertificateConfig
+from broker.wire.guests import SERVICE_ERROR_FILE, RenewServiceBody, ServiceCertificateConfig
 from tests.cli.sample_views import membership
+from tests.mesh.in_process_mesh import FakeClock, install_fake_clock
 from tests.pki.factories import create_test_ca, make_issuer_for_ca
+from tests.tls_devices import TLSDevice
 from workers.renewal.hook import PlainWaiter
-from workers.renewal.service_certs import ServiceCertManager, build_service_cert_manager
+from workers.renewal.service_certs import ServiceCertManager
 
 DAY_S = 86_400
 
@@ -35,7 +39,7 @@ class ServiceCertHarness:
         self._created = create_test_ca(now=wall_clock_s() - DAY_S)
         self._issuer, root = make_issuer_for_ca(self._created), self._created.root
         self.others: tuple[str, ...] = ()
-        self._make: Callable[[], ServiceCertManager] = lambda: build_service_cert_manager(
+        self._make: Callable[[], ServiceCertManager] = lambda: ServiceCertManager(
             paths,
             settings,
             msgspec.structs.replace(
@@ -47,27 +51,33 @@ class ServiceCertHarness:
             PlainWaiter(),
             MetricsRecorder(),
         )
-        self.directory = paths.certificates / "atlas" / SERVICES_DIR
+        self.directory, self.trust = paths.certificates / SERVICES_DIR, paths.trust
         self.directory.mkdir(parents=True)
+        self.trust.mkdir()
+        (self.trust / "ca.pem").write_text(der_to_pem(root))
+        self.names = self._issued_names = ("wiki.home.internal",)
         self.services, self.refuses, self.sign_count = self._make(), False, 0
 
-    def sign_service_csr(self, _label: str, csr: bytes) -> IssuedCertificateChain:
-        """Sign `csr` as a server-only guest certificate."""
+    def sign_service_csr(self, _label: str, body: RenewServiceBody) -> IssuedCertificateChain:
+        """Sign the CSR as a server-only guest certificate."""
+        if body.unless_names_match and self.names == self._issued_names:
+            raise RenewalNotDueError("the names have not changed")
+        self._issued_names = self.names
         self.sign_count += 1
         if self.refuses:
             raise NotFoundError("nobody has granted names", hint="certmesh guest grant wiki")
         now = wall_clock_s()
         profile = GuestProfile(
             serial=(1 << 126) + self.sign_count,
-            common_name="wiki",
-            sans=("wiki.home.internal",),
+            common_name=self.names[0] if body.dns_common_name else "wiki",
+            sans=self.names,
             not_before=now - 60,
             not_after=now + 30 * DAY_S,
             mesh_id="ab",
             guest_id="cd",
             use="server",
         )
-        leaf = self._issuer.sign_guest_certificate(parse_csr(csr), profile)
+        leaf = self._issuer.sign_guest_certificate(parse_csr(body.csr), profile)
         times = (UnixSeconds(now - 60), UnixSeconds(now + 30 * DAY_S), UnixSeconds(now))
         return IssuedCertificateChain("01", leaf, self._created.issuing, self._created.root, *times)
 
@@ -75,6 +85,25 @@ class ServiceCertHarness:
         """Write the service's configuration file, as `certmesh cert add` does."""
         config = ServiceCertificateConfig("wiki", **what)  # type: ignore[arg-type]  # any field of ServiceConfig
         (self.directory / "wiki.json").write_bytes(msgspec.json.encode(config))
+
+    def add(self, **what: object) -> str:
+        """Do what `certmesh cert add` does, and return the error of the next iteration."""
+        (self.directory / "wiki").mkdir(exist_ok=True)
+        (self.directory / "wiki" / SERVICE_ERROR_FILE).write_bytes(b"")
+        self.configure(**what)
+        return self.renew_due_and_get_error(new_process=True)
+
+    def replace_crl(self, text: str) -> None:
+        (self.trust / "new").write_text(text)
+        (self.trust / "new").replace(self.trust / "crl.pem")
+
+    @property
+    def state(self) -> str:
+        return read_last_deployment_result(self.directory / "wiki").state
+
+    @property
+    def live(self) -> Path:
+        return self.directory / "wiki" / "live"
 
     def renew_due_and_get_error(self, *, new_process: bool = False) -> str:
         """Renew due services and return the recorded error. `new_process` simulates a restart."""
@@ -86,119 +115,300 @@ class ServiceCertHarness:
 
 
 @pytest.fixture
-def service_cert_harness(paths: Paths, settings: Settings) -> ServiceCertHarness:
+def harness(paths: Paths, settings: Settings) -> ServiceCertHarness:
     """A harness for a node that has no services configured yet."""
     return ServiceCertHarness(paths, settings)
 
 
 def test_service_certificate_files_are_copied_and_then_its_command_runs_once(
-    service_cert_harness: ServiceCertHarness, home: Path
+    harness: ServiceCertHarness, home: Path
 ) -> None:
     tls = home / "tls"
     tls.mkdir()
     script = f"cp {tls}/fullchain.pem {home}/read; echo $CERTMESH_HOST >> {home}/runs"
     own = pwd.getpwuid(os.geteuid()).pw_name
-    service_cert_harness.configure(
-        command=("/bin/sh", "-c", script), run_as=own, place=str(tls), owner=own
-    )
-    assert service_cert_harness.renew_due_and_get_error() == ""
+    harness.configure(command=("/bin/sh", "-c", script), run_as=own, place=str(tls), owner=own)
+    assert harness.renew_due_and_get_error() == ""
     assert (home / "runs").read_text() == "wiki\n"
     assert (home / "read").read_bytes() == (tls / "fullchain.pem").read_bytes()
     assert stat.S_IMODE((tls / "key.pem").stat().st_mode) == 0o600
-    assert (tls / "key.pem").read_bytes() == (
-        service_cert_harness.directory / "wiki/live/key.pem"
-    ).read_bytes()
-    assert service_cert_harness.renew_due_and_get_error(new_process=True) == ""
-    assert (service_cert_harness.sign_count, (home / "runs").read_text()) == (1, "wiki\n")
+    assert (tls / "key.pem").read_bytes() == (harness.directory / "wiki/live/key.pem").read_bytes()
+    assert harness.renew_due_and_get_error(new_process=True) == ""
+    assert (harness.sign_count, (home / "runs").read_text()) == (1, "wiki\n")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="changing file ownership requires root")
 def test_copied_files_belong_to_the_configured_user_and_symlinks_are_not_followed(
-    service_cert_harness: ServiceCertHarness, home: Path
+    harness: ServiceCertHarness, home: Path
 ) -> None:
     tls = home / "tls"
     tls.mkdir()
     (tls / ".key.pem.new").symlink_to(home / "elsewhere")
-    service_cert_harness.configure(place=str(tls), owner="nobody")
-    assert service_cert_harness.renew_due_and_get_error() == ""
+    harness.configure(place=str(tls), owner="nobody")
+    assert harness.renew_due_and_get_error() == ""
     assert {file.owner() for file in tls.iterdir()} == {"nobody"}
     assert not (home / "elsewhere").exists()
 
 
 def test_rejected_certificate_request_is_retried_at_once_only_if_config_changes(
-    service_cert_harness: ServiceCertHarness,
+    harness: ServiceCertHarness,
 ) -> None:
-    service_cert_harness.configure()
-    service_cert_harness.refuses = True
-    assert "certmesh guest grant wiki" in service_cert_harness.renew_due_and_get_error()
-    service_cert_harness.refuses = False
-    assert service_cert_harness.renew_due_and_get_error() != ""
-    assert service_cert_harness.sign_count == 1
-    service_cert_harness.configure(run_as="x")
-    assert service_cert_harness.renew_due_and_get_error() == ""
-    assert service_cert_harness.sign_count == 2
+    harness.configure()
+    harness.refuses = True
+    assert "certmesh guest grant wiki" in harness.renew_due_and_get_error()
+    harness.refuses = False
+    assert harness.renew_due_and_get_error() != ""
+    assert harness.sign_count == 1
+    harness.configure(run_as="x")
+    assert harness.renew_due_and_get_error() == ""
+    assert harness.sign_count == 2
 
 
 def test_failed_service_command_is_retried_without_a_new_certificate(
-    service_cert_harness: ServiceCertHarness, home: Path
+    harness: ServiceCertHarness, home: Path
 ) -> None:
-    service_cert_harness.configure(command=("/bin/sh", "-c", f"test -e {home}/mended"))
-    assert "wiki" in service_cert_harness.renew_due_and_get_error()
+    harness.configure(command=("/bin/sh", "-c", f"test -e {home}/mended"))
+    assert "wiki" in harness.renew_due_and_get_error()
     (home / "mended").touch()
-    assert service_cert_harness.renew_due_and_get_error(new_process=True) == ""
-    assert service_cert_harness.sign_count == 1
+    assert harness.renew_due_and_get_error(new_process=True) == ""
+    assert harness.sign_count == 1
 
 
 def test_changed_service_config_is_applied_without_a_new_certificate(
-    service_cert_harness: ServiceCertHarness, home: Path
+    harness: ServiceCertHarness, home: Path
 ) -> None:
-    service_cert_harness.configure()
-    assert service_cert_harness.renew_due_and_get_error() == ""
+    harness.configure()
+    assert harness.renew_due_and_get_error() == ""
     tls = home / "tls"
     tls.mkdir()
-    service_cert_harness.configure(
-        place=str(tls), command=("/bin/sh", "-c", f"echo >> {home}/runs")
-    )
-    (service_cert_harness.directory / "wiki" / SERVICE_ERROR_FILE).touch()
+    harness.configure(place=str(tls), command=("/bin/sh", "-c", f"echo >> {home}/runs"))
+    (harness.directory / "wiki" / SERVICE_ERROR_FILE).touch()
     assert [
-        service_cert_harness.renew_due_and_get_error(new_process=True),
-        service_cert_harness.renew_due_and_get_error(new_process=True),
+        harness.renew_due_and_get_error(new_process=True),
+        harness.renew_due_and_get_error(new_process=True),
     ] == ["", ""]
     assert (tls / "key.pem").exists()
-    assert ((home / "runs").read_text(), service_cert_harness.sign_count) == ("\n", 1)
-    assert not (service_cert_harness.directory / "wiki" / SERVICE_ERROR_FILE).exists()
+    assert ((home / "runs").read_text(), harness.sign_count) == ("\n", 1)
+    assert not (harness.directory / "wiki" / SERVICE_ERROR_FILE).exists()
 
 
 def test_ca_rollover_renews_a_service_certificate_only_once(
-    service_cert_harness: ServiceCertHarness,
+    harness: ServiceCertHarness,
 ) -> None:
-    service_cert_harness.configure()
-    assert service_cert_harness.renew_due_and_get_error() == ""
-    service_cert_harness.others = (der_to_pem(create_test_ca().root),)
+    harness.configure()
+    assert harness.renew_due_and_get_error() == ""
+    harness.others = (der_to_pem(create_test_ca().root),)
     assert [
-        service_cert_harness.renew_due_and_get_error(new_process=True),
-        service_cert_harness.renew_due_and_get_error(new_process=True),
+        harness.renew_due_and_get_error(new_process=True),
+        harness.renew_due_and_get_error(new_process=True),
     ] == ["", ""]
-    assert service_cert_harness.sign_count == 2
+    assert harness.sign_count == 2
 
 
 def test_missing_target_directory_is_recorded_as_an_error(
-    service_cert_harness: ServiceCertHarness, home: Path
+    harness: ServiceCertHarness, home: Path
 ) -> None:
-    service_cert_harness.configure(place=str(home / "gone"))
-    assert "cannot copy the files" in service_cert_harness.renew_due_and_get_error()
+    harness.configure(place=str(home / "gone"))
+    assert "cannot copy the files" in harness.renew_due_and_get_error()
 
 
 def test_service_removed_during_renewal_is_skipped(
-    service_cert_harness: ServiceCertHarness,
+    harness: ServiceCertHarness,
 ) -> None:
-    service_cert_harness.configure()
-    removed = service_cert_harness.directory / "zoo.json"
+    harness.configure()
+    removed = harness.directory / "zoo.json"
     removed.write_bytes(msgspec.json.encode(ServiceCertificateConfig("zoo")))
 
-    def remove_service_then_sign(label: str, csr: bytes) -> IssuedCertificateChain:
+    def remove_service_then_sign(label: str, body: RenewServiceBody) -> IssuedCertificateChain:
         removed.unlink()
-        return service_cert_harness.sign_service_csr(label, csr)
+        return harness.sign_service_csr(label, body)
 
-    service_cert_harness.services.renew_due_certificates(remove_service_then_sign)
-    assert service_cert_harness.sign_count == 1
+    harness.services.renew_due_certificates(remove_service_then_sign)
+    assert harness.sign_count == 1
+
+
+def log_events(home: Path, condition: str = "true") -> tuple[str, ...]:
+    """Return a command that appends its event to the file `events`."""
+    return ("/bin/sh", "-c", f"{condition} && echo $CERTMESH_EVENT >> {home}/events")
+
+
+def read_events(home: Path) -> list[str]:
+    return (home / "events").read_text().split()
+
+
+@pytest.fixture
+def tls(home: Path) -> Path:
+    (home / "tls").mkdir()
+    return home / "tls"
+
+
+@pytest.fixture
+def clock() -> Iterator[FakeClock]:
+    with install_fake_clock() as clock:
+        yield clock
+
+
+def test_new_crl_is_copied_and_reloaded_once_even_across_a_restart(
+    harness: ServiceCertHarness, home: Path, tls: Path
+) -> None:
+    harness.replace_crl("first")
+    assert harness.add(place=str(tls), command=log_events(home)) == ""
+    assert (tls / "ca.pem").read_bytes() == (harness.trust / "ca.pem").read_bytes()
+    for text, new_process in (("second", False), ("third", True), ("third", True)):
+        harness.replace_crl(text)
+        assert harness.renew_due_and_get_error(new_process=new_process) == ""
+        assert (tls / "crl.pem").read_text() == text
+    assert read_events(home) == ["issued", "crl_changed", "crl_changed"]
+
+
+def test_failed_crl_reload_is_reported_and_retried(
+    clock: FakeClock, harness: ServiceCertHarness, home: Path, tls: Path
+) -> None:
+    assert harness.add(place=str(tls), command=log_events(home, f"test ! -e {home}/broken")) == ""
+    (home / "broken").touch()
+    harness.replace_crl("new")
+    assert "lacks the current CRL" in harness.renew_due_and_get_error()
+    (home / "broken").unlink()
+    clock.advance(60_000)
+    assert (harness.renew_due_and_get_error(), read_events(home)[-1]) == ("", "crl_changed")
+
+
+def test_crl_is_delivered_while_the_ca_refuses_to_renew(
+    clock: FakeClock, harness: ServiceCertHarness, tls: Path
+) -> None:
+    harness.add(place=str(tls))
+    harness.refuses = True
+    clock.advance(25 * DAY_S * 1000)
+    assert "guest grant" in harness.renew_due_and_get_error()
+    harness.replace_crl("new")
+    assert "guest grant" in harness.renew_due_and_get_error()
+    assert (tls / "crl.pem").read_text() == "new"
+
+
+@pytest.mark.parametrize(
+    ("copies", "word", "crl_reload", "runs"),
+    [(False, "upload", None, 1), (False, "reload", None, 2), (True, "upload", False, 1)],
+)
+def test_only_a_command_that_needs_the_crl_runs_for_it(
+    harness: ServiceCertHarness, tls: Path, *, copies: bool, word: str, crl_reload: bool, runs: int
+) -> None:
+    command = (*log_events(tls.parent), word)
+    harness.add(place=str(tls) if copies else "", command=command, crl_reload=crl_reload)
+    harness.replace_crl("new")
+    harness.renew_due_and_get_error()
+    assert (len(read_events(tls.parent)), (tls / "crl.pem").exists()) == (runs, copies)
+
+
+def test_another_cas_files_in_an_existing_destination_are_left_alone(
+    harness: ServiceCertHarness, home: Path, tls: Path
+) -> None:
+    other = der_to_pem(create_test_ca().root)
+    (tls / "ca.pem").write_text(other)
+    harness.configure(place=str(tls), command=log_events(home))
+    harness.renew_due_and_get_error()
+    harness.replace_crl("new")
+    assert harness.renew_due_and_get_error() == ""
+    assert ((tls / "ca.pem").read_text(), read_events(home)) == (other, ["issued"])
+    assert not (tls / "crl.pem").exists()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="changing file ownership requires root")
+def test_copies_can_belong_to_numeric_ids_and_be_group_readable(
+    harness: ServiceCertHarness, tls: Path
+) -> None:
+    assert harness.add(place=str(tls), owner="54472:54473", group_readable=True) == ""
+    stats = {name: (tls / name).stat() for name in ("key.pem", "ca.pem")}
+    assert {name: (s.st_uid, s.st_gid, stat.S_IMODE(s.st_mode)) for name, s in stats.items()} == {
+        "key.pem": (54472, 54473, 0o640),
+        "ca.pem": (54472, 54473, 0o644),
+    }
+
+
+def test_repeated_add_applies_new_names_with_one_reload(
+    harness: ServiceCertHarness, home: Path
+) -> None:
+    harness.add(command=log_events(home))
+    harness.names = ("wiki.home.internal", "docs.home.internal")
+    assert harness.add(command=log_events(home)) == ""
+    assert read_leaf_summary(harness.live / "cert.pem").names == harness.names
+    assert read_events(home) == ["issued", "renewed"]
+
+
+def test_repeated_add_applies_key_type_and_common_name(harness: ServiceCertHarness) -> None:
+    harness.names = ("printer.home.internal",)
+    harness.add()
+    for count, options in enumerate(({"key": "p384"}, {"key": "p384", "dns_common_name": True}), 2):
+        assert (harness.add(**options), harness.add(**options)) == ("", "")
+        assert harness.sign_count == count
+
+
+def test_services_of_an_earlier_release_leave_the_host_directory(
+    harness: ServiceCertHarness, paths: Paths
+) -> None:
+    harness.add()
+    key, old = (harness.live / "key.pem").read_bytes(), paths.certificates / "atlas" / "services"
+    old.parent.mkdir()
+    harness.directory.rename(old)
+    assert harness.renew_due_and_get_error(new_process=True) == ""
+    assert not [files for _, _, files in os.walk(old.parent) if "key.pem" in files]
+    assert ((old / "wiki/live/key.pem").read_bytes(), harness.sign_count) == (key, 1)
+
+
+def test_corrupt_file_does_not_block_other_services(harness: ServiceCertHarness) -> None:
+    (harness.directory / "a.json").write_text("{")
+    assert (harness.add(), harness.sign_count) == ("", 1)
+
+
+@pytest.fixture
+def printer(harness: ServiceCertHarness, home: Path) -> Iterator[TLSDevice]:
+    """An RSA-only device that serves its first certificate, and has just been sent the second."""
+    with TLSDevice("tls12-rsa") as device:
+        upload = f"cp $CERTMESH_LIVE_DIR/combined.pem {home}/uploaded"
+        options = {"key": "rsa2048", "probes": (device.target,), "probe_wait_ms": 180_000}
+        harness.add(command=log_events(home, upload), **options)
+        device.load(home / "uploaded")
+        assert (harness.renew_due_and_get_error(), harness.state) == ("", "served")
+        harness.names = ("printer.home.internal",)
+        harness.add(command=log_events(home, upload), **options)
+        yield device
+
+
+def test_device_that_restarts_slowly_ends_as_served(
+    clock: FakeClock, harness: ServiceCertHarness, printer: TLSDevice, home: Path
+) -> None:
+    printer.stop()
+    clock.advance(120_000)
+    assert (harness.renew_due_and_get_error(), harness.state) == ("", "installed")
+    printer.load(home / "uploaded")
+    assert (harness.renew_due_and_get_error(), harness.state) == ("", "served")
+    assert (printer.server_names[-1], read_events(home)) == (
+        harness.names[0],
+        ["issued", "renewed"],
+    )
+
+
+@pytest.mark.long
+def test_device_that_ignores_the_upload_ends_as_stale(
+    clock: FakeClock, harness: ServiceCertHarness, printer: TLSDevice, home: Path
+) -> None:
+    clock.advance(240_000)
+    assert "rolled back" in harness.renew_due_and_get_error()
+    assert (harness.state, harness.live.readlink().name) == ("stale", "v0001")
+    assert (home / "uploaded").read_bytes() == (harness.live / "combined.pem").read_bytes()
+    clock.advance(60_000)
+    harness.renew_due_and_get_error()
+    printer.load(home / "uploaded")
+    assert (harness.renew_due_and_get_error(), harness.state) == ("", "served")
+    assert (harness.live.readlink().name, harness.sign_count) == ("v0002", 2)
+
+
+@pytest.mark.long
+def test_unreachable_device_keeps_the_new_certificate_and_is_checked_later(
+    clock: FakeClock, harness: ServiceCertHarness, printer: TLSDevice, home: Path
+) -> None:
+    printer.stop()
+    clock.advance(240_000)
+    assert "not responding" in harness.renew_due_and_get_error()
+    printer.load(home / "uploaded")
+    assert (harness.renew_due_and_get_error(new_process=True), harness.state) == ("", "served")
+    assert read_events(home) == ["issued", "renewed"]

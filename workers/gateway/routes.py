@@ -5,7 +5,7 @@ import ssl
 from broker.wire import enrollment as wire
 from broker.wire.base import Ack
 from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe
-from broker.wire.guests import IssueServiceCertificate
+from broker.wire.guests import IssueServiceCertificate, RenewServiceBody
 from broker.wire.mesh_api import (
     CRLTestCertificatesBody,
     HeartbeatBody,
@@ -129,8 +129,13 @@ def _build_renew_request(request: HTTPRequest) -> RenewCallerCertificate:
 
 
 def _build_renew_service_certificate_request(request: HTTPRequest) -> IssueServiceCertificate:
+    body = request.get_typed_body(RenewServiceBody)
     return IssueServiceCertificate(
-        request.parameters["name"], request.get_typed_body(RenewCertificateBody).csr, request.peer
+        request.parameters["name"],
+        body.csr,
+        request.peer,
+        body.dns_common_name,
+        body.unless_names_match,
     )
 
 
@@ -327,7 +332,7 @@ MESH_ROUTES = (
         method="POST",
         path="/v1/services/{name}/renew",
         summary="Renew the certificate of one of the caller's services, with its granted names.",
-        body=RenewCertificateBody,
+        body=RenewServiceBody,
         build_request=_build_renew_service_certificate_request,
         reply=RenewalAnswer,
         timeout_ms=SIGNING_TIMEOUT_MS,

@@ -31,6 +31,7 @@ from workers.renewal.logic import (
     DETAIL_LENGTH_MAX,
     DeploymentRecord,
     HookEvent,
+    ProbeResult,
     can_roll_back_to,
     choose_issued_or_renewed_hook_event,
     decide_deployment_outcome,
@@ -198,6 +199,42 @@ class CertificateDeployer(msgspec.Struct):
         )
         if probes and all(probe.served for probe in probes):
             self._write_deployment_record(DeploymentRecord(live.serial, "served"))
+
+    def get_last_deployment(self) -> tuple[DeploymentRecord | None, float]:
+        """Return the live certificate's deployment record, if any, and its age in seconds."""
+        record = self._read_live_cert_deployment_record()
+        written_at = int(self._deployment_record_path.stat().st_mtime) if record else 0
+        return record, wall_clock_s() - written_at
+
+    def conclude_deployment(
+        self, live: LiveCertificate, probes: Sequence[ProbeResult]
+    ) -> DeploymentRecord:
+        """Record the result of probes that the caller ran some time after the hooks.
+
+        Rolls back only if a port still serves the previous certificate.
+        """
+        previous = self.store.version(self.store.get_previous_version_name())
+        may_roll_back = (
+            self.policy.rollback
+            and previous is not None
+            and any(probe.served_serial == previous.serial for probe in probes)
+            and can_roll_back_to(previous, self.policy.backoff_max.ms, wall_clock_s())
+        )
+        outcome = decide_deployment_outcome((), probes, may_roll_back=may_roll_back)
+        restored, error_text = None, ""
+        if outcome.roll_back and previous is not None:
+            self.hooks.clear_finished_hook_attempts()
+            restored, error_text = self._roll_back_to_previous_certificate(
+                previous.version, live, "renewed", ()
+            )
+        detail = format_deployment_status_message(
+            outcome, restored.serial if restored else "", error_text
+        )
+        record = DeploymentRecord((restored or live).serial, outcome.state, detail)
+        self._write_deployment_record(record)
+        if outcome.state == "stale":
+            log(EventName.CERTIFICATE_SERVED_MISMATCH, host=live.host, detail=detail)
+        return record
 
     def build_deployment_report(self) -> ReportOwnCertificate:
         """Build the report of this node's deployed certificate and its deployment state.

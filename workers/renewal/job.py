@@ -14,13 +14,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import CSRRejectedError, MeshError, NotPrimaryError
+from broker.errors import CSRRejectedError, MeshError, NotFoundError, NotPrimaryError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.wire import work as wire
 from broker.wire.base import Ack, Body, Reply
 from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.guests import IssueServiceCertificate
+from broker.wire.guests import IssueServiceCertificate, RenewServiceBody
 from broker.wire.mesh_api import RenewCertificateBody, ReportInstalledCertificateBody
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.renewal import RenewalAnswer, RenewWithLease
@@ -35,7 +35,7 @@ from workers.renewal.logic import (
 )
 from workers.renewal.probe import TLSPortProber
 from workers.renewal.reusable_certificate import CertificateCriteria
-from workers.renewal.service_certs import ServiceCertManager, build_service_cert_manager
+from workers.renewal.service_certs import ServiceCertManager
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate
@@ -106,14 +106,25 @@ class LocalRenewalRunner(msgspec.Struct):
         if self.services is not None:
             self.services.renew_due_certificates(self._request_service_certificate)
 
-    def _request_service_certificate(self, label: str, csr: bytes) -> IssuedCertificateChain:
+    def _request_service_certificate(
+        self, label: str, body: RenewServiceBody
+    ) -> IssuedCertificateChain:
         """Request a new certificate for one of this node's services."""
         if self.ctx.node().role == "primary":
-            return self.ctx.ask(IssueServiceCertificate(label, csr), RenewalAnswer).issued
-        path = f"/v1/services/{label}/renew"
-        return self._post_to_peer(
-            self._get_primary_endpoint(), path, RenewCertificateBody(csr), RenewalAnswer
-        ).issued
+            request = IssueServiceCertificate(
+                label, body.csr, None, body.dns_common_name, body.unless_names_match
+            )
+            return self.ctx.ask(request, RenewalAnswer).issued
+        primary, path = self._get_primary_endpoint(), f"/v1/services/{label}/renew"
+        try:
+            return self._post_to_peer(primary, path, body, RenewalAnswer).issued
+        except NotFoundError as error:
+            if "guest grant" in error.hint:
+                raise
+            raise NotFoundError(  # the route itself is missing
+                f"the primary {primary.host} runs an older release without service certificates",
+                hint=f"upgrade certmesh on {primary.host} and restart it",
+            ) from None
 
     def compute_required_lease_duration_ms(self, lease: wire.Lease) -> int:
         """Return the lease duration that this item needs, including a safety margin."""
@@ -333,5 +344,5 @@ def build_local_renewal_runner(ctx: WorkerContext, membership: Membership) -> Lo
         lease_renewer=lease_renewer,
         roots=load_trusted_roots(membership),
         call_ms=settings.renewal.peer_timeout.ms,
-        services=build_service_cert_manager(paths, settings, membership, waiter, ctx.client.meter),
+        services=ServiceCertManager(paths, settings, membership, waiter, ctx.client.meter),
     )

@@ -10,7 +10,6 @@ installation, and any program could own the port, so the connection is not verif
 unrelated certificate are sanitized and truncated before they are displayed.
 """
 
-import ssl
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -20,7 +19,7 @@ from cryptography import x509
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
 from broker.clock import boottime_ms
 from broker.runtime.probe_target import parse_tls_probe_target
-from broker.runtime.starttls import connect_for_tls
+from broker.runtime.tls_probe import fetch_certificate_chain
 from broker.text import replace_unprintable
 from broker.units import Millis
 from workers.renewal.hook import HookWaiter
@@ -112,26 +111,15 @@ class TLSPortProber:
 def fetch_served_certificate(target: str, name: str) -> ServedCertificate:
     """Return the certificate served for SNI `name`, or an empty result if TLS fails."""
     try:
-        address = parse_tls_probe_target(target)
-    except ValueError:
-        return ServedCertificate()
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    try:
-        with (
-            connect_for_tls(address, TIMEOUT_S) as connection,
-            context.wrap_socket(connection, server_hostname=name) as tls_socket,
-        ):
-            der = tls_socket.getpeercert(binary_form=True)
-        return _summarize_certificate(x509.load_der_x509_certificate(der or b""), name)
+        chain = fetch_certificate_chain(parse_tls_probe_target(target), name, TIMEOUT_S)
+        return _summarize_certificate(x509.load_der_x509_certificate(chain[0]), name)
     except PROBE_ERRORS:
         return ServedCertificate()
 
 
 def _summarize_certificate(leaf: x509.Certificate, name: str) -> ServedCertificate:
     serial = format(leaf.serial_number, "x")
-    if name in get_sans(leaf):
+    if not name or name in get_sans(leaf):
         return ServedCertificate(serial)
     subject, issuer = (
         _format_distinguished_name(leaf.subject),

@@ -39,6 +39,7 @@ class CertificateCriteria(msgspec.Struct, frozen=True):
         renew_at: The fraction of its lifetime after which a certificate is due for renewal.
         crl_file: PEM file of CRLs, which were verified when the file was written.
         max_age_s: Reject certificates older than this. 0 means no limit.
+        any_name: Do not require the store's host name, because it is a service's label.
     """
 
     roots: tuple[bytes, ...]
@@ -46,6 +47,7 @@ class CertificateCriteria(msgspec.Struct, frozen=True):
     renew_at: float
     crl_file: Path
     max_age_s: int = 0
+    any_name: bool = False
 
 
 def find_newer_undeployed_certificate(
@@ -74,7 +76,9 @@ def is_certificate_reusable(
     try:
         leaf = x509.load_pem_x509_certificate(certificate.cert.read_bytes())
         issuing, root, *_ = x509.load_pem_x509_certificates(certificate.chain.read_bytes())
-        check_leaf_is_valid_for_host(leaf, (issuing, root), certificate.host, now)
+        check_leaf_is_valid_for_host(
+            leaf, (issuing, root), certificate.host, now, any_name=criteria.any_name
+        )
     except VALIDATION_ERRORS:
         return False
     return not is_serial_revoked(criteria.crl_file, leaf.serial_number)

@@ -1,44 +1,50 @@
 """Renews this node's service certificates. Each has its own key, SANs, owner and command.
 
-`certmesh cert add` writes one file per service to `certs/HOST/services`. One renewal process
-handles them after the node's own certificate. A failure is retried later and does not block the
-other services. A service's files are copied to its owner before its command runs.
+`certmesh cert add` writes one file per service. One renewal process handles them, and a failure is
+retried later without blocking the other services. That process also renews the node's own
+certificate, so it never waits for a device to restart: it probes once per iteration instead.
 """
 
 import contextlib
-import errno
 import fcntl
 import os
-import pwd
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
-from typing_extensions import override
+from cryptography import x509
 
+from broker.certfiles.key_types import get_key_type
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import MalformedMessageError, MeshError, StorageError
 from broker.runtime.files import replace_file_without_fsync
-from broker.runtime.hooks import Stage
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.metrics import MetricsRecorder
 from broker.runtime.paths import Paths
-from broker.runtime.settings import HookSettings, Settings
-from broker.runtime.unsafe_dirs import open_directory_safely
+from broker.runtime.probe_target import choose_server_name
+from broker.runtime.service_files import (
+    SERVICES_DIR,
+    TRUST_FILES,
+    move_services_out_of_host_directory,
+)
+from broker.runtime.settings import Settings
 from broker.units import UnixSeconds
-from broker.wire.console_api import HookRun
 from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.guests import SERVICE_ERROR_FILE, SERVICES_DIR, ServiceCertificateConfig
+from broker.wire.guests import SERVICE_ERROR_FILE, RenewServiceBody, ServiceCertificateConfig
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 from workers.renewal.certificate_deployer import RETRYABLE_STATES, CertificateDeployer
-from workers.renewal.hook import HookCommand, HookWaiter
-from workers.renewal.hookset import HookSet, build_hook_command
-from workers.renewal.logic import PENDING_REUSE_S
+from workers.renewal.hook import HookWaiter
+from workers.renewal.logic import PENDING_REUSE_S, describe_served_certificate_mismatch
 from workers.renewal.probe import TLSPortProber
 from workers.renewal.reusable_certificate import CertificateCriteria
-from workers.shared.certificates.crl_lookup import is_serial_revoked
+from workers.renewal.service_hooks import ServiceHooks
+from workers.shared.certificates.crl_lookup import (
+    CRL_FILE,
+    get_crl_file_inode_and_mtime,
+    is_serial_revoked,
+)
 from workers.shared.certificates.root import compute_sha256_fingerprint, load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate
@@ -47,114 +53,179 @@ from workers.shared.push_renewal.report import format_error_with_hint
 RENEW_AT = 2 / 3
 CHECK_INTERVAL_MS = 60_000
 CHECK_INTERVAL_MS_MAX = 3_600_000
-COPIED_FILES = ("key.pem", "fullchain.pem", "combined.pem", "chain.pem")
-OWNER_ONLY = 0o600
+ITERATION_MS_MAX = 5_000
+"""After this long, the remaining services wait until the node's own work has been done."""
 
-IssueCertificate = Callable[[str, bytes], IssuedCertificateChain]
-"""Takes a service label and a DER CSR, and returns the certificate that the CA issues."""
+IssueCertificate = Callable[[str, RenewServiceBody], IssuedCertificateChain]
+"""Takes a service label and a request, and returns the certificate that the CA issues."""
 
 
-class ServiceCheckSchedule(msgspec.Struct, frozen=True):
-    """When to check a service next. It is reset when the service's file changes."""
+class _Retry(msgspec.Struct):
+    """When to run a step next, and its last error."""
 
+    due_ms: int = 0
+    failures: int = 0
+    error: str = ""
+
+    def record(self, error: str) -> None:
+        self.error, self.failures = error, self.failures + 1 if error else 0
+        delay_ms = CHECK_INTERVAL_MS << min(max(0, self.failures - 1), 16)
+        self.due_ms = boottime_ms() + min(delay_ms, CHECK_INTERVAL_MS_MAX)
+
+
+class _Service(msgspec.Struct):
+    """A service, until its configuration file changes.
+
+    Attributes:
+        is_requested: `certmesh cert add` was run, and its configuration is not applied yet.
+        trust_stats: Identifies the CA and CRL files that were last looked at.
+    """
+
+    config: ServiceCertificateConfig
     changed_ns: int
-    failures: int
-    until_ms: int
+    hooks: ServiceHooks
+    deployer: CertificateDeployer
+    is_requested: bool
+    renewal: _Retry = msgspec.field(default_factory=_Retry)
+    trust: _Retry = msgspec.field(default_factory=_Retry)
+    trust_stats: tuple[str, ...] = ()
+    handled_ms: int = 0
 
 
 class ServiceCertManager:
-    """Renews and deploys the certificates of this node's services.
-
-    Args:
-        directory: Contains one JSON file per service.
-        roots: The trusted roots in DER, with the pinned root first.
-        crl_file: PEM file of CRLs.
-        build: Creates the `CertificateDeployer` for a service.
-        load_node_certificate: Returns the node's own certificate, whose chain services follow.
-    """
+    """Renews and deploys the certificates of this node's services."""
 
     def __init__(
         self,
-        directory: Path,
-        roots: tuple[bytes, ...],
-        crl_file: Path,
-        build: Callable[[ServiceCertificateConfig], CertificateDeployer],
-        load_node_certificate: Callable[[], LiveCertificate | None] = lambda: None,
+        paths: Paths,
+        settings: Settings,
+        membership: Membership,
+        waiter: HookWaiter,
+        meter: MetricsRecorder,
     ) -> None:
-        self._load_node_certificate = load_node_certificate
-        self._directory = directory
-        self._roots = roots
-        self._crl_file = crl_file
-        self._build = build
-        self._schedules: dict[str, ServiceCheckSchedule] = {}
+        self._paths, self._settings, self._waiter, self._meter = paths, settings, waiter, meter
+        self._host = membership.host
+        self._directory = paths.certificates / SERVICES_DIR
+        self._roots = load_trusted_roots(membership)
+        self._crl_file = paths.trust / CRL_FILE
+        self._node_store = CertificateStore(paths.certificates, membership.host)
+        self._services: dict[str, _Service] = {}
+        self._move = _Retry()
 
     def renew_due_certificates(self, issue: IssueCertificate) -> None:
-        """Renew the certificates that are due, and finish interrupted deployments."""
-        files = sorted(self._directory.glob("*.json"))
-        if not files:
+        """Renew the certificates that are due, finish deployments and deliver a new CRL."""
+        self._move_directory()
+        labels = sorted(file.stem for file in self._directory.glob("*.json"))
+        self._services = {label: s for label, s in self._services.items() if label in labels}
+        if not labels:
             return
+        labels.sort(key=lambda name: s.handled_ms if (s := self._services.get(name)) else 0)
+        until_ms = boottime_ms() + ITERATION_MS_MAX
         with _try_lock_directory(self._directory) as acquired:
-            for file in files if acquired else ():
-                self._maintain_service_certificate_if_due(file, issue)
+            for label in labels if acquired else ():
+                if boottime_ms() < until_ms and (service := self._load_service(label)):
+                    self._maintain(service, issue)
 
-    def _maintain_service_certificate_if_due(self, file: Path, issue: IssueCertificate) -> None:
+    def _move_directory(self) -> None:
+        if boottime_ms() >= self._move.due_ms:
+            try:
+                move_services_out_of_host_directory(self._paths, self._host)
+            except OSError as error:
+                self._move.record(f"cannot move the service certificates: {error}")
+                log(EventName.CERTIFICATE_RENEWAL_FAILED, host=self._host, detail=self._move.error)
+
+    def _load_service(self, label: str) -> _Service | None:
+        """Return a service, reading its file if it has changed; None if that is impossible."""
+        file, service = self._directory / f"{label}.json", self._services.get(label)
+        changed_ns = self._get_change_time_ns(label)
+        if service is not None and service.changed_ns == changed_ns:
+            return service
         try:
-            changed_ns = file.stat().st_mtime_ns
+            config = decode_json(file.read_bytes(), ServiceCertificateConfig)
+            store = CertificateStore(
+                self._directory,
+                label,
+                self._settings.renewal.keep_versions,
+                key_type=config.key,
+                is_service=True,
+            )
         except FileNotFoundError:
-            return  # just removed by `certmesh cert remove`
-        schedule = self._schedules.get(file.name)
-        if schedule is None or schedule.changed_ns != changed_ns:
-            schedule = ServiceCheckSchedule(changed_ns, 0, 0)
-        if boottime_ms() < schedule.until_ms:
-            return
-        try:
-            message = self._renew_or_repair_service_cert(
-                decode_json(file.read_bytes(), ServiceCertificateConfig), issue
-            )
-        except MalformedMessageError as error:
-            message = f"{file} is corrupt: {error.detail}"
-        except MeshError as error:
-            message = format_error_with_hint(error)
-        except OSError as error:
-            message = format_error_with_hint(
-                StorageError(f"cannot write to local storage: {error}")
-            )
-        failures = schedule.failures + 1 if message else 0
-        delay_ms = min(CHECK_INTERVAL_MS << max(0, failures - 1), CHECK_INTERVAL_MS_MAX)
-        self._schedules[file.name] = ServiceCheckSchedule(
-            changed_ns, failures, boottime_ms() + delay_ms
+            return None  # just removed by `certmesh cert remove`
+        except (MeshError, OSError) as error:
+            reason = error.detail if isinstance(error, MalformedMessageError) else error
+            self._write_error_file(label, f"{file} is corrupt: {reason}")
+            return None
+        hooks = ServiceHooks(self._paths, self._settings, self._waiter, self._meter, config)
+        # The probes in the settings apply only to the node's own certificate.
+        policy = msgspec.structs.replace(self._settings.renewal, probe=())
+        deployer = CertificateDeployer(store, hooks, TLSPortProber(self._waiter), policy, label)
+        is_requested = self._read_error_file(label) == ""  # `cert add` empties it
+        service = self._services[label] = _Service(
+            config, changed_ns, hooks, deployer, is_requested
         )
-        self._update_service_error_file(file.stem, message)
+        return service
 
-    def _renew_or_repair_service_cert(
-        self, params: ServiceCertificateConfig, issue: IssueCertificate
-    ) -> str:
-        """Repair, renew or redeploy one service's certificate. Return an error message or ""."""
-        deployer = self._build(params)
-        if deployer.store.list_version_names():
-            if _is_redeploy_requested(self._directory / params.label / SERVICE_ERROR_FILE):
-                deployer.delete_deployment_record()
-            deployer.repair_live_certificate(self._roots)
+    def _maintain(self, service: _Service, issue: IssueCertificate) -> None:
+        label, now_ms = service.deployer.store.host, boottime_ms()
+        stats = tuple(get_crl_file_inode_and_mtime(self._paths.trust / f) for f in TRUST_FILES)
+        if stats != service.trust_stats:
+            service.trust_stats, service.trust.due_ms = stats, 0
+            if not service.renewal.error:
+                service.renewal.due_ms = 0  # the new CRL may list this service
+        if now_ms < min(service.renewal.due_ms, service.trust.due_ms):
+            return
+        service.handled_ms, is_waiting = now_ms, False
+        if now_ms >= service.renewal.due_ms:
+            error = _run_and_describe_error(lambda: self._renew_and_confirm(service, issue))
+            is_waiting = error is None
+            if error is not None:
+                service.renewal.record(error)
+        if now_ms >= service.trust.due_ms:
+            service.trust.record(_run_and_describe_error(lambda: _deliver_trust(service)) or "")
+        # A newer `cert add` must not take this for its own result.
+        if not is_waiting and service.changed_ns == self._get_change_time_ns(label):
+            self._write_error_file(label, service.renewal.error or service.trust.error)
+
+    def _renew_and_confirm(self, service: _Service, issue: IssueCertificate) -> str | None:
+        """Repair, renew or redeploy a certificate.
+
+        Return an error message or "", or None while its probes may still succeed.
+        """
+        deployer, now = service.deployer, wall_clock_s()
+        is_requested, service.is_requested = service.is_requested, False
+        deployer.repair_live_certificate(self._roots)
+        if not is_requested:
             deployer.resume_interrupted_deployment()
-        undeployed = deployer.find_undeployed_certificate(
-            CertificateCriteria(self._roots, (), RENEW_AT, self._crl_file), wall_clock_s()
-        )
-        if undeployed is not None:
-            result = deployer.redeploy(undeployed)
-        elif self._is_renewal_due(deployer.store.load_live_certificate(), wall_clock_s()):
-            issued = issue(params.label, deployer.store.prepare_csr(reuse_s=PENDING_REUSE_S))
-            result = deployer.install_and_deploy(
+        criteria = CertificateCriteria(self._roots, (), RENEW_AT, self._crl_file, any_name=True)
+        undeployed = deployer.find_undeployed_certificate(criteria, now)
+        newest = undeployed or deployer.store.load_live_certificate()
+        issued = None
+        if is_requested and newest is not None:
+            # The rest of the new configuration applies even if the CA is unreachable.
+            with contextlib.suppress(MeshError):
+                same = newest.serial if _has_wanted_form(newest, service.config) else ""
+                issued = _request_certificate(service, issue, unless_names_match=same)
+            if issued is None and undeployed is None:
+                deployer.delete_deployment_record()
+                deployer.resume_interrupted_deployment()
+        if issued is None and undeployed is not None:
+            deployer.redeploy(undeployed)
+        elif issued is not None or self._is_renewal_due(newest, service.config, now):
+            issued = issued or _request_certificate(service, issue)
+            deployer.install_and_deploy(
                 issued.leaf, issued.issuing, *self._roots, cross=issued.cross
             )
             deployer.store.prune_old_versions()
-        else:
-            return ""
-        return result.detail if result.state in RETRYABLE_STATES else ""
+        return _confirm_deployment(service)
 
-    def _is_renewal_due(self, live: LiveCertificate | None, now: UnixSeconds) -> bool:
+    def _is_renewal_due(
+        self, live: LiveCertificate | None, config: ServiceCertificateConfig, now: UnixSeconds
+    ) -> bool:
         if live is None or is_serial_revoked(self._crl_file, int(live.serial, 16)):
             return True
-        if live.has_older_intermediate_than(self._load_node_certificate()):
+        if live.has_older_intermediate_than(self._node_store.load_live_certificate()):
+            return True
+        if get_key_type(_load_leaf(live).public_key()) != config.key:
             return True
         pins, expected = (
             live.trusted_root_fingerprints(),
@@ -165,129 +236,92 @@ class ServiceCertManager:
             return True
         return now - live.not_before >= (live.not_after - live.not_before) * RENEW_AT
 
-    def _update_service_error_file(self, label: str, message: str) -> None:
+    def _get_change_time_ns(self, label: str) -> int:
+        try:
+            return (self._directory / f"{label}.json").stat().st_mtime_ns
+        except OSError:
+            return 0
+
+    def _read_error_file(self, label: str) -> str | None:
+        try:
+            return (self._directory / label / SERVICE_ERROR_FILE).read_text("utf-8", "replace")
+        except OSError:
+            return None
+
+    def _write_error_file(self, label: str, message: str) -> None:
         """Write or remove the service's error file, which `certmesh cert list` displays."""
         error_file = self._directory / label / SERVICE_ERROR_FILE
         with contextlib.suppress(OSError):
-            if message:
-                log(EventName.CERTIFICATE_RENEWAL_FAILED, host=label, detail=message)
-                replace_file_without_fsync(error_file, message.encode())
-            else:
+            if not message:
                 error_file.unlink(missing_ok=True)
+            elif message != self._read_error_file(label):
+                replace_file_without_fsync(error_file, message.encode())
+                log(EventName.CERTIFICATE_RENEWAL_FAILED, host=label, detail=message)
 
 
-class ServiceHooks(HookSet):
-    """The deployment steps for one service: copy its files, then run its command."""
-
-    def __init__(
-        self,
-        paths: Paths,
-        settings: Settings,
-        waiter: HookWaiter,
-        meter: MetricsRecorder,
-        params: ServiceCertificateConfig,
-    ) -> None:
-        super().__init__(paths, settings, waiter, meter)
-        self._service = params
-
-    @override
-    def run(
-        self, stage: Stage, event: str, environment: Mapping[str, str], *, retry: bool = True
-    ) -> list[HookRun]:
-        """Copy the files to the service's directory, then run its command."""
-        if stage == "deploy" and self._service.place:
-            try:
-                copy_cert_files_to_service_directory(
-                    Path(environment["CERTMESH_LIVE_DIR"]), self._service
-                )
-            except (OSError, LookupError) as error:
-                message = (
-                    f"cannot copy the files for {self._service.owner or 'the service'}: {error}"
-                )
-                if isinstance(error, OSError) and error.errno == errno.EROFS:
-                    message += (
-                        f"; systemctl edit certmesh: [Service] ReadWritePaths={self._service.place}"
-                    )
-                name, serial = f"files of {self._service.label}", environment["CERTMESH_SERIAL"]
-                return [HookRun(wall_clock_s(), name, event, 1, 0.0, output=message, serial=serial)]
-        return super().run(stage, event, environment, retry=retry)
-
-    @override
-    def _list_hook_commands(self, stage: Stage, event: str | None) -> list[HookCommand]:
-        if stage != "deploy" or not self._service.command:
-            return []
-        hook = HookSettings(
-            name=self._service.label, command=self._service.command, user=self._service.run_as
-        )
-        return [build_hook_command(hook, self._reload_settings().node)]
+def _request_certificate(
+    service: _Service, issue: IssueCertificate, unless_names_match: str = ""
+) -> IssuedCertificateChain:
+    csr = service.deployer.store.prepare_csr(reuse_s=PENDING_REUSE_S)
+    body = RenewServiceBody(csr, service.config.dns_common_name, unless_names_match)
+    return issue(service.config.label, body)
 
 
-def copy_cert_files_to_service_directory(live: Path, params: ServiceCertificateConfig) -> None:
-    """Copy the live files to the service's directory, readable only by their owner.
+def _load_leaf(certificate: LiveCertificate) -> x509.Certificate:
+    return x509.load_pem_x509_certificate(certificate.cert.read_bytes())
 
-    The service's user may control the directory and its parents, so that user's symlinks are never
-    followed and existing files are never written to.
 
-    Raises:
-        OSError: The directory does not exist, or this process may not change file ownership.
-        LookupError: The owner does not exist.
+def _has_wanted_form(certificate: LiveCertificate, config: ServiceCertificateConfig) -> bool:
+    """Return whether a certificate has the configured kind of key and of common name."""
+    leaf = _load_leaf(certificate)
+    names = [name.value for name in leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
+    allowed = certificate.sans if config.dns_common_name else (config.label,)
+    return get_key_type(leaf.public_key()) == config.key and all(n in allowed for n in names)
+
+
+def _confirm_deployment(service: _Service) -> str | None:
+    """Probe an unconfirmed deployment once. Return its error or "", or None to keep waiting.
+
+    A device that does not answer keeps the new certificate, because it may only be switched off.
     """
-    entry = pwd.getpwnam(params.owner) if params.owner else None
-    directory_fd = open_directory_safely(Path(params.place))
-    try:
-        for name in COPIED_FILES:
-            temp_name = f".{name}.new"
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(temp_name, dir_fd=directory_fd)
-            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-            with os.fdopen(
-                os.open(temp_name, flags, OWNER_ONLY, dir_fd=directory_fd), "wb"
-            ) as file:
-                file.write((live / name).read_bytes())
-                if entry is not None:
-                    os.fchown(file.fileno(), entry.pw_uid, entry.pw_gid)
-                file.flush()
-                os.fsync(file.fileno())
-            os.rename(temp_name, name, src_dir_fd=directory_fd, dst_dir_fd=directory_fd)
-    finally:
-        os.close(directory_fd)
-
-
-def build_service_cert_manager(
-    paths: Paths,
-    settings: Settings,
-    membership: Membership,
-    waiter: HookWaiter,
-    meter: MetricsRecorder,
-) -> ServiceCertManager:
-    directory = paths.certificates / membership.host / SERVICES_DIR
-    # The configured probes apply only to the node's own certificate.
-    policy = msgspec.structs.replace(settings.renewal, probe=())
-
-    def build_deployer(params: ServiceCertificateConfig) -> CertificateDeployer:
-        return CertificateDeployer(
-            store=CertificateStore(directory, params.label, policy.keep_versions),
-            hooks=ServiceHooks(paths, settings, waiter, meter, params),
-            prober=TLSPortProber(waiter),
-            policy=policy,
-            server_name=params.label,
+    deployer, config = service.deployer, service.config
+    live, (record, age_s) = deployer.store.load_live_certificate(), deployer.get_last_deployment()
+    if live is None or record is None:
+        return ""
+    if record.state != "installed" or not config.probes:
+        return record.detail if record.state in RETRYABLE_STATES else ""
+    probes = [
+        probe
+        for target in config.probes
+        for probe in deployer.prober.probe_each_target_once(
+            (target,), live.serial, choose_server_name(target, live.sans)
         )
+    ]
+    mismatches = [probe for probe in probes if not probe.served]
+    if mismatches and 0 <= age_s * 1000 < config.probe_wait_ms:
+        return None
+    if mismatches and not any(probe.served_serial for probe in mismatches):
+        silent = "; ".join(map(describe_served_certificate_mismatch, mismatches))
+        return f"{silent}; the new certificate is kept and will be checked again"
+    return deployer.conclude_deployment(live, probes).detail
 
-    return ServiceCertManager(
-        directory,
-        load_trusted_roots(membership),
-        paths.trust / "crl.pem",
-        build_deployer,
-        CertificateStore(paths.certificates, membership.host).load_live_certificate,
-    )
+
+def _deliver_trust(service: _Service) -> str:
+    """Deliver a changed CRL or CA certificate, and return an error message or ""."""
+    event = service.hooks.find_pending_trust_event()
+    if not event or service.deployer.store.load_live_certificate() is None:
+        return ""
+    failure = service.deployer.run_hooks_for_event(event)
+    return f"the service lacks the current CRL: {failure}" if failure else ""
 
 
-def _is_redeploy_requested(error_file: Path) -> bool:
-    """Return whether `certmesh cert add` is waiting for a result (it empties the error file)."""
+def _run_and_describe_error(step: Callable[[], str | None]) -> str | None:
     try:
-        return error_file.stat().st_size == 0
-    except OSError:
-        return False
+        return step()
+    except MeshError as error:
+        return format_error_with_hint(error)
+    except OSError as error:
+        return format_error_with_hint(StorageError(f"cannot write to local storage: {error}"))
 
 
 @contextlib.contextmanager

@@ -10,7 +10,7 @@ from cryptography import x509
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.errors import MalformedMessageError, PeerUnreachableError
 from broker.runtime.probe_target import TLSProbeTarget
-from broker.runtime.starttls import connect_for_tls
+from broker.runtime.tls_probe import fetch_certificate_chain
 from broker.wire.json_files import decode_json
 
 _VERSION = re.compile(r"v([0-9]{4,})")
@@ -74,16 +74,9 @@ def fetch_leaf_from_probe_target(
     target: TLSProbeTarget, server_name: str, timeout_s: float
 ) -> LeafSummary:
     """Fetch the certificate that a `[renewal] probe` target presents, without verifying it."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
     endpoint = f"{target.host}:{target.port}"
     try:
-        with (
-            connect_for_tls(target, timeout_s) as plain,
-            context.wrap_socket(plain, server_hostname=server_name or None) as secured,
-        ):
-            der = secured.getpeercert(binary_form=True)
+        der = fetch_certificate_chain(target, server_name, timeout_s)[0]
     except ssl.SSLError as error:
         raise PeerUnreachableError(
             f"TLS handshake with {endpoint} failed: {error.reason or error}"
@@ -93,7 +86,7 @@ def fetch_leaf_from_probe_target(
             f"cannot connect to {endpoint}: {error.strerror or error}",
             hint="check that the service is running and that the port is correct",
         ) from None
-    return parse_peer_leaf(der or b"", endpoint)
+    return parse_peer_leaf(der, endpoint)
 
 
 def parse_peer_leaf(der: bytes, endpoint: str) -> LeafSummary:

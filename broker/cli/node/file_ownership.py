@@ -40,6 +40,7 @@ from broker.runtime.files import (
 from broker.runtime.paths import Paths
 from broker.runtime.privileges import FIRST_UNPRIVILEGED_PORT
 from broker.runtime.restart_backoff import DIRECTORY as STARTS
+from broker.runtime.service_files import SERVICES_DIR
 from broker.runtime.settings import Settings
 from broker.runtime.users import (
     BROKER,
@@ -135,6 +136,7 @@ def _chown_data_directories(paths: Paths, settings: Settings, group: int) -> Non
     if host:
         # The renewal worker could not create this itself, because the parent belongs to the broker.
         _mkdir_nofollow(paths.certificates, host)
+    _mkdir_nofollow(paths.certificates, SERVICES_DIR)
     for directory, user in shared.items():
         chown_tree(directory, Ownership(user.uid, group, SHARED_DIRECTORY_MODE, SHARED_FILE_MODE))
     # The broker creates a symlink here when the host is renamed.

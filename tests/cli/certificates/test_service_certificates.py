@@ -11,12 +11,14 @@ from broker.cli.root_command import root
 from broker.errors import NotPrimaryError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
+from broker.runtime.service_files import SERVICES_DIR
 from broker.wire.console_api import CertificateView
-from broker.wire.guests import SERVICE_ERROR_FILE, SERVICES_DIR, ServiceCertificateConfig
+from broker.wire.guests import SERVICE_ERROR_FILE, ServiceCertificateConfig
 from broker.wire.json_files import decode_json
 from tests.cli.fake_console import FakeConsole, running_fake_console
 from tests.small_mesh import build_console_responses
 
+HOST = "atlas"
 GRANT = "/v1/guests/wiki/grant"
 
 
@@ -33,7 +35,8 @@ def service_certificates_dir(paths: Paths, console: FakeConsole) -> Path:
     view = build_console_responses()["/v1/certificate"]
     console.answer("GET", "/v1/certificate", view)
     assert isinstance(view, CertificateView)
-    return paths.certificates / view.host / SERVICES_DIR
+    assert view.host == HOST
+    return paths.certificates / SERVICES_DIR
 
 
 def run_cli_command(home: Path, *words: str) -> Result:
@@ -49,9 +52,8 @@ def test_cert_add_on_member_saves_config_and_prints_grant_command(
         home, "cert", "add", "wiki", "--name", "wiki.home.arpa", "--", "reload", "-x"
     )
     assert done.exit_code == Exit.CONFLICT
-    assert (
-        f"certmesh guest grant wiki --to {service_certificates_dir.parent.name} --name "
-        "wiki.home.arpa" in " ".join(done.output.split())
+    assert f"certmesh guest grant wiki --to {HOST} --name wiki.home.arpa" in " ".join(
+        done.output.split()
     )
     config = decode_json(
         (service_certificates_dir / "wiki.json").read_bytes(), ServiceCertificateConfig
@@ -105,4 +107,46 @@ def test_cert_add_rejects_label_that_collides_with_a_config_file(
     home: Path, service_certificates_dir: Path
 ) -> None:
     assert run_cli_command(home, "cert", "add", "api.json").exit_code == Exit.USAGE
+    assert not service_certificates_dir.exists()
+
+
+@pytest.mark.parametrize("name", ["key.pem", "ca.pem"])
+def test_cert_add_does_not_replace_foreign_files(
+    home: Path, service_certificates_dir: Path, name: str
+) -> None:
+    (home / "tls").mkdir()
+    (home / "tls" / name).write_text("somebody else's")
+    done = run_cli_command(home, "cert", "add", "git", "--to", str(home / "tls"))
+    assert (done.exit_code, name in done.output) == (Exit.CONFLICT, True)
+    assert not service_certificates_dir.exists()
+
+
+def test_corrupt_file_of_another_service_breaks_neither_add_nor_list(
+    home: Path, service_certificates_dir: Path
+) -> None:
+    service_certificates_dir.mkdir(parents=True)
+    (service_certificates_dir / "wiki.json").write_text("{")
+    (home / "tls").mkdir()
+    run_cli_command(home, "--timeout", "1ms", "cert", "add", "git", "--to", str(home / "tls"))
+    assert (service_certificates_dir / "git.json").exists()
+    done = run_cli_command(home, "cert", "list")
+    assert (done.exit_code, "corrupt" in done.output) == (Exit.ATTENTION, True)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--group-readable",
+        "--to / --user no-such-user",
+        "--to / --user 1:no-such-group",
+        "--probe printer:443",
+        "--probe-wait 1m",
+        "--probe tcp://printer:443 --probe-wait 6m",
+        "--hook-timeout 0s -- true",
+    ],
+)
+def test_cert_add_rejects_unusable_options(
+    home: Path, service_certificates_dir: Path, options: str
+) -> None:
+    assert run_cli_command(home, "cert", "add", "git", *options.split()).exit_code == Exit.USAGE
     assert not service_certificates_dir.exists()

@@ -8,20 +8,24 @@ from collections.abc import Sequence
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
+from broker.certfiles.key_types import PrivateKey, generate_key
+from broker.wire.guests import KeyType
 from broker.wire.hostname import COMMON_NAME_LENGTH_MAX
 
 
-def make_key_and_csr(host: str, sans: Sequence[str] = ()) -> tuple[bytes, bytes]:
-    """Return a new ECDSA P-256 key in PEM and its CSR in DER.
+def make_key_and_csr(
+    host: str, sans: Sequence[str] = (), key_type: KeyType = "p256"
+) -> tuple[bytes, bytes]:
+    """Return a new key in PEM and its CSR in DER.
 
     Args:
         host: The member's host name, used as the common name.
         sans: DNS names and IP addresses to request. If empty, the CA chooses them.
+        key_type: The algorithm and size of the key.
     """
-    key = ec.generate_private_key(ec.SECP256R1())
+    key = generate_key(key_type)
     pem = key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
@@ -43,7 +47,7 @@ def build_csr_subject_and_sans(
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, host)]), tuple(sans)
 
 
-def _build_csr(key: ec.EllipticCurvePrivateKey, host: str, sans: Sequence[str]) -> bytes:
+def _build_csr(key: PrivateKey, host: str, sans: Sequence[str]) -> bytes:
     subject, names = build_csr_subject_and_sans(host, sans)
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject)
     if names:

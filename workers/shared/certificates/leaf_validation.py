@@ -72,16 +72,23 @@ def is_issued_to_member(leaf: x509.Certificate, member_id: str) -> bool:
 
 
 def check_leaf_is_valid_for_host(
-    leaf: x509.Certificate, chain: tuple[x509.Certificate, x509.Certificate], host: str, now: int
+    leaf: x509.Certificate,
+    chain: tuple[x509.Certificate, x509.Certificate],
+    host: str,
+    now: int,
+    *,
+    any_name: bool = False,
 ) -> None:
     """Verify that `host` can use `leaf` at Unix time `now`.
 
-    `chain` is the issuing certificate and the pinned root.
+    `chain` is the issuing certificate and the pinned root. With `any_name`, the certificate need
+    not name `host`.
 
     Raises:
         CSRRejectedError: The certificate is unusable. The message lists every problem.
     """
-    problems = [*_find_host_name_mismatches(leaf, host), *_find_validity_period_problems(leaf, now)]
+    problems = [] if any_name else _find_host_name_mismatches(leaf, host)
+    problems += _find_validity_period_problems(leaf, now)
     problems = problems or _find_chain_problems(leaf, chain, now)
     if problems:
         raise CSRRejectedError(

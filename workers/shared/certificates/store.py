@@ -27,6 +27,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from broker.certfiles.key_types import get_key_type
 from broker.certfiles.x509_fields import get_sans
 from broker.clock import wall_clock_s
 from broker.errors import CSRRejectedError, NameNotAllowedError, NotFoundError
@@ -38,6 +39,7 @@ from broker.runtime.files import (
     write_atomic,
 )
 from broker.units import UnixSeconds
+from broker.wire.guests import KeyType
 from broker.wire.hostname import consists_of_dns_labels
 from workers.shared.certificates.files import build_certificate_pem_files
 from workers.shared.certificates.integrity import (
@@ -94,6 +96,8 @@ class CertificateStore:
         root: The parent directory of all host directories.
         host: The host name, used as the directory name.
         keep: The number of versions to keep, at least two.
+        key_type: The kind of key to generate.
+        is_service: `host` is a service's label, which its certificate need not contain.
 
     Raises:
         NameNotAllowedError: `host` is not safe to use as a directory name.
@@ -105,6 +109,8 @@ class CertificateStore:
         host: str,
         keep: int = 5,
         *,
+        key_type: KeyType = "p256",
+        is_service: bool = False,
         now: Callable[[], UnixSeconds] = wall_clock_s,
         step: StepCallback = lambda _name: None,
     ) -> None:
@@ -112,6 +118,8 @@ class CertificateStore:
             raise NameNotAllowedError(f"{host[:64]!r} is not a valid host name")
         self.host = host
         self.directory = root / host
+        self._is_service = is_service
+        self._key_type = key_type
         self._root = root
         self._keep = max(keep, VERSIONS_MIN)
         self._now = now
@@ -174,7 +182,9 @@ class CertificateStore:
         roots = [parse_certificate(der, "root certificate") for der in root_ders]
         roots.sort(key=lambda root: not is_signed_by(issuing, root))
         with self._lock_directory():
-            check_leaf_is_valid_for_host(leaf, (issuing, roots[0]), self.host, self._now())
+            check_leaf_is_valid_for_host(
+                leaf, (issuing, roots[0]), self.host, self._now(), any_name=self._is_service
+            )
             live = self.load_live_certificate()
             if live is not None and _has_same_leaf(live, leaf):
                 self._remove_pending_key(leaf)
@@ -327,9 +337,11 @@ class CertificateStore:
             age_s = self._now() - path.stat().st_mtime
             csr = path.read_bytes()
             parsed = x509.load_der_x509_csr(csr)
-            key_matches = get_spki_der_from_private_key(
-                (self.pending / "key.pem").read_bytes()
-            ) == get_spki_der(parsed)
+            key_matches = (
+                get_spki_der_from_private_key((self.pending / "key.pem").read_bytes())
+                == get_spki_der(parsed)
+                and get_key_type(parsed.public_key()) == self._key_type
+            )
         except READ_ERRORS:
             return None
         # The host may have been renamed.
@@ -339,7 +351,7 @@ class CertificateStore:
         return csr if key_matches and names_match and abs(age_s) < reuse_s else None
 
     def _create_pending_key_and_csr(self, sans: tuple[str, ...]) -> bytes:
-        key, csr = make_key_and_csr(self.host, sans)
+        key, csr = make_key_and_csr(self.host, sans, self._key_type)
         staged = self._make_staging_dir(".pending")
         # No fsync: if a power failure loses the key, the next attempt generates a new one.
         for name, content in (("key.pem", key), ("csr.der", csr)):

@@ -3,28 +3,39 @@
 import os
 import shlex
 import shutil
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import click
 import msgspec
 
 from broker.cli.api.client import APIClient, quote_path_segment
+from broker.cli.commands.certificates.destination import (
+    check_destination,
+    require_unused_destination,
+)
 from broker.cli.context import CLIContext
-from broker.cli.node.certificates import read_leaf_summary
-from broker.cli.node.privileges import working_as_root
-from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.node.certificates import LeafSummary, read_last_deployment_result, read_leaf_summary
+from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
+from broker.cli.probe_option import probe_option
 from broker.cli.service.polkit import (
     check_hook_can_run_as_user,
     find_polkit_grant_for_command,
-    get_hook_user_name,
     install_polkit_rule_for_hook,
     remove_polkit_rule_for_hook,
 )
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import wall_clock_s
-from broker.errors import ConflictError, MeshError, NotFoundError, NotPrimaryError
+from broker.errors import (
+    ConflictError,
+    MalformedMessageError,
+    MeshError,
+    NotFoundError,
+    NotPrimaryError,
+)
+from broker.policy.names import canonicalize_sans
 from broker.runtime.duration import format_due_in
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import (
@@ -33,13 +44,14 @@ from broker.runtime.files import (
     write_atomic_keep_group_read,
 )
 from broker.runtime.formatting import format_rfc3339
+from broker.runtime.service_files import find_services_directory
 from broker.wire.console_api import CertificateView
 from broker.wire.guests import (
     SERVICE_ERROR_FILE,
-    SERVICES_DIR,
     AuthorizeServiceCertificateBody,
     GuestUse,
     GuestView,
+    KeyType,
     ServiceCertificateConfig,
 )
 from broker.wire.hostname import is_dns_name
@@ -47,6 +59,7 @@ from broker.wire.json_files import decode_json
 
 FIRST_ISSUE_TIMEOUT_MS = 30_000
 """The node processes service certificates every few seconds."""
+WAIT_MS_MAX = 300_000
 
 
 @click.command("add", cls=CommandWithGlobalOptions)
@@ -63,77 +76,159 @@ FIRST_ISSUE_TIMEOUT_MS = 30_000
     "--use", type=click.Choice(("server", "client")), help="Certificate usage (default: server)."
 )
 @click.option(
-    "--to", "copy_dir", default="", metavar="DIR", help="Copy the certificate files to DIR."
+    "--to", "place", default="", metavar="DIR", help="Copy the certificate, CA and CRL to DIR."
 )
 @click.option(
-    "--user", "owner", default="", help="Owner of the copies (only if the node runs as root)."
+    "--user",
+    "owner",
+    default="",
+    metavar="USER[:GROUP]",
+    help="Owner of the copies, by name or number (only if the node runs as root).",
 )
+@click.option("--group-readable", is_flag=True, help="Let the group read the copies, even the key.")
 @click.option("--run-as", default="", help="Run COMMAND as this user, like `hook add --user`.")
+@click.option(
+    "--crl-reload/--no-crl-reload",
+    default=None,
+    help="Also run COMMAND for a new CRL (default: with --to, or if COMMAND is a reload).",
+)
+@click.option(
+    "--key", type=click.Choice(get_args(KeyType)), default="p256", help="Key type (default: p256)."
+)
+@click.option(
+    "--dns-common-name",
+    is_flag=True,
+    help="Use the first DNS name as the common name, for devices that check nothing else.",
+)
+@probe_option("Verify that this port serves each new certificate. Repeatable.")
+@click.option(
+    "--probe-wait", type=DURATION, help="How long the port may take (default: 10s, at most 5m)."
+)
+@click.option(
+    "--hook-timeout", type=DURATION, help="How long COMMAND may run (default: 30s, at most 5m)."
+)
 @pass_session
-def add(
-    ctx: CLIContext,
-    *,
-    label: str,
-    command: tuple[str, ...],
-    names: tuple[str, ...],
-    use: GuestUse | None,
-    copy_dir: str,
-    owner: str,
-    run_as: str,
-) -> int:
-    """Add a separate certificate for a service on this host.
+def add(ctx: CLIContext, *, names: tuple[str, ...], use: GuestUse | None, **options: Any) -> int:
+    """Add a separate certificate for a service or a device.
 
     Example:  certmesh cert add wiki --name wiki.home.arpa -- systemctl reload wiki
 
     COMMAND makes the service load a new certificate. An operator must grant the names: with --name
-    if this node is the primary, or otherwise with certmesh guest grant on the primary.
+    if this node is the primary, or otherwise with certmesh guest grant on the primary. Repeat the
+    command to replace its options or to pick up newly granted names.
     """
+    config = _build_config(options)
+    label = config.label
+    if config.place:
+        check_destination(ctx, config)
+    check_hook_can_run_as_user(ctx.settings, config.run_as)
+    api = ctx.create_api_client()
+    host = api.get("/v1/certificate", CertificateView).host
+    directory = find_services_directory(ctx.paths, host)
+    if config.place:
+        others = (_read_config(file) for file in directory.glob("*.json"))
+        require_unused_destination(config, filter(None, others), ctx.paths.certificates / host)
+    is_granted = not names or _try_to_grant(api, label, AuthorizeServiceCertificateBody(names, use))
+    _ensure_directory(directory)
+    _ensure_directory(directory / label)
+    # The file stays empty until the node handles the request. The node then deletes it on success
+    # or writes the error to it.
+    replace_file_without_fsync(directory / label / SERVICE_ERROR_FILE, b"")
+    write_atomic_keep_group_read(directory / f"{label}.json", msgspec.json.encode(config))
+    _add_polkit_rule(ctx, config)
+    error = _wait_for_result(ctx, directory / label, config)
+    live = directory / label / "live"
+    leaf = _read_live_leaf(directory / label)
+    if leaf is None:
+        if not is_granted and (error is None or "guest grant" in error):
+            advice = f"certmesh guest grant {label} --to {host} {_format_options('--name', names)}"
+            error = f"its names have not been granted (run on the primary: {advice})"
+        raise _build_unfinished_error(ctx, f"{label} has no certificate yet", error)
+    delivery = read_last_deployment_result(directory / label).state
+    is_unconfirmed = bool(error and config.probes) and delivery == "installed"
+    if error != "" and not is_unconfirmed:
+        raise _build_unfinished_error(ctx, f"the certificate of {label} is not deployed", error)
+    if missing := [name for name in canonicalize_sans(names) if name not in leaf.names]:
+        raise ConflictError(
+            f"the certificate of {label} lacks {', '.join(missing)}",
+            hint=f"run on the primary: certmesh guest names {label} "
+            f"{_format_options('--add', missing)}; then repeat this command",
+        )
+    files = config.place or str(live)
+    if ctx.json:
+        payload = {"service": label, "not_after": format_rfc3339(leaf.not_after), "files": files}
+        ctx.screen.print_json("cert-add", payload)
+    else:
+        ctx.screen.line(f"issued a certificate for {label}: {', '.join(leaf.names)}")
+        ctx.screen.line(f"the files are in {files}; this node renews them automatically")
+        if delivery == "served":
+            ctx.screen.line(f"verified at {', '.join(config.probes)}")
+    if error:
+        ctx.screen.warn(error)
+    return Exit.ATTENTION if error else Exit.OK
+
+
+def _build_config(options: dict[str, Any]) -> ServiceCertificateConfig:
+    """Validate the options of `cert add` against each other."""
+    label = options["label"]
     if not is_dns_name(label):
         raise click.UsageError("SERVICE must be a short name made of letters, digits and hyphens")
     if label.endswith(".json"):
         raise click.UsageError(f"SERVICE must not end in .json: {label}")
-    copy_dir = _validate_cert_destination_dir(copy_dir, owner, get_hook_user_name(ctx.settings))
-    params = ServiceCertificateConfig(label, command, run_as, copy_dir, owner)
-    check_hook_can_run_as_user(ctx.settings, run_as)
-    api = ctx.create_api_client()
-    directory = _get_service_certificates_dir(ctx, api)
-    _check_destination_dir_not_shared(directory, params)
-    grant_error = (
-        _grant_service_certificate_names(api, label, AuthorizeServiceCertificateBody(names, use))
-        if names
-        else ""
-    )
-    _ensure_directory(directory)
-    _ensure_directory(directory / label)
-    error_file = directory / label / SERVICE_ERROR_FILE
-    # The file stays empty until the node handles the request. The node then deletes it on success
-    # or writes the error to it.
-    replace_file_without_fsync(error_file, b"")
-    write_atomic_keep_group_read(directory / f"{label}.json", msgspec.json.encode(params))
-    _add_polkit_rule(ctx, params)
-    live = directory / label / "live"
+    for name, option, needed, usage in (
+        ("owner", "--user", "place", "--to DIR"),
+        ("group_readable", "--group-readable", "place", "--to DIR"),
+        ("probe_wait", "--probe-wait", "probes", "--probe TARGET"),
+        ("hook_timeout", "--hook-timeout", "command", "a COMMAND"),
+        ("crl_reload", "--crl-reload", "command", "a COMMAND"),
+    ):
+        if options[name] and not options[needed]:
+            raise click.UsageError(f"{option} requires {usage}")
+    for name in ("probe_wait", "hook_timeout"):
+        if (duration := options.pop(name)) is not None:
+            if not 0 < duration.ms <= WAIT_MS_MAX:
+                raise click.UsageError(f"--{name.replace('_', '-')} must be between 1ms and 5m")
+            options[f"{name}_ms"] = duration.ms
+    if options["place"]:
+        options["place"] = str(Path(options["place"]).expanduser().absolute())
+    return ServiceCertificateConfig(**options)
 
-    def read_issuance_error() -> str | None:
+
+def _wait_for_result(
+    ctx: CLIContext, service_dir: Path, config: ServiceCertificateConfig
+) -> str | None:
+    """Return the node's error or "", or None if it has not finished in time."""
+
+    def read_error() -> str | None:
         try:
-            return error_file.read_text(encoding="utf-8") or None
+            return (service_dir / SERVICE_ERROR_FILE).read_text(encoding="utf-8") or None
         except FileNotFoundError:
-            return ""
+            # The node may just have moved the directory, and left a symlink to follow.
+            return "" if service_dir.is_dir() else None
 
-    error_text = poll_until_result_or_timeout(
-        read_issuance_error, ctx.get_timeout_ms_or_default(FIRST_ISSUE_TIMEOUT_MS)
-    )
-    if error_text is None or error_text:
-        reason = grant_error or error_text or "no response from the node yet"
-        raise _build_not_yet_issued_error(ctx, label, reason)
-    leaf = read_leaf_summary(live / "cert.pem")
-    files = copy_dir or str(live)
-    if ctx.json:
-        payload = {"service": label, "not_after": format_rfc3339(leaf.not_after), "files": files}
-        ctx.screen.print_json("cert-add", payload)
-        return Exit.OK
-    ctx.screen.line(f"issued a certificate for {label}: {', '.join(leaf.names)}")
-    ctx.screen.line(f"the files are in {files}; this node renews them automatically")
-    return Exit.OK
+    timeout_ms = FIRST_ISSUE_TIMEOUT_MS
+    timeout_ms += config.hook_timeout_ms if config.command else 0
+    timeout_ms += config.probe_wait_ms if config.probes else 0
+    return poll_until_result_or_timeout(read_error, ctx.get_timeout_ms_or_default(timeout_ms))
+
+
+def _format_options(option: str, values: Iterable[str]) -> str:
+    return " ".join(f"{option} {shlex.quote(value)}" for value in values)
+
+
+def _read_config(file: Path) -> ServiceCertificateConfig | None:
+    """Return a service's configuration, or None if its file is corrupt."""
+    try:
+        return decode_json(file.read_bytes(), ServiceCertificateConfig)
+    except (MalformedMessageError, IsADirectoryError, FileNotFoundError):
+        return None
+
+
+def _read_live_leaf(service_dir: Path) -> LeafSummary | None:
+    try:
+        return read_leaf_summary(service_dir / "live" / "cert.pem")
+    except (MalformedMessageError, FileNotFoundError):
+        return None
 
 
 def _ensure_directory(directory: Path) -> None:
@@ -149,75 +244,24 @@ def _ensure_directory(directory: Path) -> None:
         os.chown(directory, parent_stat.st_uid, parent_stat.st_gid, follow_symlinks=False)
 
 
-def _build_not_yet_issued_error(ctx: CLIContext, label: str, reason: str) -> ConflictError:
-    """Build the "no certificate yet" error. A trailing parenthesis in `reason` becomes the hint."""
-    detail, _, advice = reason.rstrip(")").partition(" (")
+def _build_unfinished_error(ctx: CLIContext, summary: str, reason: str | None) -> ConflictError:
+    """Build the error for an unfinished `cert add`. A final parenthesis becomes the hint."""
+    detail, advice = reason or "no response from the node yet", ""
+    if detail.endswith(")") and " (" in detail:
+        detail, _, advice = detail[:-1].partition(" (")
     retry_hint = f"this node keeps retrying; check progress with: {ctx.format_command('cert list')}"
     return ConflictError(
-        f"{label} has no certificate yet: {detail}",
-        hint=f"{advice}; {retry_hint}" if advice else retry_hint,
+        f"{summary}: {detail}", hint=f"{advice}; {retry_hint}" if advice else retry_hint
     )
 
 
-def _grant_service_certificate_names(
-    api: APIClient, label: str, body: AuthorizeServiceCertificateBody
-) -> str:
-    """Ask the CA to allow these names in a service's certificate, and return "".
-
-    If this node is not the primary, return instructions for the operator instead.
-    """
+def _try_to_grant(api: APIClient, label: str, body: AuthorizeServiceCertificateBody) -> bool:
+    """Grant names to a service of this host. Return False if this node is not the primary."""
     try:
         api.post(f"/v1/guests/{quote_path_segment(label)}/grant", GuestView, body)
     except NotPrimaryError:
-        host = api.get("/v1/certificate", CertificateView).host
-        name_options = " ".join(f"--name {shlex.quote(name)}" for name in body.names)
-        advice = f"run on the primary: certmesh guest grant {label} --to {host} {name_options}"
-        return f"its names have not been granted ({advice})"
-    return ""
-
-
-def _validate_cert_destination_dir(copy_dir: str, owner: str, renewal_user: str) -> str:
-    """Validate --to and --user, and return the absolute directory ("" if there is none).
-
-    `renewal_user` is the user that runs renewals on this node, or empty for root.
-
-    Raises:
-        ConflictError: This node cannot create files owned by `owner`.
-        NotFoundError: The directory does not exist.
-    """
-    if owner and not copy_dir:
-        raise click.UsageError("--user requires --to DIR")
-    if not copy_dir:
-        return ""
-    absolute_dir = Path(copy_dir).expanduser().absolute()
-    if owner and renewal_user and owner != renewal_user:
-        raise ConflictError(
-            f"renewals on this node run as {renewal_user}, which cannot chown files to {owner}",
-            hint="make COMMAND start a unit that copies the files; see PostgreSQL in "
-            "docs/renewal.md",
-        )
-    with working_as_root():
-        if not absolute_dir.is_dir():
-            raise NotFoundError(
-                f"directory {absolute_dir} does not exist",
-                hint=f"install -d -m 700 {f'-o {owner} ' if owner else ''}{absolute_dir}",
-            )
-    return str(absolute_dir)
-
-
-def _check_destination_dir_not_shared(services_dir: Path, params: ServiceCertificateConfig) -> None:
-    """Reject a --to directory that another service uses, since its key would be overwritten."""
-    if not params.place:
-        return
-    for file in services_dir.glob("*.json"):
-        if file.stem == params.label:
-            continue
-        other = decode_json(file.read_bytes(), ServiceCertificateConfig)
-        if other.place and os.path.realpath(other.place) == os.path.realpath(params.place):
-            raise ConflictError(
-                f"the service {other.label} already uses the directory {params.place}",
-                hint="give each service its own --to directory",
-            )
+        return False
+    return True
 
 
 def _add_polkit_rule(ctx: CLIContext, params: ServiceCertificateConfig) -> None:
@@ -235,7 +279,7 @@ def _add_polkit_rule(ctx: CLIContext, params: ServiceCertificateConfig) -> None:
 
 def _get_service_certificates_dir(ctx: CLIContext, api: APIClient) -> Path:
     host = api.get("/v1/certificate", CertificateView).host
-    return ctx.paths.certificates / host / SERVICES_DIR
+    return find_services_directory(ctx.paths, host)
 
 
 @click.command("list", cls=CommandWithGlobalOptions)
@@ -249,20 +293,20 @@ def list_(ctx: CLIContext) -> int:
     rows: list[dict[str, Any]] = []
     now = wall_clock_s()
     for file in sorted(directory.glob("*.json")):
-        params, service_dir = (
-            decode_json(file.read_bytes(), ServiceCertificateConfig),
-            directory / file.stem,
-        )
-        live, error_file = service_dir / "live" / "cert.pem", service_dir / SERVICE_ERROR_FILE
-        leaf = read_leaf_summary(live) if live.exists() else None
+        config, service_dir = _read_config(file), directory / file.stem
+        leaf, error_file = _read_live_leaf(service_dir), service_dir / SERVICE_ERROR_FILE
+        trouble = error_file.read_text(encoding="utf-8") if error_file.exists() else ""
+        if config is None:
+            trouble = f"{file} is corrupt; repeat certmesh cert add {file.stem} with its options"
         rows.append(
             {
-                "service": params.label,
+                "service": file.stem,
                 "names": list(leaf.names) if leaf else [],
                 "not_after": format_rfc3339(leaf.not_after) if leaf else None,
                 "ends_in": format_due_in(leaf.not_after, now) if leaf else "-",
-                "files": params.place or str(live.parent),
-                "trouble": error_file.read_text(encoding="utf-8") if error_file.exists() else "",
+                "files": (config and config.place) or str(service_dir / "live"),
+                "trouble": trouble,
+                "served": read_last_deployment_result(service_dir).state,
             }
         )
     if ctx.json:
@@ -271,10 +315,16 @@ def list_(ctx: CLIContext) -> int:
         ctx.screen.print_note("no service certificates; to add one: certmesh cert add SERVICE")
     else:
         table_rows = [
-            (row["service"], row["ends_in"], ", ".join(row["names"]) or "-", row["files"])
+            (
+                row["service"],
+                row["ends_in"],
+                row["served"],
+                ", ".join(row["names"]) or "-",
+                row["files"],
+            )
             for row in rows
         ]
-        ctx.screen.print_table(("SERVICE", "EXPIRES IN", "NAMES", "FILES"), table_rows)
+        ctx.screen.print_table(("SERVICE", "EXPIRES IN", "STATE", "NAMES", "FILES"), table_rows)
         for row in rows:
             if row["trouble"]:
                 ctx.screen.warn(f"{row['service']}: {row['trouble']}")
@@ -299,10 +349,13 @@ def remove(ctx: CLIContext, *, label: str) -> int:
         ctx.screen.print_note("nothing was changed")
         return Exit.FAILED
     remove_polkit_rule_for_hook(ctx.home, label)
+    config = _read_config(file)
     file.unlink()
     shutil.rmtree(directory / label, ignore_errors=True)
     if not ctx.json:
         ctx.screen.line(f"deleted the key of {label}; its certificate will no longer be renewed")
+        if config is not None and config.place:
+            ctx.screen.print_note(f"the copies in {config.place}, including the key, were kept")
         ctx.screen.print_note(f"to revoke it, run on the primary:  certmesh guest revoke {label}")
     return _report_service_cert_removed(ctx, label)
 

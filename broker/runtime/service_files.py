@@ -1,0 +1,79 @@
+"""Where service certificates are stored, and who owns their copies.
+
+They are kept outside `certs/HOST`, because people mount that directory into containers.
+`certs/HOST/services` is a symlink to them, which such a mount cannot follow.
+"""
+
+import grp
+import pwd
+from pathlib import Path
+
+from broker.runtime.files import ensure_private_directory, fsync_directory
+from broker.runtime.paths import Paths
+
+SERVICES_DIR = "_services"
+"""In `certs`, where the underscore keeps it from colliding with a host name."""
+CERTIFICATE_FILES = ("key.pem", "fullchain.pem", "combined.pem", "chain.pem")
+TRUST_FILES = ("ca.pem", "crl.pem")
+UNCHANGED_ID = -1
+_ID_MAX = 2**32 - 2
+
+
+def find_services_directory(paths: Paths, host: str) -> Path:
+    """Return the directory of the service certificates, wherever they are at the moment."""
+    link = _get_link(paths, host)
+    return link if link.is_dir() and not link.is_symlink() else paths.certificates / SERVICES_DIR
+
+
+def move_services_out_of_host_directory(paths: Paths, host: str) -> None:
+    """Move what an earlier release stored in `certs/HOST/services`, and leave the symlink.
+
+    An interrupted move resumes. With `[users]`, this process may write to the new directory but not
+    to its parent, so the entries are moved one by one.
+    """
+    link, directory = _get_link(paths, host), paths.certificates / SERVICES_DIR
+    if link.is_symlink():
+        return
+    if link.is_dir():
+        if not directory.is_dir():
+            ensure_private_directory(directory)
+        for entry in sorted(link.iterdir(), key=Path.is_file):  # configuration files last
+            entry.rename(directory / entry.name)
+        fsync_directory(directory)
+        link.rmdir()
+    if link.parent.is_dir() and any(directory.glob("*.json")):
+        link.symlink_to(Path("..", SERVICES_DIR))
+
+
+def _get_link(paths: Paths, host: str) -> Path:
+    return paths.certificates / host / "services"
+
+
+def resolve_owner(owner: str) -> tuple[int, int]:
+    """Return the UID and GID for `USER[:GROUP]`, where each is a name, a number or empty.
+
+    The group defaults to the user's own, if the user has an account.
+
+    Raises:
+        LookupError: A name does not exist.
+    """
+    user, _, group = owner.partition(":")
+    uid = gid = UNCHANGED_ID
+    if user:
+        try:
+            account = pwd.getpwuid(int(user)) if _is_id(user) else pwd.getpwnam(user)
+            uid, gid = account.pw_uid, account.pw_gid
+        except (KeyError, ValueError):
+            if not _is_id(user):
+                raise LookupError(f"there is no user {user!r} on this host") from None
+            uid = int(user)
+    if group:
+        try:
+            gid = int(group) if _is_id(group) else grp.getgrnam(group).gr_gid
+        except (KeyError, ValueError):
+            raise LookupError(f"there is no group {group!r} on this host") from None
+    return uid, gid
+
+
+def _is_id(text: str) -> bool:
+    return text.isdecimal() and len(text) <= len(str(_ID_MAX)) and int(text) <= _ID_MAX
