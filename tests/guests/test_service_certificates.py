@@ -121,7 +121,7 @@ def test_conditional_request_is_signed_only_after_the_names_changed(
     atlas, peer = three_node_mesh["atlas"], three_node_mesh["birch"].peer
     grant_service_certificate(three_node_mesh, "birch", WIKI)
     serial = f"{request_service_certificate(three_node_mesh, 'birch').serial_number:x}"
-    request = IssueServiceCertificate("wiki", make_csr("wiki"), peer, True, serial)  # noqa: FBT003
+    request = IssueServiceCertificate("wiki", make_csr("wiki"), peer, True, serial)
     with pytest.raises(RenewalNotDueError):
         atlas.ask(Service.GATEWAY, request, RenewalAnswer)
     atlas.ask(Service.CONSOLE, ChangeGuestNames("wiki", ("docs.home.arpa",), (), "ann"), GuestView)

@@ -117,14 +117,14 @@ def test_reload_hook_with_default_events_applies_revocation_to_nginx(
         eventually(lambda: run_doctor_revocation_check(node)[0].startswith("ok: "), within_s=30)
 
 
-def is_mqtt_connect_accepted(node: Node, client_pem: Path) -> bool:
+def is_mqtt_connect_accepted(node: Node, client_pem: Path, name: str = "") -> bool:
     """Return whether an MQTT 3.1.1 CONNECT with this client certificate succeeds."""
     context = ssl.create_default_context(cafile=node.home / "trust" / "ca.pem")
     context.load_cert_chain(client_pem)
     try:
         with (
             socket.create_connection(("127.0.0.1", node.port), 10) as plain,
-            context.wrap_socket(plain, server_hostname=node.server_name) as connection,
+            context.wrap_socket(plain, server_hostname=name or node.server_name) as connection,
         ):
             connection.sendall(b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01c")
             return connection.recv(4) == b"\x20\x02\x00\x00"
@@ -159,3 +159,48 @@ def test_mosquitto_example_rejects_revoked_client(make_node: NodeFactory, workdi
     assert accepted_after_restart() == {"kept", "lost"}
     node.pool.certmesh("guest", "revoke", "lost", "--yes")
     eventually(lambda: accepted_after_restart() == {"kept"}, within_s=30)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="changing file ownership requires root")
+def test_mosquitto_with_a_service_certificate_rejects_revoked_client(
+    make_node: NodeFactory, workdir: Path
+) -> None:
+    program, node = find_program_or_skip_test("mosquitto"), make_node("tcp")
+    tls, config, log = workdir / "tls", workdir / "mosquitto.conf", workdir / "mosquitto.log"
+    name, pid_file = f"mqtt.{node.server_name.partition('.')[2]}", workdir / "pid"
+    tls.mkdir()
+    listener = read_doc_code_blocks("Mosquitto")["mosquitto"]
+    listener = listener.replace("8883", f"{node.port} 127.0.0.1")
+    config.write_text(listener.replace("/etc/mosquitto", str(workdir)))
+    clients = {label: workdir / f"{label}.pem" for label in ("kept", "lost")}
+    for label, pem in clients.items():
+        node.pool.certmesh("guest", "make", label, "--use", "client", "-o", str(pem))
+
+    def add(*words: str) -> None:
+        command = [sys.executable, "-m", "broker.cli", "--home", str(node.home), "cert", "add"]
+        options = [
+            "mqtt",
+            "--name",
+            name,
+            "--to",
+            str(tls),
+            "--user",
+            "daemon",
+            "--operator",
+            "ann",
+        ]
+        subprocess.run([*command, *options, *words], check=True)
+
+    def list_accepted() -> set[str]:
+        return {c for c, pem in clients.items() if is_mqtt_connect_accepted(node, pem, name)}
+
+    add()
+    with run_server_process([program, "-c", str(config)], log, user="daemon") as pid:
+        wait_for_port(node.port, log)
+        pid_file.write_text(str(pid))
+        reload = ["/bin/sh", "-c", f"kill -HUP $(cat {pid_file})"]
+        add("--probe", f"tcp://127.0.0.1:{node.port}", "--run-as", "daemon", "--", *reload)
+        assert node.pool.certmesh("cert", "list")["services"][0]["served"] == "served"
+        assert list_accepted() == {"kept", "lost"}
+        node.pool.certmesh("guest", "revoke", "lost", "--yes")
+        eventually(lambda: list_accepted() == {"kept"}, within_s=30)

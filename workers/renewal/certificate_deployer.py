@@ -110,7 +110,7 @@ class CertificateDeployer(msgspec.Struct):
         """
         pending, record = (
             find_newer_undeployed_certificate(self.store, criteria, now),
-            self._read_live_cert_deployment_record(),
+            self.read_live_cert_deployment_record(),
         )
         if (
             pending is not None
@@ -149,10 +149,10 @@ class CertificateDeployer(msgspec.Struct):
     def resume_interrupted_deployment(self) -> None:
         """Finish an interrupted deployment, whose hooks may not have run."""
         live = self.store.load_live_certificate()
-        if live is None or self._read_live_cert_deployment_record() is not None:
+        if live is None or self.read_live_cert_deployment_record() is not None:
             return
         with self._try_lock_deployment() as acquired:
-            if acquired and self._read_live_cert_deployment_record() is None:
+            if acquired and self.read_live_cert_deployment_record() is None:
                 previous = self.store.get_previous_version_name()
                 event: HookEvent = "renewed" if previous else "issued"
                 self._run_deploy_hooks_and_probes(live, event, previous)
@@ -191,7 +191,7 @@ class CertificateDeployer(msgspec.Struct):
 
         If all of them now serve the new one, the state changes from `stale` to `served`.
         """
-        live, record = self.store.load_live_certificate(), self._read_live_cert_deployment_record()
+        live, record = self.store.load_live_certificate(), self.read_live_cert_deployment_record()
         if live is None or record is None or record.state != "stale":
             return
         probes = self.prober.probe_each_target_once(
@@ -199,12 +199,6 @@ class CertificateDeployer(msgspec.Struct):
         )
         if probes and all(probe.served for probe in probes):
             self._write_deployment_record(DeploymentRecord(live.serial, "served"))
-
-    def get_last_deployment(self) -> tuple[DeploymentRecord | None, float]:
-        """Return the live certificate's deployment record, if any, and its age in seconds."""
-        record = self._read_live_cert_deployment_record()
-        written_at = int(self._deployment_record_path.stat().st_mtime) if record else 0
-        return record, wall_clock_s() - written_at
 
     def conclude_deployment(
         self, live: LiveCertificate, probes: Sequence[ProbeResult]
@@ -214,6 +208,12 @@ class CertificateDeployer(msgspec.Struct):
         Rolls back only if a port still serves the previous certificate.
         """
         previous = self.store.version(self.store.get_previous_version_name())
+        probes = [  # the previous certificate is not unrelated, even if it has other names
+            msgspec.structs.replace(probe, foreign_identity="")
+            if previous is not None and probe.served_serial == previous.serial
+            else probe
+            for probe in probes
+        ]
         may_roll_back = (
             self.policy.rollback
             and previous is not None
@@ -398,7 +398,7 @@ class CertificateDeployer(msgspec.Struct):
             return live, None
         return previous_certificate, last
 
-    def _read_live_cert_deployment_record(self) -> DeploymentRecord | None:
+    def read_live_cert_deployment_record(self) -> DeploymentRecord | None:
         """Return the live certificate's deployment record, or None if it is unfinished."""
         live, last = self.store.load_live_certificate(), self._read_deployment_record()
         return (
@@ -415,6 +415,7 @@ class CertificateDeployer(msgspec.Struct):
         live = self.store.load_live_certificate()
         if live is None or live.serial != record.serial:
             return  # this worker was suspended, and another one has deployed a certificate since
+        record = msgspec.structs.replace(record, at=wall_clock_s())
         # No fsync: if a power failure loses the record, `resume_interrupted_deployment` runs the
         # hooks again.
         replace_file_without_fsync(self._deployment_record_path, msgspec.json.encode(record))

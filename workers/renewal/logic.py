@@ -55,6 +55,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     serial: Hex
     state: ServedState
     detail: Text = ""
+    at: int = 0
 
 
 class ProbeResult(msgspec.Struct, frozen=True):

@@ -285,7 +285,8 @@ def _confirm_deployment(service: _Service) -> str | None:
     A device that does not answer keeps the new certificate, because it may only be switched off.
     """
     deployer, config = service.deployer, service.config
-    live, (record, age_s) = deployer.store.load_live_certificate(), deployer.get_last_deployment()
+    live = deployer.store.load_live_certificate()
+    record = deployer.read_live_cert_deployment_record()
     if live is None or record is None:
         return ""
     if record.state != "installed" or not config.probes:
@@ -298,7 +299,7 @@ def _confirm_deployment(service: _Service) -> str | None:
         )
     ]
     mismatches = [probe for probe in probes if not probe.served]
-    if mismatches and 0 <= age_s * 1000 < config.probe_wait_ms:
+    if mismatches and abs(wall_clock_s() - record.at) * 1000 < config.probe_wait_ms:
         return None
     if mismatches and not any(probe.served_serial for probe in mismatches):
         silent = "; ".join(map(describe_served_certificate_mismatch, mismatches))

@@ -127,7 +127,7 @@ def test_corrupt_file_of_another_service_breaks_neither_add_nor_list(
     service_certificates_dir.mkdir(parents=True)
     (service_certificates_dir / "wiki.json").write_text("{")
     (home / "tls").mkdir()
-    run_cli_command(home, "--timeout", "1ms", "cert", "add", "git", "--to", str(home / "tls"))
+    run_cli_command(home, "cert", "add", "git", "--to", str(home / "tls"))
     assert (service_certificates_dir / "git.json").exists()
     done = run_cli_command(home, "cert", "list")
     assert (done.exit_code, "corrupt" in done.output) == (Exit.ATTENTION, True)

@@ -405,6 +405,7 @@ def names(
 @_name_option
 @below_option
 @_use_option
+@click.option("--lifetime", type=DURATION, help="Validity period (default: as for members).")
 @pass_session
 def grant(
     ctx: CLIContext,
@@ -414,6 +415,7 @@ def grant(
     names: tuple[str, ...],
     domains: tuple[str, ...],
     use: GuestUse | None,
+    lifetime: Duration | None,
 ) -> None:
     """Authorize a member to hold a service certificate.
 
@@ -422,7 +424,7 @@ def grant(
     Without --to, this grants additional names or domains to a GUEST that uses an ACME client.
     """
     if host is None:
-        if use or not (names or domains):
+        if use or lifetime or not (names or domains):
             raise click.UsageError("specify --to HOST, or use only --name NAME and --below DOMAIN")
         params = ChangeGuestNamesBody(names, (), domains)
         view = ctx.create_api_client().post(
@@ -438,7 +440,9 @@ def grant(
     _print_guest(
         ctx,
         ctx.create_api_client().post(
-            path, GuestView, AuthorizeServiceCertificateBody(names, use, host)
+            path,
+            GuestView,
+            AuthorizeServiceCertificateBody(names, use, host, lifetime.s if lifetime else 0),
         ),
         "guest-grant",
     )
