@@ -13,6 +13,7 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError
 from broker.guests.grants import GuestSpec, create_guest
+from broker.guests.names import require_own_guest
 from broker.node.peer_auth import build_local_endpoint
 from broker.policy.names import canonicalize_sans
 from broker.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
@@ -37,6 +38,8 @@ def create_guest_eab_credentials(
     acme.node.require_active_primary_role()
     acme.authority.get_unlocked_issuer_or_raise()
     names, below = canonicalize_sans(request.names), canonicalize_sans(request.below)
+    if request.own_guests_only:
+        require_own_guest(acme.guests, request.label, names, request.operator, caller.now)
     guest = acme.ledger.find_active_guest_by_label(request.label)
     created = guest is None
     if guest is None:

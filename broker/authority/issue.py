@@ -17,6 +17,7 @@ from broker.authority.cross_certificate_status import (
     MIN_CAPPED_LIFETIME_S,
     find_last_expiring_external_chain,
 )
+from broker.authority.name_registry import SHARED_CA_LABEL
 from broker.authority.revocation import reject_compromised_key
 from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
@@ -46,7 +47,6 @@ from broker.wire.facts import CertificateIssued, CertificateRenewed
 from broker.wire.hostname import SANS_MAX, is_dns_name
 
 KEY_HOLDERS = frozenset({"primary", "standby"})
-SHARED_CA_LABEL = "ca"
 SERIAL_BYTES = 16
 """A serial has 126 random bits in 16 bytes.
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.errors import ConflictError, CSRRejectedError
-from broker.ledger.inventory import GUEST_KINDS, CertificateFilter, InventoryRow
+from broker.ledger.inventory import GUEST_KINDS, NO_LIMIT, CertificateFilter, InventoryRow
 from broker.ledger.ledger import Ledger
 from broker.node.state import NodeState
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
@@ -20,7 +20,6 @@ from broker.wire.events import BundleChanged
 from broker.wire.facts import AnyFact, CertificateRevoked, GuestRevoked, MemberRevoked
 from broker.wire.facts_revocation import KEY_COMPROMISE_REASON, is_key_compromise
 
-SAME_KEY_MAX = 10_000
 SAME_KEY_REASON = "its key was revoked as compromised"
 
 
@@ -120,8 +119,10 @@ def revoke_where_possible(
 
 def revoke_certificates_of_compromised_keys(ledger: Ledger, batch: Batch, actor: str) -> None:
     """Revoke every unexpired certificate for a key that was revoked as compromised."""
+    if not ledger.has_compromised_keys():
+        return
     selection = CertificateFilter(state="unrevoked", valid_at=batch.now, has_compromised_key=True)
-    rows = ledger.list_certificates(selection, SAME_KEY_MAX)
+    rows = ledger.list_certificates(selection, NO_LIMIT)
     revoke_where_possible(ledger, batch, rows, SAME_KEY_REASON, actor)
 
 

@@ -7,13 +7,13 @@ stored only in encrypted form.
 
 import hashlib
 
+from broker.authority.name_registry import require_member_names_unused
 from broker.authority.state import TOTP_ROTATION_TTL_MS, PendingTOTPRotation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.enrollment.name_conflicts import (
     check_addresses_unused,
-    check_names_unused,
     reject_replacing_key_holder,
 )
 from broker.enrollment.state import EnrollmentState
@@ -69,7 +69,7 @@ def create_invite(
         mesh.domain,
         build_policy_allowed_host_sans(mesh.policy, host, mesh.domain, (), extra_sans),
     )
-    check_names_unused(enrollment, mesh.domain, host, extra_sans, now=caller.now)
+    require_member_names_unused(enrollment.ledger, mesh, host, extra_sans, now=caller.now)
     check_addresses_unused(enrollment, host, extra_sans, caller.now)
     _check_host_name_free_or_rejoinable(
         enrollment.ledger.member_by_host(host), extra_sans, rejoin=request.rejoin

@@ -11,6 +11,7 @@ from broker.authority.issue import (
     record_first_certificate,
     sign_member_certificate,
 )
+from broker.authority.name_registry import require_member_names_unused
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -24,7 +25,6 @@ from broker.enrollment.credential import (
 )
 from broker.enrollment.name_conflicts import (
     check_addresses_unused,
-    check_names_unused,
     find_host_name_conflict,
     invite_permits_reusing_host_name,
     require_name_reuse_was_approved,
@@ -201,7 +201,7 @@ def _check_names_available(
 ) -> None:
     """Reject names and addresses that other members use, except the host's own source address."""
     requested = [san for san in sans if san != canonicalize_ip_address(source)]
-    check_names_unused(enrollment, mesh.domain, host, requested, now=caller.now)
+    require_member_names_unused(enrollment.ledger, mesh, host, requested, now=caller.now)
     check_addresses_unused(enrollment, host, requested, caller.now)
 
 

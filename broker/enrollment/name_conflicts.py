@@ -1,4 +1,4 @@
-"""Detect conflicts over host names, SANs and addresses, and decide when a name may be reused.
+"""Detect conflicts over addresses, and decide when a host name may be reused.
 
 A name is never blocked permanently and never reassigned silently. Replacing an active member or
 reusing a revoked member's name requires operator consent: either an invite created after the
@@ -6,7 +6,7 @@ conflict arose, or an approval whose note describes it. Names of members that le
 free.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from datetime import UTC, datetime
 
 import msgspec
@@ -17,7 +17,6 @@ from broker.enrollment.state import EnrollmentState
 from broker.errors import AlreadyEnrolledError, ApprovalDeniedError, NameNotAllowedError
 from broker.ledger.rows import ApprovalRow, InviteRow, MemberRow
 from broker.pki.profile import parse_ip_san
-from broker.policy.names import MDNS_DOMAIN, make_tls_server_name
 from broker.text import replace_unprintable
 from broker.units import UnixSeconds
 from broker.wire.facts import MemberRevoked
@@ -26,84 +25,6 @@ REASON_LENGTH_MAX = 200
 """Maximum length of a revocation reason quoted in an approval note."""
 ADDRESS_RESERVATION_S = 3600
 """How long an offline member is assumed to keep its address. DHCP leases last longer than this."""
-
-
-def check_names_unused(
-    enrollment: EnrollmentState,
-    domain: str,
-    host: str,
-    sans: Iterable[str],
-    *,
-    now: UnixSeconds,
-    before: str = "",
-    guest: str = "",
-) -> None:
-    """Reject names that belong to another member or guest, which would allow impersonation.
-
-    Args:
-        enrollment: Enrollment state.
-        domain: The mesh's domain.
-        host: The host that wants the names. Its own name is checked too.
-        sans: Additional SANs for its certificate.
-        now: Wall-clock time.
-        before: The host's current name, if it is being renamed.
-        guest: The ID of the guest that wants the names, or "" for a member.
-
-    Raises:
-        NameNotAllowedError: A name belongs to another active member or to a guest.
-    """
-    own_names, names = {host, before or host}, tuple(sans)
-    _check_names_not_used_by_guests(enrollment, domain, host, names, guest, now)
-    for san in names:
-        for other in _iter_members_matching_dns_name(enrollment, domain, san):
-            if other not in own_names:
-                raise _build_name_taken_by_member_error(san, other)
-    name = make_tls_server_name(host, domain)
-    for candidate in (name, f"{host}.{MDNS_DOMAIN}", f"*.{name.partition('.')[2]}"):
-        if other := enrollment.ledger.find_other_member_with_san(candidate, before or host):
-            raise _build_name_taken_by_member_error(candidate, other)
-
-
-def _check_names_not_used_by_guests(
-    enrollment: EnrollmentState,
-    domain: str,
-    host: str,
-    sans: tuple[str, ...],
-    guest_id: str,
-    now: UnixSeconds,
-) -> None:
-    """Reject names that are granted to another guest or validated by one.
-
-    A guest's wildcard may cover other guests, but never a member. A validated name stays reserved
-    for as long as the guest has a certificate for it.
-    """
-    requested = set(sans)
-    if not guest_id:
-        name = make_tls_server_name(host, domain)
-        requested |= {name, f"{host}.{MDNS_DOMAIN}", f"*.{name.partition('.')[2]}"}
-        if enrollment.ledger.find_active_guest_by_label(host) is not None:
-            raise _build_name_taken_by_guest_error(host, host)
-    for name in sorted(requested):
-        for guest in enrollment.ledger.list_guests_granted_name(name):
-            if guest.guest_id != guest_id:
-                raise _build_name_taken_by_guest_error(name, guest.label)
-        for guest in enrollment.ledger.list_guests_with_acme_validated_name(name, now):
-            if guest.guest_id != guest_id:
-                raise NameNotAllowedError(
-                    f"the guest {guest.label} has validated {name!r} and holds a certificate for "
-                    "it",
-                    hint=f"find the serial with certmesh guest show {guest.label}; then "
-                    f"free the name with guest revoke {guest.label} --serial SERIAL",
-                )
-
-
-def _build_name_taken_by_guest_error(name: str, label: str) -> NameNotAllowedError:
-    commands = f"certmesh guest revoke {label}"
-    if name != label:
-        commands = f"certmesh guest names {label} --remove {name}, or {commands}"
-    return NameNotAllowedError(
-        f"{name!r} belongs to the guest {label}", hint=f"to free the name: {commands}"
-    )
 
 
 def check_addresses_unused(
@@ -130,28 +51,6 @@ def check_addresses_unused(
                     f"until {other} reports another address or has been offline for "
                     "an hour",
                 )
-
-
-def _iter_members_matching_dns_name(
-    enrollment: EnrollmentState, domain: str, san: str
-) -> Iterator[str]:
-    """Yield the active members that a DNS name or wildcard refers to."""
-    if san.startswith("*."):
-        # This scans the whole roster, but wildcards are rare and only operators grant them.
-        hosts = (host for _, host in enrollment.ledger.list_active_member_ids_and_hosts())
-        yield from (host for host in hosts if host.partition(".")[2] == san[2:])
-        return
-    for name in (san, san.removesuffix(f".{domain}"), san.removesuffix(f".{MDNS_DOMAIN}")):
-        member = enrollment.ledger.member_by_host(name)
-        if member is not None:
-            yield member.host
-
-
-def _build_name_taken_by_member_error(name: str, host: str) -> NameNotAllowedError:
-    return NameNotAllowedError(
-        f"{name!r} belongs to the member {host}",
-        hint="choose another name; a certificate for this one could impersonate that member",
-    )
 
 
 class NameConflict(msgspec.Struct, frozen=True):

@@ -16,6 +16,7 @@ from broker.guests.state import GuestState
 from broker.ledger.rows import GuestRow
 from broker.policy.names import canonicalize_sans, make_tls_server_name
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S, GUEST_LIFETIME_S_MAX
+from broker.policy.rules import require_sans_allowed
 from broker.runtime.duration import format_duration_floor
 from broker.wire.facts import GuestCreated, GuestNamesChanged
 from broker.wire.guests import GuestUse
@@ -101,7 +102,9 @@ def update_guest_names_and_lifetime(
         _check_lifetime_within_apple_limit(changed.lifetime_s),
     )
     changed = replace(changed, names=names, below=below, lifetime_s=lifetime_s)
-    if changed == guests.ledger.get_guest(changed.guest_id):
+    before = guests.ledger.get_guest(changed.guest_id)
+    assert before is not None
+    if changed == before:
         granted = ", ".join((*names, *(f"subdomains of {domain}" for domain in below)))
         detail = f"{changed.label} already has these names: {granted}"
         raise ConflictError(detail, already=True)
@@ -110,7 +113,15 @@ def update_guest_names_and_lifetime(
             f"cannot remove the last name of {changed.label}",
             hint=f"certmesh guest revoke {changed.label}",
         )
-    check_names_allowed_and_unused(guests, changed, (*names, *changed.below), caller.now)
+    # Only additions are checked, so that one name that has become invalid cannot block a removal.
+    added = (
+        *(n for n in names if n not in before.names),
+        *(d for d in below if d not in before.below),
+    )
+    if added:
+        mesh = guests.node.require_active_primary_role()
+        require_sans_allowed(mesh.policy, mesh.domain, (*names, *below))
+        check_names_allowed_and_unused(guests, changed, added, caller.now)
     # Removing a name revokes the certificates that have it.
     fact = GuestNamesChanged(changed.guest_id, changed.label, names, lifetime_s, below)
     record_revocation(guests.ledger, batch, fact, operator)

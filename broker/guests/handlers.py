@@ -14,6 +14,7 @@ from broker.guests.grants import (
     update_guest_names_and_lifetime,
 )
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
+from broker.guests.names import require_own_guest
 from broker.guests.state import GuestState
 from broker.ledger.inventory import InventoryRow
 from broker.ledger.rows import ACMEAccountRow, GuestRow
@@ -91,6 +92,8 @@ def sign_guest_csr(
         ConflictError: The guest exists with other names or another use.
     """
     guests.node.require_active_primary_role()
+    if request.own_guests_only:
+        require_own_guest(guests, request.label, request.names, request.operator, caller.now)
     csr = parse_csr(request.csr, from_operator=True)
     existing = guests.ledger.find_active_guest_by_label(request.label)
     if existing is not None:

@@ -1,14 +1,15 @@
-"""Check which labels and names a guest may use.
+"""Check which labels and names a guest may use. The name registry says who holds a name."""
 
-The operator grants the names. Labels and names are unique across members and guests. A guest's
-wildcard may cover other guests' names, as a proxy needs, but never a member's.
-"""
+from collections.abc import Collection, Iterable
 
-from collections.abc import Iterable
-
-from broker.authority.issue import get_dns_name_shared_by_ca_nodes
-from broker.enrollment.name_conflicts import check_addresses_unused, check_names_unused
-from broker.errors import ConflictError, NameNotAllowedError
+from broker.authority.name_registry import (
+    NameHolder,
+    build_name_taken_error,
+    find_conflicting_holders,
+    find_name_holders,
+)
+from broker.enrollment.name_conflicts import check_addresses_unused
+from broker.errors import ConflictError, ForbiddenError, NameNotAllowedError
 from broker.guests.state import GuestState
 from broker.ledger.rows import GuestRow
 from broker.policy.names import canonicalize_sans, validate_joining_host_name
@@ -41,28 +42,52 @@ def require_available_guest_label(guests: GuestState, label: str) -> str:
 
 
 def check_names_allowed_and_unused(
-    guests: GuestState, guest: GuestRow, names: Iterable[str], now: UnixSeconds
+    guests: GuestState,
+    guest: GuestRow,
+    names: Iterable[str],
+    now: UnixSeconds,
+    *,
+    already_granted: Collection[str] = (),
 ) -> None:
-    """Raise `NameNotAllowedError` for a name that violates the policy or is in use."""
+    """Raise `NameNotAllowedError` for a name that violates the policy or is in use.
+
+    Earlier releases granted wildcards that cover a member's extra names. Such a name still renews
+    if it is in `already_granted`.
+    """
     mesh, requested = guests.node.require_active_primary_role(), tuple(names)
     require_sans_allowed(mesh.policy, mesh.domain, requested)
-    if (shared := get_dns_name_shared_by_ca_nodes(guests.authority)) and shared in requested:
-        raise NameNotAllowedError(
-            f"{shared} is reserved as the CA name shared by all key holders",
-            hint="choose another name for the guest",
-        )
-    host = guest.label
-    check_names_unused(
-        guests.enrollment, mesh.domain, host, requested, now=now, guest=guest.guest_id
-    )
-    check_addresses_unused(guests.enrollment, host, requested, now)
     for name in requested:
-        for candidate in {name, f"*.{name.partition('.')[2]}"}:
-            if other := guests.ledger.find_other_member_with_san(candidate, host):
-                raise NameNotAllowedError(
-                    f"{name!r} is in use by member {other}",
-                    hint=f"to release the name: certmesh member names {other} --remove {candidate}",
-                )
+        claim = NameHolder("granted", guest.guest_id, guest.label, name)
+        is_kept = name in already_granted and name.startswith(WILDCARD_PREFIX)
+        for other in find_conflicting_holders(guests.ledger, mesh, claim, now):
+            if not (is_kept and other.basis == "san" and other.name != name):
+                raise build_name_taken_error(name, other)
+    check_addresses_unused(guests.enrollment, guest.label, requested, now)
+
+
+def require_own_guest(
+    guests: GuestState, label: str, names: Iterable[str], operator: str, now: UnixSeconds
+) -> None:
+    """Keep a token without the admin scope from changing or impersonating another's guest.
+
+    The label of a revoked guest counts too, because it is the common name that services trust.
+
+    Raises:
+        ForbiddenError: Someone else created the guest, or one whose name a wildcard would cover.
+    """
+    ledger, mesh = guests.ledger, guests.node.require_active_primary_role()
+    latest = ledger.find_latest_guest_by_label(label)
+    affected = {} if latest is None else {latest.guest_id: label}
+    for name in canonicalize_sans(names):
+        if name.startswith(WILDCARD_PREFIX) and (latest is None or name not in latest.names):
+            holders = find_name_holders(ledger, mesh, name, now)
+            affected |= {other.holder_id: other.label for other in holders if other.is_guest}
+    for guest_id, other_label in affected.items():
+        if ledger.get_guest_creator(guest_id) != operator:
+            raise ForbiddenError(
+                f"this request affects the guest {other_label}, which {operator} did not create",
+                hint="choose another label and other names, or use a token with the scope admin",
+            )
 
 
 def normalize_acme_challenge_domains(texts: Iterable[str]) -> tuple[str, ...]:
@@ -128,4 +153,4 @@ def check_guest_may_use_names(
             f"{guest.label} has not passed a challenge for {unproven[0]}",
             hint=f"grant it instead: certmesh guest names {guest.label} --add {unproven[0]}",
         )
-    check_names_allowed_and_unused(guests, guest, requested, now)
+    check_names_allowed_and_unused(guests, guest, requested, now, already_granted=guest.names)

@@ -7,7 +7,6 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from broker.authority.revocation import (
-    SAME_KEY_MAX,
     SAME_KEY_REASON,
     describe_unknown_serial,
     format_revocation_reason,
@@ -20,7 +19,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError
-from broker.ledger.inventory import SOURCES, CertificateFilter, InventoryRow
+from broker.ledger.inventory import NO_LIMIT, SOURCES, CertificateFilter, InventoryRow
 from broker.ledger.ledger import Ledger
 from broker.node.standby_levels import require_replicable
 from broker.pki.chain import check_issued_by, encode_public_key_info, parse_der_certificate
@@ -154,7 +153,7 @@ def _list_other_certificates_of_key(
             hint="pass the certificate file instead of the serial number, or omit --compromised",
         )
     selection = CertificateFilter(state="unrevoked", key_hash=row.key_hash, valid_at=now)
-    rows = ledger.list_certificates(selection, SAME_KEY_MAX)
+    rows = ledger.list_certificates(selection, NO_LIMIT)
     return [other for other in rows if other.serial != row.serial]
 
 

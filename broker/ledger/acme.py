@@ -16,6 +16,7 @@ from broker.ledger.sql_common import (
     decode_string_list_column,
     encode_json_column,
     mark_trust_bundle_changed,
+    record_holder_change,
 )
 from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
@@ -68,6 +69,7 @@ def apply_account_deactivated(
     db: Connection, fact: facts.AccountDeactivated, ctx: JournalRowContext
 ) -> None:
     db.execute(_DEACTIVATE_ACCOUNT, (fact.account_id,))
+    record_holder_change(db, fact.account_id, ctx.sequence)
     mark_trust_bundle_changed(db, ctx.sequence)
 
 

@@ -1,7 +1,8 @@
 """Apply journal records to the tables of guests, granted names and guest certificates.
 
 A revocation always wins, even if it precedes the guest's creation in the journal. Grants are
-last-writer-wins. A certificate is current until a later one covers all its names. Across a split
+last-writer-wins here; `broker.replication.withdrawals` repeats the removals that this overwrites.
+A certificate is current until a later one covers all its names. Across a split
 brain, "later" is decided by `not_before`, so both sides converge. A certificate with a name that is
 no longer granted is revoked, because the name may be reassigned. Revoking a member revokes its
 guests.
@@ -16,6 +17,7 @@ from broker.ledger.sql_common import (
     decode_string_list_column,
     encode_json_column,
     mark_trust_bundle_changed,
+    record_holder_change,
 )
 from broker.wire import facts
 from broker.wire.guests import is_under_domains
@@ -73,6 +75,7 @@ def apply_guest_names_changed(
     db: Connection, fact: facts.GuestNamesChanged, ctx: JournalRowContext
 ) -> None:
     """Update a guest's granted names, and revoke its certificates that have a removed name."""
+    record_holder_change(db, fact.guest_id, ctx.sequence)
     stamp = ctx.stamp.sort_key
     granted, below = encode_json_column(fact.names), encode_json_column(fact.below)
     values = (granted, fact.lifetime_s, below, stamp, fact.guest_id, stamp)

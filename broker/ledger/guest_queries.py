@@ -1,6 +1,7 @@
 """Queries for guests, their granted names and their certificates."""
 
 import hashlib
+from collections.abc import Iterator
 from typing import Any
 
 from broker.ledger.inventory import EXPIRED_RETENTION_S
@@ -8,11 +9,12 @@ from broker.ledger.rows import GuestCertificateRow, GuestRow
 from broker.ledger.sql_common import decode_and_unwrap_record, decode_string_list_column
 from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
-from broker.wire.facts import GuestCertificateIssued
+from broker.wire.codec import decode_journal_record
+from broker.wire.facts import GuestCertificateIssued, RecordMergedFromFormerPrimary
 
 _SELECT_GUEST = """SELECT g.guest_id, g.label, g.names, g.use, g.lifetime_s, g.owner, g.below,
     g.created_at, g.revoked_at, g.reason, g.stamp FROM guests g"""
-_BY_LABEL = f"{_SELECT_GUEST} WHERE g.label = ? AND g.revoked_at IS NULL ORDER BY g.stamp LIMIT 1"
+_BY_LABEL = f"{_SELECT_GUEST} WHERE g.label = ? AND g.revoked_at IS NULL ORDER BY g.stamp"
 _LATEST = (
     f"{_SELECT_GUEST} WHERE g.label = ? ORDER BY g.revoked_at IS NULL DESC, g.stamp DESC LIMIT 1"
 )
@@ -25,10 +27,16 @@ _BY_GRANTED_NAME = (
     f"{_SELECT_GUEST} JOIN guest_names n ON n.guest_id = g.guest_id WHERE n.name = ? ORDER BY "
     "g.stamp"
 )
-_BY_VALIDATED_NAME = f"""{_SELECT_GUEST} WHERE g.below <> '[]' AND g.revoked_at IS NULL AND EXISTS (
-    SELECT 1 FROM guest_certificates c WHERE c.guest_id = g.guest_id AND c.is_current = 1
-        AND c.revoked_at IS NULL AND c.not_after >= ? AND instr(c.names, ?) > 0)"""  # noqa: S608 (constant SQL)
-_NAMES = "SELECT n.name, g.label FROM guest_names n JOIN guests g ON g.guest_id = n.guest_id"
+_BY_DOMAIN = f"""{_SELECT_GUEST}
+    WHERE g.below <> '[]' AND g.revoked_at IS NULL AND instr(g.below, ?) > 0"""
+_NAMES = """SELECT g.guest_id, g.label, n.name FROM guest_names n
+    JOIN guests g ON g.guest_id = n.guest_id"""
+# Only a guest with a domain can validate a name.
+_VALIDATED_NAMES = """SELECT g.guest_id, g.label, g.names, c.names
+    FROM guests g INDEXED BY guests_with_domains CROSS JOIN guest_certificates c
+    WHERE g.below <> '[]' AND g.revoked_at IS NULL AND c.guest_id = g.guest_id
+        AND c.revoked_at IS NULL AND c.not_after >= ?
+        AND (instr(c.names, ?) > 0 OR instr(c.names, ?) > 0)"""
 _SELECT_CERTIFICATE = """SELECT c.serial, c.guest_id, c.key_hash, c.names, c.not_before,
     c.not_after,
         c.way, CASE WHEN c.revoked_at IS NOT NULL THEN 'revoked'
@@ -38,6 +46,8 @@ _NEXT_EXPIRY = """SELECT min(not_after) FROM guest_certificates
     WHERE guest_id = ? AND is_current = 1 AND revoked_at IS NULL AND not_after >= ?"""
 _ORDERED_BY_ACCOUNT = """SELECT serial FROM guest_certificates
     WHERE guest_id = ? AND account_id = ? AND revoked_at IS NULL ORDER BY sequence"""
+_CREATION = """SELECT j.actor, j.payload FROM guests g JOIN journal j ON j.sequence = g.sequence
+    WHERE g.guest_id = ?"""
 _LATEST_WAY = """SELECT way FROM guest_certificates WHERE guest_id = ?
     ORDER BY sequence DESC LIMIT 1"""
 _LATEST_EXPIRY = (
@@ -57,7 +67,7 @@ class GuestQueries(Store):
 
     def find_active_guest_by_label(self, label: str) -> GuestRow | None:
         """Return the active guest with this label; the older one if a split brain created two."""
-        return _to_guest_row_or_none(self._fetch_one(_BY_LABEL, (label,)))
+        return _to_guest_row_or_none(self._fetch_one(f"{_BY_LABEL} LIMIT 1", (label,)))
 
     def find_latest_guest_by_label(self, label: str) -> GuestRow | None:
         """Return the active guest with this label, or else the newest revoked one."""
@@ -78,19 +88,37 @@ class GuestQueries(Store):
         """Return active guests that were granted exactly this name, oldest first."""
         return [_to_guest_row(row) for row in self._fetch_all(_BY_GRANTED_NAME, (name,))]
 
-    def list_guests_with_acme_validated_name(self, name: str, now: int) -> list[GuestRow]:
-        """Return guests that hold a current certificate for this name and use ACME challenges.
+    def list_active_guests_by_label(self, label: str) -> list[GuestRow]:
+        """Return the active guests with this label. Only a split brain can create several."""
+        return [_to_guest_row(row) for row in self._fetch_all(_BY_LABEL, (label,))]
 
-        Only guests that were granted whole domains, whose names they validate by challenge, are
-        considered.
+    def list_guests_granted_domain(self, domain: str) -> list[GuestRow]:
+        return [_to_guest_row(row) for row in self._fetch_all(_BY_DOMAIN, (f'"{domain}"',))]
+
+    def list_guest_names_like(
+        self, name: str, wildcard: str, now: int
+    ) -> Iterator[tuple[bool, str, str, str]]:
+        """Yield (is granted, guest ID, label, name) for at least the names that overlap `name`.
+
+        `wildcard` is the wildcard that covers `name`, which may be that wildcard itself. A name
+        that is not granted was validated, and is in a certificate that is still valid.
         """
-        return [
-            _to_guest_row(row) for row in self._fetch_all(_BY_VALIDATED_NAME, (now, f'"{name}"'))
-        ]
+        if name == wildcard:
+            texts = (f'{name[1:]}"',) * 2
+            granted = self._fetch_all(f"{_NAMES} WHERE instr(n.name, ?) > 0", (name[1:],))
+        else:
+            texts = (f'"{name}"', f'"{wildcard}"')
+            granted = self._fetch_all(f"{_NAMES} WHERE n.name IN (?, ?)", (name, wildcard))
+        yield from ((True, row[0], row[1], row[2]) for row in granted)
+        for guest_id, label, *columns in self._fetch_all(_VALIDATED_NAMES, (now, *texts)):
+            names, certified = map(decode_string_list_column, columns)
+            yield from ((False, guest_id, label, held) for held in certified if held not in names)
 
-    def guest_names(self) -> list[tuple[str, str]]:
-        """Return every granted name with the label of its guest."""
-        return [(row[0], row[1]) for row in self._fetch_all(_NAMES)]
+    def get_guest_creator(self, guest_id: str) -> str:
+        """Return the operator who created a guest."""
+        [(actor, payload)] = self._fetch_all(_CREATION, (guest_id,))
+        fact = decode_journal_record(payload)
+        return fact.origin.actor if isinstance(fact, RecordMergedFromFormerPrimary) else str(actor)
 
     def list_serials_ordered_by_account(self, guest_id: str, account_id: str) -> list[str]:
         """Return the serials of the guest's unrevoked certificates that an ACME account ordered."""

@@ -16,6 +16,7 @@ from broker.wire.inventory import get_renewal_method
 
 EXPIRED_RETENTION_S = 30 * 86_400
 """Certificates that expired longer ago than this are assumed to be out of use."""
+NO_LIMIT = 2**62
 GUEST_KINDS = ("guest", "service")
 
 _COLUMNS = """serial, kind, holder_id, holder, key_hash, names, not_before, not_after, way,
@@ -190,6 +191,10 @@ class InventoryQueries(Store):
             CertificateFilter(kinds=GUEST_KINDS, state="active", valid_at=since), limit
         )
 
+    def list_unrevoked_certificates_of_guest(self, guest_id: str) -> list[InventoryRow]:
+        selection = CertificateFilter(kinds=GUEST_KINDS, state="unrevoked", holder_id=guest_id)
+        return self.list_certificates(selection, NO_LIMIT)
+
     def list_revocations(self, now: int) -> list[Revocation]:
         """Return every revoked X.509 certificate that has not expired, once each.
 
@@ -203,6 +208,9 @@ class InventoryQueries(Store):
         """Return whether a `CertificateRevoked` record names this serial number."""
         statement = "SELECT 1 FROM revoked_serials WHERE serial = ?"
         return self._fetch_one(statement, (serial,)) is not None
+
+    def has_compromised_keys(self) -> bool:
+        return self._fetch_one("SELECT 1 FROM compromised_keys LIMIT 1") is not None
 
     def is_key_compromised(self, key_hash: str) -> bool:
         """Return whether the key with this SPKI hash was revoked as compromised."""

@@ -9,6 +9,7 @@ plan.
 
 import functools
 import hashlib
+from collections.abc import Iterable
 from typing import Any
 
 from broker.ledger.rows import CertificateRow, CertifiedKeyRow, MemberRow, RevokedHostNameRow
@@ -40,25 +41,9 @@ _POSTDATES = """SELECT 1 FROM invites i JOIN members m ON m.member_id = ?2
             substr(max(m.stamp, m.name_stamp, coalesce(b.stamp, '')), 1, 16) AS BIGINT)"""
 
 
-# Names are ASCII without quotes, so searching the JSON for the quoted name is exact.
-_SAN_FROM_INVITE = """SELECT m.host FROM invites i JOIN members m ON m.member_id = i.member_id
-    WHERE i.sans <> '[]' AND i.state = 'used' AND instr(i.sans, '"' || ?1 || '"') > 0
-        AND m.state = 'active' AND m.host <> ?2 AND instr(m.sans, '"' || ?1 || '"') > 0 LIMIT 1"""
-
-
-_SAN_FROM_OPERATOR = """SELECT m.host FROM members m INDEXED BY members_renamed
-    WHERE m.state = 'active' AND m.name_sequence > 0 AND instr(m.sans, '"' || ?1 || '"') > 0
-        AND m.host <> ?2 LIMIT 1"""
-
-
 _BY_ADDRESS = """SELECT m.member_id, m.host, m.joined_at FROM members m
     WHERE m.state = 'active' AND m.host <> ?2 AND instr(m.endpoint, '"' || ?1 || '"') > 0
     ORDER BY m.host"""
-
-
-# Scans the whole roster. Used only when merging guests after a fork.
-_BY_SAN = """SELECT m.member_id FROM members m WHERE m.state = 'active'
-    AND (m.host = ?1 OR instr(m.sans, '"' || ?1 || '"') > 0) ORDER BY m.stamp LIMIT 1"""
 
 
 _RENAMED = """SELECT renamed_sequence FROM members
@@ -83,16 +68,6 @@ class HostNameHistoryQueries(MergeQueries):
     def invite_is_newer_than_member(self, invite_id: str, member_id: str) -> bool:
         """Return whether the invite is newer than the member's join, rename and revocation."""
         return self._fetch_one(_POSTDATES, (invite_id, member_id)) is not None
-
-    def find_other_member_with_san(self, name: str, host: str) -> str:
-        """Return an active member other than `host` that has this extra SAN, or an empty string.
-
-        Covers SANs granted by an invite or later by an operator.
-        """
-        row = self._fetch_one(_SAN_FROM_INVITE, (name, host)) or self._fetch_one(
-            _SAN_FROM_OPERATOR, (name, host)
-        )
-        return "" if row is None else str(row[0])
 
     def list_other_members_at_address(self, address: str, host: str) -> list[tuple[str, str, int]]:
         """Return (member ID, host, joined_at) of active members at an address, except `host`.
@@ -131,6 +106,14 @@ _LATEST_OF_HOST = f"""SELECT {_MEMBER} FROM members m WHERE m.member_id = (
         SELECT 1 FROM members o WHERE o.host = n.host
             AND max(o.sequence, o.name_sequence) > max(n.sequence, n.name_sequence)))"""
 _BY_ID = f"SELECT {_MEMBER} FROM members m WHERE m.member_id = ?"
+# Names are ASCII without quotes, so searching the JSON for the quoted name is exact.
+_BY_SAN_TEXT = f"SELECT {_MEMBER} FROM members m WHERE m.state = 'active' AND instr(m.sans, ?1) > 0"
+# Extra SANs come from an invite or from a later change, and few members have any.
+_BY_EXTRA_SAN = f"""SELECT {_MEMBER} FROM invites i CROSS JOIN members m
+    WHERE i.sans <> '[]' AND i.state = 'used' AND instr(i.sans, ?1) > 0
+        AND m.member_id = i.member_id AND m.state = 'active' AND instr(m.sans, ?1) > 0
+    UNION ALL SELECT {_MEMBER} FROM members m INDEXED BY members_renamed
+    WHERE m.state = 'active' AND m.name_sequence > 0 AND instr(m.sans, ?1) > 0"""
 _BY_SERIAL = f"SELECT {_MEMBER}, {_CERTIFICATE} FROM {_JOIN} WHERE c.serial = ?"
 # A member's certificates form a linked list, from the current one backward.
 _MEMBER_CERTIFICATES = f"""WITH RECURSIVE held (sequence, place) AS (
@@ -301,10 +284,18 @@ class RosterQueries(HostNameHistoryQueries):
         """Return the earliest renewal time after `now` of any active member."""
         return self._fetch_optional_timestamp(_NEXT_RENEWAL_AFTER, now)
 
-    def find_active_member_by_san(self, name: str) -> MemberRow | None:
-        """Return the active member with this host name or SAN. Scans the whole roster."""
-        row = self._fetch_one(_BY_SAN, (name,))
-        return None if row is None else self.member(row[0])
+    def list_members_with_name(
+        self, hosts: Iterable[str], sans: Iterable[str], suffix: str = ""
+    ) -> list[MemberRow]:
+        """Return the active members with one of the host names or extra SANs.
+
+        With `suffix`, also scan the whole roster for members with a SAN that ends in it.
+        """
+        queries = [(_ACTIVE_OF_HOST, host) for host in hosts]
+        queries += [(_BY_EXTRA_SAN, f'"{san}"') for san in sans]
+        queries += [(_BY_SAN_TEXT, f'{suffix}"')] if suffix else []
+        rows = {row[0]: row for query, value in queries for row in self._fetch_all(query, (value,))}
+        return [_to_member_row(row) for row in rows.values()]
 
     def revoked_members(self) -> list[str]:
         """Return the ids of all revoked members, in the order of revocation."""

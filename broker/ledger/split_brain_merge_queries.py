@@ -5,7 +5,7 @@ and merged entries alike. These queries are not used by ordinary requests.
 """
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from broker.ledger.backend import Parameters
 from broker.ledger.journal_queries import JournalQueries
@@ -40,6 +40,12 @@ _OPEN_REVIEWS = """SELECT r.review_id, r.rule, r.subject, r.kept, r.lost, r.at, 
         j.payload
     FROM reviews r INDEXED BY reviews_open JOIN journal j ON j.sequence = r.sequence
     WHERE r.open = 1 AND r.sequence > ? AND j.term >= ? ORDER BY r.sequence LIMIT ?"""
+_OPEN_BY_PREFIX = """SELECT review_id FROM reviews
+    WHERE review_id >= ?1 AND review_id < ?2 AND open = 1 LIMIT 2"""
+_HISTORY = """SELECT sequence FROM holder_changes WHERE holder_id = ?1
+    UNION ALL SELECT sequence FROM guests WHERE guest_id = ?1
+    UNION ALL SELECT sequence FROM members WHERE member_id = ?1"""
+_ISSUANCE = "SELECT sequence, account_id FROM guest_certificates WHERE serial = ?"
 _OPEN_COUNT = "SELECT count(*) FROM reviews INDEXED BY reviews_open WHERE open = 1"
 
 
@@ -50,6 +56,14 @@ _SETTING_QUERIES: dict[type, str] = {
     facts.TOTPRotated: _TOTP_SECRET,
 }
 """Queries for the row that last wrote each last-writer-wins mesh setting."""
+
+
+class HistoryRecord(NamedTuple):
+    """A journal record. `local_stamp` differs from `stamp` if a merge copied it to this journal."""
+
+    stamp: LogicalTimestamp
+    local_stamp: LogicalTimestamp
+    fact: AnyFact
 
 
 class MergeQueries(JournalQueries):
@@ -84,14 +98,38 @@ class MergeQueries(JournalQueries):
         rows = self._fetch_all(_OPEN_REVIEWS, (after, term, limit))
         return [_to_conflict_review_row(row) for row in rows]
 
+    def find_open_review_ids(self, prefix: str) -> list[str]:
+        """Return the IDs of at most two open reviews that start with these hex digits."""
+        return [row[0] for row in self._fetch_all(_OPEN_BY_PREFIX, (prefix, f"{prefix}g"))]
+
+    def list_term_starts(self) -> list[LogicalTimestamp]:
+        """Return the logical timestamps of all promotions."""
+        return [stamp for stamp, _ in self._iter_records_for_query(_PROMOTIONS)]
+
+    def list_holder_history(self, holder_id: str) -> list[HistoryRecord]:
+        """Return the records that set a holder's names or ended an account, by timestamp."""
+        rows = self._fetch_all(_HISTORY, (holder_id,))
+        return sorted((self._read_history_record(row[0]) for row in rows), key=lambda r: r.stamp)
+
+    def get_guest_certificate_history(self, serial: str) -> tuple[HistoryRecord, str]:
+        """Return the record of a certificate's issuance, and the ACME account that ordered it."""
+        [(sequence, account_id)] = self._fetch_all(_ISSUANCE, (serial,))
+        return self._read_history_record(sequence), account_id
+
     def count_open_conflict_reviews(self) -> int:
         """Return the number of split-brain conflicts that await operator review."""
         return self._fetch_int(_OPEN_COUNT)
 
-    def _read_record_at_sequence(self, sequence: int) -> StampedFact:
+    def _read_history_record(self, sequence: int) -> HistoryRecord:
         row = self._fetch_one(_ROW, (sequence,))
         assert row is not None, f"row {sequence} is projected but not in the journal"
-        return decode_record_with_timestamp(LogicalTimestamp(*row[:5]), row[5])
+        local_stamp = LogicalTimestamp(*row[:5])
+        stamp, fact = decode_record_with_timestamp(local_stamp, row[5])
+        return HistoryRecord(stamp, local_stamp, fact)
+
+    def _read_record_at_sequence(self, sequence: int) -> StampedFact:
+        record = self._read_history_record(sequence)
+        return record.stamp, record.fact
 
     def _iter_records_for_query(
         self, statement: str, parameters: Parameters = ()

@@ -100,3 +100,8 @@ def mark_trust_bundle_changed(connection: Connection, sequence: int) -> None:
 def add_on_conflict_clause_if_merged(insert: str, ctx: JournalRowContext) -> str:
     """Append `ON CONFLICT DO NOTHING` to an INSERT for a record merged after a split brain."""
     return f"{insert} ON CONFLICT DO NOTHING" if ctx.adopted else insert
+
+
+def record_holder_change(connection: Connection, holder_id: str, sequence: int) -> None:
+    """Add row `sequence` to the history of a member, guest or ACME account."""
+    connection.execute("INSERT INTO holder_changes VALUES (?, ?)", (holder_id, sequence))

@@ -20,6 +20,7 @@ PROJECTION_TABLES = (
     "revocations",
     "revoked_serials",
     "compromised_keys",
+    "holder_changes",
     "bars",
     "members",
     "certificates",
@@ -96,6 +97,12 @@ PROJECTIONS: tuple[str, ...] = (
     """CREATE TABLE compromised_keys (
         key_hash TEXT PRIMARY KEY,
         revoked_at INTEGER NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    # The rows that changed the names of a member or guest, or ended an ACME account. For merges.
+    """CREATE TABLE holder_changes (
+        holder_id TEXT NOT NULL,
+        sequence INTEGER NOT NULL,
+        PRIMARY KEY (holder_id, sequence)
     ) STRICT, WITHOUT ROWID""",
     # Members revoked by an operator. `lifted` is the stamp of the latest reinstatement.
     """CREATE TABLE bars (

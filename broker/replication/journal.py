@@ -37,8 +37,8 @@ from broker.replication.long_poll import (
     register_journal_long_poll,
 )
 from broker.replication.orphans import (
-    build_split_brain_merge_records,
     mark_entries_merged_by_new_primary,
+    merge_entries,
     read_next_unreplicated_entries_page,
 )
 from broker.replication.state import JournalLongPoll, ReplicationState
@@ -223,9 +223,7 @@ def merge_unreplicated_entries(
         for line in unpack_unreplicated_entries(request.page).lines
     ]
     _advance_term_past_merged_entries(replication, batch, caller, orphans)
-    facts = build_split_brain_merge_records(replication, orphans)
-    for fact in facts:
-        batch.append(fact, holder.host, any_level=True)
+    facts = merge_entries(replication, batch, orphans, holder.host)
     adopted = sum(1 for fact in facts if isinstance(fact, RecordMergedFromFormerPrimary))
     conflicts = sum(1 for fact in facts if isinstance(fact, MergeConflict))
     if adopted:

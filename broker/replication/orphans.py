@@ -3,25 +3,21 @@
 After a split brain, they are submitted to the new primary.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from broker.core.batch import Batch
 from broker.errors import MalformedMessageError, UnknownKindError
 from broker.ledger.journal_pages import convert_row_to_replicated_entry
-from broker.ledger.ledger import Ledger
-from broker.ledger.rows import GuestRow, JournalRow
+from broker.ledger.rows import JournalRow
+from broker.replication.guest_conflicts import resolve_guest_conflicts
 from broker.replication.logic.conflict_resolution import (
     UnreplicatedEntry,
     find_ca_rollover_conflicts,
     plan_merge_of_unreplicated_entries,
     select_host_renames_to_send_with_page,
 )
-from broker.replication.logic.guest_conflicts import (
-    GuestOrMemberNames,
-    add_guest_conflict_records,
-    resolve_guest_conflicts,
-)
 from broker.replication.state import ReplicationState
+from broker.replication.withdrawals import enforce_withdrawals
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
@@ -113,7 +109,7 @@ def merge_own_unreplicated_entries(
     page = read_next_unreplicated_entries_page(replication)
     try:
         orphans = [UnreplicatedEntry.from_submitted_entry(line) for line in page.lines]
-        facts = build_split_brain_merge_records(replication, orphans)
+        merge_entries(replication, batch, orphans, ACTOR)
     except (MalformedMessageError, UnknownKindError) as error:
         # Written by another release. Leave them in the archive table and keep running.
         if replication.core.error_throttle.allow("orphans", now_ms, LOG_INTERVAL_MS):
@@ -122,75 +118,32 @@ def merge_own_unreplicated_entries(
                 detail=f"cannot merge this node's orphan rows: {error.detail}",
             )
         return
-    for fact in facts:
-        batch.append(fact, ACTOR, any_level=True)
     batch.mark_unreplicated_entries_merged([bytes.fromhex(line.hash) for line in page.lines])
     log(EventName.MERGE_ADOPTED, source=replication.node.host, rows=len(page.lines))
     batch.publish(BundleChanged(replication.ledger.get_last_bundle_change_sequence()))
 
 
-def build_split_brain_merge_records(
-    replication: ReplicationState, orphans: Sequence[UnreplicatedEntry]
-) -> tuple[AnyFact, ...]:
-    """Return the journal records to append in order to merge a page of unreplicated entries.
+def merge_entries(
+    replication: ReplicationState, batch: Batch, orphans: Sequence[UnreplicatedEntry], actor: str
+) -> Sequence[AnyFact]:
+    """Merge a page of unreplicated entries, and return the records that were appended.
 
-    Raises the errors of `plan_merge_of_unreplicated_entries`.
+    Withdrawals are enforced before guests' name conflicts are resolved, so that nobody loses a name
+    to a holder that it was taken from. Raises the errors of `plan_merge_of_unreplicated_entries`,
+    before anything is written.
     """
-    ledger = replication.ledger
-    facts = (
+    ledger, start = replication.ledger, len(batch.facts)
+    mesh = replication.node.require_key_holder_role()
+    for fact in (
         *plan_merge_of_unreplicated_entries(orphans, ledger),
         *_make_rollover_conflict_reviews(replication, orphans),
-    )
-    return add_guest_conflict_records(
-        facts, resolve_guest_conflicts(orphans, GuestLedgerAdapter(ledger))
-    )
-
-
-class GuestLedgerAdapter:
-    """Implements `GuestConflictQueries` on top of the ledger."""
-
-    def __init__(self, ledger: Ledger) -> None:
-        self._ledger = ledger
-        self.contains_original_entry = ledger.contains_original_entry
-
-    def find_active_guest(self, guest_id: str) -> GuestOrMemberNames | None:
-        """Return the guest with this ID, if it is active."""
-        guest = self._ledger.get_guest(guest_id)
-        return None if guest is None or not guest.is_active else _to_guest_or_member_names(guest)
-
-    def find_guests_using_any_name(self, names: Iterable[str]) -> Sequence[GuestOrMemberNames]:
-        """Return active guests that have one of these labels or names."""
-        holders = {
-            guest.guest_id: _to_guest_or_member_names(guest)
-            for name in names
-            for guest in (
-                *self._ledger.list_guests_granted_name(name),
-                self._ledger.find_active_guest_by_label(name),
-            )
-            if guest is not None
-        }
-        return tuple(holders.values())
-
-    def find_member_using_any_name(self, names: Iterable[str]) -> GuestOrMemberNames | None:
-        """Return an active member that has one of these names."""
-        members = filter(None, map(self._ledger.find_active_member_by_san, sorted(names)))
-        member = next(members, None)
-        if member is None:
-            return None
-        host = member.host
-        return GuestOrMemberNames(
-            member.member_id, host, (host, *member.sans), "", host, member.joined_at
-        )
-
-    def is_guest_revoked(self, guest_id: str) -> bool:
-        """Return whether a guest was revoked, even if its creation is not in the ledger yet."""
-        return self._ledger.is_guest_revoked(guest_id)
-
-
-def _to_guest_or_member_names(guest: GuestRow) -> GuestOrMemberNames:
-    _, _, node, _ = guest.stamp.split(" ")
-    age = f"{guest.created_at:016d} {guest.stamp}"
-    return GuestOrMemberNames(guest.guest_id, guest.label, guest.names, age, node, guest.created_at)
+    ):
+        batch.append(fact, actor, any_level=True)
+    # This includes entries merged before, in case a failover cut off their corrections.
+    merged = [orphan.fact for orphan in orphans]
+    enforce_withdrawals(ledger, batch, mesh, merged, actor)
+    resolve_guest_conflicts(ledger, batch, mesh, merged, actor)
+    return batch.facts[start:]
 
 
 def _make_rollover_conflict_reviews(

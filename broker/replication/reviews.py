@@ -66,11 +66,8 @@ def close_merge_conflict_review(
         NotFoundError: The ID does not match exactly one open review.
     """
     replication.node.require_active_primary_role()
-    matches = [
-        review.review_id
-        for review in replication.ledger.reviews(REVIEWS_MAX)
-        if request.review_id and review.review_id.startswith(request.review_id)
-    ]
+    prefix = request.review_id
+    matches = replication.ledger.find_open_review_ids(prefix) if prefix else []
     if len(matches) != 1:
         raise NotFoundError("no such review", hint="certmesh review list")
     batch.append(MergeConflictReviewed(matches[0]), request.operator)

@@ -16,6 +16,7 @@ from pathlib import Path
 from cryptography import x509
 from msgspec.structs import replace
 
+from broker.authority.name_registry import require_member_names_unused
 from broker.authority.revocation import record_revocation
 from broker.clock import boottime_ms
 from broker.core.batch import Batch
@@ -23,7 +24,6 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.enrollment.name_conflicts import (
     check_addresses_unused,
-    check_names_unused,
     reject_replacing_key_holder,
 )
 from broker.errors import (
@@ -274,8 +274,8 @@ def rename_member(
     _check_host_name_free(roster, member, new)
     fact = _build_rename_record(mesh, member, new)
     require_sans_allowed(mesh.policy, mesh.domain, fact.sans)
-    check_names_unused(
-        roster.enrollment, mesh.domain, new, fact.sans, now=caller.now, before=member.host
+    require_member_names_unused(
+        roster.ledger, mesh, new, fact.sans, now=caller.now, before=member.host
     )
     if not request.dry_run:
         batch.append(fact, request.operator)
@@ -298,7 +298,8 @@ def change_member_sans(
     member = _require_active_member(roster, request.host)
     sans = _apply_san_changes(member, request)
     require_sans_allowed(mesh.policy, mesh.domain, sans)
-    check_names_unused(roster.enrollment, mesh.domain, member.host, sans, now=caller.now)
+    if added := [san for san in sans if san not in member.sans]:
+        require_member_names_unused(roster.ledger, mesh, member.host, added, now=caller.now)
     new = set(sans) - {*member.sans, *member.endpoint.addresses}
     check_addresses_unused(roster.enrollment, member.host, new, caller.now)
     if not request.dry_run:

@@ -297,6 +297,7 @@ class CreateGuestEABCredentials(Request, frozen=True, tag="invite-guest"):
     names: tuple[Text, ...]
     operator: Text
     below: tuple[Text, ...] = ()
+    own_guests_only: bool = False
 
 
 @with_schema_name("GuestInvitation")

@@ -101,7 +101,8 @@ class IssueGuestCertificate(Request, frozen=True, tag="certify-guest"):
     """Issue a certificate for a guest's CSR, creating the guest if it does not exist.
 
     `names` and `use` configure a new guest and must match for an existing one. `way` is `csr` if
-    the device generated the key, or `made` if the CLI did.
+    the device generated the key, or `made` if the CLI did. With `own_guests_only`, the request may
+    affect only guests that the same operator created.
     """
 
     label: Host
@@ -111,6 +112,7 @@ class IssueGuestCertificate(Request, frozen=True, tag="certify-guest"):
     lifetime_s: Count
     way: Text
     operator: Text
+    own_guests_only: bool = False
 
 
 @with_schema_name("GuestIssued")

@@ -117,7 +117,9 @@ class APITokenAuthenticator:
         require_scope_for_route(
             f"token {view.name}", view.scopes, credentials.scope, "certmesh token create NAME"
         )
-        return replace(caller, operator=f"token:{view.name}")
+        return replace(
+            caller, operator=f"token:{view.name}", lacks_admin_scope="admin" not in view.scopes
+        )
 
     async def _look_up_token(self, token_hash: str, source: str) -> TokenView:
         now_ms = boottime_ms()

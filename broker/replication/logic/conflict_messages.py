@@ -5,6 +5,7 @@ same name. Every command must work exactly as printed.
 """
 
 import re
+import shlex
 from collections.abc import Callable
 
 from broker.runtime.duration import format_duration
@@ -208,11 +209,48 @@ def _describe_rollover_conflict(
 def _describe_guest_conflict(
     subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
+    winner = f"member {kept.value}" if kept.member_id else f"guest {kept.value} from {kept.by}"
     summary = (
-        f"{subject} was assigned twice: {kept.value} keeps it, and guest {lost.value} was revoked"
+        f"{subject} was assigned twice: {winner} keeps it, and guest {lost.value} from {lost.by} "
+        "was revoked"
     )
-    command = f"certmesh guest make {lost.value} --name NAME"
-    return summary, (f"if {lost.value} is still needed, give it another name: {command}",)
+    is_label_taken = lost.value in {kept.value, subject}
+    command = f"certmesh guest make {'NEW-LABEL' if is_label_taken else lost.value} --name NAME"
+    change = "under another label" if is_label_taken else "with another name"
+    return summary, (
+        f"if the revoked guest is still needed, create it again {change}, for example: {command}",
+        "to see the names that it had: certmesh guest list --revoked",
+    )
+
+
+def _describe_validated_name_conflict(
+    subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
+) -> ConflictText:
+    summary = (
+        f"{subject} belongs to {kept.value}, so the certificates that guest {lost.value} obtained "
+        "for it were revoked"
+    )
+    return summary, (f"check which certificates are left: certmesh guest show {lost.value}",)
+
+
+def _describe_lost_grant(
+    subject: str, _kept: MergeConflictSideView, lost: MergeConflictSideView
+) -> ConflictText:
+    summary = f"guest {subject} was changed on two primaries, and what {lost.by} added was lost"
+    options = " ".join(map(shlex.quote, lost.value.split()))
+    return summary, (f"to add it again: certmesh guest names {subject} {options}",)
+
+
+def _describe_shared_domain(
+    subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
+) -> ConflictText:
+    summary = (
+        f"subdomains of {subject} were granted to guest {kept.value} on {kept.by} and to guest "
+        f"{lost.value} on {lost.by}; both keep the domain"
+    )
+    command = f"certmesh guest names {lost.value} --remove {subject}"
+    revoke = f"certmesh guest revoke {lost.value}"
+    return summary, (f"if only one should: {command}; if that is its only name: {revoke}",)
 
 
 _DESCRIBERS: dict[
@@ -230,4 +268,7 @@ _DESCRIBERS: dict[
     "name": _describe_rename_conflict,
     "rollover": _describe_rollover_conflict,
     "guest": _describe_guest_conflict,
+    "validated": _describe_validated_name_conflict,
+    "grant": _describe_lost_grant,
+    "domain": _describe_shared_domain,
 }

@@ -67,12 +67,14 @@ class Caller(msgspec.Struct, frozen=True):
     """The client as authenticated by the transport: an address, a certificate or a local user.
 
     `account` is set for a shared local account, whose user must supply an operator name.
+    `lacks_admin_scope` is set for an API token with only narrower scopes.
     """
 
     source: str
     peer: AuthenticatedPeer | None = None
     operator: str = ""
     account: str = ""
+    lacks_admin_scope: bool = False
 
 
 def apply_claimed_operator_name(caller: Caller, claimed: str) -> Caller:

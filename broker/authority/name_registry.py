@@ -1,0 +1,162 @@
+"""The name registry: who holds a name, and who may therefore not be given it.
+
+Grants, joins, renames, issuance and merges all ask here. Two names overlap if they are equal or if
+one is a wildcard that covers the other. Overlapping names have one holder, with two exceptions: a
+guest's wildcard may cover other guests' names, as a proxy needs, and an operator may give several
+members the same extra name. A `--below` domain reserves nothing: each name in it belongs to the
+guest that validated it, for as long as that guest has a certificate for it.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Literal
+
+import msgspec
+
+from broker.errors import NameNotAllowedError
+from broker.ledger.ledger import Ledger
+from broker.ledger.rows import MeshRow
+from broker.policy.names import MDNS_DOMAIN, make_tls_server_name
+from broker.policy.rules import WILDCARD_PREFIX
+from broker.wire.mdns_name import INSTANCE_PREFIX, MESH_DIGITS, build_mdns_service_label
+
+SHARED_CA_LABEL = "ca"
+
+
+class NameHolder(msgspec.Struct, frozen=True):
+    """One holder's claim to `name`.
+
+    `basis` is `reserved` for the CA's own names, `host` for a name derived from a member's host
+    name, `san` for a member's extra name, and `granted` or `validated` for a guest's name.
+    """
+
+    basis: Literal["reserved", "host", "san", "granted", "validated"]
+    holder_id: str
+    label: str
+    name: str
+
+    @property
+    def is_guest(self) -> bool:
+        return self.basis in {"granted", "validated"}
+
+
+def find_name_holders(ledger: Ledger, mesh: MeshRow, name: str, now: int) -> Iterator[NameHolder]:
+    """Yield the claims that overlap `name`: the CA's first, then members', then guests'."""
+    yield from _find_reserved_names(ledger, mesh, name)
+    wildcard = _get_covering_wildcard(name)
+    hosts = {name, name.removesuffix(f".{mesh.domain}"), name.removesuffix(f".{MDNS_DOMAIN}")}
+    # A wildcard needs a scan, but wildcards are rare.
+    suffix = name[1:] if name == wildcard else ""
+    for member in ledger.list_members_with_name(sorted(hosts), (name, wildcard), suffix):
+        claims = list_member_claims(mesh, member.host, member.sans, member.member_id)
+        if member.host == name:
+            claims = [NameHolder("host", member.member_id, member.host, name)]
+        yield from (claim for claim in claims if _names_overlap(claim.name, name))
+    for is_granted, guest_id, label, held in ledger.list_guest_names_like(name, wildcard, now):
+        if _names_overlap(held, name):
+            yield NameHolder("granted" if is_granted else "validated", guest_id, label, held)
+
+
+def find_conflicting_holders(
+    ledger: Ledger, mesh: MeshRow, claim: NameHolder, now: int
+) -> Iterator[NameHolder]:
+    """Yield the claims of other holders that cannot stand together with `claim`."""
+    for other in find_name_holders(ledger, mesh, claim.name, now):
+        if other.basis == "reserved":
+            conflicts = claim.is_guest or other.label not in {claim.label, SHARED_CA_LABEL}
+        elif claim.is_guest and other.is_guest:
+            conflicts = other.holder_id != claim.holder_id and other.name == claim.name
+        elif claim.is_guest or other.is_guest:
+            conflicts = True
+        else:
+            # A host that joins again takes over the names of the member that it replaces.
+            conflicts = other.label != claim.label and "host" in {claim.basis, other.basis}
+        if conflicts:
+            yield other
+
+
+def list_member_claims(
+    mesh: MeshRow, host: str, sans: Iterable[str], member_id: str = ""
+) -> list[NameHolder]:
+    """Return the claims of a member with this host name and these SANs."""
+    derived = list_names_derived_from_host(mesh, host)
+    return [
+        NameHolder("host" if name in derived else "san", member_id, host, name)
+        for name in dict.fromkeys((*sans, *derived))
+    ]
+
+
+def require_member_names_unused(
+    ledger: Ledger, mesh: MeshRow, host: str, sans: Iterable[str], *, now: int, before: str = ""
+) -> None:
+    """Raise `NameNotAllowedError` if another holder has a member's host name or one of `sans`.
+
+    `before` is the member's current name, if it is being renamed.
+    """
+    if ledger.find_active_guest_by_label(host) is not None:
+        raise NameNotAllowedError(
+            f"{host!r} belongs to the guest {host}",
+            hint=f"to free the name: certmesh guest revoke {host}",
+        )
+    for claim in list_member_claims(mesh, host, sans):
+        for other in find_conflicting_holders(ledger, mesh, claim, now):
+            if other.is_guest or other.label != before:
+                raise build_name_taken_error(claim.name, other)
+
+
+def build_name_taken_error(name: str, other: NameHolder) -> NameNotAllowedError:
+    """Return the error for a request for `name`, which conflicts with the claim `other`."""
+    subject = repr(name) if other.name == name else f"{name!r} overlaps {other.name!r}, which"
+    held = f"'{other.name}'" if "*" in other.name else other.name
+    match other.basis:
+        case "reserved":
+            detail, hint = f"{subject} is reserved for the CA", "choose another name"
+        case "host":
+            detail = f"{subject} belongs to the member {other.label}"
+            hint = "choose another name; a certificate for this one could impersonate that member"
+        case "san":
+            detail = f"{subject} belongs to the member {other.label}"
+            hint = f"to free the name: certmesh member names {other.label} --remove {held}"
+        case "granted":
+            detail = f"{subject} belongs to the guest {other.label}"
+            hint = (
+                f"to free the name: certmesh guest names {other.label} --remove {held}, or "
+                f"certmesh guest revoke {other.label}"
+            )
+        case "validated":
+            detail = (
+                f"the guest {other.label} has validated {other.name!r} and holds a certificate "
+                "for it"
+            )
+            hint = (
+                f"to free the name, find its certificates with certmesh guest show {other.label}, "
+                "and revoke each: certmesh cert revoke SERIAL"
+            )
+    return NameNotAllowedError(detail, hint=hint)
+
+
+def list_names_derived_from_host(mesh: MeshRow, host: str) -> tuple[str, str]:
+    return make_tls_server_name(host, mesh.domain), f"{host}.{MDNS_DOMAIN}"
+
+
+def _names_overlap(one: str, other: str) -> bool:
+    return one in {other, _get_covering_wildcard(other)} or other == _get_covering_wildcard(one)
+
+
+def _get_covering_wildcard(name: str) -> str:
+    return WILDCARD_PREFIX + name.partition(".")[2]
+
+
+def _find_reserved_names(ledger: Ledger, mesh: MeshRow, name: str) -> Iterator[NameHolder]:
+    """Yield the name shared by all key holders, and the mDNS names of possible primaries."""
+    shared = make_tls_server_name(SHARED_CA_LABEL, mesh.domain)
+    if _names_overlap(shared, name):
+        yield NameHolder("reserved", "", SHARED_CA_LABEL, shared)
+    if not name.startswith(INSTANCE_PREFIX) or not name.endswith(f".{MDNS_DOMAIN}"):
+        return
+    for holder in ledger.list_ca_key_holders():
+        if name == f"{build_mdns_service_label(holder.host, mesh.mesh_id)}.{MDNS_DOMAIN}":
+            yield NameHolder("reserved", "", holder.host, name)
+            return
+    # Any member can become a key holder later.
+    if name.endswith(f"-{mesh.mesh_id[:MESH_DIGITS]}.{MDNS_DOMAIN}"):
+        yield NameHolder("reserved", "", "a future primary", name)

@@ -1,0 +1,137 @@
+"""Resolve name conflicts that involve guests, after merging a former primary's entries.
+
+A member wins against a guest, because nodes find each other by name. A granted name wins against a
+validated one. Otherwise the guest that was created first wins. A guest that loses a label or a
+granted name is revoked. One that loses a validated name loses only its certificates for that name.
+"""
+
+import hashlib
+from collections.abc import Iterable, Iterator
+
+from broker.authority.name_registry import (
+    NameHolder,
+    find_conflicting_holders,
+    list_member_claims,
+)
+from broker.authority.revocation import record_revocation, revoke_where_possible
+from broker.core.batch import Batch
+from broker.ledger.ledger import Ledger
+from broker.ledger.rows import GuestRow, MeshRow
+from broker.units import UnixSeconds
+from broker.wire import facts
+
+Conflict = tuple[NameHolder, NameHolder]
+
+
+def resolve_guest_conflicts(
+    ledger: Ledger, batch: Batch, mesh: MeshRow, merged: Iterable[facts.AnyFact], actor: str
+) -> None:
+    """Revoke the losers of the conflicts that the merged records caused, and open reviews."""
+    conflicts = {
+        tuple(sorted(pair, key=lambda claim: _rank_claim(ledger, claim)))
+        for fact in merged
+        for pair in _find_conflicts(ledger, mesh, fact, batch.now)
+    }
+    # Winners are visited strongest first, so a guest that has lost cannot displace another.
+    for kept, lost in sorted(conflicts, key=lambda pair: [_rank_claim(ledger, c) for c in pair]):
+        if not ledger.is_guest_revoked(kept.holder_id) and not ledger.is_guest_revoked(
+            lost.holder_id
+        ):
+            _revoke_losing_claim(ledger, batch, kept, lost, actor)
+
+
+def open_review(
+    ledger: Ledger,
+    batch: Batch,
+    rule: str,
+    subject: str,
+    sides: tuple[facts.ConflictSide, facts.ConflictSide],
+    identity: Iterable[str],
+    actor: str,
+) -> None:
+    """Ask the operator to review a conflict, unless one with the same `identity` was raised."""
+    review_id = hashlib.sha256("\0".join((rule, subject, *identity)).encode()).hexdigest()[:32]
+    if not ledger.has_review(review_id):
+        kept, lost = (f"{side.value}, by {side.by}"[:1024] for side in sides)
+        batch.append(facts.MergeConflict(review_id, rule, subject, kept, lost, *sides), actor)
+
+
+def _find_conflicts(
+    ledger: Ledger, mesh: MeshRow, fact: facts.AnyFact, now: int
+) -> Iterator[Conflict]:
+    """Yield the conflicts of the holder that `fact` is about, as that holder is now."""
+    claims: list[NameHolder] = []
+    if isinstance(fact, facts.MemberJoined | facts.MemberRenamed):
+        member = ledger.member(fact.member_id)
+        if member is not None and member.state == "active":
+            # As in a join, a member's own addresses reserve nothing.
+            sans = [name for name in member.sans if name not in member.endpoint.addresses]
+            claims = list_member_claims(mesh, member.host, sans, member.member_id)
+            yield from _find_label_conflicts(ledger, member.host)
+    elif isinstance(fact, facts.GuestCreated | facts.GuestNamesChanged):
+        if (guest := ledger.get_guest(fact.guest_id)) is not None and guest.is_active:
+            claims = [NameHolder("granted", guest.guest_id, guest.label, n) for n in guest.names]
+            yield from _find_label_conflicts(ledger, guest.label)
+    elif isinstance(fact, facts.GuestCertificateIssued):
+        guest, row = ledger.get_guest(fact.guest_id), ledger.find_certificate(fact.serial)
+        if (
+            guest is not None
+            and row is not None
+            and row.revoked_at is None
+            and row.not_after >= now
+        ):
+            validated = (name for name in fact.names if name not in guest.names)
+            claims = [NameHolder("validated", guest.guest_id, guest.label, n) for n in validated]
+    for claim in claims:
+        for other in find_conflicting_holders(ledger, mesh, claim, now):
+            if claim.is_guest or other.is_guest:
+                yield claim, other
+
+
+def _find_label_conflicts(ledger: Ledger, label: str) -> Iterator[Conflict]:
+    claims = [
+        NameHolder("granted", guest.guest_id, label, label)
+        for guest in ledger.list_active_guests_by_label(label)
+    ]
+    if (member := ledger.member_by_host(label)) is not None:
+        claims.append(NameHolder("host", member.member_id, label, label))
+    for index, claim in enumerate(claims):
+        yield from ((claim, other) for other in claims[:index])
+
+
+def _rank_claim(ledger: Ledger, claim: NameHolder) -> tuple[int, int, str, bool, str]:
+    """Return a sort key that puts the stronger claim first, and a label before other names."""
+    guest = ledger.get_guest(claim.holder_id) if claim.is_guest else None
+    by_name = (claim.name != claim.label, claim.name)
+    if guest is None:
+        return (0, 0, claim.holder_id, *by_name)
+    return (1 if claim.basis == "granted" else 2, guest.created_at, guest.stamp, *by_name)
+
+
+def _revoke_losing_claim(
+    ledger: Ledger, batch: Batch, kept: NameHolder, lost: NameHolder, actor: str
+) -> None:
+    reason = f"{facts.MERGE_REASON_PREFIX}{lost.name} belongs to {kept.label}, which had it first"
+    if lost.basis == "granted":
+        rule, fact = "guest", facts.GuestRevoked(lost.holder_id, lost.label, reason)
+        record_revocation(ledger, batch, fact, actor)
+    else:
+        rule, held = "validated", ledger.list_unrevoked_certificates_of_guest(lost.holder_id)
+        revoke_where_possible(
+            ledger, batch, (row for row in held if lost.name in row.names), reason, actor
+        )
+    sides = (_describe_claimant(ledger, kept), _describe_claimant(ledger, lost))
+    open_review(ledger, batch, rule, lost.name, sides, (kept.holder_id, lost.holder_id), actor)
+
+
+def _describe_claimant(ledger: Ledger, claim: NameHolder) -> facts.ConflictSide:
+    if (guest := ledger.get_guest(claim.holder_id)) is not None:
+        return _describe_guest(guest)
+    member = ledger.member(claim.holder_id)
+    at = member.joined_at if member is not None else UnixSeconds(0)
+    return facts.ConflictSide(claim.label, at, claim.holder_id, value=claim.label)
+
+
+def _describe_guest(guest: GuestRow) -> facts.ConflictSide:
+    _, _, node, _ = guest.stamp.split(" ")
+    return facts.ConflictSide(node, guest.created_at, value=guest.label)

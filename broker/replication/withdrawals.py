@@ -1,0 +1,227 @@
+"""Make withdrawals win in a split-brain merge, whichever side made them.
+
+The projections already keep a revoked member, guest or serial revoked. This module covers what
+needs the history of both sides: a removed name or domain, and a deactivated ACME account, win
+against every grant and issuance whose primary had not seen them. The corrections are journaled as
+ordinary records, so a standby of any release applies them. Running twice changes nothing.
+"""
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from broker.authority.name_registry import list_names_derived_from_host
+from broker.authority.revocation import (
+    record_revocation,
+    revoke_certificates_of_compromised_keys,
+    revoke_where_possible,
+)
+from broker.core.batch import Batch
+from broker.ledger.inventory import InventoryRow
+from broker.ledger.ledger import Ledger
+from broker.ledger.rows import GuestRow, MeshRow
+from broker.ledger.split_brain_merge_queries import HistoryRecord
+from broker.replication.guest_conflicts import open_review
+from broker.replication.logic.merge import was_in_journal_when_written
+from broker.wire import facts
+from broker.wire.guests import is_under_domains
+from broker.wire.stamp import LogicalTimestamp
+
+_GUEST_GRANTS = (facts.GuestCreated, facts.GuestNamesChanged)
+
+
+class _Grant(msgspec.Struct, frozen=True):
+    """The names and domains of a member or guest."""
+
+    names: tuple[str, ...]
+    below: tuple[str, ...] = ()
+
+    def __sub__(self, other: "_Grant") -> "_Grant":
+        return _Grant(
+            tuple(name for name in self.names if name not in other.names),
+            tuple(domain for domain in self.below if domain not in other.below),
+        )
+
+    def allows(self, name: str) -> bool:
+        return name in self.names or is_under_domains(name, self.below)
+
+
+class _Change(msgspec.Struct, frozen=True):
+    """A record that set a grant, and the grant that its writer saw before."""
+
+    record: HistoryRecord
+    before: _Grant
+    after: _Grant
+
+
+class _History(msgspec.Struct, frozen=True):
+    """Tells which records the writer of another record had seen."""
+
+    ledger: Ledger
+    terms: Sequence[LogicalTimestamp]
+
+    def had_seen(self, record: HistoryRecord, other: HistoryRecord) -> bool:
+        return any(
+            was_in_journal_when_written(record.stamp, stamp, self.terms)
+            for stamp in (other.stamp, other.local_stamp)
+        )
+
+    def are_concurrent(self, one: HistoryRecord, other: HistoryRecord) -> bool:
+        return not self.had_seen(one, other) and not self.had_seen(other, one)
+
+    def list_changes(self, holder_id: str) -> list[_Change]:
+        """Return a holder's grants by logical timestamp, so the one in effect is last."""
+        changes: list[_Change] = []
+        for record in self.ledger.list_holder_history(holder_id):
+            seen = (old.after for old in reversed(changes) if self.had_seen(record, old.record))
+            changes.append(_Change(record, next(seen, _Grant(())), _read_grant(record.fact)))
+        return changes
+
+    def list_overridden(self, changes: Sequence[_Change]) -> list[_Change]:
+        """Return the changes that the last writer overwrote without having seen them."""
+        return [old for old in changes[:-1] if not self.had_seen(changes[-1].record, old.record)]
+
+
+def enforce_withdrawals(
+    ledger: Ledger, batch: Batch, mesh: MeshRow, merged: Sequence[facts.AnyFact], actor: str
+) -> None:
+    """Journal the corrections that the merged records call for."""
+    history = _History(ledger, ledger.list_term_starts())
+    for guest_id in dict.fromkeys(_iter_affected_guest_ids(ledger, merged)):
+        if (guest := ledger.get_guest(guest_id)) is not None and guest.is_active:
+            changes = history.list_changes(guest_id)
+            _correct_guest_grant(history, batch, guest, changes, actor)
+            _revoke_withdrawn_certificates(history, batch, guest, changes, actor)
+    for fact in merged:
+        match fact:
+            case facts.GuestCreated() | facts.GuestNamesChanged() if fact.below:
+                _review_shared_domains(history, batch, fact.guest_id, actor)
+            case facts.MemberRenamed():
+                _correct_member_sans(history, batch, mesh, fact.member_id, actor)
+            case (
+                facts.CertificateIssued() | facts.CertificateRenewed() | facts.CertificateRevoked()
+            ):
+                _revoke_member_if_its_serial_is_revoked(ledger, batch, fact.serial, actor)
+    revoke_certificates_of_compromised_keys(ledger, batch, actor)
+
+
+def _iter_affected_guest_ids(ledger: Ledger, merged: Sequence[facts.AnyFact]) -> Iterator[str]:
+    for fact in merged:
+        if isinstance(fact, facts.GuestNamesChanged | facts.GuestCertificateIssued):
+            yield fact.guest_id
+        elif isinstance(fact, facts.AccountDeactivated):
+            account = ledger.get_acme_account(fact.account_id)
+            yield account.guest_id if account is not None else ""
+
+
+def _read_grant(fact: facts.AnyFact) -> _Grant:
+    if isinstance(fact, _GUEST_GRANTS):
+        return _Grant(fact.names, fact.below)
+    assert isinstance(fact, facts.MemberJoined | facts.MemberRenamed)
+    return _Grant(fact.sans)
+
+
+def _apply_removals(grant: _Grant, changes: Sequence[_Change]) -> _Grant:
+    for change in changes:
+        grant -= change.before - change.after
+    return grant
+
+
+def _correct_guest_grant(
+    history: _History, batch: Batch, guest: GuestRow, changes: Sequence[_Change], actor: str
+) -> None:
+    """Repeat the removals that the last writer overwrote, and report the additions that it did."""
+    current, overridden = _Grant(guest.names, guest.below), history.list_overridden(changes)
+    grant = _apply_removals(current, overridden)
+    if grant != current:
+        fact = facts.GuestNamesChanged(
+            guest.guest_id, guest.label, grant.names, guest.lifetime_s, grant.below
+        )
+        record_revocation(history.ledger, batch, fact, actor)
+    for index, change in enumerate(overridden):
+        lost = _apply_removals(change.after - change.before - grant, overridden[index + 1 :])
+        if lost.names or lost.below:
+            options = (*(f"--add {n}" for n in lost.names), *(f"--below {d}" for d in lost.below))
+            value = " ".join(options)[:1024]
+            sides = (_make_side(changes[-1].record, guest.label), _make_side(change.record, value))
+            identity = (change.record.stamp.sort_key,)
+            open_review(history.ledger, batch, "grant", guest.label, sides, identity, actor)
+
+
+def _revoke_withdrawn_certificates(
+    history: _History, batch: Batch, guest: GuestRow, changes: Sequence[_Change], actor: str
+) -> None:
+    ledger = history.ledger
+    for row in ledger.list_unrevoked_certificates_of_guest(guest.guest_id):
+        if row.not_after >= batch.now and (why := _find_withdrawal(history, row, changes)):
+            revoke_where_possible(ledger, batch, (row,), facts.MERGE_REASON_PREFIX + why, actor)
+
+
+def _find_withdrawal(history: _History, row: InventoryRow, changes: Sequence[_Change]) -> str:
+    """Describe a withdrawal that covers the certificate and that its issuer had not seen."""
+    issuance, account_id = history.ledger.get_guest_certificate_history(row.serial)
+    for change in changes:
+        for name in row.names:
+            is_removed = change.before.allows(name) and not change.after.allows(name)
+            if is_removed and not history.had_seen(issuance, change.record):
+                return f"{name} was removed"
+    # Certificates from before a deactivation stay valid (RFC 8555 7.3.6).
+    endings = history.ledger.list_holder_history(account_id) if account_id else ()
+    if any(history.are_concurrent(issuance, ending) for ending in endings):
+        return "the ACME account that ordered it was deactivated"
+    return ""
+
+
+def _correct_member_sans(
+    history: _History, batch: Batch, mesh: MeshRow, member_id: str, actor: str
+) -> None:
+    """Remove the extra names of a member that the last writer restored without knowing it."""
+    member = history.ledger.member(member_id)
+    if member is None or member.state != "active":
+        return
+    overridden = history.list_overridden(history.list_changes(member_id))
+    remaining = _apply_removals(_Grant(member.sans), overridden).names
+    own = {member.host, *list_names_derived_from_host(mesh, member.host)}
+    sans = tuple(name for name in member.sans if name in remaining or name in own)
+    if sans != member.sans:
+        fact = facts.MemberRenamed(member_id, member.host, member.host, sans, member.endpoint)
+        record_revocation(history.ledger, batch, fact, actor)
+
+
+def _revoke_member_if_its_serial_is_revoked(
+    ledger: Ledger, batch: Batch, serial: str, actor: str
+) -> None:
+    """Revoke a member whose current certificate the other side revoked as an unknown serial."""
+    row = ledger.find_certificate(serial) if ledger.is_single_serial_revoked(serial) else None
+    member = ledger.member(row.holder_id) if row is not None and row.is_current else None
+    if member is not None and member.state == "active" and member.role != "primary":
+        reason = f"{facts.MERGE_REASON_PREFIX}its certificate {serial} was revoked"
+        fact = facts.MemberRevoked(member.member_id, member.host, reason)
+        record_revocation(ledger, batch, fact, actor)
+
+
+def _review_shared_domains(history: _History, batch: Batch, guest_id: str, actor: str) -> None:
+    """Report a domain that two primaries gave to different guests. Guests may share a domain."""
+    ledger, guest = history.ledger, history.ledger.get_guest(guest_id)
+    if guest is None or not guest.is_active:
+        return
+    for domain in guest.below:
+        for other in ledger.list_guests_granted_domain(domain):
+            pair = sorted((guest, other), key=lambda row: row.stamp)
+            first, second = (_find_domain_grant(history, row, domain) for row in pair)
+            if other.guest_id != guest_id and history.are_concurrent(first, second):
+                sides = (_make_side(first, pair[0].label), _make_side(second, pair[1].label))
+                identity = (row.guest_id for row in pair)
+                open_review(ledger, batch, "domain", domain, sides, identity, actor)
+
+
+def _find_domain_grant(history: _History, guest: GuestRow, domain: str) -> HistoryRecord:
+    """Return the last record that added the domain to the guest."""
+    changes = history.list_changes(guest.guest_id)
+    return [change.record for change in changes if domain in (change.after - change.before).below][
+        -1
+    ]
+
+
+def _make_side(record: HistoryRecord, value: str) -> facts.ConflictSide:
+    return facts.ConflictSide(record.stamp.node, record.stamp.at, value=value)
