@@ -25,6 +25,7 @@ from broker.wire import (
     console_api,
     cross_sign_and_migrate,
     enrollment,
+    inventory,
     node,
     policy,
     remote_workers,
@@ -163,6 +164,17 @@ ANSWERS: dict[str, Shape] = {
     "ca-export": (None, {"pem": str, "file": str, "crl_number": int}),
     "ca-destroy": (backup.DestroyResult, {}),
     "ledger-migrate": (cross_sign_and_migrate.LedgerMigrationResult, {}),
+    "cert-list-all": (None, {"certificates": list[inventory.CertificateListEntry]}),
+    "cert-revoke": (
+        None,
+        {
+            "serial": str,
+            "changed": bool,
+            "certificate": make_optional_field_type(inventory.CertificateListEntry),
+            "revoked_members": make_optional_field_type(list[str]),
+            "same_key": make_optional_field_type(list[inventory.CertificateListEntry]),
+        },
+    ),
     "cert-path": (None, {"directory": str, "files": dict[str, str]}),
     "cert-needs-renewal": (None, {"state": str, "needs": bool}),
     "cert-renew": (

@@ -37,6 +37,8 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "cert add": ("cert add wiki --name wiki.home.arpa -- systemctl reload wiki",),
     "cert check": ("cert check nas.home.internal:443",),
     "cert inspect": ("cert inspect phone.p12",),
+    "cert list": ("cert list --all", "cert list --revoked"),
+    "cert revoke": ("cert revoke printer.pem --compromised",),
     "cert path": ("cert path fullchain",),
     "cert renew": ("cert renew",),
     "hook add": ("hook add nginx --probe 443 --user root -- systemctl reload nginx",),

@@ -2,7 +2,11 @@
 
 from msgspec.structs import replace
 
-from broker.authority.revocation import format_revocation_reason, record_revocation
+from broker.authority.revocation import (
+    format_revocation_reason,
+    record_revocation,
+    reject_compromised_key,
+)
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -20,6 +24,7 @@ from broker.ledger.inventory import InventoryRow
 from broker.ledger.rows import ACMEAccountRow, GuestRow
 from broker.pki.csr import parse_csr
 from broker.policy.names import canonicalize_sans
+from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
 from broker.units import UnixSeconds
 from broker.wire import guests as wire
 from broker.wire.base import Ack
@@ -59,7 +64,7 @@ def get_guest(
     guests.node.require_key_holder_role()
     guest = guests.ledger.find_latest_guest_by_label(request.label)
     if guest is None:
-        raise NotFoundError(f"guest {request.label[:80]!r} not found", hint="certmesh guest list")
+        raise _build_guest_not_found_error(guests, request.label)
     certificates = guests.ledger.guest_certificates(guest.guest_id, CERTIFICATES_MAX)
     return wire.GuestView(
         guest=build_guest_list_entry(guests, guest, caller.now),
@@ -78,7 +83,23 @@ def get_guest(
             wire.GuestACMEClient(row.source, row.client, row.created_at, row.ended, row.account_id)
             for row in guests.ledger.list_acme_accounts_of_guest(guest.guest_id, CLIENTS_MAX)
         ),
+        restored_at=_find_restore_that_may_hide_certificates(guests, guest, caller.now),
     )
+
+
+def _build_guest_not_found_error(guests: GuestState, label: str) -> NotFoundError:
+    hint = "certmesh guest list"
+    if guests.node.restored_at() is not None:
+        hint += "; to revoke a certificate issued after the backup: certmesh cert revoke FILE"
+    return NotFoundError(f"guest {label[:80]!r} not found", hint=hint)
+
+
+def _find_restore_that_may_hide_certificates(
+    guests: GuestState, guest: GuestRow, now: UnixSeconds
+) -> UnixSeconds | None:
+    at = guests.node.restored_at()
+    is_relevant = at is not None and guest.created_at <= at and now <= at + GUEST_LIFETIME_S_MAX
+    return at if is_relevant else None
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
@@ -95,6 +116,7 @@ def sign_guest_csr(
     if request.own_guests_only:
         require_own_guest(guests, request.label, request.names, request.operator, caller.now)
     csr = parse_csr(request.csr, from_operator=True)
+    reject_compromised_key(guests.ledger, csr.key_hash)  # before the guest is created
     existing = guests.ledger.find_active_guest_by_label(request.label)
     if existing is not None:
         _check_request_leaves_guest_unchanged(existing, request)
@@ -175,10 +197,7 @@ def handle_revoke_guest_request(
     ledger = guests.ledger
     guest = ledger.find_latest_guest_by_label(request.label)
     if guest is None:
-        raise NotFoundError(
-            f"guest {request.label[:80]!r} not found",
-            hint="see certmesh guest list; if a restore lost the guest: certmesh cert revoke FILE",
-        )
+        raise _build_guest_not_found_error(guests, request.label)
     reason = format_revocation_reason(request.reason, compromised=request.compromised)
     serials = [""]
     if request.serial:
@@ -245,4 +264,5 @@ def build_guest_list_entry(
         below=guest.below,
         reason=guest.reason,
         renewed_by=get_renewal_method(way),
+        revoked_at=guest.revoked_at,
     )

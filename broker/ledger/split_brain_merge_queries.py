@@ -39,9 +39,8 @@ _REVIEW_EXISTS = "SELECT 1 FROM reviews WHERE review_id = ?"
 _OPEN_REVIEWS = """SELECT r.review_id, r.rule, r.subject, r.kept, r.lost, r.at, r.sequence,
         j.payload
     FROM reviews r INDEXED BY reviews_open JOIN journal j ON j.sequence = r.sequence
-    WHERE r.open = 1 AND r.sequence > ? AND j.term >= ? ORDER BY r.sequence LIMIT ?"""
-_OPEN_BY_PREFIX = """SELECT review_id FROM reviews
-    WHERE review_id >= ?1 AND review_id < ?2 AND open = 1 LIMIT 2"""
+    WHERE r.open = 1 AND r.sequence > ? AND j.term >= ?
+        AND (instr(r.review_id, ?) = 1 OR r.subject = ?) ORDER BY r.sequence LIMIT ?"""
 _HISTORY = """SELECT sequence FROM holder_changes WHERE holder_id = ?1
     UNION ALL SELECT sequence FROM guests WHERE guest_id = ?1
     UNION ALL SELECT sequence FROM members WHERE member_id = ?1"""
@@ -90,17 +89,16 @@ class MergeQueries(JournalQueries):
         """Return whether a split-brain conflict review with this ID exists, open or closed."""
         return self._fetch_one(_REVIEW_EXISTS, (review_id,)) is not None
 
-    def reviews(self, limit: int, *, term: int = 0, after: int = 0) -> list[ConflictReviewRow]:
+    def reviews(
+        self, limit: int, *, term: int = 0, after: int = 0, match: str = ""
+    ) -> list[ConflictReviewRow]:
         """Return open merge conflict reviews, oldest first.
 
-        Only those created after journal entry `after` and in `term` or later are included.
+        Only those created after journal entry `after` and in `term` or later are included. `match`
+        selects those with this subject or ID prefix.
         """
-        rows = self._fetch_all(_OPEN_REVIEWS, (after, term, limit))
+        rows = self._fetch_all(_OPEN_REVIEWS, (after, term, match, match, limit))
         return [_to_conflict_review_row(row) for row in rows]
-
-    def find_open_review_ids(self, prefix: str) -> list[str]:
-        """Return the IDs of at most two open reviews that start with these hex digits."""
-        return [row[0] for row in self._fetch_all(_OPEN_BY_PREFIX, (prefix, f"{prefix}g"))]
 
     def list_term_starts(self) -> list[LogicalTimestamp]:
         """Return the logical timestamps of all promotions."""

@@ -29,7 +29,7 @@ def list_merge_conflict_reviews(
 ) -> MergeConflictListView:
     """Return the open reviews, oldest first."""
     replication.node.require_key_holder_role()
-    rows = replication.ledger.reviews(max(1, min(request.limit, REVIEWS_MAX)))
+    rows = replication.ledger.reviews(max(1, min(request.limit, REVIEWS_MAX)), match=request.match)
     lines = tuple(describe_merge_conflict_review(replication.ledger, row) for row in rows)
     return MergeConflictListView(lines, replication.ledger.count_open_conflict_reviews())
 
@@ -66,8 +66,11 @@ def close_merge_conflict_review(
         NotFoundError: The ID does not match exactly one open review.
     """
     replication.node.require_active_primary_role()
-    prefix = request.review_id
-    matches = replication.ledger.find_open_review_ids(prefix) if prefix else []
+    matches = [
+        review.review_id
+        for review in replication.ledger.reviews(REVIEWS_MAX, match=request.review_id)
+        if request.review_id and review.review_id.startswith(request.review_id)
+    ]
     if len(matches) != 1:
         raise NotFoundError("no such review", hint="certmesh review list")
     batch.append(MergeConflictReviewed(matches[0]), request.operator)

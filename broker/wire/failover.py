@@ -185,9 +185,13 @@ class MergeConflictListEntry(Body, frozen=True):
 
 
 class ListMergeConflictReviews(Request, frozen=True, tag="list-reviews"):
-    """List the split-brain merge conflicts that no operator has reviewed yet."""
+    """List the split-brain merge conflicts that no operator has reviewed yet.
+
+    `match` selects those with this subject or ID prefix.
+    """
 
     limit: Count = 500
+    match: Text = ""
 
 
 @with_schema_name("ReviewsView")

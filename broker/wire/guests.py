@@ -43,6 +43,7 @@ class GuestListEntry(Body, frozen=True):
     below: tuple[Text, ...] = ()
     reason: Text = ""
     renewed_by: Text = ""
+    revoked_at: UnixSeconds | None = None
 
 
 class GuestCertificate(Body, frozen=True):
@@ -90,11 +91,15 @@ class GuestACMEClient(Body, frozen=True):
 
 
 class GuestView(Reply, frozen=True, tag="guest-view"):
-    """One guest with its certificates and its ACME clients, newest first."""
+    """One guest with its certificates and its ACME clients, newest first.
+
+    `restored_at` is set if the CA was since restored, so that certificates may be missing.
+    """
 
     guest: GuestListEntry
     certificates: tuple[GuestCertificate, ...]
     clients: tuple[GuestACMEClient, ...] = ()
+    restored_at: UnixSeconds | None = None
 
 
 class IssueGuestCertificate(Request, frozen=True, tag="certify-guest"):

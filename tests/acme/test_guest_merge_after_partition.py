@@ -6,7 +6,7 @@ import pytest
 from cryptography import x509
 from joserfc.jwk import ECKey
 
-from broker.errors import EnrollmentClosedError
+from broker.errors import RevokedError
 from broker.wire.acme import (
     ACMEAccount,
     ACMECertificate,
@@ -86,7 +86,7 @@ def test_split_brain_merge_keeps_older_duplicate_guest_and_revokes_newer(home: P
             ("atlas", False): "revoked",
         }
         assert order_certificate(birch, first) != older_serial
-        with pytest.raises(EnrollmentClosedError, match="external account binding"):
+        with pytest.raises(RevokedError):
             order_certificate(birch, second)
         for node in mesh.nodes.values():
             node.broker.ledger.close()

@@ -3,8 +3,15 @@
 import pytest
 
 from broker.errors import ConflictError, NotFoundError
+from broker.replication.reviews import REVIEWS_MAX
 from broker.wire.base import Ack
 from broker.wire.events import BundleChanged
+from broker.wire.facts import MergeConflict
+from broker.wire.failover import (
+    CloseMergeConflictReview,
+    ListMergeConflictReviews,
+    MergeConflictListView,
+)
 from broker.wire.guests import (
     ChangeGuestNames,
     GetGuest,
@@ -125,3 +132,16 @@ def test_removing_guest_name_announces_the_revocation_at_once(
         BundleChanged(primary_broker.ledger.get_last_bundle_change_sequence())
         in primary_broker.events
     )
+
+
+def test_review_beyond_the_first_page_can_be_found_and_closed(
+    primary_broker: InProcessBroker,
+) -> None:
+    batch = primary_broker.dispatcher.start_request_batch()
+    for number in range(REVIEWS_MAX + 1):
+        batch.append(MergeConflict(f"{number:04x}aa", "guest", f"tv{number}", "", ""), "x")
+    primary_broker.dispatcher.finish(batch, [])
+    request = ListMergeConflictReviews(match=f"tv{REVIEWS_MAX}")
+    [last] = primary_broker.ask(Service.CONSOLE, request, MergeConflictListView).reviews
+    primary_broker.ask(Service.CONSOLE, CloseMergeConflictReview(last.review_id[:4], "ann"), Ack)
+    assert primary_broker.ask(Service.CONSOLE, request, MergeConflictListView).reviews == ()

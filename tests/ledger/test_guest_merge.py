@@ -4,16 +4,13 @@ from pathlib import Path
 
 import pytest
 
+from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
+from broker.replication.guest_conflicts import resolve_guest_conflicts
 from broker.replication.logic.conflict_resolution import (
     UnreplicatedEntry,
     plan_merge_of_unreplicated_entries,
 )
-from broker.replication.logic.guest_conflicts import (
-    add_guest_conflict_records,
-    resolve_guest_conflicts,
-)
-from broker.replication.orphans import GuestLedgerAdapter
 from broker.replication.reviews import describe_merge_conflict_review
 from broker.units import UnixSeconds
 from broker.wire.facts import AnyFact, GuestRevoked, MergeConflict, RecordOrigin
@@ -59,15 +56,17 @@ def merge_former_primary_records(ledger: Ledger, *rows: AnyFact, at: int) -> lis
         )
         for index, fact in enumerate(rows)
     ]
-    adapter = GuestLedgerAdapter(ledger)
-    facts = add_guest_conflict_records(
-        plan_merge_of_unreplicated_entries(orphans, ledger),
-        resolve_guest_conflicts(orphans, adapter),
-    )
-    write(ledger, *facts)
-    assert resolve_guest_conflicts(orphans, adapter) == ()
+    batch, mesh = Batch(ledger, NOW), ledger.mesh()
+    assert mesh is not None
+    for fact in plan_merge_of_unreplicated_entries(orphans, ledger):
+        batch.append(fact, "boreas")
+    resolve_guest_conflicts(ledger, batch, mesh, rows, "boreas")
+    written = list(batch.facts)
+    resolve_guest_conflicts(ledger, batch, mesh, rows, "boreas")
+    assert batch.facts == written
+    ledger.commit()
     assert_ledger_intact(ledger)
-    return list(facts)
+    return written
 
 
 def active_guest_ids(ledger: Ledger) -> list[str]:
@@ -85,12 +84,20 @@ def test_older_of_two_guests_with_same_name_wins_and_conflict_is_listed(
     )
     assert active_guest_ids(ledger) == [stays]
     assert [row.guest_id for row in ledger.list_guests_granted_name(TV)] == [stays]
-    assert isinstance(facts[0], GuestRevoked)
+    assert isinstance(facts[-2], GuestRevoked)
     assert isinstance(facts[-1], MergeConflict)
     line = describe_merge_conflict_review(ledger, ledger.reviews(9)[0])
     assert line.kind == "guest"
     assert line.said.startswith(f"{TV} was assigned twice")
-    assert "guest make" in line.todo[0]
+    assert f"guest make {'hub' if stays == '92' else 'screen'} " in line.todo[0]
+
+
+def test_guest_that_lost_its_label_is_advised_to_take_a_new_one(ledger: Ledger) -> None:
+    write(ledger, make_guest_created_record("91", "tv", TV))
+    merge_former_primary_records(ledger, make_guest_created_record("92", "tv", FAX), at=NOW + 9)
+    line = describe_merge_conflict_review(ledger, ledger.reviews(9)[0])
+    assert "guest tv from boreas was revoked" in line.said
+    assert "guest make NEW-LABEL " in line.todo[0]
 
 
 def test_split_brain_merge_keeps_all_guests_whose_names_do_not_conflict(ledger: Ledger) -> None:

@@ -118,7 +118,7 @@ def test_guest_revocation_also_covers_certificates_from_a_later_split_brain_merg
     )
     assert {serial for serial, _ in list_revoked(ledger, NOW, "guest")} == {"01", "02", "03"}
     assert list_revoked(ledger, NOW + 366 * DAY_S, "guest") == []
-    assert ledger.guest_names() == []
+    assert ledger.list_guests_granted_name(FAX) == []
     assert_ledger_intact(ledger)
 
 
@@ -136,10 +136,10 @@ def test_removing_name_revokes_guest_certificates_that_contain_it(home: Path) ->
         make_guest_changed_record("91", FAX),
     )
     assert [serial for serial, _ in list_revoked(ledger, NOW, "guest")] == ["02"]
-    assert ledger.guest_names() == [(FAX, "hub")]
+    assert [len(ledger.list_guests_granted_name(name)) for name in (FAX, TV)] == [1, 0]
     # The change with the latest logical timestamp wins, not the last row.
     write(ledger, make_merged_record(make_guest_changed_record("91", TV), 0, 3))
-    assert ledger.guest_names() == [(FAX, "hub")]
+    assert [len(ledger.list_guests_granted_name(name)) for name in (FAX, TV)] == [1, 0]
     assert_ledger_intact(ledger)
 
 

@@ -4,7 +4,7 @@ from broker.wire import failover as wire
 from broker.wire.base import Ack
 from broker.wire.console_api import PromoteStandbyBody, RecordDrillResultBody, StepDownBody
 from workers.console.request_builder import make_broker_request_builder
-from workers.shared.httpserver.routes import IntQueryParameter, Route
+from workers.shared.httpserver.routes import IntQueryParameter, Route, StrQueryParameter
 
 ROLE_CHANGE_TIMEOUT_MS = 15_000
 """A role change is one transaction, but the disk may be very slow."""
@@ -69,11 +69,14 @@ FAILOVER_ROUTES = (
         path="/v1/reviews",
         summary="List the merge conflicts that need review.",
         build_request=lambda request: wire.ListMergeConflictReviews(
-            limit=request.get_int_query_parameter("limit")
+            limit=request.get_int_query_parameter("limit"), match=request.query.get("match", "")
         ),
         reply=wire.MergeConflictListView,
         scope="read",
-        query=(LIMIT_REVIEWS,),
+        query=(
+            LIMIT_REVIEWS,
+            StrQueryParameter(name="match", summary="Only reviews with this subject or ID prefix."),
+        ),
     ),
     Route(
         method="POST",

@@ -207,8 +207,11 @@ def build_error_from_response(status: int, raw: bytes, retry_after: str = "") ->
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return errors.InternalError(f"the admin API returned HTTP {status} without error details")
     hint = problem.hint
-    if problem.primary is not None and not hint:
-        hint = f"run this command on the primary, {problem.primary.host}"
+    # The broker's hint gives the primary's address, which helps a worker but not an operator.
+    if problem.primary is not None and (
+        not hint or hint.startswith(f"use {problem.primary.host} ")
+    ):
+        hint = f"run this command on {problem.primary.host}, the primary"
     retry_digits = retry_after[:RETRY_DIGITS_MAX]
     wait_ms = int(retry_digits) * 1000 if retry_digits.isdecimal() else 0
     if code is errors.ErrorCode.NOT_PRIMARY:

@@ -9,7 +9,8 @@ import msgspec
 
 from broker.cli.api.client import APIClient
 from broker.cli.commands.certificates.inspect_file import inspect_file
-from broker.cli.commands.certificates.service_certs import add, list_, remove
+from broker.cli.commands.certificates.inventory import list_, revoke
+from broker.cli.commands.certificates.service_certs import add, remove
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import (
     LeafSummary,
@@ -49,7 +50,7 @@ EXIT_DUE, EXIT_NOT_DUE, EXIT_MISSING, EXIT_ERROR = 0, 1, 2, 255
 """Exit statuses of `needs-renewal`. They match the step CLI, so its systemd units can be reused."""
 
 
-@click.group(cls=CommandGroup, commands=(add, list_, remove, inspect_file))
+@click.group(cls=CommandGroup, commands=(add, list_, remove, revoke, inspect_file))
 def cert() -> None:
     """Manage the certificates of this host and its services."""
 

@@ -282,13 +282,8 @@ def _get_service_certificates_dir(ctx: CLIContext, api: APIClient) -> Path:
     return find_services_directory(ctx.paths, host)
 
 
-@click.command("list", cls=CommandWithGlobalOptions)
-@pass_session
-def list_(ctx: CLIContext) -> int:
-    """List the service certificates on this host.
-
-    Exits with status 3 if any of them has an error.
-    """
+def print_service_certificates(ctx: CLIContext) -> int:
+    """List the service certificates on this host, and return 3 if any of them has an error."""
     directory = _get_service_certificates_dir(ctx, ctx.create_api_client())
     rows: list[dict[str, Any]] = []
     now = wall_clock_s()

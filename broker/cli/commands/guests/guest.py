@@ -1,5 +1,6 @@
 """`certmesh guest`: certificates for devices, proxies and phones that run no node."""
 
+import re
 import secrets
 import shlex
 from typing import get_args
@@ -12,10 +13,14 @@ from broker.certfiles.loader import load_pki_file
 from broker.cli.api.client import quote_path_segment
 from broker.cli.commands.guests.invite import invite
 from broker.cli.commands.guests.output import (
+    CRL_NOTE,
     below_option,
     choose_output_format,
+    compromised_option,
     format_granted_names,
+    format_renewal_method,
     read_input_file,
+    reason_option,
     resolve_output_paths,
     write_certificate_output_files,
 )
@@ -25,7 +30,7 @@ from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no, read_secret_from_file_or_stdin
 from broker.clock import wall_clock_s
-from broker.errors import ConflictError
+from broker.errors import ConflictError, NotFoundError
 from broker.runtime.duration import Duration, format_due_in, format_duration_floor
 from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import format_rfc3339
@@ -57,6 +62,7 @@ SUFFIXES: dict[certificate_formats.OutputFormat, tuple[str, ...]] = {
 PASSWORD_LENGTH = 20
 PASSWORD_ALPHABET = "abcdefghijkmnpqrstuvwxyz23456789"
 """Omits look-alike characters, for typing on phones. Twenty characters give 100 random bits."""
+ACCOUNT_DIGITS_SHOWN = 12
 LIFETIME_SHORTFALL_NOTICE_S = 86_400
 
 _name_option = click.option(
@@ -264,14 +270,15 @@ def _print_issued_certificate(
 
 
 @guest.command("list")
+@click.option("--revoked", is_flag=True, help="List revoked guests instead.")
 @pass_session
-def list_(ctx: CLIContext) -> None:
+def list_(ctx: CLIContext, *, revoked: bool) -> None:
     """List guests and their certificate expiry dates."""
     guests: list[GuestListEntry] = []
-    after = ""
+    after, selection = "", "&revoked=true" if revoked else ""
     while True:
         view = ctx.create_api_client().get(
-            f"/v1/guests?after={quote_path_segment(after)}", GuestsView
+            f"/v1/guests?after={quote_path_segment(after)}{selection}", GuestsView
         )
         guests += view.guests
         after = view.next_after
@@ -279,6 +286,9 @@ def list_(ctx: CLIContext) -> None:
             break
     if ctx.json:
         ctx.screen.print_json("guest-list", {"guests": [to_json_value(entry) for entry in guests]})
+        return
+    if revoked:
+        _print_revoked_guests(ctx, guests)
         return
     if not guests:
         ctx.screen.print_note(
@@ -293,12 +303,28 @@ def list_(ctx: CLIContext) -> None:
                 entry.label,
                 entry.use,
                 "-" if entry.not_after is None else format_due_in(entry.not_after, now),
-                entry.owner or "-",
+                entry.owner or format_renewal_method(entry.renewed_by),
                 ", ".join(format_granted_names(entry.names, entry.below)),
             )
             for entry in guests
         ],
     )
+
+
+def _print_revoked_guests(ctx: CLIContext, guests: list[GuestListEntry]) -> None:
+    if not guests:
+        ctx.screen.print_note("no guest has been revoked")
+        return
+    rows = [
+        (
+            entry.label,
+            "-" if entry.revoked_at is None else format_rfc3339(entry.revoked_at)[:10],
+            ", ".join(format_granted_names(entry.names, entry.below)),
+            entry.reason or "-",
+        )
+        for entry in guests
+    ]
+    ctx.screen.print_table(("GUEST", "REVOKED", "NAMES", "REASON"), rows)
 
 
 @guest.command()
@@ -323,16 +349,17 @@ def _print_guest(ctx: CLIContext, view: GuestView, command: str) -> None:
     rows.append(("names", ", ".join(entry.names) or "-"))
     if entry.below:
         rows.append(("subdomains of", ", ".join(entry.below)))
-    if entry.owner:
-        rows.append(("renewed by", entry.owner))
+    if entry.owner or entry.renewed_by:
+        rows.append(("renewed by", entry.owner or format_renewal_method(entry.renewed_by)))
     rows.append(("since", format_rfc3339(entry.created_at)))
     ctx.screen.print_label_value_pairs(rows)
     if view.clients:
         ctx.screen.line()
         ctx.screen.print_table(
-            ("CLIENT", "FROM", "SINCE"),
+            ("ACCOUNT", "CLIENT", "FROM", "SINCE"),
             [
                 (
+                    client.account_id[:ACCOUNT_DIGITS_SHOWN],
                     f"{client.client or '-'}{' (deactivated)' if client.ended else ''}",
                     client.source,
                     format_rfc3339(client.since),
@@ -452,26 +479,59 @@ def grant(
 
 @guest.command()
 @click.argument("label", metavar="GUEST")
-@click.option("--reason", default="", help="Reason to record in the audit log.")
+@reason_option
 @click.option("--serial", default="", help="Revoke only the certificate with this serial number.")
+@click.option(
+    "--account", default="", metavar="ID", help="Revoke only this ACME account and what it ordered."
+)
+@compromised_option
 @pass_session
-def revoke(ctx: CLIContext, *, label: str, reason: str, serial: str) -> int:
+def revoke(
+    ctx: CLIContext, *, label: str, reason: str, serial: str, account: str, compromised: bool
+) -> int:
     """Revoke a guest's certificates and release its names."""
+    if serial and account:
+        raise click.UsageError("--serial and --account cannot be used together")
+    body = GuestRevokeBody(
+        reason, _parse_hex(serial, "--serial"), _parse_hex(account, "--account"), compromised
+    )
     target = f"certificate {serial} of {label}" if serial else f"{label} and all its certificates"
+    if account:
+        target = f"ACME account {account} of {label} and the certificates that it ordered"
+    path, api = f"/v1/guests/{quote_path_segment(label)}", ctx.create_api_client()
     # Fail before prompting.
-    ctx.create_api_client().get(f"/v1/guests/{quote_path_segment(label)}", GuestView)
+    view = api.get(path, GuestView)
+    if account and not any(client.account_id for client in view.clients):
+        # An older release would ignore the account and revoke the whole guest.
+        raise NotFoundError(
+            f"{label} has no ACME account {account}", hint=ctx.format_command(f"guest show {label}")
+        )
     if not ask_yes_no(ctx, f"Revoke {target}?"):
         ctx.screen.print_note("nothing was revoked")
         return Exit.FAILED
-    body = GuestRevokeBody(reason, serial.lower().replace(":", ""))
-    path, api = f"/v1/guests/{quote_path_segment(label)}/revoke", ctx.create_api_client()
-    result = run_ignoring_already_done_error(ctx.screen, lambda: api.post(path, Ack, body))
+    result = run_ignoring_already_done_error(
+        ctx.screen, lambda: api.post(f"{path}/revoke", Ack, body)
+    )
     if ctx.json:
-        payload = {"guest": label, "serial": body.serial, "state": "revoked"}
-        ctx.screen.print_json("guest-revoke", payload)
+        payload = {"guest": label, "serial": body.serial, "account": body.account}
+        ctx.screen.print_json("guest-revoke", payload | {"state": "revoked"})
     elif result is not None:
         ctx.screen.line(f"revoked {target}")
-        ctx.screen.print_note(
-            "services need the updated CRL to enforce this: certmesh ca export --crl"
-        )
+        if account:
+            command = ctx.format_command(f"guest revoke {label}")
+            ctx.screen.print_note(f"its EAB key can still register accounts; to end it: {command}")
+        if view.restored_at is not None and not serial:
+            ctx.screen.print_note(
+                f"the CA was restored on {format_rfc3339(view.restored_at)[:10]}, and certificates "
+                "issued between the backup and then are not included; revoke each with: "
+                f"{ctx.format_command('cert revoke FILE')}"
+            )
+        ctx.screen.print_note(CRL_NOTE)
     return Exit.OK
+
+
+def _parse_hex(text: str, option: str) -> str:
+    digits = text.lower().replace(":", "")
+    if text and not re.fullmatch(r"[0-9a-f]{1,128}", digits):
+        raise click.UsageError(f"{option} takes hex digits, as shown by `certmesh guest show`")
+    return digits

@@ -1,4 +1,4 @@
-"""Shared by the `certmesh guest` commands: file I/O and the `--below DOMAIN` option."""
+"""Options, texts and file I/O shared by the `certmesh guest` commands and `cert revoke`."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -22,6 +22,15 @@ below_option = click.option(
     metavar="DOMAIN",
     help="Allow any subdomain of DOMAIN for which the client passes an ACME challenge. Repeatable.",
 )
+reason_option = click.option("--reason", default="", help="Reason to record in the audit log.")
+compromised_option = click.option(
+    "--compromised", is_flag=True, help="The private key was exposed: never certify it again."
+)
+CRL_NOTE = "services need the updated CRL to enforce this: certmesh ca export --crl"
+
+
+def format_renewal_method(method: str) -> str:
+    return "ACME" if method == "acme" else method or "-"
 
 
 def format_granted_names(names: Sequence[str], domains: Sequence[str]) -> list[str]:

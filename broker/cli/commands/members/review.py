@@ -10,7 +10,7 @@ import textwrap
 
 import click
 
-from broker.cli.api.client import quote_path_segment
+from broker.cli.api.client import APIClient, quote_path_segment
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.arguments import resolve_id_from_prefix_or_host
@@ -70,9 +70,7 @@ def show(ctx: CLIContext, *, review_id: str) -> None:
 
     ID can be a review ID, a prefix of one, or the review's subject.
     """
-    entry = _find_merge_conflict(
-        ctx.create_api_client().get(REVIEWS_ROUTE, MergeConflictListView), review_id
-    )
+    entry = _find_merge_conflict(ctx.create_api_client(), review_id)
     if ctx.json:
         ctx.screen.print_json("review-show", to_json_value(entry))
         return
@@ -101,9 +99,7 @@ def close(ctx: CLIContext, *, review_id: str) -> None:
     ID can be a review ID, a prefix of one, or the review's subject.
     """
     api = ctx.create_api_client()
-    resolved_id = _find_merge_conflict(
-        api.get(REVIEWS_ROUTE, MergeConflictListView), review_id
-    ).review_id
+    resolved_id = _find_merge_conflict(api, review_id).review_id
     api.post(f"{REVIEWS_ROUTE}/{quote_path_segment(resolved_id)}/close", Ack)
     if ctx.json:
         ctx.screen.print_json("review-close", {"review_id": resolved_id, "state": "closed"})
@@ -111,7 +107,11 @@ def close(ctx: CLIContext, *, review_id: str) -> None:
         ctx.screen.line(f"review {short_id(resolved_id)} closed")
 
 
-def _find_merge_conflict(view: MergeConflictListView, id_or_subject: str) -> MergeConflictListEntry:
+def _find_merge_conflict(api: APIClient, id_or_subject: str) -> MergeConflictListEntry:
+    view = api.get(REVIEWS_ROUTE, MergeConflictListView)
+    if view.total > len(view.reviews):
+        match = quote_path_segment(id_or_subject.lower())
+        view = api.get(f"{REVIEWS_ROUTE}?match={match}", MergeConflictListView)
     reviews = {entry.review_id: entry for entry in view.reviews}
     candidates = [(review_id, entry.subject) for review_id, entry in reviews.items()]
     return reviews[resolve_id_from_prefix_or_host(id_or_subject, candidates, "open review")]

@@ -1,0 +1,169 @@
+"""`certmesh cert list` and `cert revoke`: the certificates of all holders."""
+
+import re
+from urllib.parse import urlencode
+
+import click
+from cryptography import x509
+from msgspec.structs import replace
+
+from broker.certfiles.loader import load_pki_file
+from broker.cli.commands.certificates.service_certs import print_service_certificates
+from broker.cli.commands.guests.output import (
+    CRL_NOTE,
+    compromised_option,
+    format_renewal_method,
+    read_input_file,
+    reason_option,
+)
+from broker.cli.context import CLIContext
+from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.terminal.already_done import run_ignoring_already_done_error
+from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.prompt import ask_yes_no
+from broker.clock import wall_clock_s
+from broker.runtime.duration import format_due_in
+from broker.runtime.exit_codes import Exit
+from broker.runtime.formatting import format_rfc3339
+from broker.wire.inventory import (
+    CertificateListEntry,
+    CertificateRevocation,
+    CertificatesView,
+    RevokeCertificateBody,
+)
+
+ROUTE = "/v1/certificates"
+_SERIAL = re.compile(r"(?:serial=|0x)?([0-9a-f][0-9a-f:]{0,127})")
+"""Also accepts the forms that openssl and browsers print."""
+
+
+@click.command("list", cls=CommandWithGlobalOptions)
+@click.option("--all", "everything", is_flag=True, help="List every unexpired certificate.")
+@click.option("--revoked", is_flag=True, help="List only revoked certificates. Implies --all.")
+@click.option("--expired", is_flag=True, help="List only expired certificates. Implies --all.")
+@click.option("--holder", default="", metavar="NAME", help="List only this member's or guest's.")
+@pass_session
+def list_(ctx: CLIContext, *, everything: bool, revoked: bool, expired: bool, holder: str) -> int:
+    """List this host's service certificates, or all of the CA's.
+
+    Without options, exits with status 3 if a service certificate has an error. The options work on
+    the primary and on standbys.
+    """
+    if revoked and expired:
+        raise click.UsageError("--revoked and --expired cannot be used together")
+    if not (everything or revoked or expired or holder):
+        return print_service_certificates(ctx)
+    state = "revoked" if revoked else "expired" if expired else ""
+    entries = _fetch_certificates(ctx, state, holder.lower())
+    if ctx.json:
+        ctx.screen.print_json("cert-list-all", {"certificates": list(map(to_json_value, entries))})
+    elif not entries:
+        ctx.screen.print_note(
+            f"no {state or 'unexpired'} certificates{f' of {holder}' if holder else ''}"
+        )
+    else:
+        _print_certificates(ctx, entries, with_reasons=revoked)
+    return Exit.OK
+
+
+def _fetch_certificates(ctx: CLIContext, state: str, holder: str) -> list[CertificateListEntry]:
+    api, query = ctx.create_api_client(), {"state": state, "holder": holder, "limit": "500"}
+    entries: list[CertificateListEntry] = []
+    while True:
+        parameters = urlencode({name: value for name, value in query.items() if value})
+        view = api.get(f"{ROUTE}?{parameters}", CertificatesView)
+        entries += view.certificates
+        if not view.next_after:
+            return entries
+        query["after"] = view.next_after
+
+
+def _print_certificates(
+    ctx: CLIContext, entries: list[CertificateListEntry], *, with_reasons: bool
+) -> None:
+    now = wall_clock_s()
+    header = ("REVOKED", "REASON") if with_reasons else ("STATE", "RENEWED BY")
+    rows = []
+    for entry in entries:
+        details = (entry.state, format_renewal_method(entry.method))
+        if with_reasons and entry.revoked_at is not None:
+            details = (format_rfc3339(entry.revoked_at)[:10], entry.reason or "-")
+        # Only an upper bound is known for a certificate that was revoked by serial number alone.
+        expiry = format_due_in(entry.not_after, now) if entry.names else "-"
+        names = ", ".join(entry.names) or "-"
+        rows.append((entry.holder or "-", entry.kind, expiry, *details, entry.serial, names))
+    ctx.screen.print_table(("HOLDER", "KIND", "EXPIRES IN", *header, "SERIAL", "NAMES"), rows)
+
+
+@click.command(cls=CommandWithGlobalOptions)
+@click.argument("target", metavar="SERIAL|FILE")
+@reason_option
+@compromised_option
+@click.option("--dry-run", is_flag=True, help="Show what would be revoked.")
+@pass_session
+def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_run: bool) -> int:
+    """Revoke one certificate, whatever its holder.
+
+    The CA needs no record of it, so this also works after a restore. A guest can obtain a new
+    certificate. Revoking the certificate that a member uses revokes the member.
+    """
+    serial, der = _read_target(target)
+    api, path = ctx.create_api_client(), f"{ROUTE}/{serial}/revoke"
+    body = RevokeCertificateBody(reason, compromised, der)
+    result = run_ignoring_already_done_error(
+        ctx.screen, lambda: api.post(path, CertificateRevocation, replace(body, dry_run=True))
+    )
+    if result is not None and not dry_run:
+        if not ask_yes_no(ctx, f"Revoke {_describe_revocation(result)}?"):
+            ctx.screen.print_note("nothing was revoked")
+            return Exit.FAILED
+        result = api.post(path, CertificateRevocation, body)
+    if ctx.json:
+        details = to_json_value(result) if result is not None else {}
+        changed = result is not None and not dry_run
+        ctx.screen.print_json("cert-revoke", {"serial": serial, "changed": changed} | details)
+    elif result is not None:
+        ctx.screen.line(
+            f"{'would revoke' if dry_run else 'revoked'} {_describe_revocation(result)}"
+        )
+        if not dry_run:
+            _print_consequences(ctx, result, compromised=compromised)
+    return Exit.OK
+
+
+def _read_target(target: str) -> tuple[str, bytes]:
+    """Return the serial number, and the certificate if `target` names a file."""
+    if match := _SERIAL.fullmatch(target.strip().lower()):
+        return match[1].replace(":", "").lstrip("0") or "0", b""
+    der = load_pki_file(read_input_file(target), target).get_leaf_certificate()
+    return f"{abs(x509.load_der_x509_certificate(der).serial_number):x}"[:128], der
+
+
+def _describe_revocation(result: CertificateRevocation) -> str:
+    entry = result.certificate
+    if entry.kind != "unknown":
+        text = f"certificate {entry.serial} of {entry.kind} {entry.holder}"
+    else:
+        names = f" for {', '.join(entry.names)}" if entry.names else ""
+        text = f"certificate {entry.serial}{names}, which this CA has no record of issuing"
+    if result.same_key:
+        holders = ", ".join(dict.fromkeys(other.holder for other in result.same_key))
+        text += f", and the other certificates for its key ({holders})"
+    if result.revoked_members:
+        text += f", and with it the member {', '.join(result.revoked_members)} and its services"
+    return text
+
+
+def _print_consequences(
+    ctx: CLIContext, result: CertificateRevocation, *, compromised: bool
+) -> None:
+    entry = result.certificate
+    if compromised:
+        ctx.screen.print_note("its key will never be certified again")
+    for host in result.revoked_members:
+        command = ctx.format_command(f"invite create {host}")
+        ctx.screen.print_note(f"to let {host} join again: {command}")
+    if entry.kind == "guest" and entry.method == "acme":
+        command = ctx.format_command(f"guest revoke {entry.holder}")
+        ctx.screen.print_note(f"its ACME client can order another; to prevent that: {command}")
+    ctx.screen.print_note(CRL_NOTE)
