@@ -171,7 +171,7 @@ def test_guest_and_member_names_must_not_collide(two_node_mesh: InProcessMesh) -
     for spec, reason in (
         (GuestSpec("birch", (TV,)), "is a member"),
         (GuestSpec("tv", ("birch.home.internal",)), "belongs to the member birch"),
-        (GuestSpec("tv", ("ca.home.internal",)), "reserved as the CA name"),
+        (GuestSpec("tv", ("ca.home.internal",)), "reserved for the CA"),
         (GuestSpec("tv", ("tv.example.com",)), "policy"),
         (GuestSpec("tv", ("*.home.internal",)), "policy"),
     ):

@@ -76,7 +76,7 @@ def order_certificate(client: BrokerACMEAccountClient) -> str:
 
 
 def make_caller() -> Caller:
-    return Caller(b"", Service.CONSOLE, boottime_ms(), wall_clock_s())
+    return Caller(b"x", None, Service.CONSOLE, b"", 5000, boottime_ms(), wall_clock_s(), b"x")
 
 
 def sign_member(broker: InProcessBroker, host: str, *, record: bool) -> IssuedCertificateChain:
@@ -183,7 +183,6 @@ def test_certificate_missing_from_the_ledger_is_revoked_by_file(primary: InProce
 
 
 def test_serial_or_file_that_is_not_from_this_ca_is_rejected(primary: InProcessBroker) -> None:
-    head = primary.ledger.head
     foreign = get_shared_ca_issuer().sign_member_certificate(
         parse_csr(make_csr("x")), make_leaf_profile()
     )
@@ -197,7 +196,7 @@ def test_serial_or_file_that_is_not_from_this_ca_is_rejected(primary: InProcessB
     ):
         with pytest.raises(error):
             revoke(primary, asked, **options)
-    assert primary.ledger.head == head
+    assert primary.ledger.list_revocations(0) == []
 
 
 def test_revoking_the_certificate_in_use_revokes_the_member(
@@ -223,7 +222,7 @@ def test_revoking_a_replaced_certificate_keeps_the_member(
 
 @pytest.mark.parametrize("by_file", [True, False])
 def test_unrecorded_member_certificate_is_refused_once_revoked(
-    primary: InProcessBroker, by_file: bool
+    primary: InProcessBroker, *, by_file: bool
 ) -> None:
     lost = sign_member(primary, "cedar", record=False)
     result = revoke(primary, lost.serial, certificate=lost.leaf if by_file else b"")

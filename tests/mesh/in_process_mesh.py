@@ -456,7 +456,11 @@ class InProcessMesh:
         return {
             **self.sections,
             "node": {**self.sections.get("node", {}), "name": host},
-            "listen": {"enroll": f"127.0.0.{number}:7642", "mesh": f"127.0.0.{number}:7643"},
+            "listen": {
+                **self.sections.get("listen", {}),
+                "enroll": f"127.0.0.{number}:7642",
+                "mesh": f"127.0.0.{number}:7643",
+            },
         }
 
     def _issue_first_primary_certificate(self, atlas: InProcessNode) -> None:

@@ -37,6 +37,7 @@ from tests.rights.sample_requests import (
 )
 from tests.support import eventually
 from tests.workers.server_harness import HTTPResponse
+from workers.console.guests import ACME_ROUTES
 from workers.console.metrics import MetricsHandler
 from workers.console.sessions import SessionStore
 from workers.console.site.service import DashboardSite
@@ -182,6 +183,18 @@ def test_dashboard_permissions_match_table(console_callers: ConsoleCallers) -> N
         return get_response_error_code(response)
 
     assert_permissions_match_table(table, send_and_get_error_code)
+
+
+def test_invite_token_reaches_only_guests_that_it_created(console_callers: ConsoleCallers) -> None:
+    route = next(route for route in ACME_ROUTES if route.method == "POST")
+
+    def invite(caller: str, label: str) -> int:
+        path, body = f"/v1/guests/{label}/invitation", {"names": [f"{label}.home.arpa"]}
+        return console_callers.ask(caller, route, path, body).status
+
+    assert [invite("owner", "theirs"), invite("invite token", "theirs")] == [200, 403]
+    callers = ("invite token", "invite token", "admin token")
+    assert [invite(caller, "own") for caller in callers] == [200, 200, 200]
 
 
 def test_metrics_port_needs_no_credentials(console_callers: ConsoleCallers) -> None:
