@@ -45,6 +45,7 @@ CHECK_INTERVAL_MS = 500
 STOP_TIMEOUT_MS = 10_000
 SEARCH_INTERVAL_MS = 3_000
 ENVIRONMENT = {
+    "CERTMESH_HEARTBEAT_INTERVAL": "5s",  # sets the timeout, and a run gets few attempts
     "CERTMESH_LOG_FORMAT": "json",
     "CERTMESH_LISTEN_METRICS": "",
 }
@@ -89,7 +90,8 @@ class TimerRun:
         if unreachable and search and self._settings.discovery.mdns:
             unreachable = self._search_for_ca()
         errors = [self._run_once(ROSTER_SYNC), self._run_once(RENEWAL)]
-        unreachable = self._run_once(HEARTBEAT)  # reports what this run has installed
+        last_error = self._run_once(HEARTBEAT)  # reports what this run has installed
+        unreachable = unreachable and last_error
         if self._settings.notify.recipients_checksum:
             errors.append(self._run_once(NOTIFY))
         return SyncResult(
