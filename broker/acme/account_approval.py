@@ -11,18 +11,18 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from broker.acme.guest_labels import choose_guest_label, list_guest_label_candidates
 from broker.acme.state import ACMEState, forget_unapproved_account
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.enrollment.approvals import TTL_S_MAX
 from broker.enrollment.logic import check_approval_queue_has_room
 from broker.errors import ApprovalDeniedError
-from broker.guests.grants import GuestSpec, create_guest, update_guest_names_and_lifetime
-from broker.guests.names import check_names_allowed_and_unused, require_available_guest_label
+from broker.guests.grants import ID_BYTES, GuestSpec, create_guest, update_guest_names_and_lifetime
+from broker.guests.names import check_names_allowed_and_unused
 from broker.ledger.rows import ACMEAccountRow, ApprovalRow, GuestRow
-from broker.pki.profile import parse_ip_san
 from broker.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
-from broker.policy.rules import WILDCARD_PREFIX, describe_enrollment_policy_concerns
+from broker.policy.rules import describe_enrollment_policy_concerns
 from broker.runtime.wordlist import load_wordlist as wordlist
 from broker.units import UnixSeconds
 from broker.wire.events import WorkAvailable
@@ -31,7 +31,7 @@ from broker.wire.ids import Service
 from broker.wire.verification_words import derive_verification_words
 
 APPROVAL_METHOD = "acme"
-APPROVAL_NOTE = "an ACME client requests certificates{}; no host is enrolled"
+APPROVAL_NOTE = "approving lets this ACME client obtain certificates{}"
 
 
 def grant_names_if_operator_approved(
@@ -61,7 +61,9 @@ def grant_names_if_operator_approved(
         return None
     guest = guest or _find_guest_granted_all_names(acme, names)
     if guest is None:
-        params = GuestSpec(label=row.host, names=names, lifetime_s=GUEST_ACME_LIFETIME_S)
+        params = GuestSpec(
+            label=choose_guest_label(acme, names), names=names, lifetime_s=GUEST_ACME_LIFETIME_S
+        )
         guest = create_guest(acme.guests, batch, caller, params, row.operator)
     else:
         guest = grant_guest_more_names_and_domains(
@@ -92,17 +94,13 @@ def request_operator_approval_of_names(
         return row.words
     acme.authority.get_unlocked_issuer_or_raise()
     acme.node.require_no_other_primary_possible(caller.now_ms)
-    label = derive_guest_label_from_names(names)
     existing_guest = guest or _find_guest_granted_all_names(acme, names)
     # Reject names that could never be granted before asking the operator.
     if existing_guest is None:
-        require_available_guest_label(acme.guests, label)
-    check_names_allowed_and_unused(
-        acme.guests,
-        existing_guest or build_placeholder_guest(label, names, caller.now),
-        names,
-        caller.now,
-    )
+        label = check_names_for_new_guest(acme, names, caller.now)
+    else:
+        label = list_guest_label_candidates(acme, names)[0]
+        check_names_allowed_and_unused(acme.guests, existing_guest, names, caller.now)
     check_approval_queue_has_room(
         acme.ledger.list_pending_sources_and_hosts(), account.source, label
     )
@@ -163,14 +161,6 @@ def grant_guest_more_names_and_domains(
     return update_guest_names_and_lifetime(acme.guests, batch, caller, updated, operator)
 
 
-def derive_guest_label_from_names(names: tuple[str, ...]) -> str:
-    """Derive a guest label from the first DNS name in `names`, or else the first IP address."""
-    first = next((name for name in names if parse_ip_san(name) is None), "")
-    if first:
-        return first.removeprefix(WILDCARD_PREFIX)
-    return "guest-" + "".join(c if c.isalnum() else "-" for c in names[0]).strip("-")
-
-
 def _find_guest_granted_all_names(acme: ACMEState, names: tuple[str, ...]) -> GuestRow | None:
     """Find the existing guest of type server that was already granted all of `names`.
 
@@ -182,29 +172,31 @@ def _find_guest_granted_all_names(acme: ACMEState, names: tuple[str, ...]) -> Gu
     return None
 
 
-def build_placeholder_guest(label: str, names: tuple[str, ...], now: UnixSeconds) -> GuestRow:
-    """Build an unsaved guest row for checking names before the guest exists."""
-    return GuestRow(
-        guest_id="",
-        label=label,
+def check_names_for_new_guest(acme: ACMEState, names: tuple[str, ...], now: UnixSeconds) -> str:
+    """Check that a new guest could have these names, and return the label that it would get."""
+    placeholder = GuestRow(
+        guest_id=acme.core.random_bytes(ID_BYTES).hex(),
+        label=list_guest_label_candidates(acme, names)[1],
         names=names,
         use="server",
         lifetime_s=GUEST_ACME_LIFETIME_S,
         owner="",
         below=(),
         created_at=now,
-        revoked_at=None,
-        reason="",
     )
+    check_names_allowed_and_unused(acme.guests, placeholder, names, now)
+    return choose_guest_label(acme, names)
 
 
 def _find_approval_request_for_account(
     acme: ACMEState, account: ACMEAccountRow, names: tuple[str, ...]
 ) -> ApprovalRow | None:
-    row = acme.ledger.find_approval_by_host_and_key(
-        derive_guest_label_from_names(names), account.key
+    rows = (
+        acme.ledger.find_approval_by_host_and_key(label, account.key)
+        for label in list_guest_label_candidates(acme, names)
     )
-    return row if row is not None and set(row.sans) == set(names) else None
+    matching = (row for row in rows if row is not None and set(row.sans) == set(names))
+    return max(matching, key=lambda row: row.expires_at, default=None)
 
 
 def bind_account_to_guest(
@@ -222,6 +214,7 @@ def bind_account_to_guest(
         source=account.source,
         client=account.client,
         approval_id=approval_id,
+        contact=account.contact,
     )
     batch.append(fact, APPROVAL_METHOD)
     batch.after_commit.append(partial(forget_unapproved_account, acme, account.account_id))

@@ -1,6 +1,8 @@
-"""ACME account handlers: registration, lookup, key change and deactivation."""
+"""ACME account handlers: registration, lookup, updates and deactivation."""
 
 from functools import partial
+
+from msgspec.structs import replace
 
 from broker.acme.eab import verify_account_binding
 from broker.acme.state import ACMEState, forget_unapproved_account
@@ -8,21 +10,31 @@ from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
+from broker.core.logic.write_limits import RateQuota
 from broker.errors import (
     AlreadyEnrolledError,
     EnrollmentClosedError,
     ForbiddenError,
     NotAMemberError,
     RevokedError,
+    ThrottledError,
 )
 from broker.ledger.rows import ACMEAccountRow, GuestRow
+from broker.node.standby_levels import list_standbys_below_level
 from broker.units import UnixSeconds
 from broker.wire import acme as wire
-from broker.wire.facts import AccountDeactivated, AccountKeyChanged, ACMEAccountBoundToGuest
+from broker.wire.facts import (
+    AccountContactChanged,
+    AccountDeactivated,
+    AccountKeyChanged,
+    ACMEAccountBoundToGuest,
+)
 from broker.wire.ids import Service
 
 UNAPPROVED_ACCOUNTS_MAX = 1024
 ACTOR = "acme"
+UPDATE_QUOTA = RateQuota(10, 360_000)
+"""Key and contact changes per account. Each writes a journal row."""
 
 
 def is_eab_required_for_new_accounts(acme: ACMEState) -> bool:
@@ -68,10 +80,11 @@ def register_account(
         raise RevokedError("this account key has been replaced", hint="use a new account key")
     if existing is not None and existing.ended:
         raise RevokedError("this account was deactivated", hint="use a new account key")
-    if request.binding is not None:
+    # RFC 8555, 7.3.1: the binding of an existing account is ignored. Some clients send it at every
+    # start, even after a rollover has replaced the EAB key.
+    current = find_active_guest_for_account(acme, existing) if existing else None
+    if request.binding is not None and (current is None or current.guest_id != request.binding.kid):
         guest = verify_account_binding(acme, request.binding)
-        if existing is not None and existing.guest_id == guest.guest_id:
-            return _build_account_reply(acme, existing)
         acme.node.require_no_other_primary_possible(caller.now_ms)
         return _bind_account_to_invited_guest(acme, batch, request, guest)
     if existing is not None:
@@ -90,14 +103,36 @@ def deactivate_account(
     """Permanently deactivate an account at its owner's request."""
     acme.node.require_active_primary_role()
     row = authenticate_account(acme, request.signer)
-    if acme.unapproved_accounts.pop(row.account_id, None) is None:
+    ended = replace(row, ended=True)
+    if row.account_id in acme.unapproved_accounts:
+        acme.unapproved_accounts[row.account_id] = ended
+    else:
         record_revocation(acme.ledger, batch, AccountDeactivated(row.account_id), ACTOR)
-    return wire.ACMEAccount(row.account_id, row.key, row.jwk, "deactivated")
+    return _build_account_reply(acme, ended)
+
+
+@handler(by=Service.ACME)
+def change_account_contact(
+    acme: ACMEState, batch: Batch, caller: Caller, request: wire.ChangeACMEContact
+) -> wire.ACMEAccount:
+    """Replace an account's contact URLs.
+
+    While a standby is too old to replicate the change, the account is returned unchanged. An error
+    would stop clients that update their contact before they renew.
+    """
+    acme.node.require_active_primary_role()
+    row = authenticate_account(acme, request.signer)
+    if row.account_id in acme.unapproved_accounts:
+        acme.unapproved_accounts[row.account_id] = replace(row, contact=request.contact)
+    elif request.contact != row.contact and not list_standbys_below_level(acme.node):
+        _check_update_quota(acme, caller, row)
+        batch.append(AccountContactChanged(row.account_id, request.contact), ACTOR)
+    return _build_account_reply(acme, _get_account_or_raise(acme, row.account_id))
 
 
 @handler(by=Service.ACME)
 def change_account_key(
-    acme: ACMEState, batch: Batch, _caller: Caller, request: wire.ChangeACMEKey
+    acme: ACMEState, batch: Batch, caller: Caller, request: wire.ChangeACMEKey
 ) -> wire.ACMEAccount:
     """Replace an account's key, unless another account already uses the new key."""
     acme.node.require_active_primary_role()
@@ -111,6 +146,7 @@ def change_account_key(
         )
     if row.account_id in acme.unapproved_accounts:
         raise ForbiddenError("this account has not been approved yet", hint="place an order first")
+    _check_update_quota(acme, caller, row)
     batch.append(AccountKeyChanged(row.account_id, request.key, request.jwk), ACTOR)
     return _build_account_reply(acme, _get_account_or_raise(acme, row.account_id))
 
@@ -153,6 +189,14 @@ def build_eab_required_error() -> EnrollmentClosedError:
     )
 
 
+def _check_update_quota(acme: ACMEState, caller: Caller, account: ACMEAccountRow) -> None:
+    key = ("acme-account", account.account_id)
+    if not acme.core.write_limiter.try_acquire(key, caller.now_ms, UPDATE_QUOTA):
+        raise ThrottledError(
+            "this account has been changed too often", retry_after_ms=UPDATE_QUOTA.every_ms
+        )
+
+
 def _get_account_or_raise(acme: ACMEState, account_id: str) -> ACMEAccountRow:
     row = acme.ledger.get_acme_account(account_id) or acme.unapproved_accounts.get(account_id)
     if row is None:
@@ -172,6 +216,7 @@ def _add_unapproved_account(
         source=request.source,
         client=request.client,
         created_at=now,
+        contact=request.contact,
     )
     acme.unapproved_accounts[request.key] = row
     if len(acme.unapproved_accounts) > UNAPPROVED_ACCOUNTS_MAX:
@@ -192,6 +237,7 @@ def _bind_account_to_invited_guest(
         guest_id=guest.guest_id,
         source=request.source,
         client=request.client,
+        contact=request.contact,
     )
     batch.append(fact, guest.label)
     batch.after_commit.append(partial(forget_unapproved_account, acme, account_id))
@@ -208,4 +254,4 @@ def _build_account_reply(
         state = "deactivated"
     elif row.guest_id and find_active_guest_for_account(acme, row) is None:
         state = "revoked"
-    return wire.ACMEAccount(row.account_id, row.key, row.jwk, state, created)
+    return wire.ACMEAccount(row.account_id, row.key, row.jwk, state, created, row.contact)

@@ -37,19 +37,22 @@ def get_order_authorizations(
 ) -> tuple[ACMEAuthorizationState, ...]:
     """Return the authorization status of each name in an ACME order.
 
-    The result is empty if no name needs a challenge.
+    The result is empty if no name needs a challenge and no authorization was deactivated.
     """
     names = canonicalize_sans(order.names)
     challenge_names = {name for name in names if name_needs_acme_challenge(acme, guest, name)}
-    if not challenge_names:
+    # A failed challenge does not count against a name that has been granted since.
+    recorded = {
+        name: proof
+        for name, proof in acme.ledger.acme_proofs(order.order_id).items()
+        if name in challenge_names or proof.state == "deactivated"
+    }
+    if not challenge_names and not recorded:
         return ()
-    recorded = acme.ledger.acme_proofs(order.order_id)
-    return tuple(
-        recorded.get(name) or _build_pending_authorization(acme, order.order_id, name)
-        if name in challenge_names
-        else GRANTED
-        for name in names
-    )
+    pending = {
+        name: _build_pending_authorization(acme, order.order_id, name) for name in challenge_names
+    }
+    return tuple(recorded.get(name) or pending.get(name, GRANTED) for name in names)
 
 
 def _build_pending_authorization(
@@ -76,6 +79,7 @@ def build_order_view(
         expires_at=order.expires_at,
         not_after=order.not_after,
         proofs=proofs,
+        replaces=order.replaces,
     )
     return ACMEOrderView(view)
 

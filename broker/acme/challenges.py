@@ -61,7 +61,7 @@ def start_challenge_validation(
     if not acme.settings.listen.acme:
         detail = (
             f"the primary {acme.node.host} cannot validate challenges because ACME is disabled "
-            "there; set acme under [listen] on that node"
+            "there; run certmesh acme enable on that node"
         )
         fact = NameValidationFailed(order.order_id, name, request.challenge, "connection", detail)
         batch.append(fact, ACTOR)
@@ -94,11 +94,11 @@ def start_challenge_validation(
 def deactivate_authorization(
     acme: ACMEState, batch: Batch, caller: Caller, request: DeactivateACMEAuthorization
 ) -> ACMEOrderView:
-    """Deactivate an authorization at the client's request. Granted names are not affected."""
+    """Deactivate an authorization at the client's request. A grant stays for later orders."""
     account, order, name, proof = _find_authorization(
         acme, request.signer, request.order_id, request.at
     )
-    if proof.state in {"pending", "processing", "valid"} and not order.serial:
+    if proof.state not in {"invalid", "deactivated"}:
         acme.attempts.pop((order.order_id, name), None)
         batch.append(NameValidationFailed(order.order_id, name), ACTOR)
     return build_order_view(acme, find_active_guest_for_account(acme, account), order, caller.now)

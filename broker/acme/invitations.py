@@ -4,6 +4,7 @@ from base64 import urlsafe_b64encode
 
 from broker.acme.account_approval import grant_guest_more_names_and_domains
 from broker.acme.accounts import is_eab_required_for_new_accounts
+from broker.acme.authorizations import is_acme_open_to_any_client
 from broker.acme.ca_hostname import own_certificate_has_name
 from broker.acme.eab import derive_eab_key
 from broker.acme.state import ACMEState
@@ -88,4 +89,6 @@ def _build_acme_endpoint_view(acme: ACMEState) -> ACMEEndpointsView:
         holders=(build_local_endpoint(node, mesh.domain), *others),
         root=node.membership.root_pem if node.membership else "",
         mesh=mesh.name,
+        url=acme.settings.acme.url.rstrip("/"),
+        open_to_all=is_acme_open_to_any_client(acme),
     )

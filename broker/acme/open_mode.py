@@ -7,11 +7,11 @@ require a challenge, and not in its pre-authorized names, so every renewal requi
 
 from broker.acme.account_approval import (
     bind_account_to_guest,
-    build_placeholder_guest,
-    derive_guest_label_from_names,
+    check_names_for_new_guest,
     grant_guest_more_names_and_domains,
 )
 from broker.acme.authorizations import name_needs_acme_challenge
+from broker.acme.guest_labels import choose_guest_label, list_guest_label_candidates
 from broker.acme.state import ACMEState
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -22,7 +22,6 @@ from broker.guests.names import (
     check_names_allowed_and_unused,
     find_ungranted_names,
     normalize_acme_challenge_domains,
-    require_available_guest_label,
 )
 from broker.ledger.rows import ACMEAccountRow, GuestRow
 from broker.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
@@ -44,7 +43,7 @@ def check_open_mode_order(
 
     Raises:
         NameNotAllowedError: A name violates the policy or is already in use.
-        ConflictError: Another guest has the label that these names would get.
+        ConflictError: No label is available for these names.
         WithheldError: Another primary may exist, so no guest can be created.
         ThrottledError: New clients at this address have placed too many orders.
     """
@@ -53,15 +52,12 @@ def check_open_mode_order(
     if new_names:
         acme.node.require_no_other_primary_possible(caller.now_ms)
     if target_guest is None:
-        label = derive_guest_label_from_names(names)
-        require_available_guest_label(acme.guests, label)
-        target_guest = build_placeholder_guest(label, names, caller.now)
-        challenge_names = names
+        check_names_for_new_guest(acme, names, caller.now)
     else:
         challenge_names = tuple(
             name for name in names if name_needs_acme_challenge(acme, target_guest, name)
         )
-    check_names_allowed_and_unused(acme.guests, target_guest, challenge_names, caller.now)
+        check_names_allowed_and_unused(acme.guests, target_guest, challenge_names, caller.now)
     if guest is not None:
         return
     if not acme.core.write_limiter.try_acquire(
@@ -93,7 +89,7 @@ def get_or_create_guest_in_open_mode(
     if guest is None:
         lifetime_s = GUEST_ACME_LIFETIME_S
         params = GuestSpec(
-            label=derive_guest_label_from_names(names), lifetime_s=lifetime_s, below=names
+            label=choose_guest_label(acme, names), lifetime_s=lifetime_s, below=names
         )
         guest = create_guest(acme.guests, batch, caller, params, OPERATOR)
     bind_account_to_guest(acme, batch, account, guest.guest_id, "")
@@ -105,7 +101,11 @@ def _find_guest_that_validated_names(acme: ACMEState, names: tuple[str, ...]) ->
 
     This lets an ACME client that lost its account reuse its guest record.
     """
-    guest = acme.ledger.find_active_guest_by_label(derive_guest_label_from_names(names))
-    if guest is None or guest.owner or guest.names or guest.use != "server":
-        return None
-    return guest if set(guest.below) == set(normalize_acme_challenge_domains(names)) else None
+    domains = set(normalize_acme_challenge_domains(names))
+    for label in list_guest_label_candidates(acme, names):
+        guest = acme.ledger.find_active_guest_by_label(label)
+        if guest is None or guest.owner or guest.names or guest.use != "server":
+            continue
+        if set(guest.below) == domains:
+            return guest
+    return None

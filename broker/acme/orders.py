@@ -1,8 +1,8 @@
 """ACME order handlers: new order, status, finalization and certificate download.
 
 Granted names need no challenge, so an order for them is ready immediately. Names under a granted
-domain, and all names in mode `open`, need one. Requests are idempotent: a client that retries after
-a dropped connection or a failover gets the same order and the same certificate.
+domain, and all names in mode `open`, need one. Finalization is idempotent: a client that retries
+after a dropped connection or a failover gets the same certificate.
 """
 
 from broker import errors
@@ -24,7 +24,7 @@ from broker.acme.authorizations import (
 )
 from broker.acme.open_mode import check_open_mode_order, get_or_create_guest_in_open_mode
 from broker.acme.state import ACMEState
-from broker.authority.issue import get_issuer_chain_for_leaf
+from broker.authority.issue import cap_not_after_at_cross_cert_expiry, get_issuer_chain_for_leaf
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -38,10 +38,12 @@ from broker.runtime.duration import format_duration_floor
 from broker.units import UnixSeconds
 from broker.wire.acme import (
     ACMECertificate,
+    ACMEOrderList,
     ACMEOrderView,
     FinalizeACMEOrder,
     GetACMECertificate,
     GetACMEOrder,
+    ListACMEOrders,
     PlaceACMEOrder,
 )
 from broker.wire.challenges import ACMEAuthorizationState
@@ -50,6 +52,10 @@ from broker.wire.ids import Service
 
 ORDER_LIFETIME_S = 7 * 86_400
 OPEN_ORDERS_MAX = 20
+"""Different sets of names for which an account may have unfinalized orders."""
+PARALLEL_ORDERS_MAX = 4
+"""Unfinalized orders for one set of names, such as one each for an RSA and an ECDSA key."""
+LISTED_ORDERS_MAX = 1_000
 HOURLY_ORDERS_MAX = 60
 HOUR_S = 3_600
 RETRY_AFTER_MS = 60_000
@@ -79,7 +85,8 @@ def place_order(
                 None, request_operator_approval_of_names(acme, batch, caller, account, guest, names)
             )
         guest = approved_guest
-    _check_not_after_within_limits(guest, request.not_after, caller.now)
+    _check_not_after_within_limits(acme, guest, request.not_after, caller.now)
+    _check_replaced_certificate(acme, guest, request.replaced_serial, names)
     order = _get_or_create_order(acme, batch, caller, account, request)
     return build_order_view(acme, guest, order, caller.now)
 
@@ -92,6 +99,17 @@ def get_order(
     account = authenticate_account(acme, request.signer)
     order = get_account_order_or_raise(acme, account, request.order_id)
     return build_order_view(acme, find_active_guest_for_account(acme, account), order, caller.now)
+
+
+@handler(by=Service.ACME)
+def list_orders(
+    acme: ACMEState, _batch: Batch, caller: Caller, request: ListACMEOrders
+) -> ACMEOrderList:
+    acme.node.require_active_primary_role()
+    account_id = authenticate_account(acme, request.signer).account_id
+    return ACMEOrderList(
+        tuple(acme.ledger.list_acme_order_ids(account_id, caller.now, LISTED_ORDERS_MAX))
+    )
 
 
 @handler(by=Service.ACME)
@@ -113,7 +131,7 @@ def finalize_order(
         raise errors.ConflictError(
             "this order was already finalized with a different key", hint="place a new order"
         )
-    if order.expires_at <= caller.now:
+    if min(order.expires_at, order.not_after or order.expires_at) <= caller.now:
         raise errors.ConflictError("this order has expired", hint="place a new order")
     names = canonicalize_sans(order.names)
     proven = _get_validated_names_or_raise(get_order_authorizations(acme, guest, order), names)
@@ -186,7 +204,11 @@ def _get_validated_names_or_raise(
         ConflictError: A challenge failed or has not finished.
     """
     for name, proof in zip(names, proofs, strict=False):
-        if proof.state in {"invalid", "deactivated"}:
+        if proof.state == "deactivated":
+            raise errors.ConflictError(
+                f"the authorization for {name} was deactivated", hint="place a new order"
+            )
+        if proof.state == "invalid":
             raise errors.ConflictError(
                 f"validation of {name} failed: {proof.detail}", hint="place a new order"
             )
@@ -199,57 +221,113 @@ def _get_validated_names_or_raise(
 
 
 def _check_not_after_within_limits(
-    guest: GuestRow | None, not_after: UnixSeconds | None, now: UnixSeconds
+    acme: ACMEState, guest: GuestRow | None, not_after: UnixSeconds | None, now: UnixSeconds
 ) -> None:
     if not_after is None:
         return
     lifetime_s = guest.lifetime_s if guest is not None else GUEST_ACME_LIFETIME_S
-    if not now + CERTIFICATE_LIFETIME_S_MIN <= not_after <= now + lifetime_s:
+    latest = min(now + lifetime_s, acme.authority.get_unlocked_issuer_or_raise().not_after)
+    latest = cap_not_after_at_cross_cert_expiry(acme.authority, latest, now)
+    if not now + CERTIFICATE_LIFETIME_S_MIN <= not_after <= latest:
         guest_suffix = f" of {guest.label}" if guest is not None else ""
         raise errors.MalformedMessageError(
             f"notAfter for a certificate{guest_suffix} must be within "
-            f"{format_duration_floor(lifetime_s)} from now",
+            f"{format_duration_floor(max(0, latest - now))} from now",
             hint="omit notAfter",
+        )
+
+
+def _check_replaced_certificate(
+    acme: ACMEState, guest: GuestRow | None, serial: str, names: tuple[str, ...]
+) -> None:
+    """Check that the certificate an order replaces is the guest's own (RFC 9773, section 5).
+
+    A certificate that is unknown or revoked is not checked. The client may have it from another CA,
+    from before a restore or from an earlier invitation, and must still be able to renew it.
+    """
+    replaced = acme.ledger.get_guest_certificate(serial) if serial else None
+    if replaced is None or replaced.state == "revoked" or guest is None:
+        return
+    if replaced.guest_id != guest.guest_id:
+        raise errors.ForbiddenError(
+            "the certificate in replaces belongs to another guest", hint="omit replaces"
+        )
+    if set(names).isdisjoint(replaced.names):
+        raise errors.MalformedMessageError(
+            "the certificate in replaces has none of the ordered names", hint="omit replaces"
         )
 
 
 def _get_or_create_order(
     acme: ACMEState, batch: Batch, caller: Caller, account: ACMEAccountRow, request: PlaceACMEOrder
 ) -> ACMEOrderRow:
-    """Return a matching open order if there is one; otherwise create a new order."""
-    order = ACMEOrderRow(
+    """Create an order, unless the request repeats one that is still open."""
+    open_orders = acme.ledger.list_open_acme_orders(account.account_id, caller.now)
+    repeated = _find_repeated_order(acme, request, open_orders, caller.now)
+    if repeated is not None:
+        return repeated
+    _check_order_limits(acme, request, open_orders, caller.now)
+    expires_at = UnixSeconds(caller.now + ORDER_LIFETIME_S)
+    fact = OrderPlaced(
         order_id=acme.core.random_bytes(16).hex(),
         account_id=account.account_id,
         names=request.names,
-        created_at=caller.now,
-        expires_at=UnixSeconds(caller.now + ORDER_LIFETIME_S),
+        expires_at=min(expires_at, request.not_after or expires_at),
         not_after=request.not_after,
-    )
-    existing = acme.ledger.find_equivalent_acme_order(order, caller.now + HOUR_S)
-    if existing is not None:
-        return existing
-    _check_order_limits(acme, account, caller.now)
-    fact = OrderPlaced(
-        order_id=order.order_id,
-        account_id=order.account_id,
-        names=order.names,
-        expires_at=order.expires_at,
-        not_after=order.not_after,
+        replaces=request.replaces,
     )
     batch.append(fact, ACTOR)
-    return order
+    return get_account_order_or_raise(acme, account, fact.order_id)
 
 
-def _check_order_limits(acme: ACMEState, account: ACMEAccountRow, now: UnixSeconds) -> None:
+def _find_repeated_order(
+    acme: ACMEState, request: PlaceACMEOrder, open_orders: list[ACMEOrderRow], now: UnixSeconds
+) -> ACMEOrderRow | None:
+    """Return the open order that answers this request, or None if it gets a new one.
+
+    A client that keeps failing before it finalizes gets its last order again, so that it does not
+    use up the account's limits.
+
+    Raises:
+        AlreadyEnrolledError: A different order already replaces the same certificate.
+    """
+    same = [
+        order
+        for order in open_orders
+        if (order.names, order.not_after, order.replaces)
+        == (request.names, request.not_after, request.replaces)
+    ]
+    if not request.replaces:
+        is_full = len(same) >= PARALLEL_ORDERS_MAX and same[0].expires_at > now + HOUR_S
+        return same[0] if is_full else None
+    replacing = acme.ledger.find_replacing_acme_order(
+        request.signer.account_id, request.replaces, now
+    )
+    if replacing is not None and replacing not in same:
+        raise errors.AlreadyEnrolledError(
+            "another order already replaces this certificate", hint="omit replaces"
+        )
+    return replacing
+
+
+def _check_order_limits(
+    acme: ACMEState, request: PlaceACMEOrder, open_orders: list[ACMEOrderRow], now: UnixSeconds
+) -> None:
     """Enforce the account's limits on orders per hour and on unfinalized orders."""
-    if acme.ledger.count_acme_orders_since(account.account_id, now - HOUR_S) >= HOURLY_ORDERS_MAX:
+    account_id = request.signer.account_id
+    if acme.ledger.count_acme_orders_since(account_id, now - HOUR_S) >= HOURLY_ORDERS_MAX:
         raise errors.ThrottledError(
             f"this account has reached the limit of {HOURLY_ORDERS_MAX} orders per hour",
             retry_after_ms=10 * RETRY_AFTER_MS,
         )
-    if acme.ledger.count_open_acme_orders(account.account_id, now) >= OPEN_ORDERS_MAX:
+    name_sets = {request.names, *(order.names for order in open_orders)}
+    if (
+        len(name_sets) > OPEN_ORDERS_MAX
+        or len(open_orders) >= OPEN_ORDERS_MAX * PARALLEL_ORDERS_MAX
+    ):
         raise errors.BusyError(
-            f"this account has reached the limit of {OPEN_ORDERS_MAX} unfinalized orders",
+            "this account has too many unfinalized orders",
+            hint="finalize them, or deactivate their authorizations",
             retry_after_ms=RETRY_AFTER_MS,
         )
 

@@ -69,7 +69,7 @@ def get_renewal_window(
     """
     acme.node.require_active_primary_role()
     row = acme.ledger.get_guest_certificate(request.serial)
-    if row is None:
+    if row is None or _get_authority_key_id(row.certificate) != request.issuer:
         raise NotFoundError("this CA has no record of the certificate")
     issuing = get_subject_key_identifier(acme.authority.get_unlocked_issuer_or_raise().issuing_der)
     if row.state == "revoked" or issuing.hex() != request.issuer:
@@ -82,6 +82,12 @@ def get_renewal_window(
         UnixSeconds(row.not_before + int(lifetime_s * fraction)) for fraction in RENEWAL_WINDOW
     )
     return RenewalWindow(begin, end)
+
+
+def _get_authority_key_id(der: bytes) -> str:
+    extensions = x509.load_der_x509_certificate(der).extensions
+    authority = extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
+    return (authority.key_identifier or b"").hex()
 
 
 def _find_guest_certificate(acme: ACMEState, der: bytes) -> GuestCertificateRow:

@@ -24,18 +24,18 @@ from broker.wire import facts
 from broker.wire.challenges import ACMEAuthorizationState
 
 _BIND_ACCOUNT = """INSERT INTO acme_accounts (account_id, sequence, key, jwk, guest_id, source,
-    client,
-        created_at, bound_stamp, key_stamp)
-    VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?9)
+        client, created_at, bound_stamp, key_stamp, contact)
+    VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?9, ?10)
     ON CONFLICT (account_id) DO UPDATE SET sequence = ?2, guest_id = ?5, source = ?6, client = ?7,
         bound_stamp = ?9 WHERE acme_accounts.bound_stamp < ?9"""
 _MARK_APPROVAL_ISSUED = "UPDATE approvals SET state = 'issued', member_id = ? WHERE approval_id = ?"
 _CHANGE_KEY = """UPDATE acme_accounts SET key = ?1, jwk = ?2, key_stamp = ?3
     WHERE account_id = ?4 AND key_stamp < ?3"""
+_CHANGE_CONTACT = """UPDATE acme_accounts SET contact = ?1, contact_stamp = ?2
+    WHERE account_id = ?3 AND contact_stamp < ?2"""
 _DEACTIVATE_ACCOUNT = "UPDATE acme_accounts SET ended = 1 WHERE account_id = ?"
 _INSERT_ORDER = """INSERT INTO acme_orders (sequence, order_id, account_id, names, created_at,
-    expires_at,
-        not_after) VALUES (?, ?, ?, ?, ?, ?, ?)"""
+        expires_at, not_after, replaces) VALUES (?, ?, ?, ?, ?, ?, ?, ?)"""
 _DELETE_EXPIRED_ORDERS = "DELETE FROM acme_orders WHERE account_id = ? AND expires_at < ?"
 _DELETE_EXPIRED_PROOFS = """DELETE FROM acme_proofs WHERE order_id IN
     (SELECT order_id FROM acme_orders WHERE account_id = ? AND expires_at < ?)"""
@@ -54,7 +54,7 @@ def apply_acme_account_bound_to_guest(
     """Bind an ACME account to a guest. The latest binding wins."""
     client = (fact.source, fact.client, ctx.at, ctx.stamp.sort_key)
     key = (fact.account_id, ctx.sequence, fact.key, fact.jwk, fact.guest_id)
-    db.execute(_BIND_ACCOUNT, (*key, *client))
+    db.execute(_BIND_ACCOUNT, (*key, *client, encode_json_column(fact.contact)))
     if fact.approval_id and fact.guest_id:
         db.execute(_MARK_APPROVAL_ISSUED, (fact.guest_id, fact.approval_id))
 
@@ -63,6 +63,13 @@ def apply_account_key_changed(
     db: Connection, fact: facts.AccountKeyChanged, ctx: JournalRowContext
 ) -> None:
     db.execute(_CHANGE_KEY, (fact.key, fact.jwk, ctx.stamp.sort_key, fact.account_id))
+
+
+def apply_account_contact_changed(
+    db: Connection, fact: facts.AccountContactChanged, ctx: JournalRowContext
+) -> None:
+    contact = encode_json_column(fact.contact)
+    db.execute(_CHANGE_CONTACT, (contact, ctx.stamp.sort_key, fact.account_id))
 
 
 def apply_account_deactivated(
@@ -86,7 +93,7 @@ def apply_order_placed(db: Connection, fact: facts.OrderPlaced, ctx: JournalRowC
     )
     db.execute(
         add_on_conflict_clause_if_merged(_INSERT_ORDER, ctx),
-        (ctx.sequence, *order, fact.not_after or 0),
+        (ctx.sequence, *order, fact.not_after or 0, fact.replaces),
     )
 
 
@@ -111,18 +118,20 @@ def set_order_certificate_serial(db: Connection, order_id: str, serial: str) -> 
     db.execute(_SET_ORDER_SERIAL, (serial, order_id))
 
 
-_SELECT_ACCOUNT = """SELECT account_id, key, jwk, guest_id, source, client, created_at, ended
-    FROM acme_accounts"""
+_SELECT_ACCOUNT = """SELECT account_id, key, jwk, guest_id, source, client, created_at, ended,
+    contact FROM acme_accounts"""
 _ACCOUNTS_BY_GUEST = f"{_SELECT_ACCOUNT} WHERE guest_id = ? ORDER BY sequence DESC LIMIT ?"
-_SELECT_ORDER = """SELECT order_id, account_id, names, created_at, expires_at, not_after, serial
-    FROM acme_orders"""
+_SELECT_ORDER = """SELECT order_id, account_id, names, created_at, expires_at, not_after, serial,
+    replaces FROM acme_orders"""
 _NO_FAILED_PROOF = """NOT EXISTS (SELECT 1 FROM acme_proofs p
     WHERE p.order_id = acme_orders.order_id AND p.state <> 'valid')"""
-_EQUIVALENT_ORDER = f"""{_SELECT_ORDER} WHERE account_id = ? AND names = ?
-    AND not_after = ? AND serial = ''
-    AND expires_at > ? AND {_NO_FAILED_PROOF} ORDER BY sequence DESC LIMIT 1"""
-_COUNT_OPEN_ORDERS = f"""SELECT count(*) FROM acme_orders WHERE account_id = ? AND serial = ''
-    AND expires_at > ? AND {_NO_FAILED_PROOF}"""  # noqa: S608 (constant SQL)
+_IS_OPEN = f"serial = '' AND expires_at > ?2 AND {_NO_FAILED_PROOF}"
+_IS_NOT_INVALID = f"(serial <> '' OR ({_IS_OPEN}))"
+_OPEN_ORDERS = f"{_SELECT_ORDER} WHERE account_id = ?1 AND {_IS_OPEN} ORDER BY sequence DESC"
+_REPLACING_ORDER = f"""{_SELECT_ORDER} WHERE account_id = ?1 AND {_IS_NOT_INVALID}
+    AND replaces = ?3 LIMIT 1"""
+_ORDER_IDS = f"""SELECT order_id FROM acme_orders WHERE account_id = ?1 AND {_IS_NOT_INVALID}
+    ORDER BY sequence DESC LIMIT ?3"""  # noqa: S608 (constant SQL)
 _SELECT_PROOFS = (
     "SELECT name, state, challenge, problem, detail, at FROM acme_proofs WHERE order_id = ?"
 )
@@ -150,10 +159,19 @@ class ACMEQueries(Store):
         row = self._fetch_one(f"{_SELECT_ORDER} WHERE order_id = ?", (order_id,))
         return None if row is None else _to_order_row(row)
 
-    def find_equivalent_acme_order(self, order: ACMEOrderRow, now: int) -> ACMEOrderRow | None:
-        """Return the account's newest open order with the same names and `not_after`."""
-        parameters = (order.account_id, encode_json_column(order.names), order.not_after or 0, now)
-        row = self._fetch_one(_EQUIVALENT_ORDER, parameters)
+    def list_open_acme_orders(self, account_id: str, now: int) -> list[ACMEOrderRow]:
+        """Return an account's orders that are neither invalid nor finalized, newest first."""
+        return [_to_order_row(row) for row in self._fetch_all(_OPEN_ORDERS, (account_id, now))]
+
+    def list_acme_order_ids(self, account_id: str, now: int, limit: int) -> list[str]:
+        """Return the IDs of an account's orders that are not invalid, newest first."""
+        return [row[0] for row in self._fetch_all(_ORDER_IDS, (account_id, now, limit))]
+
+    def find_replacing_acme_order(
+        self, account_id: str, replaces: str, now: int
+    ) -> ACMEOrderRow | None:
+        """Return the account's order that replaces this certificate and is not invalid."""
+        row = self._fetch_one(_REPLACING_ORDER, (account_id, now, replaces))
         return None if row is None else _to_order_row(row)
 
     def acme_proofs(self, order_id: str) -> dict[str, ACMEAuthorizationState]:
@@ -164,22 +182,18 @@ class ACMEQueries(Store):
             for name, state, challenge, problem, detail, at in rows
         }
 
-    def count_open_acme_orders(self, account_id: str, now: int) -> int:
-        """Return how many of an account's orders are unexpired, valid and not yet finalized."""
-        return self._fetch_int(_COUNT_OPEN_ORDERS, (account_id, now))
-
     def count_acme_orders_since(self, account_id: str, since: int) -> int:
         """Return how many orders an account has placed after the given time."""
         return self._fetch_int(_COUNT_ORDERS_SINCE, (account_id, since))
 
 
 def _to_account_row(row: tuple[Any, ...]) -> ACMEAccountRow:
-    values = (*row[:7], bool(row[7]))
+    values = (*row[:7], bool(row[7]), decode_string_list_column(row[8]))
     return ACMEAccountRow(*values)
 
 
 def _to_order_row(row: tuple[Any, ...]) -> ACMEOrderRow:
-    order_id, account_id, names, created_at, expires_at, not_after, serial = row
+    order_id, account_id, names, created_at, expires_at, not_after, serial, replaces = row
     return ACMEOrderRow(
         order_id=order_id,
         account_id=account_id,
@@ -188,4 +202,5 @@ def _to_order_row(row: tuple[Any, ...]) -> ACMEOrderRow:
         expires_at=UnixSeconds(expires_at),
         not_after=UnixSeconds(not_after) if not_after else None,
         serial=serial,
+        replaces=replaces,
     )

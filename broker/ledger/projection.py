@@ -182,6 +182,7 @@ PROJECTORS: dict[type, Projector] = {
     facts.GuestRevoked: guest_projection.apply_guest_revoked,
     facts.GuestCertificateIssued: guest_projection.apply_guest_certificate_issued,
     facts.ACMEAccountBoundToGuest: acme.apply_acme_account_bound_to_guest,
+    facts.AccountContactChanged: acme.apply_account_contact_changed,
     facts.AccountKeyChanged: acme.apply_account_key_changed,
     facts.AccountDeactivated: acme.apply_account_deactivated,
     facts.OrderPlaced: acme.apply_order_placed,

@@ -246,6 +246,7 @@ class ACMEAccountRow(msgspec.Struct, frozen=True):
     client: str
     created_at: UnixSeconds
     ended: bool = False
+    contact: tuple[str, ...] = ()
 
 
 class ACMEOrderRow(msgspec.Struct, frozen=True):
@@ -258,6 +259,7 @@ class ACMEOrderRow(msgspec.Struct, frozen=True):
     expires_at: UnixSeconds
     not_after: UnixSeconds | None = None
     serial: str = ""
+    replaces: str = ""
 
 
 class ConflictReviewRow(msgspec.Struct, frozen=True):

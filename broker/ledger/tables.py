@@ -378,7 +378,9 @@ PROJECTIONS: tuple[str, ...] = (
         created_at INTEGER NOT NULL,
         bound_stamp TEXT NOT NULL,
         key_stamp TEXT NOT NULL,
-        ended INTEGER NOT NULL DEFAULT 0
+        ended INTEGER NOT NULL DEFAULT 0,
+        contact TEXT NOT NULL DEFAULT '[]',
+        contact_stamp TEXT NOT NULL DEFAULT ''
     ) STRICT, WITHOUT ROWID""",
     "CREATE INDEX acme_accounts_by_key ON acme_accounts (key)",
     "CREATE INDEX acme_accounts_of ON acme_accounts (guest_id) WHERE guest_id <> ''",
@@ -391,10 +393,11 @@ PROJECTIONS: tuple[str, ...] = (
         created_at INTEGER NOT NULL,
         expires_at INTEGER NOT NULL,
         not_after INTEGER NOT NULL,
-        serial TEXT NOT NULL DEFAULT ''
+        serial TEXT NOT NULL DEFAULT '',
+        replaces TEXT NOT NULL DEFAULT ''
     ) STRICT""",
     "CREATE INDEX acme_orders_of ON acme_orders (account_id, sequence)",
-    # Challenge results per order. Names that were granted directly have no row.
+    # Challenge results per order. A granted name has a row only once it is deactivated.
     """CREATE TABLE acme_proofs (
         order_id TEXT NOT NULL,
         name TEXT NOT NULL,

@@ -8,6 +8,7 @@ process exits with status 78.
 import errno
 import functools
 import os
+import re
 import tomllib
 import zlib
 from collections.abc import Mapping
@@ -108,6 +109,11 @@ class EnrollmentSettings(SettingsSection, frozen=True):
     attempts_wait: Duration = Duration.parse("5m")
 
 
+ACME_URL_PATTERN = (
+    r"https://([a-z0-9.-]{1,253}|\[[0-9a-f:]{2,39}\])(:[0-9]{1,5})?(/[A-Za-z0-9._-]{1,64}){0,4}/?"
+)
+
+
 class ACMESettings(SettingsSection, frozen=True):
     """`[acme]`: which clients may use `listen.acme`. The primary's settings apply.
 
@@ -115,16 +121,22 @@ class ACMESettings(SettingsSection, frozen=True):
     With `approved`, an operator can also approve the names of a client without a key. With `open`,
     any client that validates an unused name gets it. The default is `invited` for the
     my-organization profile and `approved` otherwise. `resolvers` are the DNS servers used to
-    validate challenges; the default is the system's.
+    validate challenges; the default is the system's. `url` is the base URL of a reverse proxy in
+    front of this node.
     """
 
     mode: Literal["", "invited", "approved", "open"] = ""
     resolvers: tuple[str, ...] = ()
+    url: str = ""
 
     def __post_init__(self) -> None:
-        """Require IP addresses, because a resolver's own host name could not be resolved."""
+        """Check `url`, and require resolvers to be IP addresses, which need no resolver."""
         for text in self.resolvers:
             ip_address(text)
+        if self.url and not re.fullmatch(ACME_URL_PATTERN, self.url):
+            raise ValueError("url must be https://HOST[:PORT][/PATH], with HOST in lowercase")
+        if self.url.rstrip("/").endswith("/acme/directory"):
+            raise ValueError("url must not end in /acme/directory, which is appended to it")
 
 
 class ApprovalSettings(SettingsSection, frozen=True):

@@ -16,6 +16,9 @@ from broker.wire.roster import AuthenticatedPeer
 
 Names = Annotated[tuple[Text, ...], Meta(min_length=1, max_length=64)]
 """The identifiers of an order, up to the limit for one certificate."""
+CONTACTS_MAX = 10
+Contact = Annotated[tuple[Text, ...], Meta(max_length=CONTACTS_MAX)]
+"""An account's contact URLs. They are only stored and shown to the client."""
 MACAlgorithm = Literal["HS256", "HS384", "HS512"]
 AccountState = Literal["valid", "deactivated", "revoked"]
 OrderState = Literal["pending", "ready", "valid", "invalid"]
@@ -50,6 +53,7 @@ class ACMEAccount(Reply, frozen=True, tag="acme-account"):
     jwk: Text
     state: AccountState
     created: bool = False
+    contact: Contact = ()
 
 
 class GetACMERequirements(Request, frozen=True, tag="get-acme-terms"):
@@ -81,6 +85,14 @@ class CreateOrFindACMEAccount(Request, frozen=True, tag="open-acme-account"):
     client: Text = ""
     existing: bool = False
     binding: ExternalAccountBinding | None = None
+    contact: Contact = ()
+
+
+class ChangeACMEContact(Request, frozen=True, tag="change-acme-contact"):
+    """Replace an ACME account's contact URLs."""
+
+    signer: ACMERequestSigner
+    contact: Contact
 
 
 @with_schema_name("EndACMEAccount")
@@ -99,10 +111,10 @@ class ChangeACMEKey(Request, frozen=True, tag="change-acme-key"):
 
 
 class ACMEOrder(Body, frozen=True):
-    """An ACME order. `names` and the optional `not_after` are as the client requested them.
+    """An ACME order. `names`, `not_after` and `replaces` are as the client requested them.
 
     `proofs` has the authorization state of each name, in the same order. It is empty if all names
-    were granted in advance.
+    were granted in advance and are still authorized.
     """
 
     order_id: Hex
@@ -112,6 +124,7 @@ class ACMEOrder(Body, frozen=True):
     expires_at: UnixSeconds
     not_after: UnixSeconds | None = None
     proofs: tuple[ACMEAuthorizationState, ...] = ()
+    replaces: Text = ""
 
 
 class ACMEOrderView(Reply, frozen=True, tag="acme-order-view"):
@@ -126,13 +139,30 @@ class ACMEOrderView(Reply, frozen=True, tag="acme-order-view"):
 
 
 class PlaceACMEOrder(Request, frozen=True, tag="place-acme-order"):
-    """Create an order for a certificate with these names."""
+    """Create an order for a certificate with these names.
+
+    `replaces` identifies the previous certificate (RFC 9773), whose serial is `replaced_serial`.
+    """
 
     signer: ACMERequestSigner
     names: Names
     source: Text
     client: Text = ""
     not_after: UnixSeconds | None = None
+    replaces: Text = ""
+    replaced_serial: Hex = ""
+
+
+class ListACMEOrders(Request, frozen=True, tag="list-acme-orders"):
+    """List an account's orders that are not invalid."""
+
+    signer: ACMERequestSigner
+
+
+class ACMEOrderList(Reply, frozen=True, tag="acme-order-list"):
+    """The IDs of an account's orders, newest first."""
+
+    order_ids: tuple[Hex, ...]
 
 
 class GetACMEOrder(Request, frozen=True, tag="get-acme-order"):
@@ -222,6 +252,8 @@ ACMERequest = (
     | CreateOrFindACMEAccount
     | DeactivateACMEAccount
     | ChangeACMEKey
+    | ChangeACMEContact
+    | ListACMEOrders
     | PlaceACMEOrder
     | GetACMEOrder
     | FinalizeACMEOrder
@@ -233,7 +265,7 @@ ACMERequest = (
 )
 """The requests that an ACME server may send to its own broker or relay to the primary."""
 
-ACMEReply = ACMEAccount | ACMEOrderView | ACMECertificate | RenewalWindow | Ack
+ACMEReply = ACMEAccount | ACMEOrderView | ACMEOrderList | ACMECertificate | RenewalWindow | Ack
 
 
 class ACMERelayBody(Body, frozen=True):
@@ -266,7 +298,8 @@ class ACMEEndpointsView(Reply, frozen=True, tag="acme-door-view"):
 
     `port` is this node's ACME port, or 0 if ACME is disabled here. `named` is false while this
     node's certificate does not include that DNS name. `holders` lists all CA key holders, including
-    this node. `root` is the root certificate in PEM format, and `mesh` is the mesh name.
+    this node. `root` is the root certificate in PEM format, and `mesh` is the mesh name. `url` is
+    the setting `acme.url`, and `open_to_all` is true in mode `open`.
     """
 
     name: Host
@@ -274,8 +307,10 @@ class ACMEEndpointsView(Reply, frozen=True, tag="acme-door-view"):
     invited: bool
     named: bool
     holders: tuple[NodeEndpoint, ...]
-    root: Text
+    root: Annotated[str, Meta(max_length=16_384)]
     mesh: Text
+    url: Text = ""
+    open_to_all: bool = False
 
 
 class GuestInvitationBody(Body, frozen=True):

@@ -72,6 +72,7 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "guest.certified": "guest {label} was issued a certificate for {names}",
         "guest.revoked": "guest {label} was revoked: {reason}",
         "acme.account_bound": "an ACME client registered from {source}: {client}",
+        "acme.contact_changed": "an ACME client changed its contact addresses",
         "acme.key_changed": "an ACME client changed its account key",
         "acme.account_ended": "an ACME client deactivated its account",
         "acme.ordered": "an ACME client ordered a certificate for {names}",

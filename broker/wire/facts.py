@@ -6,6 +6,7 @@ with a default, and never change the meaning of a tag.
 
 from broker.wire.base import JournalRecord
 from broker.wire.facts_acme import (
+    AccountContactChanged,
     AccountDeactivated,
     AccountKeyChanged,
     ACMEAccountBoundToGuest,
@@ -89,6 +90,7 @@ from broker.wire.policy import Policy
 __all__ = [
     "ACMEAccountBoundToGuest",
     "APITokenCreated",
+    "AccountContactChanged",
     "AccountDeactivated",
     "AccountKeyChanged",
     "ActionRefused",
@@ -360,6 +362,7 @@ AnyFact = (
     | GuestCertificateIssued
     | ACMEAccountBoundToGuest
     | AccountKeyChanged
+    | AccountContactChanged
     | AccountDeactivated
     | OrderPlaced
     | NameValidated

@@ -20,6 +20,14 @@ class ACMEAccountBoundToGuest(JournalRecord, frozen=True, tag="acme.account_boun
     source: Text
     client: Text = ""
     approval_id: Hex = ""
+    contact: tuple[Text, ...] = ()
+
+
+class AccountContactChanged(JournalRecord, frozen=True, tag="acme.contact_changed"):
+    """An ACME account's contact URLs were replaced."""
+
+    account_id: Hex
+    contact: tuple[Text, ...]
 
 
 class AccountKeyChanged(JournalRecord, frozen=True, tag="acme.key_changed"):
@@ -37,13 +45,17 @@ class AccountDeactivated(JournalRecord, frozen=True, tag="acme.account_ended"):
 
 
 class OrderPlaced(JournalRecord, frozen=True, tag="acme.ordered"):
-    """An ACME account ordered a certificate. `names` are permitted and stored as requested."""
+    """An ACME account ordered a certificate. `names` are permitted and stored as requested.
+
+    `replaces` is the client's identifier of the previous certificate (RFC 9773, section 5).
+    """
 
     order_id: Hex
     account_id: Hex
     names: tuple[Text, ...]
     expires_at: UnixSeconds
     not_after: UnixSeconds | None = None
+    replaces: Text = ""
 
 
 class NameValidated(JournalRecord, frozen=True, tag="acme.authorized"):

@@ -4,6 +4,7 @@ import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Any
 
+from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
@@ -27,6 +28,13 @@ def encode_base64url(raw: bytes) -> str:
 def decode_base64url(text: str) -> bytes:
     """Decode unpadded base64url."""
     return urlsafe_b64decode(text + "=" * (-len(text) % 4))
+
+
+def encode_certificate_id(leaf: x509.Certificate) -> str:
+    """Return the certificate's identifier for renewal information (RFC 9773, section 4.1)."""
+    issuer = leaf.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
+    serial = leaf.serial_number.to_bytes(leaf.serial_number.bit_length() // 8 + 1)
+    return f"{encode_base64url(issuer.key_identifier or b'')}.{encode_base64url(serial)}"
 
 
 def generate_account_key() -> ECKey:

@@ -4,6 +4,7 @@ import http.client
 import json
 import socket
 import ssl
+from contextlib import closing
 from typing import Any
 
 from cryptography import x509
@@ -16,6 +17,7 @@ from tests.acme.client import (
     sign_jws,
 )
 from tests.mesh.in_process_broker import make_csr
+from tests.workers.server_harness import HTTPResponse
 
 TIMEOUT_S = 40.0
 """Longer than the ACME server holds a request while it waits for a primary."""
@@ -28,6 +30,7 @@ class ACMEProblem(AssertionError):  # noqa: N818 (named after the ACME problem d
         super().__init__(problem)
         self.kind = str(problem["type"]).rpartition(":")[2]
         self.detail = str(problem["detail"])
+        self.status = int(problem["status"])
         self.headers = headers
 
 
@@ -82,13 +85,17 @@ class ACMEClient:
 
     def post(self, path: str, payload: object) -> tuple[bytes, dict[str, str]]:
         """POST a signed request. Raises `ACMEProblem` on an error response."""
+        return self.ask("POST", path, self.sign(path, payload))
+
+    def sign(self, path: str, payload: object, url: str = "") -> bytes:
+        """Return the body of a signed request with a fresh nonce."""
         _body, headers = self.ask("HEAD", "new-nonce")
-        header: dict[str, Any] = {"nonce": headers["Replay-Nonce"], "url": self.url(path)}
+        header: dict[str, Any] = {"nonce": headers["Replay-Nonce"], "url": url or self.url(path)}
         if self.kid:
             header["kid"] = self.kid
         else:
             header["jwk"] = self.key.as_dict(private=False)
-        return self.ask("POST", path, json.dumps(sign_jws(self.key, payload, **header)).encode())
+        return json.dumps(sign_jws(self.key, payload, **header)).encode()
 
     def connect(self) -> ssl.SSLSocket:
         """Open a TLS connection to the ACME server."""
@@ -99,15 +106,22 @@ class ACMEClient:
     def ask(
         self, method: str, path: str, body: bytes | None = None
     ) -> tuple[bytes, dict[str, str]]:
-        """Send one request on a new connection."""
+        """Send one request. Raises `ACMEProblem` on an error response."""
+        response = self.send(method, path, body)
+        if response.status >= http.client.BAD_REQUEST:
+            raise ACMEProblem(response.json, dict(response.headers))
+        return response.body, dict(response.headers)
+
+    def send(
+        self, method: str, path: str, body: bytes | None = None, more: dict[str, str] | None = None
+    ) -> HTTPResponse:
+        """Send one request on a new connection, with `more` headers."""
         host, _, port = self.place.rpartition(":")
         connection = http.client.HTTPConnection(host, int(port))
         connection.sock = self.connect()
+        connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         headers = {"Content-Type": "application/jose+json", "User-Agent": "conversation/1"}
-        connection.request(method, f"/acme/{path}", body, headers)
-        answer = connection.getresponse()
-        content, response_headers = answer.read(), dict(answer.headers)
-        connection.close()
-        if answer.status >= http.client.BAD_REQUEST:
-            raise ACMEProblem(json.loads(content), response_headers)
-        return content, response_headers
+        with closing(connection):
+            connection.request(method, f"/acme/{path}", body, headers | (more or {}))
+            answer = connection.getresponse()
+            return HTTPResponse(answer.status, dict(answer.headers), answer.read())

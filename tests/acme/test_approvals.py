@@ -21,6 +21,11 @@ from broker.wire.approval import (
     ListApprovals,
 )
 from broker.wire.ids import Service
+from tests.acme.challenge_helpers import (
+    BrokerACMEAccountClient,
+    create_acme_broker,
+    create_guest_eab_credentials,
+)
 from tests.acme.client import generate_account_key, make_account_signer, make_new_account_request
 from tests.mesh.in_process_broker import InProcessBroker
 
@@ -65,7 +70,7 @@ def test_approval_shows_client_verification_words_and_survives_broker_crash(
     (approval,) = list_pending_approvals(broker)
     assert approval.words == reply.words
     assert (approval.host, approval.sans, approval.method) == (NAS, (NAS,), "acme")
-    assert "no host is enrolled" in approval.note
+    assert "ACME client" in approval.note
     assert place_order(broker, key, NAS).words == reply.words
     assert len(list_pending_approvals(broker)) == 1
     broker.crash()
@@ -155,3 +160,40 @@ def test_unapproved_accounts_are_limited_in_number_and_not_written_to_journal(
         broker.ask(
             Service.ACME, FindACMEAccount(make_account_signer(first).account_id), ACMEAccount
         )
+
+
+@pytest.mark.parametrize("name", ["photos.home.internal", "photos.local"])
+def test_name_directly_under_the_mesh_domain_can_be_approved(
+    broker: InProcessBroker, name: str
+) -> None:
+    key = create_uninvited_account(broker)
+    assert place_order(broker, key, name).order is None
+    approve_or_deny_pending_request(broker, yes=True)
+    assert place_order(broker, key, name).order is not None
+    guest = broker.ledger.find_active_guest_by_label("photos")
+    assert guest is not None
+    assert guest.names == (name,)
+
+
+@pytest.mark.parametrize("taken_before_order", [True, False])
+def test_client_gets_another_label_if_a_guest_has_its_short_name(
+    broker: InProcessBroker, *, taken_before_order: bool
+) -> None:
+    key, name = create_uninvited_account(broker), "photos.home.internal"
+    if taken_before_order:
+        create_guest_eab_credentials(broker, NAS, label="photos")
+    place_order(broker, key, name)
+    approve_or_deny_pending_request(broker, yes=True)
+    create_guest_eab_credentials(broker, NAS, label="photos")
+    assert place_order(broker, key, name).order is not None
+    (guest,) = broker.ledger.list_guests_granted_name(name)
+    assert guest.label.startswith("photos-")
+
+
+def test_open_mode_validates_a_name_directly_under_the_mesh_domain(home: Path) -> None:
+    broker, name = create_acme_broker(home, mode="open"), "photos.home.internal"
+    for client in (BrokerACMEAccountClient(broker), BrokerACMEAccountClient(broker)):
+        order = client.complete_challenges(client.place_order(name))
+        assert client.finish(order).state == "valid"
+    with pytest.raises(NameNotAllowedError):
+        client.place_order("atlas.home.internal")

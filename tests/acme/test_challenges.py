@@ -62,7 +62,6 @@ def test_validated_name_in_granted_domain_is_issued_after_broker_restart(
     assert (item.name, item.challenge, item.networks) == (SHOP, "http-01", item.networks)
     assert item.expected.startswith(f"{item.token}.")
     broker.crash()
-    assert client.place_order(SHOP) == client.read(order)
     assert (client.read(order).state, client.read(order).proofs[0].state) == ("ready", "valid")
     assert client.finish(order).state == "valid"
 
@@ -213,13 +212,13 @@ def test_challenge_token_is_canonical_base64url() -> None:
         ) == derive_challenge_token("0f" * 16, at, "http-01")
 
 
-def test_client_can_deactivate_pending_authorization_but_not_preauthorized_one(
+def test_client_can_deactivate_granted_and_pending_authorizations(
     broker: InProcessBroker,
 ) -> None:
     """See RFC 8555 section 7.5.2."""
     client = BrokerACMEAccountClient(broker, create_guest_eab_credentials(broker, "web.home.arpa"))
     order = client.place_order("web.home.arpa", SHOP)
-    for at, states in ((0, ["granted", "pending"]), (1, ["granted", "deactivated"])):
+    for at, states in ((0, ["deactivated", "pending"]), (1, ["deactivated", "deactivated"])):
         request = DeactivateACMEAuthorization(make_account_signer(client.key), order.order_id, at)
         found = broker.ask(Service.ACME, request, ACMEOrderView).order
         assert found is not None
@@ -232,7 +231,7 @@ def test_challenge_on_primary_without_acme_listener_reports_missing_setting(home
     broker = InProcessBroker.create_with_new_mesh(home, acme={"mode": "invited"})
     client = BrokerACMEAccountClient(broker, create_guest_eab_credentials(broker))
     order = client.place_order(SHOP)
-    assert "set acme under [listen]" in client.start(order).proofs[0].detail
+    assert "certmesh acme enable" in client.start(order).proofs[0].detail
 
 
 class TestOpenMode:

@@ -55,6 +55,7 @@ def verify_jws(message: dict[str, Any], key: ECKey | RSAKey | OKPKey) -> None:
         ("ES512", lambda: ECKey.generate_key("P-521")),
         ("RS256", lambda: RSAKey.generate_key(4096)),
         ("EdDSA", lambda: OKPKey.generate_key("Ed25519")),
+        ("Ed25519", lambda: OKPKey.generate_key("Ed25519")),
     ],
 )
 @pytest.mark.filterwarnings("ignore::joserfc.errors.SecurityWarning")
@@ -83,8 +84,12 @@ def test_jws_with_changed_payload_signature_or_key_is_rejected() -> None:
     [
         ({"alg": "none"}, "badSignatureAlgorithm"),
         ({"alg": "HS256"}, "badSignatureAlgorithm"),
-        ({"url": "https://ca.home.internal:7646/acme/revoke-cert"}, "malformed"),
-        ({"url": "https://evil.example/acme/new-order"}, "malformed"),
+        ({"url": "https://ca.home.internal:7646/acme/revoke-cert"}, "unauthorized"),
+        ({"url": "https://evil.example/acme/new-order"}, "unauthorized"),
+        ({"url": None}, "malformed"),
+        ({"nonce": "a+b="}, "malformed"),
+        ({"alg": "ES384"}, "badPublicKey"),
+        ({"alg": "RS256"}, "badPublicKey"),
         ({"kid": None}, "malformed"),
         ({"jwk": {"kty": "EC"}}, "malformed"),
         ({"crit": ["b64"], "b64": False}, "malformed"),
@@ -211,7 +216,13 @@ def test_base_url_uses_host_header_only_if_certificate_covers_it() -> None:
     names = frozenset({"atlas.home.internal", "ca.home.internal", "10.0.0.5", "fd00::5"})
     for host in ("atlas.home.internal:7646", "10.0.0.5:7646", "[fd00::5]:7646", "CA.home.internal"):
         assert build_base_url_from_host_header(host, names, 7646).origin == f"https://{host}"
-    for host in ("evil.example", "", "[", "ca.home.internal.evil.example:7646"):
+    for host in (
+        "evil.example",
+        "",
+        "[",
+        "ca.home.internal:1/x",
+        "ca.home.internal.evil.example:7646",
+    ):
         assert (
             build_base_url_from_host_header(host, names, 7646).origin
             == "https://ca.home.internal:7646"
@@ -279,6 +290,7 @@ def test_challenge_reports_status_and_has_error_field_only_when_invalid() -> Non
         challenge = resources.build_challenge_object(BASE_URL, order, 0, "http-01")
         assert (shown["status"], challenge["status"]) == (of_name, of_challenge)
         assert len(shown["challenges"]) == (3 if state == "pending" else 1)
+        assert ("error" in resources.build_order_object(BASE_URL, order)) is is_bad
         assert ("error" in challenge) is is_bad
         assert list(challenge)[:4] == ["type", "status", "url", "token"]
         if is_bad:

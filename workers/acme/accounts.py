@@ -1,31 +1,37 @@
-"""ACME account resources: creation, lookup, deactivation and key change."""
+"""ACME account resources: creation, lookup, updates, the list of orders and key change."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
+from broker.errors import AlreadyEnrolledError, MalformedMessageError, MeshError
 from broker.text import replace_unprintable
 from broker.wire.acme import (
     ACMEAccount,
+    ACMEOrderList,
+    ACMERequestSigner,
+    ChangeACMEContact,
     ChangeACMEKey,
     CreateOrFindACMEAccount,
     DeactivateACMEAccount,
     ExternalAccountBinding,
-    FindACMEAccount,
+    ListACMEOrders,
 )
-from workers.acme.authentication import JWSVerifier, VerifiedJWS
+from workers.acme.authentication import JWSVerifier, VerifiedJWS, require_valid_account
 from workers.acme.logic import resources
 from workers.acme.logic.jws import (
     FlattenedJWS,
     ParsedJWS,
+    PublicKey,
     check_protected_header,
     decode_base64url,
     decode_jws,
     parse_jwk,
     verify_signature,
 )
-from workers.acme.logic.problems import FORBIDDEN, ACMEError, make_malformed_error
+from workers.acme.logic.problems import CONFLICT, FORBIDDEN, ACMEError, make_malformed_error
 from workers.acme.logic.urls import BaseURL
 from workers.acme.primary_client import PrimaryClient
 from workers.shared.httpserver.routes import HTTPRequest, HTTPResponse
@@ -56,26 +62,35 @@ class AccountHandler:
             client=get_sanitized_user_agent(request),
             existing=content.get("onlyReturnExisting") is True,
             binding=parse_external_account_binding(content, signed),
+            contact=resources.parse_contact(content) or (),
         )
-        account = await self._primary.request(broker_request, ACMEAccount)
-        return _build_account_response(
-            signed.base_url, account, CREATED if account.created else 200
-        )
+        account = require_valid_account(await self._primary.request(broker_request, ACMEAccount))
+        binding = content.get("externalAccountBinding") if account.created else None
+        return _build_account_response(signed.base_url, account, binding)
 
-    async def get_or_deactivate_account(
+    async def get_or_update_account(
         self, request: HTTPRequest, signed: VerifiedJWS
     ) -> HTTPResponse:
-        """Return or deactivate the account that signed the request."""
-        signer = signed.signing_account
-        if request.parameters["account"] != signer.account_id:
-            raise ACMEError("unauthorized", FORBIDDEN, "this account belongs to a different key")
-        status = signed.decoded_payload.get("status")
-        if status == "deactivated":
+        """Return the account that signed the request, change its contact or deactivate it."""
+        signer, content = _require_own_account(request, signed), signed.decoded_payload
+        if content.get("status") == "deactivated":
             account = await self._primary.request(DeactivateACMEAccount(signer), ACMEAccount)
             self._verifier.evict_account_key(signer.account_id)
-        else:
-            account = await self._primary.request(FindACMEAccount(signer.account_id), ACMEAccount)
+            return _build_account_response(signed.base_url, account)
+        account = await self._verifier.load_valid_account(signed)
+        contact = resources.parse_contact(content)
+        if contact is not None and contact != account.contact:
+            with suppress(MalformedMessageError):  # an older primary stores no contacts
+                change = ChangeACMEContact(signer, contact)
+                account = await self._primary.request(change, ACMEAccount)
         return _build_account_response(signed.base_url, account)
+
+    async def list_orders(self, request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:
+        """Return the URLs of the account's orders (RFC 8555, 7.1.2.1)."""
+        signer = _require_own_account(request, signed)
+        listed = await self._primary.request(ListACMEOrders(signer), ACMEOrderList)
+        urls = [signed.base_url.url("order", order_id) for order_id in listed.order_ids]
+        return HTTPResponse(msgspec.json.encode({"orders": urls}))
 
     async def change_account_key(self, _request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:
         """Change an account's key to the one that signed the inner JWS (RFC 8555, 7.3.5)."""
@@ -92,9 +107,30 @@ class AccountHandler:
         if not isinstance(old_key, dict) or parse_jwk(old_key).thumbprint != signed.key.thumbprint:
             raise make_malformed_error("oldKey in the inner JWS does not match the account key")
         broker_request = ChangeACMEKey(signer, key.jwk, key.thumbprint)
-        account = await self._primary.request(broker_request, ACMEAccount)
+        try:
+            account = await self._primary.request(broker_request, ACMEAccount)
+        except AlreadyEnrolledError as error:
+            location = signed.base_url.url("account", await self._find_account_id(key))
+            raise ACMEError(
+                "malformed", CONFLICT, error.detail, hint=error.hint, headers={"Location": location}
+            ) from None
         self._verifier.evict_account_key(signer.account_id)
         return _build_account_response(signed.base_url, account)
+
+    async def _find_account_id(self, key: PublicKey) -> str:
+        """Return the ID of the account that has this key, or that was created with it."""
+        lookup = CreateOrFindACMEAccount(key.jwk, key.thumbprint, source="", existing=True)
+        try:
+            return (await self._primary.request(lookup, ACMEAccount)).account_id
+        except MeshError:
+            return key.thumbprint
+
+
+def _require_own_account(request: HTTPRequest, signed: VerifiedJWS) -> ACMERequestSigner:
+    signer = signed.signing_account
+    if request.parameters["account"] != signer.account_id:
+        raise ACMEError("unauthorized", FORBIDDEN, "this account belongs to a different key")
+    return signer
 
 
 def parse_external_account_binding(
@@ -152,9 +188,13 @@ def _parse_nested_jws(value: object, field: str) -> ParsedJWS:
 
 
 def _build_account_response(
-    base_url: BaseURL, account: ACMEAccount, status: int = 200
+    base_url: BaseURL, account: ACMEAccount, verified_binding: object = None
 ) -> HTTPResponse:
-    body = msgspec.json.encode(resources.build_account_object(account))
+    content = resources.build_account_object(base_url, account)
+    if verified_binding is not None:  # RFC 8555, 7.3.4
+        content["externalAccountBinding"] = verified_binding
     return HTTPResponse(
-        body, status, headers={"Location": base_url.url("account", account.account_id)}
+        msgspec.json.encode(content),
+        CREATED if account.created else 200,
+        headers={"Location": base_url.url("account", account.account_id)},
     )

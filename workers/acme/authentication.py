@@ -1,6 +1,7 @@
 """Authenticate ACME requests, running the cheap checks before the signature check."""
 
 from collections import OrderedDict
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -16,7 +17,13 @@ from workers.acme.logic.jws import (
     verify_signature,
 )
 from workers.acme.logic.nonces import NonceStore
-from workers.acme.logic.problems import ACMEError, make_bad_nonce_error, make_malformed_error
+from workers.acme.logic.problems import (
+    FORBIDDEN,
+    UNAUTHORIZED,
+    ACMEError,
+    make_bad_nonce_error,
+    make_malformed_error,
+)
 from workers.acme.logic.urls import BaseURL
 from workers.acme.primary_client import PrimaryClient
 from workers.shared.httpserver.routes import HTTPRequest
@@ -62,9 +69,11 @@ class JWSVerifier:
         self._keys: OrderedDict[str, PublicKey] = OrderedDict()
 
     async def verify_request(
-        self, request: HTTPRequest, base_url: BaseURL, raw: bytes
+        self, request: HTTPRequest, base_urls: Sequence[BaseURL], raw: bytes
     ) -> VerifiedJWS:
         """Parse a request body as a JWS and verify its URL, nonce and signature.
+
+        The JWS may address this server by any of `base_urls`.
 
         Raises:
             ACMEError: The JWS is malformed or fails a check.
@@ -73,6 +82,8 @@ class JWSVerifier:
         if request.head.media != JOSE:
             raise ACMEError("malformed", UNSUPPORTED_MEDIA_TYPE, f"the content type must be {JOSE}")
         message = parse_jws(raw)
+        by_url = {base.build_request_url(request.head.target): base for base in base_urls}
+        base_url = by_url.get(message.header.url, base_urls[0])
         check_protected_header(message.header, base_url.build_request_url(request.head.target))
         if not self._nonces.consume(message.header.nonce, boottime_ms()):
             raise make_bad_nonce_error()
@@ -84,6 +95,19 @@ class JWSVerifier:
         return VerifiedJWS(
             base_url, message, await self._verify_with_account_key(message, account_id), account_id
         )
+
+    async def load_valid_account(self, signed: VerifiedJWS) -> ACMEAccount:
+        """Return the signing account, for requests that the broker does not authorize itself.
+
+        Raises:
+            ACMEError: The account was deactivated or revoked, or no longer has this key.
+        """
+        signer = signed.signing_account
+        account = await self._primary.request(FindACMEAccount(signer.account_id), ACMEAccount)
+        if account.key != signer.key:
+            self.evict_account_key(signer.account_id)
+            raise ACMEError("unauthorized", FORBIDDEN, "this account no longer uses this key")
+        return require_valid_account(account)
 
     def evict_account_key(self, account_id: str) -> None:
         """Remove an account's key from the cache."""
@@ -107,3 +131,15 @@ class JWSVerifier:
         if len(self._keys) > CACHED_KEYS_MAX:
             self._keys.popitem(last=False)
         return key
+
+
+def require_valid_account(account: ACMEAccount) -> ACMEAccount:
+    """Return the account, or raise ACMEError if it is no longer valid (RFC 8555, 7.3.6)."""
+    if account.state != "valid":
+        raise ACMEError(
+            "unauthorized",
+            UNAUTHORIZED,
+            f"this account was {account.state}",
+            hint="register again with a new key",
+        )
+    return account

@@ -6,16 +6,22 @@ from typing import cast
 import msgspec
 
 from broker.clock import wall_clock_s
-from broker.errors import NotFoundError, RevokedError
+from broker.errors import AlreadyEnrolledError, ConflictError, NotFoundError, RevokedError
 from broker.runtime.formatting import format_rfc3339
 from broker.wire import acme as wire
 from broker.wire.base import Ack
 from broker.wire.challenges import ChallengeKind, get_challenge_types_for_name
 from workers.acme.accounts import get_sanitized_user_agent
-from workers.acme.authentication import VerifiedJWS
+from workers.acme.authentication import JWSVerifier, VerifiedJWS
 from workers.acme.logic import resources
 from workers.acme.logic.jws import decode_base64url
-from workers.acme.logic.problems import BAD_REQUEST, FORBIDDEN, ACMEError, make_malformed_error
+from workers.acme.logic.problems import (
+    BAD_REQUEST,
+    CONFLICT,
+    FORBIDDEN,
+    ACMEError,
+    make_malformed_error,
+)
 from workers.acme.logic.urls import BaseURL
 from workers.acme.primary_client import PrimaryClient
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, HTTPResponse
@@ -23,19 +29,20 @@ from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, HTTPR
 CREATED = 201
 PEM_CHAIN = "application/pem-certificate-chain"
 RENEWAL_INFO_RETRY_S = 21_600
+CHALLENGE_RETRY_S = 2
 NOT_BEFORE_SKEW_S = 300
 REVOCATION_REASONS = frozenset({0, 1, 3, 4, 5})
 """Revocation reason codes that a subscriber may use (RFC 5280, 5.3.1)."""
 _AUTHORIZATION_ID = re.compile(r"([0-9a-f]{1,128})-([0-9]{1,2})")
 _CHALLENGE_ID = re.compile(r"([0-9a-f]{1,128}-([0-9]{1,2}))(?:-(http-01|dns-01|tls-alpn-01))?")
-_ARI_CERTIFICATE_ID = re.compile(r"([A-Za-z0-9_-]{1,86})\.([A-Za-z0-9_-]{1,86})")
 
 
 class OrderHandler:
     """Handlers for ACME orders and their related resources."""
 
-    def __init__(self, primary: PrimaryClient) -> None:
+    def __init__(self, primary: PrimaryClient, verifier: JWSVerifier) -> None:
         self._primary = primary
+        self._verifier = verifier
 
     async def create_order(self, request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:
         """Create an order. Its names may be granted already, need a challenge or need approval."""
@@ -45,16 +52,27 @@ class OrderHandler:
                 "invalidProfile", BAD_REQUEST, "this CA does not support certificate profiles"
             )
         not_before = resources.parse_timestamp(content, "notBefore")
-        if not_before is not None and not_before > wall_clock_s() + NOT_BEFORE_SKEW_S:
-            raise make_malformed_error("notBefore in the future is not supported; omit it")
+        if not_before is not None and abs(not_before - wall_clock_s()) > NOT_BEFORE_SKEW_S:
+            raise make_malformed_error("notBefore must be the current time", hint="omit notBefore")
+        replaces = content.get("replaces") or ""
+        replaced_serial = resources.parse_certificate_id(replaces)[1] if replaces else ""
         broker_request = wire.PlaceACMEOrder(
             signer=signed.signing_account,
             names=resources.parse_identifiers(content),
             source=request.caller.source,
             client=get_sanitized_user_agent(request),
             not_after=resources.parse_timestamp(content, "notAfter"),
+            replaces=replaces,
+            replaced_serial=replaced_serial,
         )
-        view = await self._primary.request(broker_request, wire.ACMEOrderView)
+        try:
+            view = await self._primary.request(broker_request, wire.ACMEOrderView)
+        except AlreadyEnrolledError as error:
+            raise ACMEError("alreadyReplaced", CONFLICT, error.detail, hint=error.hint) from None
+        except ConflictError as error:  # elsewhere, a conflict means orderNotReady
+            raise ACMEError(
+                "rejectedIdentifier", FORBIDDEN, error.detail, hint=error.hint
+            ) from None
         if view.order is None:
             raise ACMEError(
                 "userActionRequired",
@@ -84,10 +102,11 @@ class OrderHandler:
 
     async def certificate(self, request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:
         """Return the certificate chain. The `/short` form omits the path to a previous root."""
-        order_id = request.parameters["order"]
+        order_id, short = request.parameters["order"], "form" in request.parameters
+        if short and request.parameters["form"] != "short":
+            raise NotFoundError("no such certificate chain")
         broker_request = wire.GetACMECertificate(signed.signing_account, order_id)
         certificate = await self._primary.request(broker_request, wire.ACMECertificate)
-        short = request.parameters.get("form") == "short"
         alternate_url = signed.base_url.url("cert", order_id, *([] if short else ["short"]))
         headers = {"Link": f'<{alternate_url}>;rel="alternate"'} if certificate.cross else {}
         return HTTPResponse(
@@ -107,7 +126,8 @@ class OrderHandler:
             )
             order = await self._request_order_from_primary(broker_request)
         return _build_json_response(
-            resources.build_authorization_object(signed.base_url, order, index)
+            resources.build_authorization_object(signed.base_url, order, index),
+            headers=_build_retry_header(order, index),
         )
 
     async def challenge(self, request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:
@@ -131,16 +151,17 @@ class OrderHandler:
             order = await self._request_order_from_primary(broker_request)
         up = {"Link": f'<{signed.base_url.url("authz", name)}>;rel="up"'}
         return _build_json_response(
-            resources.build_challenge_object(signed.base_url, order, index, kind), headers=up
+            resources.build_challenge_object(signed.base_url, order, index, kind),
+            headers=up | _build_retry_header(order, index),
         )
 
     async def revoke(self, _request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:
         """Revoke a certificate. The request is signed by an account or by the certificate's key."""
         content = signed.decoded_payload
-        certificate, reason = content.get("certificate"), content.get("reason", 0)
+        certificate, reason = content.get("certificate"), content.get("reason")
         if not isinstance(certificate, str):
             raise make_malformed_error("the certificate field is missing")
-        if reason not in REVOCATION_REASONS:
+        if reason is not None and (type(reason) is not int or reason not in REVOCATION_REASONS):
             raise ACMEError(
                 "badRevocationReason",
                 BAD_REQUEST,
@@ -150,11 +171,13 @@ class OrderHandler:
             certificate=decode_base64url(certificate, "certificate"),
             signer=signed.signing_account if signed.account_id else None,
             by_key="" if signed.account_id else signed.key.spki_hash,
-            reason=reason,
+            reason=reason or 0,
         )
         try:
             await self._primary.request(broker_request, Ack)
         except RevokedError as error:
+            if signed.account_id:  # the error may be about the account
+                await self._verifier.load_valid_account(signed)
             raise ACMEError("alreadyRevoked", BAD_REQUEST, error.detail) from None
         return HTTPResponse(b"")
 
@@ -162,14 +185,8 @@ class OrderHandler:
         self, request: HTTPRequest, _broker: BrokerRequester
     ) -> HTTPResponse:
         """Return the suggested renewal window (RFC 9773). This request is not authenticated."""
-        match = _ARI_CERTIFICATE_ID.fullmatch(request.parameters["certificate"])
-        if match is None:
-            raise make_malformed_error(
-                "the certificate ID must be the authority key identifier, a dot and "
-                "the serial number"
-            )
-        issuer, serial = (decode_base64url(part, "certificate") for part in match.groups())
-        broker_request = wire.GetRenewalWindow(issuer.hex(), f"{int.from_bytes(serial):x}")
+        issuer, serial = resources.parse_certificate_id(request.parameters["certificate"])
+        broker_request = wire.GetRenewalWindow(issuer, serial)
         suggested = await self._primary.request(broker_request, wire.RenewalWindow)
         window = {
             "start": format_rfc3339(suggested.start),
@@ -200,6 +217,12 @@ class OrderHandler:
         if int(match[2]) >= len(order.names):
             raise NotFoundError("no such authorization")
         return order, int(match[2])
+
+
+def _build_retry_header(order: wire.ACMEOrder, index: int) -> dict[str, str]:
+    """Tell the client when to poll a validation that is in progress (RFC 8555, 8.2)."""
+    is_processing = resources.is_challenge_processing(order, index)
+    return {"Retry-After": str(CHALLENGE_RETRY_S)} if is_processing else {}
 
 
 def _build_order_response(

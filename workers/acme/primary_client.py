@@ -1,8 +1,8 @@
 """Send ACME requests to the current primary, retrying while there is none.
 
 Clients give up immediately on a 503 but wait about 30 s for a response, so requests are held during
-a switchover or a primary restart. Retrying is safe: a repeated request returns the same account,
-order and certificate.
+a switchover or a primary restart. Retrying is safe: a repeated request returns the same account
+or certificate, and at worst leaves an unused order.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from broker.wire.acme import ACMERequest
 from broker.wire.base import Reply
 from broker.wire.node import GetNode, NodeView
 from workers.acme.relay import PrimaryRelay
-from workers.shared.httpserver.routes import BrokerRequester
+from workers.shared.httpserver.routes import BrokerRequester, validate_request
 
 HOLD_MS = 25_000
 """How long a request is held. lego and Caddy time out after 30 s, certbot after 45 s."""
@@ -57,6 +57,7 @@ class PrimaryClient:
         Raises:
             MeshError: The request was rejected, or no primary was available in time.
         """
+        validate_request(request)
         deadline_ms = boottime_ms() + self._hold_ms
         while True:
             left_ms = max(RETRY_DELAY_S * 1000, deadline_ms - boottime_ms())

@@ -41,6 +41,7 @@ from workers.shared.httpserver.routes import (
     HTTPResponse,
     Route,
     RouteTable,
+    Serve,
 )
 from workers.shared.httpserver.server import HTTPServer
 from workers.shared.httpserver.tls import (
@@ -70,7 +71,9 @@ class ACMEServer:
     ) -> None:
         self._address = settings.listen.acme
         self._port = parse_host_and_port(self._address)[1]  # fail at startup if invalid
+        self._public_url = settings.acme.url.rstrip("/")
         self._paths = paths
+        self._broker = broker
         self._limits = limits
         self._material: TLSMaterial | None = None
         self._names: frozenset[str] = frozenset()
@@ -103,7 +106,7 @@ class ACMEServer:
         material = load_tls_material(self._paths)
         if material != self._material:
             with translate_certificate_load_errors(material):
-                context = build_server_tls_context(material, ssl.TLSVersion.TLSv1_2)
+                context = _build_tls_context(material)
                 self._names = _read_server_certificate_sans(material)
             self._material = material
             if self.server.is_open:
@@ -112,10 +115,7 @@ class ACMEServer:
                 log(EventName.LISTENER_RELOADED, listener=self.server.name, version=version)
         if not self.server.is_open:
             with translate_certificate_load_errors(material):
-                self._open_listener(
-                    build_server_tls_context(material, ssl.TLSVersion.TLSv1_2),
-                    material.directory.name,
-                )
+                self._open_listener(_build_tls_context(material), material.directory.name)
 
     async def close(self) -> None:
         """Finish the requests in flight and close the server."""
@@ -141,23 +141,25 @@ class ACMEServer:
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
         """Handle a request. Every response, even an error, gets a nonce and a directory link."""
         response = await self._dispatcher.handle_request(request)
-        base_url = self._get_base_url_for_host(request.headers.get("Host", ""))
+        base_url = self._list_base_urls(request.headers.get("Host", ""))[0]
         response.headers["Replay-Nonce"] = self._nonces.issue(boottime_ms())
         response.headers.add("Link", f'<{base_url.url("directory")}>;rel="index"')
         return response
 
-    def _get_base_url_for_host(self, host: str) -> BaseURL:
-        return build_base_url_from_host_header(host, self._names, self._port)
+    def _list_base_urls(self, host: str) -> tuple[BaseURL, ...]:
+        """Return the URLs by which a client may address this server, the advertised one first."""
+        direct = build_base_url_from_host_header(host, self._names, self._port)
+        return (BaseURL(self._public_url), direct) if self._public_url else (direct,)
 
     def _build_routes(self, primary: PrimaryClient) -> tuple[Route, ...]:
-        accounts, orders = AccountHandler(primary, self._verifier), OrderHandler(primary)
+        accounts = AccountHandler(primary, self._verifier)
+        orders = OrderHandler(primary, self._verifier)
         signed = (
+            ("directory", "Get the directory.", self._as_post_as_get(self._serve_directory)),
+            ("new-nonce", "Get a nonce.", self._as_post_as_get(_serve_new_nonce)),
             ("new-account", "Create or look up an account.", accounts.create_or_find_account),
-            (
-                "account/{account}",
-                "Get or deactivate an account.",
-                accounts.get_or_deactivate_account,
-            ),
+            ("account/{account}", "Get or update an account.", accounts.get_or_update_account),
+            ("account/{account}/orders", "List an account's orders.", accounts.list_orders),
             ("key-change", "Change an account's key.", accounts.change_account_key),
             ("new-order", "Create an order.", orders.create_order),
             ("order/{order}", "Get an order.", orders.get_order),
@@ -204,12 +206,22 @@ class ACMEServer:
             ),
         )
 
+    def _as_post_as_get(self, serve: Serve) -> SignedHandler:
+        """Return a handler that answers a signed request like a GET (RFC 8555, 6.3)."""
+
+        async def handle(request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:
+            if signed.account_id:
+                await self._verifier.load_valid_account(signed)
+            return await serve(request, self._broker)
+
+        return handle
+
     def _build_jws_verified_route(self, path: str, summary: str, handler: SignedHandler) -> Route:
         async def serve(request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
             raw = request.get_typed_body(RawBody).content
-            base_url = self._get_base_url_for_host(request.head.host)
+            base_urls = self._list_base_urls(request.head.host)
             return await handler(
-                request, await self._verifier.verify_request(request, base_url, raw)
+                request, await self._verifier.verify_request(request, base_urls, raw)
             )
 
         return Route(
@@ -226,7 +238,7 @@ class ACMEServer:
     async def _serve_directory(self, request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
         requirements = await broker.ask(GetACMERequirements(), ACMEAccountRequirements)
         content = resources.build_directory_object(
-            self._get_base_url_for_host(request.head.host), invited=requirements.invited
+            self._list_base_urls(request.head.host)[0], invited=requirements.invited
         )
         return HTTPResponse(msgspec.json.encode(content))
 
@@ -237,17 +249,17 @@ class ACMEServer:
         return HTTPResponse(self._material.root_pem.encode(), content_type=PEM_CHAIN)
 
 
+def _build_tls_context(material: TLSMaterial) -> ssl.SSLContext:
+    """Send the cross-certificates too: a client may trust only a previous or an imported root."""
+    return build_server_tls_context(material, ssl.TLSVersion.TLSv1_2, cross_signed=True)
+
+
 def identify_caller_by_address(connection: Connection) -> Caller:
     """Identify the caller by address only. The JWS signature authenticates it later."""
     return Caller(source=connection.origin.source)
 
 
-def _build_unauthenticated_route(
-    method: str,
-    path: str,
-    summary: str,
-    serve: Callable[[HTTPRequest, BrokerRequester], Awaitable[HTTPResponse]],
-) -> Route:
+def _build_unauthenticated_route(method: str, path: str, summary: str, serve: Serve) -> Route:
     return Route(
         method=method, path=path, summary=summary, reply=RawBody, serve=serve, scope="none"
     )

@@ -5,8 +5,9 @@ resolver if there are none.
 """
 
 import socket
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from ipaddress import ip_address
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -19,6 +20,10 @@ if TYPE_CHECKING:
 
 MDNS_TIMEOUT_MS = 3_000
 DNS_TIMEOUT_S = 4.0
+SERVER_TIMEOUT_S = 1.0
+"""How long to wait for one name server before asking the next."""
+SECOND_FAMILY_WAIT_S = 0.5
+"""How long to wait for the other address family once one has given addresses."""
 TXT_RECORDS_MAX = 16
 
 
@@ -38,10 +43,7 @@ class NameResolver(msgspec.Struct, frozen=True):
         if name.endswith(MDNS_SUFFIX):
             return self._resolve_mdns(name)
         if self.resolvers:
-            addresses = [
-                *self._query_dns_records(name, "A"),
-                *self._query_dns_records(name, "AAAA"),
-            ]
+            addresses = self._query_both_address_families(name)
         else:
             addresses = _resolve_with_getaddrinfo(name)
         if not addresses:
@@ -50,9 +52,29 @@ class NameResolver(msgspec.Struct, frozen=True):
 
     def resolve_txt_records(self, name: str) -> list[str]:
         """Return the TXT records of a name, which may be an empty list."""
-        return [text.strip('"') for text in self._query_dns_records(name, "TXT")[:TXT_RECORDS_MAX]]
+        records = self._query_dns_records(name, "TXT")[:TXT_RECORDS_MAX]
+        return [b"".join(record.strings).decode(errors="replace") for record in records]
 
-    def _query_dns_records(self, name: str, record_type: str) -> list[str]:
+    def _query_both_address_families(self, name: str) -> list[str]:
+        """Query A and AAAA in parallel. A failed query matters only if the other finds nothing."""
+        pool = ThreadPoolExecutor(2)
+        queries = [pool.submit(self._query_dns_records, name, kind) for kind in ("A", "AAAA")]
+        pool.shutdown(wait=False)
+        first = wait(queries, return_when=FIRST_COMPLETED).done
+        has_addresses = any(not query.exception() and query.result() for query in first)
+        done = wait(queries, SECOND_FAMILY_WAIT_S if has_addresses else None).done
+        addresses = [
+            record.to_text()
+            for query in queries
+            if query in done and not query.exception()
+            for record in query.result()
+        ]
+        if not addresses:
+            for query in queries:
+                query.result()  # raises the query's error
+        return addresses
+
+    def _query_dns_records(self, name: str, record_type: str) -> list[Any]:
         import dns.exception  # noqa: PLC0415 (lazy import saves 5 MB)
         import dns.resolver  # noqa: PLC0415 (lazy import)
 
@@ -71,12 +93,13 @@ class NameResolver(msgspec.Struct, frozen=True):
         except (dns.exception.DNSException, OSError) as error:
             error_type = type(error).__name__
             raise ChallengeError("dns", f"the DNS query for {name} failed ({error_type})") from None
-        return [record.to_text() for record in answer]
+        return list(answer)
 
     def _create_dns_resolver(self) -> "Resolver":
         from dns.resolver import Resolver  # noqa: PLC0415 (lazy import)
 
         resolver = Resolver(configure=not self.resolvers)
+        resolver.timeout = SERVER_TIMEOUT_S
         if self.resolvers:
             resolver.nameservers = list(self.resolvers)
         return resolver

@@ -9,6 +9,7 @@ import socket
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import cache
 from hashlib import sha256
 from ipaddress import ip_address
 from typing import TypeVar
@@ -60,6 +61,7 @@ class ValidationAttempt:
 
     def __init__(self, resolver: NameResolver, sockets: OpenSockets) -> None:
         self._resolver = resolver
+        self._resolve_once = cache(resolver.addresses)  # redirects stay on the same name
         self._sockets = sockets
         self._deadline_ms = boottime_ms() + VALIDATION_TIMEOUT_MS
 
@@ -174,7 +176,7 @@ class ValidationAttempt:
             ChallengeError: No address is allowed, or none responds.
         """
         last_error = ""
-        addresses = filter_allowed_addresses(name, self._resolver.addresses(name), networks)[
+        addresses = filter_allowed_addresses(name, self._resolve_once(name), networks)[
             :ADDRESSES_MAX
         ]
         for address in addresses:

@@ -33,7 +33,7 @@ NON_BROKER_SECTIONS = frozenset({"hook", "pool", "sync"})
 """Hooks are reread on each use, and the pool settings apply to supervisord."""
 
 SECTIONS = {
-    Service.ACME: frozenset({"listen"}),
+    Service.ACME: frozenset({"listen", "acme"}),
     Service.APPROVAL: frozenset({"approval"}),
     Service.RENEWAL: frozenset({"renewal", "renewal.probe"}),
     Service.REMOTE_RENEWAL: frozenset({"renewal"}),

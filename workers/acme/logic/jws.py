@@ -17,14 +17,23 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from workers.acme.logic.problems import BAD_REQUEST, ACMEError, make_malformed_error
+from workers.acme.logic.problems import BAD_REQUEST, UNAUTHORIZED, ACMEError, make_malformed_error
 
 if TYPE_CHECKING:
     from joserfc.jwk import ECKey, OKPKey, RSAKey
 
     Key = ECKey | OKPKey | RSAKey
 
-ALGORITHMS = ("ES256", "ES384", "ES512", "RS256", "EdDSA")
+_KEY_KINDS = {
+    "ES256": ("P-256",),
+    "ES384": ("P-384",),
+    "ES512": ("P-521",),
+    "RS256": ("RSA",),
+    "EdDSA": ("Ed25519", "Ed448"),
+    "Ed25519": ("Ed25519",),
+}
+"""The curves or key types that each algorithm works with. RFC 9864 added the name Ed25519."""
+ALGORITHMS = tuple(_KEY_KINDS)
 HEADER_BYTES_MAX = 4096
 """Overrides joserfc's limit of 512 bytes; a 4096-bit RSA key alone takes 700."""
 RSA_BITS = range(2048, 4097)
@@ -133,10 +142,16 @@ def check_protected_header(header: ProtectedHeader, url: str) -> None:
         )
     if (header.jwk is None) == (not header.kid):
         raise make_malformed_error("the protected header must contain exactly one of jwk and kid")
-    if header.url != url:
-        raise make_malformed_error(
+    if not header.url:
+        raise make_malformed_error("the protected header has no url")
+    if _BASE64URL.fullmatch(header.nonce) is None:  # RFC 8555, 6.5.2
+        raise make_malformed_error("nonce is not unpadded base64url")
+    if header.url != url:  # RFC 8555, 6.4
+        raise ACMEError(
+            "unauthorized",
+            UNAUTHORIZED,
             f"the JWS url {header.url[:200]} does not match the request URL {url[:200]}",
-            hint="connect to this CA by a name in its certificate",
+            hint="connect to this CA by a name in its certificate, or set acme.url on the CA",
         )
 
 
@@ -178,6 +193,11 @@ def verify_signature(message: ParsedJWS, key: PublicKey) -> None:
     from joserfc import jws  # noqa: PLC0415 (lazy import)
     from joserfc.errors import JoseError  # noqa: PLC0415
 
+    kinds = _KEY_KINDS[message.header.alg]
+    if key.key.get("crv", "RSA") not in kinds:
+        raise _make_bad_public_key_error(
+            f"{message.header.alg} requires a key of type {' or '.join(kinds)}"
+        )
     registry = jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)
     registry.max_header_length = HEADER_BYTES_MAX
     envelope = message.envelope

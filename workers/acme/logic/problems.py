@@ -20,7 +20,7 @@ BAD_NONCE = "JWS has an invalid anti-replay nonce"
 """Do not reword: acme.sh retries only when it sees exactly this sentence."""
 DETAIL_LENGTH_MAX = 1024
 
-BAD_REQUEST, FORBIDDEN, NOT_FOUND, CONFLICT = 400, 403, 404, 409
+BAD_REQUEST, UNAUTHORIZED, FORBIDDEN, NOT_FOUND, CONFLICT = 400, 401, 403, 404, 409
 TOO_MANY, INTERNAL_ERROR, UNAVAILABLE = 429, 500, 503
 
 _PROBLEM_TYPES: Mapping[ErrorCode, tuple[str, int]] = MappingProxyType(
@@ -34,7 +34,7 @@ _PROBLEM_TYPES: Mapping[ErrorCode, tuple[str, int]] = MappingProxyType(
         ErrorCode.POLICY_REFUSED: ("rejectedIdentifier", FORBIDDEN),
         ErrorCode.BAD_CREDENTIAL: ("unauthorized", FORBIDDEN),
         ErrorCode.FORBIDDEN: ("unauthorized", FORBIDDEN),
-        ErrorCode.REVOKED: ("unauthorized", FORBIDDEN),
+        ErrorCode.REVOKED: ("unauthorized", UNAUTHORIZED),  # RFC 8555, 7.3.6
         ErrorCode.APPROVAL_DENIED: ("unauthorized", FORBIDDEN),
         ErrorCode.APPROVAL_EXPIRED: ("unauthorized", FORBIDDEN),
         ErrorCode.NOT_A_MEMBER: ("accountDoesNotExist", BAD_REQUEST),
@@ -46,6 +46,8 @@ _PROBLEM_TYPES: Mapping[ErrorCode, tuple[str, int]] = MappingProxyType(
         ErrorCode.INTERNAL: ("serverInternal", INTERNAL_ERROR),
     }
 )
+_HTTP_LAYER_STATUSES = frozenset({405, 408, 415, 431})
+"""Client errors that are more specific than 400. RFC 8555, 6.3 requires 405 `malformed`."""
 _DEFAULT_PROBLEM = ("serverInternal", UNAVAILABLE)
 
 
@@ -62,11 +64,13 @@ class ACMEError(MeshError):
         *,
         hint: str = "",
         more: Mapping[str, object] = MappingProxyType({}),
+        headers: Mapping[str, str] = MappingProxyType({}),
     ) -> None:
         super().__init__(detail, hint=hint)
         self.kind = kind
         self.status = status
         self.more = more
+        self.headers = headers
 
 
 def make_malformed_error(detail: str, *, hint: str = "") -> ACMEError:
@@ -89,14 +93,14 @@ class ProblemResponse(msgspec.Struct, frozen=True):
 
 def build_acme_problem_response(http_error: HTTPError) -> ProblemResponse:
     """Convert any request error to an ACME error response."""
-    error, extra_fields = http_error.error, {}
+    error, extra_fields, headers = http_error.error, {}, dict(http_error.headers)
     if isinstance(error, ACMEError):
         kind, status, extra_fields = error.kind, error.status, dict(error.more)
+        headers |= error.headers
+    elif http_error.status in _HTTP_LAYER_STATUSES:
+        kind, status = "malformed", http_error.status
     else:
         kind, status = _PROBLEM_TYPES.get(error.code, _DEFAULT_PROBLEM)
-        if http_error.headers.get("Allow") or error.code is ErrorCode.TIMEOUT:
-            status = http_error.status  # keep 405 and 408, which are more specific than 400
-    headers = dict(http_error.headers)
     if status in {TOO_MANY, UNAVAILABLE}:
         headers["Retry-After"] = str(to_retry_after_seconds(error.retry_after_ms))
     document = {

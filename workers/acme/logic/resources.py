@@ -5,22 +5,29 @@ and must have no `error` field while it is pending. An authorization for a name 
 granted is valid from the start, but still lists a challenge because some clients expect one.
 """
 
+import re
 import ssl
 from collections.abc import Mapping
 from datetime import datetime
 from ipaddress import ip_address
 from types import MappingProxyType
-from typing import Any
+from typing import Annotated, Any, TypeGuard
 
 import msgspec
 
 from broker.certfiles.pem import split_concatenated_der
 from broker.runtime.formatting import format_rfc3339
 from broker.units import UnixSeconds
-from broker.wire.acme import ACMEAccount, ACMECertificate, ACMEOrder
+from broker.wire.acme import CONTACTS_MAX, ACMEAccount, ACMECertificate, ACMEOrder
 from broker.wire.challenges import ACMEAuthorizationState, ProofState, get_challenge_types_for_name
 from broker.wire.key_authorization import derive_challenge_token
-from workers.acme.logic.problems import build_failed_challenge_problem, make_malformed_error
+from workers.acme.logic.jws import decode_base64url
+from workers.acme.logic.problems import (
+    BAD_REQUEST,
+    ACMEError,
+    build_failed_challenge_problem,
+    make_malformed_error,
+)
 from workers.acme.logic.urls import BaseURL
 
 JSONObject = dict[str, Any]
@@ -40,6 +47,11 @@ _CHALLENGE_STATUS: Mapping[ProofState, str] = MappingProxyType(
 )
 """RFC 8555, 7.1.6: an authorization stays pending while its challenge is processing."""
 NAMES_MAX = 64
+VALUE_LENGTH_MAX = 255
+"""Maximum length of an identifier or a contact URL."""
+ACE_PREFIX = "xn--"
+_CERTIFICATE_ID = re.compile(r"([A-Za-z0-9_-]{1,86})\.([A-Za-z0-9_-]{1,86})")
+_ZonedTime = Annotated[datetime, msgspec.Meta(tz=True)]
 
 
 def build_directory_object(base_url: BaseURL, *, invited: bool) -> JSONObject:
@@ -55,9 +67,13 @@ def build_directory_object(base_url: BaseURL, *, invited: bool) -> JSONObject:
     }
 
 
-def build_account_object(acme_account: ACMEAccount) -> JSONObject:
-    """Return the account object. Contacts are not stored, and no client reads the order list."""
-    return {"status": acme_account.state}
+def build_account_object(base_url: BaseURL, acme_account: ACMEAccount) -> JSONObject:
+    """Return the account object."""
+    return {
+        "status": acme_account.state,
+        "contact": acme_account.contact,
+        "orders": base_url.url("account", acme_account.account_id, "orders"),
+    }
 
 
 def build_order_object(base_url: BaseURL, acme_order: ACMEOrder) -> JSONObject:
@@ -74,6 +90,11 @@ def build_order_object(base_url: BaseURL, acme_order: ACMEOrder) -> JSONObject:
     }
     if acme_order.not_after is not None:
         resource["notAfter"] = format_rfc3339(acme_order.not_after)
+    if acme_order.replaces:
+        resource["replaces"] = acme_order.replaces
+    failed = next((proof for proof in acme_order.proofs if proof.problem), None)
+    if failed is not None:
+        resource["error"] = build_failed_challenge_problem(failed)
     if acme_order.state == "valid":
         resource["certificate"] = base_url.url("cert", acme_order.order_id)
     return resource
@@ -83,7 +104,7 @@ def build_authorization_object(base_url: BaseURL, acme_order: ACMEOrder, index: 
     """Return the authorization object for the order's name at `index`."""
     name, proof = acme_order.names[index], _get_authorization_state_at_index(acme_order, index)
     status = _AUTHORIZATION_STATUS[proof.state]
-    if proof.state == "pending" and _is_order_expired(acme_order):
+    if _is_order_expired(acme_order):
         status = "expired"
     kinds = (proof.challenge,) if proof.challenge else get_challenge_types_for_name(name)
     resource: JSONObject = {
@@ -92,7 +113,7 @@ def build_authorization_object(base_url: BaseURL, acme_order: ACMEOrder, index: 
         "identifier": build_identifier_object(name.removeprefix(WILDCARD)),
         "challenges": [build_challenge_object(base_url, acme_order, index, kind) for kind in kinds],
     }
-    if proof.state == "granted":
+    if proof.state in {"granted", "deactivated"}:
         del resource["challenges"][1:]
     if name.startswith(WILDCARD):
         resource["wildcard"] = True
@@ -133,6 +154,11 @@ def is_challenge_pending(acme_order: ACMEOrder, index: int) -> bool:
     return _get_authorization_state_at_index(acme_order, index).state == "pending"
 
 
+def is_challenge_processing(acme_order: ACMEOrder, index: int) -> bool:
+    """Return whether the name at `index` is being validated."""
+    return _get_authorization_state_at_index(acme_order, index).state == "processing"
+
+
 def is_challenge_type_offered(acme_order: ACMEOrder, index: int, kind: str) -> bool:
     """Return whether this challenge type is offered for the name at `index`."""
     return index < len(acme_order.names) and kind in get_challenge_types_for_name(
@@ -154,19 +180,85 @@ def parse_identifiers(content: JSONObject) -> tuple[str, ...]:
     identifiers = content.get("identifiers")
     if not isinstance(identifiers, list) or not 0 < len(identifiers) <= NAMES_MAX:
         raise make_malformed_error(f"an order must have 1 to {NAMES_MAX} identifiers")
-    return tuple(dict.fromkeys(_parse_identifier(entry) for entry in identifiers))
+    unique: dict[str, str] = {}
+    for value in map(_parse_identifier, identifiers):
+        unique.setdefault(str(ip_address(value)) if _is_ip_address(value) else value.lower(), value)
+    return tuple(unique.values())
 
 
 def _parse_identifier(entry: object) -> str:
     kind, value = (entry.get("type"), entry.get("value")) if isinstance(entry, dict) else ("", "")
-    if kind not in {"dns", "ip"} or not isinstance(value, str) or not 0 < len(value) <= 255:  # noqa: PLR2004 (DNS name limit)
+    if not _is_short_text(kind) or not _is_short_text(value):
         raise make_malformed_error("an identifier must have a type (dns or ip) and a value")
+    if kind not in {"dns", "ip"}:
+        raise ACMEError(
+            "unsupportedIdentifier",
+            BAD_REQUEST,
+            f"identifiers of type {kind[:40]} are not supported",
+            hint="use the type dns or ip",
+        )
+    if not value.isascii() or "%" in value or not all(map(_is_valid_label, value.split("."))):
+        raise ACMEError(
+            "rejectedIdentifier",
+            BAD_REQUEST,
+            f"{value[:80]} is not in the form that it would have in a certificate",
+            hint="use ASCII, valid xn-- labels and no trailing dot",
+        )
     if (kind == "ip") != _is_ip_address(value):
         hint = f"use the type {'ip' if kind == 'dns' else 'dns'}"
         raise make_malformed_error(
             f"{value[:80]} is not a valid identifier of type {kind}", hint=hint
         )
     return value
+
+
+def _is_short_text(value: object) -> TypeGuard[str]:
+    return isinstance(value, str) and 0 < len(value) <= VALUE_LENGTH_MAX
+
+
+def _is_valid_label(label: str) -> bool:
+    """Return whether a label is not empty, and is valid Punycode if it claims to be (7.1.4)."""
+    if not label.lower().startswith(ACE_PREFIX):
+        return bool(label)
+    encoded = label.lower().removeprefix(ACE_PREFIX).encode()
+    try:
+        decoded = encoded.decode("punycode")
+    except UnicodeError:
+        return False
+    return not decoded.isascii() and decoded.isprintable() and decoded.encode("punycode") == encoded
+
+
+def parse_contact(content: JSONObject) -> tuple[str, ...] | None:
+    """Return the contact URLs of an account request, or None if it has none.
+
+    Any scheme is accepted, because the CA never uses them.
+    """
+    contact = content.get("contact")
+    if contact is None:
+        return None
+    if (
+        not isinstance(contact, list)
+        or len(contact) > CONTACTS_MAX
+        or not all(url == "" or (_is_short_text(url) and url.isprintable()) for url in contact)
+    ):
+        raise ACMEError(
+            "invalidContact",
+            BAD_REQUEST,
+            f"contact must be a list of at most {CONTACTS_MAX} URLs of up to {VALUE_LENGTH_MAX} "
+            "characters",
+        )
+    return tuple(filter(None, contact))
+
+
+def parse_certificate_id(value: object) -> tuple[str, str]:
+    """Return the authority key identifier and the serial, in hex, of an ID from RFC 9773, 4.1."""
+    match = _CERTIFICATE_ID.fullmatch(value) if isinstance(value, str) else None
+    if match is None:
+        raise make_malformed_error(
+            "the certificate ID must be the authority key identifier, a dot and the serial number"
+        )
+    issuer, serial = (decode_base64url(part, "the certificate ID") for part in match.groups())
+    return issuer.hex(), f"{int.from_bytes(serial):x}"
 
 
 def _is_ip_address(name: str) -> bool:
@@ -178,7 +270,7 @@ def _is_ip_address(name: str) -> bool:
 
 
 def parse_timestamp(content: JSONObject, field: str) -> UnixSeconds | None:
-    """Parse an optional timestamp field of an order.
+    """Parse an optional timestamp field of an order. Go clients send year 1 for an unset time.
 
     Raises:
         ACMEError: The value is not an RFC 3339 timestamp.
@@ -187,8 +279,8 @@ def parse_timestamp(content: JSONObject, field: str) -> UnixSeconds | None:
     if value in (None, ""):
         return None
     try:
-        parsed = msgspec.convert(value, datetime)
-        return UnixSeconds(max(0, int(parsed.timestamp())))
+        parsed = msgspec.convert(value, _ZonedTime)
+        return None if parsed.year == 1 else UnixSeconds(max(0, int(parsed.timestamp())))
     except (msgspec.ValidationError, ValueError, OverflowError):
         raise make_malformed_error(
             f"{field} must be a timestamp such as 2030-01-31T12:00:00Z"

@@ -1,13 +1,19 @@
 """Build the URLs of ACME resources, and the request URL that a JWS must match."""
 
+import re
+
 import msgspec
 
 BASE = "/acme"
 PORT_HTTPS = 443
+_HOST_HEADER = re.compile(r"([A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?")
 
 
 class BaseURL(msgspec.Struct, frozen=True):
-    """The server's origin as seen by one client, such as `https://ca.home.internal:7646`."""
+    """The server's origin as seen by one client, such as `https://ca.home.internal:7646`.
+
+    Behind a reverse proxy, it can end in a path that the proxy removes.
+    """
 
     origin: str
 
@@ -28,7 +34,7 @@ def build_base_url_from_host_header(host: str, names: frozenset[str], port: int)
         names: The SANs of this node's certificate, one of which the client has verified.
         port: The port that the ACME server listens on.
     """
-    if parse_host_header(host) in names:
+    if _HOST_HEADER.fullmatch(host) and parse_host_header(host) in names:
         return BaseURL(f"https://{host}")
     default_name = min(
         names, key=lambda name: (not name.startswith("ca."), name), default="localhost"

@@ -21,7 +21,7 @@ def build_certificate_pem_files(
     nginx and curl use the separate files, HAProxy needs `combined.pem`, and certbot scripts expect
     `privkey.pem`. `chain.pem` holds the certificates to trust. A cross-signed certificate is only
     for services, because nodes rely on the pinned root to detect a rollover that they missed.
-    certmesh's own listeners therefore serve `door.pem`, which omits it.
+    The listeners for nodes therefore serve `door.pem`, which omits it.
 
     Args:
         key: The private key, in PEM.

@@ -72,9 +72,15 @@ def translate_certificate_load_errors(material: TLSMaterial) -> Iterator[None]:
 
 
 def build_server_tls_context(
-    material: TLSMaterial, minimum_version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3
+    material: TLSMaterial,
+    minimum_version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3,
+    *,
+    cross_signed: bool = False,
 ) -> ssl.SSLContext:
-    """Build a server TLS context that does not request a client certificate."""
+    """Build a server TLS context that does not request a client certificate.
+
+    `cross_signed` adds the path to a previous or imported root, for clients that are not nodes.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = minimum_version
     # Disable session resumption, which would skip the check against a root that is no longer
@@ -82,9 +88,10 @@ def build_server_tls_context(
     context.num_tickets = 0
     if minimum_version < ssl.TLSVersion.TLSv1_3:
         context.options |= ssl.OP_NO_TICKET
+    directory = material.directory
     context.load_cert_chain(
-        get_tls_listener_chain_path(material.directory),
-        material.directory / "key.pem",
+        directory / "fullchain.pem" if cross_signed else get_tls_listener_chain_path(directory),
+        directory / "key.pem",
         password=_reject_encrypted_key,
     )
     return context
