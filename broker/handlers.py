@@ -36,7 +36,7 @@ from broker.processes import leases, registry, remote
 from broker.renewal import expired
 from broker.renewal import handlers as renewal_requests
 from broker.replication import journal, key_transfer, reviews, standbys
-from broker.roster import bundle, heartbeat, lifecycle, members, trust_and_crl
+from broker.roster import bundle, heartbeat, lifecycle, members, revocation_reports, trust_and_crl
 from broker.status import compliance, metrics
 from broker.status import node as status_node
 from broker.subsystems import Subsystems
@@ -74,6 +74,7 @@ HANDLERS = collect_declared_handlers(
     bundle,
     heartbeat,
     trust_and_crl,
+    revocation_reports,
     members,
     lifecycle,
     accounts,

@@ -22,6 +22,7 @@ from broker.failover.role import (
     sync_role_with_roster,
     write_last_tick_time_to_disk,
 )
+from broker.failover.rollback import cancel_rollback_recovery_if_superseded
 from broker.failover.takeover import run_periodic_failover_tasks
 from broker.node.addresses import refresh_advertised_addresses
 from broker.node.clock import check_and_log_clock_skew
@@ -122,6 +123,7 @@ class PeriodicTasks:
         fail_timed_out_challenges(subsystems.acme, batch, now_ms)
         sync_role_with_roster(subsystems.failover, batch, now_ms)
         merge_own_unreplicated_entries(subsystems.replication, batch, now_ms)
+        cancel_rollback_recovery_if_superseded(subsystems.failover, batch, now_ms)
         resume_as_primary_if_poll_allows(subsystems.failover, batch, now_ms)
         start_backup_if_due(subsystems.backups, now_ms, now)
         retire_old_ca_if_unused(subsystems.authority, batch, now_ms, now)

@@ -14,8 +14,9 @@ import msgspec
 from broker.acme.state import ACMEState
 from broker.audit.journal_head_witness import load_saved_journal_head
 from broker.audit.state import AuditState
-from broker.authority.bundle import reload_saved_bundle_and_revocations
+from broker.authority.bundle import reload_saved_bundle
 from broker.authority.chain_repair import repair_damaged_ca_certificate_files
+from broker.authority.revocation_memory import load_revocation_memory
 from broker.authority.state import AuthorityState
 from broker.authority.trust import sync_trusted_roots_and_ca
 from broker.authority.unlock import try_unlock_ca_without_operator
@@ -198,7 +199,8 @@ def _load_state_from_previous_run(subsystems: Subsystems) -> None:
     load_renewal_rate_limit_state(subsystems.renewal)
     repair_damaged_ca_certificate_files(subsystems.authority.paths, subsystems.node.membership)
     subsystems.authority.keys.vault = load_ca_key_directory(subsystems.authority.paths.authority)
-    reload_saved_bundle_and_revocations(subsystems.authority)
+    reload_saved_bundle(subsystems.authority)
+    load_revocation_memory(subsystems.authority)
     load_saved_journal_head(subsystems.audit)
     load_saved_advertised_addresses(subsystems.node)
     load_serial_marked_for_renewal(subsystems.renewal)

@@ -78,14 +78,17 @@ def compare_member_head_with_journal(
     head: JournalHeadPosition | None,
     now_ms: Millis,
     now: UnixSeconds,
-) -> None:
-    """On the primary, check that the journal head reported by a member is in the local journal."""
+) -> bool:
+    """On the primary, check the head that a member reports; return whether it is missing."""
     if head is None or not head.hash or audit.node.role != "primary":
-        return
-    if audit.failover.restored is not None and audit.failover.restored.was_head_lost_in_restore(
-        head
+        return False
+    restore = audit.failover.restored
+    if (
+        restore is not None
+        and not restore.mark.rolled_back
+        and restore.was_head_lost_in_restore(head)
     ):
-        return  # the row is newer than the restored backup, and the journal records that gap
+        return False  # the row is newer than the restored backup, and the journal records that gap
     is_present = _journal_contains_head(audit, head)
     if is_present:
         audit.witnesses.record_matching_head(member.member_id, member.host, head, now)
@@ -98,6 +101,7 @@ def compare_member_head_with_journal(
             sequence=head.sequence,
             detail="the member witnessed a row that is not in this journal; will check again later",
         )
+    return is_present is False
 
 
 def record_persistent_head_mismatches(audit: AuditState, batch: Batch, now_ms: Millis) -> None:

@@ -1,13 +1,13 @@
 """Sign a new trust bundle when its content changes; serve the last one while the CA is locked."""
 
-from collections.abc import Iterable
-
+from broker.authority.revocation_kinds import list_other_revocations
+from broker.authority.revocation_memory import list_inherited_serials
 from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
 from broker.errors import MeshError, StorageError
-from broker.ledger.inventory import Revocation
 from broker.ledger.rows import RolloverRow
 from broker.node.clock import is_clock_too_skewed_to_issue
+from broker.node.logic.revocations import BUNDLE_REVOKED_MAX, keep_newest
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.bundle import sign_bundle
 from broker.pki.cross_sign import find_earliest_not_after
@@ -25,13 +25,6 @@ from broker.wire.signed_statements import JournalHeadPosition
 LOCAL_BUNDLE = "bundle"
 LOCAL_PRIMARY = "primary"
 LOCAL_HANDOVER = "handover"
-LOCAL_STILL_REVOKED = "still-revoked"
-BUNDLE_REVOKED_MAX = 4_000
-"""Maximum number of revocations in a bundle; the newest are kept.
-
-Nodes authorize peers by the bundle's list of key holders, so a member that was revoked earlier is
-still rejected. The CRL stays complete.
-"""
 
 
 class KnownPrimary(Body, frozen=True):
@@ -39,12 +32,6 @@ class KnownPrimary(Body, frozen=True):
 
     term: Term
     endpoint: NodeEndpoint
-
-
-class InheritedRevocations(Body, frozen=True):
-    """Revoked serials learned from an earlier primary that the newest trust bundle omits."""
-
-    serials: tuple[Hex, ...]
 
 
 def get_or_sign_trust_bundle(
@@ -132,30 +119,8 @@ def load_retiring_ca_last_bundle(
     return raw, decode_body(decode_body(raw, SignedTrustBundle).body, TrustBundleContents)
 
 
-def store_revoked_serials_not_in_journal(
-    authority: AuthorityState, batch: Batch, serials: Iterable[Hex]
-) -> None:
-    """Store revoked serials that have no revocation entry in this node's journal.
-
-    Trust bundles and CRLs then still list them. This covers certificates that the ledger never
-    recorded, and this node's certificates from before a restore.
-    """
-    before = authority.node.mesh_view.still_revoked
-    known = {entry.serial for entry in authority.ledger.list_revocations(0)}
-    certificates = {s: authority.ledger.certificate(s) for s in serials if s not in known}
-    own_host = authority.node.host
-    unknown = (
-        s for s, record in certificates.items() if record is None or record[0].host == own_host
-    )
-    updated = tuple(dict.fromkeys((*before, *unknown)))[-BUNDLE_REVOKED_MAX:]
-    if updated != before:
-        batch.set_local(LOCAL_STILL_REVOKED, encode_body(InheritedRevocations(updated)))
-        authority.node.mesh_view.still_revoked = updated
-        batch.on_rollback.append(lambda: setattr(authority.node.mesh_view, "still_revoked", before))
-
-
-def reload_saved_bundle_and_revocations(authority: AuthorityState) -> None:
-    """After a restart, reload the trust bundle, revoked serials and last known primary.
+def reload_saved_bundle(authority: AuthorityState) -> None:
+    """After a restart, reload the trust bundle and the last known primary.
 
     They were verified before they were stored.
     """
@@ -172,9 +137,6 @@ def reload_saved_bundle_and_revocations(authority: AuthorityState) -> None:
             mesh_view.bundle, mesh_view.bundle_bytes = body, raw
             mesh_view.term = max(mesh_view.term, body.head.term)
             mesh_view.primary = find_primary_endpoint_in_bundle(body)
-    stored_serials = authority.ledger.get_local_value(LOCAL_STILL_REVOKED)
-    if stored_serials is not None:
-        mesh_view.still_revoked = decode_body(stored_serials, InheritedRevocations).serials
     stored_primary = authority.ledger.get_local_value(LOCAL_PRIMARY)
     if stored_primary is not None:
         try:
@@ -209,8 +171,8 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
     # before the root.
     other_chain = tuple(der for der in other_chain if find_earliest_not_after(der) > now)
     # A grossly wrong clock can make every certificate look expired, so include expired ones too.
-    revoked = authority.ledger.list_revocations(
-        0 if is_clock_too_skewed_to_issue(node, now) else now
+    revoked, outgrown = _list_revoked_and_outgrown_serials(
+        authority, 0 if is_clock_too_skewed_to_issue(node, now) else now
     )
     return TrustBundleContents(
         mesh_id=mesh.mesh_id,
@@ -218,24 +180,26 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
         head=JournalHeadPosition(head.term, head.sequence, head.hash, node.host, now),
         bundle_sequence=node.get_last_bundle_change_sequence(),
         key_holders=node.get_roster_summary().key_holders,
-        revoked_serials=_list_bundle_revoked_serials(authority, revoked),
+        revoked_serials=tuple(revoked),
         revoked_members=tuple(authority.ledger.revoked_members())[-BUNDLE_REVOKED_MAX:],
         roots=other_chain[:1],
         issuers=other_chain[1:],
-        outgrown_serials=tuple(entry.serial for entry in revoked if entry.kind == "outgrown")[
-            -BUNDLE_REVOKED_MAX:
-        ],
+        outgrown_serials=tuple(outgrown),
+        serial_expiries=(*revoked.values(), *outgrown.values()),
+        other_revocations=list_other_revocations(
+            authority.ledger, node.mesh_view.revocations.omitted
+        ),
     )
 
 
-def _list_bundle_revoked_serials(
-    authority: AuthorityState, revoked: Iterable[Revocation]
-) -> tuple[Hex, ...]:
-    """Return the newest revoked serials, including those known only from other nodes' bundles."""
-    inherited = authority.node.mesh_view.still_revoked[-BUNDLE_REVOKED_MAX:]
-    listed = set(inherited)
-    known = [e.serial for e in revoked if e.kind != "outgrown" and e.serial not in listed]
-    return (*inherited, *known)[-BUNDLE_REVOKED_MAX:]
+def _list_revoked_and_outgrown_serials(
+    authority: AuthorityState, valid_at: int
+) -> tuple[dict[Hex, int], dict[Hex, int]]:
+    """Return the newest serials with their expiry, including those that the journal lacks."""
+    revoked, outgrown = list_inherited_serials(authority.node, valid_at), {}
+    for entry in authority.ledger.list_revocations(valid_at):
+        (outgrown if entry.kind == "outgrown" else revoked)[entry.serial] = entry.not_after
+    return keep_newest(revoked, BUNDLE_REVOKED_MAX), keep_newest(outgrown, BUNDLE_REVOKED_MAX)
 
 
 def get_chain_of_other_rollover_ca(row: RolloverRow, pin: Hex) -> tuple[bytes, ...]:

@@ -10,6 +10,7 @@ certificate it covers: during a CA outage, the certificates always expire before
 import hashlib
 
 from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
+from broker.authority.revocation_memory import list_inherited_serials, require_crl_keeps_revocations
 from broker.authority.state import AuthorityState
 from broker.authority.trust import (
     list_trusted_issuing_certs,
@@ -205,7 +206,8 @@ def install_fetched_crls(
     """Verify fetched CRLs against the pinned CA and store them if they are newer.
 
     Raises:
-        BundleRejectedError: A CRL is invalid, is older than the stored one, or conflicts with it.
+        BundleRejectedError: A CRL is invalid, is older than the stored one, conflicts with it, or
+            drops one of its unexpired serials.
     """
     stored = load_crls(authority.ledger)
     if authority.node.is_active_primary:
@@ -220,6 +222,10 @@ def install_fetched_crls(
     )
     if stored is not None and is_same_ca and not _is_newer_crl(stored, crl, request.source):
         return CRLInstalled(stored.number, changed=False)
+    if stored is not None:
+        require_crl_keeps_revocations(
+            authority.node, batch, stored.crl, crl.der, request.source, now
+        )
     root_crl = fetched_root_crl or (stored.root_crl if stored else b"")
     updated = StoredCRL(
         number=crl.number,
@@ -369,16 +375,12 @@ def _get_pinned_root_der(authority: AuthorityState) -> bytes:
 def _list_crl_entries(authority: AuthorityState, now: UnixSeconds) -> list[tuple[str, int]]:
     """Return (serial, revocation time) for every certificate that the CRL must list.
 
-    After a restore, surviving nodes report revoked serials that this ledger never recorded, and
-    later primaries inherit them. Their revocation time is unknown, so the time of the restore (or
-    `now`) is used as an upper bound.
+    The revocation time of a serial that the journal lacks is unknown, so the time of the restore
+    (or `now`) is used as an upper bound. `sign_crl` removes duplicates.
     """
-    known = [(entry.serial, entry.at) for entry in authority.ledger.list_revocations(now)]
-    if not authority.node.mesh_view.still_revoked:
-        return known
-    revoked_at = authority.node.restored_at() or now
-    listed = {serial for serial, _ in known}
-    inherited = (
-        serial for serial in authority.node.mesh_view.still_revoked if serial not in listed
-    )
-    return [*known, *((serial, revoked_at) for serial in inherited)]
+    node = authority.node
+    revoked_at = node.restored_at() or now
+    return [
+        *((entry.serial, entry.at) for entry in authority.ledger.list_revocations(now)),
+        *((serial, revoked_at) for serial in list_inherited_serials(node, now)),
+    ]

@@ -29,9 +29,10 @@ from broker.authority.unlock import (
 from broker.authority.vault import StoredCA, install_ca_key_directory
 from broker.certfiles.ca_certificate import is_later_revision
 from broker.core.batch import Batch
-from broker.errors import MeshError, StorageError
+from broker.errors import MeshError, NoMeshError, StorageError
 from broker.node.membership import write_membership
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem, pem_to_der
+from broker.pki.bundle import verify_bundle
 from broker.pki.chain import is_newer_certificate
 from broker.pki.cross_sign import find_earliest_not_after
 from broker.pki.issuer import Issuer
@@ -390,6 +391,28 @@ def _destroy_obsolete_cas(authority: AuthorityState) -> None:
         obsolete_pin = row.retiring_pin if row.phase == "retired" else row.pin
         if row.phase in {"retired", "aborted"} and obsolete_pin != active_pin:
             delete_inactive_ca_and_keys(authority.paths.authority, obsolete_pin)
+
+
+def verify_foreign_bundle(
+    authority: AuthorityState, raw: bytes, now: UnixSeconds
+) -> TrustBundleContents:
+    """Verify a bundle from another node against the trusted roots, and return its contents.
+
+    Raises:
+        BundleRejectedError: It is not signed by this mesh's CA.
+    """
+    membership = authority.node.membership
+    if membership is None:
+        raise NoMeshError("this node belongs to no mesh")
+    anchors = read_trust_anchors_from_membership(membership)
+    return verify_bundle(
+        decode_body(raw, SignedTrustBundle),
+        root=anchors.pinned,
+        pin=membership.pin,
+        mesh_id=membership.mesh_id,
+        now=now,
+        others=anchors.others,
+    )
 
 
 def list_trusted_issuing_certs(authority: AuthorityState) -> tuple[DER, ...]:

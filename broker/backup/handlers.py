@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from broker.authority.trust import read_trust_anchors_from_membership
+from broker.authority.trust import verify_foreign_bundle
 from broker.backup.schedule import (
     CompletedBackup,
     describe_backups,
@@ -23,18 +23,18 @@ from broker.errors import (
     NotFoundError,
     StorageError,
 )
+from broker.failover.lost_revocations import adopt_bundle_of_member
+from broker.failover.member_queries import pick_members_due_for_query, record_bundle_query_result
 from broker.failover.post_restore import (
     pick_endpoints_due_for_restore_poll,
     record_post_restore_poll_answer,
     record_post_restore_poll_failure,
 )
-from broker.pki.bundle import verify_bundle
 from broker.wire import backup as wire
 from broker.wire.base import Ack
-from broker.wire.codec import convert_error_to_reply, decode_body, encode
+from broker.wire.codec import convert_error_to_reply, encode
 from broker.wire.ids import Service
 from broker.wire.messages import ReplyEnvelope
-from broker.wire.roster import SignedTrustBundle
 
 
 @handler(by=Service.CONSOLE, remembered=True)
@@ -113,6 +113,7 @@ def list_members_to_poll_after_restore(
                 endpoint.host, endpoint.addresses, endpoint.enroll_port, endpoint.server_name
             )
             for endpoint in pick_endpoints_due_for_restore_poll(backups.failover, caller.now_ms)
+            or pick_members_due_for_query(backups.failover, caller.now_ms)
         )
     )
 
@@ -120,7 +121,7 @@ def list_members_to_poll_after_restore(
 @handler(by=Service.ROSTER_SYNC)
 def record_member_bundle_after_restore(
     backups: BackupState,
-    _batch: Batch,
+    batch: Batch,
     caller: Caller,
     request: wire.SubmitBundleFetchedAfterRestore,
 ) -> Ack:
@@ -129,26 +130,21 @@ def record_member_bundle_after_restore(
     Raises:
         BundleRejectedError: Verification failed.
     """
-    membership = backups.node.membership
-    if membership is None:
-        raise NoMeshError("this node is not part of a mesh")
-    if not request.bundle:
-        record_post_restore_poll_failure(backups.failover, request.host)
-        return Ack()
-    anchors = read_trust_anchors_from_membership(membership)
+    failover, host, body = backups.failover, request.host, None
     try:
-        body = verify_bundle(
-            decode_body(request.bundle, SignedTrustBundle),
-            root=anchors.pinned,
-            pin=membership.pin,
-            mesh_id=membership.mesh_id,
-            now=caller.now,
-            others=anchors.others,
-        )
-    except MeshError:
-        record_post_restore_poll_failure(backups.failover, request.host)
-        raise
-    record_post_restore_poll_answer(backups.failover, request.host, body, request.bundle)
+        if request.bundle:
+            body = verify_foreign_bundle(backups.authority, request.bundle, caller.now)
+    finally:
+        if body is None:
+            record_post_restore_poll_failure(failover, host)
+            record_bundle_query_result(failover, batch, host, answered=False)
+    if body is None:
+        return Ack()
+    if backups.node.hold_reason():
+        record_post_restore_poll_answer(failover, host, body, request.bundle)
+    else:
+        adopt_bundle_of_member(failover, batch, caller, host, body)
+    record_bundle_query_result(failover, batch, host, answered=True)
     return Ack()
 
 

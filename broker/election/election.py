@@ -214,6 +214,13 @@ class Election:
             else ()
         )
 
+    def suspend(self, detail: str, now_ms: Millis) -> tuple[Effect, ...]:
+        """Stop serving as primary for as long as `ElectionInputs.held` is set."""
+        self.pause_detector.start_checking_if_still_primary(now_ms)
+        if not self.is_serving_as_primary:
+            return ()
+        return (self._change_phase(TransitionReason.AWAY, detail),)
+
     def become_standby(self, now_ms: Millis) -> PhaseChangedEffect:
         """Become a standby, once the roster lists this node as one and it has the CA key."""
         self._silence = LeaderSilence(now_ms)

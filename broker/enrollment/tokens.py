@@ -7,6 +7,7 @@ primary in caretaker mode may do either.
 
 import re
 
+from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -103,7 +104,8 @@ def revoke_token(
             "no active token has this name or ID", hint="certmesh token list", already=existed
         )
     for row in matches:
-        batch.append(TokenRevoked(row.token_id, row.name), request.operator)
+        fact = TokenRevoked(row.token_id, row.name)
+        record_revocation(enrollment.ledger, batch, fact, request.operator)
     return Ack()
 
 

@@ -9,11 +9,11 @@ failed several times. There are three outcomes:
 - Another node led but does not answer: it may be dead or partitioned, so an operator must decide.
 """
 
-from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
 import msgspec
 
+from broker.node.logic.revocations import RevocationEvidence
 from broker.units import Millis
 from broker.wire.roster import TrustBundleContents
 
@@ -58,8 +58,7 @@ class PostRestoreMemberPoll(msgspec.Struct):
 
     host: str
     own: PrimaryJournalPosition
-    members: set[str] = msgspec.field(default_factory=set)
-    serials: set[str] = msgspec.field(default_factory=set)
+    evidence: RevocationEvidence = msgspec.field(default_factory=RevocationEvidence)
     others: tuple[str, ...] = ()
     _peers: dict[str, _PostRestorePeerProgress] = msgspec.field(default_factory=dict)
     _newest: PrimaryJournalPosition | None = None
@@ -144,8 +143,7 @@ class PostRestoreMemberPoll(msgspec.Struct):
             body.head.term, body.head.sequence, body.head.primary
         )
         self._newest = max(peer.leadership, self._newest or peer.leadership)
-        self.members.update(body.revoked_members)
-        self.serials.update(body.revoked_serials)
+        self.evidence.add_bundle(body)
         self.add_hosts(tuple(holder.endpoint.host for holder in body.key_holders))
 
     def record_failure(self, host: str) -> None:
@@ -168,14 +166,3 @@ class PostRestoreMemberPoll(msgspec.Struct):
 
     def _get_poll_progress_of_host(self, host: str) -> _PostRestorePeerProgress:
         return self._peers.get(host) or _PostRestorePeerProgress()
-
-
-def collect_member_ids_reported_revoked(
-    poll: PostRestoreMemberPoll, serials: Mapping[str, str]
-) -> frozenset[str]:
-    """Return the IDs of members reported as revoked, either by ID or by certificate serial.
-
-    `serials` maps each serial in this node's ledger to its member ID.
-    """
-    by_serial = {serials[serial] for serial in poll.serials if serial in serials}
-    return frozenset(poll.members | by_serial)

@@ -1,27 +1,20 @@
-"""Return a node to service after it was restored from a backup.
+"""Return a node to service after it was restored from a backup or rolled back.
 
 The node neither serves nor signs until the poll in `broker.failover.logic` allows it. It then
 resumes in one transaction, which starts a term higher than any reported, records the restore, and
 applies the revocations that members reported. The journal continues from the end of the backup, so
-any later rows that members remember belong to an older term. The node also gets a new identity; see
-`broker.failover.restored_identity`.
+any later rows that members remember belong to an older term. A restored node also gets a new
+identity; see `broker.failover.restored_identity`.
 """
 
 from msgspec.structs import replace
 
-from broker.authority.bundle import (
-    LOCAL_BUNDLE,
-    find_primary_endpoint_in_bundle,
-    store_revoked_serials_not_in_journal,
-)
+from broker.authority.bundle import LOCAL_BUNDLE, find_primary_endpoint_in_bundle
 from broker.core.batch import Batch
 from broker.election.phases import PromoteEffect
 from broker.errors import LedgerDamagedError, MeshError
-from broker.failover.logic import (
-    PostRestoreMemberPoll,
-    PrimaryJournalPosition,
-    collect_member_ids_reported_revoked,
-)
+from broker.failover.logic import PostRestoreMemberPoll, PrimaryJournalPosition
+from broker.failover.recovery_reviews import open_recovery_review
 from broker.failover.restored_identity import (
     ACTOR,
     reenroll_self_with_new_member_id,
@@ -29,13 +22,13 @@ from broker.failover.restored_identity import (
 )
 from broker.failover.state import FailoverState, RestoreMarker, RestoreProgress
 from broker.failover.takeover import promote_to_primary
-from broker.ledger.rows import MemberRow
 from broker.runtime.formatting import format_count
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
 from broker.wire.codec import decode_body, encode_body
-from broker.wire.facts import BackupRestored, MemberRevoked
+from broker.wire.facts import BackupRestored
+from broker.wire.facts_failover import RECOVERED_RULE, ROLLBACK_RULE
 from broker.wire.ids import Host
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import TrustBundleContents
@@ -51,12 +44,18 @@ def load_post_restore_state(failover: FailoverState) -> None:
         LedgerDamagedError: The marker is unreadable. It is never treated as absent.
     """
     raw = failover.ledger.get_local_value(LOCAL_RESTORED)
-    if raw is None:
+    if not raw:
         return
     try:
         mark = decode_body(raw, RestoreMarker)
     except MeshError as error:
         raise LedgerDamagedError(f"the restore marker cannot be read: {error.detail}") from None
+    start_post_restore_poll(failover, mark)
+    save_new_member_id_to_membership_file(failover)
+
+
+def start_post_restore_poll(failover: FailoverState, mark: RestoreMarker) -> None:
+    """Put a restore marker into effect. Unless it is settled, all members are polled."""
     head = failover.ledger.head
     leaders = [row.host for row in failover.ledger.list_ca_key_holders() if row.role == "primary"]
     own = PrimaryJournalPosition(head.term, head.sequence, leaders[0] if leaders else "")
@@ -65,7 +64,6 @@ def load_post_restore_state(failover: FailoverState) -> None:
     )
     members = tuple(host for _, host in failover.ledger.list_active_member_ids_and_hosts())
     restore.poll.add_hosts(mark.silent if mark.settled else members)
-    save_new_member_id_to_membership_file(failover)
 
 
 def pick_endpoints_due_for_restore_poll(
@@ -97,6 +95,8 @@ def record_post_restore_poll_answer(
         return
     restore.poll.record_trust_bundle_reply(host, body)
     known = failover.node.mesh_view.bundle
+    if restore.mark.rolled_back:
+        return  # the recovery may be canceled, and then the node goes on with its own roster
     if known is None or _get_bundle_term_and_sequence(body) > _get_bundle_term_and_sequence(known):
         failover.node.mesh_view.bundle, failover.node.mesh_view.bundle_bytes = body, raw
 
@@ -109,15 +109,16 @@ def record_post_restore_poll_failure(failover: FailoverState, host: Host) -> Non
 
 def mark_member_reconnected_after_restore(
     failover: FailoverState, batch: Batch, host: Host
-) -> None:
-    """Remove a reconnected member from the list of those that missed the post-restore poll."""
+) -> bool:
+    """Remove a member from the list of those that missed the poll; return whether it was there."""
     restore = failover.restored
     if restore is None or not restore.mark.settled or host not in restore.mark.silent:
-        return
+        return False
     before = restore.mark
     restore.mark = replace(before, silent=tuple(other for other in before.silent if other != host))
     batch.set_local(LOCAL_RESTORED, encode_body(restore.mark))
     batch.on_rollback.append(lambda: setattr(restore, "mark", before))
+    return True
 
 
 def resume_as_primary_if_poll_allows(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
@@ -125,6 +126,10 @@ def resume_as_primary_if_poll_allows(failover: FailoverState, batch: Batch, now_
     restore = failover.restored
     if restore is None or restore.mark.settled or restore.poll.resume_as_primary_verdict != "go":
         return
+    unheard = failover.node.get_other_key_holder_endpoints().keys() - failover.role_reports.keys()
+    is_early = now_ms - restore.started_ms < failover.settings.failover.grace.ms
+    if restore.mark.rolled_back and unheard and is_early:
+        return  # a standby may still have the missing entries
     resume_as_primary_after_restore(failover, batch, ACTOR, now_ms)
 
 
@@ -135,16 +140,21 @@ def resume_as_primary_after_restore(
     restore, election = failover.restored, failover.node.election
     assert restore is not None
     assert election is not None
-    poll = restore.poll
-    term = max(election.highest_term, poll.newest.term) + 1
+    poll, node, rolled_back = restore.poll, failover.node, restore.mark.rolled_back
+    term = max(election.highest_term, poll.newest.term, restore.mark.term) + 1
+    gap = _describe_member_poll_result(restore)
+    is_caretaker = rolled_back and election.persisted_state.alone
     _mark_restore_complete(failover, batch, restore, term)
-    revoked_ids = _list_active_members_reported_revoked(failover, poll)
-    promote_to_primary(
-        failover, batch, PromoteEffect(term, "restored", _describe_member_poll_result(poll)), now_ms
-    )
+    cause = ROLLBACK_RULE if rolled_back else "restored"
+    promotion = PromoteEffect(term, cause, gap, is_caretaker)
+    adopted = promote_to_primary(failover, batch, promotion, now_ms, poll.evidence)
+    if rolled_back or adopted.descriptions:
+        rule = ROLLBACK_RULE if rolled_back else RECOVERED_RULE
+        open_recovery_review(failover.ledger, batch, rule, node.host, adopted.descriptions, gap)
+    if rolled_back:
+        return
     reenroll_self_with_new_member_id(failover, batch, restore.mark.member_id)
-    revoked = len(revoked_ids)
-    _journal_revocations_reported_by_peers(failover, batch, poll, revoked_ids)
+    revoked = adopted.members
     answered = poll.polled_host_count - len(poll.unresponsive_hosts)
     batch.append(
         BackupRestored(
@@ -189,10 +199,10 @@ def format_post_restore_warning(failover: FailoverState) -> str:
             " ..." if len(silent) > HOSTS_LISTED_MAX else ""
         )
         return (
-            f"restored from a backup with no answer from {hosts}: changes that only they know of "
-            "are missing"
+            f"{restore.cause} with no answer from {hosts}: changes that only they know of are "
+            "missing"
         )
-    match poll.resume_as_primary_verdict:
+    match "asking" if restore.mark.rolled_back else poll.resume_as_primary_verdict:
         case "led":
             return (
                 f"{leader} is the primary in term {poll.newest.term}, so this restored "
@@ -221,7 +231,8 @@ def _mark_restore_complete(
         new_term=term,
         silent=restore.poll.unresponsive_hosts,
         was=membership.member_id,
-        member_id=failover.core.random_bytes(16).hex(),
+        member_id="" if before.rolled_back else failover.core.random_bytes(16).hex(),
+        previous=b"",
     )
     batch.set_local(LOCAL_RESTORED, encode_body(restore.mark))
     batch.on_rollback.append(lambda: setattr(restore, "mark", before))
@@ -229,45 +240,17 @@ def _mark_restore_complete(
         batch.set_local(LOCAL_BUNDLE, failover.node.mesh_view.bundle_bytes)
 
 
-def _list_active_members_reported_revoked(
-    failover: FailoverState, poll: PostRestoreMemberPoll
-) -> list[str]:
-    """Return the IDs of members that are active here but were reported as revoked."""
-    records = {serial: failover.ledger.certificate(serial) for serial in poll.serials}
-    owners = {
-        serial: record[0].member_id for serial, record in records.items() if record is not None
-    }
-    rows = map(failover.ledger.member, sorted(collect_member_ids_reported_revoked(poll, owners)))
-    active = (row for row in rows if row is not None and row.state == "active")
-    return [row.member_id for row in active if row.host != failover.node.host]
-
-
-def _journal_revocations_reported_by_peers(
-    failover: FailoverState, batch: Batch, poll: PostRestoreMemberPoll, revoked_ids: list[str]
-) -> None:
-    """Journal the reported revocations, and keep rejecting serials that this ledger never had."""
-    for member_id in revoked_ids:
-        member = failover.ledger.member(member_id)
-        # The promotion has already applied the revocations in the newest bundle.
-        if member is not None and member.state == "active":
-            batch.append(_build_revocation_record(poll, member), ACTOR)
-    store_revoked_serials_not_in_journal(failover.authority, batch, sorted(poll.serials))
-
-
-def _build_revocation_record(poll: PostRestoreMemberPoll, member: MemberRow) -> MemberRevoked:
-    leadership = poll.newest
-    reason = f"revoked after the backup was made, as reported by members (term {leadership.term})"
-    return MemberRevoked(member.member_id, member.host, reason)
-
-
-def _describe_member_poll_result(poll: PostRestoreMemberPoll) -> str:
+def _describe_member_poll_result(restore: RestoreProgress) -> str:
+    poll, mark = restore.poll, restore.mark
     lost = max(0, poll.newest.sequence - poll.own.sequence)
     answered = poll.polled_host_count - len(poll.unresponsive_hosts)
-    text = (
-        f"{answered} of {format_count(poll.polled_host_count, 'member')} answered after the restore"
-    )
-    if poll.newest.term == poll.own.term and lost:
-        text += f"; {lost} rows after row {poll.own.sequence} are lost"
+    text = f"{answered} of {format_count(poll.polled_host_count, 'member')} answered"
+    if mark.rolled_back:
+        text = f"members have seen row {mark.sequence} of term {mark.term}, which is lost; {text}"
+    else:
+        text += " after the restore"
+        if poll.newest.term == poll.own.term and lost:
+            text += f"; {lost} rows after row {poll.own.sequence} are lost"
     if poll.unresponsive_hosts:
         text += f"; silent: {', '.join(poll.unresponsive_hosts[:HOSTS_LISTED_MAX])}"
     return text

@@ -58,6 +58,9 @@ class RestoreMarker(Body, frozen=True):
         silent: Members that never answered the poll.
         was: This node's member ID before the restore.
         member_id: Its member ID since the restore.
+        rolled_back: There was no restore: the node found that it has lost the entry at `term` and
+            `sequence`. See `broker.failover.rollback`.
+        previous: The encoded marker to reinstate if the recovery from a rollback is canceled.
     """
 
     at: UnixSeconds
@@ -71,6 +74,8 @@ class RestoreMarker(Body, frozen=True):
     silent: tuple[Host, ...] = ()
     was: Hex = ""
     member_id: Hex = ""
+    rolled_back: bool = False
+    previous: bytes = b""
 
 
 class RestoreProgress(msgspec.Struct):
@@ -78,18 +83,36 @@ class RestoreProgress(msgspec.Struct):
 
     mark: RestoreMarker
     poll: PostRestoreMemberPoll
+    started_ms: Millis = msgspec.field(default_factory=boottime_ms)
 
     def was_head_lost_in_restore(self, head: JournalHeadPosition) -> bool:
         """Return whether `head` names a journal entry that is missing because of the restore."""
         mark = self.mark
-        return mark.settled and head.sequence > mark.sequence and head.term < mark.new_term
+        is_after_backup = mark.rolled_back or head.sequence > mark.sequence
+        return mark.settled and is_after_backup and head.term < mark.new_term
+
+    @property
+    def cause(self) -> str:
+        """What happened to this node, as a clause for an operator-facing message."""
+        if self.mark.rolled_back:
+            return "rolled back to an earlier state"
+        return "restored from a backup"
 
     @property
     def promotion_blocked_reason(self) -> str:
         """Why this node must not become primary yet, or "" if it may."""
         if self.mark.settled:
             return ""
-        return f"restored from a backup; {self.poll.status_text}"
+        return f"{self.cause}; {self.poll.status_text}"
+
+
+class BundleQuery(msgspec.Struct):
+    """Progress of fetching one member's bundle, whose (term, sequence) is `version`."""
+
+    version: tuple[int, int]
+    is_pending: bool = True
+    failures: int = 0
+    asked_ms: Millis | None = None
 
 
 class ProbeHistory(msgspec.Struct, frozen=True):
@@ -144,6 +167,7 @@ class FailoverState(Subsystem):
         role_reports: The latest role report of each other key holder, by host.
         stored_election: The election state that was last persisted.
         restored: Progress of a restore from backup, or None.
+        bundle_queries: The members whose bundle is or was being fetched, by host.
         probe_history: Probe results for the other key holders, by host.
         member_contacts: Inbound heartbeats from plain members.
         unreachable_reports: By key holder, the members that cannot reach it.
@@ -160,6 +184,7 @@ class FailoverState(Subsystem):
     role_reports: dict[str, KeyHolderRoleReport] = msgspec.field(default_factory=dict)
     stored_election: PersistedElectionState | None = None
     restored: RestoreProgress | None = None
+    bundle_queries: dict[str, BundleQuery] = msgspec.field(default_factory=dict)
     probe_history: dict[str, ProbeHistory] = msgspec.field(default_factory=dict)
     member_contacts: InboundMemberHeartbeats = msgspec.field(
         default_factory=lambda: InboundMemberHeartbeats(boottime_ms())

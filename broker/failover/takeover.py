@@ -6,7 +6,8 @@ A step-down takes effect before it is written, so that a failing disk cannot kee
 
 from collections.abc import Iterable
 
-from broker.authority.bundle import store_revoked_serials_not_in_journal
+from broker.authority.crl import load_crls
+from broker.authority.revocation_adoption import AdoptionResult, add_own_evidence, adopt_revocations
 from broker.core.batch import Batch
 from broker.core.storage_health import record_storage_failure
 from broker.election.election import Election
@@ -30,6 +31,7 @@ from broker.failover.role import (
     save_election_state_if_changed,
 )
 from broker.failover.state import FailoverState
+from broker.node.logic.revocations import RevocationEvidence
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
@@ -37,7 +39,6 @@ from broker.wire.events import BundleChanged, CALockStateChanged, WorkAvailable
 from broker.wire.facts import (
     AuthorityUnlocked,
     FailoverPromoted,
-    MemberRevoked,
     ProvisionalPrimaryConfirmed,
 )
 from broker.wire.ids import Service
@@ -166,12 +167,17 @@ def apply_election_effects(
 
 
 def promote_to_primary(
-    failover: FailoverState, batch: Batch, promotion: PromoteEffect, now_ms: Millis
-) -> None:
+    failover: FailoverState,
+    batch: Batch,
+    promotion: PromoteEffect,
+    now_ms: Millis,
+    reported: RevocationEvidence | None = None,
+) -> AdoptionResult:
     """Become primary, committing the new term, its first journal entry and the election state.
 
     The three are committed together. Nothing is signed in the new term until it is durable, so that
-    no other node learns of a term that was rolled back.
+    no other node learns of a term that was rolled back. Revocations that the journal lacks are
+    applied too: those that this node has seen, and those that members have `reported`.
     """
     election, membership = failover.node.election, failover.node.membership
     assert election is not None
@@ -186,16 +192,17 @@ def promote_to_primary(
         caretaker=promotion.caretaker,
     )
     batch.append(fact, ACTOR, starts_term=True)
-    _apply_revocations_from_trust_bundle(failover, batch)
     silent_ms = election.silent_ms(now_ms)
     batch.after_commit.append(lambda: setattr(failover, "takeover_ms", silent_ms))
     apply_election_phase_change(failover, batch, election.complete_promotion(promotion, now_ms))
     save_election_state_if_changed(failover, batch)
+    adopted = _adopt_missing_revocations(failover, batch, reported or RevocationEvidence())
     batch.after_commit.append(lambda: setattr(failover.gossip, "next_beat_ms", 0))
     batch.publish(CALockStateChanged("unlocked"))
     batch.publish(BundleChanged(failover.ledger.get_last_bundle_change_sequence()))
     batch.publish(WorkAvailable(Service.RENEWAL))
     batch.publish(WorkAvailable(Service.APPROVAL))
+    return adopted
 
 
 def _undo_promotion_on_rollback(
@@ -220,22 +227,17 @@ def _undo_promotion_on_rollback(
     batch.on_rollback.append(undo_promotion)
 
 
-def _apply_revocations_from_trust_bundle(failover: FailoverState, batch: Batch) -> None:
-    """Apply revocations that reached this node in a trust bundle but not through the journal.
-
-    This node's own revocation is skipped: after a restore it gets a new identity in the same
-    transaction.
-    """
-    bundle, own_host = failover.node.mesh_view.bundle, failover.node.host
-    if bundle is None:
-        return
-    for member_id in bundle.revoked_members:
-        member = failover.ledger.member(member_id)
-        if member is not None and member.state == "active" and member.host != own_host:
-            reason = f"revoked by {bundle.head.primary} in term {bundle.head.term}"
-            batch.append(MemberRevoked(member_id, member.host, reason), ACTOR, starts_term=True)
-    # These cover members that no journal has any more because a backup was restored.
-    store_revoked_serials_not_in_journal(failover.authority, batch, bundle.revoked_serials)
+def _adopt_missing_revocations(
+    failover: FailoverState, batch: Batch, evidence: RevocationEvidence
+) -> AdoptionResult:
+    """Apply `evidence`, and the revocations that reached this node only in a bundle or a CRL."""
+    node, crls = failover.node, load_crls(failover.ledger)
+    if not node.is_active_primary:
+        return AdoptionResult()  # it was the primary already and is handing over
+    add_own_evidence(node, evidence, b"" if crls is None else crls.crl, batch.now)
+    head = None if node.mesh_view.bundle is None else node.mesh_view.bundle.head
+    reason = "revoked earlier" if head is None else f"revoked by {head.primary} in term {head.term}"
+    return adopt_revocations(node, batch, evidence, reason, batch.now)
 
 
 def journal_provisional_primary_confirmed(

@@ -7,6 +7,7 @@ the primary, and members promoted earlier become standbys.
 from broker.ledger.backend import Connection
 from broker.ledger.sql_common import JournalRowContext, mark_trust_bundle_changed
 from broker.wire import facts
+from broker.wire.facts_failover import RECOVERED_RULE
 from broker.wire.ids import Role
 
 _KEY_HOLDERS: frozenset[str] = frozenset({"primary", "standby"})
@@ -69,6 +70,8 @@ def apply_merge_conflict_detected(
            ON CONFLICT (review_id) DO NOTHING""",
         (fact.review_id, fact.rule, fact.subject, fact.kept, fact.lost, ctx.at, ctx.sequence),
     )
+    if fact.rule == RECOVERED_RULE:  # the primary has added revocations that it cannot journal
+        mark_trust_bundle_changed(db, ctx.sequence)
 
 
 def apply_merge_conflict_reviewed(

@@ -27,6 +27,7 @@ from broker.ledger.metrics import MetricQueries
 from broker.ledger.notifications import NotificationStore
 from broker.ledger.remote_workers import RemoteWorkerGrantQueries
 from broker.ledger.replica import JournalReplicationStore
+from broker.ledger.revocation_queries import RevocationQueries
 from broker.ledger.rollover import RolloverQueries
 from broker.ledger.rows import JournalHead, JournalRow, LeaderLeaseRow
 from broker.ledger.sqlite.backend import SQLiteBackend
@@ -54,6 +55,7 @@ class Ledger(
     GuestQueries,
     InventoryQueries,
     ACMEQueries,
+    RevocationQueries,
     RolloverQueries,
     ExternalRootQueries,
     NotificationStore,

@@ -22,10 +22,10 @@ def apply_certificate_revoked(
 ) -> None:
     """Revoke a serial number. A merge may add its certificate before or after this record."""
     described = (fact.key_hash, fact.holder, encode_json_column(fact.names))
-    db.execute(
-        _INSERT_SERIAL, (fact.serial, ctx.sequence, fact.not_after, ctx.at, fact.reason, *described)
-    )
-    db.execute(_REVOKE_GUEST_CERTIFICATE, (ctx.at, fact.reason, fact.serial))
+    if fact.serial:
+        values = (fact.serial, ctx.sequence, fact.not_after, ctx.at, fact.reason, *described)
+        db.execute(_INSERT_SERIAL, values)
+        db.execute(_REVOKE_GUEST_CERTIFICATE, (ctx.at, fact.reason, fact.serial))
     if fact.key_hash:
         block_keys_if_compromised(db, ctx, fact.reason, "SELECT ? AS key_hash", fact.key_hash)
     mark_trust_bundle_changed(db, ctx.sequence)

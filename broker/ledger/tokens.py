@@ -13,6 +13,7 @@ from broker.ledger.sql_common import (
     add_on_conflict_clause_if_merged,
     decode_string_list_column,
     encode_json_column,
+    mark_trust_bundle_changed,
 )
 from broker.ledger.transactions import Store
 from broker.wire import facts
@@ -37,6 +38,7 @@ def apply_token_revoked(db: Connection, fact: facts.TokenRevoked, ctx: JournalRo
         "INSERT INTO token_revocations VALUES (?, ?) ON CONFLICT (token_id) DO NOTHING",
         (fact.token_id, ctx.sequence),
     )
+    mark_trust_bundle_changed(db, ctx.sequence)
 
 
 _SELECT_TOKEN = """SELECT t.token_id, t.name, t.scopes, t.expires_at, t.created_at, j.actor,

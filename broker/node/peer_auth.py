@@ -73,7 +73,11 @@ def find_member_named_in_unknown_cert(
     bundle, member = node.mesh_view.bundle, node.ledger.member(peer.member_id)
     if node.ledger.certificate(peer.serial) is not None or peer.not_after < caller.now:
         return None
-    if member is None or member.state != "active" or peer.serial in node.mesh_view.still_revoked:
+    if (
+        member is None
+        or member.state != "active"
+        or peer.serial in node.mesh_view.revocations.omitted
+    ):
         return None
     if bundle is not None and (
         peer.serial in bundle.revoked_serials or member.member_id in bundle.revoked_members
@@ -259,7 +263,7 @@ def _find_member_renewed_after_backup(
     restored_at, mesh = node.restored_at(), node.get_mesh_row()
     if restored_at is None or mesh is None or peer.not_after < caller.now:
         return None
-    if peer.serial in node.mesh_view.still_revoked:
+    if peer.serial in node.mesh_view.revocations.omitted:
         raise RevokedError(f"{peer.host} was revoked", hint="rejoin with a new invite")
     rollover = node.rollover()
     if rollover is not None and rollover.started_at >= restored_at:
@@ -320,7 +324,7 @@ def _is_peer_host_name_outdated(
 def _check_peer_not_revoked(node: NodeState, peer: AuthenticatedPeer) -> None:
     bundle = node.mesh_view.bundle
     revoked_serials = bundle.revoked_serials if bundle is not None else ()
-    if peer.serial in revoked_serials or peer.serial in node.mesh_view.still_revoked:
+    if peer.serial in revoked_serials or peer.serial in node.mesh_view.revocations.omitted:
         raise RevokedError(f"{peer.host} was revoked", hint="run certmesh member list on the CA")
     if bundle is not None and peer.serial in bundle.outgrown_serials:
         raise _make_certificate_revoked_error(peer.host)
@@ -355,7 +359,7 @@ def _check_member_and_certificate(
     node: NodeState, member: MemberRow, certificate: CertificateRow
 ) -> None:
     _reject_revoked_member(node, member)
-    if certificate.state == "revoked":
+    if certificate.state == "revoked" or certificate.serial in node.mesh_view.revocations.omitted:
         raise _make_certificate_revoked_error(member.host)
 
 

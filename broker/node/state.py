@@ -24,6 +24,7 @@ from broker.node.cache import (
 from broker.node.logic.certificate import LocalCertificateState
 from broker.node.logic.clock import ClockJumpDetector
 from broker.node.logic.presence import PresenceTable
+from broker.node.logic.revocations import RevocationMemory
 from broker.units import Millis
 from broker.wire.base import with_schema_name
 from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult
@@ -53,6 +54,7 @@ class LearnedMeshState(msgspec.Struct):
         nominated: Whether the primary offers this node the CA key.
         renew_at: The policy's renewal fraction, from the primary's last reply.
         key_taken: Whether the CA key was fetched since this node last checked the bundle.
+        revocations: The revocations that the bundle, or on a primary the journal, does not list.
         rejected_by: Key holders that no longer accept this node as a member, with their messages.
         original_address: If this node is a clone, the address of the original machine.
         answered_ms: When each key holder last answered, or was first contacted.
@@ -63,7 +65,8 @@ class LearnedMeshState(msgspec.Struct):
     nominated: bool = False
     renew_at: float | None = None
     key_taken: bool = False
-    still_revoked: tuple[str, ...] = ()
+    revocations: RevocationMemory = msgspec.field(default_factory=RevocationMemory)
+    proofs_reported: int = 0
     bundle: TrustBundleContents | None = None
     bundle_bytes: bytes = b""
     bundle_wanted: tuple[int, int] = (0, 0)

@@ -134,6 +134,23 @@ def is_serial_listed_in_crl(der: bytes, serial: int) -> bool:
         return False
 
 
+def list_crl_serials(der: bytes, *, skip_tests: bool = False) -> set[str]:
+    """Return the serials (hex) in an already verified CRL; none if it is unreadable.
+
+    `skip_tests` omits the throwaway test certificates, which are dated exactly at thisUpdate.
+    """
+    try:
+        crl = x509.load_der_x509_crl(der)
+        this_update = crl.last_update_utc
+        return {
+            f"{entry.serial_number:x}"
+            for entry in crl
+            if not skip_tests or entry.revocation_date_utc != this_update
+        }
+    except PARSE_ERRORS:
+        return set()
+
+
 def read_crl_next_update(der: bytes) -> int | None:
     """Return an already verified CRL's nextUpdate, or None if it is missing or unreadable."""
     try:

@@ -1,10 +1,13 @@
 """Handlers that serve journal entries, install them on a standby, and merge diverged ones."""
 
+from msgspec.structs import replace
+
 from broker.authority.machine_key import (
     get_or_create_public_machine_key,
     sign_with_machine_key,
     verify_machine_key_signature,
 )
+from broker.authority.revocation_memory import pick_proof_to_report
 from broker.authority.rollover_keys import get_fingerprint_of_ca_to_fetch
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
@@ -19,6 +22,7 @@ from broker.errors import (
 )
 from broker.failover.gossip import verify_journal_head
 from broker.failover.handover import finish_handover
+from broker.failover.member_queries import has_pending_bundle_queries
 from broker.failover.role import sync_role_with_roster
 from broker.failover.takeover import promote_to_primary
 from broker.ledger.journal_pages import build_rows_from_replicated_entries, get_journal_position
@@ -99,6 +103,8 @@ def get_next_replication_task(
     sync_role_with_roster(failover, batch, caller.now_ms)
     if failover.restored is not None and failover.restored.promotion_blocked_reason:
         return wire.RosterSyncPlan("collect", reason=failover.restored.promotion_blocked_reason)
+    if has_pending_bundle_queries(failover):
+        return wire.RosterSyncPlan("collect", reason="a member may know of lost revocations")
     if node.membership is None or node.role == "primary":
         return wire.RosterSyncPlan(
             "none",
@@ -113,7 +119,10 @@ def get_next_replication_task(
     plan = (
         _plan_standby_sync(replication, source, caller.now_ms) if node.role == "standby" else None
     )
-    return plan or _plan_member_sync(replication, source)
+    plan = plan or _plan_member_sync(replication, source)
+    if not node.mesh_view.revocations.proofs or replication.ledger.count_unreplicated_entries():
+        return plan  # a former primary returns its journal entries instead of a proof
+    return replace(plan, report=pick_proof_to_report(node, caller.now_ms), retry_report=True)
 
 
 def _plan_standby_sync(

@@ -1,9 +1,12 @@
 """Handlers that list and close operator reviews of split-brain merge conflicts."""
 
+from collections.abc import Iterator
+
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import NotFoundError
+from broker.failover.recovery_reviews import describe_recovery_review
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import ConflictReviewRow
 from broker.replication.logic.conflict_messages import describe_conflict, parse_legacy_conflict_side
@@ -11,6 +14,7 @@ from broker.replication.state import ReplicationState
 from broker.units import UnixSeconds
 from broker.wire.base import Ack
 from broker.wire.facts import ConflictSide, MergeConflictReviewed
+from broker.wire.facts_failover import RECOVERED_RULE, RECOVERY_RULES, ROLLBACK_RULE
 from broker.wire.failover import (
     CloseMergeConflictReview,
     ListMergeConflictReviews,
@@ -40,9 +44,29 @@ def describe_merge_conflict_review(
     """Describe a split-brain conflict for review, with current host names and addresses."""
     kept = _build_conflict_side_view(ledger, row.kept_side or parse_legacy_conflict_side(row.kept))
     lost = _build_conflict_side_view(ledger, row.lost_side or parse_legacy_conflict_side(row.lost))
-    summary, actions = describe_conflict(row.rule, row.subject, kept, lost)
+    summary, actions = (
+        describe_recovery_review(row.rule, row.subject, row.kept, row.lost)
+        if row.rule in RECOVERY_RULES
+        else describe_conflict(row.rule, row.subject, kept, lost)
+    )
     texts = (row.review_id, row.rule, row.subject, row.kept, row.lost)
     return MergeConflictListEntry(*texts, row.at, row.sequence, summary, actions, kept, lost)
+
+
+def iter_review_warnings(ledger: Ledger) -> Iterator[str]:
+    """Yield the status warnings for the open reviews."""
+    conflicts = ledger.count_open_conflict_reviews()
+    rules = [row.rule for row in ledger.reviews(REVIEWS_MAX)] if conflicts else []
+    if ROLLBACK_RULE in rules:
+        yield (
+            "the primary was rolled back to an earlier state; revocations were recovered from "
+            "members, but other changes may be lost: certmesh review list"
+        )
+    elif RECOVERED_RULE in rules:
+        yield "lost revocations were recovered from members: certmesh review list"
+    if conflicts := conflicts - sum(rule in RECOVERY_RULES for rule in rules):
+        count = "1 merge conflict needs" if conflicts == 1 else f"{conflicts} merge conflicts need"
+        yield f"{count} review after a network partition: certmesh review list"
 
 
 def _build_conflict_side_view(ledger: Ledger, side: ConflictSide | None) -> MergeConflictSideView:

@@ -2,23 +2,25 @@
 
 from broker.authority import bundle
 from broker.authority.logic import TrustAnchors
+from broker.authority.revocation_memory import remember_revocations_dropped_by_bundle
 from broker.authority.trust import (
     read_trust_anchors_from_membership,
     sync_trusted_roots_and_notify_workers,
+    verify_foreign_bundle,
 )
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.election.inputs import PeerObservation
-from broker.errors import BundleRejectedError, NoMeshError
+from broker.errors import BundleRejectedError, BusyError, NoMeshError
+from broker.failover.logic import POLL_RETRY_MS
+from broker.failover.member_queries import require_member_bundle_checked
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.node.peer_auth import authorize_member, get_primary_endpoint, reject_revoked_peer
 from broker.pki.authority import compute_sha256_fingerprint, pem_to_der
-from broker.pki.bundle import verify_bundle
 from broker.pki.chain import is_newer_certificate
 from broker.roster.state import RosterState
 from broker.wire import roster as wire
-from broker.wire.codec import decode_body, encode_body
 from broker.wire.enrollment import (
     GetPublicMeshInfo,
     PublicMeshInfoReply,
@@ -48,9 +50,13 @@ def get_trust_bundle_if_newer(
             handover[0], handover[1].bundle_sequence, handover[1].head.term
         )
     if request.peer is not None and node.is_active_primary:
-        authorize_member(node, batch, caller, request.peer)
+        member = authorize_member(node, batch, caller, request.peer)
+        version = (request.after_term, request.after)
+        require_member_bundle_checked(roster.failover, batch, member, version, caller.now)
     elif request.peer is not None:
         reject_revoked_peer(node, batch, caller, request.peer)
+        if reason := node.hold_reason():
+            raise BusyError(f"{node.host} was {reason}", retry_after_ms=POLL_RETRY_MS)
     raw, body = bundle.get_or_sign_trust_bundle(roster.authority, batch, caller.now)
     if body is None:
         return wire.TrustBundleReply(b"", 0, node.term)
@@ -72,17 +78,9 @@ def verify_and_install_trust_bundle(
     membership = node.membership
     if membership is None:
         raise NoMeshError("this node belongs to no mesh")
-    anchors = read_trust_anchors_from_membership(membership)
-    body = verify_bundle(
-        decode_body(request.bundle, wire.SignedTrustBundle),
-        root=anchors.pinned,
-        pin=membership.pin,
-        mesh_id=membership.mesh_id,
-        now=caller.now,
-        others=anchors.others,
-    )
+    body = verify_foreign_bundle(roster.authority, request.bundle, caller.now)
     if node.role == "member":
-        _reject_bundle_from_retired_ca(body, anchors)
+        _reject_bundle_from_retired_ca(body, read_trust_anchors_from_membership(membership))
     installed = batch.installing or node.mesh_view.bundle
     if installed is not None and not _check_offered_bundle_is_newer(
         installed, body, request.source
@@ -96,8 +94,10 @@ def verify_and_install_trust_bundle(
     feed_peer_message_to_election(
         roster.failover, batch, observation, SignedStatementGossip(), caller.now_ms
     )
+    if installed is not None:
+        replaced = (roster.ledger.get_local_value(bundle.LOCAL_BUNDLE) or b"", installed)
+        remember_revocations_dropped_by_bundle(node, batch, replaced, body, caller.now)
     batch.set_local(bundle.LOCAL_BUNDLE, request.bundle)
-    _keep_revocations_new_bundle_omits(roster, batch, installed, body)
     bundle.store_retiring_ca_last_bundle(roster.authority, batch, body)
     batch.after_commit.append(lambda: activate_trust_bundle(roster, request.bundle, body))
     batch.after_commit.append(
@@ -124,28 +124,6 @@ def _reject_bundle_from_retired_ca(body: wire.TrustBundleContents, anchors: Trus
             "the bundle is signed by a CA that this node has already replaced",
             hint="the primary missed the CA switch; check there: certmesh ca rollover status",
         )
-
-
-def _keep_revocations_new_bundle_omits(
-    roster: RosterState,
-    batch: Batch,
-    installed: wire.TrustBundleContents | None,
-    body: wire.TrustBundleContents,
-) -> None:
-    """Keep rejecting serials that a former primary revoked but the new bundle omits.
-
-    A standby may have taken over before the revocation was replicated to it.
-    """
-    if installed is None or body.head.term <= installed.head.term:
-        return
-    revoked = dict.fromkeys((*roster.node.mesh_view.still_revoked, *installed.revoked_serials))
-    listed = set(body.revoked_serials)
-    missing = tuple(s for s in revoked if s not in listed)[-bundle.BUNDLE_REVOKED_MAX :]
-    if missing != roster.node.mesh_view.still_revoked:
-        batch.set_local(
-            bundle.LOCAL_STILL_REVOKED, encode_body(bundle.InheritedRevocations(missing))
-        )
-        batch.after_commit.append(lambda: setattr(roster.node.mesh_view, "still_revoked", missing))
 
 
 def activate_trust_bundle(roster: RosterState, raw: bytes, body: wire.TrustBundleContents) -> None:

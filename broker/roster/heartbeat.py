@@ -35,12 +35,14 @@ from broker.core.handler import handler
 from broker.core.logic.write_limits import RateQuota
 from broker.errors import MeshError, NameNotAllowedError, NotAMemberError, NotFoundError
 from broker.failover.gossip import build_outgoing_gossip, verify_gossip
+from broker.failover.member_queries import query_member_bundle
 from broker.failover.post_restore import mark_member_reconnected_after_restore
 from broker.failover.probes import add_fallback_addresses_to_endpoint, list_unknown_mdns_primaries
 from broker.failover.reachability import (
     record_hosts_caller_cannot_reach,
     record_inbound_member_heartbeat,
 )
+from broker.failover.rollback import check_gossip_for_rollback
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.ledger.rows import MemberRow
 from broker.node import peer_auth
@@ -68,7 +70,6 @@ from broker.wire.facts import MemberEndpointOrKeyChanged
 from broker.wire.ids import Service
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, NodeEndpoint
 from broker.wire.roster import (
-    AuthenticatedPeer,
     GetHeartbeatPlan,
     HeartbeatAnswer,
     HeartbeatPlan,
@@ -100,8 +101,7 @@ def record_heartbeat(
     try:
         member = peer_auth.authorize_member(node, batch, caller, request.peer)
     except MeshError:
-        if not request.timer_s:
-            _record_contact_from_unknown_certificate(node, caller, request.peer)
+        _record_contact_from_unknown_certificate(roster, batch, caller, request)
         raise
     presence = MemberPresence(
         seen_at=caller.now,
@@ -121,14 +121,13 @@ def record_heartbeat(
     )
     if not original_address:
         node.presence.store_latest_heartbeat(member.member_id, presence)
-        compare_member_head_with_journal(
-            roster.audit, member, request.witness, caller.now_ms, caller.now
-        )
+        _check_for_lost_entries(roster, batch, caller, member, request)
     if not presence.timer_s:
         _record_member_as_witness(roster, batch, caller, member, request)
     if node.is_active_primary and not original_address:
         _update_member_endpoint(roster, batch, caller, member, request)
-        mark_member_reconnected_after_restore(roster.failover, batch, member.host)
+        if mark_member_reconnected_after_restore(roster.failover, batch, member.host):
+            query_member_bundle(roster.failover, batch, member, _get_bundle_version(request))
         register_key_on_first_use(roster.authority, batch, member, request.holder_key)
         adopt_standby_issuing_cert_if_newer(roster.authority, batch, member, request.issuing)
         if request.served_serial:
@@ -177,16 +176,38 @@ def _get_serial_due_for_renewal(roster: RosterState, member: MemberRow, now: Uni
     return member.current_serial if found is not None and found[1].renew_at <= now else ""
 
 
+def _check_for_lost_entries(
+    roster: RosterState, batch: Batch, caller: Caller, member: MemberRow, request: RecordHeartbeat
+) -> None:
+    """On the primary, start to recover if the member has seen entries that the journal lacks."""
+    if compare_member_head_with_journal(
+        roster.audit, member, request.witness, caller.now_ms, caller.now
+    ):
+        query_member_bundle(roster.failover, batch, member, _get_bundle_version(request))
+        check_gossip_for_rollback(roster.failover, batch, request.gossip, caller.now_ms, caller.now)
+
+
+def _get_bundle_version(request: RecordHeartbeat) -> tuple[int, int]:
+    return (request.bundle_term, request.bundle_sequence)
+
+
 def _record_contact_from_unknown_certificate(
-    node: NodeState, caller: Caller, peer: AuthenticatedPeer
+    roster: RosterState, batch: Batch, caller: Caller, request: RecordHeartbeat
 ) -> None:
     """Tell the election that a member is reachable, although its certificate is unknown.
 
-    The certificate has not been replicated to this node.
+    The certificate has not been replicated to this node, or was lost in a rollback. A stolen CA key
+    could forge both it and the evidence of a rollback, so that evidence counts only from one of the
+    member's addresses, and not while the CA is being replaced.
     """
-    member = peer_auth.find_member_named_in_unknown_cert(node, caller, peer)
-    if member is not None and node.election is not None:
+    node = roster.node
+    member = peer_auth.find_member_named_in_unknown_cert(node, caller, request.peer)
+    if member is None or node.election is None:
+        return
+    if not request.timer_s:
         node.election.record_contact(member.host, caller.now_ms)
+    if request.peer.address in member.endpoint.addresses and node.rollover() is None:
+        _check_for_lost_entries(roster, batch, caller, member, request)
 
 
 def _record_served_cert_from_heartbeat(

@@ -36,6 +36,7 @@ from broker.renewal.local_retry import (
     describe_certificate_recovery,
     is_own_certificate_not_yet_valid,
 )
+from broker.replication.reviews import iter_review_warnings
 from broker.roster.member_views import MemberSummaryBuilder
 from broker.runtime.duration import format_duration_floor
 from broker.runtime.formatting import format_rfc3339
@@ -287,16 +288,18 @@ def _collect_failover_warnings(status: StatusState, caller: Caller) -> Iterable[
         yield "a CA rollover was started but not finished: certmesh ca rollover status"
     if lag := get_replication_lag_if_over_limit(status):
         yield f"this standby is {lag} journal entries behind: certmesh standby sync"
+    restore = status.failover.restored
     for witness in (
         status.audit.witnesses.list_confirmed_mismatches() if node.role == "primary" else ()
     ):
+        if restore is not None and restore.was_head_lost_in_restore(witness.head):
+            continue  # the review of the rollback says so
         yield (
             f"{witness.host} recorded audit log entry {witness.head.sequence}, which is missing or "
             "different on this node: certmesh audit verify"
         )
-    if node.role == "primary" and (reviews := status.ledger.count_open_conflict_reviews()):
-        count_text = "1 merge conflict needs" if reviews == 1 else f"{reviews} merge conflicts need"
-        yield f"{count_text} review after a network partition: certmesh review list"
+    if node.role == "primary":
+        yield from iter_review_warnings(status.ledger)
 
 
 def find_silent_key_holders(status: StatusState, caller: Caller) -> dict[str, int]:

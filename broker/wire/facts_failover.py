@@ -100,6 +100,14 @@ class ConflictSide(Body, frozen=True):
     value: ids.Text = ""
 
 
+ROLLBACK_RULE, RECOVERED_RULE = "rollback", "recovered"
+RECOVERY_RULES = frozenset({ROLLBACK_RULE, RECOVERED_RULE})
+"""Values of `MergeConflict.rule` that report lost journal entries rather than a merge.
+
+`kept` then lists the revocations that were recovered, and `lost` describes the gap.
+"""
+
+
 class MergeConflict(JournalRecord, frozen=True, tag="merge.conflict"):
     """A split-brain merge chose between two conflicting records; an operator should review it.
 

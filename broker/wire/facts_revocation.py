@@ -18,7 +18,7 @@ class CertificateRevoked(JournalRecord, frozen=True, tag="certificate.revoked"):
     """A certificate was revoked that the ledger does not know, or that a member has replaced.
 
     If only the serial number was given, `not_after` is an upper bound and the last three fields are
-    empty.
+    empty. Without a serial number, the record only blocks a compromised key that members reported.
     """
 
     serial: Hex

@@ -26,6 +26,7 @@ from broker.wire import (
     remote_workers,
     renewal,
     replication,
+    revocation_reports,
     rollover,
     roster,
     tokens,
@@ -39,6 +40,7 @@ _MODULES = (
     *(acme, approval, audit, authority, backup, base, enrollment, failover, failover_probes),
     *(guests, inventory, liveness, metrics, node, notifications, policy, remote_workers, renewal),
     *(replication, rollover, roster, key_slots, tokens, watchdog, work),
+    revocation_reports,
 )
 """Every module that defines requests or replies. Messages defined elsewhere cannot be decoded."""
 

@@ -12,6 +12,7 @@ from msgspec import Meta
 from broker.wire.base import Body, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Hex, Host, Sequence, Term, Text, UnixSeconds
 from broker.wire.node import NodeEndpoint
+from broker.wire.revocation_reports import RevocationProof
 from broker.wire.roster import AuthenticatedPeer
 from broker.wire.signed_statements import SignedJournalHead
 
@@ -113,7 +114,8 @@ class RosterSyncPlan(Reply, frozen=True, tag="sync-plan"):
     `locator`); `return` (a standby sends its `orphans` to the primary); or `collect` (a restored
     node polls the members; see `GetRestorePollPlan`). `pin` identifies the CA whose key a standby
     lacks, and is empty for a nominated node. `proof` is this key holder's signature for the task,
-    to be forwarded, and `holder_key` is the matching public key.
+    to be forwarded, and `holder_key` is the matching public key. `report` is a proof of revocations
+    to send to `source` first. `retry_report` says that proofs remain, to be sent shortly.
     """
 
     errand: Literal["none", "bundle", "accept", "follow", "return", "collect"]
@@ -125,6 +127,8 @@ class RosterSyncPlan(Reply, frozen=True, tag="sync-plan"):
     pin: Hex = ""
     proof: MachineKeyProof = b""
     holder_key: Hex = ""
+    report: RevocationProof | None = None
+    retry_report: bool = False
 
 
 class InstallJournalPage(Request, frozen=True, tag="install-page"):

@@ -160,7 +160,9 @@ class TrustBundleContents(Body, frozen=True):
     `bundle_sequence` is the sequence of the latest journal row that changed it. `revoked_serials`
     holds only unexpired serials. During a rollover, `roots` are the roots to trust besides the
     pinned one, and `issuers` are their issuing certificates. `outgrown_serials` are certificates of
-    active members that carry a former name.
+    active members that carry a former name. `serial_expiries` has the expiry of each of the revoked
+    and then the outgrown serials, and is null from earlier releases. `other_revocations` names
+    everything else that was revoked, as `KIND:ID`.
     """
 
     mesh_id: ids.Hex
@@ -173,6 +175,8 @@ class TrustBundleContents(Body, frozen=True):
     roots: Annotated[tuple[ids.DER, ...], Meta(max_length=2)] = ()
     issuers: Annotated[tuple[ids.DER, ...], Meta(max_length=2)] = ()
     outgrown_serials: tuple[ids.Hex, ...] = ()
+    serial_expiries: tuple[ids.Count, ...] | None = None
+    other_revocations: tuple[ids.Text, ...] = ()
 
 
 BUNDLE_LABEL = b"certmesh bundle 1\x00"

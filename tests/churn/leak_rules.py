@@ -20,7 +20,9 @@ CAPS = {
     r"\.write_limiter\._(quotas\._full_ms|pending)(\[\])?$": 4 * 16_384,  # `QUOTAS_MAX`
     r"\.presence\._skews(\[\])?$": 2 * 64,  # `presence.SKEW_SAMPLES_MAX`
     r"\.mesh_view\.bundle\.revoked_(members|serials)$": 4_000,  # `BUNDLE_REVOKED_MAX`
-    r"\.mesh_view\.still_revoked$": 4_000,
+    r"\.mesh_view\.bundle\.(serial_expiries|other_revocations)$": 8_000,
+    r"\.mesh_view\.revocations\.(omitted|departed)$": 20_000,  # `REMEMBERED_MAX`
+    r"\.failover\.bundle_queries(\[\].*)?$": 4 * 10_000,  # `member_queries.QUERIES_MAX`
     r"\.contacts\._last_contact_ms$": 100_000,  # `leader_beats.CONTACTS_MAX`
     r"\.witnesses\.": 4_096,
     r"\.core\.meter\.": 12 * 500,  # `runtime.metrics.SERIES_MAX`, each with its buckets

@@ -11,7 +11,6 @@ from broker.failover.logic import (
     POLL_RETRY_MS,
     PostRestoreMemberPoll,
     PrimaryJournalPosition,
-    collect_member_ids_reported_revoked,
 )
 from broker.units import Millis, UnixSeconds
 from broker.wire.node import NodeEndpoint
@@ -144,13 +143,9 @@ def test_restore_proceeds_when_the_newer_primary_was_the_restored_node_itself(
     assert post_restore_query.newest == PrimaryJournalPosition(4, 80, "atlas")
 
 
-def test_revoked_member_ids_is_union_of_all_polled_bundles(
+def test_evidence_is_union_of_all_polled_bundles(
     post_restore_query: PostRestoreMemberPoll,
 ) -> None:
     post_restore_query.record_trust_bundle_reply("birch", make_trust_bundle_contents(out=("m1",)))
     post_restore_query.record_trust_bundle_reply("cedar", make_trust_bundle_contents(out=("s2",)))
-    assert collect_member_ids_reported_revoked(post_restore_query, {"s2": "m2", "s3": "m3"}) == {
-        "m1",
-        "m2",
-        "s2",
-    }
+    assert post_restore_query.evidence.revocations.keys() == {"m1", "member:m1", "s2", "member:s2"}

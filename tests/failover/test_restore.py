@@ -56,7 +56,6 @@ from broker.wire.roster import (
 from broker.wire.signed_statements import JournalHeadPosition, SignedStatementGossip
 from tests.mesh.backup_helpers import (
     RestoreTarget,
-    poll_trust_bundles,
     restore_node_from_backup,
     run_until_restored_node_is_primary,
     take_backup,
@@ -173,7 +172,7 @@ def test_restored_primary_gets_new_identity_when_backed_up_one_was_revoked(
     row = atlas.broker.ledger.member_by_host("atlas")
     assert row is not None
     assert (row.role, row.member_id == lost.peer.member_id) == ("primary", False)
-    assert lost.peer.serial in atlas.broker.subsystems.node.mesh_view.still_revoked
+    assert lost.peer.serial in atlas.broker.subsystems.node.mesh_view.revocations.omitted
     mesh._issue_first_primary_certificate(atlas)
     mesh.run(10_000)
     bundle = cedar.broker.subsystems.node.mesh_view.bundle
@@ -241,7 +240,7 @@ def test_member_that_joined_and_was_revoked_after_backup_stays_revoked(make_mesh
     assert signed is not None
     assert (signed.head.term, unknown_peer.serial in signed.revoked_serials) == (2, True)
     atlas.broker.crash()
-    assert unknown_peer.serial in atlas.broker.subsystems.node.mesh_view.still_revoked
+    assert unknown_peer.serial in atlas.broker.subsystems.node.mesh_view.revocations.omitted
 
 
 def test_restore_into_existing_mesh_fails_and_changes_nothing(make_mesh: MakeMesh) -> None:
@@ -282,7 +281,7 @@ def test_post_restore_poll_restarts_after_broker_crash(make_mesh: MakeMesh) -> N
     mesh = make_mesh("cedar", "dill")
     file = take_backup(mesh["atlas"].broker)
     atlas = restore_node_from_backup(mesh, file, get_recovery_secret(mesh["atlas"]))
-    assert poll_trust_bundles(mesh, atlas) == ("cedar", "dill")
+    assert mesh.poll_trust_bundles(atlas) == ("cedar", "dill")
     atlas.broker.crash()
     atlas.ticks = type(atlas.ticks)(atlas.broker.subsystems)
     assert not mesh.is_active_primary(atlas)
@@ -389,7 +388,7 @@ def test_restored_node_never_serves_while_primary_of_later_term_is_alive(
     atlas = restore_node_from_backup(mesh, file, get_recovery_secret(mesh["atlas"]))
     for _ in range(90):
         mesh.clock.advance(1_000)
-        poll_trust_bundles(mesh, atlas)
+        mesh.poll_trust_bundles(atlas)
         for node in mesh.nodes.values():
             node.tick()
         assert not mesh.is_active_primary(atlas)
@@ -416,7 +415,7 @@ def test_restored_node_needs_forced_promotion_when_a_newer_primary_does_not_answ
     atlas = restore_node_from_backup(mesh, file, get_recovery_secret(mesh["atlas"]))
     for _ in range(40):
         mesh.clock.advance(1_000)
-        poll_trust_bundles(mesh, atlas)
+        mesh.poll_trust_bundles(atlas)
         atlas.tick()
         assert not mesh.is_active_primary(atlas)
     assert "standby promote --force" in format_post_restore_warning(
@@ -547,7 +546,7 @@ def test_restored_standby_serves_only_after_forced_promote(mesh: InProcessMesh) 
     again = restore_node_from_backup(mesh, file, get_recovery_secret(birch), "birch")
     for _ in range(40):
         mesh.clock.advance(1_000)
-        poll_trust_bundles(mesh, again)
+        mesh.poll_trust_bundles(again)
         again.tick()
         assert not mesh.is_active_primary(again)
     again.ask(Service.CONSOLE, PromoteNode("ann", True, False), PromotionAnswer)
@@ -630,7 +629,7 @@ def test_restored_node_keeps_ca_key_although_removed_as_standby(mesh: InProcessM
     mesh.primary().ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
     mesh.run(3_000)
     atlas = restore_node_from_backup(mesh, file, get_recovery_secret(mesh["atlas"]))
-    poll_trust_bundles(mesh, atlas)
+    mesh.poll_trust_bundles(atlas)
     batch = atlas.broker.dispatcher.start_request_batch()
     seen = PeerObservation("birch", head=JournalTermAndSequence(2, 0))
     feed_peer_message_to_election(

@@ -14,16 +14,12 @@ from broker.runtime.settings import Settings
 from broker.subsystems import build_subsystems
 from broker.wire.backup import (
     BackupView,
-    GetRestorePollPlan,
-    PostRestoreBundleQueryPlan,
     RestoreParams,
     RestoreResult,
-    SubmitBundleFetchedAfterRestore,
     TakeBackup,
 )
-from broker.wire.base import Ack, ErrorReply, Request
+from broker.wire.base import ErrorReply, Request
 from broker.wire.ids import Service
-from broker.wire.roster import GetTrustBundle, TrustBundleReply
 from tests.mesh.in_process_broker import InProcessBroker
 from tests.mesh.in_process_mesh import InProcessMesh, InProcessNode
 from tests.support import eventually
@@ -114,29 +110,13 @@ def restore_node_from_backup(
     return node
 
 
-def poll_trust_bundles(mesh: InProcessMesh, node: InProcessNode) -> tuple[str, ...]:
-    """Simulate the roster-sync worker polling for trust bundles after a restore.
-
-    Return the hosts that it polled.
-    """
-    plan = node.ask(Service.ROSTER_SYNC, GetRestorePollPlan(), PostRestoreBundleQueryPlan)
-    for source in plan.sources:
-        bundle = b""
-        if mesh.can_reach(node.host, source.host):
-            # The enrollment port does not use client certificates.
-            answer = mesh[source.host].ask(Service.GATEWAY, GetTrustBundle(), TrustBundleReply)
-            bundle = answer.bundle
-        node.ask(Service.ROSTER_SYNC, SubmitBundleFetchedAfterRestore(source.host, bundle), Ack)
-    return tuple(source.host for source in plan.sources)
-
-
 def run_until_restored_node_is_primary(
     mesh: InProcessMesh, node: InProcessNode, ms: int = 60_000
 ) -> None:
     """Advance time and poll peers until the restored node is the active primary."""
     for _ in range(ms // 1_000):
         mesh.clock.advance(1_000)
-        poll_trust_bundles(mesh, node)
+        mesh.poll_trust_bundles(node)
         node.tick()
         if mesh.is_active_primary(node):
             return

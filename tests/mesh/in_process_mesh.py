@@ -19,8 +19,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 import broker.clock
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import (
+    BundleRejectedError,
     MeshError,
     NotAMemberError,
+    NotPrimaryError,
     PeerUnreachableError,
     RevokedError,
     StorageError,
@@ -33,6 +35,11 @@ from broker.runtime.paths import resolve_node_paths
 from broker.runtime.settings import Settings
 from broker.subsystems import build_subsystems
 from broker.units import UnixSeconds
+from broker.wire.backup import (
+    GetRestorePollPlan,
+    PostRestoreBundleQueryPlan,
+    SubmitBundleFetchedAfterRestore,
+)
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer
 from broker.wire.fact_levels import BASE_LEVEL
@@ -61,6 +68,12 @@ from broker.wire.replication import (
     ReadJournal,
     ReportStandbyReady,
     RosterSyncPlan,
+)
+from broker.wire.revocation_reports import (
+    MarkRevocationsReported,
+    ReportRevocations,
+    RevocationProof,
+    RevocationsAdopted,
 )
 from broker.wire.roster import (
     AuthenticatedPeer,
@@ -387,14 +400,32 @@ class InProcessMesh:
         """Simulate the roster-sync worker until it is idle and return its last task name."""
         for _ in range(50):
             plan = node.ask(Service.ROSTER_SYNC, GetRosterSyncPlan(), RosterSyncPlan)
+            if plan.errand == "collect":
+                self.poll_trust_bundles(node)
             if plan.source is None:
                 return plan.errand
+            if plan.report is not None:
+                self._report_revocations(node, plan.source, plan.report)
             try:
                 if not self._run_sync_task(node, plan, plan.source):
                     return plan.errand
             except MeshError:
                 return plan.errand
         raise AssertionError(f"{node.host} never finishes syncing")
+
+    def poll_trust_bundles(self, node: InProcessNode) -> tuple[str, ...]:
+        """Simulate the roster-sync worker fetching members' bundles; return the hosts it polled."""
+        plan = node.ask(Service.ROSTER_SYNC, GetRestorePollPlan(), PostRestoreBundleQueryPlan)
+        for source in plan.sources:
+            bundle = b""
+            if self.can_reach(node.host, source.host):
+                # The enrollment port does not use client certificates.
+                reply = self[source.host].ask(Service.GATEWAY, GetTrustBundle(), TrustBundleReply)
+                bundle = reply.bundle
+            with suppress(BundleRejectedError, NotPrimaryError):
+                submit = SubmitBundleFetchedAfterRestore(source.host, bundle)
+                node.ask(Service.ROSTER_SYNC, submit, Ack)
+        return tuple(source.host for source in plan.sources)
 
     # Simulated network
 
@@ -440,6 +471,14 @@ class InProcessMesh:
             case _:
                 self._fetch_trust_bundle(node, source)
         return False
+
+    def _report_revocations(
+        self, node: InProcessNode, source: NodeEndpoint, proof: RevocationProof
+    ) -> None:
+        with suppress(MeshError):
+            report = ReportRevocations(node.peer, proof)
+            answer = self._send_request_to_peer(node, source, report, RevocationsAdopted)
+            node.ask(Service.ROSTER_SYNC, MarkRevocationsReported(proof, answer), Ack)
 
     def _fetch_trust_bundle(self, node: InProcessNode, source: NodeEndpoint) -> None:
         bundle = node.broker.subsystems.node.mesh_view.bundle

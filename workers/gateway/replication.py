@@ -10,6 +10,7 @@ from broker.wire.key_slots import (
     StoreKeyShare,
     StoreKeyShareBody,
 )
+from broker.wire.revocation_reports import ReportRevocations, RevocationProof, RevocationsAdopted
 from workers.gateway.logic import OCTET_STREAM, build_journal_page_response
 from workers.shared.httpserver.routes import HTTPRequest, Route
 
@@ -89,6 +90,18 @@ REPLICA_ROUTES = (
         body_bytes=MERGE_BODY_BYTES,
         build_request=_build_merge_journal_entries_request,
         reply=wire.MergeUnreplicatedEntriesReply,
+        timeout_ms=MERGE_TIMEOUT_MS,
+    ),
+    Route(
+        method="POST",
+        path="/v1/revocations",
+        summary="Submit a signed bundle or CRL with revocations that the primary has lost.",
+        body=RevocationProof,
+        body_bytes=MERGE_BODY_BYTES,
+        build_request=lambda request: ReportRevocations(
+            request.peer, request.get_typed_body(RevocationProof)
+        ),
+        reply=RevocationsAdopted,
         timeout_ms=MERGE_TIMEOUT_MS,
     ),
     Route(

@@ -20,6 +20,7 @@ from workers.roster_sync.bundle import BundleSyncTask
 from workers.roster_sync.crl import CRLSyncTask
 from workers.roster_sync.key_share_transfer import KeyShareTransferTask
 from workers.roster_sync.logic import (
+    MEMBER_BACKOFF_MS,
     NOT_IN_SYNC,
     compute_member_retry_delay_ms,
     compute_standby_retry_delay_ms,
@@ -27,6 +28,7 @@ from workers.roster_sync.logic import (
 )
 from workers.roster_sync.peer_calls import CallInterruptedError, PeerCaller, PeerCallError
 from workers.roster_sync.post_restore import PostRestoreBundleFetchTask
+from workers.roster_sync.revocation_report import report_revocations
 from workers.roster_sync.standby import StandbySyncTasks
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
@@ -71,7 +73,9 @@ class RosterSyncLoop:
         self._unlock.run(ctx, node)
         plan = ctx.ask(GetRosterSyncPlan(), RosterSyncPlan)
         try:
-            return self._run_planned_sync_task(ctx, node, plan)
+            if plan.report is not None and plan.source is not None:
+                report_revocations(self._peers, ctx, plan.source, plan.report)
+            result = self._run_planned_sync_task(ctx, node, plan)
         except PeerCallError as error:
             self._peers.log_failure(plan.errand, error)
             return self._make_failure_result(
@@ -81,6 +85,9 @@ class RosterSyncLoop:
             return IterationResult(
                 next_in_ms=0, error=ctx.status.last_error, state=ctx.status.state
             )
+        if plan.retry_report and result.next_in_ms is None:
+            return replace(result, next_in_ms=MEMBER_BACKOFF_MS)
+        return result
 
     def _run_planned_sync_task(
         self, ctx: WorkerContext, node: NodeView, plan: RosterSyncPlan

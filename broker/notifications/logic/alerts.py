@@ -236,6 +236,8 @@ def describe_promotion_to_primary(previous: str, host: str, cause: str, evidence
         text = f"{previous or 'The primary'} stopped responding, so {host} took over: {evidence}."
     elif cause == "lease":
         text = f"The leader lease moved {change}: {evidence}."
+    elif cause == "rollback":
+        text = f"Rolled back to an earlier state, as by a snapshot: {evidence}."
     elif cause == "restored":
         text = f"Restored from a backup: {evidence}."
     else:

@@ -1,0 +1,135 @@
+"""On the primary, apply the revocations in a verified bundle or CRL that the journal lacks.
+
+A takeover, a restore, a rollback and a member's report all end here. What can be journaled goes
+through `broker.authority.revocation`. The rest, such as a guest that this ledger never knew, is
+kept in the node's `RevocationMemory`, so that every later bundle and CRL still lists it.
+"""
+
+from contextlib import suppress
+
+import msgspec
+
+from broker.authority.revocation import revoke_holder, revoke_serials
+from broker.authority.revocation_kinds import ACTOR, KINDS, reapply_revocation
+from broker.authority.revocation_memory import save_revocation_memory
+from broker.core.batch import Batch, StandbyTooOldError
+from broker.ledger.inventory import CertificateFilter, InventoryRow
+from broker.ledger.ledger import Ledger
+from broker.node.logic import revocations
+from broker.node.logic.revocations import MEMBER_KIND, NO_EXPIRY, RevocationEvidence, make_key
+from broker.node.state import NodeState
+from broker.pki.crl import list_crl_serials
+from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
+from broker.units import UnixSeconds
+
+
+class AdoptionResult(msgspec.Struct, frozen=True):
+    """Describes what was revoked again. `members` counts the members among it."""
+
+    descriptions: tuple[str, ...] = ()
+    members: int = 0
+
+
+def add_own_evidence(
+    node: NodeState, evidence: RevocationEvidence, crl: bytes, now: UnixSeconds
+) -> None:
+    """Add the revocations in this node's bundle, its memory and its stored CRL to `evidence`."""
+    view = node.mesh_view
+    if view.bundle is not None:
+        evidence.add_bundle(view.bundle)
+    evidence.add(view.revocations.omitted)
+    serials = sorted(list_crl_serials(crl, skip_tests=True))
+    required = revocations.find_serials_still_required(view.revocations, view.bundle, serials, now)
+    evidence.add(required, is_bare=True)
+
+
+def adopt_revocations(
+    node: NodeState, batch: Batch, evidence: RevocationEvidence, reason: str, now: UnixSeconds
+) -> AdoptionResult:
+    """Apply every revocation in `evidence`, which the caller has verified.
+
+    This node's own member ID is never revoked: after a restore it gets a new one, and otherwise a
+    merge decides.
+    """
+    ledger, memory = node.ledger, node.mesh_view.revocations
+    assert node.membership is not None
+    members_before = ledger.member_count()
+    missing = _find_missing_from_journal(ledger, evidence.revocations, now)
+    own_key = make_key(MEMBER_KIND, node.membership.member_id)
+    missing.pop(own_key, None)
+    descriptions = []
+    for key in missing:
+        with suppress(StandbyTooOldError):
+            descriptions.append(reapply_revocation(ledger, batch, key, reason))
+    serials = {key: at for key, at in missing.items() if revocations.is_serial(key)}
+    descriptions += _revoke_serials_and_holders(node, batch, serials, evidence.bare, reason, now)
+    # An expiry that nobody stated must be bounded, or members would require the serial forever.
+    latest = now + GUEST_LIFETIME_S_MAX
+    bounded = {s: at or memory.omitted.get(s) or latest for s, at in serials.items()}
+    omitted = _find_missing_from_journal(ledger, memory.omitted | missing | bounded, now)
+    omitted.pop(own_key, None)
+    if unrecorded := len(omitted.keys() - memory.omitted.keys()):
+        descriptions.append(f"{unrecorded} that only the trust bundle records")
+    updated = revocations.RevocationMemory(omitted=revocations.keep_newest(omitted))
+    save_revocation_memory(node, batch, updated)
+    return AdoptionResult(tuple(filter(None, descriptions)), members_before - ledger.member_count())
+
+
+def _find_missing_from_journal(
+    ledger: Ledger, candidates: revocations.Revocations, now: UnixSeconds
+) -> dict[str, int]:
+    """Return the unexpired revocations that the journal does not have."""
+    if not candidates:
+        return {}
+    journaled = {entry.serial for entry in ledger.list_revocations(0)}
+    for name, kind in KINDS.items():
+        ids = kind.list_ids(ledger, revocations.REMEMBERED_MAX)
+        journaled.update(make_key(name, one) for one in ids)
+    missing = {}
+    for key, expiry in candidates.items():
+        if key not in journaled:
+            row = ledger.find_certificate(key) if revocations.is_serial(key) else None
+            missing[key] = expiry if row is None else row.not_after
+    return {key: at for key, at in missing.items() if at == NO_EXPIRY or at >= now}
+
+
+def _revoke_serials_and_holders(
+    node: NodeState,
+    batch: Batch,
+    serials: dict[str, int],
+    bare: set[str],
+    reason: str,
+    now: UnixSeconds,
+) -> list[str]:
+    """Revoke serials, and the holders that `bare` serials show to be revoked; describe them.
+
+    A member's serial is otherwise left to the caller: journaling the one in use would revoke the
+    member, which may only have been renamed.
+    """
+    ledger, descriptions, unknown = node.ledger, [], {}
+    for serial, expiry in serials.items():
+        row = ledger.find_certificate(serial)
+        if row is None:
+            unknown[serial] = expiry
+        elif row.revoked_at is not None or (row.kind == "member" and row.holder == node.host):
+            continue
+        elif serial in bare and not _has_certificate_outside(ledger, row, serials, now):
+            with suppress(StandbyTooOldError):
+                revoke_holder(node, batch, row, reason, ACTOR)
+                descriptions.append(f"{row.kind} {row.holder}")
+        elif row.kind != "member" and not revoke_serials(
+            node, batch, {serial: expiry}, reason, ACTOR, now
+        ):
+            descriptions.append(f"certificate {serial} of {row.kind} {row.holder}")
+    if count := len(unknown) - len(revoke_serials(node, batch, unknown, reason, ACTOR, now)):
+        descriptions.append(f"{count} certificate(s) that this ledger never recorded")
+    return descriptions
+
+
+def _has_certificate_outside(
+    ledger: Ledger, row: InventoryRow, serials: dict[str, int], now: UnixSeconds
+) -> bool:
+    """Return whether the holder has a valid certificate that is not among the revoked `serials`."""
+    selection = CertificateFilter(holder_id=row.holder_id, state="unrevoked", valid_at=now)
+    held = ledger.list_certificates(selection, len(serials) + 1)
+    return any(other.serial not in serials for other in held)

@@ -1,0 +1,124 @@
+"""The kinds of revocation that a trust bundle carries besides serial numbers.
+
+Listing a kind in `KINDS` is enough for it to survive a failover, a restore and a rollback: members
+remember it and report it, and the primary applies it again.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
+
+from broker.authority.revocation import record_revocation
+from broker.core.batch import Batch
+from broker.ledger.inventory import GUEST_KINDS, CertificateFilter
+from broker.ledger.ledger import Ledger
+from broker.node.logic.revocations import BUNDLE_OTHERS_MAX, MEMBER_KIND, make_key
+from broker.runtime.formatting import short_id
+from broker.units import UnixSeconds
+from broker.wire import facts
+from broker.wire.facts_revocation import KEY_COMPROMISE_REASON
+
+ACTOR = "recovery"
+ACCOUNT_KIND = "account"
+
+
+class Reapplication(NamedTuple):
+    """The journal record that applies a revocation again, and what to call its subject."""
+
+    fact: facts.AnyFact
+    description: str
+
+
+class RevocationKind(NamedTuple):
+    """How to list and to reapply one kind of revocation.
+
+    Attributes:
+        list_ids: Given a limit, returns the IDs of the newest revocations, newest first.
+        plan: Given an ID and a reason, returns what revokes it, or None if the ledger does not know
+            the ID or has revoked it already.
+    """
+
+    list_ids: Callable[[Ledger, int], Iterable[str]]
+    plan: Callable[[Ledger, str, str], Reapplication | None]
+
+
+def _plan_member(ledger: Ledger, member_id: str, reason: str) -> Reapplication | None:
+    member = ledger.member(member_id)
+    if member is None or member.state != "active":
+        return None
+    fact = facts.MemberRevoked(member_id, member.host, reason)
+    return Reapplication(fact, f"member {member.host}")
+
+
+def _plan_guest(ledger: Ledger, guest_id: str, reason: str) -> Reapplication | None:
+    guest = ledger.get_guest(guest_id)
+    if guest is None or not guest.is_active:
+        return None
+    return Reapplication(facts.GuestRevoked(guest_id, guest.label, reason), f"guest {guest.label}")
+
+
+def _plan_account(ledger: Ledger, account_id: str, _reason: str) -> Reapplication | None:
+    account = ledger.get_acme_account(account_id)
+    if account is None or account.ended:
+        return None
+    description = f"ACME account {short_id(account_id)}"
+    return Reapplication(facts.AccountDeactivated(account_id), description)
+
+
+def _plan_key(ledger: Ledger, key_hash: str, reason: str) -> Reapplication | None:
+    if ledger.is_key_compromised(key_hash):
+        return None
+    reason = f"{KEY_COMPROMISE_REASON}: {reason}"
+    rows = ledger.list_certificates(CertificateFilter(kinds=GUEST_KINDS, key_hash=key_hash), 1)
+    fact = (
+        facts.GuestRevoked(rows[0].holder_id, rows[0].holder, reason, rows[0].serial)
+        if rows  # a standby of an earlier release can replicate this record
+        else facts.CertificateRevoked("", UnixSeconds(0), reason, key_hash)
+    )
+    return Reapplication(fact, f"compromised key {short_id(key_hash)}")
+
+
+def _plan_token(ledger: Ledger, token_id: str, _reason: str) -> Reapplication | None:
+    token = ledger.token(token_id)
+    if token is None or token.revoked:
+        return None
+    return Reapplication(facts.TokenRevoked(token_id, token.name), f"API token {token.name}")
+
+
+KINDS: Mapping[str, RevocationKind] = {
+    MEMBER_KIND: RevocationKind(Ledger.list_revoked_member_ids, _plan_member),
+    "guest": RevocationKind(Ledger.list_revoked_guest_ids, _plan_guest),
+    ACCOUNT_KIND: RevocationKind(Ledger.list_ended_acme_account_ids, _plan_account),
+    "key": RevocationKind(Ledger.list_compromised_key_hashes, _plan_key),
+    "token": RevocationKind(Ledger.list_revoked_token_ids, _plan_token),
+}
+"""By name, in the order in which they are reapplied."""
+
+
+def list_other_revocations(ledger: Ledger, inherited: Iterable[str]) -> tuple[str, ...]:
+    """Return the keys for a bundle's `other_revocations`, given those that the journal lacks.
+
+    The journal's own members are left out, because a bundle has a field for them.
+    """
+    inherited_by_kind: dict[str, list[str]] = {}
+    for key in inherited:
+        inherited_by_kind.setdefault(key.partition(":")[0], []).append(key)
+    keys: list[str] = []
+    for name, kind in KINDS.items():
+        ids = () if name == MEMBER_KIND else kind.list_ids(ledger, BUNDLE_OTHERS_MAX)
+        newest_first = (*(make_key(name, one) for one in ids), *inherited_by_kind.get(name, ()))
+        keys += newest_first[:BUNDLE_OTHERS_MAX]
+    return tuple(dict.fromkeys(keys))
+
+
+def reapply_revocation(ledger: Ledger, batch: Batch, key: str, reason: str) -> str:
+    """Journal the revocation with this key if it changes anything; return its description or "".
+
+    Raises:
+        StandbyTooOldError: A standby could not replicate the record.
+    """
+    name, _, identifier = key.partition(":")
+    planned = KINDS[name].plan(ledger, identifier, reason) if name in KINDS else None
+    if planned is None:
+        return ""
+    record_revocation(ledger, batch, planned.fact, ACTOR)
+    return planned.description

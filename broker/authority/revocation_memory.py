@@ -1,0 +1,132 @@
+"""Keep revocations that a new trust bundle or CRL drops, until the primary has adopted them.
+
+Invariant: a node forgets a revocation only when its certificate has expired, its CA was retired, or
+the primary has seen the proof. A bundle that drops one is still installed, because it also names
+the key holders and the roots. A CRL that drops one is rejected.
+"""
+
+from msgspec.structs import replace
+
+from broker.authority.state import AuthorityState
+from broker.core.batch import Batch
+from broker.errors import BundleRejectedError
+from broker.node.logic import revocations
+from broker.node.logic.revocations import NO_EXPIRY, RevocationMemory
+from broker.node.state import NodeState
+from broker.pki.authority import compute_sha256_fingerprint
+from broker.pki.crl import list_crl_serials, read_crl_next_update
+from broker.units import Millis, UnixSeconds
+from broker.wire.codec import decode_body, encode_body
+from broker.wire.events import RosterSyncRequested
+from broker.wire.revocation_reports import PROOF_BYTES_MAX, RevocationProof, RevocationsAdopted
+from broker.wire.roster import TrustBundleContents
+
+LOCAL_STILL_REVOKED = "still-revoked"
+STORED_BYTES_MAX = 32 * 1_048_576
+REPORT_INTERVAL_MS = 5_000
+CRL_LAST_DAY_S = 86_400
+"""On its last day a CRL gives way to any newer one: an expired CRL rejects every certificate."""
+
+
+def load_revocation_memory(authority: AuthorityState) -> None:
+    """Load the remembered revocations at broker start."""
+    raw = authority.ledger.get_local_value(LOCAL_STILL_REVOKED)
+    if raw is not None:
+        stored = decode_body(raw, RevocationMemory, STORED_BYTES_MAX)
+        omitted = dict.fromkeys(stored.serials, NO_EXPIRY) | stored.omitted
+        authority.node.mesh_view.revocations = replace(stored, serials=(), omitted=omitted)
+
+
+def save_revocation_memory(node: NodeState, batch: Batch, memory: RevocationMemory) -> None:
+    """Replace the remembered revocations, with this batch."""
+    view = node.mesh_view
+    before = view.revocations
+    if memory == before:
+        return
+    batch.set_local(LOCAL_STILL_REVOKED, encode_body(memory))
+    view.revocations = memory
+    batch.on_rollback.append(lambda: setattr(view, "revocations", before))
+
+
+def list_inherited_serials(node: NodeState, valid_at: int) -> dict[str, int]:
+    """Return the unexpired serials that a primary must list although its journal lacks them."""
+    return {
+        key: expiry
+        for key, expiry in node.mesh_view.revocations.omitted.items()
+        if revocations.is_serial(key) and (expiry == NO_EXPIRY or expiry >= valid_at)
+    }
+
+
+def remember_revocations_dropped_by_bundle(
+    node: NodeState,
+    batch: Batch,
+    installed: tuple[bytes, TrustBundleContents],
+    offered: TrustBundleContents,
+    now: UnixSeconds,
+) -> None:
+    """Remember the unexpired revocations of the installed bundle that `offered` does not list."""
+    raw, body = installed
+    pins = (offered.pin, *map(compute_sha256_fingerprint, offered.roots))
+    memory = revocations.remember_after_new_bundle(
+        node.mesh_view.revocations, body, raw, offered, pins, now
+    )
+    save_revocation_memory(node, batch, memory)
+
+
+def require_crl_keeps_revocations(
+    node: NodeState, batch: Batch, stored: bytes, offered: bytes, source: str, now: UnixSeconds
+) -> None:
+    """Check that the CRL `offered` lists every unexpired serial of the stored one.
+
+    Raises:
+        BundleRejectedError: It does not. The stored CRL is then reported to the primary.
+    """
+    view = node.mesh_view
+    memory, listed = view.revocations, list_crl_serials(offered)
+    dropped = sorted(list_crl_serials(stored, skip_tests=True) - listed)
+    missing = revocations.find_serials_still_required(memory, view.bundle, dropped, now)
+    if not missing or (read_crl_next_update(stored) or 0) < now + CRL_LAST_DAY_S:
+        departed = {serial: at for serial, at in memory.departed.items() if serial in listed}
+        save_revocation_memory(node, batch, replace(memory, departed=departed))
+        return
+    proven = {key for kept in memory.proofs for key in kept.keys}
+    unproven = {serial: at for serial, at in missing.items() if serial not in proven}
+    if unproven and len(stored) <= PROOF_BYTES_MAX and view.bundle is not None:
+        memory = revocations.add_proof(
+            memory, unproven, RevocationProof(crl=stored), view.bundle.pin
+        )
+        save_revocation_memory(node, batch, memory)
+        batch.publish(RosterSyncRequested())
+    raise BundleRejectedError(
+        f"the CRL from {source} omits {len(missing)} revoked and unexpired certificate(s), such as "
+        f"{next(iter(missing))}; this node keeps its CRL and reports them to the primary",
+        hint="if this persists, upgrade the primary, or run there: certmesh cert revoke SERIAL",
+    )
+
+
+def pick_proof_to_report(node: NodeState, now_ms: Millis) -> RevocationProof | None:
+    """Return the next proof to send to the primary, or None if none is due."""
+    view = node.mesh_view
+    proofs = view.revocations.proofs
+    can_adopt = view.bundle is not None and view.bundle.serial_expiries is not None
+    if not proofs or not can_adopt:
+        return None
+    if not node.core.write_limiter.allow("report-revocations", now_ms, REPORT_INTERVAL_MS):
+        return None
+    view.proofs_reported += 1  # take turns, so that a rejected proof does not block the others
+    return proofs[view.proofs_reported % len(proofs)].proof
+
+
+def release_reported_proof(
+    node: NodeState, batch: Batch, proof: RevocationProof, answer: RevocationsAdopted
+) -> None:
+    """Forget a proof if the installed bundle was signed with the knowledge of it.
+
+    Whatever that bundle still omits has expired or does not fit. With another bundle installed, the
+    proof is kept, because the primary could lose it again before this node has the next one.
+    """
+    bundle = node.mesh_view.bundle
+    adopted_in = (answer.term, answer.bundle_sequence)
+    if bundle is not None and (bundle.head.term, bundle.bundle_sequence) == adopted_in:
+        memory = revocations.release_proof(node.mesh_view.revocations, proof)
+        save_revocation_memory(node, batch, memory)

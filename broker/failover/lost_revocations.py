@@ -1,0 +1,53 @@
+"""On a serving primary, adopt the verified revocations that one member still knows."""
+
+from broker.authority.revocation_adoption import adopt_revocations
+from broker.core.batch import Batch
+from broker.core.caller import Caller
+from broker.failover.recovery_reviews import open_recovery_review
+from broker.failover.rollback import start_recovery_if_rolled_back
+from broker.failover.state import FailoverState
+from broker.node.logic.revocations import RevocationEvidence
+from broker.units import UnixSeconds
+from broker.wire.events import BundleChanged
+from broker.wire.facts_failover import RECOVERED_RULE
+from broker.wire.roster import TrustBundleContents
+
+
+def adopt_bundle_of_member(
+    failover: FailoverState, batch: Batch, caller: Caller, host: str, body: TrustBundleContents
+) -> None:
+    """Adopt the revocations in a member's verified bundle, or recover from a rollback it shows."""
+    start_recovery_if_rolled_back(failover, batch, body.head, caller.now_ms, caller.now)
+    if failover.node.hold_reason() and failover.restored is not None:
+        failover.restored.poll.record_trust_bundle_reply(host, body)
+        return
+    failover.node.require_active_primary_role()
+    evidence = RevocationEvidence()
+    evidence.add_bundle(body)
+    will_merge = body.head.primary in failover.node.get_other_key_holder_endpoints()
+    adopt_evidence_of_member(failover, batch, caller.now, host, evidence, will_merge=will_merge)
+
+
+def adopt_evidence_of_member(
+    failover: FailoverState,
+    batch: Batch,
+    now: UnixSeconds,
+    host: str,
+    evidence: RevocationEvidence,
+    *,
+    will_merge: bool = False,
+) -> None:
+    """Apply a member's revocations that the journal lacks, and open a review if there were any.
+
+    `will_merge` says that another key holder made the revocations and is expected to return its
+    journal entries, which is routine after a partition. A review is then opened only if nothing
+    could be journaled, because it takes a journal entry to replace the bundle and the CRL.
+    """
+    node = failover.node
+    before = node.get_last_bundle_change_sequence()
+    reason = f"revoked earlier, as proven by {host}"
+    recovered = adopt_revocations(node, batch, evidence, reason, now).descriptions
+    if recovered and not (will_merge and node.get_last_bundle_change_sequence() > before):
+        lost = f"reported by {host}"
+        open_recovery_review(failover.ledger, batch, RECOVERED_RULE, node.host, recovered, lost)
+        batch.publish(BundleChanged(node.get_last_bundle_change_sequence()))

@@ -1,0 +1,100 @@
+"""Fetch the trust bundle of a member that may know revocations that this primary has lost.
+
+A member of an earlier release cannot report them, and replaces its bundle with any newer one. The
+primary therefore withholds its own bundle from such a member until it has fetched the member's, or
+has tried a few times. Bundles are signed, so the member's word counts for nothing.
+"""
+
+from broker.core.batch import Batch
+from broker.errors import BusyError
+from broker.failover.logic import POLL_ATTEMPTS, POLL_BATCH_SIZE, POLL_RETRY_MS
+from broker.failover.state import BundleQuery, FailoverState
+from broker.ledger.rows import MemberRow
+from broker.node.presence import compute_heartbeat_timeout_s
+from broker.units import Millis, UnixSeconds
+from broker.wire.events import RosterSyncRequested
+from broker.wire.node import NodeEndpoint
+
+QUERIES_MAX = 10_000
+BundleVersion = tuple[int, int]
+
+
+def query_member_bundle(
+    failover: FailoverState, batch: Batch, member: MemberRow, version: BundleVersion
+) -> None:
+    """Have the member's bundle fetched, unless the one with this version has been already.
+
+    A key holder is exempt, because it returns whole journal entries.
+    """
+    queries = failover.bundle_queries
+    known = queries.get(member.host)
+    if member.role != "member" or not any(version) or (known and known.version == version):
+        return
+    if len(queries) >= QUERIES_MAX:
+        del queries[next(iter(queries))]
+    queries[member.host] = BundleQuery(version)
+    batch.publish(RosterSyncRequested())
+
+
+def require_member_bundle_checked(
+    failover: FailoverState,
+    batch: Batch,
+    member: MemberRow,
+    version: BundleVersion,
+    now: UnixSeconds,
+) -> None:
+    """Check that a member may replace its bundle, which has `version`, with this primary's.
+
+    A heartbeat shows whether a member's bundle comes from this journal. A member that returns after
+    an absence may ask for a bundle before it sends one.
+
+    Raises:
+        BusyError: The member's bundle has to be fetched first.
+    """
+    presence, restore = failover.node.presence.get(member.member_id), failover.restored
+    is_unseen = presence is None or (
+        version > (presence.bundle_term, presence.bundle_sequence)
+        and now - presence.seen_at > compute_heartbeat_timeout_s(failover.node)
+    )
+    if is_unseen or (restore is not None and member.host in restore.mark.silent):
+        query_member_bundle(failover, batch, member, version)
+    query = failover.bundle_queries.get(member.host)
+    if query is not None and query.is_pending:
+        raise BusyError(
+            f"{failover.node.host} is checking whether {member.host} knows of lost revocations",
+            retry_after_ms=POLL_RETRY_MS,
+        )
+
+
+def has_pending_bundle_queries(failover: FailoverState) -> bool:
+    return failover.node.is_active_primary and any(
+        query.is_pending for query in failover.bundle_queries.values()
+    )
+
+
+def pick_members_due_for_query(failover: FailoverState, now_ms: Millis) -> tuple[NodeEndpoint, ...]:
+    """Return the members to fetch a bundle from now, and count the attempt."""
+    endpoints: list[NodeEndpoint] = []
+    for host, query in failover.bundle_queries.items():
+        is_due = query.asked_ms is None or now_ms - query.asked_ms >= POLL_RETRY_MS
+        if not query.is_pending or not is_due or len(endpoints) == POLL_BATCH_SIZE:
+            continue
+        member = failover.ledger.member_by_host(host)
+        query.asked_ms = now_ms
+        if member is None or not member.endpoint.addresses or not member.endpoint.enroll_port:
+            query.is_pending = False
+        else:
+            endpoints.append(member.endpoint)
+    return tuple(endpoints)
+
+
+def record_bundle_query_result(
+    failover: FailoverState, batch: Batch, host: str, *, answered: bool
+) -> None:
+    """End the query of a member that has answered or has failed too often."""
+    query = failover.bundle_queries.get(host)
+    if query is None or not query.is_pending:
+        return
+    query.failures += not answered
+    query.is_pending = not answered and query.failures < POLL_ATTEMPTS
+    batch.on_rollback.append(lambda: setattr(query, "is_pending", True))

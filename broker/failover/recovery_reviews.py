@@ -1,0 +1,48 @@
+"""Tell the operator what was recovered after the journal lost entries, and what may be lost.
+
+The items go on the review list, which also raises a status warning and an alert.
+"""
+
+import hashlib
+from collections.abc import Sequence
+
+from broker.core.batch import Batch
+from broker.ledger.ledger import Ledger
+from broker.text import truncate
+from broker.wire.facts import MergeConflict
+from broker.wire.facts_failover import ROLLBACK_RULE
+
+ITEMS_LISTED_MAX = 12
+TEXT_LENGTH_MAX, SUMMARY_LENGTH_MAX = 600, 1_000
+_REPEAT_CHANGES = (
+    "repeat any other lost change; check: certmesh guest list, certmesh member list, "
+    "certmesh ca slot list, certmesh ca policy show"
+)
+_REVOKE_UNLISTED = (
+    "certificates issued in the lost period are not listed; to revoke one: "
+    "certmesh cert revoke FILE"
+)
+
+
+def open_recovery_review(
+    ledger: Ledger, batch: Batch, rule: str, host: str, recovered: Sequence[str], lost: str
+) -> None:
+    """Open a review. `recovered` describes each revocation that was applied again."""
+    kept = ", ".join(recovered[:ITEMS_LISTED_MAX])
+    if len(recovered) > ITEMS_LISTED_MAX:
+        kept += f" and {len(recovered) - ITEMS_LISTED_MAX} more (see certmesh audit show)"
+    review_id = hashlib.sha256(f"{rule} {ledger.head.hash}".encode()).hexdigest()[:32]
+    texts = (truncate(text, TEXT_LENGTH_MAX) for text in (kept, lost))
+    batch.append(MergeConflict(review_id, rule, host, *texts), "recovery")
+
+
+def describe_recovery_review(
+    rule: str, host: str, recovered: str, lost: str
+) -> tuple[str, tuple[str, ...]]:
+    """Return the summary and the suggested actions of a recovery review."""
+    if rule == ROLLBACK_RULE:
+        summary = f"{host} was rolled back to an earlier state, as by a snapshot ({lost})"
+    else:
+        summary = f"members knew of revocations that {host} had lost ({lost})"
+    summary += f"; revoked again: {recovered}" if recovered else "; no revocation was missing"
+    return truncate(summary, SUMMARY_LENGTH_MAX), (_REPEAT_CHANGES, _REVOKE_UNLISTED)

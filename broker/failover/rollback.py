@@ -1,0 +1,116 @@
+"""Notice that this primary's data was rolled back, and recover as after a restore.
+
+A VM or file system snapshot, or a copied home directory, leaves no restore marker. The evidence is
+a journal head that this node once signed, that a member still has, and that is missing from the
+journal. The node then stops serving, sets the marker itself and polls the members; see
+`broker.failover.post_restore`. It keeps its identity, because it is still the same machine.
+
+The recovery is canceled if another key holder has the missing entries or has led since. The
+election and the merge then lose nothing.
+"""
+
+from broker.core.batch import Batch
+from broker.election.inputs import PeerObservation
+from broker.errors import MeshError
+from broker.failover.gossip import verify_journal_head
+from broker.failover.post_restore import LOCAL_RESTORED, start_post_restore_poll
+from broker.failover.state import FailoverState, RestoreMarker
+from broker.failover.takeover import apply_election_effects, feed_peer_message_to_election
+from broker.node.logic.revocations import MEMBER_KIND, make_key
+from broker.runtime.log_events import EventName
+from broker.runtime.logs import log
+from broker.units import Millis, UnixSeconds
+from broker.wire.codec import decode_body, encode_body
+from broker.wire.events import RosterSyncRequested
+from broker.wire.signed_statements import JournalHeadPosition, SignedStatementGossip
+
+
+def check_gossip_for_rollback(
+    failover: FailoverState,
+    batch: Batch,
+    gossip: SignedStatementGossip,
+    now_ms: Millis,
+    now: UnixSeconds,
+) -> None:
+    """Start the recovery if a member relays a signed journal head that this primary has lost."""
+    if gossip.head is None:
+        return
+    try:
+        head = verify_journal_head(failover, gossip.head)
+    except MeshError:
+        return
+    start_recovery_if_rolled_back(failover, batch, head, now_ms, now)
+
+
+def start_recovery_if_rolled_back(
+    failover: FailoverState,
+    batch: Batch,
+    head: JournalHeadPosition,
+    now_ms: Millis,
+    now: UnixSeconds,
+) -> None:
+    """Stop serving and poll the members if this primary has lost the verified journal head."""
+    node, ledger, before = failover.node, failover.ledger, failover.restored
+    if node.role != "primary" or node.hold_reason() or ledger.is_shared:
+        return
+    if head.primary != node.host or head.term < ledger.term:
+        return
+    if ledger.has_own_or_merged_row(head.sequence, head.hash):
+        return
+    if _has_other_key_holder_kept_entries(failover, head.term, head.sequence):
+        return
+    mark = RestoreMarker(
+        at=now,
+        created_at=now,
+        host=node.host,
+        digest="",
+        term=head.term,
+        sequence=head.sequence,
+        rolled_back=True,
+        previous=b"" if before is None else encode_body(before.mark),
+    )
+    batch.set_local(LOCAL_RESTORED, encode_body(mark))
+    batch.on_rollback.append(lambda: setattr(failover, "restored", before))
+    start_post_restore_poll(failover, mark)
+    assert node.election is not None
+    detail = f"members have seen row {head.sequence} of term {head.term}, which this node has lost"
+    log(EventName.AUDIT_BROKEN, term=head.term, sequence=head.sequence, detail=detail)
+    apply_election_effects(failover, batch, node.election.suspend(detail, now_ms), now_ms)
+    batch.publish(RosterSyncRequested())
+
+
+def cancel_rollback_recovery_if_superseded(
+    failover: FailoverState, batch: Batch, now_ms: Millis
+) -> None:
+    """Leave it to the election if another key holder has the lost entries or has led since."""
+    restore, membership = failover.restored, failover.node.membership
+    if restore is None or membership is None or restore.mark.settled:
+        return
+    mark, newest = restore.mark, restore.poll.newest
+    if not mark.rolled_back:
+        return
+    was_replaced = (
+        newest.primary != failover.node.host
+        or failover.node.get_remote_primary_endpoint() is not None
+        or make_key(MEMBER_KIND, membership.member_id) in restore.poll.evidence.revocations
+    )
+    if not (was_replaced or _has_other_key_holder_kept_entries(failover, mark.term, mark.sequence)):
+        return
+    batch.set_local(LOCAL_RESTORED, mark.previous)
+    batch.on_rollback.append(lambda: setattr(failover, "restored", restore))
+    failover.restored = None
+    if mark.previous:
+        start_post_restore_poll(failover, decode_body(mark.previous, RestoreMarker))
+    observation = PeerObservation(failover.node.host, term=newest.term)
+    if was_replaced:
+        feed_peer_message_to_election(failover, batch, observation, SignedStatementGossip(), now_ms)
+    batch.publish(RosterSyncRequested())
+
+
+def _has_other_key_holder_kept_entries(failover: FailoverState, term: int, sequence: int) -> bool:
+    """Return whether another key holder's journal has left this one and reaches that far."""
+    return any(
+        (report.version_term, report.sequence) >= (term, sequence)
+        and not failover.ledger.has_own_or_merged_row(report.sequence, report.hash)
+        for report in failover.role_reports.values()
+    )

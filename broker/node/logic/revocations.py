@@ -1,0 +1,202 @@
+"""The revocations that a node remembers beyond its trust bundle. This module does no I/O.
+
+A revocation is identified by a key: a certificate's serial, or `KIND:ID` for anything else, such as
+`guest:1f3a...`. A `Revocations` mapping gives each key the expiry of its certificate, or
+`NO_EXPIRY` if it has none or an earlier release did not state it.
+"""
+
+from collections.abc import Iterable, Mapping
+from itertools import islice, zip_longest
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.wire.base import Body
+from broker.wire.revocation_reports import RevocationProof
+from broker.wire.roster import TrustBundleContents
+
+Revocations = Mapping[str, int]
+
+NO_EXPIRY, EXPIRED = 0, 1
+BUNDLE_REVOKED_MAX = 4_000
+"""Maximum number of serials, and of members, in a bundle; the newest are kept.
+
+Nodes authorize peers by the bundle's list of key holders, so a member that was revoked earlier is
+still rejected. The CRL stays complete.
+"""
+BUNDLE_OTHERS_MAX = 1_000
+"""Maximum number of revocations of each other kind in a bundle; the newest are kept."""
+REMEMBERED_MAX = 20_000
+PROOFS_MAX = 8
+EXPIRY_MARGIN_S = 300
+"""A certificate this close to its expiry may already have expired by the primary's clock."""
+MEMBER_KIND = "member"
+
+
+class KeptProof(Body, frozen=True):
+    """A bundle or CRL that is kept to prove `keys`. `pin` identifies the CA that signed it."""
+
+    proof: RevocationProof
+    keys: tuple[str, ...]
+    pin: str
+
+
+class RevocationMemory(Body, frozen=True):
+    """What a node knows about revocations that its bundle, or a primary's journal, does not list.
+
+    Attributes:
+        serials: What earlier releases stored instead of `omitted`.
+        omitted: Revocations that still apply. A primary adds them to its bundles and CRLs.
+        proofs: The evidence for `omitted` that is yet to be reported, oldest first.
+        departed: The expiry of serials that left the bundle because they expired or it is full.
+    """
+
+    serials: tuple[str, ...] = ()
+    omitted: dict[str, int] = msgspec.field(default_factory=dict)
+    proofs: tuple[KeptProof, ...] = ()
+    departed: dict[str, int] = msgspec.field(default_factory=dict)
+
+
+class RevocationEvidence(msgspec.Struct):
+    """Revocations collected from verified bundles and CRLs.
+
+    `bare` are the serials whose source does not say whether their holder was revoked too: a CRL, or
+    a bundle of an earlier release.
+    """
+
+    revocations: dict[str, int] = msgspec.field(default_factory=dict)
+    bare: set[str] = msgspec.field(default_factory=set)
+
+    def add(self, revocations: Revocations, *, is_bare: bool = False) -> None:
+        for key, expiry in revocations.items():
+            if is_bare and key not in self.revocations:
+                self.bare.add(key)
+            self.revocations[key] = max(expiry, self.revocations.get(key, NO_EXPIRY))
+
+    def add_bundle(self, body: TrustBundleContents) -> None:
+        if body.serial_expiries is None:
+            self.add(dict.fromkeys(body.revoked_serials, NO_EXPIRY), is_bare=True)
+        self.add(list_revocations_in_bundle(body))
+
+
+def make_key(kind: str, identifier: str) -> str:
+    return f"{kind}:{identifier}"
+
+
+def is_serial(key: str) -> bool:
+    return ":" not in key
+
+
+def has_expired(expiry: int, now: int) -> bool:
+    return NO_EXPIRY < expiry <= now + EXPIRY_MARGIN_S
+
+
+def list_revocations_in_bundle(body: TrustBundleContents) -> dict[str, int]:
+    """Return everything that a trust bundle revokes."""
+    serials = (*body.revoked_serials, *body.outgrown_serials)
+    expiries = islice(body.serial_expiries or (), len(serials))
+    members = (make_key(MEMBER_KIND, member_id) for member_id in body.revoked_members)
+    return {
+        **dict(zip_longest(serials, expiries, fillvalue=NO_EXPIRY)),  # type: ignore[dict-item]  # only expiries are filled
+        **dict.fromkeys((*members, *body.other_revocations), NO_EXPIRY),
+    }
+
+
+def is_bundle_complete(body: TrustBundleContents) -> bool:
+    """Return whether a bundle lists every revocation, each serial with its expiry."""
+    longest = max(map(len, (body.revoked_serials, body.outgrown_serials, body.revoked_members)))
+    return (
+        body.serial_expiries is not None
+        and longest < BUNDLE_REVOKED_MAX
+        and len(body.other_revocations) < BUNDLE_OTHERS_MAX
+    )
+
+
+def remember_after_new_bundle(
+    memory: RevocationMemory,
+    installed: TrustBundleContents,
+    installed_bytes: bytes,
+    offered: TrustBundleContents,
+    trusted_pins: Iterable[str],
+    now: int,
+) -> RevocationMemory:
+    """Return the memory of a node that replaces the bundle `installed` with `offered`.
+
+    A revocation that the new bundle drops is remembered, with the old bundle as proof, unless it
+    has expired. Within a term, a bundle that is full or from an earlier release drops revocations
+    routinely, so nothing is reported.
+    """
+    listed = list_revocations_in_bundle(offered)
+    dropped = {k: at for k, at in list_revocations_in_bundle(installed).items() if k not in listed}
+    is_routine = offered.head.term == installed.head.term and not (
+        installed.serial_expiries is not None and is_bundle_complete(offered)
+    )
+    lost = {k: at for k, at in dropped.items() if not (is_routine or has_expired(at, now))}
+    departed = {k: at or EXPIRED for k, at in dropped.items() if is_serial(k) and k not in lost}
+    omitted = {
+        k: at for k, at in memory.omitted.items() if k not in listed and not has_expired(at, now)
+    }
+    expired = {k: at for k, at in memory.omitted.items() if has_expired(at, now)}
+    memory = replace(
+        memory, omitted=omitted, departed=keep_newest(memory.departed | departed | expired)
+    )
+    memory = add_proof(memory, lost, RevocationProof(bundle=installed_bytes), installed.pin)
+    pins = set(trusted_pins)
+    for kept in memory.proofs:
+        if kept.pin not in pins:  # the CA was retired, so its signature proves nothing any more
+            memory = release_proof(memory, kept.proof, expire=True)
+    return memory
+
+
+def add_proof(
+    memory: RevocationMemory, revocations: Revocations, proof: RevocationProof, pin: str
+) -> RevocationMemory:
+    """Remember `revocations` with their proof, and drop the proofs that are no longer needed."""
+    omitted = keep_newest({**memory.omitted, **revocations})
+    proofs = [kept for kept in memory.proofs if any(key in omitted for key in kept.keys)]
+    if revocations:
+        proofs.append(KeptProof(proof, tuple(revocations), pin))
+    return replace(memory, omitted=omitted, proofs=tuple(proofs[-PROOFS_MAX:]))
+
+
+def release_proof(
+    memory: RevocationMemory, proof: RevocationProof, *, expire: bool = False
+) -> RevocationMemory:
+    """Forget a proof and its revocations. CRLs must still list a serial with a known expiry."""
+    keys = {key for kept in memory.proofs if kept.proof == proof for key in kept.keys}
+    departed = {
+        key: EXPIRED if expire else at or EXPIRED
+        for key, at in memory.omitted.items()
+        if key in keys and is_serial(key)
+    }
+    return RevocationMemory(
+        omitted={key: at for key, at in memory.omitted.items() if key not in keys},
+        proofs=tuple(kept for kept in memory.proofs if kept.proof != proof),
+        departed=keep_newest(memory.departed | departed),
+    )
+
+
+def find_serials_still_required(
+    memory: RevocationMemory, bundle: TrustBundleContents | None, serials: Iterable[str], now: int
+) -> dict[str, int]:
+    """Return those of the stored CRL's `serials` that the next CRL must list too.
+
+    A CRL does not say when a certificate expires, so that is known only from bundles. A serial that
+    is missing from a complete bundle was revoked after that bundle was signed. A primary of an
+    earlier release states no expiry and accepts no report, so its CRLs are taken as they are.
+    """
+    if bundle is None:
+        return {}
+    known = memory.departed | memory.omitted | list_revocations_in_bundle(bundle)
+    is_complete = is_bundle_complete(bundle)
+    expiries = ((s, known.get(s, NO_EXPIRY)) for s in serials if s in known or is_complete)
+    return {
+        serial: at
+        for serial, at in expiries
+        if not has_expired(at, now) and (at or bundle.serial_expiries is not None)
+    }
+
+
+def keep_newest(revocations: dict[str, int], limit: int = REMEMBERED_MAX) -> dict[str, int]:
+    """Return the last `limit` revocations."""
+    return dict(islice(revocations.items(), max(0, len(revocations) - limit), None))

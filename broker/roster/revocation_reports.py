@@ -1,0 +1,76 @@
+"""Handlers for revocations that a member knows and the primary has lost.
+
+The primary adopts only what this CA has signed: a trust bundle or a CRL. A member's word alone
+revokes nothing.
+"""
+
+from broker.authority.bundle import get_or_sign_trust_bundle
+from broker.authority.revocation_memory import release_reported_proof
+from broker.authority.trust import list_trusted_issuing_certs, verify_foreign_bundle
+from broker.core.batch import Batch
+from broker.core.caller import Caller
+from broker.core.handler import handler
+from broker.core.logic.write_limits import RateQuota
+from broker.errors import BundleRejectedError, ThrottledError
+from broker.failover.lost_revocations import adopt_bundle_of_member, adopt_evidence_of_member
+from broker.node.logic.revocations import NO_EXPIRY, RevocationEvidence
+from broker.node.peer_auth import authorize_member
+from broker.pki.crl import list_crl_serials, verify_crl
+from broker.roster.state import RosterState
+from broker.wire import revocation_reports as wire
+from broker.wire.base import Ack
+from broker.wire.ids import Service
+
+REPORT_QUOTA = RateQuota(16, 5_000)
+"""Reports per member. Each takes a signature check and a scan of the revocations."""
+
+
+@handler(by=Service.GATEWAY)
+def adopt_reported_revocations(
+    roster: RosterState, batch: Batch, caller: Caller, request: wire.ReportRevocations
+) -> wire.RevocationsAdopted:
+    """Apply the revocations in a bundle or CRL that a member has kept.
+
+    Raises:
+        BundleRejectedError: The proof is not signed by this mesh's CA.
+        ThrottledError: The member reports too often.
+    """
+    member = authorize_member(roster.node, batch, caller, request.peer)
+    roster.node.require_active_primary_role()
+    if not roster.core.write_limiter.try_acquire(
+        ("revocations", member.member_id), caller.now_ms, REPORT_QUOTA
+    ):
+        raise ThrottledError("too many reports", retry_after_ms=REPORT_QUOTA.every_ms)
+    if request.proof.bundle:
+        body = verify_foreign_bundle(roster.authority, request.proof.bundle, caller.now)
+        adopt_bundle_of_member(roster.failover, batch, caller, member.host, body)
+        roster.node.require_active_primary_role()  # the bundle may have revealed a rollback
+    else:
+        _require_crl_signed_by_this_ca(roster, request.proof.crl)
+        evidence = RevocationEvidence()
+        serials = sorted(list_crl_serials(request.proof.crl, skip_tests=True))
+        evidence.add(dict.fromkeys(serials, NO_EXPIRY), is_bare=True)
+        adopt_evidence_of_member(roster.failover, batch, caller.now, member.host, evidence)
+    get_or_sign_trust_bundle(roster.authority, batch, caller.now)
+    return wire.RevocationsAdopted(
+        roster.ledger.term, roster.node.get_last_bundle_change_sequence()
+    )
+
+
+def _require_crl_signed_by_this_ca(roster: RosterState, crl: bytes) -> None:
+    for issuing in list_trusted_issuing_certs(roster.authority):
+        try:
+            if verify_crl(crl, issuing, None) is not None:
+                return
+        except ValueError:
+            continue
+    raise BundleRejectedError("the report contains no bundle or CRL signed by this mesh's CA")
+
+
+@handler(by=Service.ROSTER_SYNC)
+def record_revocations_reported(
+    roster: RosterState, batch: Batch, _caller: Caller, request: wire.MarkRevocationsReported
+) -> Ack:
+    """Record that the primary has accepted a proof that this node had kept."""
+    release_reported_proof(roster.node, batch, request.proof, request.answer)
+    return Ack()

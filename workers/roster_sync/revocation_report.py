@@ -1,0 +1,42 @@
+"""Sends the primary the proof of revocations that its trust bundle or CRL no longer lists."""
+
+from functools import partial
+
+from broker.wire.base import Ack
+from broker.wire.node import NodeEndpoint
+from broker.wire.revocation_reports import (
+    MarkRevocationsReported,
+    RevocationProof,
+    RevocationsAdopted,
+)
+from workers.roster_sync.peer_calls import LONG_TIMEOUT_MS, PeerCaller, PeerCallError
+from workers.shared.loop import WorkerContext
+from workers.shared.peers.parallel_calls import PeerSessionProtocol
+
+LOG_TOPIC = "revocation report"
+
+
+def report_revocations(
+    peers: PeerCaller, ctx: WorkerContext, primary: NodeEndpoint, proof: RevocationProof
+) -> None:
+    """Send one proof. A failure is only logged, because the broker offers the proof again.
+
+    Raises:
+        CallInterruptedError: The process is shutting down.
+    """
+    try:
+        answer = peers.call(ctx, primary, partial(_post_proof, primary, proof), LONG_TIMEOUT_MS)
+    except PeerCallError as error:
+        peers.log_failure(LOG_TOPIC, error)
+        return
+    peers.log_recovery(LOG_TOPIC, primary.host)
+    ctx.ask(MarkRevocationsReported(proof, answer), Ack)
+
+
+def _post_proof(
+    primary: NodeEndpoint, proof: RevocationProof, session: PeerSessionProtocol
+) -> RevocationsAdopted:
+    timeout_s = LONG_TIMEOUT_MS / 1000
+    return session.call(
+        primary, "POST", "/v1/revocations", proof, RevocationsAdopted, timeout_s=timeout_s
+    )
