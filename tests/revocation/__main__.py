@@ -1,0 +1,36 @@
+"""Check on many seeds that revocation only grows."""
+
+import argparse
+import sys
+import time
+import traceback
+
+from tests.revocation.seeds import open_seed_runner
+
+FAILURES_SHOWN = 3
+
+
+def main() -> int:
+    """Return 1 if a seed fails."""
+    parser = argparse.ArgumentParser(prog="python -m tests.revocation", description=__doc__)
+    parser.add_argument("--seeds", type=int, default=2000, help="number of seeds")
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    options = parser.parse_args()
+    failed = 0
+    with open_seed_runner() as run_seed:
+        started_s = time.process_time()
+        for seed in range(options.first, options.first + options.seeds):
+            try:
+                run_seed(seed)
+            except Exception as error:  # noqa: BLE001 (reported, and the other seeds still run)
+                failed += 1
+                shown = traceback.format_exc() if failed <= FAILURES_SHOWN else ""
+                sys.stdout.write(f"seed {seed} FAILED: {error!r}\n{shown}")
+                sys.stdout.flush()
+        spent_s = time.process_time() - started_s
+    sys.stdout.write(f"{options.seeds} seeds, {failed} failed, {spent_s:.0f} s of processor time\n")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

@@ -1,0 +1,278 @@
+"""A seeded run of random operations and events on real brokers, checked against a simple model.
+
+The model is a list of holders with their certificates, and a list of the withdrawals that must
+hold. A withdrawal must hold unless it was lost before any other node heard of it.
+"""
+
+import random
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from cryptography.hazmat.primitives.asymmetric import ec
+from msgspec.structs import replace
+
+from broker.errors import MeshError
+from broker.ledger.rows import JournalHead
+from broker.wire.codec import decode_body, encode_body
+from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView
+from broker.wire.ids import Service
+from broker.wire.revocation_reports import ReportRevocations, RevocationProof, RevocationsAdopted
+from broker.wire.roster import SignedTrustBundle
+from tests.mesh.backup_helpers import take_backup
+from tests.mesh.in_process_mesh import InProcessNode
+from tests.revocation.cluster import Cluster
+from tests.revocation.holders import KINDS, Certificate, Holder, Key, Withdrawal, add_name
+
+NAMES = tuple(f"{word}.home.arpa" for word in "ash bay elm fig fir gum oak yew ivy rye".split())
+WITNESS_MODES = ("normal", "behind NAT", "earlier release", "away", "away, earlier release")
+
+
+def generate_key() -> Key:
+    return ec.generate_private_key(ec.SECP256R1())
+
+
+@dataclass(frozen=True)
+class Promise:
+    """A withdrawal that must hold. `known` are the certificates that its primary knew."""
+
+    holder: Holder
+    withdrawal: Withdrawal
+    known: frozenset[str]
+
+
+@dataclass
+class Run:
+    """One seed's cluster and model. `trace` says what has happened, for a failure report."""
+
+    cluster: Cluster
+    rng: random.Random
+    holders: list[Holder] = field(default_factory=list)
+    promises: list[Promise] = field(default_factory=list)
+    trace: list[str] = field(default_factory=list)
+    labels: int = 0
+    _witnessed: JournalHead | None = None
+
+    # Operations. A primary may refuse any of them.
+
+    def operate(self, node: InProcessNode, count: int, focus: Holder | None = None) -> None:
+        """Make random requests to a node that acts as primary, many of them about `focus`."""
+        operations = (self.grant, self.issue, self.issue, self.add_name, *[self.withdraw] * 3)
+        for _ in range(count):
+            holder = focus if focus and self.rng.random() < 0.6 else self.rng.choice(self.holders)
+            with suppress(MeshError):
+                self.rng.choice(operations)(node, holder)
+
+    def populate(self) -> None:
+        """Create one holder of every kind, most with a second name and a certificate."""
+        primary = self.cluster.primary()
+        for kind, name in zip(KINDS, self.rng.sample(NAMES, len(KINDS)), strict=True):
+            self.create_holder(primary, kind, name)
+        for holder in self.holders:
+            for operation in (self.add_name, self.issue):
+                with suppress(MeshError):
+                    if self.rng.random() < 0.7:
+                        operation(primary, holder)
+
+    def grant(self, node: InProcessNode, _holder: Holder) -> None:
+        self.create_holder(node, self.rng.choice(list(KINDS)), self.rng.choice(NAMES))
+
+    def create_holder(self, node: InProcessNode, kind: str, name: str) -> None:
+        self.labels += 1
+        holder = Holder(kind, f"{kind}{self.labels}", [name], generate_key())
+        if KINDS[kind].has_owner:
+            holder.owner = self.rng.choice([h for h in self.holders if h.kind == "member"])
+        certificate = KINDS[kind].grant(node, holder)
+        self.holders.append(holder)
+        self.trace.append(f"{node.host}: grant {name} to {holder.label}")
+        if certificate is not None:
+            self._record(node, holder, certificate)
+
+    def issue(self, node: InProcessNode, holder: Holder) -> None:
+        """Issue or renew a certificate, with the holder's last key or a new one."""
+        if self.rng.random() < 0.5 or holder.kind == "member":
+            holder.key = generate_key()
+        self._record(node, holder, KINDS[holder.kind].obtain(node, holder, holder.key))
+
+    def _record(self, node: InProcessNode, holder: Holder, certificate: Certificate) -> None:
+        holder.certificates.append(certificate)
+        self.cluster.issued_serials.add(certificate.serial)
+        names = ", ".join(certificate.names)
+        self.trace.append(f"{node.host}: issue {certificate.serial} ({names}) to {holder.label}")
+
+    def add_name(self, node: InProcessNode, holder: Holder) -> None:
+        """Grant a name that the holder has never had, so that no withdrawal is lifted."""
+        name = self.rng.choice(NAMES)
+        if KINDS[holder.kind].can_add_names and name not in holder.names:
+            add_name(node, holder, name)
+            self.trace.append(f"{node.host}: add {name} to {holder.label}")
+
+    def withdraw(self, node: InProcessNode, holder: Holder) -> None:
+        ledger = node.broker.ledger
+        withdrawal = self.rng.choice(KINDS[holder.kind].withdrawals)(node, holder)
+        self.trace.append(f"{node.host}: withdraw {withdrawal.what} from {holder.label}")
+        is_member = withdrawal.what == "member"
+        for other in self.holders:
+            if other is holder or (is_member and other.owner is holder):
+                known = (c.serial for c in other.certificates if ledger.find_certificate(c.serial))
+                self.promises.append(Promise(other, withdrawal, frozenset(known)))
+
+    def report_without_proof(self) -> None:
+        """Have a member report every certificate in a bundle that the CA never signed."""
+        cluster = self.cluster
+        view, before = cluster["cedar"].broker.subsystems.node.mesh_view, cluster.read_crl("cedar")
+        body = replace(view.bundle, revoked_serials=tuple(sorted(cluster.issued_serials)))
+        forged = replace(decode_body(view.bundle_bytes, SignedTrustBundle), body=encode_body(body))
+        report = ReportRevocations(cluster["cedar"].peer, RevocationProof(encode_body(forged)))
+        with suppress(MeshError):
+            cluster.primary().ask(Service.GATEWAY, report, RevocationsAdopted)
+        added = cluster.read_crl(cluster.primary().host) - before
+        assert not added, f"a member's word alone revoked {sorted(added)}"
+
+    # Events. Each starts and ends with a settled mesh.
+
+    def fail_over(self) -> None:
+        """The primary stops before it has replicated its last changes, and returns later."""
+        cluster, old, focus = self.cluster, self.cluster.primary(), self.rng.choice(self.holders)
+        if self.rng.random() < 0.5:  # only the member hears of the first changes
+            self.operate(old, 2, focus)
+            cluster.send_heartbeats(cluster["cedar"])
+            cluster.sync(cluster["cedar"])
+        self.operate(old, 2, focus)
+        old.down = True
+        self.operate(self._wait_for_takeover(old), 3, focus)
+        old.down = False
+
+    def partition(self) -> None:
+        """Both key holders act as primary, and the mesh then heals."""
+        cluster, old, focus = self.cluster, self.cluster.primary(), self.rng.choice(self.holders)
+        for host in cluster.nodes.keys() - {old.host}:
+            cluster.partition(old.host, host)
+        self.operate(old, 4, focus)
+        self.operate(self._wait_for_takeover(old), 4, focus)
+        self.operate(old, 1, focus)
+        cluster.cuts.clear()
+
+    def _wait_for_takeover(self, old: InProcessNode) -> InProcessNode:
+        (standby,) = (n for n in self.cluster.nodes.values() if n.role == "standby")
+        self.cluster.run(30_000, until=lambda: self.cluster.is_active_primary(standby))
+        self.trace.append(f"{standby.host} has replaced {old.host}")
+        return standby
+
+    def roll_back(self) -> None:
+        """The primary returns to a snapshot, sometimes twice, and is used before it notices."""
+        cluster, primary = self.cluster, self.cluster.primary()
+        roll_back = cluster.take_snapshot(primary.host)
+        since = self._count_certificates()
+        for _ in range(self.rng.choice((1, 1, 2))):
+            head, reviews = primary.broker.ledger.head, self._list_reviews("rollback")
+            renewed = self._write_history_to_lose(since, standby_may_miss_it=True)
+            is_alone = all(node.role != "standby" for node in cluster.nodes.values())
+            must_notice = is_alone and self._witnessed != head
+            roll_back()
+            self.trace.append(f"{primary.host} is rolled back")
+            self.operate(primary, self.rng.choice((0, 0, 4)))
+            self._recover(renewed)
+            noticed = self._list_reviews("rollback") - reviews
+            assert noticed or not must_notice, "the operator was not told of the rollback"
+            if not is_alone:
+                break
+
+    def restore(self) -> None:
+        """Every key holder is lost, and the primary is restored from a backup."""
+        primary = self.cluster.primary()
+        backup = take_backup(primary.broker)
+        renewed = self._write_history_to_lose(self._count_certificates())
+        self.cluster.restore(primary.host, backup)
+        self.trace.append(f"{primary.host} is restored")
+        self._recover(renewed)
+
+    def _write_history_to_lose(
+        self, since: dict[Holder, int], *, standby_may_miss_it: bool = False
+    ) -> bool:
+        """Make changes that the primary will lose; return whether cedar renewed its certificate.
+
+        One member witnesses them, or both do. A few more changes reach nobody.
+        """
+        cluster, rng, primary = self.cluster, self.rng, self.cluster.primary()
+        others = (n for n in cluster.list_running() if n.host not in {primary.host, "cedar"})
+        other = next(others, None)
+        if other is not None and rng.random() < 0.6:
+            other.down = other.role == "member" or standby_may_miss_it
+        renewed = rng.random() < 0.25 and all(n.role != "standby" for n in cluster.nodes.values())
+        if renewed:
+            cluster.renew_now("cedar")
+        self.operate(primary, 6)
+        cluster.settle()
+        self._witnessed = primary.broker.ledger.head
+        promises = len(self.promises)
+        self.operate(primary, rng.choice((0, 2)))
+        del self.promises[promises:]
+        for holder in self.holders:
+            for certificate in holder.certificates[since.get(holder, 0) :]:
+                certificate.may_be_lost = True
+        mode = rng.choice(WITNESS_MODES)
+        self.trace.append(f"cedar is {mode}; the only witness: {other is None or other.down}")
+        if other is not None:
+            other.down = False
+        cluster["cedar"].down = "away" in mode
+        if "earlier release" in mode:
+            cluster.released.add("cedar")
+        if mode == "behind NAT":
+            cluster.block_inbound_connections("cedar")
+        return renewed
+
+    def _recover(self, renewed: bool) -> None:
+        """Let the mesh settle. A member that was away asks for a bundle before anything else."""
+        cluster, cedar = self.cluster, self.cluster["cedar"]
+        if cedar.down:
+            cluster.settle()
+            cedar.down = False
+            cluster.sync(cedar)
+        cluster.settle()
+        cluster.released.clear()
+        cluster.blocked_inbound.clear()
+        if renewed:
+            cluster.renew_now("cedar")
+
+    def roll_over(self) -> None:
+        """Replace the CA, with changes in both phases."""
+        cluster = self.cluster
+        if cluster.primary().broker.ledger.rollover() is not None:
+            return  # the previous CA is still in use
+        cluster.renewing = True
+        cluster.start()
+        self.operate(cluster.primary(), 2)
+        cluster.run(40_000, until=self._try_to_finish_rollover)
+        self.operate(cluster.primary(), 2)
+        cluster.run(2_000)
+        cluster.renewing = False
+
+    def _try_to_finish_rollover(self) -> bool:
+        try:
+            self.cluster.finish()
+        except MeshError:
+            return False
+        return True
+
+    def archive(self) -> None:
+        """Every key holder archives most of its journal."""
+        self.operate(self.cluster.primary(), 2)
+        self.cluster.settle()
+        for node in self.cluster.list_running():
+            if node.role != "member":
+                self.cluster.archive_journal(node.host)
+
+    def choose_event(self) -> Callable[[], None]:
+        events = [self.roll_back] * 4 + [self.restore] * 2 + [self.roll_over, self.archive]
+        if any(node.role == "standby" for node in self.cluster.nodes.values()):
+            events += [self.partition] * 5 + [self.fail_over] * 3
+        return self.rng.choice(events)
+
+    def _count_certificates(self) -> dict[Holder, int]:
+        return {holder: len(holder.certificates) for holder in self.holders}
+
+    def _list_reviews(self, kind: str) -> set[str]:
+        request = ListMergeConflictReviews()
+        view = self.cluster.primary().ask(Service.CONSOLE, request, MergeConflictListView)
+        return {review.review_id for review in view.reviews if review.kind == kind}

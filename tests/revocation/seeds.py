@@ -1,0 +1,60 @@
+"""Run seeds of the revocation model, each on a copy of a prebuilt mesh."""
+
+import random
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.mesh.in_process_mesh import install_fake_clock
+from tests.revocation.checks import check_all
+from tests.revocation.cluster import Cluster, shortened_limits
+from tests.revocation.model import Run
+
+EVENTS_PER_SEED = 2
+MEMORY = Path("/dev/shm")  # noqa: S108 (the name created inside is random)
+
+
+@contextmanager
+def open_seed_runner() -> Iterator[Callable[[int], None]]:
+    """Yield a function that runs one seed and raises if a check fails, with the trace as a note."""
+    parent = MEMORY if MEMORY.is_dir() else None
+    with (
+        tempfile.TemporaryDirectory(prefix="cm-", dir=parent) as directory,
+        install_fake_clock() as clock,
+        shortened_limits(),
+    ):
+        templates = []
+        for standby in (False, True):
+            template = Cluster.create(Path(directory, f"t{standby:d}"), clock, standby=standby)
+            template.close()
+            templates.append((template, clock.ns, clock.wall_ns))
+
+        def run_seed(seed: int) -> None:
+            template, clock.ns, clock.wall_ns = templates[seed % 2]
+            cluster = template.copy_to(Path(directory, "run"))
+            run = Run(cluster, random.Random(seed))
+            cluster.seed_randomness(random.Random(f"IDs {seed}").randbytes)
+            try:
+                _play(run)
+            except Exception as error:
+                error.add_note("\n".join((f"seed {seed}:", *run.trace)))
+                raise
+            finally:
+                cluster.close()
+                shutil.rmtree(cluster.home)
+
+        yield run_seed
+
+
+def _play(run: Run) -> None:
+    run.populate()
+    run.cluster.settle()
+    for _ in range(EVENTS_PER_SEED):
+        event = run.choose_event()
+        run.trace.append(f"-- {event.__name__}")
+        event()
+        run.cluster.settle()
+    run.report_without_proof()
+    check_all(run)
