@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from broker.acme.eab import verify_account_binding
 from broker.acme.state import ACMEState, forget_unapproved_account
 from broker.authority.revocation import record_revocation
+from broker.authority.revocation_kinds import ACCOUNT_KIND
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -20,6 +21,7 @@ from broker.errors import (
     ThrottledError,
 )
 from broker.ledger.rows import ACMEAccountRow, GuestRow
+from broker.node.logic.revocations import make_key
 from broker.node.standby_levels import list_standbys_below_level
 from broker.units import UnixSeconds
 from broker.wire import acme as wire
@@ -78,7 +80,8 @@ def register_account(
     if existing is None and acme.ledger.get_acme_account(request.key) is not None:
         # An account's ID is the thumbprint of its first key, so this key would get the same ID.
         raise RevokedError("this account key has been replaced", hint="use a new account key")
-    if existing is not None and existing.ended:
+    was_deactivated = make_key(ACCOUNT_KIND, request.key) in acme.node.mesh_view.revocations.omitted
+    if was_deactivated or (existing is not None and existing.ended):
         raise RevokedError("this account was deactivated", hint="use a new account key")
     # RFC 8555, 7.3.1: the binding of an existing account is ignored. Some clients send it at every
     # start, even after a rollover has replaced the EAB key.

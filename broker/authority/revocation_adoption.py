@@ -69,7 +69,7 @@ def adopt_revocations(
     omitted = _find_missing_from_journal(ledger, memory.omitted | missing | bounded, now)
     omitted.pop(own_key, None)
     if unrecorded := len(omitted.keys() - memory.omitted.keys()):
-        descriptions.append(f"{unrecorded} that only the trust bundle records")
+        descriptions.append(f"{unrecorded} other item(s) that this ledger cannot record")
     updated = revocations.RevocationMemory(omitted=revocations.keep_newest(omitted))
     save_revocation_memory(node, batch, updated)
     return AdoptionResult(tuple(filter(None, descriptions)), members_before - ledger.member_count())

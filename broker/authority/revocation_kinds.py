@@ -4,6 +4,8 @@ Listing a kind in `KINDS` is enough for it to survive a failover, a restore and 
 remember it and report it, and the primary applies it again.
 """
 
+import hashlib
+import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
@@ -19,6 +21,7 @@ from broker.wire.facts_revocation import KEY_COMPROMISE_REASON
 
 ACTOR = "recovery"
 ACCOUNT_KIND = "account"
+_REMOVED_NAME = re.compile(r"([0-9a-f]+):([0-9a-f]+):([0-9]{1,12})")
 
 
 class Reapplication(NamedTuple):
@@ -56,6 +59,32 @@ def _plan_guest(ledger: Ledger, guest_id: str, reason: str) -> Reapplication | N
     return Reapplication(facts.GuestRevoked(guest_id, guest.label, reason), f"guest {guest.label}")
 
 
+def _list_removed_names(ledger: Ledger, limit: int) -> list[str]:
+    rows = ledger.list_removed_guest_names(limit)
+    return [f"{guest_id}:{_hash_name(name)}:{at}" for guest_id, name, at in rows]
+
+
+def _hash_name(name: str) -> str:
+    """Shorten a name to a fixed length. It also keeps names out of the public bundle."""
+    return hashlib.sha256(name.encode()).hexdigest()[:16]
+
+
+def _plan_name(ledger: Ledger, identifier: str, _reason: str) -> Reapplication | None:
+    """Remove a name or domain again, unless an operator has granted it since."""
+    match = _REMOVED_NAME.fullmatch(identifier)
+    guest = ledger.get_guest(match[1]) if match else None
+    if match is None or guest is None or not guest.is_active:
+        return None
+    name = next((n for n in (*guest.names, *guest.below) if _hash_name(n) == match[2]), None)
+    if name is None or ledger.was_name_granted_after(guest.guest_id, name, int(match[3])):
+        return None
+    names, below = (
+        tuple(n for n in granted if n != name) for granted in (guest.names, guest.below)
+    )
+    fact = facts.GuestNamesChanged(guest.guest_id, guest.label, names, guest.lifetime_s, below)
+    return Reapplication(fact, f"the name {name} of guest {guest.label}")
+
+
 def _plan_account(ledger: Ledger, account_id: str, _reason: str) -> Reapplication | None:
     account = ledger.get_acme_account(account_id)
     if account is None or account.ended:
@@ -87,6 +116,7 @@ def _plan_token(ledger: Ledger, token_id: str, _reason: str) -> Reapplication | 
 KINDS: Mapping[str, RevocationKind] = {
     MEMBER_KIND: RevocationKind(Ledger.list_revoked_member_ids, _plan_member),
     "guest": RevocationKind(Ledger.list_revoked_guest_ids, _plan_guest),
+    "name": RevocationKind(_list_removed_names, _plan_name),
     ACCOUNT_KIND: RevocationKind(Ledger.list_ended_acme_account_ids, _plan_account),
     "key": RevocationKind(Ledger.list_compromised_key_hashes, _plan_key),
     "token": RevocationKind(Ledger.list_revoked_token_ids, _plan_token),

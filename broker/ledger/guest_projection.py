@@ -34,6 +34,7 @@ _UPDATE_GRANT = """UPDATE guests SET names = ?, lifetime_s = ?, below = ?, chang
     WHERE guest_id = ? AND changed_stamp < ?"""
 _ACTIVE_GRANT = "SELECT names, below FROM guests WHERE guest_id = ? AND revoked_at IS NULL"
 _INSERT_NAME = "INSERT INTO guest_names VALUES (?, ?) ON CONFLICT DO NOTHING"
+_INSERT_NAME_CHANGE = "INSERT INTO guest_name_changes VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING"
 _DELETE_NAMES = "DELETE FROM guest_names WHERE guest_id = ?"
 _INSERT_CERTIFICATE = """INSERT INTO guest_certificates (sequence, serial, guest_id, key_hash,
         names, not_before, not_after, way, account_id)
@@ -83,6 +84,9 @@ def apply_guest_names_changed(
     if not db.execute(_UPDATE_GRANT, values).rowcount or before is None:
         return
     old_names, old_below = map(decode_string_list_column, before)
+    old, new = {*old_names, *old_below}, {*fact.names, *fact.below}
+    changes = [(fact.guest_id, name, ctx.at, int(name in old)) for name in sorted(old ^ new)]
+    db.executemany(_INSERT_NAME_CHANGE, changes)
     if set(old_names) - set(fact.names) or set(old_below) - set(fact.below):
         mark_trust_bundle_changed(db, ctx.sequence)
     db.execute(_DELETE_NAMES, (fact.guest_id,))

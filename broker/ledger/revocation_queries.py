@@ -1,6 +1,6 @@
 """Queries for the revocations of things other than certificates, which trust bundles carry.
 
-Each returns the IDs of the newest `limit` revocations, newest first.
+Each list has the newest `limit` revocations, newest first.
 """
 
 from broker.ledger.transactions import Store
@@ -10,6 +10,10 @@ _GUESTS = """SELECT guest_id FROM guests WHERE revoked_at IS NOT NULL
 _ACCOUNTS = "SELECT account_id FROM acme_accounts WHERE ended <> 0 ORDER BY sequence DESC LIMIT ?"
 _MEMBERS = "SELECT member_id FROM revocations ORDER BY sequence DESC LIMIT ?"
 _KEYS = "SELECT key_hash FROM compromised_keys ORDER BY revoked_at DESC, key_hash LIMIT ?"
+_NAMES = """SELECT guest_id, name, at FROM guest_name_changes WHERE removed = 1
+    ORDER BY at DESC, guest_id, name LIMIT ?"""
+_GRANTED_AFTER = """SELECT 1 FROM guest_name_changes
+    WHERE guest_id = ? AND name = ? AND at > ? AND removed = 0 LIMIT 1"""
 _TOKENS = "SELECT token_id FROM token_revocations ORDER BY sequence DESC LIMIT ?"
 
 
@@ -25,6 +29,13 @@ class RevocationQueries(Store):
 
     def list_compromised_key_hashes(self, limit: int) -> list[str]:
         return self._fetch_ids(_KEYS, limit)
+
+    def list_removed_guest_names(self, limit: int) -> list[tuple[str, str, int]]:
+        """Return (guest ID, name or domain, time of its removal)."""
+        return [(row[0], row[1], row[2]) for row in self._fetch_all(_NAMES, (limit,))]
+
+    def was_name_granted_after(self, guest_id: str, name: str, at: int) -> bool:
+        return self._fetch_one(_GRANTED_AFTER, (guest_id, name, at)) is not None
 
     def list_revoked_token_ids(self, limit: int) -> list[str]:
         return self._fetch_ids(_TOKENS, limit)

@@ -41,6 +41,7 @@ PROJECTION_TABLES = (
     "guests",
     "guest_revocations",
     "guest_names",
+    "guest_name_changes",
     "guest_certificates",
     "acme_accounts",
     "acme_orders",
@@ -345,6 +346,14 @@ PROJECTIONS: tuple[str, ...] = (
         name TEXT NOT NULL,
         guest_id TEXT NOT NULL,
         PRIMARY KEY (name, guest_id)
+    ) STRICT, WITHOUT ROWID""",
+    # Names and domains added after a guest's creation, or removed. Bundles list the removals.
+    """CREATE TABLE guest_name_changes (
+        guest_id TEXT NOT NULL,
+        name TEXT NOT NULL,
+        at INTEGER NOT NULL,
+        removed INTEGER NOT NULL,
+        PRIMARY KEY (guest_id, name, at, removed)
     ) STRICT, WITHOUT ROWID""",
     # `is_current`: no later certificate of the guest covers all its names. `account_id` is the
     # ACME account that ordered it, if any.

@@ -21,6 +21,7 @@ from broker.notifications.state import NotificationState
 from broker.replication.reviews import describe_merge_conflict_review
 from broker.units import UnixSeconds
 from broker.wire.facts import ACMEAccountBoundToGuest
+from broker.wire.facts_failover import RECOVERY_RULES
 from broker.wire.notifications import NoticeEvent
 
 ACCOUNT_EVENT: NoticeEvent = "guest.registered"
@@ -133,9 +134,9 @@ PAGE_SIZE = 64
 
 
 def record_merge_conflict_alerts(
-    notifications: NotificationState, batch: Batch, now: UnixSeconds, *, wanted: bool
+    notifications: NotificationState, batch: Batch, now: UnixSeconds
 ) -> None:
-    """Record an alert for each new split-brain merge conflict of the current term."""
+    """Record an alert for each new review of the current term: a merge conflict or lost data."""
     ledger = notifications.ledger
     if not ledger.count_open_conflict_reviews():
         return
@@ -144,13 +145,18 @@ def record_merge_conflict_alerts(
     rows = ledger.reviews(PAGE_SIZE, term=ledger.term, after=after)
     if not rows:
         return
-    for row in rows if wanted else ():
+    for row in rows:
+        event: NoticeEvent = (
+            "revocation.recovered" if row.rule in RECOVERY_RULES else "merge.review"
+        )
+        if not is_notification_enabled_for_event(notifications, event):
+            continue
         review = describe_merge_conflict_review(ledger, row)
         losing_host = review.lost_side.host if review.lost_side is not None else ""
         detail = sanitize_line(
             review.said or f"kept {review.kept}; lost {review.lost}", DETAIL_LENGTH_MAX
         )
-        alert = Alert("merge.review", row.review_id, losing_host or row.subject, now, detail=detail)
+        alert = Alert(event, row.review_id, losing_host or row.subject, now, detail=detail)
         batch.run_unreplicated_ledger_write(
             partial(Ledger.save_alert, alert=AlertRow(*alert.database_column_values))
         )

@@ -128,12 +128,7 @@ def scan_for_alerts(notifications: NotificationState, batch: Batch, now: UnixSec
             )
         _update_member_alerts(batch, scan, case, failed.get(member_id, ""))
     _record_pending_approval_alerts(notifications, batch, now)
-    record_merge_conflict_alerts(
-        notifications,
-        batch,
-        now,
-        wanted=is_notification_enabled_for_event(notifications, "merge.review"),
-    )
+    record_merge_conflict_alerts(notifications, batch, now)
     _record_key_holder_problem_alerts(notifications, batch, now)
     update_redundancy_alert(notifications, batch, now)
     update_ca_expiry_alerts(notifications, batch, now)

@@ -35,8 +35,8 @@ def adopt_reported_revocations(
         BundleRejectedError: The proof is not signed by this mesh's CA.
         ThrottledError: The member reports too often.
     """
-    member = authorize_member(roster.node, batch, caller, request.peer)
     roster.node.require_active_primary_role()
+    member = authorize_member(roster.node, batch, caller, request.peer)
     if not roster.core.write_limiter.try_acquire(
         ("revocations", member.member_id), caller.now_ms, REPORT_QUOTA
     ):

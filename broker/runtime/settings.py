@@ -226,6 +226,7 @@ NotificationEvent = Literal[
     "guest.registered",
     "redundancy.lost",
     "redundancy.restored",
+    "revocation.recovered",
 ]
 NOTIFICATION_EVENTS: tuple[NotificationEvent, ...] = get_args(NotificationEvent)
 

@@ -25,6 +25,7 @@ NoticeEvent = Literal[
     "guest.registered",
     "redundancy.lost",
     "redundancy.restored",
+    "revocation.recovered",
     "notify.test",
 ]
 """The events that `[notify] on` selects from. `notify.test` is always sent."""

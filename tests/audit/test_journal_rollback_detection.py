@@ -65,7 +65,7 @@ def test_journal_rollback_is_detected_by_members(make_mesh: MakeMesh) -> None:
     assert verdict.first_bad is None
     assert verdict.contradicted_by == ("birch", "cedar")
     warnings = mesh["atlas"].ask(Service.CONSOLE, GetStatus(), StatusView).warnings
-    assert any("birch recorded audit log entry" in text for text in warnings)
+    assert any("rolled back" in text for text in warnings)
     assert get_journal_event_names(mesh, "atlas").count("audit.broken") == 2
 
     atlas.restart()

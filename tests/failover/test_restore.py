@@ -240,7 +240,7 @@ def test_member_that_joined_and_was_revoked_after_backup_stays_revoked(make_mesh
     assert signed is not None
     assert (signed.head.term, unknown_peer.serial in signed.revoked_serials) == (2, True)
     atlas.broker.crash()
-    assert unknown_peer.serial in atlas.broker.subsystems.node.mesh_view.revocations.omitted
+    assert atlas.broker.ledger.is_single_serial_revoked(unknown_peer.serial)
 
 
 def test_restore_into_existing_mesh_fails_and_changes_nothing(make_mesh: MakeMesh) -> None:
@@ -618,7 +618,7 @@ def test_post_restore_poll_rejects_bundle_from_another_ca(make_mesh: MakeMesh, h
         ("cedar",),
         "go",
     )
-    assert restored.poll.serials == set()
+    assert restored.poll.evidence.revocations == {}
 
 
 @pytest.mark.long
@@ -642,3 +642,22 @@ def test_restored_node_keeps_ca_key_although_removed_as_standby(mesh: InProcessM
         atlas.tick()
     assert load_ca_key_directory(atlas.broker.paths.authority) is not None
     assert atlas.broker.subsystems.authority.keys.vault is not None
+
+
+@pytest.mark.long
+def test_revocations_of_every_polled_member_survive_a_restore(make_mesh: MakeMesh) -> None:
+    """The newest bundle is not enough: its primary may have lost a revocation too."""
+    mesh = make_mesh("cedar", "dill", "elm")
+    mesh.run(2_000)
+    lost, file = mesh["atlas"], take_backup(mesh["atlas"].broker)
+    issuer = lost.broker.subsystems.authority.keys.issuer
+    known = mesh["cedar"].broker.subsystems.node.mesh_view.bundle
+    assert issuer is not None
+    assert known is not None
+    for host, term, revoked in (("cedar", 2, (mesh["elm"].peer.member_id,)), ("dill", 3, ())):
+        body = replace(known, head=replace(known.head, term=term), revoked_members=revoked)
+        install = InstallTrustBundle(encode_body(sign_bundle(issuer, body)), "atlas")
+        mesh[host].ask(Service.ROSTER_SYNC, install, TrustBundleInstalled)
+    atlas = restore_node_from_backup(mesh, file, get_recovery_secret(lost))
+    run_until_restored_node_is_primary(mesh, atlas)
+    assert atlas.broker.ledger.member_by_host("elm") is None

@@ -1,6 +1,7 @@
 """Check on many seeds that revocation only grows."""
 
 import argparse
+import logging
 import sys
 import time
 import traceback
@@ -16,6 +17,7 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=2000, help="number of seeds")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     options = parser.parse_args()
+    logging.disable()
     failed = 0
     with open_seed_runner() as run_seed:
         started_s = time.process_time()

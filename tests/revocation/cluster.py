@@ -91,9 +91,11 @@ class Cluster(RolloverMesh):
     def create(cls, home: Path, clock: FakeClock, *, standby: bool) -> "Cluster":
         """Create the mesh."""
         home.mkdir(exist_ok=True)
-        cluster = cls.begin(home, clock, "birch", "cedar", **SECTIONS)
+        cluster = cls.open(home, clock, "birch", "cedar", **SECTIONS)
         assert isinstance(cluster, Cluster)
         cluster._reset()
+        for node in cluster.nodes.values():
+            cluster.report_trusted_roots(node, (cluster.pin,))
         cluster.run(1_000)
         if standby:
             cluster.nominate_standby("birch")
@@ -104,7 +106,6 @@ class Cluster(RolloverMesh):
         """Start a copy of this closed cluster, which takes far less time than creating one."""
         shutil.copytree(self.home, home)
         cluster = Cluster(home, self.clock, sections=self.sections)
-        cluster.idle, cluster.hook_events, cluster.issued = set(), [], {}
         cluster._reset()
         for host, original in self.nodes.items():
             settings = original.broker.settings
@@ -126,6 +127,7 @@ class Cluster(RolloverMesh):
             node.broker.ledger.close()
 
     def _reset(self) -> None:
+        self.idle, self.hook_events, self.issued = set(), [], {}
         self.released, self.renewing, self.issued_serials = set(), False, set()
         self.seen, self.dropped = {host: set() for host in ("atlas", "birch", "cedar")}, []
         self.random_bytes, self._crl_versions = None, {}

@@ -24,7 +24,7 @@ from tests.mesh.in_process_mesh import InProcessNode
 from tests.revocation.cluster import Cluster
 from tests.revocation.holders import KINDS, Certificate, Holder, Key, Withdrawal, add_name
 
-NAMES = tuple(f"{word}.home.arpa" for word in "ash bay elm fig fir gum oak yew ivy rye".split())
+NAMES = tuple(f"name{number}.home.arpa" for number in range(10))
 WITNESS_MODES = ("normal", "behind NAT", "earlier release", "away", "away, earlier release")
 
 
@@ -172,7 +172,7 @@ class Run:
             roll_back()
             self.trace.append(f"{primary.host} is rolled back")
             self.operate(primary, self.rng.choice((0, 0, 4)))
-            self._recover(renewed)
+            self._recover(renewed=renewed)
             noticed = self._list_reviews("rollback") - reviews
             assert noticed or not must_notice, "the operator was not told of the rollback"
             if not is_alone:
@@ -185,7 +185,7 @@ class Run:
         renewed = self._write_history_to_lose(self._count_certificates())
         self.cluster.restore(primary.host, backup)
         self.trace.append(f"{primary.host} is restored")
-        self._recover(renewed)
+        self._recover(renewed=renewed)
 
     def _write_history_to_lose(
         self, since: dict[Holder, int], *, standby_may_miss_it: bool = False
@@ -222,7 +222,7 @@ class Run:
             cluster.block_inbound_connections("cedar")
         return renewed
 
-    def _recover(self, renewed: bool) -> None:
+    def _recover(self, *, renewed: bool) -> None:
         """Let the mesh settle. A member that was away asks for a bundle before anything else."""
         cluster, cedar = self.cluster, self.cluster["cedar"]
         if cedar.down:

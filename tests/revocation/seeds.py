@@ -49,6 +49,7 @@ def open_seed_runner() -> Iterator[Callable[[int], None]]:
 
 
 def _play(run: Run) -> None:
+    run.cluster.run(1_000)
     run.populate()
     run.cluster.settle()
     for _ in range(EVENTS_PER_SEED):

@@ -212,6 +212,11 @@ def _make_request_body(mesh: Mesh, identity: ClientIdentity, row: str) -> Any:
         "POST /v1/replica/adopt": lambda: {
             "page": _encode_base64(pack_unreplicated_entries(UnreplicatedEntryBatch(())))
         },
+        "POST /v1/revocations": lambda: {
+            "bundle": _encode_base64(
+                mesh.send_member_request(mesh.primary, "GET", "/v1/bundle").body
+            )
+        },
         "POST /v1/standby/accept": make_standby_accept_body,
         "POST /v1/unlock/keep": lambda: {
             "slot_id": slot,

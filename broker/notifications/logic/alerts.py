@@ -39,6 +39,7 @@ ONE_SHOT_EVENTS: tuple[NoticeEvent, ...] = (
     "renewal.recovered",
     "failover.promoted",
     "merge.review",
+    "revocation.recovered",
     "guest.registered",
     "redundancy.restored",
 )

@@ -133,6 +133,13 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             impact="Two primaries made conflicting changes, and only one of them was kept.",
             hint="certmesh review list",
         ),
+        "revocation.recovered": AlertText(
+            severity="warning",
+            summary="{host} has lost data and recovered its revocations from the members",
+            many="the primary has lost data and recovered its revocations {count} times",
+            impact="Other changes since the snapshot or backup may be lost.",
+            hint="certmesh review list",
+        ),
         "ca.expiring": AlertText(
             severity="warning",
             summary="the CA certificate expires in {left}, and all issued certificates with it",
