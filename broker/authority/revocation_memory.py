@@ -107,14 +107,15 @@ def require_crl_keeps_revocations(
 def pick_proof_to_report(node: NodeState, now_ms: Millis) -> RevocationProof | None:
     """Return the next proof to send to the primary, or None if none is due."""
     view = node.mesh_view
-    proofs = view.revocations.proofs
-    can_adopt = view.bundle is not None and view.bundle.serial_expiries is not None
-    if not proofs or not can_adopt:
-        return None
+    proofs = [kept.proof for kept in view.revocations.proofs]
+    if view.is_bundle_requested and len(view.bundle_bytes) <= PROOF_BYTES_MAX:
+        proofs.append(RevocationProof(bundle=view.bundle_bytes))
+    elif not proofs or view.bundle is None or view.bundle.serial_expiries is None:
+        return None  # a primary of an earlier release accepts no reports
     if not node.core.write_limiter.allow("report-revocations", now_ms, REPORT_INTERVAL_MS):
         return None
     view.proofs_reported += 1  # take turns, so that a rejected proof does not block the others
-    return proofs[view.proofs_reported % len(proofs)].proof
+    return proofs[view.proofs_reported % len(proofs)]
 
 
 def release_reported_proof(

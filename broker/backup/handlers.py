@@ -144,7 +144,6 @@ def record_member_bundle_after_restore(
         record_post_restore_poll_answer(failover, host, body, request.bundle)
     else:
         adopt_bundle_of_member(failover, batch, caller, host, body)
-    record_bundle_query_result(failover, batch, host, answered=True)
     return Ack()
 
 

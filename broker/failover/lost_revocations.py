@@ -3,6 +3,7 @@
 from broker.authority.revocation_adoption import adopt_revocations
 from broker.core.batch import Batch
 from broker.core.caller import Caller
+from broker.failover.member_queries import record_bundle_query_result
 from broker.failover.recovery_reviews import open_recovery_review
 from broker.failover.rollback import start_recovery_if_rolled_back
 from broker.failover.state import FailoverState
@@ -26,6 +27,7 @@ def adopt_bundle_of_member(
     evidence.add_bundle(body)
     will_merge = body.head.primary in failover.node.get_other_key_holder_endpoints()
     adopt_evidence_of_member(failover, batch, caller.now, host, evidence, will_merge=will_merge)
+    record_bundle_query_result(failover, batch, host, answered=True)
 
 
 def adopt_evidence_of_member(

@@ -2,8 +2,11 @@
 
 A member of an earlier release cannot report them, and replaces its bundle with any newer one. The
 primary therefore withholds its own bundle from such a member until it has fetched the member's, or
-has tried a few times. Bundles are signed, so the member's word counts for nothing.
+has tried a few times. A current member that cannot be reached is also asked, in the reply to its
+heartbeat, to send its bundle. Bundles are signed, so the member's word counts for nothing.
 """
+
+from msgspec.structs import replace
 
 from broker.core.batch import Batch
 from broker.errors import BusyError
@@ -93,8 +96,17 @@ def record_bundle_query_result(
 ) -> None:
     """End the query of a member that has answered or has failed too often."""
     query = failover.bundle_queries.get(host)
-    if query is None or not query.is_pending:
+    if query is None or query.is_answered:
         return
-    query.failures += not answered
-    query.is_pending = not answered and query.failures < POLL_ATTEMPTS
-    batch.on_rollback.append(lambda: setattr(query, "is_pending", True))
+    failures = query.failures + (not answered)
+    is_pending = query.is_pending and not answered and failures < POLL_ATTEMPTS
+    failover.bundle_queries[host] = replace(
+        query, is_pending=is_pending, is_answered=answered, failures=failures
+    )
+    batch.on_rollback.append(lambda: failover.bundle_queries.update({host: query}))
+
+
+def is_member_bundle_wanted(failover: FailoverState, host: str, version: BundleVersion) -> bool:
+    """Return whether this primary has yet to see the member's bundle with this version."""
+    query = failover.bundle_queries.get(host)
+    return query is not None and query.version == version and not query.is_answered

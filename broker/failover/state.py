@@ -111,6 +111,7 @@ class BundleQuery(msgspec.Struct):
 
     version: tuple[int, int]
     is_pending: bool = True
+    is_answered: bool = False
     failures: int = 0
     asked_ms: Millis | None = None
 

@@ -55,6 +55,7 @@ class LearnedMeshState(msgspec.Struct):
         renew_at: The policy's renewal fraction, from the primary's last reply.
         key_taken: Whether the CA key was fetched since this node last checked the bundle.
         revocations: The revocations that the bundle, or on a primary the journal, does not list.
+        is_bundle_requested: Whether the primary has asked for this node's bundle.
         rejected_by: Key holders that no longer accept this node as a member, with their messages.
         original_address: If this node is a clone, the address of the original machine.
         answered_ms: When each key holder last answered, or was first contacted.
@@ -67,6 +68,7 @@ class LearnedMeshState(msgspec.Struct):
     key_taken: bool = False
     revocations: RevocationMemory = msgspec.field(default_factory=RevocationMemory)
     proofs_reported: int = 0
+    is_bundle_requested: bool = False
     bundle: TrustBundleContents | None = None
     bundle_bytes: bytes = b""
     bundle_wanted: tuple[int, int] = (0, 0)

@@ -120,7 +120,8 @@ def get_next_replication_task(
         _plan_standby_sync(replication, source, caller.now_ms) if node.role == "standby" else None
     )
     plan = plan or _plan_member_sync(replication, source)
-    if not node.mesh_view.revocations.proofs or replication.ledger.count_unreplicated_entries():
+    has_report = node.mesh_view.revocations.proofs or node.mesh_view.is_bundle_requested
+    if not has_report or replication.ledger.count_unreplicated_entries():
         return plan  # a former primary returns its journal entries instead of a proof
     return replace(plan, report=pick_proof_to_report(node, caller.now_ms), retry_report=True)
 

@@ -35,7 +35,7 @@ from broker.core.handler import handler
 from broker.core.logic.write_limits import RateQuota
 from broker.errors import MeshError, NameNotAllowedError, NotAMemberError, NotFoundError
 from broker.failover.gossip import build_outgoing_gossip, verify_gossip
-from broker.failover.member_queries import query_member_bundle
+from broker.failover.member_queries import is_member_bundle_wanted, query_member_bundle
 from broker.failover.post_restore import mark_member_reconnected_after_restore
 from broker.failover.probes import add_fallback_addresses_to_endpoint, list_unknown_mdns_primaries
 from broker.failover.reachability import (
@@ -151,6 +151,9 @@ def record_heartbeat(
         named=sign_new_name_for_renamed_member(roster, member, request),
         renew_at=mesh.policy.renew_at,
         twin=original_address,
+        wants_bundle=is_member_bundle_wanted(
+            roster.failover, member.host, _get_bundle_version(request)
+        ),
         tells=request.audience == roster.settings.notify.recipients_checksum != ""
         if node.is_active_primary
         else None,
@@ -347,6 +350,9 @@ def handle_heartbeat_reply(
         view.original_address = answer.twin
         if answer.renew_serial and answer.renew_serial != roster.renewal.outdated:
             mark_own_certificate_for_renewal(roster.renewal, batch, answer.renew_serial)
+        view.is_bundle_requested = answer.wants_bundle
+        if answer.wants_bundle:
+            batch.publish(RosterSyncRequested())
         record_primary_level(node, batch, leader.host, answer, caller.now)
         if answer.tells is not None:
             view.notify_delegation = AlertDelegationToPrimary(caller.now_ms, answer.tells)

@@ -35,7 +35,8 @@ def adopt_reported_revocations(
         BundleRejectedError: The proof is not signed by this mesh's CA.
         ThrottledError: The member reports too often.
     """
-    roster.node.require_active_primary_role()
+    if roster.node.role != "primary" or not roster.node.hold_reason() or not request.proof.bundle:
+        roster.node.require_active_primary_role()  # while it recovers, a bundle answers its poll
     member = authorize_member(roster.node, batch, caller, request.peer)
     if not roster.core.write_limiter.try_acquire(
         ("revocations", member.member_id), caller.now_ms, REPORT_QUOTA

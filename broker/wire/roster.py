@@ -290,7 +290,8 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     identity first; the caller's report is then not recorded. `tells` says whether the primary
     notifies the same targets about the caller's alerts, and is null from other nodes. `fact_level`
     is the responder's, as in `RecordHeartbeat`. `renew_serial` asks a timer member to renew that
-    certificate, in place of a push renewal.
+    certificate, in place of a push renewal. `wants_bundle` asks the caller to report its bundle,
+    which may list revocations that the primary has lost.
     """
 
     valid: bool
@@ -307,6 +308,7 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     tells: bool | None = None
     fact_level: ids.Count = 0
     renew_serial: ids.Hex = ""
+    wants_bundle: bool = False
 
 
 class GetHeartbeatPlan(Request, frozen=True, tag="prepare-heartbeat"):

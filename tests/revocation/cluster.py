@@ -17,11 +17,12 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from broker.authority import revocation_memory
-from broker.authority.crl import LOCAL_CRL
+from broker.authority.crl import LOCAL_CRL, load_crls
 from broker.errors import MeshError
 from broker.failover import logic, member_queries
 from broker.ledger import replica, trimming
 from broker.ledger.sqlite import archive
+from broker.node import addresses
 from broker.node.ledger_factory import open_local_ledger
 from broker.node.logic.revocations import RevocationMemory
 from broker.periodic import PeriodicTasks
@@ -45,13 +46,14 @@ from tests.mesh.rollover_mesh import RolloverMesh
 R = TypeVar("R", bound=Reply)
 SETTLE_STEPS_MAX = 60
 DOWNTIME_MS = 5_000
-SECTIONS = {"acme": {"mode": "invited"}}
+SECTIONS = {"acme": {"mode": "invited"}, "failover": {"tick": "1s", "grace": "4s", "stagger": "1s"}}
 
 
 @contextmanager
 def shortened_limits() -> Iterator[None]:
-    """Shorten retry delays to one step, and let a few rows be archived."""
+    """Shorten retry delays to one step, let a few rows be archived, and ignore the real network."""
     with (
+        mock.patch.object(addresses, "detect_addresses", return_value=("127.0.0.1",)),
         mock.patch.object(logic, "POLL_RETRY_MS", 1_000),
         mock.patch.object(member_queries, "POLL_RETRY_MS", 1_000),
         mock.patch.object(revocation_memory, "REPORT_INTERVAL_MS", 1_000),
@@ -136,16 +138,42 @@ class Cluster(RolloverMesh):
 
     @override
     def step_all_nodes(self) -> None:
+        """Run the nodes once. Plain members do only the work that their workers are woken for."""
         if self.renewing:
             super().step_all_nodes()
-        else:
-            InProcessMesh.step_all_nodes(self)
+            return
+        running = self.list_running()
+        key_holders = [node for node in running if node.role != "member"]
+        for node in key_holders:
+            node.tick()
+        for node in key_holders if len(key_holders) > 1 or self.is_waiting(key_holders) else ():
+            self.probe(node)
+        for node in running:
+            if node.role != "primary":
+                self.send_heartbeats(node)
+        for node in running:
+            if node in key_holders or self._has_sync_work(node):
+                self.sync(node)
+
+    def is_waiting(self, key_holders: list[InProcessNode]) -> bool:
+        """Return whether a key holder is not serving, and so depends on its probes."""
+        return not all(map(self.is_active_primary, key_holders))
+
+    def _has_sync_work(self, member: InProcessNode) -> bool:
+        view = member.broker.subsystems.node.mesh_view
+        return (
+            view.bundle is None
+            or view.bundle_wanted > (view.bundle.head.term, view.bundle.bundle_sequence)
+            or self._crl_versions.get(member.host) is not view.bundle
+            or bool(view.revocations.proofs or view.is_bundle_requested or view.nominated)
+        )
 
     @override
     def sync(self, node: InProcessNode) -> str:
         """Run the roster-sync worker's task, then fetch the CRL if the bundle has changed."""
-        errand = super().sync(node)
         view = node.broker.subsystems.node.mesh_view
+        view.is_bundle_requested &= node.host not in self.released
+        errand = super().sync(node)
         if node.host in self.released:
             view.revocations = RevocationMemory()
         if view.bundle is not None and self._crl_versions.get(node.host) is not view.bundle:
@@ -177,7 +205,11 @@ class Cluster(RolloverMesh):
 
     def read_crl(self, host: str) -> set[str]:
         """Return the certificates known to the test that the node's CRL lists."""
-        return list_serials(get_ca_certificates_and_crls(self, host).crl) & self.issued_serials
+        node = self[host]
+        crls = load_crls(node.broker.ledger)
+        if node.role == "primary":  # it signs a CRL when it is asked for one
+            crls = get_ca_certificates_and_crls(self, host)
+        return list_serials(crls.crl if crls else b"") & self.issued_serials
 
     @override
     def _send_request_to_peer(

@@ -264,9 +264,9 @@ class Run:
                 self.cluster.archive_journal(node.host)
 
     def choose_event(self) -> Callable[[], None]:
-        events = [self.roll_back] * 4 + [self.restore] * 2 + [self.roll_over, self.archive]
+        events = [self.roll_back] * 7 + [self.restore] * 3 + [self.archive] * 2 + [self.roll_over]
         if any(node.role == "standby" for node in self.cluster.nodes.values()):
-            events += [self.partition] * 5 + [self.fail_over] * 3
+            events += [self.partition] * 8 + [self.fail_over] * 4
         return self.rng.choice(events)
 
     def _count_certificates(self) -> dict[Holder, int]:

@@ -12,7 +12,7 @@ from tests.revocation.checks import check_all
 from tests.revocation.cluster import Cluster, shortened_limits
 from tests.revocation.model import Run
 
-EVENTS_PER_SEED = 2
+EVENTS_PER_SEED = (1, 1, 1, 2, 3)
 MEMORY = Path("/dev/shm")  # noqa: S108 (the name created inside is random)
 
 
@@ -52,7 +52,7 @@ def _play(run: Run) -> None:
     run.cluster.run(1_000)
     run.populate()
     run.cluster.settle()
-    for _ in range(EVENTS_PER_SEED):
+    for _ in range(run.rng.choice(EVENTS_PER_SEED)):
         event = run.choose_event()
         run.trace.append(f"-- {event.__name__}")
         event()
