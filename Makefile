@@ -4,6 +4,7 @@
 #   DEMO              options for the demo
 #   NODE              home directory for `make up`
 #   SEEDS, SIM        number of seeds (10000) and options for `make sim`
+#   SEEDS             number of seeds (2000) for `make revocation`
 #   SEEDS, FAULTS     number of seeds (500) and options for `make faults`
 #   MINUTES           time limit for `make faults` (0: none) and `make fuzz`
 #   SUITE, RUN        Debian release for `make debian`, and the targets to run in it
@@ -124,6 +125,10 @@ networks: $(DEV) ## run the tutorial in each of several network layouts (needs r
 .PHONY: sim
 sim: $(DEV) ## simulate meshes under SEEDS fault schedules (SIM=--mutants: remove each rule in turn)
 	@$(BIN)/python -m tests.sim --seeds $(or $(SEEDS),10000) $(SIM)
+
+.PHONY: revocation
+revocation: $(DEV) ## check on SEEDS random histories that revocation only grows
+	@$(BIN)/python -m tests.revocation --seeds $(or $(SEEDS),2000)
 
 .PHONY: years
 years: $(DEV) ## run three real nodes for YEARS=11 simulated years, verified by openssl (needs cc)

@@ -51,11 +51,11 @@ SECTIONS = {"acme": {"mode": "invited"}, "failover": {"tick": "1s", "grace": "4s
 
 @contextmanager
 def shortened_limits() -> Iterator[None]:
-    """Shorten retry delays to one step, let a few rows be archived, and ignore the real network."""
+    """Shorten retries to one step, let a few rows be archived, and ignore the real network."""
     with (
         mock.patch.object(addresses, "detect_addresses", return_value=("127.0.0.1",)),
-        mock.patch.object(logic, "POLL_RETRY_MS", 1_000),
-        mock.patch.object(member_queries, "POLL_RETRY_MS", 1_000),
+        mock.patch.multiple(logic, POLL_RETRY_MS=1_000, POLL_ATTEMPTS=1),
+        mock.patch.multiple(member_queries, POLL_RETRY_MS=1_000, POLL_ATTEMPTS=1),
         mock.patch.object(revocation_memory, "REPORT_INTERVAL_MS", 1_000),
         mock.patch.multiple(trimming, KEEP_NEWEST_ROWS=2, SEGMENT_ROWS=4),
         mock.patch.object(replica, "SEGMENT_ROWS", 4),
@@ -121,6 +121,7 @@ class Cluster(RolloverMesh):
             cluster.report_trusted_roots(
                 node, original.broker.subsystems.node.own_certificate.roots
             )
+            cluster._crl_versions[host] = subsystems.node.mesh_view.bundle
         return cluster
 
     def close(self) -> None:

@@ -4,6 +4,7 @@ The model is a list of holders with their certificates, and a list of the withdr
 hold. A withdrawal must hold unless it was lost before any other node heard of it.
 """
 
+import copy
 import random
 from collections.abc import Callable
 from contextlib import suppress
@@ -24,7 +25,7 @@ from tests.mesh.in_process_mesh import InProcessNode
 from tests.revocation.cluster import Cluster
 from tests.revocation.holders import KINDS, Certificate, Holder, Key, Withdrawal, add_name
 
-NAMES = tuple(f"name{number}.home.arpa" for number in range(10))
+NAMES = tuple(f"name{number}.home.arpa" for number in range(3 * len(KINDS) + 2))
 WITNESS_MODES = ("normal", "behind NAT", "earlier release", "away", "away, earlier release")
 
 
@@ -64,15 +65,24 @@ class Run:
                 self.rng.choice(operations)(node, holder)
 
     def populate(self) -> None:
-        """Create one holder of every kind, most with a second name and a certificate."""
-        primary = self.cluster.primary()
-        for kind, name in zip(KINDS, self.rng.sample(NAMES, len(KINDS)), strict=True):
-            self.create_holder(primary, kind, name)
-        for holder in self.holders:
-            for operation in (self.add_name, self.issue):
-                with suppress(MeshError):
-                    if self.rng.random() < 0.7:
-                        operation(primary, holder)
+        """Create a member and two holders of each other kind, one with two names certified."""
+        primary, names = self.cluster.primary(), iter(NAMES)
+        for kind, row in KINDS.items():
+            for _ in range(1 if kind == "member" else 2):
+                self.create_holder(primary, kind, next(names))
+            if row.can_add_names:
+                add_name(primary, self.holders[-2], next(names))
+            if kind != "member":
+                self.issue(primary, self.holders[-2])
+
+    def copy_to(self, cluster: Cluster, rng: random.Random) -> "Run":
+        """Return a run that starts with these holders, on a copy of the cluster."""
+        copies = {holder: copy.copy(holder) for holder in self.holders}
+        for holder in copies.values():
+            holder.names, holder.owner = list(holder.names), copies.get(holder.owner)
+            holder.certificates = list(map(copy.copy, holder.certificates))
+        cluster.issued_serials |= self.cluster.issued_serials
+        return Run(cluster, rng, list(copies.values()), trace=list(self.trace), labels=self.labels)
 
     def grant(self, node: InProcessNode, _holder: Holder) -> None:
         self.create_holder(node, self.rng.choice(list(KINDS)), self.rng.choice(NAMES))

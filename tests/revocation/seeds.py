@@ -27,14 +27,18 @@ def open_seed_runner() -> Iterator[Callable[[int], None]]:
     ):
         templates = []
         for standby in (False, True):
-            template = Cluster.create(Path(directory, f"t{standby:d}"), clock, standby=standby)
-            template.close()
+            cluster = Cluster.create(Path(directory, f"t{standby:d}"), clock, standby=standby)
+            cluster.seed_randomness(random.Random("IDs").randbytes)
+            template = Run(cluster, random.Random(0))
+            template.populate()
+            cluster.settle()
+            cluster.close()
             templates.append((template, clock.ns, clock.wall_ns))
 
         def run_seed(seed: int) -> None:
             template, clock.ns, clock.wall_ns = templates[seed % 2]
-            cluster = template.copy_to(Path(directory, "run"))
-            run = Run(cluster, random.Random(seed))
+            cluster = template.cluster.copy_to(Path(directory, "run"))
+            run = template.copy_to(cluster, random.Random(seed))
             cluster.seed_randomness(random.Random(f"IDs {seed}").randbytes)
             try:
                 _play(run)
@@ -49,8 +53,6 @@ def open_seed_runner() -> Iterator[Callable[[int], None]]:
 
 
 def _play(run: Run) -> None:
-    run.cluster.run(1_000)
-    run.populate()
     run.cluster.settle()
     for _ in range(run.rng.choice(EVENTS_PER_SEED)):
         event = run.choose_event()

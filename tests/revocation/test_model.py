@@ -1,0 +1,31 @@
+"""Seeds of the revocation model. `make revocation` runs many more."""
+
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from tests.revocation.seeds import open_seed_runner
+
+FAST_SEEDS, SLOW_SEEDS = range(6), range(6, 80)
+
+
+@pytest.fixture(scope="module")
+def run_seed() -> Iterator[Callable[[int], None]]:
+    with open_seed_runner() as run:
+        yield run
+
+
+def test_revocation_only_grows_on_a_few_seeds(run_seed: Callable[[int], None]) -> None:
+    """Snapshots, restores, merges, rollovers and archiving undo nothing.
+
+    (covers guarantee P5)
+    """
+    for seed in FAST_SEEDS:
+        run_seed(seed)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_revocation_only_grows_on_more_seeds(run_seed: Callable[[int], None]) -> None:
+    for seed in SLOW_SEEDS:
+        run_seed(seed)
