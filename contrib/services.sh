@@ -1,6 +1,6 @@
 #!/bin/sh
 # Downloads the programs that the tests run (nginx, HAProxy, Caddy, Mosquitto, pgbouncer, avahi, Ansible,
-# ACME clients, other CAs and promtool) into ./.services from this machine's package sources. Traefik comes
+# ACME clients, other CAs, TLS libraries and promtool) into ./.services from this machine's package sources. Traefik comes
 # from conda-forge if micromamba is installed, and step-ca is built if Go is.
 # Nothing is installed system-wide. A program that is unavailable is reported, and its tests are skipped.
 set -eu
@@ -21,6 +21,7 @@ for package in nginx haproxy caddy prometheus easy-rsa mkcert lego dehydrated bs
     pgbouncer libevent-2.1-7 libc-ares2 libcares2 \
     mosquitto libmosquitto1 libcjson1 libdlt2 libwrap0 \
     avahi-daemon libavahi-core7 libavahi-common3 libdaemon0 \
+    gnutls-bin libmbedtls-dev \
     bindfs fusefat dosfstools libfuse2 libfuse3-4 faketime libfaketime; do
     # Debian 13 renamed some libraries for its move to a 64-bit time_t.
     apt-get download -qq "$package" 2>/dev/null || apt-get download -qq "${package}t64" 2>/dev/null ||

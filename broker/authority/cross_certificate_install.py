@@ -4,6 +4,7 @@ Services send it in their chain (see `broker.pki.external_root`). No node in the
 external root.
 """
 
+from broker.authority.external_path_check import require_external_chain_usable
 from broker.authority.state import AuthorityState
 from broker.authority.unlock import build_ca_info_view, get_stored_ca_or_raise
 from broker.certfiles.pem import split_concatenated_der
@@ -49,6 +50,10 @@ def install_cross_certificate(
             hint="include only the certificates on the path from the signed certificate "
             "to the root",
         )
+    issuer = authority.get_unlocked_issuer_or_raise()
+    require_external_chain_usable(
+        issuer, mesh.policy, (cross, root), caller.now, authority.paths.data
+    )
     if external is None or external.cross != cross:
         batch.append(RootCrossSigned(mesh.pin, root, cross), request.operator)
     return build_ca_info_view(authority)

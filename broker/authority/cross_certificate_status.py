@@ -1,9 +1,16 @@
-"""Report which external root has cross-signed the active CA, and until when."""
+"""Report which external root has cross-signed the active CA, until when, and for whom."""
+
+from collections.abc import Iterable
 
 from broker.authority.state import AuthorityState
+from broker.authority.vault import StoredCA
+from broker.certfiles.ca_certificate import has_critical_name_constraints
 from broker.certfiles.contents import format_subject
 from broker.certfiles.pem import split_concatenated_der
+from broker.ledger.rows import MeshRow
 from broker.node.cache import CrossSignedChain
+from broker.pki.chain import parse_der_certificate
+from broker.pki.external_constraints import ExternalChain
 from broker.pki.external_root import has_path_length_constraint
 from broker.units import UnixSeconds
 
@@ -48,6 +55,32 @@ def get_cross_signer_name_and_expiry(
         )
     external = authority.ledger.get_external_root(pin)
     return ("" if external is None else _format_root_subject(external.root)), None
+
+
+def list_chain_warnings(
+    authority: AuthorityState, mesh: MeshRow, vault: StoredCA
+) -> tuple[str, ...]:
+    """Return a warning for each kind of client that will reject the mesh's certificates."""
+    warnings = []
+    root, issuing = parse_der_certificate(vault.root), parse_der_certificate(vault.issuing)
+    if has_critical_name_constraints(root) and not has_critical_name_constraints(issuing):
+        warnings.append(
+            "the root's name constraints are still critical, so Mbed TLS cannot load it; to "
+            "replace it: certmesh ca rollover start"
+        )
+    if chain := find_last_expiring_external_chain(authority):
+        allowed = (*mesh.policy.names, *mesh.policy.networks)
+        external = ExternalChain(chain.cross, chain.root)
+        warnings += external.iter_warnings(allowed, mesh.domain, vault.issuing)
+    return tuple(warnings)
+
+
+def list_warnings_about_names(authority: AuthorityState, names: Iterable[str]) -> tuple[str, ...]:
+    """Return a warning if an external root's name constraints exclude one of these names."""
+    chain = find_last_expiring_external_chain(authority)
+    if chain is None:
+        return ()
+    return ExternalChain(chain.cross, chain.root).describe_rejected(names, "this certificate")
 
 
 def external_chain_limits_path_length(authority: AuthorityState, pin: str) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from broker.authority.state import AuthorityState
-from broker.certfiles.ca_certificate import get_crl_url
+from broker.certfiles.ca_certificate import CRL_PATH, get_crl_url
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
@@ -27,6 +27,7 @@ from broker.pki.chain import parse_der_certificate
 from broker.pki.profile import read_issuer_constraints
 from broker.policy import rules
 from broker.policy.renewal_schedule import suggest_fix_for_few_renewal_attempts
+from broker.runtime.formatting import format_date
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import UnixSeconds
@@ -301,6 +302,7 @@ def _build_policy_view(
         *rules.list_risky_policy_warnings(scan.policy, bounds, now),
         *([attempts] if attempts else []),
         *_node_warnings(authority, mesh, scan.policy),
+        *describe_use_of_old_crl_url(authority, mesh.policy, scan.policy, now),
     )
     return PolicyView(
         policy=scan.policy,
@@ -312,6 +314,18 @@ def _build_policy_view(
         outside_total=scan.total,
         warnings=tuple(text[:1024] for text in warnings),
     )
+
+
+def describe_use_of_old_crl_url(
+    authority: AuthorityState, old: Policy, new: Policy, now: UnixSeconds
+) -> tuple[str, ...]:
+    """If the CRL URL changes, return a warning that says how long the old one is needed."""
+    if old.crl_url in {"", new.crl_url}:
+        return ()
+    prefix = f"{old.crl_url}{CRL_PATH}".encode()
+    until = authority.ledger.find_last_expiry_of_certificates_containing(prefix, now)
+    text = f"keep serving {old.crl_url}: certificates that name it are valid until "
+    return (text + format_date(until),) if until else ()
 
 
 def _node_warnings(authority: AuthorityState, mesh: MeshRow, policy: Policy) -> Iterator[str]:

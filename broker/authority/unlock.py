@@ -15,7 +15,10 @@ from msgspec import Meta
 
 from broker import errors
 from broker.authority.ca_expiry import find_root_key_host
-from broker.authority.cross_certificate_status import get_cross_signer_name_and_expiry
+from broker.authority.cross_certificate_status import (
+    get_cross_signer_name_and_expiry,
+    list_chain_warnings,
+)
 from broker.authority.issue import read_certificate_not_after
 from broker.authority.key_slot_secret_files import read_slot_secret, read_systemd_secret
 from broker.authority.policy import format_permitted_domains, get_issuing_ca_constraints
@@ -268,6 +271,7 @@ def build_ca_info_view(authority: AuthorityState) -> CAInfoView:
         outside_until=outside_until,
         critical_constraints=has_critical_name_constraints(parse_der_certificate(vault.issuing)),
         crl_url=bounds.crl_url,
+        warnings=list_chain_warnings(authority, mesh, vault),
         root_constraints=list_permitted_subtrees(parse_der_certificate(vault.root)),
     )
 

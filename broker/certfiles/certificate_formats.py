@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.serialization import (
     pkcs12,
 )
 
+from broker.certfiles.csr_fields import read_csr_fields
 from broker.certfiles.key_types import PrivateKey as PrivateKey  # noqa: PLC0414 (re-exported)
 from broker.certfiles.key_types import generate_key as generate_key  # noqa: PLC0414 (re-exported)
 from broker.certfiles.pem import split_concatenated_der
@@ -45,16 +46,7 @@ def build_csr(key: PrivateKey, label: str) -> bytes:
 
 def get_csr_names(csr: bytes) -> tuple[str, ...]:
     """Return the names requested in a CSR, starting with its common name."""
-    request = x509.load_der_x509_csr(csr)
-    common_names = [
-        str(attribute.value)
-        for attribute in request.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-    ]
-    try:
-        names = request.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, x509.ExtensionNotFound):
-        return tuple(common_names)
-    return tuple(dict.fromkeys((*common_names, *(str(name.value) for name in names))))
+    return read_csr_fields(csr).names
 
 
 def build_output_files(

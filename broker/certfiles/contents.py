@@ -1,5 +1,7 @@
 """The parsed contents of a PKI file, with accessors that report what is missing or ambiguous."""
 
+import warnings
+
 import msgspec
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -9,6 +11,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_der_private_key,
 )
 
+from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.errors import FileRejectedError
 from broker.wire.base import RedactedRepr
 
@@ -131,7 +134,8 @@ class PKIFileContents(RedactedRepr, msgspec.Struct, frozen=True):
 
 def format_subject(certificate: bytes) -> str:
     """Return the certificate's quoted common name, or its full subject if it has no common name."""
-    name = x509.load_der_x509_certificate(certificate).subject
+    with warnings.catch_warnings(action="ignore"):  # about the serial or an attribute's length
+        name = x509.load_der_x509_certificate(certificate).subject
     common = name.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
     return repr(str(common[0].value) if common else name.rfc4514_string())
 
@@ -174,6 +178,6 @@ def _is_issuer_of(issuer: x509.Certificate, certificate: x509.Certificate) -> bo
         certificate.verify_directly_issued_by(issuer)
     except InvalidSignature:
         return False
-    except (ValueError, TypeError):
+    except PARSE_ERRORS:
         return True  # unsupported legacy algorithm: rely on the matching issuer name
     return True

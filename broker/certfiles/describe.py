@@ -2,6 +2,7 @@
 
 import hashlib
 import re
+import warnings
 from collections.abc import Iterator
 from typing import TypeVar
 
@@ -13,6 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_der_priv
 from msgspec.structs import replace
 
 from broker.certfiles.contents import PKIFileContents, is_ca_certificate
+from broker.certfiles.csr_fields import read_csr_fields
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
 from broker.errors import FileRejectedError
 from broker.units import UnixSeconds
@@ -80,7 +82,7 @@ def _describe_objects(
         )
     if contents.has_encrypted_key:
         yield Description(kind="private key", note="encrypted")
-    yield from (describe_csr(x509.load_der_x509_csr(der)) for der in contents.requests)
+    yield from map(describe_csr, contents.requests)
     yield from (describe_crl(x509.load_der_x509_crl(der)) for der in contents.crls)
 
 
@@ -149,9 +151,15 @@ def describe_certificate(certificate: x509.Certificate) -> Description:
     )
 
 
-def describe_csr(request: x509.CertificateSigningRequest) -> Description:
+def describe_csr(der: bytes) -> Description:
     """Return what a CSR asks for."""
-    subject, key = request.subject.rfc4514_string(), _describe_key_of(request)
+    try:
+        with warnings.catch_warnings(action="ignore"):  # about the length of an attribute
+            request = x509.load_der_x509_csr(der)
+            subject, key = request.subject.rfc4514_string(), _describe_key_of(request)
+    except PARSE_ERRORS:
+        names, note = read_csr_fields(der).names, "not valid DER; only `guest sign` can read it"
+        return Description(kind="CSR", names=names, note=note)
     return Description(kind="CSR", subject=subject, names=get_sans(request), key=key)
 
 

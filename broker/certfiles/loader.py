@@ -4,7 +4,6 @@ import warnings
 from collections.abc import Callable
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
@@ -17,8 +16,10 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from broker.certfiles.contents import PKIFileContents, sort_leaf_first
+from broker.certfiles.csr_fields import read_csr_fields
 from broker.certfiles.kdf_cost import ITERATIONS_MAX, count_kdf_iterations
 from broker.certfiles.pem import PEMOrDERBlock, parse_pem_or_der_blocks, split_off_first_der_object
+from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.errors import FileRejectedError
 
 FILE_BYTES_MAX = 1 << 20
@@ -26,8 +27,6 @@ PKCS12_CONTENT_OID = bytes.fromhex("06092a864886f70d010701")
 """DER encoding of the PKCS #7 `data` OID, which appears near the start of a PKCS #12 file (RFC 7292
 4)."""
 PKCS12_HEADER_BYTES = 48
-
-_PARSE_ERRORS = (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion)
 
 
 def load_pki_file(content: bytes, name: str, password: str | None = None) -> PKIFileContents:
@@ -107,10 +106,17 @@ class _ContentsBuilder:
         )
 
     def _add_certificate(self, der: bytes) -> None:
-        self.certificates.append(x509.load_der_x509_certificate(der))
+        try:
+            certificate = x509.load_der_x509_certificate(der)
+        except ValueError as error:
+            # cryptography reports the position of the error only in its message.
+            if "AttributeTypeValue::value" in str(error):
+                raise self._build_name_encoding_error() from None
+            raise
+        self._append_certificates([certificate])
 
     def _add_csr(self, der: bytes) -> None:
-        x509.load_der_x509_csr(der)
+        read_csr_fields(der)
         self.requests.append(der)
 
     def _add_crl(self, der: bytes) -> None:
@@ -118,7 +124,23 @@ class _ContentsBuilder:
         self.crls.append(der)
 
     def _add_pkcs7(self, der: bytes) -> None:
-        self.certificates += pkcs7.load_der_pkcs7_certificates(der)
+        self._append_certificates(pkcs7.load_der_pkcs7_certificates(der))
+
+    def _append_certificates(self, certificates: list[x509.Certificate]) -> None:
+        for certificate in certificates:
+            try:
+                _ = certificate.subject, certificate.issuer  # parsed lazily
+            except PARSE_ERRORS:
+                raise self._build_name_encoding_error() from None
+        self.certificates += certificates
+
+    def _build_name_encoding_error(self) -> FileRejectedError:
+        return FileRejectedError(
+            f"a certificate in {self.name} has a subject or issuer with an invalid string "
+            "encoding, such as an underscore in a PrintableString or Latin-1 in a T61String",
+            hint="certmesh cannot use it; to see the encodings: openssl x509 -noout -subject "
+            "-issuer -nameopt show_type -in FILE",
+        )
 
     def _add_der_key(self, der: bytes) -> None:
         self._limit_key_derivation(der)  # also covers PKCS #12, which is tried afterwards
@@ -161,7 +183,7 @@ class _ContentsBuilder:
             if store.key is not None:
                 self._append_key_as_pkcs8(store.key)
             entries = [store.cert, *store.additional_certs]
-            self.certificates += [entry.certificate for entry in entries if entry is not None]
+            self._append_certificates([entry.certificate for entry in entries if entry is not None])
             return
         if self.password is not None:
             raise self._build_wrong_password_error()
@@ -180,6 +202,6 @@ class _ContentsBuilder:
 def _try_parse(parser: Callable[[bytes], None], der: bytes) -> bool:
     try:
         parser(der)
-    except _PARSE_ERRORS:
+    except PARSE_ERRORS:
         return False
     return True

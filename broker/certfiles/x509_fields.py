@@ -1,5 +1,7 @@
 """X.509 parsing helpers that the broker, the workers and the CLI share."""
 
+import warnings
+
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 
@@ -14,6 +16,12 @@ PARSE_ERRORS: tuple[type[Exception], ...] = (
     x509.UnsupportedGeneralNameType,
 )
 """The exceptions that cryptography raises for malformed DER. They have no common base class."""
+
+
+def load_foreign_certificate(der: bytes) -> x509.Certificate:
+    """Load another CA's certificate without warning about its serial number, which is often 0."""
+    with warnings.catch_warnings(action="ignore"):
+        return x509.load_der_x509_certificate(der)
 
 
 def get_sans(certificate: x509.Certificate | x509.CertificateSigningRequest) -> tuple[str, ...]:

@@ -2,11 +2,13 @@
 
 from msgspec.structs import replace
 
+from broker.authority.cross_certificate_status import list_warnings_about_names
 from broker.authority.revocation import (
     format_revocation_reason,
     record_revocation,
     reject_compromised_key,
 )
+from broker.certfiles.csr_fields import read_csr_fields
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -22,7 +24,7 @@ from broker.guests.names import require_own_guest
 from broker.guests.state import GuestState
 from broker.ledger.inventory import InventoryRow
 from broker.ledger.rows import ACMEAccountRow, GuestRow
-from broker.pki.csr import parse_csr
+from broker.pki.operator_csr import parse_operator_csr
 from broker.policy.names import canonicalize_sans
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
 from broker.units import UnixSeconds
@@ -115,7 +117,7 @@ def sign_guest_csr(
     guests.node.require_active_primary_role()
     if request.own_guests_only:
         require_own_guest(guests, request.label, request.names, request.operator, caller.now)
-    csr = parse_csr(request.csr, from_operator=True)
+    csr = parse_operator_csr(request.csr)
     reject_compromised_key(guests.ledger, csr.key_hash)  # before the guest is created
     existing = guests.ledger.find_active_guest_by_label(request.label)
     if existing is not None:
@@ -130,7 +132,15 @@ def sign_guest_csr(
     order = GuestCertificateParams(csr, guest.names, request.way, operator=request.operator)
     issued = issue_guest_certificate(guests, batch, caller, guest, order)
     return wire.GuestCertificateIssued(
-        build_guest_list_entry(guests, guest, caller.now), issued, is_new=existing is None
+        build_guest_list_entry(guests, guest, caller.now),
+        issued,
+        is_new=existing is None,
+        ignored=read_csr_fields(request.csr).list_ignored(guest.names)
+        if request.way == "csr"
+        else (),
+        warnings=list_warnings_about_names(guests.authority, guest.names)
+        if guest.use == "server"
+        else (),
     )
 
 

@@ -17,6 +17,7 @@ from broker.guests.names import check_guest_may_use_names
 from broker.guests.state import GuestState
 from broker.ledger.rows import GuestRow
 from broker.pki.csr import CertificateRequest
+from broker.pki.issuer import Issuer
 from broker.pki.profile import GuestProfile, parse_ip_san
 from broker.policy.names import canonicalize_sans
 from broker.policy.renewal_schedule import BACKDATE_S, compute_renewal_due_time
@@ -24,15 +25,14 @@ from broker.policy.rules import require_unexpired_issuer
 from broker.units import UnixSeconds
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.facts import GuestCertificateIssued
-from broker.wire.hostname import COMMON_NAME_LENGTH_MAX
+from broker.wire.hostname import COMMON_NAME_LENGTH_MAX, SANS_MAX
 
 
 class GuestCertificateParams(msgspec.Struct, frozen=True):
     """Parameters for issuing one guest certificate.
 
     Attributes:
-        request: The CSR. Only its key and whether it has a common name are used, because some
-            devices check nothing but the common name.
+        request: The CSR. Only its key and its common name are used.
         names: DNS names and IP addresses; empty for all granted names.
         way: How it was requested: `csr`, `made`, `member` or `acme`.
         lifetime_s: Requested lifetime, capped at the guest's; 0 for the guest's lifetime.
@@ -89,10 +89,11 @@ def issue_guest_certificate(
         if is_server
         else UnixSeconds(expiry)
     )
+    common_name = _choose_common_name(guest, order, names)
     profile = GuestProfile(
         serial=make_serial_from_random_bytes(guests.core.random_bytes(SERIAL_BYTES)),
-        common_name=_choose_common_name(guest, order, names),
-        sans=names,
+        common_name=common_name,
+        sans=_add_dns_name_if_none(guest, names, issuer, mesh.domain) if common_name else names,
         not_before=caller.now - BACKDATE_S,
         not_after=not_after,
         mesh_id=mesh.mesh_id,
@@ -129,15 +130,35 @@ def issue_guest_certificate(
     )
 
 
+def _add_dns_name_if_none(
+    guest: GuestRow, names: tuple[str, ...], issuer: Issuer, domain: str
+) -> tuple[str, ...]:
+    """Add a placeholder DNS name to a list of addresses. It is nobody's real name.
+
+    Without a DNS name, OpenSSL, GnuTLS and Java check the common name against the intermediate's
+    DNS constraints, which a label or an address violates.
+    """
+    if not all(map(parse_ip_san, names)) or len(names) >= SANS_MAX:
+        return names
+    permitted = issuer.facts.names
+    is_domain_permitted = any(f".{domain}".endswith(f".{name}") for name in permitted)
+    parents = (domain,) if is_domain_permitted else permitted[:1]
+    return (*names, *(f"{guest.guest_id}.{parent}" for parent in parents))
+
+
 def _choose_common_name(
     guest: GuestRow, order: GuestCertificateParams, names: tuple[str, ...]
 ) -> str:
     """Choose the certificate's common name, or return an empty string for none.
 
     Client certificates use the guest's label, and so by default do members' services. Other guests
-    get the first DNS name that fits, but only if the CSR has a common name.
+    keep the one in an operator's CSR if it is granted, because some devices insist on it. Failing
+    that, they get the first DNS name that fits, but only if the CSR has a common name.
     """
     if guest.use == "client" or (guest.owner and not order.dns_common_name):
         return guest.label if len(guest.label) <= COMMON_NAME_LENGTH_MAX else ""
+    for name in order.request.preferred_common_names:
+        if name.isascii() and name.lower() in names and len(name) <= COMMON_NAME_LENGTH_MAX:
+            return name
     fitting = (n for n in names if parse_ip_san(n) is None and len(n) <= COMMON_NAME_LENGTH_MAX)
     return next(fitting, "") if order.request.common_name else ""

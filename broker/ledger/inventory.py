@@ -179,6 +179,14 @@ class InventoryQueries(Store):
             for source, values in _select_from_sources(selection)
         )
 
+    def find_last_expiry_of_certificates_containing(self, content: bytes, now: int) -> int:
+        """Return when the last unrevoked certificate with these bytes in it expires, or 0."""
+        selection = CertificateFilter(state="unrevoked", valid_at=now, issuer_key_id=content)
+        return max(
+            self._fetch_int(f"SELECT coalesce(max(not_after), 0) {source}", values)
+            for source, values in _select_from_sources(selection)
+        )
+
     def find_certificate(self, serial: str) -> InventoryRow | None:
         """Return the certificate with this serial number, whatever its holder."""
         rows = self.list_certificates(CertificateFilter(serial=serial), 1) if serial else ()

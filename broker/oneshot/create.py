@@ -7,11 +7,13 @@ are moved to a separate directory; they are never reused or deleted.
 import os
 import secrets
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
+from broker.authority.external_path_check import require_external_chain_usable
 from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
 from broker.authority.vault import INACTIVE_PREFIX, create_ca_key_directory, write_key_slot_secret
 from broker.clock import boottime_ms, wall_clock_s
@@ -28,12 +30,15 @@ from broker.pki.authority import (
     create_authority,
     der_to_pem,
 )
+from broker.pki.external_constraints import ExternalChain
 from broker.pki.external_root import (
     build_chain_to_external_root,
     cross_sign_mesh_root,
     get_ca_subjects_for_path_length,
     list_tls_client_compatibility_warnings,
+    require_chain_valid_at,
 )
+from broker.pki.issuer import Issuer
 from broker.pki.recovery_kit import (
     RECOVERY_BYTES,
     derive_recovery_public_key,
@@ -120,6 +125,7 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         if request.outside
         else ()
     )
+    require_chain_valid_at(external_chain, now)
     names, serials = (
         get_ca_subjects_for_path_length(external_chain),
         (_generate_certificate_serial(), _generate_certificate_serial()),
@@ -144,6 +150,11 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
     cross_facts = _build_external_root_journal_records(
         external_chain, request.outside_key, authority
     )
+    cross_warnings = [
+        text
+        for fact in cross_facts
+        for text in _check_external_chain(fact, authority, request, now, paths)
+    ]
     totp, recovery = os.urandom(TOTP_SECRET_BYTES), os.urandom(RECOVERY_BYTES)
     _write_ca_key_directory(settings, paths, authority, mesh_id, totp, request, recovery)
     pin = compute_sha256_fingerprint(authority.root)
@@ -195,6 +206,7 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         warnings=(
             *_collect_policy_warnings(settings, request),
             *list_tls_client_compatibility_warnings(names, signs=bool(request.outside_key)),
+            *cross_warnings,
         ),
         permitted_names=request.policy.names,
         permitted_networks=request.policy.networks,
@@ -220,6 +232,17 @@ def _build_external_root_journal_records(
         )
         cross = cross_sign_mesh_root(external_chain, key, mesh_chain, serials)
     return (RootCrossSigned(pin, external_chain[-1] if cross else b"".join(external_chain), cross),)
+
+
+def _check_external_chain(
+    fact: RootCrossSigned, ca: CreatedAuthority, request: CreateMeshParams, now: int, paths: Paths
+) -> Iterator[str]:
+    """Reject a chain that no client would accept, and return warnings about partial failures."""
+    issuer = Issuer.open(root=ca.root, issuing=ca.issuing, issuing_key=ca.issuing_key)
+    policy, domain = request.policy, make_mesh_internal_domain(request.name)
+    require_external_chain_usable(issuer, policy, (fact.cross, fact.root), now, paths.data)
+    chain = ExternalChain(fact.cross, fact.root)
+    return chain.iter_warnings((*policy.names, *policy.networks), domain, ca.issuing)
 
 
 def _collect_policy_warnings(settings: Settings, request: CreateMeshParams) -> tuple[str, ...]:

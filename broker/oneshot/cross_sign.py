@@ -13,11 +13,13 @@ import msgspec
 from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
 from broker.authority.vault import StoredCA, find_sealed_root_key, load_ca_key_directory
 from broker.certfiles.pem import split_concatenated_der
+from broker.clock import wall_clock_s
 from broker.errors import MeshError, NoMeshError, NotFoundError
 from broker.pki.external_root import (
     build_chain_to_external_root,
     create_cross_sign_csr,
     cross_sign_mesh_root,
+    require_chain_valid_at,
 )
 from broker.pki.seal import decrypt_root_key
 from broker.runtime.exit_codes import Exit
@@ -61,6 +63,7 @@ def run_cross_sign_root_command(_settings: Settings, paths: Paths) -> int:
             _require_ca_key_directory(paths),
         )
         chain = build_chain_to_external_root(params.outside, params.key)
+        require_chain_valid_at(chain, wall_clock_s())
         serials = (
             make_serial_from_random_bytes(os.urandom(SERIAL_BYTES)),
             make_serial_from_random_bytes(os.urandom(SERIAL_BYTES)),

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_der_private_key
 
 from broker.certfiles.pem import split_concatenated_der
+from broker.certfiles.x509_fields import load_foreign_certificate
 from broker.pki.authority import build_ca_key_usage
 from broker.pki.chain import get_subject_key_identifier, parse_der_certificate
 
@@ -56,7 +57,7 @@ def does_root_allow_two_intermediates(root: bytes) -> bool:
 @functools.lru_cache(maxsize=8)
 def find_earliest_not_after(der: bytes) -> int:
     """Return the earliest notAfter of one or more concatenated DER certificates."""
-    certificates = map(x509.load_der_x509_certificate, split_concatenated_der(der))
+    certificates = map(load_foreign_certificate, split_concatenated_der(der))
     return int(min(cert.not_valid_after_utc for cert in certificates).timestamp())
 
 

@@ -3,7 +3,7 @@
 The order of checks matters: size before parsing, key type and size before the signature (verifying
 a 16384-bit RSA signature is a denial of service), and the signature before any content is used.
 Extensions are read only for validation and are never copied; the certificate is built from the
-profile alone.
+profile alone. An operator's CSRs have looser rules; see `broker.pki.operator_csr`.
 
 See RFC 2986 and RFC 5280 4.2.1.6.
 """
@@ -15,7 +15,7 @@ import msgspec
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, SignatureAlgorithmOID
 
@@ -33,12 +33,6 @@ RSA_EXPONENT_MAX = 2**32
 """A large exponent only makes verification expensive; no real key uses one."""
 
 SIGNATURE_HASHES = frozenset({"sha256", "sha384", "sha512"})
-LEGACY_HASH = "sha1"
-"""Printers and switches still sign CSRs with SHA-1.
-
-The signature only proves possession of the key, so SHA-1 is accepted if an operator submits the
-CSR.
-"""
 LEAF_USAGES = frozenset({ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH})
 _EXTENSION_REQUESTS = frozenset(
     map(x509.ObjectIdentifier, ("1.2.840.113549.1.9.14", "1.3.6.1.4.1.311.2.1.14"))
@@ -46,7 +40,9 @@ _EXTENSION_REQUESTS = frozenset(
 """The extensionRequest attribute (RFC 2985 5.4.2) and Microsoft's older equivalent."""
 _ECDSA_SHA256 = ec.ECDSA(hashes.SHA256())
 
-LeafKey = ec.EllipticCurvePublicKey | ed25519.Ed25519PublicKey | rsa.RSAPublicKey
+LeafKey = (
+    ec.EllipticCurvePublicKey | ed25519.Ed25519PublicKey | ed448.Ed448PublicKey | rsa.RSAPublicKey
+)
 """The key types allowed in leaf certificates."""
 
 
@@ -54,11 +50,12 @@ class CertificateRequest(msgspec.Struct, frozen=True):
     """A CSR with verified proof of possession. The requested names are not yet authorized.
 
     Attributes:
-        public_key: A P-256, P-384, Ed25519 or 2048- to 4096-bit RSA key.
         spki: The key's DER SubjectPublicKeyInfo.
         key_hash: The hex SHA-256 of `spki`.
         common_name: The subject's common name, or "".
         sans: DNS names and IP addresses, as strings.
+        preferred_common_names: Common names to keep if granted; only for an operator's CSR.
+        is_rsa_pss: The key is an RSA key restricted to PSS, which the certificate must say too.
     """
 
     public_key: LeafKey
@@ -66,12 +63,12 @@ class CertificateRequest(msgspec.Struct, frozen=True):
     key_hash: str
     common_name: str
     sans: tuple[str, ...]
+    preferred_common_names: tuple[str, ...] = ()
+    is_rsa_pss: bool = False
 
 
-def parse_csr(der: bytes, *, from_operator: bool = False) -> CertificateRequest:
+def parse_csr(der: bytes) -> CertificateRequest:
     """Parse and validate a DER PKCS #10 request.
-
-    `from_operator` means that an operator submitted it, in which case SHA-1 is accepted.
 
     Raises:
         CSRRejectedError: The CSR is over 16 KiB or malformed, has a weak or unsupported key or an
@@ -86,7 +83,7 @@ def parse_csr(der: bytes, *, from_operator: bool = False) -> CertificateRequest:
     if not has_canonical_signature_encoding(der, request.signature):
         raise CSRRejectedError("the CSR's signature is not a whole number of bytes")
     public_key = _validate_and_get_csr_public_key(request)
-    _check_signature(request, public_key, from_operator=from_operator)
+    _check_signature(request, public_key)
     spki = encode_public_key_info(public_key)
     return CertificateRequest(
         public_key=public_key,
@@ -136,19 +133,12 @@ def _describe_unacceptable_rsa_key(key: rsa.RSAPublicKey) -> str:
     return ""
 
 
-def _check_signature(
-    request: x509.CertificateSigningRequest, key: LeafKey, *, from_operator: bool
-) -> None:
+def _check_signature(request: x509.CertificateSigningRequest, key: LeafKey) -> None:
     try:
         algorithm = request.signature_hash_algorithm
-        is_sha1 = from_operator and algorithm is not None and algorithm.name == LEGACY_HASH
-        if algorithm is not None and algorithm.name not in SIGNATURE_HASHES and not is_sha1:
+        if algorithm is not None and algorithm.name not in SIGNATURE_HASHES:
             raise CSRRejectedError(f"the CSR is signed with {algorithm.name}, which is too weak")
-        is_valid = (
-            _has_valid_sha1_signature(request, key)
-            if is_sha1
-            else _has_valid_signature(request, key)
-        )
+        is_valid = _has_valid_signature(request, key)
     except PARSE_ERRORS:
         is_valid = False
     if not is_valid:
@@ -163,21 +153,6 @@ def _has_valid_signature(request: x509.CertificateSigningRequest, key: LeafKey) 
     # parse the key again.
     try:
         key.verify(request.signature, request.tbs_certrequest_bytes, _ECDSA_SHA256)
-    except InvalidSignature:
-        return False
-    return True
-
-
-def _has_valid_sha1_signature(request: x509.CertificateSigningRequest, key: LeafKey) -> bool:
-    """Verify a SHA-1 signature, which `is_signature_valid` no longer supports."""
-    signed, sha1 = (request.signature, request.tbs_certrequest_bytes), hashes.SHA1()  # noqa: S303
-    try:
-        if isinstance(key, rsa.RSAPublicKey):
-            key.verify(*signed, padding.PKCS1v15(), sha1)
-        elif isinstance(key, ec.EllipticCurvePublicKey):
-            key.verify(*signed, ec.ECDSA(sha1))
-        else:
-            return False
     except InvalidSignature:
         return False
     return True

@@ -8,7 +8,8 @@ authenticate as clients to systems that trust the external root, such as an Open
 4.2.1.12; every CA in a path must allow the purpose).
 """
 
-from collections.abc import Iterable, Sequence
+import warnings
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from typing import TypeVar
 
@@ -18,13 +19,13 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, load_der_private_key
-from cryptography.x509.oid import ExtendedKeyUsageOID
+from cryptography.x509.oid import ExtendedKeyUsageOID, PublicKeyAlgorithmOID
 
 from broker.certfiles.contents import format_subject
 from broker.certfiles.pem import split_concatenated_der
-from broker.certfiles.x509_fields import PARSE_ERRORS
+from broker.certfiles.x509_fields import PARSE_ERRORS, load_foreign_certificate
 from broker.errors import FileRejectedError
-from broker.pki.chain import convert_to_utc_datetime
+from broker.pki.chain import STRICT_ERRORS, convert_to_utc_datetime
 from broker.pki.csr import RSA_BITS_MIN
 
 MESH_CA_DEPTH = 2
@@ -37,6 +38,7 @@ SERVER_AUTH_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
 
 ExtensionT = TypeVar("ExtensionT", bound=x509.ExtensionType)
 WEAK_HASHES = frozenset({"md5", "sha1"})
+NEW_ROOT_HINT = "do without --root, and install the mesh's own root on your devices"
 
 SignerKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey
 
@@ -64,7 +66,7 @@ def build_chain_to_external_root(
     Raises:
         FileRejectedError: No certificate is a CA that can sign, or the chain is incomplete.
     """
-    known = [_parse_certificate(der) for der in dict.fromkeys(certificates)]
+    known = [_parse_supplied_certificate(der) for der in dict.fromkeys(certificates)]
     signers = known[:1]
     if key and known:
         public_key = load_der_private_key(key, password=None).public_key()
@@ -147,7 +149,13 @@ def cross_sign_mesh_root(
         mesh: The mesh's root and issuing certificates.
         serials: Random serial numbers.
     """
-    signer = x509.load_der_x509_certificate(chain[0])
+    signer = _parse_certificate(chain[0])
+    if signer.subject.public_bytes() not in signer.tbs_certificate_bytes:
+        # Go and NSS compare issuer names byte by byte.
+        raise FileRejectedError(
+            f"certmesh cannot reproduce the encoding of the subject of {_format_subject(signer)}",
+            hint="sign with the old CA's own tools: use --request FILE, or certmesh ca request",
+        )
     root, issuing = map(_parse_certificate, mesh)
     signing = _load_signing_key(key)
     not_after = min(root.not_valid_after_utc, signer.not_valid_after_utc)
@@ -191,7 +199,7 @@ def validate_cross_certificate(
         FileRejectedError: Clients would reject it. The error explains what the signer must change.
     """
     mesh_root, issuing = map(_parse_certificate, mesh)
-    certificates = [_parse_certificate(der) for der in dict.fromkeys((*signed, *known))]
+    certificates = [_parse_supplied_certificate(der) for der in dict.fromkeys((*signed, *known))]
     candidates = [cert for cert in certificates if _is_cross_certificate_for(cert, mesh_root)]
     if not candidates:
         names = ", ".join(map(format_subject, signed))
@@ -206,6 +214,14 @@ def validate_cross_certificate(
             hint="sign the CSR again with the command shown by: certmesh ca request",
         )
     *served, external_root = chain = _build_chain_to_root(cross, certificates)
+    if not served:
+        raise FileRejectedError(
+            "the certificate for this mesh's root key is self-signed",
+            hint="sign the CSR with the command shown by: certmesh ca request",
+        )
+    for cert in chain[1:]:
+        _require_ca_can_sign_certificates(cert)
+    require_chain_valid_at((cert.public_bytes(Encoding.DER) for cert in chain), now)
     # Include a cross-certificate for the issuing CA if there is one; see `cross_sign_mesh_root`.
     served += [
         cert
@@ -241,9 +257,8 @@ def _find_cross_certificate_problems(
     )
     if key_id is not None and key_id != expected:
         yield "has a different subject key identifier than the CSR"
-    algorithm = cross.signature_hash_algorithm
-    if algorithm is not None and algorithm.name in WEAK_HASHES:
-        yield f"is signed with {algorithm.name}, which clients reject: use SHA-256"
+    if weak_hash := _get_weak_hash(cross):
+        yield f"is signed with {weak_hash}, which clients reject: use SHA-256"
     begin, end = cross.not_valid_before_utc, cross.not_valid_after_utc
     if not begin <= convert_to_utc_datetime(now) <= end:
         yield f"is valid only from {begin:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M} UTC"
@@ -291,26 +306,64 @@ def _is_signed_by(child: x509.Certificate, parent: x509.Certificate) -> bool:
     except InvalidSignature:
         return False
     except PARSE_ERRORS:
-        # The library cannot verify SHA-1, but clients do not verify a root's self-signature either.
-        # A key type that does not match the signature also ends up here.
-        algorithm = child.signature_hash_algorithm
-        return child == parent and algorithm is not None and algorithm.name in WEAK_HASHES
+        # The library cannot verify old algorithms, but clients do not verify a root's
+        # self-signature either. A key type that does not match the signature also ends up here.
+        if child == parent:
+            return bool(_get_weak_hash(child)) or _has_rsa_pss_key(child)
+        if weak_hash := _get_weak_hash(child):
+            raise FileRejectedError(
+                f"{_format_subject(child)} is signed with {weak_hash}, which clients reject",
+                hint="sign it again with SHA-256, or use the root certificate and its key",
+            ) from None
+        return _has_rsa_pss_key(parent)  # rejected later, with the right reason
     return True
 
 
+def _get_weak_hash(cert: x509.Certificate) -> str:
+    try:
+        algorithm = cert.signature_hash_algorithm
+    except PARSE_ERRORS:
+        return "an unknown algorithm"
+    return algorithm.name if algorithm is not None and algorithm.name in WEAK_HASHES else ""
+
+
+def _has_rsa_pss_key(cert: x509.Certificate) -> bool:
+    return cert.public_key_algorithm_oid == PublicKeyAlgorithmOID.RSASSA_PSS
+
+
 def _require_ca_can_sign_certificates(cert: x509.Certificate) -> None:
-    usage = _get_extension(cert, x509.KeyUsage)
-    if not _get_basic_constraints(cert).ca or (usage is not None and not usage.key_cert_sign):
+    usage, cause = _get_extension(cert, x509.KeyUsage), ""
+    if not _get_basic_constraints(cert).ca:
+        has_extension = _get_extension(cert, x509.BasicConstraints) is not None
+        cause = "it has CA:FALSE" if has_extension else "it has no basicConstraints extension"
+    elif usage is not None and not usage.key_cert_sign:
+        cause = "its key usage lacks keyCertSign"
+    if cause:
         raise FileRejectedError(
-            f"{_format_subject(cert)} is not a CA certificate, so it cannot sign certificates",
+            f"{_format_subject(cert)} is not a CA certificate: {cause}",
             hint="specify the root certificate that your devices trust",
         )
-    key = cert.public_key()
+    key, extended = cert.public_key(), _get_extension(cert, x509.ExtendedKeyUsage)
     if isinstance(key, rsa.RSAPublicKey) and key.key_size < RSA_BITS_MIN:
-        raise FileRejectedError(
-            f"{_format_subject(cert)} has a {key.key_size}-bit RSA key, which clients reject",
-            hint="omit --root to create the mesh with a new root: certmesh init",
-        )
+        cause = f"has a {key.key_size}-bit RSA key, which clients reject"
+    elif _has_rsa_pss_key(cert):
+        cause = "has an RSA-PSS key, which browsers and Go do not support"
+    elif extended is not None and ExtendedKeyUsageOID.SERVER_AUTH not in extended:
+        cause = "cannot certify TLS servers: its extended key usage lacks serverAuth"
+    if cause:
+        raise FileRejectedError(f"{_format_subject(cert)} {cause}", hint=NEW_ROOT_HINT)
+
+
+def require_chain_valid_at(chain: Iterable[bytes], now: int) -> None:
+    """Raise `FileRejectedError` if a certificate has expired or is not valid yet."""
+    for cert in map(_parse_certificate, chain):
+        begin, end = cert.not_valid_before_utc, cert.not_valid_after_utc
+        if not begin <= convert_to_utc_datetime(now) <= end:
+            raise FileRejectedError(
+                f"{_format_subject(cert)} is valid only from {begin:%Y-%m-%d %H:%M} to "
+                f"{end:%Y-%m-%d %H:%M} UTC",
+                hint=f"check this machine's clock; if it is right, {NEW_ROOT_HINT}",
+            )
 
 
 def _issue_cross_certificate(
@@ -349,15 +402,16 @@ def _load_signing_key(key: bytes) -> SignerKey:
     if not isinstance(private_key, SignerKey):
         raise FileRejectedError(
             "the root's key is not an RSA or elliptic-curve key",
-            hint="omit --root to create the mesh with a new root: certmesh init",
+            hint=NEW_ROOT_HINT,
         )
     return private_key
 
 
 def _get_basic_constraints(cert: x509.Certificate) -> x509.BasicConstraints:
-    """Return the basic constraints. A certificate without them (such as X.509 v1) is not a CA."""
+    """Return the basic constraints. Without them, only a version 1 root is a CA."""
+    is_old_root = cert.version == x509.Version.v1 and cert.subject == cert.issuer
     return _get_extension(cert, x509.BasicConstraints) or x509.BasicConstraints(
-        ca=False, path_length=None
+        ca=is_old_root, path_length=None
     )
 
 
@@ -370,11 +424,31 @@ def _get_extension(cert: x509.Certificate, kind: type[ExtensionT]) -> ExtensionT
 
 def _parse_certificate(der: bytes) -> x509.Certificate:
     try:
-        certificate = x509.load_der_x509_certificate(der)
-        certificate.public_key()
+        certificate = load_foreign_certificate(der)
     except PARSE_ERRORS:
         raise FileRejectedError("one of the certificates cannot be read") from None
     return certificate
+
+
+def _parse_supplied_certificate(der: bytes) -> x509.Certificate:
+    """Parse all of a certificate from the user's files, so that later accesses cannot fail."""
+    cert = _parse_certificate(der)
+    parts: dict[str, Callable[[], object]] = {
+        "subject or issuer": lambda: (cert.subject, cert.issuer),
+        "public key": cert.public_key,
+        "validity period": lambda: (cert.not_valid_before_utc, cert.not_valid_after_utc),
+        "extensions": lambda: cert.extensions,
+    }
+    for part, read in parts.items():
+        try:
+            with warnings.catch_warnings(action="error", category=UserWarning):
+                read()
+        except STRICT_ERRORS as error:
+            raise FileRejectedError(
+                f"cannot use the {part} of one of the certificates: {str(error)[:200]}",
+                hint=NEW_ROOT_HINT,
+            ) from None
+    return cert
 
 
 def _format_subject(cert: x509.Certificate) -> str:

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
@@ -109,6 +109,7 @@ class Issuer:
         # Old TLS 1.2 devices use RSA key exchange, which needs keyEncipherment (RFC 5246 7.4.2).
         usage = _build_leaf_key_usage(
             key_encipherment=isinstance(request.public_key, rsa.RSAPublicKey)
+            and not request.is_rsa_pss
         )
         extensions = [
             authority,
@@ -139,6 +140,7 @@ class Issuer:
             not_valid_before=convert_to_naive_utc_datetime(leaf.not_before),
             not_valid_after=convert_to_naive_utc_datetime(leaf.not_after),
             extensions=extensions,
+            public_key_rsa_padding=padding.PSS if request.is_rsa_pss else None,
         ).sign(self._key, _SHA256)
         self._verify_signed_certificate(certificate, leaf, extensions)
         return certificate.public_bytes(Encoding.DER)

@@ -122,11 +122,17 @@ class IssueGuestCertificate(Request, frozen=True, tag="certify-guest"):
 
 @with_schema_name("GuestIssued")
 class GuestCertificateIssued(Reply, frozen=True, tag="guest-issued"):
-    """A certificate issued to a guest. `is_new` is true if this request created the guest."""
+    """A certificate issued to a guest. `is_new` is true if this request created the guest.
+
+    `ignored` lists what the CSR requested and the certificate lacks; it is untrusted text.
+    `warnings` name clients that will reject the certificate.
+    """
 
     guest: GuestListEntry
     issued: IssuedCertificateChain
     is_new: bool
+    ignored: tuple[Text, ...] = ()
+    warnings: tuple[Text, ...] = ()
 
 
 class ChangeGuestNames(Request, frozen=True, tag="change-guest"):

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from broker.authority.policy import journal_policy_change
 from broker.certfiles.ca_certificate import get_crl_url, list_permitted_subtrees
 from broker.errors import (
     BadPassphraseError,
@@ -14,6 +15,8 @@ from broker.errors import (
     NotFoundError,
     PolicyRefusedError,
 )
+from broker.policy.rules import widen_policy
+from broker.runtime.formatting import format_date
 from broker.wire.authority import CAInfoView, GetCAInfo
 from broker.wire.fact_levels import GUESTS_LEVEL
 from broker.wire.failover import StepDown, StepDownAnswer
@@ -187,13 +190,24 @@ def test_primary_restored_from_older_backup_gets_the_reissue_back(mesh: Rollover
     mesh.run(60_000, until=lambda: get_stored_ca(atlas).issuing == new)
     mesh.restart_node(mesh["borea"])
     mesh.run(30_000)
+    assert issue_server_certificate(atlas, "web", "web.lan").issuing == new
 
-    # Like every policy change since the backup, the wider policy is lost. The hint restores it.
+
+@pytest.mark.long
+def test_policy_wider_than_the_intermediate_is_reported_and_repaired(mesh: RolloverMesh) -> None:
+    """A merge can keep the policy of one primary and the intermediate of another."""
+    atlas = mesh["atlas"]
+    policy = get_policy(atlas).policy
+    batch = atlas.broker.dispatcher.start_request_batch()
+    journal_policy_change(batch, policy, widen_policy(policy, ["lan"], []), "ann")
+    atlas.broker.dispatcher.finish(batch, [])
+
+    assert get_policy(atlas).warnings[0].endswith("certmesh ca reissue")
     with pytest.raises(NameNotAllowedError) as refused:
         issue_server_certificate(atlas, "web", "web.lan")
-    assert refused.value.hint.endswith("ca reissue --domain lan")
-    reissue_intermediate(atlas, domains=("lan",))
-    assert issue_server_certificate(atlas, "web", "web.lan").issuing == new
+    assert refused.value.hint.endswith("certmesh ca reissue")
+    reissue_intermediate(atlas)
+    issue_server_certificate(atlas, "web", "web.lan")
 
 
 @pytest.mark.long
@@ -265,5 +279,8 @@ def test_crl_url_in_the_policy_warns_until_the_intermediate_has_it(mesh: Rollove
     assert [text for text in view.warnings if text.endswith("certmesh ca reissue")]
     assert reissue_intermediate(atlas).crl_url == CRL_URL
     assert not get_policy(atlas).warnings
+    until = format_date(issue_server_certificate(atlas, "tv", "tv.home.arpa").not_after)
+    clear = SetPolicy(PolicyPatch(crl_url=""), "ann", dry_run=True)
+    assert atlas.ask(Service.CONSOLE, clear, PolicyView).warnings[-1].endswith(until)
     assert reissue_intermediate(atlas, crl_url="").crl_url == ""
     assert get_policy(atlas).policy.crl_url == ""

@@ -139,7 +139,7 @@ def test_guest_certificate_expires_with_the_cross_certificate_unless_that_ends_s
     In the last month the cross-certificate is omitted, to avoid issuing very short-lived
     certificates.
     """
-    broker = make_mesh("birch").primary().broker
+    broker = make_mesh("birch", policy={"leaf_lifetime": "15d"}).primary().broker
     install_cross_certificates(
         broker, cross_sign_with_external_root(broker, external_root), external_root
     )

@@ -14,14 +14,10 @@ from broker.cli.node.external_root import (
 )
 from broker.clock import wall_clock_s
 from broker.errors import FileRejectedError
-from broker.oneshot.create import create_mesh
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.pki.csr import parse_csr
 from broker.pki.external_root import validate_cross_certificate
-from broker.runtime.paths import resolve_node_paths
-from broker.runtime.settings import DEFAULT_NAMES, PolicySettings, Settings
 from tests.mesh.failover_drill_helpers import PASSPHRASE, FailoverDrillTestMesh
-from tests.mesh_params import create_mesh_params
 from tests.pki.factories import make_csr_der, make_leaf_profile
 from tests.services.third_party_ca import SOURCES, ThirdPartyCA, create_third_party_ca, run_ca_tool
 
@@ -104,25 +100,6 @@ def test_suggested_openssl_command_produces_valid_cross_certificate(
     cross, _ = validate_cross_certificate(answer, external.certificates, ours, wall_clock_s())
     assert not cross_cert_allows_client_auth(answer, der_to_pem(issuer.root_der))
     verify_server_chain(mesh, cross, tmp_path, old_ca.root)
-
-
-@pytest.mark.long
-def test_init_with_external_root_warns_if_name_policy_is_default(
-    home: Path, tmp_path: Path
-) -> None:
-    old = create_third_party_ca("a directory of `openssl ca`", tmp_path)
-    external = load_external_root(
-        NonInteractivePrompt(), *external_root_arguments(old), needs_key=True
-    )
-    warned = []
-    for number, names in enumerate((DEFAULT_NAMES, ("*.internal", "*.lan"))):
-        settings = Settings(policy=PolicySettings(names=names))
-        params = create_mesh_params("home", PASSPHRASE, settings=settings)
-        params = replace(params, outside=external.certificates, outside_key=external.key)
-        paths = resolve_node_paths(home / str(number) / "certmesh.toml", settings)
-        warnings = create_mesh(settings, paths, params).warnings
-        warned.append(any("policy.names" in text for text in warnings))
-    assert warned == [True, False]
 
 
 def test_external_root_without_its_key_suggests_passing_the_key_or_exporting_a_csr(

@@ -212,7 +212,7 @@ def test_external_chain_rejects_mismatched_key_and_non_ca_certificate(tmp_path: 
 
     with pytest.raises(FileRejectedError, match="does not match 'Old'"):
         build_chain_to_external_root([old.certificate], key.key())
-    with pytest.raises(FileRejectedError, match="'web' is not a CA"):
+    with pytest.raises(FileRejectedError, match=r"'web' is not a CA.*CA:FALSE"):
         build_chain_to_external_root(leaf.certificates)
     _, signed = sign_with_openssl(old, "basicConstraints=CA:FALSE")
     with pytest.raises(FileRejectedError, match="is not a CA"):

@@ -1,5 +1,6 @@
 """Renewing the issuing CA certificate and recognizing a valid renewal."""
 
+import itertools
 from collections.abc import Callable
 
 import pytest
@@ -12,7 +13,12 @@ from broker.pki.authority import CreatedAuthority
 from broker.pki.chain import get_p256_public_key
 from broker.pki.cross_sign import find_earliest_not_after, load_root_key
 from broker.pki.issuer import Issuer
-from broker.pki.renew_issuer import is_renewal_of_issuing_certificate, resign_issuing_certificate
+from broker.pki.renew_issuer import (
+    IntermediateProfile,
+    is_renewal_of_issuing_certificate,
+    reissue_issuing_certificate,
+    resign_issuing_certificate,
+)
 from tests.pki.factories import DAY, NOW, authority, create_test_ca
 
 
@@ -92,3 +98,21 @@ def test_other_certificates_are_not_accepted_as_a_renewal_of_the_issuing_ca(
         make_renewed_issuing_certificate(ca), ca.issuing, ca.root
     )
     assert not is_renewal_of_issuing_certificate(found(), ca.issuing, ca.root)
+
+
+def test_later_reissue_supersedes_earlier_ones_and_renewals() -> None:
+    ca, profile = authority(), IntermediateProfile(("*.lan",), (), False, "")
+
+    def reissue(issuing: bytes, now: int) -> bytes:
+        return reissue_issuing_certificate(
+            issuing, ca.root, ca.root_key, profile=profile, serial=2**127 - now, now=now
+        )
+
+    independent = reissue(ca.issuing, NOW + DAY)
+    after_clock_went_back = reissue(independent, NOW)
+    renewed = make_renewed_issuing_certificate(ca)
+    order = [ca.issuing, renewed, reissue(ca.issuing, NOW), independent, after_clock_went_back]
+    for older, newer in itertools.combinations(order, 2):
+        assert is_renewal_of_issuing_certificate(newer, older, ca.root)
+        assert not is_renewal_of_issuing_certificate(older, newer, ca.root)
+    assert x509.load_der_x509_certificate(independent).serial_number < 2**159  # RFC 5280 4.1.2.2

@@ -23,7 +23,7 @@ def confirm_crl_url_works(ctx: CLIContext, crl_url: str) -> bool:
         return True
     ctx.screen.warn(
         f"{problem}; clients that check revocation would reject new certificates. To serve the "
-        f"CRL from a node, run there: {ctx.format_command('trust page')}"
+        f"CRL from a node, run there: {ctx.format_command('trust page --enable')}"
     )
     if ask_yes_no(ctx, "Put this URL into certificates anyway?"):
         return True

@@ -156,8 +156,10 @@ def cross_cert_allows_client_auth(signed: tuple[bytes, ...], root_pem: str) -> b
     """Return whether a cross-certificate has no EKU limit and so is also valid for clients."""
     from cryptography import x509  # noqa: PLC0415 (as above)
 
+    from broker.certfiles.x509_fields import load_foreign_certificate  # noqa: PLC0415 (as above)
+
     root_key = x509.load_pem_x509_certificate(root_pem.encode()).public_key()
-    certificates = [x509.load_der_x509_certificate(der) for der in signed]
+    certificates = [load_foreign_certificate(der) for der in signed]
     return any(
         not any(
             isinstance(extension.value, x509.ExtendedKeyUsage) for extension in cross.extensions

@@ -124,6 +124,8 @@ def install(
             "OpenVPN, now accept all members; to prevent this, sign with extendedKeyUsage = "
             "serverAuth (docs/moving.md)"
         )
+    for text in view.warnings:
+        ctx.screen.warn(text)
     if ctx.json:
         ctx.screen.print_json("ca-install", to_json_value(view))
         return

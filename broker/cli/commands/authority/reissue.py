@@ -70,6 +70,8 @@ def reissue(
     ctx.screen.print_label_value_pairs(build_constraint_rows(view))
     for text in view.warnings:
         ctx.screen.warn(text)
+    if before.crl_url not in {"", view.crl_url}:
+        ctx.screen.warn(f"keep serving {before.crl_url} until the existing certificates expire")
     if is_reissued:
         ctx.screen.print_note(
             "members and their services get the new chain automatically, and other guests with "

@@ -6,6 +6,7 @@ import shlex
 from typing import get_args
 
 import click
+from msgspec.structs import replace
 
 from broker.certfiles import certificate_formats
 from broker.certfiles.certificate_formats import get_csr_names as names_in
@@ -78,6 +79,11 @@ _lifetime_option = click.option(
 _use_option = click.option(
     "--use", type=click.Choice(get_args(GuestUse)), help="Certificate usage (default: server)."
 )
+_short_chain_option = click.option(
+    "--short-chain",
+    is_flag=True,
+    help="Omit cross-certificates, for GnuTLS clients that trust only the mesh's current root.",
+)
 _output_option = click.option("-o", "--output", default="", metavar="FILE", help="Output file.")
 
 
@@ -101,9 +107,10 @@ def guest() -> None:
     type=click.Choice(SIGN_FORMATS),
     help="Output format (default: pem, unless FILE ends in .der or .p7b).",
 )
+@_short_chain_option
 @_output_option
 @pass_session
-def sign(
+def sign(  # noqa: PLR0913 (one parameter per option)
     ctx: CLIContext,
     *,
     label: str,
@@ -112,6 +119,7 @@ def sign(
     use: GuestUse | None,
     lifetime: Duration | None,
     form: certificate_formats.OutputFormat | None,
+    short_chain: bool,
     output: str,
 ) -> None:
     """Sign a CSR from a device.
@@ -126,17 +134,17 @@ def sign(
     paths = resolve_output_paths(output, label, suffixes)
     params = IssueGuestCertificateBody(request, names, use, lifetime.s if lifetime else 0)
     result = _request_certificate(ctx, label, params, csr_names)
-    files = certificate_formats.build_output_files(form, result.issued, None)
+    issued = replace(result.issued, cross=b"") if short_chain else result.issued
+    files = certificate_formats.build_output_files(form, issued, None)
     write_certificate_output_files(paths, files)
-    omitted = [name for name in csr_names if name.lower() not in result.guest.names]
     if ctx.json:
         _print_issued_json(ctx, "guest-sign", result, [str(path) for path in paths])
         return
     _print_issued_certificate(ctx, result, lifetime)
     ctx.screen.line(f"wrote {', '.join(map(str, paths))}; upload it to the device")
-    if omitted:
+    if result.ignored:
         ctx.screen.print_note(
-            f"requested in the CSR but not included in the certificate: {', '.join(omitted)}"
+            f"requested in the CSR but not included in the certificate: {', '.join(result.ignored)}"
         )
 
 
@@ -175,6 +183,7 @@ def _request_certificate(
     "--password-file", metavar="FILE", help="Read the p12 password from FILE (default: random)."
 )
 @_lifetime_option
+@_short_chain_option
 @_output_option
 @pass_session
 def make(  # noqa: PLR0913 (one parameter per option)
@@ -188,6 +197,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
     modern: bool,
     password_file: str | None,
     lifetime: Duration | None,
+    short_chain: bool,
     output: str,
 ) -> None:
     """Generate a key and certificate for a device.
@@ -214,11 +224,12 @@ def make(  # noqa: PLR0913 (one parameter per option)
     )
     path = f"/v1/guests/{quote_path_segment(label)}/certificate"
     result = ctx.create_api_client().post(path, GuestCertificateIssued, params)
+    issued = replace(result.issued, cross=b"") if short_chain else result.issued
     write_certificate_output_files(
         paths,
-        [certificate_formats.build_pkcs12(result.issued, key, label, password, modern=modern)]
+        [certificate_formats.build_pkcs12(issued, key, label, password, modern=modern)]
         if form == "p12"
-        else certificate_formats.build_output_files(form, result.issued, key),
+        else certificate_formats.build_output_files(form, issued, key),
     )
     generated_password = password if form == "p12" and not password_file else ""
     if ctx.json:
@@ -248,6 +259,8 @@ def _print_issued_json(
         "not_after": format_rfc3339(result.issued.not_after),
         "files": files,
     }
+    notes = {"ignored": result.ignored, "warnings": result.warnings}
+    payload |= {field: list(texts) for field, texts in notes.items() if texts}
     ctx.screen.print_json(command, payload | ({"password": password} if password else {}))
 
 
@@ -259,6 +272,8 @@ def _print_issued_certificate(
         f"issued a certificate for {result.guest.label} ({names}), valid until "
         f"{format_rfc3339(result.issued.not_after)}"
     )
+    for text in result.warnings:
+        ctx.screen.warn(text)
     requested_s = lifetime.s if lifetime else result.guest.lifetime_s
     missing_s = requested_s - (result.issued.not_after - result.issued.not_before)
     if missing_s > LIFETIME_SHORTFALL_NOTICE_S:

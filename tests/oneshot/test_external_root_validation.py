@@ -1,0 +1,244 @@
+"""An external root either works for a real client or is rejected with the cause."""
+
+import ipaddress
+from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from msgspec.structs import replace
+
+from broker.certfiles.loader import load_pki_file
+from broker.certfiles.pem import split_concatenated_der
+from broker.certfiles.x509_fields import load_foreign_certificate
+from broker.clock import wall_clock_s
+from broker.errors import FileRejectedError
+from broker.oneshot.create import create_mesh
+from broker.pki.external_constraints import ExternalChain
+from broker.pki.external_root import build_chain_to_external_root, cross_sign_mesh_root
+from broker.pki.renew_issuer import IntermediateProfile, reissue_issuing_certificate
+from broker.runtime.paths import resolve_node_paths
+from broker.wire.authority import CAInfoView, CreateMeshResult, InstallCrossCertificate
+from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.ids import Service
+from tests.certfiles.openssl_helpers import run_command_in_directory
+from tests.mesh.ca_lifetime_helpers import get_stored_ca, reissue_intermediate
+from tests.mesh.failover_helpers import MakeMesh
+from tests.mesh.in_process_broker import PASSPHRASE, make_broker_settings, make_csr
+from tests.mesh.in_process_mesh import InProcessNode
+from tests.mesh_params import create_mesh_params
+from tests.pki.test_external_root import create_ca_for_chain
+from tests.services.chain_verifiers import ChainVerifier
+
+pytestmark = pytest.mark.long
+
+ROOT_KEY = ec.generate_private_key(ec.SECP256R1())
+ROOT_KEY_DER = ROOT_KEY.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
+CA = x509.BasicConstraints(ca=True, path_length=None)
+ONLY_LAN = x509.NameConstraints([x509.DNSName(".lan")], None)
+NO_IPV4 = x509.NameConstraints(None, [x509.IPAddress(ipaddress.ip_network("0.0.0.0/0"))])
+ONLY_ACME_CORP = x509.NameConstraints(
+    [x509.DirectoryName(x509.Name.from_rfc4514_string("O=Acme"))], None
+)
+UNKNOWN = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"\5\0")
+
+
+def make_root(
+    extensions: Iterable[x509.ExtensionType] = (CA,), days: tuple[int, int] = (-400, 900)
+) -> bytes:
+    name = x509.Name.from_rfc4514_string("CN=Old-Root,O=Home")
+    begin, end = (
+        datetime.fromtimestamp(wall_clock_s(), UTC) + timedelta(days=offset) for offset in days
+    )
+    builder = x509.CertificateBuilder(name, name, ROOT_KEY.public_key(), 1, begin, end)
+    for extension in extensions:
+        builder = builder.add_extension(extension, critical=True)
+    return builder.sign(ROOT_KEY, hashes.SHA256()).public_bytes(Encoding.DER)
+
+
+def init_under_root(
+    home: Path, root: bytes, key: bytes = ROOT_KEY_DER, domains: tuple[str, ...] = ()
+) -> CreateMeshResult:
+    """Do what `certmesh init --root` does with the contents of a root file."""
+    settings = make_broker_settings()
+    params = replace(
+        create_mesh_params("home", PASSPHRASE, settings=settings),
+        outside=load_pki_file(root, "old.crt").chain(),
+        outside_key=key,
+        domains=domains,
+    )
+    return create_mesh(settings, resolve_node_paths(home / "certmesh.toml", settings), params)
+
+
+def install_root(node: InProcessNode, *chain: bytes, key: bytes = ROOT_KEY_DER) -> CAInfoView:
+    """Do what `certmesh ca install --root --root-key` does."""
+    vault, known = get_stored_ca(node), build_chain_to_external_root(chain, key)
+    cross = cross_sign_mesh_root(known, key, (vault.root, vault.issuing), (5, 6))
+    request = InstallCrossCertificate(split_concatenated_der(cross), known, "ann")
+    return node.ask(Service.CONSOLE, request, CAInfoView)
+
+
+def issue(node: InProcessNode, label: str, *names: str) -> GuestCertificateIssued:
+    request = IssueGuestCertificate(label, make_csr(label), names, None, 0, "csr", "ann")
+    return node.ask(Service.CONSOLE, request, GuestCertificateIssued)
+
+
+def find_client_error(
+    workdir: Path, root: bytes, reply: GuestCertificateIssued, library: str = "OpenSSL"
+) -> str:
+    served = (reply.issued.leaf, reply.issued.issuing, *split_concatenated_der(reply.issued.cross))
+    return ChainVerifier(library, workdir).find_error(root, *served)
+
+
+@pytest.fixture
+def atlas(make_mesh: MakeMesh) -> InProcessNode:
+    return make_mesh()["atlas"]
+
+
+@pytest.mark.parametrize(
+    ("root", "cause"),
+    [
+        (make_root(days=(-400, -1)), "is valid only from"),
+        (make_root(days=(1, 900)), "is valid only from"),
+        (make_root(days=(-400, 10)), "sooner than a new certificate"),
+        (make_root([UNKNOWN]), "no basicConstraints"),
+        (make_root([CA, ONLY_LAN]), "permit none of this mesh's domains"),
+        (make_root([CA, ONLY_ACME_CORP]), "permitted subtree violation"),
+        (make_root([CA, UNKNOWN]), "unhandled critical extension"),
+        (make_root([CA, x509.ExtendedKeyUsage([x509.OID_CLIENT_AUTH])]), "lacks serverAuth"),
+        (make_root().replace(b"\x0c\x08Old-Root", b"\x13\x08Old_Root"), "string encoding"),
+        (make_root().replace(b"\x0c\x08Old-Root", b"\x14\x08Old-R\xf6ot"), "string encoding"),
+        (
+            make_root().replace(b"\x55\x04\x0a\x0c\x04", b"\x55\x04\x06\x13\x04"),
+            "subject or issuer",
+        ),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_unusable_root_is_rejected_with_its_cause(home: Path, root: bytes, cause: str) -> None:
+    with pytest.raises(FileRejectedError, match=cause):
+        init_under_root(home, root)
+    assert not (home / "ca").exists()
+
+
+def create_root_with_openssl(directory: Path, *lines: str) -> tuple[bytes, bytes]:
+    for line in lines:
+        run_command_in_directory(directory, f"openssl {line}")
+    root, key = (
+        load_pki_file((directory / name).read_bytes(), name) for name in ("r.crt", "r.key")
+    )
+    return root.certificates[0], key.key()
+
+
+NEW = "req -new -nodes -config /dev/null -subj /CN=Old -keyout r.key"
+SELF_SIGNED = f"{NEW} -x509 -days 900 -out r.crt -addext basicConstraints=critical,CA:TRUE"
+
+
+def test_root_with_rsa_pss_key_is_rejected(home: Path, tmp_path: Path) -> None:
+    root, key = create_root_with_openssl(tmp_path, f"{SELF_SIGNED} -newkey rsa-pss")
+    with pytest.raises(FileRejectedError, match="RSA-PSS key"):
+        init_under_root(home, root, key)
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        (
+            f"{NEW} -newkey rsa:2048 -out r.csr",
+            "x509 -req -in r.csr -signkey r.key -days 900 -out r.crt",
+        ),
+        (f"{SELF_SIGNED} -newkey rsa:2048 -set_serial 0 -sha1",),
+        (f"{SELF_SIGNED} -newkey rsa:2048 -sigopt rsa_padding_mode:pss",),
+    ],
+    ids=["version 1", "serial 0 and SHA-1", "PSS signature"],
+)
+def test_old_fashioned_root_works(
+    make_mesh: MakeMesh, tmp_path: Path, lines: tuple[str, ...]
+) -> None:
+    root, key = create_root_with_openssl(tmp_path, *lines)
+    mesh = make_mesh()
+    not_before = load_foreign_certificate(root).not_valid_before_utc.timestamp()
+    mesh.run(240_000, until=lambda: wall_clock_s() >= not_before)
+    atlas = mesh["atlas"]
+    assert install_root(atlas, root, key=key).warnings == ()
+    assert find_client_error(tmp_path, root, issue(atlas, "tv", "tv.home.arpa")) == ""
+
+
+def test_init_under_constrained_root_warns_about_the_names_outside(home: Path) -> None:
+    (warning,) = init_under_root(home, make_root([CA, ONLY_LAN]), domains=("lan",)).warnings
+    assert "every member's own" in warning
+    assert "*.internal" in warning
+    assert "*.lan" not in warning
+
+
+@pytest.mark.parametrize(
+    ("constraints", "outside"), [(ONLY_LAN, "nas.home.arpa"), (NO_IPV4, "10.0.0.7")]
+)
+def test_certificate_outside_the_roots_constraints_is_issued_with_a_warning(
+    atlas: InProcessNode, tmp_path: Path, constraints: x509.NameConstraints, outside: str
+) -> None:
+    root = make_root([CA, constraints])
+    reissue_intermediate(atlas, domains=("lan",))
+    assert install_root(atlas, root).warnings
+
+    good, bad = issue(atlas, "tv", "tv.lan"), issue(atlas, "nas", "nas.lan", outside)
+
+    assert (good.warnings, find_client_error(tmp_path, root, good)) == ((), "")
+    assert outside in bad.warnings[0]
+    assert "subtree violation" in find_client_error(tmp_path, root, bad)
+
+
+def test_reissue_under_external_root_needs_no_new_cross_signature(
+    atlas: InProcessNode, tmp_path: Path
+) -> None:
+    root = make_root()
+    install_root(atlas, root)
+    assert reissue_intermediate(atlas, domains=("lan",)).warnings == ()
+    assert find_client_error(tmp_path, root, issue(atlas, "tv", "tv.lan")) == ""
+
+
+def test_reissue_warns_until_the_direct_cross_certificate_is_replaced() -> None:
+    """Under a root with a path length of 1, the intermediate's key is cross-signed too."""
+    root = make_root([x509.BasicConstraints(ca=True, path_length=1)])
+    ca = create_ca_for_chain((root,))
+    profile = IntermediateProfile(("*.lan",), (), False, "http://ca.lan")
+    reissued = reissue_issuing_certificate(
+        ca.issuing, ca.root, ca.root_key, profile=profile, serial=1, now=1
+    )
+    stale, fresh = (
+        cross_sign_mesh_root((root,), ROOT_KEY_DER, (ca.root, issuing), (5, 6))
+        for issuing in (ca.issuing, reissued)
+    )
+    (warning,) = ExternalChain(stale, root).iter_warnings(["*.lan"], "home.lan", reissued)
+    assert "certmesh ca install" in warning
+    assert not list(ExternalChain(fresh, root).iter_warnings(["*.lan"], "home.lan", reissued))
+    assert b"http://" not in fresh
+
+
+def test_cross_signing_by_an_intermediate_warns_about_gnutls_and_the_short_chain_works(
+    atlas: InProcessNode, tmp_path: Path
+) -> None:
+    root, key = make_root(), ec.generate_private_key(ec.SECP256R1())
+    parent = x509.load_der_x509_certificate(root)
+    builder = x509.CertificateBuilder(
+        parent.subject,
+        x509.Name.from_rfc4514_string("CN=Old-Intermediate"),
+        key.public_key(),
+        2,
+        parent.not_valid_before_utc,
+        parent.not_valid_after_utc,
+    ).add_extension(CA, critical=True)
+    between = builder.sign(ROOT_KEY, hashes.SHA256()).public_bytes(Encoding.DER)
+    key_der = key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
+
+    (warning,) = install_root(atlas, between, root, key=key_der).warnings
+
+    assert warning.startswith("GnuTLS")
+    reply = issue(atlas, "tv", "tv.home.arpa")
+    short = replace(reply, issued=replace(reply.issued, cross=b""))
+    assert find_client_error(tmp_path, root, reply, "GnuTLS") == ""
+    assert find_client_error(tmp_path, reply.issued.root, short, "GnuTLS") == ""
