@@ -7,7 +7,6 @@ Network clients get the strict rules of `broker.pki.csr`.
 
 import hashlib
 
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, padding, rsa
 from cryptography.hazmat.primitives.serialization import load_der_public_key
@@ -16,7 +15,7 @@ from broker.certfiles.ber import CONTEXT_0, Element, read_element
 from broker.certfiles.csr_fields import CSR_BYTES_MAX, CSRFields, read_csr_fields
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.errors import CSRRejectedError
-from broker.pki.chain import encode_public_key_info
+from broker.pki.chain import CHECK_ERRORS, encode_public_key_info
 from broker.pki.csr import (
     RSA_BITS_MIN,
     RSA_EXPONENT_MAX,
@@ -75,7 +74,7 @@ def parse_operator_csr(der: bytes) -> CertificateRequest:
         ) from None
     try:
         _verify_signature(fields, key)
-    except (InvalidSignature, *PARSE_ERRORS):
+    except CHECK_ERRORS:
         raise CSRRejectedError(
             "the CSR's signature does not match its public key", hint=NEW_KEY_HINT
         ) from None

@@ -36,6 +36,8 @@ from broker.wire.profiles import PROFILES
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 NAMES_LISTED_MAX = 8
+DOMAINS_LENGTH_MAX = 2048
+"""The name constraints are sent in every TLS handshake, also to devices with little memory."""
 NOTE_LENGTH_MAX = 1024
 """The length limit of `Text`; a longer note would invalidate its journal row."""
 WILDCARD_PREFIX = "*."
@@ -273,9 +275,11 @@ def widen_policy(policy: Policy, domains: Sequence[str], networks: Sequence[str]
     valid_networks = _canonicalize_networks(policy.networks)
     names, added = find_policy_excess(requested, IssuerPolicyLimits(covered, valid_networks, 0))
     widened = replace(policy, names=policy.names + names, networks=policy.networks + added)
-    if max(len(widened.names), len(widened.networks)) > PATTERNS_MAX:
+    is_too_long = bool(names) and sum(map(len, widened.names)) > DOMAINS_LENGTH_MAX
+    if is_too_long or max(len(widened.names), len(widened.networks)) > PATTERNS_MAX:
         raise PolicyRefusedError(
-            f"a CA can permit at most {PATTERNS_MAX} domains and {PATTERNS_MAX} networks",
+            f"a CA can permit at most {PATTERNS_MAX} networks and {PATTERNS_MAX} domains, with "
+            f"{DOMAINS_LENGTH_MAX} characters in all",
             hint="use a parent domain or a larger network",
         )
     return widened

@@ -5,7 +5,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
-from broker.wire.ids import DER, CAState, Hex, Host, Term, Text, UnixSeconds
+from broker.wire.ids import DER, PEM, CAState, Hex, Host, Term, Text, UnixSeconds
 from broker.wire.policy import Patterns, Policy
 
 Passphrase = Annotated[bytes, Meta(max_length=1024)]
@@ -83,8 +83,8 @@ class CAInfoView(Reply, frozen=True, tag="authority-view"):
     domain: Host
     pin: Hex
     term: Term
-    root_pem: Text
-    issuing_pem: Text
+    root_pem: PEM
+    issuing_pem: PEM
     root_not_after: UnixSeconds
     issuing_not_after: UnixSeconds
     permitted_names: tuple[Text, ...]

@@ -21,6 +21,8 @@ Hex = Annotated[str, Meta(max_length=128, pattern=r"^[0-9a-f]*$(?!\n)")]
 
 DER = Annotated[bytes, Meta(max_length=65536)]
 """One DER object."""
+PEM = Annotated[str, Meta(max_length=32768)]
+"""One CA certificate, whose size depends on its name constraints."""
 
 UnixSeconds = Annotated[units.UnixSeconds, Meta(ge=0, le=1 << 40)]
 """Unix time. The bound keeps malicious values out of arithmetic and database columns."""

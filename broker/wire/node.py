@@ -35,13 +35,13 @@ class Membership(Body, frozen=True):
     mesh_id: ids.Hex
     mesh_name: ids.Text
     pin: ids.Hex
-    root_pem: ids.Text
+    root_pem: ids.PEM
     host: ids.Host
     member_id: ids.Hex
     server_name: ids.Host
     primary: NodeEndpoint
     term: ids.Term = 1
-    other_roots: tuple[ids.Text, ...] = ()
+    other_roots: tuple[ids.PEM, ...] = ()
     invite_id: ids.Hex = ""
 
 

@@ -130,6 +130,7 @@ def test_refused_reissue_changes_nothing(mesh: RolloverMesh) -> None:
         {"domains": ("my_lan",)},
         {"networks": ("fe80::%eth0/64",)},
         {"crl_url": "https://ca.home.internal"},
+        {"domains": tuple(f"{'d' * 60}{number}.example" for number in range(40))},
         {"domains": tuple(f"d{number}.example" for number in range(64))},
     ):
         with pytest.raises(PolicyRefusedError):

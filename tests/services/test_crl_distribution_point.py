@@ -8,7 +8,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.certfiles.ca_certificate import get_crl_url, list_permitted_subtrees
+from broker.certfiles.ca_certificate import get_crl_url
 from tests.services.chain_verifiers import ChainVerifier
 from tests.services.conftest import PORT
 from tests.services.mesh import Node, create_and_start_node, stop_and_delete_node
@@ -22,8 +22,16 @@ WAIT_S = 90
 
 @pytest.fixture
 def node() -> Iterator[Node]:
-    options = ("--crl-url", f"http://{ADDRESS}", "--setting", f'listen.http="{ADDRESS}"')
-    created = create_and_start_node(PORT, "", *options)
+    options: tuple[str, ...] = (
+        "--crl-url",
+        f"http://{ADDRESS}",
+        "--setting",
+        f'listen.http="{ADDRESS}"',
+    )
+    # The largest CA certificates that `init` creates must fit in every message and file.
+    options += tuple(f"--domain={'d' * 20}{number}.example" for number in range(60))
+    options += tuple(f"--network=2001:db8:{number}::/48" for number in range(59))
+    created = create_and_start_node(PORT, "", *options, "--constrain-root")
     yield created
     stop_and_delete_node(created)
 
@@ -85,9 +93,7 @@ def test_reissue_checks_the_url_and_reaches_the_node_and_its_services(node: Node
     assert node.pool.certmesh("ca", "policy", "show")["policy"]["crl_url"] == f"http://{ADDRESS}"
 
     url = f"http://localhost:{PORT + 3}"
-    assert run_with_passphrase(node, "ca", "reissue", "--domain", "lan", "--crl-url", url)[
-        "reissued"
-    ]
+    assert run_with_passphrase(node, "ca", "reissue", "--crl-url", url)["reissued"]
 
     service = node.live_certificate_dir.parent / "services" / "wiki" / "live"
     files = (
@@ -96,7 +102,7 @@ def test_reissue_checks_the_url_and_reaches_the_node_and_its_services(node: Node
         service / "chain.pem",
     )
     eventually(
-        lambda: all("lan" in list_permitted_subtrees(load_certificates(f)[0]) for f in files),
+        lambda: all(get_crl_url(load_certificates(f)[0]) == url for f in files),
         within_s=WAIT_S,
     )
     assert get_crl_url(load_certificates(service / "cert.pem")[0]) == url
