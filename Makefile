@@ -122,6 +122,10 @@ networks: $(DEV) ## run the tutorial in each of several network layouts (needs r
 	@NETWORKS="$(or $(NETWORKS),ipv4 ipv6 ipv6-global dual shared vpn two-lans)" \
 		$(BIN)/pytest -q -m mesh tests/lab/test_tutorial.py
 
+.PHONY: ssh
+ssh: $(DEV) ## test SSH certificates on the OpenSSH of Debian 12 and 13 (needs root and make services)
+	@OPENSSH_SUITES="bookworm trixie" $(BIN)/pytest -q tests/ssh
+
 .PHONY: sim
 sim: $(DEV) ## simulate meshes under SEEDS fault schedules (SIM=--mutants: remove each rule in turn)
 	@$(BIN)/python -m tests.sim --seeds $(or $(SEEDS),10000) $(SIM)

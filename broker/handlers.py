@@ -37,6 +37,9 @@ from broker.renewal import expired
 from broker.renewal import handlers as renewal_requests
 from broker.replication import journal, key_transfer, reviews, standbys
 from broker.roster import bundle, heartbeat, lifecycle, members, revocation_reports, trust_and_crl
+from broker.ssh import authority as ssh_authority
+from broker.ssh import hosts as ssh_hosts
+from broker.ssh import users as ssh_users
 from broker.status import compliance, metrics
 from broker.status import node as status_node
 from broker.subsystems import Subsystems
@@ -71,6 +74,9 @@ HANDLERS = collect_declared_handlers(
     guest_requests,
     inventory_requests,
     service_certs,
+    ssh_authority,
+    ssh_hosts,
+    ssh_users,
     bundle,
     heartbeat,
     trust_and_crl,

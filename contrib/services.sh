@@ -1,6 +1,6 @@
 #!/bin/sh
 # Downloads the programs that the tests run (nginx, HAProxy, Caddy, Mosquitto, pgbouncer, avahi, Ansible,
-# ACME clients, other CAs, TLS libraries and promtool) into ./.services from this machine's package sources. Traefik comes
+# ACME clients, other CAs, TLS libraries, OpenSSH and promtool) into ./.services from this machine's package sources. Traefik comes
 # from conda-forge if micromamba is installed, and step-ca is built if Go is.
 # Nothing is installed system-wide. A program that is unavailable is reported, and its tests are skipped.
 set -eu
@@ -52,3 +52,6 @@ cd "$place/step"
     github.com/smallstep/cli/cmd/step@v0.31.0 && CGO_ENABLED=0 go build -o "$place/usr/bin/" \
     github.com/smallstep/certificates/cmd/step-ca github.com/smallstep/cli/cmd/step; } >build.log 2>&1 ||
     echo "cannot build step-ca (log: .services/step/build.log)" >&2
+for suite in bookworm trixie; do
+    sh "$place/../contrib/openssh.sh" "$suite" || echo "cannot fetch the OpenSSH of $suite" >&2
+done

@@ -31,6 +31,7 @@ from broker.wire import (
     remote_workers,
     rollover,
     roster,
+    ssh,
 )
 from broker.wire import failover as standby
 from broker.wire import failover_probes as failover
@@ -181,6 +182,17 @@ ANSWERS: dict[str, Shape] = {
         None,
         {"host": str, "before": str, "after": str, "renewed": bool, "dry_run": bool},
     ),
+    "ssh-enable": (
+        None,
+        {"host_key": str, "allow": dict[str, list[str]]}
+        | dict.fromkeys(("files", "host_ca", "user_ca"), list[str])
+        | DRY,
+    ),
+    "ssh-disable": (None, {"changed": bool}),
+    "ssh-sign": (ssh.SSHUserCertificate, {"file": str}),
+    "ssh-list": (ssh.SSHCertificatesView, {}),
+    "ssh-revoke": (ssh.SSHRevocationAnswer, {}),
+    "ssh-export": (None, {"what": str, "base64": str}),
     "hook-list": (console_api.HooksView, {}),
     "hook-add": (None, {"name": str} | DRY),
     "hook-allow": (None, {"name": str, "verb": str, "units": list[str]}),

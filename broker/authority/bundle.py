@@ -2,6 +2,7 @@
 
 from broker.authority.revocation_kinds import list_other_revocations
 from broker.authority.revocation_memory import list_inherited_serials
+from broker.authority.ssh_trust import build_ssh_anchors
 from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
 from broker.errors import MeshError, StorageError
@@ -171,9 +172,8 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
     # before the root.
     other_chain = tuple(der for der in other_chain if find_earliest_not_after(der) > now)
     # A grossly wrong clock can make every certificate look expired, so include expired ones too.
-    revoked, outgrown = _list_revoked_and_outgrown_serials(
-        authority, 0 if is_clock_too_skewed_to_issue(node, now) else now
-    )
+    valid_at = 0 if is_clock_too_skewed_to_issue(node, now) else now
+    revoked, outgrown = _list_revoked_and_outgrown_serials(authority, valid_at)
     return TrustBundleContents(
         mesh_id=mesh.mesh_id,
         pin=mesh.pin,
@@ -187,8 +187,9 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
         outgrown_serials=tuple(outgrown),
         serial_expiries=(*revoked.values(), *outgrown.values()),
         other_revocations=list_other_revocations(
-            authority.ledger, node.mesh_view.revocations.omitted
+            authority.ledger, node.mesh_view.revocations.omitted, valid_at
         ),
+        ssh=build_ssh_anchors(node),
     )
 
 

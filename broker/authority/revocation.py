@@ -11,15 +11,23 @@ from collections.abc import Iterable, Mapping
 
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.errors import ConflictError, CSRRejectedError
-from broker.ledger.inventory import GUEST_KINDS, NO_LIMIT, CertificateFilter, InventoryRow
+from broker.ledger.inventory import (
+    GUEST_KINDS,
+    NO_LIMIT,
+    SSH_KINDS,
+    CertificateFilter,
+    InventoryRow,
+)
 from broker.ledger.ledger import Ledger
 from broker.node.state import NodeState
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
 from broker.units import UnixSeconds
 from broker.wire.events import BundleChanged
-from broker.wire.facts import AnyFact, CertificateRevoked, GuestRevoked, MemberRevoked
+from broker.wire.facts import AnyFact, CertificateRevoked, GuestRevoked, MemberRevoked, SSHRevoked
 from broker.wire.facts_revocation import KEY_COMPROMISE_REASON, is_key_compromise
+from broker.wire.ssh_trust import RevokedSSHSerial, SSHUsage
 
+RECOVERY_ACTOR = "recovery"
 SAME_KEY_REASON = "its key was revoked as compromised"
 
 
@@ -33,9 +41,23 @@ def record_revocation(ledger: Ledger, batch: Batch, fact: AnyFact, actor: str) -
     If it blocks a key, the other certificates for that key are revoked too.
     """
     batch.append(fact, actor)
+    if isinstance(fact, MemberRevoked) and fact.cause == "revoked" and actor != RECOVERY_ACTOR:
+        _revoke_ssh_host_keys(ledger, batch, fact, actor)
     if is_key_compromise(getattr(fact, "reason", "")):
         revoke_certificates_of_compromised_keys(ledger, batch, actor)
     batch.publish(BundleChanged(ledger.get_last_bundle_change_sequence()))
+
+
+def _revoke_ssh_host_keys(ledger: Ledger, batch: Batch, member: MemberRevoked, actor: str) -> None:
+    """Revoke a revoked member's host keys, or it could pass with them at clients that know them.
+
+    A member that leaves or rejoins keeps its keys. A recovery cannot tell those cases apart, and
+    finds the revoked keys in the bundle instead.
+    """
+    keys = {row.key_hash: None for row in ledger.list_ssh_certificates_of(member.member_id)}
+    if keys:
+        fact = SSHRevoked("host", member.host, member.reason, tuple(keys))
+        batch.append(fact, actor, any_level=True)
 
 
 def plan_revocation(ledger: Ledger, row: InventoryRow, reason: str) -> AnyFact:
@@ -48,6 +70,12 @@ def plan_revocation(ledger: Ledger, row: InventoryRow, reason: str) -> AnyFact:
     """
     if row.kind in GUEST_KINDS:
         return GuestRevoked(row.holder_id, row.holder, reason, row.serial)
+    if row.kind in SSH_KINDS:
+        usage: SSHUsage = "host" if row.kind == "ssh-host" else "user"
+        if is_key_compromise(reason):
+            return SSHRevoked(usage, row.holder, reason, keys=(row.key_hash,))
+        serials = (RevokedSSHSerial(row.serial, row.not_after),)
+        return SSHRevoked(usage, row.holder, reason, serials=serials)
     member = ledger.member(row.holder_id) if row.kind == "member" else None
     if member is not None and member.state == "active":
         is_in_use = row.serial in {member.current_serial, member.served_serial}

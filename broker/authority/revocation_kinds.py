@@ -7,19 +7,23 @@ remember it and report it, and the primary applies it again.
 import hashlib
 import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import NamedTuple
+from functools import partial
+from typing import NamedTuple, get_args
 
-from broker.authority.revocation import record_revocation
+from broker.authority import ssh_trust
+from broker.authority.revocation import RECOVERY_ACTOR, record_revocation
 from broker.core.batch import Batch
 from broker.ledger.inventory import GUEST_KINDS, CertificateFilter
 from broker.ledger.ledger import Ledger
-from broker.node.logic.revocations import BUNDLE_OTHERS_MAX, MEMBER_KIND, make_key
+from broker.node.logic.revocations import BUNDLE_OTHERS_MAX, MEMBER_KIND, make_key, read_expiry
 from broker.runtime.formatting import short_id
 from broker.units import UnixSeconds
 from broker.wire import facts
 from broker.wire.facts_revocation import KEY_COMPROMISE_REASON
+from broker.wire.ssh_formats import format_fingerprint
+from broker.wire.ssh_trust import SSHUsage
 
-ACTOR = "recovery"
+ACTOR = RECOVERY_ACTOR
 ACCOUNT_KIND = "account"
 _REMOVED_NAME = re.compile(r"([0-9a-f]+):([0-9a-f]+):([0-9]{1,12})")
 
@@ -113,6 +117,15 @@ def _plan_token(ledger: Ledger, token_id: str, _reason: str) -> Reapplication | 
     return Reapplication(facts.TokenRevoked(token_id, token.name), f"API token {token.name}")
 
 
+def _plan_ssh(usage: SSHUsage, ledger: Ledger, item: str, reason: str) -> Reapplication | None:
+    fact = ssh_trust.plan_ssh_revocation(usage, ledger, item, reason)
+    if fact is None:
+        return None
+    if fact.keys:
+        return Reapplication(fact, f"SSH {usage} key {format_fingerprint(item)}")
+    return Reapplication(fact, f"SSH {usage} certificate {fact.serials[0].serial}")
+
+
 KINDS: Mapping[str, RevocationKind] = {
     MEMBER_KIND: RevocationKind(Ledger.list_revoked_member_ids, _plan_member),
     "guest": RevocationKind(Ledger.list_revoked_guest_ids, _plan_guest),
@@ -120,11 +133,21 @@ KINDS: Mapping[str, RevocationKind] = {
     ACCOUNT_KIND: RevocationKind(Ledger.list_ended_acme_account_ids, _plan_account),
     "key": RevocationKind(Ledger.list_compromised_key_hashes, _plan_key),
     "token": RevocationKind(Ledger.list_revoked_token_ids, _plan_token),
+    **{
+        f"ssh-{usage}-{what}": RevocationKind(partial(list_ids, usage), partial(_plan_ssh, usage))
+        for usage in get_args(SSHUsage)
+        for what, list_ids in (
+            ("key", ssh_trust.list_revoked_key_ids),
+            ("cert", ssh_trust.list_revoked_certificate_ids),
+        )
+    },
 }
 """By name, in the order in which they are reapplied."""
 
 
-def list_other_revocations(ledger: Ledger, inherited: Iterable[str]) -> tuple[str, ...]:
+def list_other_revocations(
+    ledger: Ledger, inherited: Iterable[str], valid_at: int
+) -> tuple[str, ...]:
     """Return the keys for a bundle's `other_revocations`, given those that the journal lacks.
 
     The journal's own members are left out, because a bundle has a field for them.
@@ -137,7 +160,7 @@ def list_other_revocations(ledger: Ledger, inherited: Iterable[str]) -> tuple[st
         ids = () if name == MEMBER_KIND else kind.list_ids(ledger, BUNDLE_OTHERS_MAX)
         newest_first = (*(make_key(name, one) for one in ids), *inherited_by_kind.get(name, ()))
         keys += newest_first[:BUNDLE_OTHERS_MAX]
-    return tuple(dict.fromkeys(keys))
+    return tuple(key for key in dict.fromkeys(keys) if not 0 < read_expiry(key) < valid_at)
 
 
 def reapply_revocation(ledger: Ledger, batch: Batch, key: str, reason: str) -> str:

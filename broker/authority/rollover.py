@@ -32,6 +32,7 @@ from broker.authority.rollover_readiness import (
     format_guests_on_old_ca,
     list_standbys_without_next_ca_key,
 )
+from broker.authority.ssh_rollover import advise_on_ssh_hosts, list_ssh_holders_on_old_ca
 from broker.authority.state import AuthorityState
 from broker.authority.trust import sync_trusted_roots_and_notify_workers
 from broker.authority.unlock import get_stored_ca_or_raise
@@ -171,8 +172,9 @@ def finish_rollover(
     key = require_next_ca_wrapping_key(authority, row.pin)
     lacking = list_standbys_without_next_ca_key(authority, row)
     readiness = compute_rollover_readiness(authority, row, caller.now)
+    advice = advise_on_standbys_lacking_next_key(authority, row, lacking)
     check_rollover_can_finish(
-        readiness, lacking, advise_on_standbys_lacking_next_key(authority, row, lacking)
+        readiness, lacking, advice or advise_on_ssh_hosts(authority, row, readiness)
     )
     rows = authority.ledger.invites(INVITES_MAX)
     invites = tuple(
@@ -240,6 +242,7 @@ def retire_old_ca_if_unused(
     if not trust.scan_cursor and (
         authority.ledger.find_host_with_cert_issued_before(row.switched_sequence, now)
         or format_guests_on_old_ca(authority, row, now)
+        or list_ssh_holders_on_old_ca(authority, row, now)
     ):
         return
     has_old_certificates, trust.scan_cursor = find_member_on_old_ca(
@@ -434,6 +437,8 @@ def _describe_rollover_progress(
         return prerequisite
     if lacking:
         return "standbys fetch the next CA key automatically as soon as they reach the primary"
+    if advice := advise_on_ssh_hosts(authority, row, readiness):
+        return advice
     if readiness.online_not_ready:
         return (
             "members receive the next root with the next bundle, and their services at the next "

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from broker.authority import logic
 from broker.authority.machine_key import find_standbys_with_unverified_key
+from broker.authority.ssh_rollover import is_ssh_ready_for_ca, list_ssh_holders_on_old_ca
 from broker.authority.state import AuthorityState
 from broker.authority.trust import get_locally_trusted_root_fingerprints
 from broker.clock import boottime_ms
@@ -145,6 +146,11 @@ def explain_why_old_ca_is_not_retired(
             f"the old CA stays trusted while these guests use its certificates: {guests}; renew "
             "them: certmesh guest list"
         )
+    if labels := list_ssh_holders_on_old_ca(authority, row, now):
+        return (
+            "the old CA stays trusted while its SSH certificates are in use "
+            f"({', '.join(labels[:GUESTS_LISTED_MAX])}); sign users' keys again: certmesh ssh sign"
+        )
     return "the old CA retires automatically once no member uses its certificates"
 
 
@@ -159,6 +165,7 @@ def _iter_member_rollover_statuses(
             heard_at = now
         if row.phase == "trusting":
             ready = row.pin in _get_root_fingerprints_member_trusts(authority, member)
+            ready = ready and is_ssh_ready_for_ca(authority.node, member.member_id, row.pin)
         else:
             ready = not _may_member_still_use_old_ca(authority, member, key_id, now)
         yield logic.MemberRolloverStatus(member.host, heard_at, ready)

@@ -37,6 +37,7 @@ _COMMANDS_BY_TASK = {
         ),
         "hook": ("certificates.hook:hook", "Manage deploy hooks, which run after a renewal."),
         "guest": ("guests.guest:guest", "Manage certificates for devices and ACME clients."),
+        "ssh": ("certificates.ssh:ssh", "Manage SSH certificates for hosts and users."),
         "acme": ("guests.acme:acme", "Inspect the ACME endpoint."),
     },
     "Run this node": {

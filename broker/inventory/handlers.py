@@ -18,7 +18,7 @@ from broker.authority.trust import list_trusted_issuing_certs
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.errors import ConflictError, MalformedMessageError, NotFoundError
+from broker.errors import ConflictError, ForbiddenError, MalformedMessageError, NotFoundError
 from broker.ledger.inventory import NO_LIMIT, SOURCES, CertificateFilter, InventoryRow
 from broker.ledger.ledger import Ledger
 from broker.node.standby_levels import require_replicable
@@ -121,6 +121,10 @@ def revoke_certificate(
     ledger = authority.ledger
     reason = format_revocation_reason(request.reason, compromised=request.compromised)
     row = _identify_certificate(authority, request, caller.now)
+    if row.kind == "ssh-user" and request.operator.startswith("token:"):
+        raise ForbiddenError(
+            "an API token cannot revoke SSH access", hint=f"certmesh ssh revoke {row.holder}"
+        )
     same_key: list[InventoryRow] = []
     if is_key_compromise(reason) and not ledger.is_key_compromised(row.key_hash):
         same_key = _list_other_certificates_of_key(ledger, row, caller.now)

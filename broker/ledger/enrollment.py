@@ -18,6 +18,7 @@ from broker.ledger.sql_common import (
     encode_json_column,
     mark_trust_bundle_changed,
 )
+from broker.ledger.ssh import mark_bundle_changed_if_ssh_in_use
 from broker.ledger.transactions import Store
 from broker.wire import facts
 from broker.wire.policy import Policy
@@ -60,6 +61,7 @@ def apply_policy_changed(db: Connection, fact: facts.PolicyChanged, ctx: Journal
            WHERE id = 1 AND policy_stamp < ?2""",
         (encode_json_column(fact.policy), ctx.stamp.sort_key, ctx.sequence),
     )
+    mark_bundle_changed_if_ssh_in_use(db, ctx)
 
 
 def apply_totp_rotated(db: Connection, fact: facts.TOTPRotated, ctx: JournalRowContext) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from broker.ledger.sql_common import decode_string_list_column
+from broker.ledger.ssh import CERTIFICATES_WITH_REVOCATIONS, REVOKED_AT
 from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
 from broker.wire.inventory import get_renewal_method
@@ -18,6 +19,7 @@ EXPIRED_RETENTION_S = 30 * 86_400
 """Certificates that expired longer ago than this are assumed to be out of use."""
 NO_LIMIT = 2**62
 GUEST_KINDS = ("guest", "service")
+SSH_KINDS = ("ssh-host", "ssh-user")
 
 _COLUMNS = """serial, kind, holder_id, holder, key_hash, names, not_before, not_after, way,
     is_current, revoked_at, reason"""
@@ -36,6 +38,13 @@ SOURCES: dict[tuple[str, ...], str] = {
             c.guest_id AS holder_id, g.label AS holder, c.key_hash, c.names, c.not_before,
             c.not_after, c.way, c.is_current, c.revoked_at, c.reason, c.sequence
         FROM guest_certificates c JOIN guests g ON g.guest_id = c.guest_id""",
+    # `holder_id` has a prefix, so that selecting a member by ID yields only X.509 certificates.
+    SSH_KINDS: f"""SELECT c.serial, 'ssh-' || c.usage AS kind, 'ssh:' || c.holder_id AS holder_id,
+            c.label AS holder, c.key_hash, c.names, c.not_before, c.not_after,
+            CASE WHEN c.usage = 'host' THEN 'member' ELSE 'manual' END AS way, c.is_current,
+            {REVOKED_AT} AS revoked_at, coalesce(k.reason, s.reason, m.reason, '') AS reason,
+            c.sequence
+        FROM {CERTIFICATES_WITH_REVOCATIONS}""",  # noqa: S608 (constant SQL)
     ("unknown",): """SELECT r.serial, 'unknown' AS kind, '' AS holder_id, r.holder, r.key_hash,
             r.names, 0 AS not_before, r.not_after, '' AS way, 0 AS is_current, r.revoked_at,
             r.reason, r.sequence

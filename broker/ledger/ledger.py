@@ -32,6 +32,7 @@ from broker.ledger.rollover import RolloverQueries
 from broker.ledger.rows import JournalHead, JournalRow, LeaderLeaseRow
 from broker.ledger.sqlite.backend import SQLiteBackend
 from broker.ledger.sqlite.file import open_and_verify_ledger_file
+from broker.ledger.ssh import SSHQueries
 from broker.ledger.tokens import TokenQueries
 from broker.units import UnixSeconds
 from broker.wire.codec import decode_journal_record, encode_journal_record
@@ -54,6 +55,7 @@ class Ledger(
     RemoteWorkerGrantQueries,
     GuestQueries,
     InventoryQueries,
+    SSHQueries,
     ACMEQueries,
     RevocationQueries,
     RolloverQueries,

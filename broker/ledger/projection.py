@@ -30,6 +30,7 @@ from broker.ledger import (
     revocation_projection,
     rollover,
     roster_projection,
+    ssh,
     tokens,
 )
 from broker.ledger.backend import Connection
@@ -177,6 +178,10 @@ PROJECTORS: dict[type, Projector] = {
     facts.RemoteWorkerHostAuthorized: remote_workers.apply_worker_host_authorized,
     facts.RemoteWorkerKeyRegistered: remote_workers.apply_worker_key_registered,
     facts.RemoteWorkerGrantRevoked: remote_workers.apply_worker_grant_revoked,
+    facts.SSHAuthorityPublished: ssh.apply_ssh_authority_published,
+    facts.SSHHostCertified: ssh.apply_ssh_certified,
+    facts.SSHUserCertified: ssh.apply_ssh_certified,
+    facts.SSHRevoked: ssh.apply_ssh_revoked,
     facts.GuestCreated: guest_projection.apply_guest_created,
     facts.GuestNamesChanged: guest_projection.apply_guest_names_changed,
     facts.GuestRevoked: guest_projection.apply_guest_revoked,

@@ -51,6 +51,7 @@ class _MemberCertificateHistory(msgspec.Struct):
         latest_not_after: The latest `not_after` of any of its certificates.
         renamed: The sequence of a rename that no deployed certificate reflects yet, or 0.
         is_revoked: Whether it was revoked. Its later rows are needed for the signed bundle.
+        ssh_rows: The rows of its SSH host certificates that are still in the tables.
     """
 
     rows: list[_RemovalCandidate] = msgspec.field(default_factory=list)
@@ -59,6 +60,7 @@ class _MemberCertificateHistory(msgspec.Struct):
     latest_not_after: int = 0
     renamed: int = 0
     is_revoked: bool = False
+    ssh_rows: list[_RemovalCandidate] = msgspec.field(default_factory=list)
 
     def record_issued_certificate(self, sequence: int, fact: _Issued) -> None:
         if isinstance(fact, facts.CertificateRenewed):
@@ -67,6 +69,13 @@ class _MemberCertificateHistory(msgspec.Struct):
             (sequence, fact),
             max(self.latest_not_after, fact.not_after),
         )
+
+    def record_ssh_certificate(self, sequence: int, fact: facts.SSHHostCertified) -> list[int]:
+        """Process an SSH host certificate and return the rows of those that expired before it."""
+        expired = [old.sequence for old in self.ssh_rows if old.not_after < fact.not_before]
+        self.ssh_rows = [old for old in self.ssh_rows if old.not_after >= fact.not_before]
+        self.ssh_rows.append(_RemovalCandidate(sequence, fact.not_after))
+        return expired
 
     def record_deployment_report(
         self, sequence: int, at: int, fact: facts.CertificateDeploymentReported
@@ -137,6 +146,8 @@ def _add_record_and_find_superseded_rows(
             member.record_issued_certificate(sequence, fact)
         case facts.CertificateDeploymentReported():
             return member.record_deployment_report(sequence, at, fact)
+        case facts.SSHHostCertified():
+            return member.record_ssh_certificate(sequence, fact)
         case facts.RenewalFailed():
             member.rows.append(_RemovalCandidate(sequence, 0))
         case _:

@@ -38,6 +38,9 @@ PROJECTION_TABLES = (
     "worker_grants",
     "worker_keys",
     "worker_revocations",
+    "ssh_authorities",
+    "ssh_certificates",
+    "ssh_revocations",
     "guests",
     "guest_revocations",
     "guest_names",
@@ -316,6 +319,37 @@ PROJECTIONS: tuple[str, ...] = (
     """CREATE TABLE worker_revocations (
         grant_id TEXT PRIMARY KEY,
         sequence INTEGER NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE ssh_authorities (
+        pin TEXT PRIMARY KEY,
+        host_ca TEXT NOT NULL,
+        user_ca TEXT NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    # `holder_id` is the member's ID for a host, and the key hash for a user.
+    """CREATE TABLE ssh_certificates (
+        sequence INTEGER PRIMARY KEY,
+        serial TEXT NOT NULL UNIQUE,
+        usage TEXT NOT NULL CHECK (usage IN ('host', 'user')),
+        holder_id TEXT NOT NULL,
+        label TEXT NOT NULL,
+        key_hash TEXT NOT NULL,
+        names TEXT NOT NULL,
+        not_before INTEGER NOT NULL,
+        not_after INTEGER NOT NULL,
+        pin TEXT NOT NULL,
+        is_current INTEGER NOT NULL DEFAULT 1
+    ) STRICT""",
+    "CREATE INDEX ssh_certificates_of ON ssh_certificates (holder_id)",
+    "CREATE INDEX ssh_certificates_by_key ON ssh_certificates (key_hash)",
+    # `item` is a serial, or a key hash with `not_after` 0.
+    """CREATE TABLE ssh_revocations (
+        usage TEXT NOT NULL,
+        item TEXT NOT NULL,
+        not_after INTEGER NOT NULL,
+        sequence INTEGER NOT NULL,
+        at INTEGER NOT NULL,
+        reason TEXT NOT NULL,
+        PRIMARY KEY (usage, item)
     ) STRICT, WITHOUT ROWID""",
     """CREATE TABLE guests (
         guest_id TEXT PRIMARY KEY,

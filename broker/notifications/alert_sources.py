@@ -19,6 +19,7 @@ from broker.notifications.logic.alerts import DETAIL_LENGTH_MAX, Alert, sanitize
 from broker.notifications.outbox import is_notification_enabled_for_event
 from broker.notifications.state import NotificationState
 from broker.replication.reviews import describe_merge_conflict_review
+from broker.ssh.health import find_expiring_user_certificates, format_renewal_command
 from broker.units import UnixSeconds
 from broker.wire.facts import ACMEAccountBoundToGuest
 from broker.wire.facts_failover import RECOVERY_RULES
@@ -127,6 +128,24 @@ def is_guest_expiry_alert_resolved(
         guest.guest_id != guest_id
         for guest in find_guests_overdue_for_renewal(notifications.ledger, now)
     )
+
+
+def update_ssh_expiry_alerts(
+    notifications: NotificationState, batch: Batch, now: UnixSeconds
+) -> None:
+    """Raise one alert for each SSH user certificate that expires soon."""
+    for row in find_expiring_user_certificates(notifications.node, now):
+        if not notifications.ledger.list_alerts_for_subjects([row.serial]):
+            fields = (
+                row.serial,
+                row.holder,
+                now,
+                1,
+                str(row.not_after),
+                format_renewal_command(row),
+            )
+            alert = AlertRow(*Alert("ssh.expiring", *fields).database_column_values)
+            batch.run_unreplicated_ledger_write(partial(Ledger.save_alert, alert=alert))
 
 
 LOCAL_REVIEWED_TO = "notices.reviewed_to"

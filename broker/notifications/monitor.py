@@ -34,6 +34,7 @@ from broker.notifications.alert_sources import (
     record_new_acme_account_alert,
     update_ca_expiry_alerts,
     update_guest_cert_expiry_alerts,
+    update_ssh_expiry_alerts,
 )
 from broker.notifications.deduplication import (
     copy_sent_alerts_from_primary,
@@ -47,6 +48,7 @@ from broker.notifications.state import AlertScanAndRetryState, NotificationState
 from broker.renewal.due_renewals import get_own_cert_renewal_due_time
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.ssh.health import find_expiring_user_certificates, find_failing_ssh_hosts
 from broker.units import Millis, UnixSeconds
 from broker.wire.codec import decode_journal_record
 from broker.wire.facts import (
@@ -133,6 +135,7 @@ def scan_for_alerts(notifications: NotificationState, batch: Batch, now: UnixSec
     update_redundancy_alert(notifications, batch, now)
     update_ca_expiry_alerts(notifications, batch, now)
     update_guest_cert_expiry_alerts(notifications, batch, now)
+    update_ssh_expiry_alerts(notifications, batch, now)
 
 
 def _track_uninterrupted_scanning_start(cursor: AlertScanAndRetryState, now_ms: Millis) -> None:
@@ -342,6 +345,10 @@ def _recheck_next_page_of_stored_alerts(
         elif row.event == "guest.expiring":
             if is_guest_expiry_alert_resolved(notifications, row.about, now):
                 _clear_alert(batch, row)
+        elif row.event == "ssh.expiring":
+            expiring = find_expiring_user_certificates(notifications.node, now)
+            if all(certificate.serial != row.about for certificate in expiring):
+                _clear_alert(batch, row)
         elif row.event in detectors and row.host not in detectors[row.event](notifications):
             _clear_alert(batch, row)
     return {row.about for row in rows if row.event in alerts.RECOVERABLE_EVENTS}
@@ -448,7 +455,11 @@ def _find_unreachable_standbys(notifications: NotificationState) -> dict[str, st
 
 KEY_HOLDER_DETECTORS: Mapping[NoticeEvent, Callable[[NotificationState], dict[str, str]]] = (
     MappingProxyType(
-        {"member.doubled": _find_cloned_hosts, "standby.unreachable": _find_unreachable_standbys}
+        {
+            "member.doubled": _find_cloned_hosts,
+            "standby.unreachable": _find_unreachable_standbys,
+            "ssh.failing": lambda notifications: find_failing_ssh_hosts(notifications.node),
+        }
     )
 )
 """Key holder alerts and their detectors, which return the alert detail by host."""

@@ -16,6 +16,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
@@ -148,6 +149,11 @@ class Issuer:
     def sign(self, message: bytes) -> bytes:
         """Return the DER ECDSA-SHA256 signature over `message`."""
         return self._key.sign(message, _ECDSA)
+
+    def derive_secret(self, label: bytes) -> bytes:
+        """Derive 32 bytes from the issuing key with HKDF-SHA256, to seed the key named `label`."""
+        scalar = self._key.private_numbers().private_value.to_bytes(32)
+        return HKDF(_SHA256, 32, salt=None, info=label).derive(scalar)
 
     def sign_crl(
         self, builder: x509.CertificateRevocationListBuilder

@@ -42,6 +42,7 @@ from broker.wire.base import Ack
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.events import CertificateChanged, WorkAvailable
 from broker.wire.ids import Service
+from broker.wire.ssh_trust import UNCHECKED
 from broker.wire.work import (
     DryRunHook,
     GenerateKeyAndCSR,
@@ -214,6 +215,8 @@ def record_own_certificate(
         roots=request.roots,
         issuing=request.issuing,
         damage=request.damage,
+        # A worker that has not checked SSH itself reports only that it is enabled.
+        ssh=(before.ssh or request.ssh) if request.ssh == UNCHECKED else request.ssh,
         serving_until=before.compute_served_certificate_expiry(
             request.state, request.not_after, caller.now
         )

@@ -114,6 +114,7 @@ def record_heartbeat(
         next_key=request.next_key,
         crl_until=request.crl_until,
         timer_s=request.timer_s if member.role == "member" else 0,
+        ssh=request.ssh,
         fact_level=request.fact_level,
     )
     original_address = detect_clone_and_get_original_address(
@@ -303,6 +304,7 @@ def prepare_heartbeat(
         life=roster.core.boot_id,
         audience=roster.settings.notify.recipients_checksum if node.role == "member" else "",
         missed=missed,
+        ssh=own.ssh,
         fact_level=CURRENT_LEVEL,
     )
 

@@ -114,6 +114,12 @@ ACME_URL_PATTERN = (
 )
 
 
+class SSHSettings(SettingsSection, frozen=True):
+    """`[ssh]`: set by `certmesh ssh enable` and `certmesh ssh disable`."""
+
+    enabled: bool = False
+
+
 class ACMESettings(SettingsSection, frozen=True):
     """`[acme]`: which clients may use `listen.acme`. The primary's settings apply.
 
@@ -227,6 +233,8 @@ NotificationEvent = Literal[
     "redundancy.lost",
     "redundancy.restored",
     "revocation.recovered",
+    "ssh.failing",
+    "ssh.expiring",
 ]
 NOTIFICATION_EVENTS: tuple[NotificationEvent, ...] = get_args(NotificationEvent)
 
@@ -403,6 +411,7 @@ class Settings(SettingsSection, frozen=True):
     log: LogSettings = LogSettings()
     broker: BrokerSettings = BrokerSettings()
     acme: ACMESettings = ACMESettings()
+    ssh: SSHSettings = SSHSettings()
 
 
 QUOTES = ('"', "'")

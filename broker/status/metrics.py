@@ -19,6 +19,7 @@ from broker.pki.chain import parse_der_certificate
 from broker.policy.renewal_schedule import BACKDATE_S
 from broker.replication.standbys import describe_standbys
 from broker.roster.member_views import build_local_node_summary
+from broker.ssh import health as ssh
 from broker.status.ca_outage_tolerance import find_first_expiring_member
 from broker.status.logic.counts import MemberCounter
 from broker.status.node import list_workers
@@ -195,6 +196,16 @@ def _collect_guest_metrics(status: StatusState, now: UnixSeconds) -> Iterator[Me
         yield make_metric_sample(Metric.GUEST_NOT_AFTER_TIMESTAMP_SECONDS, not_after, label)
 
 
+def _collect_ssh_metrics(status: StatusState, now: UnixSeconds) -> Iterator[MetricSample]:
+    if not ssh.is_ssh_in_use(status.node):
+        return
+    yield make_metric_sample(Metric.SSH_HOSTS_FAILING, len(ssh.find_failing_ssh_hosts(status.node)))
+    for usage in ("host", "user"):
+        rows = ssh.list_active_ssh_certificates(status.node, usage, now)
+        for holder, at in {row.holder: row.not_after for row in reversed(rows)}.items():
+            yield make_metric_sample(Metric.SSH_NOT_AFTER_TIMESTAMP_SECONDS, at, usage, holder)
+
+
 def collect_mesh_metrics(
     status: StatusState, hosts: tuple[HostMetrics, ...], now: UnixSeconds
 ) -> Iterator[MetricSample]:
@@ -205,6 +216,7 @@ def collect_mesh_metrics(
     yield make_metric_sample(Metric.APPROVALS_PENDING, ledger.count_pending_approvals())
     yield make_metric_sample(Metric.MEMBERS_OMITTED, max(0, ledger.member_count() - len(hosts)))
     yield from _collect_guest_metrics(status, now)
+    yield from _collect_ssh_metrics(status, now)
     if counts is not None:
         yield make_metric_sample(Metric.REVOCATION_ENFORCING_MEMBERS, counts.enforcing)
         for (role, state), count in counts.members.items():

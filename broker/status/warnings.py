@@ -40,6 +40,7 @@ from broker.replication.reviews import iter_review_warnings
 from broker.roster.member_views import MemberSummaryBuilder
 from broker.runtime.duration import format_duration_floor
 from broker.runtime.formatting import format_rfc3339
+from broker.ssh.health import iter_ssh_warnings
 from broker.status.state import StatusState
 from broker.units import UnixSeconds
 from broker.wire.node import MemberListEntry, OutageToleranceView
@@ -99,6 +100,7 @@ def collect_warnings(
             warnings.extend(_collect_member_warnings(member, caller))
         warnings.extend(_collect_expired_hosts_warnings(status, caller))
         warnings.extend(_collect_guest_expiry_warnings(status, caller))
+    warnings.extend(iter_ssh_warnings(status.node, caller.now))
     if outage is not None:
         warnings.extend(_collect_outage_tolerance_warnings(outage, warnings))
     if len(warnings) > WARNINGS_MAX:

@@ -70,6 +70,12 @@ from broker.wire.facts_guests import (
     GuestRevoked,
 )
 from broker.wire.facts_revocation import CertificateRevoked
+from broker.wire.facts_ssh import (
+    SSHAuthorityPublished,
+    SSHHostCertified,
+    SSHRevoked,
+    SSHUserCertified,
+)
 from broker.wire.facts_workers import (
     RemoteWorkerGrantRevoked,
     RemoteWorkerHostAuthorized,
@@ -150,6 +156,10 @@ __all__ = [
     "RolloverOldRootRetired",
     "RolloverStarted",
     "RootCrossSigned",
+    "SSHAuthorityPublished",
+    "SSHHostCertified",
+    "SSHRevoked",
+    "SSHUserCertified",
     "StandbyNominated",
     "StandbyReady",
     "StandbyRemoved",
@@ -356,6 +366,10 @@ AnyFact = (
     | RemoteWorkerHostAuthorized
     | RemoteWorkerKeyRegistered
     | RemoteWorkerGrantRevoked
+    | SSHAuthorityPublished
+    | SSHHostCertified
+    | SSHUserCertified
+    | SSHRevoked
     | GuestCreated
     | GuestNamesChanged
     | GuestRevoked

@@ -20,9 +20,9 @@ def get_renewal_method(way: str) -> str:
 class CertificateListEntry(Body, frozen=True):
     """One certificate of this CA.
 
-    `kind` is that of its holder: `member`, `guest`, `service`, or `unknown` if the ledger has no
-    record of its issuance. `method` is how it is renewed: `node`, `acme` or `manual`. `state` is
-    `active`, `superseded`, `revoked` or `expired`.
+    `kind` is that of its holder: `member`, `guest`, `service`, `ssh-host`, `ssh-user`, or `unknown`
+    if the ledger has no record of its issuance. `method` is how it is renewed: `node`, `acme` or
+    `manual`. `state` is `active`, `superseded`, `revoked` or `expired`.
     """
 
     serial: Hex

@@ -18,6 +18,7 @@ from broker.wire.signed_statements import (
     SignedRenewalAuthorization,
     SignedStatementGossip,
 )
+from broker.wire.ssh_trust import SSHHostReport
 from broker.wire.timer import INTERVAL_S_MAX
 
 
@@ -86,6 +87,7 @@ class HeartbeatBody(Body, frozen=True):
     missed: Annotated[tuple[ids.Host, ...], Meta(max_length=UNREACHABLE_KEY_HOLDERS_MAX)] = ()
     fact_level: ids.Count = 0
     timer_s: Annotated[int, Meta(ge=0, le=INTERVAL_S_MAX)] = 0
+    ssh: SSHHostReport | None = None
 
 
 @with_schema_name("RekeyBody")

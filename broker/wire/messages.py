@@ -29,6 +29,7 @@ from broker.wire import (
     revocation_reports,
     rollover,
     roster,
+    ssh,
     tokens,
     watchdog,
     work,
@@ -39,8 +40,8 @@ from broker.wire.ids import Count, RequestId
 _MODULES = (
     *(acme, approval, audit, authority, backup, base, enrollment, failover, failover_probes),
     *(guests, inventory, liveness, metrics, node, notifications, policy, remote_workers, renewal),
-    *(replication, rollover, roster, key_slots, tokens, watchdog, work),
     revocation_reports,
+    *(replication, rollover, roster, key_slots, ssh, tokens, watchdog, work),
 )
 """Every module that defines requests or replies. Messages defined elsewhere cannot be decoded."""
 

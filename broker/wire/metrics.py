@@ -131,6 +131,12 @@ class Metric(Enum):
         "Earliest expiry of a guest's certificates in use, for the guests that expire first.",
         ("guest",),
     )
+    SSH_NOT_AFTER_TIMESTAMP_SECONDS = (
+        "gauge",
+        "Expiry of an SSH host or user certificate in use, for those that expire first.",
+        ("usage", "holder"),
+    )
+    SSH_HOSTS_FAILING = "gauge", "Members on which SSH needs attention. Absent until SSH is used."
     MEMBER_LAST_SEEN_TIMESTAMP_SECONDS = "gauge", "Time of a member's last heartbeat.", ("host",)
     MEMBER_CLOCK_SKEW_SECONDS = (
         "gauge",

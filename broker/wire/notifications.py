@@ -26,6 +26,8 @@ NoticeEvent = Literal[
     "redundancy.lost",
     "redundancy.restored",
     "revocation.recovered",
+    "ssh.failing",
+    "ssh.expiring",
     "notify.test",
 ]
 """The events that `[notify] on` selects from. `notify.test` is always sent."""

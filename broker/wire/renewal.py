@@ -9,6 +9,7 @@ from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.ids import DER, Count, Hex, LeaseId, ServedState, Term, Text, UnixSeconds
 from broker.wire.roster import AuthenticatedPeer
 from broker.wire.signed_statements import CSROwnershipProof, SignedRenewalAuthorization
+from broker.wire.ssh_trust import SSHHostReport
 
 
 class RenewWithLease(Request, frozen=True, tag="renew-with-lease"):
@@ -86,6 +87,7 @@ class ReportOwnCertificate(Request, frozen=True, tag="note-own-certificate"):
     roots: Annotated[tuple[Hex, ...], Meta(max_length=4)] = ()
     damage: Text = ""
     issuing: DER = b""
+    ssh: SSHHostReport | None = None
 
 
 class StartRekey(Request, frozen=True, tag="start-rekey"):

@@ -13,6 +13,7 @@ from broker.wire.signed_statements import (
     SignedMemberName,
     SignedStatementGossip,
 )
+from broker.wire.ssh_trust import SSHAnchors, SSHHostReport
 from broker.wire.timer import INTERVAL_S_MAX
 
 
@@ -162,7 +163,7 @@ class TrustBundleContents(Body, frozen=True):
     pinned one, and `issuers` are their issuing certificates. `outgrown_serials` are certificates of
     active members that carry a former name. `serial_expiries` has the expiry of each of the revoked
     and then the outgrown serials, and is null from earlier releases. `other_revocations` names
-    everything else that was revoked, as `KIND:ID`.
+    everything else that was revoked, as `KIND:ID`. `ssh` is null until SSH is first used.
     """
 
     mesh_id: ids.Hex
@@ -177,6 +178,7 @@ class TrustBundleContents(Body, frozen=True):
     outgrown_serials: tuple[ids.Hex, ...] = ()
     serial_expiries: tuple[ids.Count, ...] | None = None
     other_revocations: tuple[ids.Text, ...] = ()
+    ssh: SSHAnchors | None = None
 
 
 BUNDLE_LABEL = b"certmesh bundle 1\x00"
@@ -279,6 +281,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
     missed: Annotated[tuple[ids.Host, ...], Meta(max_length=UNREACHABLE_KEY_HOLDERS_MAX)] = ()
     fact_level: ids.Count = 0
     timer_s: Annotated[int, Meta(ge=0, le=INTERVAL_S_MAX)] = 0
+    ssh: SSHHostReport | None = None
 
 
 class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
@@ -338,6 +341,7 @@ class HeartbeatPlan(Reply, frozen=True, tag="heartbeat-plan"):
     audience: ids.Hex = ""
     missed: Annotated[tuple[ids.Host, ...], Meta(max_length=UNREACHABLE_KEY_HOLDERS_MAX)] = ()
     fact_level: ids.Count = 0
+    ssh: SSHHostReport | None = None
 
 
 class ReportHeartbeatReply(Request, frozen=True, tag="note-heartbeat"):

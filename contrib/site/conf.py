@@ -25,7 +25,7 @@ root_doc = "index"
 CONTENTS = {
     "Get started": ("tutorial", "concepts", "comparison"),
     "Guides": (
-        *("install", "hosts", "renewal", "clients", "guests", "acme", "failover"),
+        *("install", "hosts", "renewal", "clients", "guests", "acme", "ssh", "failover"),
         *("recovery", "monitoring", "dashboard", "moving", "postgresql"),
     ),
     "Evaluate": ("security", "reliability", "performance"),

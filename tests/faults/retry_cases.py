@@ -59,6 +59,7 @@ from broker.wire.roster import (
     RenameMember,
     RevokeMember,
 )
+from broker.wire.ssh import RevokeSSHUser, SignSSHUserKey
 from broker.wire.tokens import CreateToken, RevokeToken
 from broker.wire.work import CompleteWork, LeaseWork, LeaseWorkReply, RenewMember, WorkFailed
 from tests.faults.standalone_broker import PASSPHRASE, BrokerHome
@@ -69,6 +70,7 @@ from tests.mesh.in_process_broker import (
     make_join_request,
     peer_from_certificate,
 )
+from tests.ssh.helpers import make_ssh_public_key
 
 Ask = Callable[[Service, Request], Any]
 """Sends a request to the running broker and returns the reply."""
@@ -288,6 +290,12 @@ CASES: dict[type[Request], RetryCase] = {
     ),
     IssueServiceCertificate: _make_gateway_retry_case(
         lambda stage: IssueServiceCertificate("wiki", make_csr("wiki"), stage.peer("oak"))
+    ),
+    SignSSHUserKey: _make_console_retry_case(
+        lambda _: SignSSHUserKey("ann", make_ssh_public_key(), ("admins",), 3600, OPERATOR)
+    ),
+    RevokeSSHUser: _make_console_retry_case(
+        lambda _: RevokeSSHUser("", KEY, "lost", False, OPERATOR)
     ),
     RevokeGuest: _make_console_retry_case(lambda _: RevokeGuest("tv", "sold", OPERATOR)),
     RevokeCertificate: _make_console_retry_case(

@@ -380,6 +380,7 @@ class InProcessMesh:
                 audience=plan.audience,
                 missed=plan.missed,
                 timer_s=self.timers.get(node.host, 0),
+                ssh=plan.ssh,
                 fact_level=0 if level else plan.fact_level,
             )
             try:

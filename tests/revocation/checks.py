@@ -3,15 +3,18 @@
 from collections import Counter
 from contextlib import suppress
 
+from broker.certfiles.ssh import encode_public_key
 from broker.errors import MeshError
 from broker.wire.guests import GuestsView, ListGuests
 from broker.wire.ids import Service
 from broker.wire.inventory import CertificateListEntry, CertificatesView, ListCertificates
 from broker.wire.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import GetStatus, StatusView
+from broker.wire.ssh_formats import hash_public_key
 from tests.mesh.in_process_mesh import InProcessNode
 from tests.revocation.holders import KINDS, Certificate, Holder
 from tests.revocation.model import Run, generate_key
+from tests.ssh.helpers import get_trust
 
 
 def check_all(run: Run) -> None:
@@ -28,6 +31,7 @@ def check_all(run: Run) -> None:
     ]
     check_seen_revocations_are_on_every_crl(run)
     check_withdrawn_certificates_are_revoked(run, revoked, {c.serial for _, c in recorded})
+    check_withdrawn_ssh_certificates_are_on_every_krl(run)
     check_no_name_has_two_holders([(h, c) for h, c in recorded if c.serial not in revoked])
     for _, certificate in recorded:
         assert certificate.serial in inventory, f"{certificate.serial} is not in the inventory"
@@ -61,6 +65,23 @@ def check_withdrawn_certificates_are_revoked(run: Run, revoked: set[str], kept: 
                 assert serial in revoked, (
                     f"{serial} of {holder.label} outlives withdrawing {promise.withdrawal.what}"
                 )
+
+
+def check_withdrawn_ssh_certificates_are_on_every_krl(run: Run) -> None:
+    """Every node's KRL lists the key or the serial."""
+    for node in run.cluster.list_running():
+        trust = get_trust(node)
+        krls = {"ssh-host": trust.hosts, "ssh-user": trust.users}
+        for promise in (p for p in run.promises if p.holder.kind in krls):
+            krl = krls[promise.holder.kind]
+            listed = {*krl.keys, *(entry.serial for entry in krl.serials)}
+            for certificate in filter(promise.withdrawal.covers, promise.holder.certificates):
+                key_hash = hash_public_key(encode_public_key(certificate.key.public_key()))
+                if certificate.serial in promise.known:
+                    assert listed & {certificate.serial, key_hash}, (
+                        f"the KRL of {node.host} lacks {certificate.serial} after withdrawing "
+                        f"{promise.withdrawal.what}"
+                    )
 
 
 def check_nothing_withdrawn_is_certified(run: Run) -> None:

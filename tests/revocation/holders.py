@@ -13,8 +13,9 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from broker.certfiles.ssh import encode_public_key, parse_certificate
 from broker.errors import NotFoundError
-from broker.wire import acme, guests
+from broker.wire import acme, guests, ssh
 from broker.wire.base import Ack
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
 from broker.wire.ids import Service
@@ -28,6 +29,7 @@ from tests.mesh.in_process_broker import (
     peer_from_certificate,
 )
 from tests.mesh.in_process_mesh import InProcessNode
+from tests.ssh.helpers import revoke_user, sign_user
 
 Key = ec.EllipticCurvePrivateKey
 
@@ -254,10 +256,56 @@ def _renew_service(node: InProcessNode, holder: Holder, key: Key) -> Certificate
     return _describe(node.ask(Service.GATEWAY, request, RenewalAnswer).issued.leaf, key)
 
 
+# SSH users and hosts
+
+
+def _describe_ssh(line: str, key: Key) -> Certificate:
+    certificate = parse_certificate(line)
+    assert certificate is not None
+    return Certificate(certificate.serial, (), key, b"")
+
+
+def _sign_ssh_user(node: InProcessNode, holder: Holder, key: Key) -> Certificate:
+    answer = sign_user(node, holder.label, encode_public_key(key.public_key()))
+    return _describe_ssh(answer.certificate, key)
+
+
+def _certify_ssh_host(node: InProcessNode, holder: Holder, key: Key) -> Certificate:
+    assert holder.owner is not None
+    request = ssh.CertifySSHHost(encode_public_key(key.public_key()), "", holder.owner.credential)
+    return _describe_ssh(
+        node.ask(Service.GATEWAY, request, ssh.SSHHostCertificate).certificate, key
+    )
+
+
+def _revoke_ssh_label(node: InProcessNode, holder: Holder) -> Withdrawal:
+    rows = node.broker.ledger.list_ssh_user_certificates(holder.label)
+    revoke_user(node, holder.label)
+    known = [c for c in holder.certificates if c.serial in {row.serial for row in rows}]
+    return Withdrawal("label", known.__contains__, _always, known[-1].key)
+
+
+def _make_ssh_kind(
+    obtain: Callable[[InProcessNode, Holder, Key], Certificate],
+    *withdrawals: Withdraw,
+    has_owner: bool = False,
+) -> HolderKind:
+    return HolderKind(
+        lambda node, holder: obtain(node, holder, holder.key),
+        obtain,
+        (_revoke_serial, _revoke_key, *withdrawals),
+        has_owner=has_owner,
+        can_add_names=False,
+        is_x509=False,
+    )
+
+
 _OF_GUESTS = (_revoke_guest, _remove_name, _revoke_serial, _revoke_key)
 KINDS: Mapping[str, HolderKind] = {
     "member": HolderKind(_join, _renew_member, (_revoke_member,), can_add_names=False),
     "guest": HolderKind(_create_guest, _sign_csr, _OF_GUESTS),
     "acme": HolderKind(_invite_client, _order, (*_OF_GUESTS, _deactivate_account)),
     "service": HolderKind(_grant_service, _renew_service, _OF_GUESTS, has_owner=True),
+    "ssh-user": _make_ssh_kind(_sign_ssh_user, _revoke_ssh_label),
+    "ssh-host": _make_ssh_kind(_certify_ssh_host, has_owner=True),
 }

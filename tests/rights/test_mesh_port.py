@@ -30,6 +30,7 @@ from tests.rights.permission_checks import (
 from tests.rights.permission_tables import load_documented_permission_tables
 from tests.rights.sample_requests import format_route_label
 from tests.rights.sync import sync_node_with_primary
+from tests.ssh.helpers import make_ssh_public_key
 from workers.gateway.routes import MESH_ROUTES
 from workers.shared.httpserver.health import HealthHandler
 
@@ -202,6 +203,7 @@ def _make_request_body(mesh: Mesh, identity: ClientIdentity, row: str) -> Any:
         "POST /v1/services/{name}/renew": lambda: {
             "csr": make_base64_csr("wiki", generate_private_key())
         },
+        "POST /v1/ssh/host": lambda: {"public_key": make_ssh_public_key()},
         "POST /v1/installed": lambda: {"serial": identity.issued.serial, "state": "installed"},
         "POST /v1/heartbeat": lambda: make_heartbeat_body(identity),
         "POST /v1/hello": lambda: {"claim": _make_role_report(identity.name, term)},

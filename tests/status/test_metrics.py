@@ -27,6 +27,7 @@ from tests.mesh.failover_helpers import MakeMesh, stop_primary_and_await_failove
 from tests.mesh.in_process_broker import InProcessBroker, make_csr, make_join_request
 from tests.mesh.in_process_mesh import PLACEHOLDER_PEER, InProcessMesh, InProcessNode
 from tests.metrics_helpers import Samples, asserts_metrics_change, get_metric_value, scrape_metrics
+from tests.ssh.helpers import make_ssh_public_key, sign_user
 
 Pair = tuple[Samples, Samples]
 
@@ -72,6 +73,14 @@ def test_guest_certificate_updates_guest_metrics(make_mesh: MakeMesh) -> Pair:
     request = IssueGuestCertificate("tv", make_csr("tv"), names, None, 0, "csr", "ann")
     broker.ask(Service.CONSOLE, request, GuestCertificateIssued)
     return before, scrape_metrics(broker)
+
+
+@asserts_metrics_change(Metric.SSH_HOSTS_FAILING, Metric.SSH_NOT_AFTER_TIMESTAMP_SECONDS)
+def test_ssh_certificate_adds_the_ssh_metrics(make_mesh: MakeMesh) -> Pair:
+    atlas = make_mesh()["atlas"]
+    before = scrape_metrics(atlas.broker)
+    sign_user(atlas, "alice", make_ssh_public_key())
+    return before, scrape_metrics(atlas.broker)
 
 
 @asserts_metrics_change(Metric.REVOKED_TOTAL, Metric.BUNDLE_SEQUENCE)

@@ -47,6 +47,7 @@ from workers.console.prometheus_service_discovery import DISCOVERY_ROUTES
 from workers.console.remote_workers import REMOTE_ROUTES
 from workers.console.request_builder import make_broker_request_builder
 from workers.console.rollover import ROLLOVER_ROUTES
+from workers.console.ssh import SSH_ROUTES
 from workers.shared.httpserver.routes import IntQueryParameter, Route, StrQueryParameter
 
 UNLOCK_TIMEOUT_MS = 30_000
@@ -311,6 +312,7 @@ BROKER_ROUTES = (
     + ROSTER_ROUTES
     + GUEST_ROUTES
     + INVENTORY_ROUTES
+    + SSH_ROUTES
     + FAILOVER_ROUTES
     + AUDIT_ROUTES
     + POLICY_ROUTES

@@ -43,6 +43,7 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
+from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
 from workers.gateway import logic
 from workers.gateway.replication import GOSSIP_BODY_BYTES, REPLICA_ROUTES, SIGNING_TIMEOUT_MS
 from workers.shared.httpserver.routes import (
@@ -139,6 +140,11 @@ def _build_renew_service_certificate_request(request: HTTPRequest) -> IssueServi
     )
 
 
+def _build_ssh_host_request(request: HTTPRequest) -> CertifySSHHost:
+    body = request.get_typed_body(SSHHostKeyBody)
+    return CertifySSHHost(body.public_key, body.served_serial, request.peer)
+
+
 def _build_renew_expired_certificate_request(request: HTTPRequest) -> RenewExpiredCertificate:
     """Build the broker request that renews an already expired certificate."""
     body = request.get_typed_body(RenewExpiredBody)
@@ -185,6 +191,7 @@ def _build_heartbeat_request(request: HTTPRequest) -> RecordHeartbeat:
         audience=body.audience,
         missed=body.missed,
         timer_s=body.timer_s,
+        ssh=body.ssh,
         fact_level=body.fact_level,
     )
 
@@ -335,6 +342,15 @@ MESH_ROUTES = (
         body=RenewServiceBody,
         build_request=_build_renew_service_certificate_request,
         reply=RenewalAnswer,
+        timeout_ms=SIGNING_TIMEOUT_MS,
+    ),
+    Route(
+        method="POST",
+        path="/v1/ssh/host",
+        summary="Get a certificate for the caller's SSH host key, renewing it if it is due.",
+        body=SSHHostKeyBody,
+        build_request=_build_ssh_host_request,
+        reply=SSHHostCertificate,
         timeout_ms=SIGNING_TIMEOUT_MS,
     ),
     Route(

@@ -64,6 +64,7 @@ def build_heartbeat(plan: HeartbeatPlan, now: UnixSeconds, timer_s: int = 0) -> 
         audience=plan.audience,
         missed=plan.missed,
         timer_s=timer_s,
+        ssh=plan.ssh,
         fact_level=plan.fact_level,
     )
 

@@ -28,13 +28,17 @@ class CertificateMonitorLock:
 
     def should_check_certificate(self, ctx: WorkerContext) -> bool:
         """Return whether this process should check the certificate in this iteration."""
-        if self._lock is not None or self._try_acquire():
+        if self.try_hold():
             return True
         was_missing, self._certificate_was_missing = (
             self._certificate_was_missing,
             ctx.node().expires_at is None,
         )
         return was_missing and self._certificate_was_missing
+
+    def try_hold(self) -> bool:
+        """Acquire the lock if it is free, and return whether this process may act as its owner."""
+        return self._lock is not None or self._try_acquire()
 
     @property
     def is_held(self) -> bool:

@@ -24,6 +24,8 @@ from broker.wire.guests import IssueServiceCertificate, RenewServiceBody
 from broker.wire.mesh_api import RenewCertificateBody, ReportInstalledCertificateBody
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.renewal import RenewalAnswer, RenewWithLease
+from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
+from broker.wire.ssh_trust import UNCHECKED
 from workers.renewal.certificate_deployer import RETRYABLE_STATES, CertificateDeployer
 from workers.renewal.hookset import HookSet
 from workers.renewal.key_proof import sign_csr_ownership_proof
@@ -44,6 +46,7 @@ from workers.shared.peers.session_factory import SessionFactory, make_peer_sessi
 from workers.shared.peers.threaded_calls import StoppedError, run_blocking_call_with_heartbeats
 
 if TYPE_CHECKING:
+    from workers.renewal.ssh_host import SSHHostMaintainer
     from workers.shared.peers.session import PeerSession
 
 A = TypeVar("A", bound=Reply)
@@ -86,6 +89,7 @@ class LocalRenewalRunner(msgspec.Struct):
     report_after_ms: int = REPORT_AFTER_MS
     services: ServiceCertManager | None = None
     _peers: "PeerSession | None" = None
+    _ssh: "SSHHostMaintainer | None" = None
 
     def close(self) -> None:
         """Close the connections to peers."""
@@ -100,11 +104,43 @@ class LocalRenewalRunner(msgspec.Struct):
         """
         repaired = self.deployer.repair_live_certificate(self.roots)
         self.deployer.reprobe_ports_serving_old_cert()
-        self.ctx.ask(self.deployer.build_deployment_report(), Ack)
+        self._report_to_broker()
         if first or repaired:
             self.deployer.resume_interrupted_deployment()
         if self.services is not None:
             self.services.renew_due_certificates(self._request_service_certificate)
+
+    def _report_to_broker(self) -> None:
+        report = self.deployer.build_deployment_report()
+        if self.ctx.settings.ssh.enabled:
+            report = msgspec.structs.replace(
+                report, ssh=self._ssh.report if self._ssh else UNCHECKED
+            )
+        self.ctx.ask(report, Ack)
+
+    def maintain_ssh(self) -> None:
+        """Repair the KRLs, renew the SSH host certificate if it is due, and report any change."""
+        if self._ssh is None:
+            from workers.renewal.ssh_host import SSHHostMaintainer  # noqa: PLC0415 (SSH is off by default)
+
+            self._ssh = SSHHostMaintainer(self.ctx, self._request_ssh_certificate)
+        before = self._ssh.report
+        self._ssh.maintain(self.deployer.build_deployment_report().serial)
+        if self._ssh.report != before:
+            self._report_to_broker()
+
+    def _request_ssh_certificate(self, body: SSHHostKeyBody) -> SSHHostCertificate:
+        if self.ctx.node().role == "primary":
+            request = CertifySSHHost(body.public_key, body.served_serial)
+            return self.ctx.ask(request, SSHHostCertificate)
+        primary = self._get_primary_endpoint()
+        try:
+            return self._post_to_peer(primary, "/v1/ssh/host", body, SSHHostCertificate)
+        except NotFoundError:
+            raise NotFoundError(  # the route itself is missing
+                f"the primary {primary.host} runs an older release without SSH certificates",
+                hint=f"upgrade certmesh on {primary.host} and restart it",
+            ) from None
 
     def _request_service_certificate(
         self, label: str, body: RenewServiceBody
@@ -237,7 +273,7 @@ class LocalRenewalRunner(msgspec.Struct):
 
     def _redeploy_certificate_and_report(self, certificate: LiveCertificate) -> wire.InstallResult:
         result = self.deployer.redeploy(certificate)
-        self.ctx.ask(self.deployer.build_deployment_report(), Ack)
+        self._report_to_broker()
         return result
 
     def _prepare_csr(self) -> bytes:
@@ -248,7 +284,7 @@ class LocalRenewalRunner(msgspec.Struct):
         self, leaf: bytes, issuing: bytes, cross: bytes
     ) -> wire.InstallResult:
         result = self.deployer.install_and_deploy(leaf, issuing, *self.roots, cross=cross)
-        self.ctx.ask(self.deployer.build_deployment_report(), Ack)
+        self._report_to_broker()
         self.deployer.store.prune_old_versions()
         return result
 

@@ -85,6 +85,8 @@ class RenewalLoop:
                 # Let the lock owner take this node's own items first: it already has a connection.
                 ctx.wait(NON_OWNER_DELAY_MS)
             next_in_ms = self._process_work_items(ctx, membership)
+            if ctx.settings.ssh.enabled and self._job is not None and self._owner_lock.try_hold():
+                self._job.maintain_ssh()
         except StoppedError:
             # Interrupted work is completed at the next start.
             return IterationResult(state="stopping")

@@ -60,6 +60,10 @@ class RosterSyncLoop:
     def run_iteration(self, ctx: WorkerContext) -> IterationResult:
         """Run the planned sync task, then check the CRLs."""
         result = self._fetch_and_run_sync_plan(ctx)
+        if ctx.settings.ssh.enabled:
+            from workers.shared.ssh_krls import update_krls_if_permitted  # noqa: PLC0415 (SSH is off by default)
+
+            update_krls_if_permitted(ctx)
         self._crls.run(ctx)
         return self._crls.reschedule_for_crl_retry(
             self._unlock.reschedule_for_key_share_retry(result)

@@ -29,15 +29,15 @@ from broker.wire.node import WorkersView
 
 BROKER = "broker"
 COMMON_SECTIONS = frozenset({"node", "log"})
-NON_BROKER_SECTIONS = frozenset({"hook", "pool", "sync"})
+NON_BROKER_SECTIONS = frozenset({"hook", "pool", "ssh", "sync"})
 """Hooks are reread on each use, and the pool settings apply to supervisord."""
 
 SECTIONS = {
     Service.ACME: frozenset({"listen", "acme"}),
     Service.APPROVAL: frozenset({"approval"}),
-    Service.RENEWAL: frozenset({"renewal", "renewal.probe"}),
+    Service.RENEWAL: frozenset({"renewal", "renewal.probe", "ssh"}),
     Service.REMOTE_RENEWAL: frozenset({"renewal"}),
-    Service.ROSTER_SYNC: frozenset({"sync"}),
+    Service.ROSTER_SYNC: frozenset({"sync", "ssh"}),
     Service.HEARTBEAT: frozenset({"heartbeat"}),
     Service.NOTIFY: frozenset({"notify"}),
     Service.FAILOVER: frozenset({"failover", "discovery", "broker"}),

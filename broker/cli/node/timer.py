@@ -106,9 +106,18 @@ def start_node_for_this_command(paths: Paths) -> None:
         return
     if current.find_root().invoked_subcommand not in COMMANDS_THAT_START_THE_NODE:
         return
-    current.meta[MODULE] = True
     current.with_resource(hold_run_lock(paths))
+    current.meta[MODULE] = current.with_resource(contextlib.ExitStack())
+    run_cycle_for_this_command(paths)
+
+
+def run_cycle_for_this_command(paths: Paths) -> None:
+    """Run one more cycle, if the current command has started this timer member."""
+    running: contextlib.ExitStack | None = click.get_current_context().meta.get(MODULE)
+    if running is None:
+        return
+    running.close()
     every_s = read_interval_s(paths)
     if every_s and paths.membership.exists() and Supervisor(paths).find_process() is None:
         parameters = SyncParameters(every_s, RUN_TIMEOUT_MS, serve=True)
-        current.with_resource(run_cycle(paths, parameters))
+        running.enter_context(run_cycle(paths, parameters))

@@ -14,6 +14,7 @@ from broker.policy.renewal_schedule import (
 from broker.units import UnixSeconds
 from broker.wire.facts import ROLLBACK_MIN_VALIDITY_S
 from broker.wire.ids import DeliveryState, ServedState
+from broker.wire.ssh_trust import SSHHostReport
 
 
 class LocalCertificateState(msgspec.Struct, frozen=True):
@@ -37,6 +38,7 @@ class LocalCertificateState(msgspec.Struct, frozen=True):
 
     The live version, if any, is then an older one.
     """
+    ssh: SSHHostReport | None = None
 
     def is_valid(self, now: UnixSeconds) -> bool:
         """Return whether the certificate is neither expired nor not yet valid."""

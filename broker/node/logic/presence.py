@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from broker.units import UnixSeconds
 from broker.wire.base import Body
 from broker.wire.ids import Hex, ServedState
+from broker.wire.ssh_trust import SSHHostReport
 
 SKEW_SAMPLES_MAX = 64
 SKEW_SAMPLES_MIN = 3
@@ -34,6 +35,7 @@ class MemberPresence(Body, frozen=True):
     crl_until: UnixSeconds | None = None
     fact_level: int = 0
     timer_s: int = 0
+    ssh: SSHHostReport | None = None
 
 
 def compute_member_liveness_state(

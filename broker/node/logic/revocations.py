@@ -87,6 +87,12 @@ def is_serial(key: str) -> bool:
     return ":" not in key
 
 
+def read_expiry(key: str) -> int:
+    """Return the expiry that a key of the form `KIND:ID@EXPIRY` states, or else `NO_EXPIRY`."""
+    expiry = key.partition("@")[2]
+    return int(expiry) if expiry.isdecimal() else NO_EXPIRY
+
+
 def has_expired(expiry: int, now: int) -> bool:
     return NO_EXPIRY < expiry <= now + EXPIRY_MARGIN_S
 
@@ -98,7 +104,7 @@ def list_revocations_in_bundle(body: TrustBundleContents) -> dict[str, int]:
     members = (make_key(MEMBER_KIND, member_id) for member_id in body.revoked_members)
     return {
         **dict(zip_longest(serials, expiries, fillvalue=NO_EXPIRY)),  # type: ignore[dict-item]  # only expiries are filled
-        **dict.fromkeys((*members, *body.other_revocations), NO_EXPIRY),
+        **{key: read_expiry(key) for key in (*members, *body.other_revocations)},
     }
 
 

@@ -161,6 +161,20 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             impact="Connections fail from then on, unless the device gets a new certificate.",
             hint="{detail}",
         ),
+        "ssh.failing": AlertText(
+            severity="warning",
+            summary="SSH on {host} needs attention",
+            many="SSH needs attention on {count} hosts",
+            impact="Clients may get host key prompts, and the host may miss revocations.",
+            hint="on {host}: certmesh status",
+        ),
+        "ssh.expiring": AlertText(
+            severity="warning",
+            summary="the SSH certificate of {host} expires in {left}",
+            many="the SSH certificates of {count} users expire soon",
+            impact="The user cannot log in with it from then on.",
+            hint="{detail}",
+        ),
         "guest.registered": AlertText(
             severity="info",
             summary="a new ACME client registered with the EAB key of guest {host}",

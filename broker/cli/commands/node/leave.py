@@ -63,6 +63,11 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
     marker = read_leave_marker(ctx.paths)
     if marker is None:
         require_no_ca_key(ctx, membership)
+        if ctx.settings.ssh.enabled:
+            raise ConflictError(
+                "SSH is enabled, and other members would refuse this host's revoked certificate",
+                hint=f"first run: sudo {ctx.format_command('ssh disable')}",
+            )
         question = f"Leave {membership.mesh_name} as {membership.host} and delete its private key?"
         if not ask_yes_no(ctx, question):
             ctx.screen.print_note("nothing was changed")

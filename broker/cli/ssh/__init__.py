@@ -1,0 +1,1 @@
+"""Configure the local OpenSSH server and client."""

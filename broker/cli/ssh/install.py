@@ -1,0 +1,262 @@
+"""Install and remove certmesh's SSH configuration, in an order that is safe to interrupt.
+
+sshd never refers to a KRL that does not exist: the KRLs are durable before a drop-in names them,
+and the user KRL stays after removal, since a running sshd may not have reloaded. Commands run as
+the node's user and become root only to change root's files and to run sshd and systemctl.
+"""
+
+import contextlib
+import os
+import pwd
+import secrets
+import select
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.cli.context import CLIContext
+from broker.cli.node.privileges import working_as_root
+from broker.cli.node.reload import LOCK_CONFIRMATION, restart_would_lock_ca
+from broker.cli.node.settings_change import change_settings
+from broker.cli.node.system_tools import run_system_command
+from broker.cli.node.timer import run_cycle_for_this_command
+from broker.cli.service.control import find_installed_systemd_unit
+from broker.cli.service.polkit import (
+    PolkitGrant,
+    get_hook_user_name,
+    install_polkit_rule_for_hook,
+    remove_polkit_rule_for_hook,
+)
+from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
+from broker.cli.ssh import config
+from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.cli.terminal.prompt import ask_yes_no
+from broker.errors import ConflictError, DeadlineError, ForbiddenError, MeshError, StorageError
+from broker.runtime import openssh
+from broker.runtime.files import fsync_directory
+from broker.runtime.openssh import SSHServer, SSHSetup
+from broker.wire.node import NodeView
+from broker.wire.ssh import SSHTrustView
+from broker.wire.ssh_trust import SSHHostReport
+
+DIRECTORY_MODE = 0o755
+NODE_TIMEOUT_MS = 60_000
+POLKIT_RULE = "ssh host certificate"
+"""Takes the place of a hook's name in the rule's file name."""
+SANDBOX_DROP_IN = f"{config.HEADER}[Service]\nReadWritePaths=-{openssh.LIVE_DIR}\n"
+
+
+@contextlib.contextmanager
+def as_root(ctx: CLIContext, command: str = "enable") -> Iterator[None]:
+    """Run the block as root, or raise `ForbiddenError`. Converts an `OSError` to `StorageError`."""
+    with working_as_root() as is_root:
+        if not is_root:
+            raise ForbiddenError(
+                "only root can change the SSH configuration",
+                hint=f"sudo {ctx.format_command(f'ssh {command}')}",
+            )
+        try:
+            yield
+        except OSError as error:
+            raise StorageError(
+                f"cannot change {error.filename or openssh.SSH_DIR}: {error.strerror}",
+                hint="fix that, then run the command again",
+            ) from None
+
+
+def install(ctx: CLIContext, setup: SSHSetup, known_hosts_files: list[str]) -> SSHSetup:
+    """Have the node obtain a certificate, then configure OpenSSH. Return the installed setup.
+
+    If a step fails, the previous configuration is restored.
+    """
+    previous, was_enabled = openssh.load_setup(), ctx.settings.ssh.enabled
+    _create_directories(ctx)
+    _open_sandbox(ctx)
+    try:
+        # Until the new files are in place, the node must keep reporting the old ones.
+        allow = previous.allow if previous is not None else {}
+        pending = _save_setup(ctx, replace(setup, allow=allow))
+        if not was_enabled:
+            change_settings(ctx, {"ssh.enabled": True})
+        run_cycle_for_this_command(ctx.paths)
+        view = _wait_for_certificate(ctx, pending)
+        setup = replace(setup, anchors=view.trust.anchors)
+        with as_root(ctx):
+            _write_configuration(ctx, setup, view, known_hosts_files)
+    except BaseException:
+        with contextlib.suppress(MeshError), as_root(ctx):
+            _write_or_delete(
+                openssh.SETUP_FILE, msgspec.json.encode(previous).decode() if previous else None
+            )
+        if not was_enabled:
+            change_settings(ctx, {"ssh.enabled": None})
+        raise
+    if setup.server is not None:
+        _allow_node_to_reload(ctx, setup.server)
+    setup = _save_setup(ctx, setup)
+    run_cycle_for_this_command(ctx.paths)
+    return setup
+
+
+def _create_directories(ctx: CLIContext) -> None:
+    owner = get_hook_user_name(ctx.settings) or "root"
+    uid = int(owner) if owner.isdecimal() else pwd.getpwnam(owner).pw_uid
+    with as_root(ctx):
+        for directory in (openssh.CERTMESH_DIR, openssh.PRINCIPALS_DIR, openssh.LIVE_DIR):
+            _create_directory(directory)
+            os.chown(directory, uid if directory == openssh.LIVE_DIR else 0, 0)
+            directory.chmod(DIRECTORY_MODE)
+        openssh.LOCK_FILE.unlink(missing_ok=True)  # it may belong to a previous owner
+
+
+def _create_directory(directory: Path) -> None:
+    if not directory.is_dir():
+        directory.mkdir()
+        directory.chmod(DIRECTORY_MODE)
+        fsync_directory(directory.parent)
+
+
+def _get_sandbox_drop_in(ctx: CLIContext) -> tuple[str, Path] | None:
+    """Return the node's system unit and the path of our drop-in for it, if there is a unit."""
+    unit = find_installed_systemd_unit(ctx.home)
+    if unit is None or not unit.system:
+        return None
+    return unit.name, unit.file.with_name(f"{unit.name}.d") / "50-ssh.conf"
+
+
+def _open_sandbox(ctx: CLIContext) -> None:
+    """Let the node's unit write to the live directory, which takes a restart.
+
+    This is never undone on failure: the restart may lock the CA, and a retry must not repeat it.
+    """
+    if (found := _get_sandbox_drop_in(ctx)) is None or found[1].exists():
+        return
+    (unit, drop_in), api = found, ctx.create_api_client()
+    if ctx.is_interactive and restart_would_lock_ca(api) and not ask_yes_no(ctx, LOCK_CONFIRMATION):
+        raise ConflictError("canceled; nothing was changed")
+    with as_root(ctx):
+        _write_or_delete(drop_in, SANDBOX_DROP_IN)
+        run_system_command(("systemctl", "daemon-reload"))
+        if not ctx.paths.timer.exists():
+            ctx.screen.print_note(f"restarting {unit}, so that it may write to {openssh.LIVE_DIR}")
+            run_system_command(("systemctl", "try-restart", unit))
+    poll_until_result_or_timeout(lambda: api.get("/v1/node", NodeView), NODE_TIMEOUT_MS)
+
+
+def _save_setup(ctx: CLIContext, setup: SSHSetup) -> SSHSetup:
+    setup = replace(setup, run_id=secrets.token_hex(8))
+    with as_root(ctx):
+        _write_or_delete(openssh.SETUP_FILE, msgspec.json.encode(setup).decode())
+    return setup
+
+
+def _wait_for_certificate(ctx: CLIContext, setup: SSHSetup) -> SSHTrustView:
+    """Wait until the node has installed a host certificate and has the CA's SSH keys."""
+    api = ctx.create_api_client()
+
+    def read_report() -> SSHHostReport | None:
+        status = openssh.load_status()
+        return status.report if status is not None and status.run_id == setup.run_id else None
+
+    def check() -> SSHTrustView | None:
+        if (report := read_report()) is None:
+            return None
+        if report.state == "failed":
+            detail, _, hint = report.detail.partition(" (")
+            raise ConflictError(f"cannot enable SSH: {detail}", hint=hint.removesuffix(")"))
+        view = api.get("/v1/ssh/trust", SSHTrustView)
+        return view if any(ca.pin == view.pin for ca in view.trust.anchors.authorities) else None
+
+    view = poll_until_result_or_timeout(check, ctx.get_timeout_ms_or_default(NODE_TIMEOUT_MS))
+    if view is None:
+        raise DeadlineError(
+            "the node has not obtained the SSH CA keys in time",
+            hint=f"check {ctx.format_command('status')}, then try again",
+        )
+    return view
+
+
+def _write_configuration(
+    ctx: CLIContext, setup: SSHSetup, view: SSHTrustView, known_hosts_files: list[str]
+) -> None:
+    """As root, write and check the files, then reload and probe sshd. Undo it all on failure."""
+    openssh.write_krls(view.trust)  # sshd -t does not notice a missing or damaged one
+    steps = []
+    for path, text in config.render_files(setup, known_hosts_files).items():
+        before = path.read_text(errors="replace") if path.exists() else None
+        do, undo = partial(_write_or_delete, path, text), partial(_write_or_delete, path, before)
+        steps.append(UndoableStep(f"write {path}", do, undo))
+    steps.append(UndoableStep("check ssh", config.check_client_reads_drop_in))
+    if (server := setup.server) is not None:
+        reload_again = partial(openssh.reload_server, server)
+        steps.insert(0, UndoableStep("reload sshd", lambda: None, reload_again))
+        steps.append(UndoableStep("check sshd", partial(config.check_server_reads_drop_in, setup)))
+        steps.append(UndoableStep("probe sshd", partial(_reload_and_probe, server)))
+    apply_steps_or_roll_back(steps, ctx.screen.warn)
+
+
+def _write_or_delete(path: Path, text: str | None) -> None:
+    if text is not None:
+        _create_directory(path.parent)
+        openssh.write_if_changed(path, text.encode())
+    elif os.path.lexists(path):
+        path.unlink()
+        fsync_directory(path.parent)
+
+
+def _reload_and_probe(server: SSHServer) -> None:
+    openssh.reload_server(server)
+    certificate = openssh.read_file(openssh.HOST_CERTIFICATE).decode(errors="replace")
+    if not openssh.wait_until_served(server, certificate, select.poll().poll):
+        raise ConflictError(
+            f"sshd on {server.address} port {server.port} does not serve the host certificate",
+            hint=f"check that sshd is running, that {server.host_key} matches its private key, and "
+            "that HostKeyAlgorithms permits certificates",
+        )
+
+
+def _allow_node_to_reload(ctx: CLIContext, server: SSHServer) -> None:
+    """Let a node that is not root reload sshd, or warn that it cannot."""
+    if not (user := get_hook_user_name(ctx.settings)):
+        return
+    with contextlib.suppress(MeshError):
+        if server.unit:
+            grant = PolkitGrant(user, "try-reload-or-restart", (server.unit,))
+            install_polkit_rule_for_hook(ctx.home, POLKIT_RULE, grant)
+            return
+    ctx.screen.warn(
+        f"{user} cannot reload sshd, which OpenSSH 9.8 and later need after each renewal; install "
+        "systemd and polkitd and run this command again, or reload sshd daily from cron"
+    )
+
+
+def uninstall(ctx: CLIContext) -> bool:
+    """Remove the configuration, and return whether there was any. Works without a running node."""
+    setup = openssh.load_setup()
+    with as_root(ctx, "disable"):
+        drop_ins = [p for p in (openssh.SERVER_DROP_IN, openssh.CLIENT_DROP_IN) if p.exists()]
+        for path in drop_ins:
+            _write_or_delete(path, None)
+        if setup is not None and setup.server is not None:
+            try:
+                openssh.reload_server(setup.server)
+            except MeshError as error:
+                ctx.screen.warn(f"{error.detail}; reload sshd yourself")
+        principals = openssh.PRINCIPALS_DIR.glob("*")
+        anchors = (openssh.USER_CAS, *principals, openssh.KNOWN_HOSTS, openssh.SETUP_FILE)
+        live = (openssh.HOST_CERTIFICATE, openssh.HOST_KRL, openssh.STATUS_FILE, openssh.LOCK_FILE)
+        if openssh.LIVE_DIR.is_dir():
+            os.chown(openssh.LIVE_DIR, 0, 0)
+        for path in (*anchors, *live):
+            _write_or_delete(path, None)
+        if (found := _get_sandbox_drop_in(ctx)) is not None:
+            _write_or_delete(found[1], None)
+            run_system_command(("systemctl", "daemon-reload"))
+    remove_polkit_rule_for_hook(ctx.home, POLKIT_RULE)
+    was_enabled = ctx.settings_file.exists() and ctx.settings.ssh.enabled
+    if was_enabled:
+        change_settings(ctx, {"ssh.enabled": None})
+    return was_enabled or bool(drop_ins) or setup is not None

@@ -1,0 +1,178 @@
+"""The tables of SSH CA keys, certificates and revocations.
+
+A certificate is revoked if its key, its serial or its member is. Queries work that out with joins,
+so a revocation wins in whatever order a merge applies the records.
+"""
+
+from typing import Any, NamedTuple
+
+from broker.ledger.backend import Connection
+from broker.ledger.sql_common import (
+    JournalRowContext,
+    add_on_conflict_clause_if_merged,
+    decode_and_unwrap_record,
+    decode_string_list_column,
+    encode_json_column,
+    mark_trust_bundle_changed,
+)
+from broker.ledger.transactions import Store
+from broker.units import UnixSeconds
+from broker.wire.facts_ssh import (
+    SSHAuthorityPublished,
+    SSHHostCertified,
+    SSHRevoked,
+    SSHUserCertified,
+)
+from broker.wire.ssh_trust import RevokedSSHSerial, SSHAuthority, SSHRevocations, SSHUsage
+
+_INSERT_CERTIFICATE = """INSERT INTO ssh_certificates (sequence, serial, usage, holder_id, label,
+    key_hash, names, not_before, not_after, pin) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"""
+_HAS_NEWER = """SELECT 1 FROM ssh_certificates WHERE holder_id = ?1 AND is_current = 1
+    AND sequence <> ?2 AND (not_before, serial) > (?3, ?4)"""
+_SUPERSEDE_OTHERS = (
+    "UPDATE ssh_certificates SET is_current = 0 WHERE holder_id = ? AND sequence <> ?"
+)
+_INSERT_REVOCATION = "INSERT INTO ssh_revocations VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"
+
+CERTIFICATES_WITH_REVOCATIONS = """ssh_certificates c
+    LEFT JOIN ssh_revocations k ON k.usage = c.usage AND k.item = c.key_hash
+    LEFT JOIN ssh_revocations s ON s.usage = c.usage AND s.item = c.serial
+    LEFT JOIN revocations m ON m.member_id = c.holder_id"""
+REVOKED_AT = "coalesce(k.at, s.at, m.revoked_at)"
+_SELECT = f"""SELECT c.sequence, c.serial, c.usage, c.holder_id, c.label, c.key_hash, c.names,
+    c.not_before, c.not_after, c.pin, c.is_current, {REVOKED_AT}
+    FROM {CERTIFICATES_WITH_REVOCATIONS}"""  # noqa: S608 (constant SQL)
+_REVOKED = """SELECT item, not_after, sequence FROM ssh_revocations
+        WHERE usage = ?1 AND (not_after = 0 OR not_after >= ?2)
+    UNION ALL SELECT c.serial, c.not_after, m.sequence FROM ssh_certificates c
+        JOIN revocations m ON m.member_id = c.holder_id WHERE c.usage = ?1 AND c.not_after >= ?2
+    ORDER BY 3, 1"""
+
+
+class SSHCertificateRow(NamedTuple):
+    """An SSH certificate. `holder_id` is the member's ID, or the key hash for a user."""
+
+    sequence: int
+    serial: str
+    usage: SSHUsage
+    holder_id: str
+    label: str
+    key_hash: str
+    principals: tuple[str, ...]
+    not_before: UnixSeconds
+    not_after: UnixSeconds
+    pin: str
+    is_current: bool
+    is_revoked: bool
+
+    def is_valid(self, now: int) -> bool:
+        return not self.is_revoked and self.not_after >= now
+
+
+def apply_ssh_authority_published(
+    db: Connection, fact: SSHAuthorityPublished, ctx: JournalRowContext
+) -> None:
+    """Store a CA's SSH keys.
+
+    A merged record is ignored, because someone with a stolen CA key could forge the next CA's
+    keys. The primary derives and publishes them itself.
+    """
+    if not ctx.adopted:
+        row = (fact.pin, fact.host_ca, fact.user_ca)
+        db.execute("INSERT INTO ssh_authorities VALUES (?, ?, ?)", row)
+        mark_trust_bundle_changed(db, ctx.sequence)
+
+
+def apply_ssh_certified(
+    db: Connection, fact: SSHHostCertified | SSHUserCertified, ctx: JournalRowContext
+) -> None:
+    """Insert a certificate as its holder's current one, unless it is merged and older."""
+    if isinstance(fact, SSHHostCertified):
+        usage, holder_id, label, names = "host", fact.member_id, fact.host, fact.principals
+    else:
+        usage, holder_id, label, names = "user", fact.key_hash, fact.label, fact.roles
+    holder = (usage, holder_id, label, fact.key_hash, encode_json_column(names))
+    row = (ctx.sequence, fact.serial, *holder, fact.not_before, fact.not_after, fact.pin)
+    if not db.execute(add_on_conflict_clause_if_merged(_INSERT_CERTIFICATE, ctx), row).rowcount:
+        return
+    position = (holder_id, ctx.sequence, fact.not_before, fact.serial)
+    if ctx.adopted and db.execute(_HAS_NEWER, position).fetchone():
+        db.execute("UPDATE ssh_certificates SET is_current = 0 WHERE sequence = ?", (ctx.sequence,))
+    else:
+        db.execute(_SUPERSEDE_OTHERS, (holder_id, ctx.sequence))
+    if ctx.adopted:
+        mark_trust_bundle_changed(db, ctx.sequence)  # its member may have been revoked meanwhile
+    elif usage == "host":
+        # `broker.ledger.superseded_rows` relies on this rule.
+        expired = (holder_id, fact.not_before)
+        db.execute("DELETE FROM ssh_certificates WHERE holder_id = ? AND not_after < ?", expired)
+
+
+def apply_ssh_revoked(db: Connection, fact: SSHRevoked, ctx: JournalRowContext) -> None:
+    """Record revoked keys and serials, whether or not the ledger has their certificates."""
+    items = [*((key, 0) for key in fact.keys), *((s.serial, s.not_after) for s in fact.serials)]
+    for item, not_after in items:
+        row = (fact.usage, item, not_after, ctx.sequence, ctx.at, fact.reason)
+        db.execute(_INSERT_REVOCATION, row)
+    mark_trust_bundle_changed(db, ctx.sequence)
+
+
+def mark_bundle_changed_if_ssh_in_use(db: Connection, ctx: JournalRowContext) -> None:
+    """Have the bundle signed again after a change to the policy, whose domains it then lists."""
+    if db.execute("SELECT 1 FROM ssh_authorities LIMIT 1").fetchone():
+        mark_trust_bundle_changed(db, ctx.sequence)
+
+
+class SSHQueries(Store):
+    def list_ssh_authorities(self) -> dict[str, SSHAuthority]:
+        """Return the published SSH CA keys by pin. There are none until SSH is first used."""
+        rows = self._fetch_all("SELECT pin, host_ca, user_ca FROM ssh_authorities")
+        return {row[0]: SSHAuthority(*row) for row in rows}
+
+    def list_ssh_revocations(self, usage: SSHUsage, now: int) -> SSHRevocations:
+        """Return the revoked keys and the revoked serials that have not expired, oldest first."""
+        items = {item: until for item, until, _ in self._fetch_all(_REVOKED, (usage, now))}
+        return SSHRevocations(
+            tuple(item for item, until in items.items() if not until),
+            tuple(RevokedSSHSerial(item, until) for item, until in items.items() if until),
+        )
+
+    def is_ssh_key_revoked(self, usage: SSHUsage, key_hash: str) -> bool:
+        statement = "SELECT count(*) FROM ssh_revocations WHERE usage = ? AND item = ?"
+        return bool(self._fetch_int(statement, (usage, key_hash)))
+
+    def list_ssh_certificates_of(self, holder_id: str) -> list[SSHCertificateRow]:
+        """Return the certificates of a member, or of a user's key."""
+        return self._list_ssh_certificates("c.holder_id = ?", holder_id)
+
+    def list_ssh_host_certificates_for_key(self, key_hash: str) -> list[SSHCertificateRow]:
+        return self._list_ssh_certificates("c.key_hash = ? AND c.usage = 'host'", key_hash)
+
+    def list_ssh_user_certificates(self, label: str) -> list[SSHCertificateRow]:
+        return self._list_ssh_certificates("c.label = ? AND c.usage = 'user'", label)
+
+    def list_current_ssh_certificates(self, after: int, limit: int) -> list[SSHCertificateRow]:
+        """Return each holder's newest certificate, in journal order."""
+        statement = f"{_SELECT} WHERE c.is_current = 1 AND c.sequence > ? ORDER BY 1 LIMIT ?"
+        return [_make_row(row) for row in self._fetch_all(statement, (after, limit))]
+
+    def list_valid_ssh_certificates(self, pin: str, now: int) -> list[SSHCertificateRow]:
+        """Return the unexpired, unrevoked certificates that the CA `pin` signed."""
+        condition = f"c.pin = ? AND c.not_after >= ? AND {REVOKED_AT} IS NULL"
+        return self._list_ssh_certificates(condition, pin, now)
+
+    def load_ssh_host_certificate(self, row: SSHCertificateRow) -> str:
+        """Return a host certificate, which is stored only in the journal."""
+        payload = self._fetch_one("SELECT payload FROM journal WHERE sequence = ?", (row.sequence,))
+        fact = None if payload is None else decode_and_unwrap_record(payload[0])
+        return fact.certificate if isinstance(fact, SSHHostCertified) else ""
+
+    def _list_ssh_certificates(self, condition: str, *values: str | int) -> list[SSHCertificateRow]:
+        rows = self._fetch_all(f"{_SELECT} WHERE {condition} ORDER BY 1", values)
+        return [_make_row(row) for row in rows]
+
+
+def _make_row(row: tuple[Any, ...]) -> SSHCertificateRow:
+    *start, names, not_before, not_after, pin, is_current, revoked_at = row
+    period, flags = (not_before, not_after), (bool(is_current), revoked_at is not None)
+    return SSHCertificateRow._make((*start, decode_string_list_column(names), *period, pin, *flags))

@@ -1,0 +1,1 @@
+"""SSH certificates for members and users."""

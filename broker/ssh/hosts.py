@@ -1,0 +1,130 @@
+"""Certify members' SSH host keys. The CA chooses the names and decides when renewal is due."""
+
+from broker.authority.issue import get_dns_name_shared_by_ca_nodes
+from broker.certfiles.ssh import SSHPublicKey, parse_public_key
+from broker.core.batch import Batch
+from broker.core.caller import Caller
+from broker.core.handler import handler
+from broker.errors import ConflictError, MalformedMessageError
+from broker.ledger.rows import MemberRow, MeshRow
+from broker.ledger.ssh import SSHCertificateRow
+from broker.node.peer_auth import authorize_member
+from broker.pki.profile import parse_ip_san
+from broker.pki.ssh import SSHProfile, sign_ssh_certificate
+from broker.policy.renewal_schedule import BACKDATE_S
+from broker.policy.rules import find_disallowed_sans
+from broker.roster.state import RosterState
+from broker.ssh.authority import make_serial, prepare_to_sign, revoke_outdated_certificates
+from broker.units import UnixSeconds
+from broker.wire.facts_ssh import SSHHostCertified
+from broker.wire.ids import Service
+from broker.wire.ssh import CertifySSHHost, SSHHostCertificate
+
+LIFETIME_S_MIN = 7 * 86_400
+RENEW_AT = 2 / 3
+UNEXPIRED_MAX = 32
+"""Limit on a member's unexpired certificates, so that it cannot flood the journal or the KRLs."""
+NEW_KEYS_HINT = (
+    "create new host keys: rm /etc/ssh/ssh_host_*_key*; ssh-keygen -A; certmesh ssh enable"
+)
+
+
+@handler(by=frozenset({Service.GATEWAY, Service.RENEWAL}))
+def certify_ssh_host(
+    roster: RosterState, batch: Batch, caller: Caller, request: CertifySSHHost
+) -> SSHHostCertificate:
+    """Return the member's current host certificate, first issuing a new one if necessary.
+
+    Raises:
+        FileRejectedError: The key is malformed or weak.
+        ConflictError: The key is revoked or belongs to another member.
+    """
+    mesh = roster.node.require_active_primary_role()
+    member = _authenticate_member(roster, batch, caller, request)
+    issuer, pin = prepare_to_sign(roster, batch, caller)
+    if not request.public_key:
+        return SSHHostCertificate("")
+    key = parse_public_key(request.public_key, "the host key")
+    principals = _choose_principals(roster, mesh, member)
+    _check_key_is_available(roster, member, key, caller.now)
+    rows = roster.ledger.list_ssh_certificates_of(member.member_id)
+    valid = [row for row in rows if row.is_valid(caller.now)]
+    outdated = [
+        row
+        for row in valid
+        if row.key_hash != key.key_hash or not set(row.principals) <= set(principals)
+    ]
+    for row in valid:
+        is_same = (row.key_hash, row.principals, row.pin) == (key.key_hash, principals, pin)
+        if row.is_current and is_same and not _is_renewal_due(mesh, row, caller.now):
+            certificate = roster.ledger.load_ssh_host_certificate(row)
+            if request.served_serial != row.serial:
+                return SSHHostCertificate(certificate, needs_confirmation=bool(outdated))
+            reason = "replaced by a certificate with another key or other names"
+            revoke_outdated_certificates(roster, batch, outdated, reason, member.host)
+            return SSHHostCertificate(certificate)
+    if sum(row.not_after >= caller.now for row in rows) >= UNEXPIRED_MAX:
+        raise ConflictError(
+            f"{member.host} already has {UNEXPIRED_MAX} unexpired SSH host certificates",
+            hint="keep its host keys across restarts, then have it rejoin the mesh",
+        )
+    not_before = UnixSeconds(caller.now - BACKDATE_S)
+    not_after = UnixSeconds(caller.now + max(mesh.policy.leaf_lifetime_s, LIFETIME_S_MIN))
+    fields = (make_serial(roster), principals, not_before, not_after)
+    certificate = sign_ssh_certificate(issuer, key, SSHProfile("host", member.host, *fields))
+    fact = SSHHostCertified(member.member_id, member.host, key.key_hash, *fields, pin, certificate)
+    batch.append(fact, member.host)
+    return SSHHostCertificate(certificate, needs_confirmation=bool(outdated))
+
+
+def _authenticate_member(
+    roster: RosterState, batch: Batch, caller: Caller, request: CertifySSHHost
+) -> MemberRow:
+    """Return the authenticated peer, or this node if its own renewal worker sent the request."""
+    if request.peer is not None:
+        return authorize_member(roster.node, batch, caller, request.peer)
+    member = roster.ledger.member_by_host(roster.node.host)
+    if caller.service is not Service.RENEWAL or member is None:
+        raise MalformedMessageError("the request does not identify a member")
+    return member
+
+
+def _choose_principals(roster: RosterState, mesh: MeshRow, member: MemberRow) -> tuple[str, ...]:
+    """Return the host name and the SANs that the policy allows and that identify only this host."""
+    shared = get_dns_name_shared_by_ca_nodes(roster.authority)
+    excluded = {"localhost", shared, *find_disallowed_sans(mesh.policy, mesh.domain, member.sans)}
+    names = tuple(
+        name
+        for name in dict.fromkeys((member.host, *member.sans))
+        if name not in excluded and "*" not in name and not _is_loopback(name)
+    )
+    if not names:
+        raise ConflictError(
+            f"the policy allows none of the names of {member.host}", hint="certmesh ca policy show"
+        )
+    return names
+
+
+def _is_loopback(name: str) -> bool:
+    address = parse_ip_san(name)
+    return address is not None and address.is_loopback
+
+
+def _check_key_is_available(
+    roster: RosterState, member: MemberRow, key: SSHPublicKey, now: int
+) -> None:
+    if roster.ledger.is_ssh_key_revoked("host", key.key_hash):
+        raise ConflictError(f"the SSH host key of {member.host} is revoked", hint=NEW_KEYS_HINT)
+    for row in roster.ledger.list_ssh_host_certificates_for_key(key.key_hash):
+        if row.holder_id != member.member_id and row.is_valid(now):
+            raise ConflictError(
+                f"{member.host} has the same SSH host key as {row.label}, as a cloned VM would",
+                hint=NEW_KEYS_HINT,
+            )
+
+
+def _is_renewal_due(mesh: MeshRow, row: SSHCertificateRow, now: int) -> bool:
+    """Renew no later than a TLS certificate would, so that the outage budget covers SSH too."""
+    fraction = min(RENEW_AT, mesh.policy.renew_at)
+    age_s, lifetime_s = now - row.not_before, row.not_after - row.not_before
+    return age_s < 0 or age_s >= lifetime_s * fraction or lifetime_s < mesh.policy.leaf_lifetime_s

@@ -1,0 +1,99 @@
+"""The OpenSSH formats that need no cryptography: KRLs, fingerprints and host patterns."""
+
+import base64
+import hashlib
+import ipaddress
+import string
+import struct
+from collections.abc import Iterable, Iterator
+
+from broker.wire.hostname import is_dns_name
+from broker.wire.ssh_trust import SSHAnchors, SSHRevocations
+
+# From OpenSSH's PROTOCOL.krl.
+KRL_MAGIC = b"SSHKRL\n\0"
+SECTION_CERTIFICATES, SECTION_SHA256, SERIAL_LIST = b"\x01", b"\x05", b"\x20"
+
+SHORT_NAMES = "*,!*.*,!*:*"
+"""Matches names without a dot, except for IPv6 addresses."""
+NO_LETTERS = tuple(f"!*{letter}*" for letter in string.ascii_lowercase)
+"""Keeps a pattern such as `10.*` from matching a DNS name such as 10.example.com."""
+
+
+def encode_krl(revoked: SSHRevocations) -> bytes:
+    """Return a key revocation list. Equal contents give equal bytes, so files can be compared."""
+    # Format 1, then the KRL's version, date and flags, a reserved string and a comment.
+    krl = KRL_MAGIC + struct.pack(">IQQQ", 1, 0, 0, 0) + _string(b"") + _string(b"certmesh")
+    # Serial 0 would make OpenSSH reject the file, and with it every key.
+    if serials := b"".join(sorted({bytes.fromhex(s.serial) for s in revoked.serials} - {bytes(8)})):
+        # An empty CA key matches every CA. The second string is reserved.
+        section = _string(b"") + _string(b"") + SERIAL_LIST + _string(serials)
+        krl += SECTION_CERTIFICATES + _string(section)
+    if revoked.keys:
+        hashes = b"".join(_string(bytes.fromhex(key)) for key in sorted(set(revoked.keys)))
+        krl += SECTION_SHA256 + _string(hashes)
+    return krl
+
+
+def _string(data: bytes) -> bytes:
+    return struct.pack(">I", len(data)) + data
+
+
+def format_ca_key(key: str) -> str:
+    """Format a `CAPublicKey` as in a `.pub` file."""
+    blob = _string(b"ssh-ed25519") + _string(bytes.fromhex(key))
+    return f"ssh-ed25519 {base64.b64encode(blob).decode()}"
+
+
+def hash_public_key(line: str) -> str:
+    """Return the key hash of a well-formed public key."""
+    return hashlib.sha256(base64.b64decode(line.split()[1])).hexdigest()
+
+
+def format_fingerprint(key_hash: str) -> str:
+    """Format a key hash as `ssh-keygen -l` does."""
+    return "SHA256:" + base64.b64encode(bytes.fromhex(key_hash)).decode().rstrip("=")
+
+
+def list_host_patterns(anchors: SSHAnchors) -> list[str]:
+    """Return the pattern lists for the hosts that the CA is trusted for.
+
+    SSH CAs have no name constraints, so these patterns are the only limit. Root writes them into
+    configuration files, so anything but a plain domain or network is left out.
+    """
+    domains = filter(is_dns_name, (name.removeprefix("*.") for name in anchors.names))
+    names = ",".join(f"{domain},*.{domain}" for domain in domains)
+    addresses = [*_iter_address_patterns(anchors.networks)]
+    networks = ",".join((*addresses, *NO_LETTERS)) if addresses else ""
+    return [patterns for patterns in (names, SHORT_NAMES, networks) if patterns]
+
+
+def _iter_address_patterns(networks: Iterable[str]) -> Iterator[str]:
+    """Yield wildcards for the IPv4 networks, splitting each at the next octet boundary."""
+    for text in networks:
+        try:
+            network = ipaddress.IPv4Network(text)
+        except ValueError:
+            continue
+        if network.is_loopback or not network.prefixlen:
+            continue
+        octets = -(-network.prefixlen // 8)
+        for subnet in network.subnets(new_prefix=octets * 8):
+            parts = str(subnet.network_address).split(".")
+            yield ".".join((*parts[:octets], "*")[: len(parts)])
+
+
+def format_known_hosts(anchors: SSHAnchors) -> str:
+    """Return the `known_hosts` lines that trust the host CAs."""
+    return "".join(
+        f"@cert-authority {patterns} {format_ca_key(ca.host_ca)} certmesh-{ca.pin[:16]}\n"
+        for ca in anchors.authorities
+        for patterns in list_host_patterns(anchors)
+    )
+
+
+def format_user_cas(anchors: SSHAnchors) -> str:
+    """Return the contents of a `TrustedUserCAKeys` file."""
+    return "".join(
+        f"{format_ca_key(ca.user_ca)} certmesh-{ca.pin[:16]}\n" for ca in anchors.authorities
+    )

@@ -1,0 +1,86 @@
+"""The SSH data in trust bundles and heartbeats."""
+
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from broker.wire import ids
+from broker.wire.base import Body
+from broker.wire.policy import Patterns
+
+SSHUsage = Literal["host", "user"]
+KeyHash = Annotated[str, Meta(min_length=64, max_length=64, pattern=r"^[0-9a-f]{64}$")]
+"""The SHA-256 hash of a public key in SSH wire format, in hex."""
+Serial = Annotated[str, Meta(min_length=16, max_length=16, pattern=r"^[0-9a-f]{16}$")]
+"""A 64-bit serial in hex."""
+CAPublicKey = Annotated[str, Meta(min_length=64, max_length=64, pattern=r"^[0-9a-f]{64}$")]
+"""A raw Ed25519 public key in hex."""
+OpenSSHLine = Annotated[str, Meta(max_length=32_768)]
+"""A public key or certificate, as in a `.pub` file."""
+
+
+class SSHAuthority(Body, frozen=True):
+    """The public SSH CA keys that belong to the CA with the root fingerprint `pin`."""
+
+    pin: ids.Hex
+    host_ca: CAPublicKey
+    user_ca: CAPublicKey
+
+
+class SSHAnchors(Body, frozen=True):
+    """What hosts trust: one CA (two during a rollover) for the policy's domains and networks."""
+
+    authorities: Annotated[tuple[SSHAuthority, ...], Meta(max_length=2)] = ()
+    names: Patterns = ()
+    networks: Patterns = ()
+
+
+class RevokedSSHSerial(Body, frozen=True):
+    """A revoked SSH certificate, which is listed until it expires."""
+
+    serial: Serial
+    not_after: ids.UnixSeconds
+
+
+class SSHRevocations(Body, frozen=True):
+    """The contents of a key revocation list (KRL). Keys are revoked forever."""
+
+    keys: tuple[KeyHash, ...] = ()
+    serials: tuple[RevokedSSHSerial, ...] = ()
+
+    def __bool__(self) -> bool:
+        """Return whether anything is revoked."""
+        return bool(self.keys or self.serials)
+
+
+class SSHTrust(Body, frozen=True):
+    """The SSH data that a node has verified.
+
+    Host and user revocations are separate. A member does not prove that it has its host key, so it
+    could otherwise submit an administrator's key and have that revoked along with itself.
+    """
+
+    anchors: SSHAnchors = SSHAnchors()
+    hosts: SSHRevocations = SSHRevocations()
+    users: SSHRevocations = SSHRevocations()
+
+
+class SSHHostReport(Body, frozen=True):
+    """The state of a member on which SSH is enabled.
+
+    `serial` is empty without a host certificate. `trusts` lists the pins of the CAs in its SSH
+    configuration, and `outdated` means that the configuration differs from the bundle's anchors.
+    `krl_term` and `krl_sequence` are the version of the bundle that its KRLs were written from.
+    """
+
+    state: ids.ServedState
+    detail: ids.Text = ""
+    serial: ids.Hex = ""
+    trusts: Annotated[tuple[ids.Hex, ...], Meta(max_length=2)] = ()
+    outdated: bool = False
+    accepts_users: bool = False
+    krl_term: ids.Term = 0
+    krl_sequence: ids.Sequence = 0
+
+
+UNCHECKED = SSHHostReport("unknown")

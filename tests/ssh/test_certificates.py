@@ -1,0 +1,378 @@
+"""Issuance and revocation of SSH certificates, through failover, merge, restore and rollover."""
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from broker.clock import wall_clock_s
+from broker.errors import (
+    ConflictError,
+    ForbiddenError,
+    NameNotAllowedError,
+    NotFoundError,
+    WithheldError,
+)
+from broker.ledger.superseded_rows import find_superseded_rows
+from broker.ssh import users
+from broker.ssh.hosts import UNEXPIRED_MAX
+from broker.wire.base import Ack
+from broker.wire.fact_levels import GUESTS_LEVEL
+from broker.wire.ids import Service
+from broker.wire.inventory import (
+    CertificateRevocation,
+    CertificatesView,
+    ListCertificates,
+    RevokeCertificate,
+)
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
+from broker.wire.renewal import ReportOwnCertificate
+from broker.wire.roster import LeaveMesh, MemberView, RenameMember, RevocationAnswer, RevokeMember
+from broker.wire.ssh import CertifySSHHost, SignSSHUserKey, SSHHostCertificate, SSHUserCertificate
+from broker.wire.ssh_formats import hash_public_key
+from broker.wire.ssh_trust import SSHHostReport, SSHRevocations
+from tests.mesh.backup_helpers import (
+    restore_node_from_backup,
+    run_until_restored_node_is_primary,
+    take_backup,
+)
+from tests.mesh.failover_helpers import (
+    MakeMesh,
+    get_journal_event_names,
+    stop_primary_and_await_failover,
+)
+from tests.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock
+from tests.mesh.notification_helpers import (
+    advance_clock_and_check_alerts,
+    list_notified_events,
+    mesh_with_notifications,
+)
+from tests.mesh.rollover_mesh import RolloverMesh
+from tests.ssh.helpers import certify_host, get_trust, make_ssh_public_key, revoke_user, sign_user
+
+DAY_MS = 86_400_000
+KEY, OTHER_KEY = make_ssh_public_key(), make_ssh_public_key()
+
+
+def list_serials(revoked: SSHRevocations) -> list[str]:
+    return [entry.serial for entry in revoked.serials]
+
+
+def report_ssh(node: InProcessNode, report: SSHHostReport | None) -> None:
+    own = node.broker.subsystems.node.own_certificate
+    fields = (own.serial, wall_clock_s(), node.peer.not_after, "installed", "", own.roots)
+    node.ask(Service.RENEWAL, ReportOwnCertificate(True, *fields, ssh=report), Ack)
+
+
+def test_host_gets_its_own_names_and_the_same_certificate_until_renewal(
+    make_mesh: MakeMesh,
+) -> None:
+    mesh = make_mesh("cedar")
+    mesh.run(1_000)
+    assert mesh["cedar"].broker.subsystems.node.mesh_view.bundle.ssh is None
+    first = certify_host(mesh, "cedar", KEY)
+    assert first.principals == ("cedar", "cedar.home.internal", "cedar.local")
+    assert certify_host(mesh, "cedar", KEY) == first
+    with pytest.raises(ConflictError, match="cloned"):
+        certify_host(mesh, "atlas", KEY)
+    mesh.clock.advance(21 * DAY_MS)
+    mesh.run(8_000)
+    assert certify_host(mesh, "cedar", KEY).not_after > first.not_after
+    assert not get_trust(mesh["atlas"]).hosts
+
+
+def test_old_name_is_revoked_only_once_the_new_certificate_is_served(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh("cedar")
+    old = certify_host(mesh, "cedar", KEY)
+    mesh["atlas"].ask(Service.CONSOLE, RenameMember("cedar", "pine", "ann"), MemberView)
+    new = certify_host(mesh, "cedar", KEY, served=old.serial)
+    assert (new.principals[0], bool(get_trust(mesh["atlas"]).hosts)) == ("pine", False)
+    certify_host(mesh, "cedar", KEY, served=new.serial)
+    revoked = get_trust(mesh["atlas"]).hosts
+    assert (list_serials(revoked), revoked.keys) == ([old.serial], ())
+
+
+def test_revoking_a_member_revokes_its_host_key_but_leaving_does_not(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh("birch", "cedar")
+    atlas = mesh["atlas"]
+    left, revoked = certify_host(mesh, "birch", KEY), certify_host(mesh, "cedar", OTHER_KEY)
+    atlas.ask(Service.GATEWAY, LeaveMesh(mesh["birch"].peer), Ack)
+    atlas.ask(Service.CONSOLE, RevokeMember("cedar", "stolen", "ann"), RevocationAnswer)
+    trust = get_trust(atlas)
+    assert trust.hosts.keys == (revoked.key_hash,)
+    assert set(list_serials(trust.hosts)) == {left.serial, revoked.serial}
+    # The member may have submitted an administrator's key as its own.
+    assert not trust.users
+    mesh.join("birch", 4)
+    with pytest.raises(ConflictError, match="revoked"):
+        certify_host(mesh, "birch", OTHER_KEY)
+    assert certify_host(mesh, "birch", KEY).serial != left.serial
+
+
+def test_member_cannot_collect_unlimited_certificates(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh()
+    for _ in range(UNEXPIRED_MAX):
+        certify_host(mesh, "atlas", make_ssh_public_key())
+    with pytest.raises(ConflictError, match="unexpired"):
+        certify_host(mesh, "atlas", KEY)
+
+
+def test_user_key_rules(make_mesh: MakeMesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    atlas = make_mesh()["atlas"]
+    narrow = sign_user(atlas, "alice", KEY, "ci")
+    wide = sign_user(atlas, "alice", KEY, "ci", "admins")
+    assert (narrow.revoked, wide.revoked, sign_user(atlas, "alice", KEY, "ci").revoked) == (0, 0, 1)
+    assert list_serials(get_trust(atlas).users) == [wide.entry.serial]
+    with pytest.raises(ConflictError, match="label alice"):
+        sign_user(atlas, "bob", KEY)
+    for role in ("*", "a,b", "a\n", ""):
+        with pytest.raises(NameNotAllowedError):
+            sign_user(atlas, "bob", OTHER_KEY, role)
+    with pytest.raises(NotFoundError):
+        revoke_user(atlas, "bob")
+
+    sign_user(atlas, "alice", OTHER_KEY)
+    assert [revoke_user(atlas, "alice").already for _ in range(2)] == [False, True]
+    assert set(get_trust(atlas).users.keys) == {hash_public_key(KEY), hash_public_key(OTHER_KEY)}
+    with pytest.raises(ConflictError, match="revoked"):
+        sign_user(atlas, "alice", KEY)
+    monkeypatch.setattr(users, "BUNDLE_OTHERS_MAX", 2)
+    with pytest.raises(ConflictError, match="bundle"):
+        revoke_user(atlas, key_hash="ab" * 32)
+
+
+def test_policy_change_reaches_the_anchors(make_mesh: MakeMesh) -> None:
+    atlas = make_mesh()["atlas"]
+    sign_user(atlas, "alice", KEY)
+    assert get_trust(atlas).anchors.networks != ("127.0.0.0/8",)
+    atlas.ask(Service.CONSOLE, SetPolicy(PolicyPatch(networks=("127.0.0.0/8",)), "ann"), PolicyView)
+    assert get_trust(atlas).anchors.networks == ("127.0.0.0/8",)
+
+
+def test_old_standby_blocks_the_first_ssh_record(mesh: InProcessMesh) -> None:
+    mesh.levels["birch"] = GUESTS_LEVEL
+    mesh.run(1_000)
+    with pytest.raises(ConflictError, match="birch"):
+        certify_host(mesh, "cedar", KEY)
+    with pytest.raises(ConflictError):
+        revoke_user(mesh["atlas"], key_hash="ab" * 32)
+    assert not [name for name in get_journal_event_names(mesh, "atlas") if "ssh" in name]
+
+
+def test_caretaker_renews_hosts_and_revokes_but_signs_no_user_key(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh("birch")
+    mesh.nominate_standby("birch")
+    sign_user(mesh["atlas"], "alice", KEY)
+    mesh.run(1_000)
+    anchors = get_trust(mesh["atlas"]).anchors
+    stop_primary_and_await_failover(mesh)
+    certify_host(mesh, "birch", OTHER_KEY)
+    with pytest.raises(WithheldError):
+        sign_user(mesh["birch"], "bob", OTHER_KEY)
+    revoke_user(mesh["birch"], "alice")
+    assert get_trust(mesh["birch"]).anchors == anchors
+
+
+def test_revocations_from_both_sides_of_a_partition_are_merged(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh("birch")
+    mesh.nominate_standby("birch")
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    sign_user(atlas, "alice", KEY)
+    sign_user(atlas, "bob", OTHER_KEY)
+    mesh.run(1_000)
+    mesh.partition("atlas", "birch")
+    sign_user(atlas, "bob", OTHER_KEY)
+    revoke_user(atlas, "alice")
+    mesh.run(20_000, until=lambda: mesh.is_active_primary(birch))
+    revoke_user(birch, "bob")
+    mesh.cuts.clear()
+    mesh.run(10_000)
+    for node in (atlas, birch):
+        assert len(get_trust(node).users.keys) == 2
+        rows = node.broker.ledger.list_ssh_user_certificates("bob")
+        assert [row.is_revoked for row in rows] == [True, True]
+        assert node.broker.ledger.find_corrupt_derived_tables() == ()
+
+
+def test_new_primary_recovers_a_revocation_that_only_a_member_saw(mesh: InProcessMesh) -> None:
+    sign_user(mesh["atlas"], "alice", KEY)
+    mesh.run(1_000)
+    mesh.partition("atlas", "birch")
+    revoke_user(mesh["atlas"], "alice")
+    mesh.sync(mesh["cedar"])
+    stop_primary_and_await_failover(mesh)
+    mesh.run(5_000)
+    for host in ("cedar", "birch"):
+        assert get_trust(mesh[host]).users.keys == (hash_public_key(KEY),), host
+    assert mesh["birch"].broker.ledger.is_ssh_key_revoked("user", hash_public_key(KEY))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_member_online", [True, False])
+def test_restore_from_before_ssh_recovers_revocations(
+    make_mesh: MakeMesh, *, is_member_online: bool
+) -> None:
+    mesh = make_mesh("cedar")
+    backup, kit = take_backup(mesh["atlas"].broker), mesh["atlas"].broker.creation.recovery
+    sign_user(mesh["atlas"], "alice", KEY, "admins")
+    serial = sign_user(mesh["atlas"], "bob", OTHER_KEY, "admins").entry.serial
+    sign_user(mesh["atlas"], "bob", OTHER_KEY, "ci")
+    revoke_user(mesh["atlas"], "alice")
+    mesh.run(2_000)
+    before = get_trust(mesh["cedar"])
+    assert list_serials(before.users) == [serial]
+
+    mesh["cedar"].down = not is_member_online
+    atlas = restore_node_from_backup(mesh, backup, kit)
+    run_until_restored_node_is_primary(mesh, atlas, 600_000)
+    mesh["cedar"].down = False
+    for _ in range(10):
+        mesh.run(1_000)
+        assert get_trust(mesh["cedar"]).users == before.users
+    assert get_trust(atlas).users == before.users
+    with pytest.raises(ConflictError, match="revoked"):
+        sign_user(atlas, "alice", KEY)
+    certify_host(mesh, "cedar", KEY)
+    assert get_trust(atlas).anchors == before.anchors
+
+
+@pytest.mark.long
+def test_rollover_waits_for_ssh_hosts_and_users(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with install_fake_clock() as clock:
+        mesh = RolloverMesh.begin(home, clock, "cedar")
+        atlas, cedar = mesh["atlas"], mesh["cedar"]
+        sign_user(atlas, "alice", OTHER_KEY)
+        report = SSHHostReport("served", "", certify_host(mesh, "cedar", KEY).serial, (mesh.pin,))
+
+        def run_reporting(report: SSHHostReport) -> None:
+            def report_roots(node: InProcessNode, roots: tuple[str, ...]) -> None:
+                RolloverMesh.report_trusted_roots(mesh, node, roots)
+                report_ssh(cedar, report)
+
+            monkeypatch.setattr(mesh, "report_trusted_roots", report_roots)
+            report_ssh(cedar, report)
+            mesh.run(30_000)
+
+        mesh.start()
+        run_reporting(report)
+        old, new = get_trust(cedar).anchors.authorities
+        assert len({old.host_ca, old.user_ca, new.host_ca, new.user_ca}) == 4
+        with pytest.raises(ConflictError) as refusal:
+            mesh.finish()
+        assert "cedar: sudo certmesh ssh enable" in refusal.value.hint
+
+        run_reporting(report := replace(report, trusts=(old.pin, new.pin)))
+        mesh.finish()
+        run_reporting(report)
+        assert "(alice, cedar)" in mesh.status().detail
+        sign_user(atlas, "alice", OTHER_KEY)
+        renewed = certify_host(mesh, "cedar", KEY)
+        run_reporting(replace(report, serial=renewed.serial, state="stale"))
+        assert "(cedar)" in mesh.status().detail
+        run_reporting(replace(report, serial=renewed.serial))
+        assert (mesh.status().phase, get_trust(cedar).anchors.authorities) == ("none", (new,))
+
+
+def test_expired_host_certificates_leave_the_tables_and_may_be_archived(
+    make_mesh: MakeMesh,
+) -> None:
+    mesh = make_mesh()
+    ledger = mesh["atlas"].broker.ledger
+    member = ledger.member_by_host("atlas")
+    certify_host(mesh, "atlas", KEY)
+    (first,) = ledger.list_ssh_certificates_of(member.member_id)
+    for _ in range(2):
+        mesh.clock.advance(21 * DAY_MS)
+        mesh.run(8_000)
+        request = CertifySSHHost(KEY)
+        mesh["atlas"].ask(Service.RENEWAL, request, SSHHostCertificate)
+    kept = {row.sequence for row in ledger.list_ssh_certificates_of(member.member_id)}
+    with ledger.open_read_snapshot() as connection:
+        rows = connection.execute("SELECT sequence, at, payload FROM journal").fetchall()
+    removable = set(find_superseded_rows(rows))
+    assert (len(kept), first.sequence in removable, kept & removable) == (2, True, set())
+
+
+def test_inventory_lists_and_revokes_ssh_certificates_but_the_crl_does_not(
+    make_mesh: MakeMesh,
+) -> None:
+    mesh = make_mesh()
+    atlas, host = mesh["atlas"], certify_host(mesh, "atlas", KEY)
+    serial = sign_user(atlas, "alice", OTHER_KEY).entry.serial
+    listed = atlas.ask(Service.CONSOLE, ListCertificates(), CertificatesView).certificates
+    assert {(row.kind, row.holder, row.method) for row in listed} == {
+        ("member", "atlas", "node"),
+        ("ssh-host", "atlas", "node"),
+        ("ssh-user", "alice", "manual"),
+    }
+    with pytest.raises(ForbiddenError):
+        atlas.ask(Service.CONSOLE, RevokeCertificate(serial, "", "token:ci"), CertificateRevocation)
+    for request in (
+        RevokeCertificate(host.serial, "", "ann"),
+        RevokeCertificate(serial, "", "ann", compromised=True),
+    ):
+        assert (
+            atlas.ask(Service.CONSOLE, request, CertificateRevocation).certificate.state
+            == "revoked"
+        )
+    trust = get_trust(atlas)
+    assert (list_serials(trust.hosts), trust.hosts.keys) == ([host.serial], ())
+    assert trust.users.keys == (hash_public_key(OTHER_KEY),)
+    assert atlas.broker.ledger.list_revocations(0) == []
+    assert certify_host(mesh, "atlas", KEY).serial != host.serial
+
+
+def test_failing_host_and_expiring_user_raise_one_warning_and_alert_each(home: Path) -> None:
+    with mesh_with_notifications(home, "cedar") as mesh:
+        atlas = mesh["atlas"]
+        for label, key, days in (("alice", KEY, 15), ("bob", OTHER_KEY, 1)):
+            request = SignSSHUserKey(label, key, ("admins",), days * 86_400, "ann")
+            atlas.ask(Service.CONSOLE, request, SSHUserCertificate)
+
+        def list_ssh_warnings() -> list[str]:
+            warnings = atlas.ask(Service.CONSOLE, GetStatus(), StatusView).warnings
+            return [text for text in warnings if "SSH" in text]
+
+        advance_clock_and_check_alerts(mesh, DAY_MS - 60_000)
+        assert list_ssh_warnings() == []
+        report_ssh(mesh["cedar"], SSHHostReport("failed", "disk full"))
+        for days in (10, 1):
+            advance_clock_and_check_alerts(mesh, days * DAY_MS)
+        assert [event for event in sorted(list_notified_events(atlas)) if "ssh" in event[0]] == [
+            ("ssh.expiring", "alice"),
+            ("ssh.failing", "cedar"),
+        ]
+        failing, expiring = list_ssh_warnings()
+        assert failing == "SSH on cedar: disk full"
+        assert expiring.endswith("certmesh ssh sign alice KEY.pub --role admins")
+        report_ssh(mesh["cedar"], None)
+        atlas.ask(
+            Service.CONSOLE,
+            SignSSHUserKey("alice", KEY, ("admins",), 10**7, "ann"),
+            SSHUserCertificate,
+        )
+        mesh.run(15_000)
+        assert list_ssh_warnings() == []
+        assert [atlas.broker.ledger.count_alerts(e) for e in ("ssh.failing", "ssh.expiring")] == [
+            0,
+            0,
+        ]
+
+
+def test_revoked_serial_leaves_the_lists_after_its_expiry_but_a_key_stays(
+    make_mesh: MakeMesh,
+) -> None:
+    mesh = make_mesh("cedar")
+    for role in ("admins", "ci"):
+        sign_user(mesh["atlas"], "alice", KEY, role)
+    revoke_user(mesh["atlas"], key_hash="ab" * 32)
+    mesh.run(1_000)
+    assert len(get_trust(mesh["cedar"]).users.serials) == 1
+    mesh.clock.advance(2 * DAY_MS)
+    mesh.run(8_000)
+    revoke_user(mesh["atlas"], key_hash="cd" * 32)
+    mesh.run(1_000)
+    assert get_trust(mesh["cedar"]).users == SSHRevocations(("ab" * 32, "cd" * 32))

@@ -1,0 +1,82 @@
+"""Key parsing, key derivation and host patterns."""
+
+import base64
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+from broker.certfiles.ssh import encode_public_key, hash_key_to_revoke, parse_public_key
+from broker.errors import FileRejectedError
+from broker.pki.issuer import Issuer
+from broker.pki.ssh import get_ssh_ca_public_key
+from broker.wire.ssh_formats import NO_LETTERS, SHORT_NAMES, encode_krl, list_host_patterns
+from broker.wire.ssh_trust import RevokedSSHSerial, SSHAnchors, SSHRevocations
+from tests.ssh.helpers import make_ssh_public_key
+
+KEY = make_ssh_public_key()
+FIDO_TYPE = b"sk-ssh-ed25519@openssh.com"
+FIDO_BLOB = b"".join(len(part).to_bytes(4) + part for part in (FIDO_TYPE, bytes(32), b"ssh:"))
+FIDO = f"{FIDO_TYPE.decode()} {base64.b64encode(FIDO_BLOB).decode()}"
+WEAK = encode_public_key(rsa.RSAPublicNumbers(65_537, (1 << 1023) + 1).public_key())
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("", "exactly one"),
+        (f"{KEY}\n{KEY}", "exactly one"),
+        (f'command="ls" {KEY}', "exactly one"),
+        ("-----BEGIN OPENSSH PRIVATE KEY-----\nsecret", "private key"),
+        ("---- BEGIN SSH2 PUBLIC KEY ----", "RFC 4716"),
+        (KEY[:-8], "damaged"),
+        (KEY[:-7], "damaged"),
+        (KEY.replace("ssh-ed25519", "ssh-rsa"), "damaged"),
+        (FIDO, "FIDO"),
+        (WEAK, "1024-bit"),
+    ],
+    ids=range(10),
+)
+def test_unusable_key_is_rejected_with_a_reason(text: str, reason: str) -> None:
+    with pytest.raises(FileRejectedError, match=reason) as raised:
+        parse_public_key(text, "id.pub")
+    assert raised.value.hint
+    assert "secret" not in raised.value.detail
+
+
+def test_comment_and_line_endings_do_not_change_a_key() -> None:
+    assert parse_public_key(f"\ufeff{KEY} ann@läptop\r\n\r\n", "id.pub").line == KEY
+
+
+def test_keys_that_cannot_be_certified_can_be_revoked_but_truncated_ones_cannot() -> None:
+    assert len({hash_key_to_revoke(text, "id.pub") for text in (FIDO, WEAK, KEY)}) == 3
+    with pytest.raises(FileRejectedError):
+        hash_key_to_revoke(KEY[:-8], "id.pub")
+
+
+def test_derived_ca_keys_never_change() -> None:
+    issuer = object.__new__(Issuer)
+    issuer._key = ec.derive_private_key(1, ec.SECP256R1())
+    keys = [get_ssh_ca_public_key(issuer, usage)[:16] for usage in ("host", "user")]
+    assert keys == ["37d63a53df21cff2", "0aa5e356cce4fdc8"]
+
+
+def test_host_patterns_cover_only_the_policy() -> None:
+    names = ("*.home.arpa", "*", "*.x\nProxyCommand y")
+    networks = (
+        "10.0.0.0/8",
+        "172.16.0.0/15",
+        "192.168.1.2/31",
+        "127.0.0.0/8",
+        "0.0.0.0/0",
+        "fd00::/8",
+    )
+    assert list_host_patterns(SSHAnchors((), names, networks)) == [
+        "home.arpa,*.home.arpa",
+        SHORT_NAMES,
+        ",".join(("10.*,172.16.*,172.17.*,192.168.1.2,192.168.1.3", *NO_LETTERS)),
+    ]
+
+
+def test_serial_zero_never_reaches_a_krl() -> None:
+    zero = SSHRevocations(serials=(RevokedSSHSerial("0" * 16, 1),))
+    assert encode_krl(zero) == encode_krl(SSHRevocations())

@@ -1,0 +1,198 @@
+"""Renews this host's SSH certificate and checks that sshd serves it.
+
+The worker reads only the public host key. It asks the CA every hour and whenever something changes
+on the host, and the CA answers with the current certificate unless a new one is due.
+"""
+
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from broker.certfiles.ssh import SSHPublicKey, parse_certificate, parse_public_key
+from broker.clock import boottime_ms, wall_clock_s
+from broker.errors import (
+    ConflictError,
+    MalformedMessageError,
+    MeshError,
+    NotFoundError,
+    StorageError,
+)
+from broker.runtime import openssh
+from broker.runtime.log_events import EventName
+from broker.runtime.logs import log
+from broker.runtime.openssh import SSHServer, SSHSetup, SSHStatus
+from broker.wire.ssh import SSHHostCertificate, SSHHostKeyBody, SSHTrustView
+from broker.wire.ssh_trust import UNCHECKED, SSHAnchors, SSHHostReport
+from workers.renewal.logic import DETAIL_LENGTH_MAX
+from workers.shared.loop import WorkerContext
+from workers.shared.push_renewal.report import format_error_with_hint
+from workers.shared.ssh_krls import update_krls
+
+CHECK_INTERVAL_MS = 3_600_000
+RETRY_MS_MIN, RETRY_MS_MAX = 2_000, 600_000
+OVERDUE_AT = 0.7
+"""After this fraction of a certificate's lifetime, not reaching the CA counts as a failure."""
+
+RequestCertificate = Callable[[SSHHostKeyBody], SSHHostCertificate]
+
+
+class SSHHostMaintainer:
+    """Maintains the files in `openssh.LIVE_DIR`.
+
+    Attributes:
+        report: The latest result, for the heartbeat.
+    """
+
+    def __init__(self, ctx: WorkerContext, request: RequestCertificate) -> None:
+        self._ctx = ctx
+        self._request = request
+        self._checked: tuple[object, ...] = ()
+        self._next_check_ms = 0
+        self._failures = 0
+        self._result = UNCHECKED
+        self._needs_retry = False
+        self.report = UNCHECKED
+
+    def maintain(self, tls_serial: str) -> None:
+        """Repair the KRLs, and check the certificate if that is due. Failures go into the report.
+
+        A new `tls_serial` triggers a check, because the host's names may have changed.
+        """
+        setup = None
+        try:
+            setup = openssh.require_setup_for(self._ctx.paths.home)
+            view = update_krls(self._ctx)
+        except (NotFoundError, StorageError) as error:
+            self._set_report(setup, _make_failure(error, self.report))
+            return
+        if self._get_inputs(setup, view, tls_serial) != self._checked:
+            self._next_check_ms = self._failures = 0
+        if boottime_ms() >= self._next_check_ms:
+            self._check(setup, view)
+            self._checked = self._get_inputs(setup, view, tls_serial)
+        anchors = view.trust.anchors
+        report = replace(
+            self._result,
+            outdated=anchors.authorities != () and not _is_configured(setup, anchors),
+            krl_term=view.term,
+            krl_sequence=view.bundle_sequence,
+        )
+        self._set_report(setup, report)
+
+    def _get_inputs(self, setup: SSHSetup, view: SSHTrustView, serial: str) -> tuple[object, ...]:
+        """Return the values whose change calls for a check."""
+        key = setup.server and openssh.read_file(Path(setup.server.host_key))
+        is_revoked = any(s.serial == self._result.serial for s in view.trust.hosts.serials)
+        authority = (view.pin, bool(view.trust.anchors.authorities))
+        certificate = openssh.read_file(openssh.HOST_CERTIFICATE)
+        return (setup.run_id, key, certificate, is_revoked, authority, serial)
+
+    def _set_report(self, setup: SSHSetup | None, report: SSHHostReport) -> None:
+        if report.detail and report.detail != self.report.detail:
+            log(EventName.CERTIFICATE_RENEWAL_FAILED, host="ssh", detail=report.detail)
+        self.report = report
+        if setup is not None:
+            trusts = tuple(authority.pin for authority in setup.anchors.authorities)
+            self.report = replace(report, trusts=trusts, accepts_users=bool(setup.allow))
+            with contextlib.suppress(OSError):
+                openssh.save_status(SSHStatus(setup.run_id, self.report))
+
+    def _check(self, setup: SSHSetup, view: SSHTrustView) -> None:
+        self._needs_retry = False
+        try:
+            if setup.server is not None:
+                self._result = self._renew_and_deploy(setup, setup.server, view)
+            else:
+                if not view.trust.anchors.authorities:
+                    self._request(SSHHostKeyBody(""))
+                self._result = SSHHostReport("installed")
+        except MeshError as error:
+            self._result = _make_failure(error, self._result)
+        except OSError as error:
+            failure = StorageError(f"cannot write {openssh.HOST_CERTIFICATE}: {error.strerror}")
+            self._result = _make_failure(failure, self._result)
+        self._failures = self._failures + 1 if self._needs_retry or self._result.detail else 0
+        retry_ms = min(RETRY_MS_MIN << min(self._failures, 16), RETRY_MS_MAX)
+        self._next_check_ms = boottime_ms() + (retry_ms if self._failures else CHECK_INTERVAL_MS)
+
+    def _renew_and_deploy(
+        self, setup: SSHSetup, server: SSHServer, view: SSHTrustView
+    ) -> SSHHostReport:
+        if not (text := _read_text(Path(server.host_key))):
+            raise NotFoundError(f"cannot read {server.host_key}", hint="as root: ssh-keygen -A")
+        key, previous = (
+            parse_public_key(text, server.host_key),
+            _read_text(openssh.HOST_CERTIFICATE),
+        )
+        try:
+            answer = self._request(SSHHostKeyBody(key.line))
+        except MeshError as error:
+            if isinstance(error, ConflictError) or not _is_fresh(previous, key, view):
+                raise
+            answer, self._needs_retry = SSHHostCertificate(previous), True
+        issued = parse_certificate(answer.certificate)
+        if issued is None or issued.key_hash != key.key_hash:
+            raise MalformedMessageError("the CA's answer is not a certificate for this host key")
+        if openssh.write_if_changed(openssh.HOST_CERTIFICATE, f"{answer.certificate}\n".encode()):
+            log(EventName.CERTIFICATE_RENEWED, host="ssh", serial=issued.serial)
+        if not setup.anchors.authorities or not openssh.SERVER_DROP_IN.exists():
+            # `certmesh ssh enable` is waiting for the certificate, or was interrupted.
+            return SSHHostReport("installed", "", issued.serial)
+        if problem := self._deploy(server, answer.certificate, previous):
+            return SSHHostReport("stale", problem[:DETAIL_LENGTH_MAX], issued.serial)
+        if answer.needs_confirmation:
+            self._request(SSHHostKeyBody(key.line, issued.serial))
+        return SSHHostReport("served", "", issued.serial)
+
+    def _deploy(self, server: SSHServer, certificate: str, previous: str) -> str:
+        """Have sshd serve the installed certificate. Return why it does not, or ""."""
+        self._ctx.send_heartbeat(5 * openssh.TOOL_TIMEOUT_S * 1000)
+        # Before OpenSSH 9.8, sshd reads the certificate for every connection.
+        if openssh.is_certificate_served(server, certificate):
+            return ""
+        was_served = previous not in {"", certificate} and openssh.is_certificate_served(
+            server, previous
+        )
+        try:
+            openssh.reload_server(server)
+            if openssh.wait_until_served(server, certificate, self._wait):
+                return ""
+            if was_served and not openssh.is_certificate_served(server, previous):
+                openssh.write_if_changed(openssh.HOST_CERTIFICATE, f"{previous}\n".encode())
+                openssh.reload_server(server)
+        except MeshError as error:
+            return f"sshd does not serve the current certificate: {format_error_with_hint(error)}"
+        return (
+            f"sshd on {server.address} port {server.port} does not serve the current certificate "
+            f"(check that it runs, then: {openssh.ENABLE_HINT})"
+        )
+
+    def _wait(self, wait_ms: int) -> None:
+        self._ctx.wait(wait_ms)
+        self._ctx.send_heartbeat(4 * openssh.TOOL_TIMEOUT_S * 1000)
+
+
+def _is_configured(setup: SSHSetup, anchors: SSHAnchors) -> bool:
+    """Return whether running `certmesh ssh enable` again would change nothing."""
+    has_drop_in = setup.server is None or openssh.SERVER_DROP_IN.exists()
+    return has_drop_in and openssh.CLIENT_DROP_IN.exists() and anchors == setup.anchors
+
+
+def _is_fresh(certificate: str, key: SSHPublicKey, view: SSHTrustView) -> bool:
+    """Return whether the installed certificate is good enough while the CA is unavailable."""
+    info = parse_certificate(certificate)
+    if info is None or info.key_hash != key.key_hash:
+        return False
+    if any(entry.serial == info.serial for entry in view.trust.hosts.serials):
+        return False
+    return wall_clock_s() - info.not_before < (info.not_after - info.not_before) * OVERDUE_AT
+
+
+def _make_failure(error: MeshError, before: SSHHostReport) -> SSHHostReport:
+    return replace(before, state="failed", detail=format_error_with_hint(error)[:DETAIL_LENGTH_MAX])
+
+
+def _read_text(path: Path) -> str:
+    return openssh.read_file(path).decode(errors="replace").strip()

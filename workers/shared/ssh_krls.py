@@ -1,0 +1,44 @@
+"""Keeps the SSH key revocation lists (KRLs) on disk equal to what the broker has verified.
+
+Roster sync calls this after fetching a bundle, so that a slow hook cannot delay a revocation. The
+renewal worker calls it every few seconds, which repairs a damaged file.
+"""
+
+import contextlib
+import fcntl
+import os
+
+from broker.errors import NotFoundError, StorageError
+from broker.runtime import openssh
+from broker.wire.ssh import GetSSHTrust, SSHTrustView
+from workers.shared.loop import WorkerContext
+
+
+def update_krls(ctx: WorkerContext) -> SSHTrustView:
+    """Write the KRLs, and return the data that they were written from.
+
+    Raises:
+        StorageError: A file cannot be written. It keeps its previous contents.
+    """
+    try:
+        # The lock keeps one worker from replacing the other's newer lists with older ones.
+        flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
+        with os.fdopen(os.open(openssh.LOCK_FILE, flags, 0o600), "wb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            view = ctx.ask(GetSSHTrust(), SSHTrustView)
+            # A node that has just rejoined has no bundle yet, and must not empty the lists.
+            if view.pin or not (openssh.USER_KRL.exists() and openssh.HOST_KRL.exists()):
+                openssh.write_krls(view.trust)
+    except OSError as error:
+        raise StorageError(
+            f"cannot write the revocation lists in {openssh.LIVE_DIR}: {error.strerror}",
+            hint=f"check the free space, then: {openssh.ENABLE_HINT}",
+        ) from None
+    return view
+
+
+def update_krls_if_permitted(ctx: WorkerContext) -> None:
+    """Write the KRLs if this process may. The renewal worker, which always may, reports errors."""
+    with contextlib.suppress(NotFoundError, StorageError):
+        openssh.require_setup_for(ctx.paths.home)
+        update_krls(ctx)
