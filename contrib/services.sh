@@ -5,12 +5,25 @@
 # Nothing is installed system-wide. A program that is unavailable is reported, and its tests are skipped.
 set -eu
 cd "$(dirname "$0")/.."
+checkout=$PWD
 place=$PWD/.services
 
 if ! command -v apt-get >/dev/null || ! command -v dpkg-deb >/dev/null; then
     echo "no apt on this machine: tests use the servers that are installed" >&2
     exit 0
 fi
+
+# Download a package from Debian 13 in this machine's archive, without changing apt's own state.
+download_from_trixie() {
+    archive=$(apt-get indextargets --format '$(LABEL) $(COMPONENT) $(REPO_URI)' 'Created-By: Packages' |
+        awk '$1 == "Debian" && $2 == "main" && !found { found = 1; print $3 }')
+    mkdir -p trixie/partial
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $archive trixie main" >trixie.list
+    package=$1
+    set -- -qq -o Dir::Etc::SourceList="$PWD/trixie.list" -o Dir::Etc::SourceParts=- \
+        -o Dir::State::Lists="$PWD/trixie" -o Dir::Cache="$PWD/trixie"
+    apt-get "$@" update 2>/dev/null && apt-get "$@" download "$package" 2>/dev/null
+}
 
 rm -rf "$place.new"
 mkdir -p "$place.new/packages"
@@ -27,6 +40,8 @@ for package in nginx haproxy caddy prometheus easy-rsa mkcert lego dehydrated bs
     apt-get download -qq "$package" 2>/dev/null || apt-get download -qq "${package}t64" 2>/dev/null ||
         echo "cannot fetch $package" >&2
 done
+# acme.sh is a shell script, and is packaged only since Debian 13.
+apt-get download -qq acme.sh 2>/dev/null || download_from_trixie acme.sh || echo "cannot fetch acme.sh" >&2
 for file in *.deb; do
     test -e "$file" && dpkg-deb -x "$file" "$place.new"
 done
@@ -55,3 +70,6 @@ cd "$place/step"
 for suite in bookworm trixie; do
     sh "$place/../contrib/openssh.sh" "$suite" || echo "cannot fetch the OpenSSH of $suite" >&2
 done
+mkdir x-crypto-acme && cp "$checkout/tests/services/x_crypto_acme.go" x-crypto-acme/ &&
+    CGO_ENABLED=0 go build -mod=mod -o "$place/usr/bin/" ./x-crypto-acme >>build.log 2>&1 ||
+    echo "cannot build x-crypto-acme (log: .services/step/build.log)" >&2

@@ -210,6 +210,8 @@ ANSWERS: dict[str, Shape] = {
         console_api.DrillReport,
         STEPS | {"heir": str | None, "takeover_s": float | None},
     ),
+    "acme-enable": (None, {"listen": str, "changed": bool, "serving": bool}),
+    "acme-disable": (None, {"listen": str, "changed": bool, "serving": bool}),
     "trust-page": (
         None,
         {"url": str, "serving": bool, "pin": str, "sha1": str, "other_pins": list[str]},

@@ -47,6 +47,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "ssh sign": ("ssh sign alice id_ed25519.pub --role admins",),
     "ssh revoke": ("ssh revoke alice",),
     "ssh export": ("ssh export known-hosts",),
+    "acme enable": ("acme enable",),
     "guest invite": ("guest invite caddy --name photos.home.arpa --for caddy",),
     "guest sign": ("guest sign printer printer.csr -o printer.pem",),
     "guest make": ("guest make phone --use client -o phone.p12",),

@@ -38,7 +38,7 @@ _COMMANDS_BY_TASK = {
         "hook": ("certificates.hook:hook", "Manage deploy hooks, which run after a renewal."),
         "guest": ("guests.guest:guest", "Manage certificates for devices and ACME clients."),
         "ssh": ("certificates.ssh:ssh", "Manage SSH certificates for hosts and users."),
-        "acme": ("guests.acme:acme", "Inspect the ACME endpoint."),
+        "acme": ("guests.acme:acme", "Enable, disable or inspect the ACME endpoint."),
     },
     "Run this node": {
         "up": ("node.up:up", "Start the node and wait until it is ready."),
@@ -52,7 +52,7 @@ _COMMANDS_BY_TASK = {
     "Manage the mesh": {
         "open": ("monitoring.open:open_", "Print a single-use login link for the dashboard."),
         "member": ("members.member:member", "List, revoke, reinstate or rename members."),
-        "approval": ("members.approval:approval", "Approve or deny pending join requests."),
+        "approval": ("members.approval:approval", "Approve or deny join and ACME requests."),
         "standby": ("recovery.standby:standby", "Manage hot standbys and failover."),
         "backup": ("recovery.backup:backup", "Create, list, verify and restore CA backups."),
         "ca": ("authority.ca:ca", "Manage the certificate authority."),

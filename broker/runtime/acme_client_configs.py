@@ -1,21 +1,28 @@
 """Ready-to-paste configurations for common ACME clients.
 
-Shell snippets first install the root certificate and make the CA's name resolvable. The requested
-names are pre-authorized, so no challenge is validated. If a client requires a challenge type, the
-configuration selects the one that needs no setup.
+Shell snippets first install the root certificate and make the CA's name resolvable. Granted names
+need no challenge, so if a client requires a challenge type, the configuration selects the one that
+needs no setup. An EAB key can start with a hyphen, which some clients would take for an option.
 """
 
 import json
+import re
 import shlex
+from base64 import b64encode
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 
 import msgspec
+from msgspec.structs import replace
 
-from broker.runtime.acme_address import CAAddress
+from broker.runtime.acme_address import CAAddress, get_ca_address
+from broker.wire.acme import GuestEABCredentials
+from broker.wire.challenges import WILDCARD_PREFIX
+from broker.wire.hostname import looks_like_ip_address
 
 CA_BUNDLE_PATH = "/etc/ssl/certmesh-bundle.pem"
 CERTBOT_DROP_IN_PATH = "/etc/systemd/system/certbot.service.d/certmesh.conf"
+PLACEHOLDER_LABEL = "NAME"
 LOCAL_EMAIL = "root@localhost"
 PLACEHOLDER_EMAIL = "admin@example.org"
 """Placeholder for forms that require a full email address. No mail is sent to it."""
@@ -29,6 +36,7 @@ class ACMEClientSetup(msgspec.Struct, frozen=True):
     names: tuple[str, ...]
     kid: str
     key: str
+    needs_challenge: bool = False
 
     @property
     def root_certificate_path(self) -> str:
@@ -36,32 +44,74 @@ class ACMEClientSetup(msgspec.Struct, frozen=True):
         return f"/etc/ssl/certmesh-{self.mesh}.pem"
 
 
+def build_client_setup(invitation: GuestEABCredentials) -> ACMEClientSetup:
+    """Return the setup for an invitation. With only a domain, its name is a placeholder."""
+    placeholders = tuple(
+        domain if looks_like_ip_address(domain) else f"{PLACEHOLDER_LABEL}.{domain}"
+        for domain in invitation.below[:1]
+    )
+    return ACMEClientSetup(
+        get_ca_address(invitation.door),
+        invitation.door.mesh,
+        invitation.names or placeholders,
+        invitation.kid,
+        invitation.key,
+        needs_challenge=bool(invitation.below),
+    )
+
+
+def list_unsupported_names(client: str, names: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the wildcards and IP addresses among `names` that `client` cannot order."""
+    return tuple(
+        name
+        for name in names
+        if (client in CLIENTS_WITHOUT_WILDCARDS and name.startswith(WILDCARD_PREFIX))
+        or (client in CLIENTS_WITHOUT_ADDRESSES and looks_like_ip_address(name))
+    )
+
+
 def render_client_config(client: str, setup: ACMEClientSetup) -> str:
     """Return the configuration snippet for `client`, which must be a key of `CLIENTS`."""
-    preamble = () if client in WEB_FORM_CLIENTS else _render_root_install_commands(setup)
-    text = "\n".join((*preamble, *CLIENTS[client](setup))) + "\n"
+    unsupported = list_unsupported_names(client, setup.names)
+    lines = [f"# {client} cannot order {', '.join(unsupported)}"] if unsupported else []
+    setup = replace(setup, names=tuple(name for name in setup.names if name not in unsupported))
+    if setup.names:
+        if client not in CLIENTS_WITH_EMBEDDED_ROOT:
+            lines += _render_root_install_commands(setup)
+        if client not in CLIENTS_WITHOUT_HOSTS_FILE:
+            lines += _render_hosts_file_commands(setup.ca_address)
+        lines += CLIENTS[client](setup)
+    text = "\n".join(lines) + "\n"
     return text.replace("sudo ", "") if client in ROOT_SHELL_CLIENTS else text
 
 
+def render_client_file(client: str, setup: ACMEClientSetup) -> str:
+    """Return the snippet as a file. A script is run as root, so that sudo does not log the key."""
+    text = render_client_config(client, setup)
+    if client in NON_SHELL_CLIENTS:
+        return text
+    if client not in USER_SHELL_CLIENTS:
+        text = re.sub(r"^(?!#)(.*?)\bsudo ", r"\1", text, flags=re.MULTILINE)
+    return f"#!/bin/sh\nset -e\n{text}"
+
+
 def _render_root_install_commands(setup: ACMEClientSetup) -> list[str]:
-    lines = [
+    return [
         "# install the root certificate of the mesh",
         f"sudo tee {setup.root_certificate_path} >/dev/null <<'END'",
         *setup.ca_address.root.strip().splitlines(),
         "END",
     ]
-    if setup.ca_address.name:
-        hosts = "; ".join(
-            f"echo {address} {setup.ca_address.name}" for address in setup.ca_address.addresses
-        )
-        lines += [
-            "# add the CA's name to /etc/hosts unless it already resolves",
-            (
-                f"getent hosts {setup.ca_address.name} >/dev/null || ({hosts}) | sudo tee -a "
-                "/etc/hosts"
-            ),
-        ]
-    return lines
+
+
+def _render_hosts_file_commands(ca: CAAddress) -> list[str]:
+    if not ca.name:
+        return []
+    hosts = "; ".join(f"echo {address} {ca.name}" for address in ca.addresses)
+    return [
+        "# add the CA's name to /etc/hosts unless it already resolves",
+        f"getent hosts {ca.name} >/dev/null || ({hosts}) | sudo tee -a /etc/hosts",
+    ]
 
 
 def _render_caddy_config(setup: ACMEClientSetup) -> list[str]:
@@ -101,7 +151,7 @@ def _render_certbot_config(setup: ACMEClientSetup) -> list[str]:
         "sudo systemctl daemon-reload",
         f"sudo {environment} certbot certonly -n --agree-tos --register-unsafely-without-email \\",
         f"  --server {setup.ca_address.directory_url} \\",
-        f"  --eab-kid {setup.kid} --eab-hmac-key {setup.key} \\",
+        f"  --eab-kid {setup.kid} --eab-hmac-key={setup.key} \\",
         f"  --standalone {_format_domain_options(setup)}",
         "# to renew manually or from cron instead of the timer:",
         f"# sudo {environment} certbot renew",
@@ -146,13 +196,20 @@ def _render_dehydrated_config(setup: ACMEClientSetup) -> list[str]:
 
 
 def _render_acme_sh_config(setup: ACMEClientSetup) -> list[str]:
-    server_options = (
-        f"--server {setup.ca_address.directory_url} --ca-bundle {setup.root_certificate_path}"
-    )
+    """Use a separate configuration, because acme.sh applies `--ca-bundle` to all CAs in one."""
+    home = f'--config-home "$HOME/.acme.sh-certmesh-{setup.mesh}"'
+    server = f"--server {setup.ca_address.directory_url} --ca-bundle {setup.root_certificate_path}"
+    challenge = "--standalone" if setup.needs_challenge else "--webroot /tmp"
     return [
-        f"acme.sh --register-account {server_options} \\",
+        "# a separate configuration keeps this root away from the other CAs of acme.sh",
+        f"acme.sh --register-account {home} \\",
+        f"  {server} \\",
         f"  --eab-kid {setup.kid} --eab-hmac-key {setup.key}",
-        f"acme.sh --issue {server_options} --webroot /tmp {_format_domain_options(setup)}",
+        f"acme.sh --issue {home} \\",
+        f"  {server} \\",
+        f"  {challenge} {_format_domain_options(setup)}",
+        "# its usual cron job skips this configuration, so also run this daily:",
+        f"# acme.sh --cron {home}",
     ]
 
 
@@ -231,7 +288,8 @@ def _render_home_assistant_config(setup: ACMEClientSetup) -> list[str]:
         "acme_root_ca_cert: |",
         *(f"  {line}" for line in setup.ca_address.root.strip().splitlines()),
         f"eab_kid: {json.dumps(setup.kid)}",
-        f"eab_hmac_key: {json.dumps(setup.key)}",
+        # The app passes the key to certbot, which also reads "+" for "-".
+        f"eab_hmac_key: {json.dumps(re.sub('^-', '+', setup.key))}",
     ]
 
 
@@ -248,10 +306,24 @@ def _render_trust_store_commands(setup: ACMEClientSetup, client: str) -> list[st
 
 
 def _render_nginx_config(setup: ACMEClientSetup) -> list[str]:
+    """Address the CA by name. Given an IP address, the module would not check the server's name."""
+    names = " ".join(setup.names)
+    challenge_server = [
+        "server {",
+        "    listen 80;  # for http-01 challenges",
+        f"    server_name {names};",
+        "    location / { return 301 https://$host$request_uri; }",
+        "}",
+    ]
     return [
         "# requires the nginx module ngx_http_acme",
+        f"# nginx ignores /etc/hosts: your DNS server must resolve {setup.ca_address.host}",
+        "# unless nginx.conf names a DNS server, use the one of this machine",
+        "grep -qs '^[[:space:]]*resolver ' /etc/nginx/nginx.conf ||",
+        """  awk '$1 == "nameserver" && $2 !~ /%/ { if ($2 ~ /:/) $2 = "[" $2 "]";""",
+        """    print "resolver " $2 ";"; exit }' /etc/resolv.conf |""",
+        "  sudo tee /etc/nginx/conf.d/certmesh-resolver.conf",
         "sudo tee /etc/nginx/conf.d/certmesh.conf >/dev/null <<'END'",
-        "resolver 127.0.0.1;  # a DNS server that resolves the CA's name",
         "acme_issuer certmesh {",
         f"    uri {setup.ca_address.directory_url};",
         f"    ssl_trusted_certificate {setup.root_certificate_path};",
@@ -259,29 +331,88 @@ def _render_nginx_config(setup: ACMEClientSetup) -> list[str]:
         "    state_path /var/cache/nginx/acme-certmesh;",
         "    accept_terms_of_service;",
         "}",
-        "acme_shared_zone zone=ngx_acme_shared:1M;",
         "server {",
         "    listen 443 ssl;",
-        f"    server_name {' '.join(setup.names)};",
+        f"    server_name {names};",
         "    acme_certificate certmesh;",
         "    ssl_certificate $acme_certificate;",
         "    ssl_certificate_key $acme_certificate_key;",
         "    ssl_certificate_cache max=2;",
         "}",
+        *(challenge_server if setup.needs_challenge else ()),
         "END",
         "sudo systemctl reload nginx",
     ]
 
 
 def _render_proxmox_config(setup: ACMEClientSetup) -> list[str]:
+    """Register through the API, because `pvenode` has no EAB options.
+
+    The key is in standard base64, which both of Perl's decoders read. Only one reads base64url.
+    """
     domains = ";".join(setup.names)
+    key = setup.key.replace("-", "+").replace("_", "/") + "=" * (-len(setup.key) % 4)
     return [
         *_render_trust_store_commands(setup, "Proxmox VE"),
-        f"pvenode acme account register certmesh {LOCAL_EMAIL} \\",
+        f"pvesh create /cluster/acme/account --name certmesh --contact {PLACEHOLDER_EMAIL} \\",
         f"  --directory {setup.ca_address.directory_url} \\",
-        f"  --eab-kid {setup.kid} --eab-hmac-key {setup.key}",
+        f"  --eab-kid {setup.kid} --eab-hmac-key {key}",
         f"pvenode config set --acme {shlex.quote(f'account=certmesh,domains={domains}')}",
         "pvenode acme cert order",
+    ]
+
+
+def _render_cert_manager_config(setup: ACMEClientSetup) -> list[str]:
+    addresses = [name for name in setup.names if looks_like_ip_address(name)]
+    dns_names = [name for name in setup.names if name not in addresses]
+    return [
+        f"# the cluster's DNS must resolve {setup.ca_address.host}; see: certmesh acme show",
+        "kubectl apply -f - <<'END'",
+        "apiVersion: v1",
+        "kind: Secret",
+        "metadata: {name: certmesh-eab}",
+        f"stringData: {{key: {json.dumps(setup.key)}}}",
+        "---",
+        "apiVersion: cert-manager.io/v1",
+        "kind: Issuer",
+        "metadata: {name: certmesh}",
+        "spec:",
+        "  acme:",
+        f"    server: {setup.ca_address.directory_url}",
+        f"    caBundle: {b64encode(setup.ca_address.root.encode()).decode()}",
+        "    privateKeySecretRef: {name: certmesh-account}",
+        "    externalAccountBinding:",
+        f"      keyID: {json.dumps(setup.kid)}",
+        "      keySecretRef: {name: certmesh-eab, key: key}",
+        *(["    solvers: [{http01: {ingress: {}}}]"] if setup.needs_challenge else ()),
+        "---",
+        "apiVersion: cert-manager.io/v1",
+        "kind: Certificate",
+        "metadata: {name: certmesh}",
+        "spec:",
+        "  secretName: certmesh-tls",
+        "  issuerRef: {name: certmesh}",
+        *([f"  dnsNames: {json.dumps(dns_names)}"] if dns_names else ()),
+        *([f"  ipAddresses: {json.dumps(addresses)}"] if addresses else ()),
+        "END",
+    ]
+
+
+def _render_simple_acme_config(setup: ACMEClientSetup) -> list[str]:
+    key = f'"\\"{setup.key}\\""' if setup.key.startswith("-") else setup.key
+    validation = "selfhosting" if setup.needs_challenge else "none"
+    return [
+        "# run in PowerShell as administrator, in the folder that contains wacs.exe",
+        f"# your DNS server must resolve {setup.ca_address.host}; see: certmesh acme show",
+        "Set-Content -Encoding ascii certmesh-root.crt @'",
+        *setup.ca_address.root.strip().splitlines(),
+        "'@",
+        "certutil -addstore Root certmesh-root.crt",
+        (
+            f".\\wacs.exe --% --baseuri {setup.ca_address.directory_url} --accepttos "
+            f"--eab-key-identifier {setup.kid} --eab-key {key} --source manual "
+            f"--host {','.join(setup.names)} --validation {validation} --store certificatestore"
+        ),
     ]
 
 
@@ -302,10 +433,17 @@ CLIENTS: Mapping[str, Callable[[ACMEClientSetup], list[str]]] = MappingProxyType
         "home-assistant": _render_home_assistant_config,
         "apache": _render_apache_config,
         "uacme": _render_uacme_config,
+        "cert-manager": _render_cert_manager_config,
+        "simple-acme": _render_simple_acme_config,
     }
 )
 """Ordered by popularity on home networks."""
 ROOT_SHELL_CLIENTS = frozenset({"proxmox"})
 """Clients whose shell runs as root and has no sudo."""
-WEB_FORM_CLIENTS = frozenset({"home-assistant"})
-"""Clients that are configured in a web form instead of a shell."""
+USER_SHELL_CLIENTS = frozenset({"acme.sh", "cert-manager"})
+"""Clients that keep their state for the user who runs them."""
+NON_SHELL_CLIENTS = frozenset({"home-assistant", "simple-acme"})
+CLIENTS_WITH_EMBEDDED_ROOT = NON_SHELL_CLIENTS | {"cert-manager"}
+CLIENTS_WITHOUT_HOSTS_FILE = CLIENTS_WITH_EMBEDDED_ROOT | {"nginx"}
+CLIENTS_WITHOUT_WILDCARDS = frozenset({"nginx", "proxmox"})
+CLIENTS_WITHOUT_ADDRESSES = frozenset({"certbot", "home-assistant", "proxmox"})

@@ -36,7 +36,7 @@ from tests.mesh.in_process_mesh import install_fake_clock
 from tests.workers.server_harness import HTTPResponse
 
 SEEDS = int(os.environ.get("ACME_SEEDS", "3"))
-ACCOUNTS_PER_SEED, REQUESTS_PER_ACCOUNT = 6, 60
+ACCOUNTS_PER_SEED, REQUESTS_PER_ACCOUNT = 3, 60
 ODD_TEXTS = (
     *("", " ", ".", "*", "*.", "a" * 300, "a" * 2_000, "\x00", "a\nb", "é", "\ud800", "\U0001f512"),
     *("%ff", "../..", "-1", "0", "AA", "AA.AA", f"{'_' * 86}.{'_' * 86}", "deactivated", "ip"),

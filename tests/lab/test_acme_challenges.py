@@ -128,7 +128,7 @@ def test_certbot_completes_challenge_and_shows_validation_error(
     directory_options = [
         f"--{kind}-dir={client_home}/{kind}" for kind in ("config", "work", "logs")
     ]
-    account = ("--eab-kid", invited["kid"], "--eab-hmac-key", invited["key"])
+    account = ("--eab-kid", invited["kid"], f"--eab-hmac-key={invited['key']}")
     options = ("-n", "--agree-tos", "--register-unsafely-without-email", "--standalone")
     command = (
         find_program_or_skip_test("certbot"),
@@ -145,6 +145,24 @@ def test_certbot_completes_challenge_and_shows_validation_error(
     acme_network.verify_chain(client_home / f"config/live/web.{APPS}/fullchain.pem", f"web.{APPS}")
     done = acme_network.client.execute(*trusting, "-d", f"lost.{APPS}", timeout=120)
     assert "127.0.1.1 is a loopback address" in done.stdout + done.stderr
+
+
+@pytest.mark.long
+def test_step_obtains_a_name_under_the_mesh_domain_in_open_mode(
+    acme_network: ACMETestNetwork,
+) -> None:
+    """Step has no EAB options, and sends the year 1 as notAfter."""
+    step, home = find_program_or_skip_test("step"), acme_network.client.home
+    name = "photos.home.internal"
+    acme_network.publish(name, CLIENT)
+    acme_network.ca.certmesh("acme", "enable", "--mode", "open")
+    order = ("ca", "certificate", name, f"{home}/step.crt", f"{home}/step.key")
+    server = ("--acme", DIRECTORY, "--root", str(acme_network.root))
+    done = acme_network.client.execute(
+        "env", f"STEPPATH={home}", step, *order, *server, timeout=120
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    acme_network.verify_chain(home / "step.crt", name)
 
 
 @pytest.mark.long

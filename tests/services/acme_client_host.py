@@ -75,6 +75,10 @@ class AcmeClientHost:
             [*command, "--operator", "ann", "guest", "invite", label, "--for", client, *granted],
             text=True,
         )
+        return self.adapt_script(output)
+
+    def adapt_script(self, output: str) -> str:
+        """Return a printed script as it has to be on this machine."""
         # Only the directories and the CA's host name differ from the printed text.
         text = re.sub(r"(?<![\w.])/(etc|var|usr/local)/", rf"{self.workdir}/\1/", output)
         return (

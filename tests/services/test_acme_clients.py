@@ -1,5 +1,6 @@
 """Run real ACME clients with the configurations that `guest invite --for` prints."""
 
+import base64
 import json
 import os
 import re
@@ -89,6 +90,45 @@ def test_dehydrated_printed_commands_obtain_certificate(acme_client_host: AcmeCl
     acme_client_host.run_invite_commands("dehydrated", "dehydrated", "deh.home.arpa")
     chain = acme_client_host.workdir / "var/lib/dehydrated/certs/deh.home.arpa/fullchain.pem"
     acme_client_host.verify_chain(chain, "deh.home.arpa")
+
+
+def test_acme_sh_script_obtains_certificate_and_leaves_other_cas_alone(
+    acme_client_host: AcmeClientHost,
+) -> None:
+    workdir, name = acme_client_host.workdir, "sh.home.arpa"
+    find_program_or_skip_test("curl")
+    acme_client_host.install_client_wrapper("acme.sh")
+    script = acme_client_host.get_guest_invite_output("acme.sh", "sh", name)
+    acme_client_host.run_shell_script(script)
+    chain = workdir / f".acme.sh-certmesh-pool/{name}_ecc/fullchain.cer"
+    first = chain.read_bytes()
+    (renewal,) = re.findall(r"^# (acme.sh --cron .*)$", script, re.MULTILINE)
+    acme_client_host.run_shell_script(f"{renewal} --force")
+    assert chain.read_bytes() != first
+    acme_client_host.verify_chain(chain, name)
+    assert not (workdir / ".acme.sh/account.conf").exists()
+
+
+def test_cert_manager_resources_work_with_its_acme_library(
+    acme_client_host: AcmeClientHost,
+) -> None:
+    """cert-manager passes these values to golang.org/x/crypto/acme."""
+    workdir = acme_client_host.workdir
+    acme_client_host.install_client_wrapper("x-crypto-acme")
+    acme_client_host.add_script_to_path("kubectl", f"cat >{workdir}/applied.yaml")
+    acme_client_host.run_invite_commands("cert-manager", "k8s", "k8s.home.arpa", "k9s.home.arpa")
+    secret, issuer, certificate = yaml.safe_load_all((workdir / "applied.yaml").read_text())
+    acme, names = issuer["spec"]["acme"], certificate["spec"]["dnsNames"]
+    binding = acme["externalAccountBinding"]
+    assert binding["keySecretRef"]["name"] == secret["metadata"]["name"]
+    assert certificate["spec"]["issuerRef"]["name"] == issuer["metadata"]["name"]
+    (workdir / "root.pem").write_bytes(base64.b64decode(acme["caBundle"]))
+    key = secret["stringData"][binding["keySecretRef"]["key"]]
+    acme_client_host.run_shell_script(
+        f"x-crypto-acme {acme['server']} {workdir}/root.pem {binding['keyID']} {key} "
+        f"{' '.join(names)} >{workdir}/chain.pem"
+    )
+    acme_client_host.verify_chain(workdir / "chain.pem", "k8s.home.arpa", "k9s.home.arpa")
 
 
 def test_caddy_printed_config_serves_certificate(acme_client_host: AcmeClientHost) -> None:

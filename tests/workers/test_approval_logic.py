@@ -37,6 +37,7 @@ ITEM = RequestApproval(
 
 
 def test_prompt_shows_host_sans_source_fingerprint_and_verification_words() -> None:
+    assert "(ACME)" in describe_join_request(msgspec.structs.replace(ITEM, method="acme"))
     text = describe_join_request(ITEM)
 
     for shown in (ITEM.host, *ITEM.sans, ITEM.source, ITEM.key_fingerprint, *ITEM.words):

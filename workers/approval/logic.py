@@ -31,13 +31,15 @@ def describe_join_request(item: RequestApproval) -> str:
         ("note", item.note or "none"),
     )
     lines = [f"  {name:<11}{sanitize_text(value, VALUE_LENGTH_MAX)}" for name, value in rows]
-    return "\n".join(["", "A host is requesting to join the mesh:", *lines, ""])
+    is_acme = item.method == "acme"
+    title = "Certificate request (ACME):" if is_acme else "A host is requesting to join the mesh:"
+    return "\n".join(["", title, *lines, ""])
 
 
 def format_approval_prompt(host: str, timeout_s: int) -> str:
     """Return the yes/no prompt for a join request."""
     return (
-        f"Check that the joining host shows the same four words.\nApprove {sanitize_text(host)}? "
+        f"Check that the requester shows the same four words.\nApprove {sanitize_text(host)}? "
         "yes "
         f"or no ({timeout_s} s): "
     )

@@ -27,7 +27,7 @@ def resolve_name(name: str) -> frozenset[str]:
 
 def find_ca_dns_problems(endpoint: ACMEEndpointsView) -> Iterator[DNSProblem]:
     """Resolve the CA's name and yield each problem with its DNS records."""
-    if not endpoint.name or not endpoint.port:
+    if not endpoint.name or not endpoint.port or endpoint.url:
         return
     holder_addresses = {
         holder.host: _resolve_addresses(holder.addresses) for holder in endpoint.holders
@@ -79,10 +79,8 @@ def find_record_problems(
 
 def format_enable_acme_hint(port: int) -> str:
     """Return a hint that explains how to enable the ACME endpoint on a node."""
-    return (
-        f'on that node, set acme = "0.0.0.0:{port or DEFAULT_ACME_PORT}" under [listen], then run '
-        "certmesh reload"
-    )
+    option = "" if port in {0, DEFAULT_ACME_PORT} else f" --port {port}"
+    return f"on that node: certmesh acme enable{option}"
 
 
 def _resolve_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:

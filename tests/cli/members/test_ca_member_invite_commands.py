@@ -297,6 +297,17 @@ def test_approval_list_shows_verification_words(console: FakeConsole, certmesh: 
     assert "192.0.2.9 (totp)" in certmesh("approval", "show", "a1b2").out
 
 
+def test_approval_of_an_acme_client_is_shown_as_a_certificate_request(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    request = msgspec.structs.replace(approval(), method="acme")
+    for query in ("", "?state=pending"):
+        console.answer("GET", f"/v1/approvals{query}", ApprovalListView((request,)))
+    console.answer("GET", f"/v1/approvals/{request.approval_id}", ApprovalView(request))
+    assert "Certificate request (ACME) for pi.home.internal" in certmesh("approval", "list").err
+    assert "Certificate request (ACME)" in certmesh("approval", "show", "a1b2").out
+
+
 def test_approval_deny_sends_reason(console: FakeConsole, certmesh: Certmesh) -> None:
     pending = approval()
     console.answer("GET", "/v1/approvals?state=pending", ApprovalListView((pending,)))

@@ -1,18 +1,97 @@
-"""`certmesh acme`: show the ACME endpoint and its DNS records."""
+"""`certmesh acme`: turn the ACME endpoint on or off, and show its DNS records."""
 
 import click
 
 from broker.cli.acme.dns_check import find_ca_dns_problems
 from broker.cli.context import CLIContext
+from broker.cli.node.readiness import accepts_tcp_connections
+from broker.cli.node.settings_change import change_settings, print_how_change_applies
+from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.runtime.acme_address import DEFAULT_ACME_PORT, get_ca_address, iter_dns_config_snippets
+from broker.runtime.endpoints import join_host_port, split_host_and_port
+from broker.runtime.exit_codes import Exit
 from broker.wire.acme import ACMEEndpointsView
+
+OPEN_TIMEOUT_MS = 10_000
 
 
 @click.group(cls=CommandGroup)
 def acme() -> None:
-    """Inspect the ACME endpoint."""
+    """Enable, disable or inspect the ACME endpoint."""
+
+
+@acme.command()
+@click.option(
+    "--port",
+    type=click.IntRange(1, 65_535),
+    help=f"Port to listen on (default: {DEFAULT_ACME_PORT}). Use the same one on every CA node.",
+)
+@click.option(
+    "--mode",
+    type=click.Choice(("invited", "approved", "open")),
+    help="Accept only invited clients, also those that an operator approves, or any client that "
+    "passes a challenge.",
+)
+@pass_session
+def enable(ctx: CLIContext, *, port: int | None, mode: str | None) -> int:
+    """Serve ACME on this node.
+
+    Run it on the primary and on every standby. Exits with status 3 if the port does not open.
+    """
+    ctx.require_settings_file()
+    if Supervisor(ctx.paths).list_programs() is not None:
+        _get_endpoint(ctx)  # fails on a node without the CA key
+    listen = ctx.settings.listen
+    host, _ = split_host_and_port(listen.acme or listen.enroll or listen.mesh)
+    port = port or split_host_and_port(listen.acme)[1] or DEFAULT_ACME_PORT
+    address = join_host_port(host or "::", port)
+    change = change_settings(ctx, {"listen.acme": address} | ({"acme.mode": mode} if mode else {}))
+    print_how_change_applies(ctx, change)
+    is_running = change.reload is not None
+    is_serving = is_running and bool(
+        poll_until_result_or_timeout(
+            lambda: accepts_tcp_connections(address) or None, OPEN_TIMEOUT_MS
+        )
+    )
+    if ctx.json:
+        result = {"listen": address, "changed": change.changed, "serving": is_serving}
+        ctx.screen.print_json("acme-enable", result)
+    elif is_serving:
+        _print_enabled_endpoint(ctx, _get_endpoint(ctx))
+    elif not is_running:
+        ctx.screen.line(f"ACME is enabled on {address}")
+    if is_running and not is_serving:
+        ctx.screen.warn(f"nothing is listening on {address}; see {ctx.format_command('logs acme')}")
+        return Exit.ATTENTION
+    return Exit.OK
+
+
+def _print_enabled_endpoint(ctx: CLIContext, endpoint: ACMEEndpointsView) -> None:
+    _print_endpoint_summary(ctx, endpoint)
+    if others := ", ".join(holder.host for holder in endpoint.holders[1:]):
+        ctx.screen.print_note(f"ACME must also be enabled on: {others}")
+    ctx.screen.print_note(f"open TCP port {endpoint.port} in the firewall, if there is one")
+    invite = ctx.format_command("guest invite LABEL --name NAME --for caddy")
+    ctx.screen.print_note(f"to set up a client: {invite}")
+
+
+@acme.command()
+@pass_session
+def disable(ctx: CLIContext) -> None:
+    """Stop serving ACME on this node.
+
+    Accounts and certificates stay valid, but clients cannot renew through this node.
+    """
+    change = change_settings(ctx, {"listen.acme": None})
+    print_how_change_applies(ctx, change)
+    if ctx.json:
+        result = {"listen": "", "changed": change.changed, "serving": False}
+        ctx.screen.print_json("acme-disable", result)
+    else:
+        ctx.screen.line(f"ACME is {'' if change.changed else 'already '}disabled on this node")
 
 
 @acme.command()
@@ -22,28 +101,16 @@ def show(ctx: CLIContext) -> None:
 
     Also shows which clients may order certificates.
     """
-    endpoint = ctx.create_api_client().get("/v1/acme", ACMEEndpointsView)
+    endpoint = _get_endpoint(ctx)
     address = get_ca_address(endpoint)
     if ctx.json:
         payload = to_json_value(endpoint) | {
             "directory": address.directory_url,
-            "records": dict(iter_dns_config_snippets(address)),
+            "records": dict(iter_dns_config_snippets(address)) if address.name else {},
         }
         ctx.screen.print_json("acme-show", payload)
         return
-    invited = "invited clients"
-    others = "" if endpoint.invited else ", and others after an operator approves their names"
-    ctx.screen.print_label_value_pairs(
-        (
-            ("directory", address.directory_url),
-            (
-                "endpoint",
-                f"listening on port {endpoint.port}" if endpoint.port else "disabled on this node",
-            ),
-            ("accepts", f"{invited}{others}"),
-            ("CA nodes", ", ".join(holder.host for holder in endpoint.holders)),
-        )
-    )
+    _print_endpoint_summary(ctx, endpoint)
     if address.name:
         ctx.screen.line()
         ctx.screen.line(f"{address.name} must resolve to every CA node. Add these DNS records:")
@@ -52,14 +119,32 @@ def show(ctx: CLIContext) -> None:
             ctx.screen.line(f"# {server_type}")
             ctx.screen.print_multiline("\n".join(lines))
     if not endpoint.port:
-        ctx.screen.warn(
-            f'to enable ACME, set acme = "0.0.0.0:{DEFAULT_ACME_PORT}" under [listen], then run '
-            f"{ctx.format_command('reload')}; repeat on each standby"
-        )
-    elif not endpoint.named:
+        ctx.screen.warn(f"to enable ACME, run on each CA node: {ctx.format_command('acme enable')}")
+    elif not endpoint.named and not endpoint.url:
         ctx.screen.warn(
             f"this node's certificate does not include {address.name or 'the name of the CA'}: "
             f"{ctx.format_command('cert renew')}"
         )
     for detail, remedy in find_ca_dns_problems(endpoint):
         ctx.screen.warn(f"{detail}: {remedy}")
+
+
+def _get_endpoint(ctx: CLIContext) -> ACMEEndpointsView:
+    return ctx.create_api_client().get("/v1/acme", ACMEEndpointsView)
+
+
+def _print_endpoint_summary(ctx: CLIContext, endpoint: ACMEEndpointsView) -> None:
+    accepts = "invited clients"
+    if endpoint.open_to_all:
+        accepts += ", and any client that passes a challenge for an unused name"
+    elif not endpoint.invited:
+        accepts += ", and others after an operator approves their names"
+    state = f"listening on port {endpoint.port}" if endpoint.port else "disabled on this node"
+    ctx.screen.print_label_value_pairs(
+        (
+            ("directory", get_ca_address(endpoint).directory_url),
+            ("endpoint", state),
+            ("accepts", accepts),
+            ("CA nodes", ", ".join(holder.host for holder in endpoint.holders)),
+        )
+    )

@@ -1,17 +1,35 @@
 """`certmesh guest invite`: create EAB credentials and a configuration for an ACME client."""
 
+import shlex
+from pathlib import Path
+
 import click
 
+from broker.certfiles.certificate_formats import OutputFile
 from broker.cli.api.client import quote_path_segment
-from broker.cli.commands.guests.output import below_option, format_granted_names
+from broker.cli.commands.guests.output import (
+    below_option,
+    format_granted_names,
+    resolve_output_paths,
+    write_certificate_output_files,
+)
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
-from broker.runtime.acme_address import DEFAULT_ACME_PORT, get_ca_address
-from broker.runtime.acme_client_configs import CLIENTS, ACMEClientSetup, render_client_config
+from broker.errors import ConflictError
+from broker.runtime.acme_address import get_ca_address
+from broker.runtime.acme_client_configs import (
+    CLIENTS,
+    NON_SHELL_CLIENTS,
+    PLACEHOLDER_LABEL,
+    USER_SHELL_CLIENTS,
+    ACMEClientSetup,
+    build_client_setup,
+    list_unsupported_names,
+    render_client_config,
+    render_client_file,
+)
 from broker.wire.acme import GuestEABCredentials, GuestInvitationBody
-
-PLACEHOLDER_LABEL = "NAME"
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -30,6 +48,13 @@ PLACEHOLDER_LABEL = "NAME"
     type=click.Choice(tuple(CLIENTS)),
     help="Print a complete configuration for this ACME client.",
 )
+@click.option(
+    "-o",
+    "--output",
+    default="",
+    metavar="FILE",
+    help="Write that configuration to a private file, to keep the key out of shell histories.",
+)
 @pass_session
 def invite(
     ctx: CLIContext,
@@ -38,6 +63,7 @@ def invite(
     names: tuple[str, ...],
     domains: tuple[str, ...],
     client: str | None,
+    output: str,
 ) -> None:
     """Create credentials for an ACME client.
 
@@ -45,30 +71,31 @@ def invite(
     one name or domain; for an existing guest, they are added. Repeating the command prints the same
     key, which is valid until the guest is revoked.
     """
+    if output and client is None:
+        raise click.UsageError("--output requires --for CLIENT")
+    paths = resolve_output_paths(output, label, ("",)) if output else ()
     invitation = ctx.create_api_client().post(
         f"/v1/guests/{quote_path_segment(label)}/invitation",
         GuestEABCredentials,
         GuestInvitationBody(names, domains),
     )
     address = get_ca_address(invitation.door)
+    setup = build_client_setup(invitation)
+    if client is not None and list_unsupported_names(client, setup.names) == setup.names:
+        raise ConflictError(
+            f"{client} cannot order {', '.join(setup.names)}",
+            hint="repeat the command with --name and a plain DNS name, or use another client",
+        )
+    if client is not None and paths:
+        content = render_client_file(client, setup).encode()
+        write_certificate_output_files(paths, [OutputFile("", content, is_secret=True)])
     if ctx.json:
         payload = to_json_value(invitation) | {"directory": address.directory_url}
         del payload["door"]
         ctx.screen.print_json("guest-invite", payload)
         return
     if client is not None:
-        # With only a domain grant, the client chooses the names, so show a placeholder.
-        config_names = invitation.names or tuple(
-            f"{PLACEHOLDER_LABEL}.{domain}" for domain in invitation.below[:1]
-        )
-        setup = ACMEClientSetup(
-            address, invitation.door.mesh, config_names, invitation.kid, invitation.key
-        )
-        ctx.screen.print_multiline(render_client_config(client, setup))
-        if not invitation.names:
-            ctx.screen.print_note(
-                f"replace {config_names[0]} with a name that resolves to the client"
-            )
+        _print_client_config(ctx, client, setup, paths)
     else:
         ctx.screen.print_label_value_pairs(
             (
@@ -83,8 +110,25 @@ def invite(
         f"to revoke this key: {ctx.format_command(f'guest revoke {invitation.label}')}"
     )
     if not invitation.door.port:
-        ctx.screen.warn(
-            f'ACME is disabled on this node: set acme = "0.0.0.0:{DEFAULT_ACME_PORT}" under '
-            "[listen] on "
-            f"each CA node, then run {ctx.format_command('reload')}"
+        command = ctx.format_command("acme enable")
+        ctx.screen.warn(f"ACME is disabled on this node; on each CA node, run: {command}")
+
+
+def _print_client_config(
+    ctx: CLIContext, client: str, setup: ACMEClientSetup, paths: tuple[Path, ...]
+) -> None:
+    """Print the configuration, or what to do with the file that it was written to."""
+    if not paths:
+        ctx.screen.print_multiline(render_client_config(client, setup))
+        ctx.screen.print_note(
+            "this contains the key; to keep it out of a shell history, use -o FILE"
         )
+    else:
+        ctx.screen.line(f"wrote {paths[0]}")
+        shell = "sh" if client in USER_SHELL_CLIENTS else "sudo sh"
+        action = f"run {shell} {shlex.quote(paths[0].name)}"
+        if client in NON_SHELL_CLIENTS:
+            action = "follow the comments in it"
+        ctx.screen.print_note(f"copy it to the client, {action}, then delete both copies")
+    if setup.names[0].startswith(f"{PLACEHOLDER_LABEL}."):
+        ctx.screen.print_note(f"replace {setup.names[0]} with a name that resolves to the client")

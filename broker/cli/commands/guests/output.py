@@ -93,8 +93,7 @@ def write_certificate_output_files(paths: Sequence[Path], files: Sequence[Output
         except OSError as error:
             raise StorageError(
                 f"cannot write {path}: {error.strerror}",
-                hint="the certificate was issued but not saved; run the command again "
-                "with a different -o",
+                hint="what was issued is not saved; run the command again with a different -o",
             ) from None
 
 

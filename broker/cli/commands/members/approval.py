@@ -1,4 +1,4 @@
-"""`certmesh approval`: approve or deny pending join requests.
+"""`certmesh approval`: approve or deny requests from joining hosts and ACME clients.
 
 A four-word verification phrase is shown on both machines. Only the host that owns the key being
 certified can show the same phrase.
@@ -19,10 +19,12 @@ from broker.runtime.formatting import group_digits, short_id
 from broker.wire.approval import ApprovalListView, ApprovalView, JoinApprovalRequest
 from broker.wire.console_api import ApprovalDecisionBody
 
+ACME_REQUEST = "Certificate request (ACME)"
+
 
 @click.group(cls=CommandGroup)
 def approval() -> None:
-    """Approve or deny pending join requests."""
+    """Approve or deny join and ACME requests."""
 
 
 @approval.command("list")
@@ -60,7 +62,12 @@ def _print_join_requests(ctx: CLIContext, *, every: bool) -> None:
             ],
         )
         for entry in view.approvals:
-            if entry.note and entry.state == "pending":
+            if entry.state != "pending":
+                continue
+            if entry.method == "acme":
+                names = ", ".join(entry.sans)
+                ctx.screen.print_note(f"{entry.host}: {ACME_REQUEST} for {names}; {entry.note}")
+            elif entry.note:
                 ctx.screen.print_note(f"{entry.host}: {entry.note}")
 
 
@@ -85,11 +92,13 @@ def show(ctx: CLIContext, *, approval_id: str) -> None:
 
 def _build_approval_summary_rows(request: JoinApprovalRequest, now: int) -> list[tuple[str, str]]:
     decision = f"{request.state} by {request.operator}" if request.operator else request.state
+    is_acme = request.method == "acme"
     return [
-        ("host", request.host),
+        *([("request", ACME_REQUEST)] if is_acme else ()),
+        ("guest" if is_acme else "host", request.host),
         ("words", "  ".join(request.words)),
         ("names", ", ".join(request.sans) or "-"),
-        ("from", f"{request.source} ({request.method})"),
+        ("from", request.source if is_acme else f"{request.source} ({request.method})"),
         ("key", group_digits(request.key_fingerprint)),
         ("requested", format_age(request.requested_at, now)),
         (
@@ -106,10 +115,10 @@ def _build_approval_summary_rows(request: JoinApprovalRequest, now: int) -> list
 @click.option("--reason", default="", help="Reason to record in the audit log.")
 @pass_session
 def approve(ctx: CLIContext, *, approval_id: str, reason: str) -> None:
-    """Approve a join request.
+    """Approve a request.
 
-    First check that the joining host shows the same verification phrase. ID can be a request ID, a
-    prefix of one, or a host name.
+    First check that the joining host or the ACME client shows the same verification phrase. ID can
+    be a request ID, a prefix of one, or a host name.
     """
     _approve_or_deny_join_request(ctx, approval_id, "approve", reason)
 
@@ -121,7 +130,7 @@ def approve(ctx: CLIContext, *, approval_id: str, reason: str) -> None:
 )
 @pass_session
 def deny(ctx: CLIContext, *, approval_id: str, reason: str) -> None:
-    """Deny a join request."""
+    """Deny a request."""
     _approve_or_deny_join_request(ctx, approval_id, "deny", reason)
 
 
@@ -136,6 +145,8 @@ def _approve_or_deny_join_request(
         ctx.screen.print_json(f"approval-{verdict}", to_json_value(view))
     else:
         ctx.screen.line(f"{view.approval.host}: {view.approval.state}")
+        if view.approval.method == "acme" and view.approval.state == "approved":
+            ctx.screen.print_note("the ACME client gets its certificate at its next attempt")
 
 
 def _resolve_pending_or_latest_request(api: APIClient, id_or_host: str) -> str:

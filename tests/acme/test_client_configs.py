@@ -1,0 +1,125 @@
+"""The client configurations that no test can run with the real client, and what all share."""
+
+import base64
+import json
+import re
+import shlex
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml  # comes with schemathesis
+from msgspec.structs import replace
+
+from broker.errors import SettingsError
+from broker.runtime.acme_address import CAAddress
+from broker.runtime.acme_client_configs import (
+    CLIENTS,
+    NON_SHELL_CLIENTS,
+    ACMEClientSetup,
+    render_client_config,
+    render_client_file,
+)
+from broker.runtime.settings import parse_settings
+
+WEB = "web.home.arpa"
+SECRET = b"\xfb\xff\xbf" + bytes(29)
+KEY = base64.urlsafe_b64encode(SECRET).decode().rstrip("=")
+ADDRESS = CAAddress("ca.home.internal", 7646, ("10.0.0.1",), "-----BEGIN\nAA\n-----END\n")
+SETUP = ACMEClientSetup(ADDRESS, "home", (WEB, "*.apps.home.arpa", "10.0.0.5"), "12" * 16, KEY)
+
+
+def run_with_stubs(tmp_path: Path, client: str, *programs: str) -> list[list[str]]:
+    """Run a client's script with `tmp_path` as root directory. Return the calls of `programs`."""
+    for directory in ("etc/ssl", "etc/nginx/conf.d", "usr/local/share/ca-certificates"):
+        (tmp_path / directory).mkdir(parents=True, exist_ok=True)
+    stubs = "".join(f'{name}() {{ echo {name} "$@" >>calls; }}\n' for name in programs)
+    script = re.sub(r"(?<![\w.])/(etc|usr)/", r"\1/", render_client_file(client, SETUP))
+    prelude = "getent() { :; }\nalias update-ca-certificates=:\n"
+    subprocess.run(
+        ["sh", "-eu"], input=prelude + stubs + script, text=True, cwd=tmp_path, check=True
+    )
+    return [line.split() for line in (tmp_path / "calls").read_text().splitlines()]
+
+
+def test_proxmox_registers_through_its_api_with_names_and_a_key_that_it_can_read(
+    tmp_path: Path,
+) -> None:
+    register, configure, order = run_with_stubs(tmp_path, "proxmox", "pvesh", "pvenode")
+    assert register[:3] == ["pvesh", "create", "/cluster/acme/account"]
+    options = dict(zip(register[3::2], register[4::2], strict=True))
+    assert set(options) == {"--name", "--contact", "--directory", "--eab-kid", "--eab-hmac-key"}
+    assert base64.b64decode(options["--eab-hmac-key"], validate=True) == SECRET
+    assert configure[-1] == f"account={options['--name']},domains={WEB}"
+    assert order == ["pvenode", "acme", "cert", "order"]
+
+
+@pytest.mark.parametrize(
+    ("resolv_conf", "resolver"),
+    [
+        ("search lan\nnameserver 10.0.0.53\nnameserver 10.0.0.54\n", "10.0.0.53"),
+        ("nameserver fe80::1%eth0\nnameserver fd00::53\n", "[fd00::53]"),
+    ],
+)
+def test_nginx_uses_the_dns_server_of_the_machine(
+    tmp_path: Path, resolv_conf: str, resolver: str
+) -> None:
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/resolv.conf").write_text(resolv_conf)
+    run_with_stubs(tmp_path, "nginx", "systemctl")
+    written = tmp_path / "etc/nginx/conf.d"
+    assert (written / "certmesh-resolver.conf").read_text() == f"resolver {resolver};\n"
+    assert f"server_name {WEB} 10.0.0.5;" in (written / "certmesh.conf").read_text()
+
+
+@pytest.mark.parametrize(
+    ("client", "solver"),
+    [
+        ("nginx", "listen 80;"),
+        ("acme.sh", "--standalone"),
+        ("cert-manager", "http01"),
+        ("simple-acme", "selfhosting"),
+    ],
+)
+def test_client_answers_challenges_only_for_a_granted_domain(client: str, solver: str) -> None:
+    assert solver not in render_client_config(client, SETUP)
+    assert solver in render_client_config(client, replace(SETUP, needs_challenge=True))
+
+
+def test_key_that_starts_with_a_hyphen_is_not_taken_for_an_option() -> None:
+    assert KEY.startswith("-")
+    assert f"--eab-hmac-key={KEY}" in shlex.split(
+        render_client_config("certbot", SETUP), comments=True
+    )
+    assert f'--eab-key "\\"{KEY}\\"" ' in render_client_config("simple-acme", SETUP)
+    key = yaml.safe_load(render_client_config("home-assistant", SETUP))["eab_hmac_key"]
+    assert (key[0], base64.urlsafe_b64decode(f"{key}=")) == ("+", SECRET)
+
+
+def test_cert_manager_lists_addresses_apart_from_dns_names() -> None:
+    text = render_client_config("cert-manager", SETUP)
+    assert f'dnsNames: {json.dumps(SETUP.names[:2])}\n  ipAddresses: ["10.0.0.5"]' in text
+
+
+@pytest.mark.parametrize("client", sorted(CLIENTS.keys() - NON_SHELL_CLIENTS))
+def test_script_is_valid_shell_and_never_passes_the_key_to_sudo(client: str) -> None:
+    script = render_client_file(client, SETUP)
+    subprocess.run(["sh", "-n"], input=script, text=True, check=True)
+    commands = script.replace("\\\n", "").splitlines()
+    assert not [line for line in commands if "sudo" in line and KEY in line]
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_public_url_replaces_the_name_of_the_ca(client: str) -> None:
+    address = replace(ADDRESS, name="", public_url="https://proxy.home.arpa/pki")
+    text = render_client_config(client, replace(SETUP, ca_address=address))
+    assert "https://proxy.home.arpa/pki/acme/directory" in text
+    assert "10.0.0.1" not in text
+
+
+@pytest.mark.parametrize(
+    "url", ["http://a.lan", "a.lan", "https://a.lan/$(id)", "https://a.lan/acme/directory"]
+)
+def test_invalid_public_url_is_rejected(url: str) -> None:
+    with pytest.raises(SettingsError, match="url must"):
+        parse_settings({"acme": {"url": url}}, "test")
