@@ -310,7 +310,7 @@ def test_rejected_order_succeeds_after_following_error_hint(acme_server_node: Re
         assert client.place_order(name)
     for name in ("atlas.pool.internal", "ca.pool.internal"):
         assert "choose another" in order_and_get_error_detail(client, name)
-    assert "names under *.home.arpa" in order_and_get_error_detail(client, "www.example.org")
+    assert "certmesh ca reissue" in order_and_get_error_detail(client, "www.example.org")
 
 
 def test_order_accepts_corrected_csr_after_rejection(acme_server_node: RealNode) -> None:
