@@ -57,7 +57,6 @@ from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.status.logic.counts import make_zeroed_metrics_recorder
 from broker.status.state import StatusState
-from broker.units import UnixSeconds
 from broker.work_sources import map_worker_services_to_work_sources
 
 LOCAL_BOOT = "boot"
@@ -174,7 +173,6 @@ def _connect_callbacks(subsystems: Subsystems) -> None:
     node.hold_reason = lambda: (
         failover.restored.promotion_blocked_reason if failover.restored is not None else ""
     )
-    node.restored_at = lambda: _get_backup_restore_time(failover)
     authority.before_lock = lambda batch, now_ms: resign_as_primary(failover, batch, "", now_ms)
     failover.on_step_down = (
         partial(reject_long_polls_as_not_primary, subsystems.replication),
@@ -185,12 +183,6 @@ def _connect_callbacks(subsystems: Subsystems) -> None:
     subsystems.processes.work = map_worker_services_to_work_sources(
         subsystems.enrollment, subsystems.renewal, subsystems.acme, subsystems.notifications
     )
-
-
-def _get_backup_restore_time(failover: FailoverState) -> UnixSeconds | None:
-    """Return when this node was restored from a backup, or None if no restore is complete."""
-    restored = failover.restored
-    return restored.mark.at if restored is not None and restored.mark.settled else None
 
 
 def _load_state_from_previous_run(subsystems: Subsystems) -> None:

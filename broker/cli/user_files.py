@@ -8,6 +8,7 @@ symlink could point to any file on the host.
 
 import os
 import pwd
+import shlex
 import shutil
 import stat
 import tempfile
@@ -187,15 +188,19 @@ def check_new_file_can_be_created(file: str, description: str) -> Path:
     `description` names the kind of file in the error message.
 
     Raises:
-        ConflictError: The path exists, or its directory is not writable.
+        ConflictError: The path exists, or its directory is missing or not writable.
     """
     path = expand_user_path(file)
     with as_user_who_can_write(path):
         parent = path.absolute().parent
-        if os.path.lexists(path) or not os.access(parent, os.W_OK, effective_ids=True):
-            raise ConflictError(
-                f"cannot write the {description} to {path}: it already exists or its directory "
-                "is not writable",
-                hint="specify a new file in a writable directory",
-            )
-    return path
+        if os.path.lexists(path):
+            problem, hint = "it already exists", "specify a new file"
+        elif not os.path.lexists(parent):
+            problem = f"the directory {path.parent} does not exist"
+            hint = f"create it first: mkdir -p {shlex.quote(str(parent))}"
+        elif not (os.path.isdir(parent) and os.access(parent, os.W_OK, effective_ids=True)):  # noqa: PTH112 (never raises)
+            problem = f"{path.parent} is not a writable directory"
+            hint = "specify a new file in a writable directory"
+        else:
+            return path
+    raise ConflictError(f"cannot write the {description} to {path}: {problem}", hint=hint)

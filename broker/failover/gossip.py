@@ -9,7 +9,7 @@ from broker.authority.trust import list_trusted_issuing_certs
 from broker.clock import boottime_ms
 from broker.election.inputs import JournalTermAndSequence, PeerObservation
 from broker.errors import ClaimRejectedError, MeshError
-from broker.failover.state import FailoverState
+from broker.failover.state import FailoverState, GossipState
 from broker.pki.signed_statements import StatementVerifier, sign_leader_heartbeat
 from broker.pki.signed_statements import sign_journal_head as sign_head
 from broker.runtime.log_events import EventName
@@ -226,7 +226,22 @@ def _get_ca_statement_verifier(failover: FailoverState) -> StatementVerifier | N
     if state.verifier is None or issuing != state.issuing:
         statements = StatementVerifier(issuing[0], membership.mesh_id, *issuing[1:])
         state.verifier, state.issuing = statements, issuing
+        _forget_statements_of_retired_keys(state, statements)
     return state.verifier
+
+
+def _forget_statements_of_retired_keys(state: GossipState, verifier: StatementVerifier) -> None:
+    """Stop relaying statements that no longer verify, which every other node would reject."""
+    for host, signed in list(state.signed.items()):
+        try:
+            verifier.verify_leader_heartbeat(signed)
+        except ClaimRejectedError:
+            del state.signed[host]
+    try:
+        if state.head is not None:
+            verifier.verify_journal_head(state.head)
+    except ClaimRejectedError:
+        state.head, state.published = None, (0, "")
 
 
 def _verify_and_store_peer_journal_head(

@@ -28,7 +28,7 @@ from broker.runtime.logs import log
 from broker.units import Millis
 from broker.wire.codec import decode_body, encode_body
 from broker.wire.facts import BackupRestored
-from broker.wire.facts_failover import RECOVERED_RULE, ROLLBACK_RULE
+from broker.wire.facts_failover import RECOVERED_RULE, RESTORE_CAUSE, ROLLBACK_CAUSE, ROLLBACK_RULE
 from broker.wire.ids import Host
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import TrustBundleContents
@@ -145,10 +145,11 @@ def resume_as_primary_after_restore(
     gap = _describe_member_poll_result(restore)
     is_caretaker = rolled_back and election.persisted_state.alone
     _mark_restore_complete(failover, batch, restore, term)
-    cause = ROLLBACK_RULE if rolled_back else "restored"
+    cause = ROLLBACK_CAUSE if rolled_back else RESTORE_CAUSE
     promotion = PromoteEffect(term, cause, gap, is_caretaker)
     adopted = promote_to_primary(failover, batch, promotion, now_ms, poll.evidence)
-    if rolled_back or adopted.descriptions:
+    # The record of a restore already counts the members.
+    if rolled_back or len(adopted.descriptions) > adopted.members:
         rule = ROLLBACK_RULE if rolled_back else RECOVERED_RULE
         open_recovery_review(failover.ledger, batch, rule, node.host, adopted.descriptions, gap)
     if rolled_back:

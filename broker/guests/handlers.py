@@ -92,7 +92,7 @@ def get_guest(
 def _build_guest_not_found_error(guests: GuestState, label: str) -> NotFoundError:
     hint = "certmesh guest list"
     if guests.node.restored_at() is not None:
-        hint += "; to revoke a certificate issued after the backup: certmesh cert revoke FILE"
+        hint += "; to revoke a certificate that a restore has lost: certmesh cert revoke FILE"
     return NotFoundError(f"guest {label[:80]!r} not found", hint=hint)
 
 

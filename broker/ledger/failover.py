@@ -7,7 +7,7 @@ the primary, and members promoted earlier become standbys.
 from broker.ledger.backend import Connection
 from broker.ledger.sql_common import JournalRowContext, mark_trust_bundle_changed
 from broker.wire import facts
-from broker.wire.facts_failover import RECOVERED_RULE
+from broker.wire.facts_failover import RECOVERED_RULE, RECOVERY_CAUSES
 from broker.wire.ids import Role
 
 _KEY_HOLDERS: frozenset[str] = frozenset({"primary", "standby"})
@@ -52,9 +52,10 @@ def apply_member_promoted_to_primary(
     _set_member_role(
         db, fact.member_id, "primary" if _is_latest_promotion(db, ctx) else "standby", ctx
     )
+    recovered_at = ctx.at if fact.cause in RECOVERY_CAUSES and not ctx.adopted else 0
     db.execute(
-        "INSERT INTO promotions VALUES (?, ?, ?) ON CONFLICT (stamp) DO NOTHING",
-        (ctx.stamp.sort_key, ctx.sequence, fact.member_id),
+        "INSERT INTO promotions VALUES (?, ?, ?, ?) ON CONFLICT (stamp) DO NOTHING",
+        (ctx.stamp.sort_key, ctx.sequence, fact.member_id, recovered_at),
     )
     if _is_latest_promotion(db, ctx):
         db.execute(_DEMOTE_OTHER_PRIMARIES, (fact.member_id,))

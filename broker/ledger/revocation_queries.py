@@ -40,5 +40,9 @@ class RevocationQueries(Store):
     def list_revoked_token_ids(self, limit: int) -> list[str]:
         return self._fetch_ids(_TOKENS, limit)
 
+    def get_last_recovery_time(self) -> int:
+        """Return when a primary last resumed after a restore or a rollback, or 0 if none has."""
+        return self._fetch_int("SELECT coalesce(max(recovered_at), 0) FROM promotions")
+
     def _fetch_ids(self, statement: str, limit: int) -> list[str]:
         return [row[0] for row in self._fetch_all(statement, (limit,))]

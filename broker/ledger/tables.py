@@ -247,10 +247,12 @@ PROJECTIONS: tuple[str, ...] = (
         PRIMARY KEY (step, stamp)
     ) STRICT, WITHOUT ROWID""",
     "CREATE INDEX totp_losers_by_key ON totp_losers (key_hash)",
+    # `recovered_at` is 0 unless the promotion followed a restore or a rollback of this journal.
     """CREATE TABLE promotions (
         stamp TEXT PRIMARY KEY,
         sequence INTEGER NOT NULL,
-        member_id TEXT NOT NULL
+        member_id TEXT NOT NULL,
+        recovered_at INTEGER NOT NULL
     ) STRICT, WITHOUT ROWID""",
     """CREATE TABLE adopted (
         origin_hash TEXT PRIMARY KEY,

@@ -88,11 +88,6 @@ class PendingPrimaryHandover(msgspec.Struct, frozen=True):
     until_ms: int
 
 
-def _default_restored_at_callback() -> UnixSeconds | None:
-    """Return None. Default for the `NodeState.restored_at` callback."""
-    return None
-
-
 class NodeState(Subsystem):
     """This node's identity, role and view of the mesh.
 
@@ -107,8 +102,6 @@ class NodeState(Subsystem):
         clock: Wall-clock jump detection. `clock_off_s` is the offset from members' clocks.
         handover: The handover in progress, if any.
         followers: The standbys' replication progress, while this node is the primary.
-        restored_at: Callback that returns when this node was restored from a backup, once it has
-            resumed. Its ledger lacks the certificates issued after that backup.
         is_ca_unlocked: Callback that returns whether the CA key is usable here.
         hold_reason: Callback that returns why this node must not be the primary yet, or "".
         unknown_peers: Hosts with a valid certificate that the roster does not know, each with its
@@ -130,7 +123,6 @@ class NodeState(Subsystem):
     clock_off_s: int = 0
     handover: PendingPrimaryHandover | None = None
     followers: StandbyProgressTracker | None = None
-    restored_at: Callable[[], UnixSeconds | None] = _default_restored_at_callback
     is_ca_unlocked: Callable[[], bool] = lambda: False
     hold_reason: Callable[[], str] = str
     unknown_peers: dict[str, tuple[str, UnixSeconds]] = msgspec.field(default_factory=dict)
@@ -188,6 +180,13 @@ class NodeState(Subsystem):
     def get_mesh_row(self) -> MeshRow | None:
         """Return the mesh row from this node's ledger, or None if it has none."""
         return self._cache.mesh(self.ledger)
+
+    def restored_at(self) -> UnixSeconds | None:
+        """Return when the mesh last recovered from a restore or a rollback, if it ever has.
+
+        The ledger may lack certificates that were issued before then.
+        """
+        return UnixSeconds(self.ledger.get_last_recovery_time()) or None
 
     def rollover(self) -> RolloverRow | None:
         return self._cache.rollover(self.ledger)

@@ -245,7 +245,14 @@ def _build_revocation_report(
     standbys, durable = count_live_and_caught_up_standbys(
         roster.replication, sequence, caller.now_ms
     )
+    restored_at, mesh = roster.node.restored_at(), roster.node.require_key_holder_role()
+    may_lack_serials = (
+        restored_at is not None
+        and member.joined_at <= restored_at
+        and caller.now <= restored_at + mesh.policy.leaf_lifetime_s
+    )
     return wire.RevocationAnswer(
+        restored_at=restored_at if may_lack_serials else None,
         host=member.host,
         member_id=member.member_id,
         serials=tuple(

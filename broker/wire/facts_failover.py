@@ -29,6 +29,11 @@ class StandbyRemoved(JournalRecord, frozen=True, tag="standby.removed"):
     reason: ids.Text
 
 
+RESTORE_CAUSE, ROLLBACK_CAUSE = "restored", "rollback"
+RECOVERY_CAUSES = frozenset({RESTORE_CAUSE, ROLLBACK_CAUSE})
+"""Values of `FailoverPromoted.cause` after which the journal may lack issued certificates."""
+
+
 class FailoverPromoted(JournalRecord, frozen=True, tag="failover.promoted"):
     """A node became the primary; this is the first row of its term.
 

@@ -93,7 +93,8 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
     """A revocation and its propagation. `enforced_by` counts the nodes known to enforce it.
 
     `standbys_durable` of `standbys` have it on disk. `lacking` lists online nodes that do not have
-    it yet, and `away` lists offline nodes, up to 200 each.
+    it yet, and `away` lists offline nodes, up to 200 each. `restored_at` is set if the CA was
+    restored or rolled back so recently that `serials` may be incomplete.
     """
 
     host: ids.Host
@@ -106,6 +107,7 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
     standbys_durable: ids.Count = 0
     lacking: tuple[ids.Host, ...] = ()
     away: tuple[ids.Host, ...] = ()
+    restored_at: ids.UnixSeconds | None = None
 
 
 class GetRevocationPropagation(Request, frozen=True, tag="get-reach"):

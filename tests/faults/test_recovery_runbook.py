@@ -24,7 +24,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "recovery.md"
 pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(240)]
 
 ADDRESSES = {"atlas": "127.0.0.1", "birch": "127.0.0.2", "cedar": "127.0.0.3"}
-ENROLL_PORT, MESH_PORT = 19642, 19643
+ENROLL_PORT = 19642
 SETTINGS = (
     "discovery.mdns=false",
     'listen.metrics=""',
@@ -62,6 +62,9 @@ class RunbookRunner:
     homes: set[Path] = field(default_factory=set)
     hosts: dict[str, str] = field(default_factory=dict)
     backup_interval: str = "0s"
+    first_port: int = ENROLL_PORT
+    sources: dict[str, Path] = field(default_factory=dict)
+    """By machine, the source tree of another release that it runs."""
 
     def home(self, machine: str) -> Path:
         """Return the certmesh home directory of a machine, creating its parent if needed."""
@@ -109,10 +112,11 @@ class RunbookRunner:
         if program == "certmesh":
             first = [sys.executable, "-m", "broker.cli", "--home", str(home), "--no-input"]
             argv = [*first, *rest, *self._build_init_and_join_options(machine, rest)]
+        source = {"PYTHONPATH": str(self.sources[machine])} if machine in self.sources else {}
         return subprocess.run(
             argv,
             cwd=home.parent,
-            env={**os.environ, "CERTMESH_OPERATOR": "ann"},
+            env={**os.environ, "CERTMESH_OPERATOR": "ann", **source},
             capture_output=True,
             text=True,
             check=False,
@@ -125,7 +129,7 @@ class RunbookRunner:
             return []
         host = self.hosts.get(machine, machine)
         added = ["--node-name", host, "--listen", ADDRESSES[host]]
-        added += ["--enroll-port", str(ENROLL_PORT), "--mesh-port", str(MESH_PORT)]
+        added += ["--enroll-port", str(self.first_port), "--mesh-port", str(self.first_port + 1)]
         for setting in (*SETTINGS, f'backup.every="{self.backup_interval}"'):
             added += ["--setting", setting]
         return [*added, "--profile", "solo"] if args[0] == "init" else added

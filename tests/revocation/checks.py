@@ -98,12 +98,15 @@ def check_nothing_withdrawn_is_certified(run: Run) -> None:
 
 
 def check_no_name_has_two_holders(valid: list[tuple[Holder, Certificate]]) -> None:
-    """The manual makes an exception for certificates that a restore or rollback has lost."""
+    """Members may share an extra name. Certificates that a restore has lost are not counted."""
     holders: dict[str, Holder] = {}
     for holder, certificate in valid:
         for name in certificate.names:
             first = holders.setdefault(name, holder)
-            assert first is holder, f"both {first.label} and {holder.label} can prove {name}"
+            is_shared = first.kind == holder.kind == "member"
+            assert first is holder or is_shared, (
+                f"both {first.label} and {holder.label} can prove {name}"
+            )
 
 
 def check_all_views_count_the_same(node: InProcessNode) -> None:

@@ -85,7 +85,7 @@ class Run:
         return Run(cluster, rng, list(copies.values()), trace=list(self.trace), labels=self.labels)
 
     def grant(self, node: InProcessNode, _holder: Holder) -> None:
-        self.create_holder(node, self.rng.choice(list(KINDS)), self.rng.choice(NAMES))
+        self.create_holder(node, self.rng.choice(list(KINDS)), self._pick_name())
 
     def create_holder(self, node: InProcessNode, kind: str, name: str) -> None:
         self.labels += 1
@@ -112,7 +112,7 @@ class Run:
 
     def add_name(self, node: InProcessNode, holder: Holder) -> None:
         """Grant a name that the holder has never had, so that no withdrawal is lifted."""
-        name = self.rng.choice(NAMES)
+        name = self._pick_name()
         if KINDS[holder.kind].can_add_names and name not in holder.names:
             add_name(node, holder, name)
             self.trace.append(f"{node.host}: add {name} to {holder.label}")
@@ -278,6 +278,10 @@ class Run:
         if any(node.role == "standby" for node in self.cluster.nodes.values()):
             events += [self.partition] * 8 + [self.fail_over] * 4
         return self.rng.choice(events)
+
+    def _pick_name(self) -> str:
+        """Prefer the few names that start out free, so that two primaries compete for them."""
+        return self.rng.choice(NAMES[-3:] if self.rng.random() < 0.7 else NAMES)
 
     def _count_certificates(self) -> dict[Holder, int]:
         return {holder: len(holder.certificates) for holder in self.holders}

@@ -537,8 +537,8 @@ def revoke(
             ctx.screen.print_note(f"its EAB key can still register accounts; to end it: {command}")
         if view.restored_at is not None and not serial:
             ctx.screen.print_note(
-                f"the CA was restored on {format_rfc3339(view.restored_at)[:10]}, and certificates "
-                "issued between the backup and then are not included; revoke each with: "
+                f"the CA was restored or rolled back on {format_rfc3339(view.restored_at)[:10]}; "
+                "certificates that it lost then are not included; revoke each with: "
                 f"{ctx.format_command('cert revoke FILE')}"
             )
         ctx.screen.print_note(CRL_NOTE)

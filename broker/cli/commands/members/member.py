@@ -145,6 +145,12 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
     ctx.screen.line(f"{answer.host} {verb}: {count_text} ({', '.join(answer.serials) or '-'})")
     if not dry_run:
         print_revocation_enforcement(ctx, answer)
+    if answer.restored_at is not None:
+        ctx.screen.print_note(
+            f"the CA was restored or rolled back on {format_rfc3339(answer.restored_at)[:10]}; a "
+            "certificate that it lost then is not on the CRL until you run: "
+            f"{ctx.format_command('cert revoke FILE')}"
+        )
     return status
 
 

@@ -1,0 +1,350 @@
+"""A primary that has lost revocations gets them back from its members and says so."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from broker.authority.revocation_memory import LOCAL_STILL_REVOKED
+from broker.errors import BundleRejectedError, MeshError, NotAMemberError, NotPrimaryError
+from broker.node.logic import revocations
+from broker.pki.bundle import sign_bundle
+from broker.units import UnixSeconds
+from broker.wire import guests
+from broker.wire.base import Ack, Body
+from broker.wire.codec import encode_body
+from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.failover import (
+    CloseMergeConflictReview,
+    ListMergeConflictReviews,
+    MergeConflictListEntry,
+    MergeConflictListView,
+)
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.revocation_reports import ReportRevocations, RevocationProof, RevocationsAdopted
+from broker.wire.roster import (
+    RevocationAnswer,
+    RevokeMember,
+    TrustBundleContents,
+    WhoAmI,
+    WhoAmIAnswer,
+)
+from broker.wire.signed_statements import JournalHeadPosition
+from broker.wire.tokens import CreateToken, RevokeToken, TokenView
+from tests.mesh.backup_helpers import take_backup
+from tests.mesh.failover_helpers import copy_crls
+from tests.mesh.in_process_broker import InProcessBroker, make_csr
+from tests.mesh.in_process_mesh import install_fake_clock
+from tests.mesh.notification_helpers import list_notified_events
+from tests.revocation.cluster import SECTIONS, Cluster, shortened_limits
+from tests.revocation.holders import KINDS, Holder, add_name
+from tests.revocation.model import generate_key
+
+
+@pytest.fixture
+def cluster(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    """A primary without a standby, and two members."""
+    monkeypatch.setitem(SECTIONS, "notify", {"webhook": "http://127.0.0.1:9/hook"})
+    with install_fake_clock() as clock, shortened_limits():
+        yield Cluster.create(home, clock, standby=False)
+
+
+def grant(cluster: Cluster, kind: str, label: str, *, certify: bool = True) -> Holder:
+    """Create a holder, usually with one certificate."""
+    holder, primary = Holder(kind, label, [f"{label}.home.arpa"], generate_key()), cluster.primary()
+    certificate = KINDS[kind].grant(primary, holder)
+    if certify:
+        holder.certificates.append(certificate or KINDS[kind].obtain(primary, holder, holder.key))
+        cluster.issued_serials.add(holder.certificates[0].serial)
+    return holder
+
+
+def revoke_guest(cluster: Cluster, label: str, serial: str = "") -> None:
+    """Revoke a guest or one of its certificates, and let the members hear of it."""
+    cluster.primary().ask(Service.CONSOLE, guests.RevokeGuest(label, "stolen", "ann", serial), Ack)
+    cluster.settle()
+
+
+def get_guest(cluster: Cluster, label: str) -> guests.GuestView:
+    return cluster.primary().ask(Service.CONSOLE, guests.GetGuest(label), guests.GuestView)
+
+
+def list_reviews(cluster: Cluster) -> tuple[MergeConflictListEntry, ...]:
+    request = ListMergeConflictReviews()
+    return cluster.primary().ask(Service.CONSOLE, request, MergeConflictListView).reviews
+
+
+def list_warnings(cluster: Cluster) -> tuple[str, ...]:
+    return cluster.primary().ask(Service.CONSOLE, GetStatus(), StatusView).warnings
+
+
+def test_snapshot_rollback_keeps_revocations_and_tells_the_operator(cluster: Cluster) -> None:
+    """The status, the review list and an alert all report it.
+
+    (covers fault 53, guarantee P5, guarantee P16)
+    """
+    phone, dora = grant(cluster, "guest", "phone"), grant(cluster, "member", "dora")
+    roll_back = cluster.take_snapshot("atlas")
+    cluster.primary().ask(Service.CONSOLE, RevokeMember("dora", "", "ann"), RevocationAnswer)
+    revoke_guest(cluster, "phone")
+    roll_back()
+    cluster.settle()
+    cluster.run(2_000)
+
+    serials = {phone.certificates[0].serial, dora.certificates[0].serial}
+    assert [cluster.read_crl(host) for host in cluster.nodes] == [serials] * 3
+    assert get_guest(cluster, "phone").guest.state == "revoked"
+    with pytest.raises(MeshError, match="dora was revoked"):
+        KINDS["member"].obtain(cluster.primary(), dora, generate_key())
+    (review,) = list_reviews(cluster)
+    assert review.kind == "rollback"
+    assert "revoked again: member dora, guest phone" in review.said
+    assert "revocation.recovered" in list_notified_events(cluster.primary())
+    assert any("rolled back to an earlier state; revocations" in w for w in list_warnings(cluster))
+
+    cluster.run(10_000)
+    cluster.primary().ask(Service.CONSOLE, CloseMergeConflictReview(review.review_id, "ann"), Ack)
+    assert not [text for text in list_warnings(cluster) if "review" in text or "audit" in text]
+
+
+@pytest.mark.long
+def test_rolled_back_primary_issues_nothing_until_it_has_polled(cluster: Cluster) -> None:
+    phone = grant(cluster, "guest", "phone")
+    roll_back = cluster.take_snapshot("atlas")
+    revoke_guest(cluster, "phone")
+    roll_back()
+    cluster["atlas"].tick()
+    cluster.send_heartbeats(cluster["cedar"])
+    cluster["atlas"].restart()
+    with pytest.raises(NotPrimaryError, match="rolled back"):
+        KINDS["guest"].obtain(cluster["atlas"], phone, generate_key())
+    cluster.settle()
+    assert get_guest(cluster, "phone").guest.state == "revoked"
+
+
+@pytest.mark.long
+def test_member_that_renewed_after_the_snapshot_is_still_accepted(cluster: Cluster) -> None:
+    cluster["birch"].down = True
+    roll_back = cluster.take_snapshot("atlas")
+    cluster.renew_now("cedar")
+    cluster.settle()
+    roll_back()
+    cluster.settle()
+    who = cluster.primary().ask(Service.GATEWAY, WhoAmI(cluster["cedar"].peer), WhoAmIAnswer)
+    assert who.host == "cedar"
+
+
+@pytest.mark.long
+def test_unknown_certificate_from_a_foreign_address_cannot_start_a_recovery(
+    cluster: Cluster,
+) -> None:
+    """A recovery makes the primary accept certificates that it never recorded."""
+    cluster["birch"].down = True
+    roll_back = cluster.take_snapshot("atlas")
+    cluster.renew_now("cedar")
+    cluster.settle()
+    roll_back()
+    broker = cluster["cedar"].broker
+    broker.settings = replace(
+        broker.settings, listen=replace(broker.settings.listen, mesh="10.9.9.9:1")
+    )
+    cluster.run(3_000)
+    with pytest.raises(NotAMemberError):
+        cluster.primary().ask(Service.GATEWAY, WhoAmI(cluster["cedar"].peer), WhoAmIAnswer)
+
+
+@pytest.mark.long
+def test_rollback_of_a_primary_with_a_standby_loses_nothing(cluster: Cluster) -> None:
+    cluster.nominate_standby("birch")
+    roll_back = cluster.take_snapshot("atlas")
+    grant(cluster, "guest", "phone")
+    cluster.settle()
+    cluster.run(2_000)
+    roll_back()
+    cluster.send_heartbeats(cluster["cedar"])
+    cluster.settle()
+    assert get_guest(cluster, "phone").guest.state == "active"
+    assert list_reviews(cluster) == ()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("certify", [True, False], ids=["certified", "invited only"])
+def test_restore_keeps_a_guest_revoked_with_its_account_and_eab_key(
+    cluster: Cluster, *, certify: bool
+) -> None:
+    """The restored ledger may know none of the guest's certificates.
+
+    (covers fault 53, guarantee P5)
+    """
+    proxy = grant(cluster, "acme", "proxy", certify=certify)
+    backup = take_backup(cluster["atlas"].broker)
+    revoke_guest(cluster, "proxy")
+    cluster.restore("atlas", backup)
+    with pytest.raises(MeshError, match="revoked"):
+        KINDS["acme"].obtain(cluster.primary(), proxy, generate_key())
+    (review,) = list_reviews(cluster)
+    assert (review.kind, "guest proxy" in review.said) == ("recovered", True)
+
+
+@pytest.mark.long
+def test_bundle_of_an_earlier_release_revokes_a_guest_only_if_all_its_serials_are_listed(
+    cluster: Cluster,
+) -> None:
+    """Such a bundle does not name guests."""
+    phone, tv = grant(cluster, "guest", "phone"), grant(cluster, "guest", "tv")
+    KINDS["guest"].obtain(cluster.primary(), tv, generate_key())
+    subsystems = cluster["atlas"].broker.subsystems
+    serials = (phone.certificates[0].serial, tv.certificates[0].serial)
+    body = replace(subsystems.node.mesh_view.bundle, revoked_serials=serials, serial_expiries=None)
+    proof = RevocationProof(encode_body(sign_bundle(subsystems.authority.keys.issuer, body)))
+    report = ReportRevocations(cluster["cedar"].peer, proof)
+    cluster.primary().ask(Service.GATEWAY, report, RevocationsAdopted)
+    assert [get_guest(cluster, name).guest.state for name in ("phone", "tv")] == [
+        "revoked",
+        "active",
+    ]
+    assert cluster.read_crl("atlas") == set(serials)
+
+
+@pytest.mark.long
+def test_member_keeps_and_reports_a_crl_that_is_newer_than_its_bundle(cluster: Cluster) -> None:
+    phone = grant(cluster, "guest", "phone")
+    cluster.settle()
+    roll_back = cluster.take_snapshot("atlas")
+    cluster.primary().ask(Service.CONSOLE, guests.RevokeGuest("phone", "", "ann"), Ack)
+    copy_crls(cluster, "cedar")
+    roll_back()
+    cluster["atlas"].tick()
+    for label in ("tv", "radio"):
+        grant(cluster, "guest", label)
+        cluster.primary().ask(Service.CONSOLE, guests.RevokeGuest(label, "", "ann"), Ack)
+    with pytest.raises(BundleRejectedError, match=phone.certificates[0].serial):
+        copy_crls(cluster, "cedar")
+    assert cluster.read_crl("cedar") == {phone.certificates[0].serial}
+    cluster["cedar"].restart()
+    cluster.settle()
+    assert cluster.read_crl("cedar") == cluster.issued_serials
+    assert get_guest(cluster, "phone").guest.state == "revoked"
+
+
+@pytest.mark.long
+def test_crl_of_another_ca_proves_nothing(cluster: Cluster, home: Path) -> None:
+    (home / "other").mkdir()
+    broker = InProcessBroker.create_with_new_mesh(home / "other")
+    other = broker.ask(Service.GATEWAY, GetCACertificatesAndCRLs(), CACertificatesAndCRLsReply).crl
+    for proof in (RevocationProof(crl=other), RevocationProof(crl=b"junk"), RevocationProof()):
+        report = ReportRevocations(cluster["cedar"].peer, proof)
+        with pytest.raises(BundleRejectedError):
+            cluster.primary().ask(Service.GATEWAY, report, RevocationsAdopted)
+
+
+@pytest.mark.long
+def test_expired_serial_leaves_the_crl_without_a_report(cluster: Cluster) -> None:
+    csr = make_csr("badge")
+    request = guests.IssueGuestCertificate("badge", csr, (), "client", 3_600, "csr", "ann")
+    issued = cluster.primary().ask(Service.CONSOLE, request, guests.GuestCertificateIssued).issued
+    cluster.issued_serials.add(issued.serial)
+    revoke_guest(cluster, "badge")
+    assert cluster.read_crl("cedar") == {issued.serial}
+    cluster.clock.advance(2 * 3_600_000)
+    cluster.settle()
+    tv = grant(cluster, "guest", "tv")
+    revoke_guest(cluster, "tv")
+    assert cluster.read_crl("cedar") == {tv.certificates[0].serial}
+    assert cluster["cedar"].broker.subsystems.node.mesh_view.proofs_reported == 0
+
+
+@pytest.mark.long
+def test_name_granted_again_after_a_recovery_is_not_removed_again(cluster: Cluster) -> None:
+    proxy, name = grant(cluster, "guest", "proxy"), "bank.home.arpa"
+    add_name(cluster.primary(), proxy, name)
+    roll_back = cluster.take_snapshot("atlas")
+    remove = guests.ChangeGuestNames("proxy", (), (name,), "ann")
+    cluster.primary().ask(Service.CONSOLE, remove, guests.GuestView)
+    cluster.settle()
+    proof = RevocationProof(cluster["cedar"].broker.subsystems.node.mesh_view.bundle_bytes)
+    roll_back()
+    cluster.settle()
+    assert name not in get_guest(cluster, "proxy").guest.names
+    add_name(cluster.primary(), proxy, name)
+    report = ReportRevocations(cluster["cedar"].peer, proof)
+    cluster.primary().ask(Service.GATEWAY, report, RevocationsAdopted)
+    assert name in get_guest(cluster, "proxy").guest.names
+
+
+@pytest.mark.long
+def test_revoked_api_token_stays_revoked_after_a_rollback(cluster: Cluster) -> None:
+    create = CreateToken("ab" * 32, "grafana", ("read",), 3_600, "ann")
+    cluster.primary().ask(Service.CONSOLE, create, TokenView)
+    roll_back = cluster.take_snapshot("atlas")
+    cluster.primary().ask(Service.CONSOLE, RevokeToken("grafana", "ann"), Ack)
+    cluster.settle()
+    roll_back()
+    cluster.settle()
+    assert cluster.primary().broker.ledger.token("ab" * 32).revoked
+
+
+@pytest.mark.long
+def test_later_primary_also_says_that_a_revocation_may_be_incomplete(cluster: Cluster) -> None:
+    grant(cluster, "guest", "phone")
+    grant(cluster, "member", "dora")
+    assert get_guest(cluster, "phone").restored_at is None
+    cluster.restore("atlas", take_backup(cluster["atlas"].broker))
+    cluster.settle()
+    cluster.nominate_standby("birch")
+    cluster["atlas"].down = True
+    cluster.run(30_000, until=lambda: cluster.is_active_primary(cluster["birch"]))
+    answer = cluster.primary().ask(
+        Service.CONSOLE, RevokeMember("dora", "", "ann"), RevocationAnswer
+    )
+    assert answer.restored_at is not None
+    assert get_guest(cluster, "phone").restored_at == answer.restored_at
+
+
+@pytest.mark.long
+def test_serials_remembered_by_an_earlier_release_stay_on_the_crl(cluster: Cluster) -> None:
+    class StoredByEarlierRelease(Body, frozen=True):
+        serials: tuple[str, ...]
+
+    stored, atlas = encode_body(StoredByEarlierRelease(("4abc",))), cluster["atlas"]
+    atlas.broker.dispatch_request_batch(
+        [], lambda batch: batch.set_local(LOCAL_STILL_REVOKED, stored)
+    )
+    atlas.restart()
+    cluster.issued_serials.add("4abc")
+    grant(cluster, "guest", "tv")
+    revoke_guest(cluster, "tv")
+    assert "4abc" in cluster.read_crl("cedar")
+
+
+def test_work_to_carry_revocations_into_a_new_term_is_linear() -> None:
+    """Serials count how often they are hashed or compared."""
+    operations = 0
+
+    class CountedSerial(str):
+        __slots__ = ()
+
+        def __hash__(self) -> int:
+            nonlocal operations
+            operations += 1
+            return str.__hash__(self)
+
+        def __eq__(self, other: object) -> bool:
+            nonlocal operations
+            operations += 1
+            return str.__eq__(self, other)
+
+    def make_bundle(term: int, numbers: range) -> TrustBundleContents:
+        serials = tuple(CountedSerial(f"{number:x}") for number in numbers)
+        head = JournalHeadPosition(term, 9, "cc", "atlas", UnixSeconds(0))
+        return TrustBundleContents("aa", "bb", head, 9, (), serials, (), serial_expiries=())
+
+    old, new = make_bundle(1, range(2_000)), make_bundle(2, range(1_000, 3_000))
+    memory = revocations.remember_after_new_bundle(
+        revocations.RevocationMemory(), old, b"", new, ("bb",), 0
+    )
+    required = revocations.find_serials_still_required(memory, new, old.revoked_serials, 0)
+    assert (len(memory.omitted), len(required)) == (1_000, 2_000)
+    assert operations < 30 * 2_000
