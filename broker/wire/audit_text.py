@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Any
 
 from broker.wire.audit import EMPTY_BYTES_TEXT, AuditLogEntry
+from broker.wire.facts_failover import RECOVERY_RULES
 
 TEMPLATES: Mapping[str, str] = MappingProxyType(
     {
@@ -103,6 +104,7 @@ EAB_ACCOUNT_TEMPLATE = (
     "an ACME client registered from {source} with the EAB key of {actor}: {client}"
 )
 """For an account that needed no approval."""
+RECOVERY_TEMPLATE = "{subject} had lost data, and recovered its revocations from the members"
 ACME_APPROVAL_TEMPLATE = "an ACME client at {source} requested certificates for {sans}"
 """For an approval request from an ACME client instead of a joining host."""
 REJECTED_WITH_SUBJECT_TEMPLATE = "{action} for {subject} was rejected: {code}"
@@ -154,6 +156,7 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
         lambda fields: not fields.get("label"),
         "an SSH {usage} revocation was recovered: {reason}",
     ),
+    ("merge.conflict", lambda fields: fields.get("rule") in RECOVERY_RULES, RECOVERY_TEMPLATE),
     ("approval.pending", lambda fields: fields.get("method") == "acme", ACME_APPROVAL_TEMPLATE),
     ("action.refused", lambda fields: bool(fields.get("subject")), REJECTED_WITH_SUBJECT_TEMPLATE),
     ("member.moved", lambda fields: bool(fields.get("holder_key")), MACHINE_KEY_TEMPLATE),

@@ -43,8 +43,8 @@ PROMISES = (
     ),
     ReliabilityGuarantee(
         5,
-        "Connected nodes reject a revoked member. The revocation is permanent unless the "
-        "primary loses data, as in a restore or snapshot rollback.",
+        "Connected nodes reject a revoked member. No revocation that a surviving node has seen is "
+        "undone by a failover, merge, restore or snapshot rollback.",
         "Primary: next request; standbys: 2 probes (10 s); members: 60 s",
     ),
     ReliabilityGuarantee(
@@ -99,8 +99,8 @@ PROMISES = (
     ),
     ReliabilityGuarantee(
         16,
-        "A restored node catches up with reachable members, reuses no logical timestamp, and "
-        "reports what it may have lost.",
+        "A restored or rolled-back primary catches up with reachable members, starts a new term, "
+        "and reports what it may have lost.",
         "Always",
     ),
 )

@@ -1,6 +1,6 @@
 """A primary that has lost revocations gets them back from its members and says so."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -20,6 +20,8 @@ from broker.wire.failover import (
     ListMergeConflictReviews,
     MergeConflictListEntry,
     MergeConflictListView,
+    StepDown,
+    StepDownAnswer,
 )
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
@@ -101,7 +103,7 @@ def test_snapshot_rollback_keeps_revocations_and_tells_the_operator(cluster: Clu
     (review,) = list_reviews(cluster)
     assert review.kind == "rollback"
     assert "revoked again: member dora, guest phone" in review.said
-    assert "revocation.recovered" in list_notified_events(cluster.primary())
+    assert ("revocation.recovered", "atlas") in list_notified_events(cluster.primary())
     assert any("rolled back to an earlier state; revocations" in w for w in list_warnings(cluster))
 
     cluster.run(10_000)
@@ -294,6 +296,7 @@ def test_later_primary_also_says_that_a_revocation_may_be_incomplete(cluster: Cl
     cluster.restore("atlas", take_backup(cluster["atlas"].broker))
     cluster.settle()
     cluster.nominate_standby("birch")
+    cluster.settle()
     cluster["atlas"].down = True
     cluster.run(30_000, until=lambda: cluster.is_active_primary(cluster["birch"]))
     answer = cluster.primary().ask(
@@ -317,6 +320,26 @@ def test_serials_remembered_by_an_earlier_release_stay_on_the_crl(cluster: Clust
     grant(cluster, "guest", "tv")
     revoke_guest(cluster, "tv")
     assert "4abc" in cluster.read_crl("cedar")
+
+
+@pytest.mark.long
+def test_nodes_stop_relaying_heartbeats_signed_by_a_retired_ca(
+    cluster: Cluster, log_lines: Callable[[], list[str]]
+) -> None:
+    cluster.nominate_standby("birch")
+    cluster.run(3_000)
+    cluster["atlas"].ask(Service.CONSOLE, StepDown("ann", "birch"), StepDownAnswer)
+    cluster.renewing = True
+    cluster.run(20_000, until=lambda: cluster.is_active_primary(cluster["birch"]))
+    cluster.run(3_000)
+    cluster.start()
+    cluster.run(15_000)
+    cluster.finish()
+    cluster.run(300_000, until=lambda: cluster.status().phase == "none")
+    cluster.run(5_000)
+    rejections = log_lines().count("claim.rejected")
+    cluster.run(65_000)
+    assert log_lines().count("claim.rejected") == rejections
 
 
 def test_work_to_carry_revocations_into_a_new_term_is_linear() -> None:

@@ -20,6 +20,7 @@ from broker.clock import wall_clock_s
 from broker.runtime.duration import format_age
 from broker.runtime.formatting import escape_for_terminal, format_rfc3339, short_id
 from broker.wire.base import Ack
+from broker.wire.facts_failover import RECOVERY_RULES
 from broker.wire.failover import (
     MergeConflictListEntry,
     MergeConflictListView,
@@ -35,7 +36,7 @@ INVITE_KINDS = frozenset({"invite", "withdrawn"})
 
 @click.group(cls=CommandGroup)
 def review() -> None:
-    """Review conflicts resolved after a split brain."""
+    """Review the results of a merge, restore or rollback."""
 
 
 @review.command("list")
@@ -76,14 +77,15 @@ def show(ctx: CLIContext, *, review_id: str) -> None:
         return
     _print_wrapped(ctx.screen, _describe_conflict_resolution(entry), margin="")
     ctx.screen.line()
+    sides = [
+        ("kept", _describe_conflict_side(entry.kept_side)),
+        ("", entry.kept),
+        ("discarded", _describe_conflict_side(entry.lost_side)),
+        ("", entry.lost),
+    ]
+    decided = ("decided", f"{format_rfc3339(entry.at)}, journal entry {entry.sequence}")
     ctx.screen.print_label_value_pairs(
-        [
-            ("kept", _describe_conflict_side(entry.kept_side)),
-            ("", entry.kept),
-            ("discarded", _describe_conflict_side(entry.lost_side)),
-            ("", entry.lost),
-            ("decided", f"{format_rfc3339(entry.at)}, journal entry {entry.sequence}"),
-        ]
+        [decided] if entry.kind in RECOVERY_RULES else [*sides, decided]
     )
     ctx.screen.line()
     _print_suggested_actions(ctx.screen, entry, margin="")
