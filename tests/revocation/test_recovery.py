@@ -20,8 +20,6 @@ from broker.wire.failover import (
     ListMergeConflictReviews,
     MergeConflictListEntry,
     MergeConflictListView,
-    StepDown,
-    StepDownAnswer,
 )
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
@@ -328,10 +326,10 @@ def test_nodes_stop_relaying_heartbeats_signed_by_a_retired_ca(
 ) -> None:
     cluster.nominate_standby("birch")
     cluster.run(3_000)
-    cluster["atlas"].ask(Service.CONSOLE, StepDown("ann", "birch"), StepDownAnswer)
-    cluster.renewing = True
+    cluster["atlas"].down, cluster.renewing = True, True
     cluster.run(20_000, until=lambda: cluster.is_active_primary(cluster["birch"]))
-    cluster.run(3_000)
+    cluster["atlas"].down = False
+    cluster.settle()
     cluster.start()
     cluster.run(15_000)
     cluster.finish()
