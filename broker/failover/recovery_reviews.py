@@ -6,6 +6,7 @@ The items go on the review list, which also raises a status warning and an alert
 import hashlib
 from collections.abc import Sequence
 
+from broker.authority.revocation_kinds import ACTOR
 from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
 from broker.text import truncate
@@ -32,8 +33,8 @@ def open_recovery_review(
     if len(recovered) > ITEMS_LISTED_MAX:
         kept += f" and {len(recovered) - ITEMS_LISTED_MAX} more (see certmesh audit show)"
     review_id = hashlib.sha256(f"{rule} {ledger.head.hash}".encode()).hexdigest()[:32]
-    texts = (truncate(text, TEXT_LENGTH_MAX) for text in (kept, lost))
-    batch.append(MergeConflict(review_id, rule, host, *texts), "recovery")
+    kept, lost = truncate(kept, TEXT_LENGTH_MAX), truncate(lost, TEXT_LENGTH_MAX)
+    batch.append(MergeConflict(review_id, rule, host, kept, lost), ACTOR)
 
 
 def describe_recovery_review(

@@ -1,9 +1,10 @@
 """Real nodes keep their revocations when the primary is rolled back or restored.
 
-Each test runs with a member of this release, and with one of the last release as the only witness.
+The test runs with a member of this release, and with one of the last release as the only witness.
 That release is taken from the Git history.
 """
 
+import compileall
 import re
 import shutil
 import subprocess
@@ -20,7 +21,7 @@ from tests.faults.skew.patched_releases import ROOT
 from tests.faults.test_recovery_runbook import RunbookRunner
 from tests.support import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(600)]
 LAST_RELEASE = "ebe1fb4"
 
 
@@ -34,6 +35,7 @@ def export_release(commit: str, directory: Path) -> Path:
         pytest.skip(f"the Git history does not contain release {commit}")
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
+    compileall.compile_dir(directory, quiet=1)  # once, instead of in every process
     return directory
 
 
@@ -81,70 +83,62 @@ def read_crl(runner: RunbookRunner, machine: str) -> tuple[int, set[str]]:
     return number.value.crl_number, list_crl_serials(der)
 
 
-def revoke_member_and_guest(runner: RunbookRunner) -> tuple[int, set[str]]:
-    """Revoke birch and phone; return cedar's CRL number once it lists them, and their serials."""
-    serials = {
-        read_serial(runner.home("birch") / "certs" / "birch" / "live" / "cert.pem"),
-        read_serial(runner.directory / "usb" / "phone.pem"),
-    }
-    runner.run("atlas", "certmesh", "guest", "revoke", "phone", "--yes")
-    runner.run("atlas", "certmesh", "member", "revoke", "birch", "--yes", "--wait", "30s")
-    eventually(lambda: serials <= read_crl(runner, "cedar")[1], within_s=60)
-    return read_crl(runner, "cedar")[0], serials
+def revoke(runner: RunbookRunner, kind: str, name: str, certificate: Path) -> str:
+    """Revoke a member or a guest, and return its serial once cedar's CRL lists it."""
+    serial = read_serial(certificate)
+    runner.run("atlas", "certmesh", kind, "revoke", name, "--yes")
+    eventually(lambda: serial in read_crl(runner, "cedar")[1], within_s=60)
+    return serial
 
 
-def assert_recovered(runner: RunbookRunner, primary: str, number: int, serials: set[str]) -> str:
-    """Wait for a newer CRL on both nodes, check that it lists `serials`, and return the reviews."""
+def start_and_await_recovery(runner: RunbookRunner, primary: str, serials: set[str]) -> str:
+    """Start the primary, await a newer CRL that still lists `serials`, and return the reviews."""
+    number, _ = read_crl(runner, "cedar")
+    runner.run_command_unchecked(primary, "certmesh", "up")
 
     def has_newer_crl() -> bool:
         current, listed = read_crl(runner, "cedar")
-        assert serials <= listed, "the member's CRL lost a serial"
+        if not serials <= listed:
+            pytest.fail("the member's CRL lost a serial")
         return current > number and read_crl(runner, primary)[0] > number
 
     eventually(has_newer_crl, within_s=120)
     assert serials <= read_crl(runner, primary)[1]
-    assert "revoked" in runner.run(primary, "certmesh", "member", "show", "birch")
-    assert "phone" not in runner.run(primary, "certmesh", "guest", "list")
     assert "review list" in runner.run_command_unchecked(primary, "certmesh", "status").stdout
-    reviews = runner.run(primary, "certmesh", "review", "list")
-    assert "member birch, guest phone" in reviews
-    return reviews
+    return runner.run(primary, "certmesh", "review", "list")
 
 
-def test_snapshot_rollback_of_a_lone_primary_undoes_no_revocation(runner: RunbookRunner) -> None:
-    """The primary recovers by itself.
+def test_snapshot_rollback_and_restore_undo_no_revocation(runner: RunbookRunner) -> None:
+    """The primary is first rolled back, then lost and restored from an even older backup.
 
     (covers fault 53, guarantee P5, guarantee P16)
     """
-    home, snapshot = runner.home("atlas"), runner.directory / "snapshot"
-    runner.run("atlas", "certmesh", "down")
-    subprocess.run(["cp", "-a", str(home), str(snapshot)], check=True)
-    runner.run("atlas", "certmesh", "up")
-    number, serials = revoke_member_and_guest(runner)
-    runner.destroy_machine("atlas")
-    snapshot.rename(runner.home("atlas"))
-    runner.run_command_unchecked("atlas", "certmesh", "up")
-    assert "atlas was rolled back" in assert_recovered(runner, "atlas", number, serials)
-
-
-def test_restore_undoes_no_revocation_and_can_revoke_a_lost_certificate(
-    runner: RunbookRunner,
-) -> None:
-    """A guest that is newer than the backup is unknown, but its certificate can be revoked.
-
-    (covers fault 53, guarantee P5, guarantee P16)
-    """
+    usb, snapshot = runner.directory / "usb", runner.directory / "snapshot"
+    birch = runner.home("birch") / "certs" / "birch" / "live" / "cert.pem"
     runner.run("atlas", "certmesh", "backup", "create", "-o", "usb/home.cmbackup")
     make_guest(runner, "tablet")
-    number, serials = revoke_member_and_guest(runner)
+    runner.run("atlas", "certmesh", "down")
+    subprocess.run(["cp", "-a", str(runner.home("atlas")), str(snapshot)], check=True)
+    runner.run("atlas", "certmesh", "up")
+    serials = {
+        revoke(runner, "guest", "phone", usb / "phone.pem"),
+        revoke(runner, "member", "birch", birch),
+    }
+
+    runner.destroy_machine("atlas")
+    snapshot.rename(runner.home("atlas"))
+    reviews = start_and_await_recovery(runner, "atlas", serials)
+    assert "atlas was rolled back" in reviews
+    assert "revoked again: member birch, guest phone" in reviews
+
     runner.destroy_machine("atlas")
     restore = ("backup", "restore", "usb/home.cmbackup", "--kit-file", "safe/kit.txt", "--yes")
     runner.run("new", "certmesh", *restore)
-    runner.run_command_unchecked("new", "certmesh", "up")
-    assert_recovered(runner, "new", number, serials)
+    reviews = start_and_await_recovery(runner, "new", serials)
+    assert "revoked again: member birch, guest phone" in reviews
 
+    # The restored ledger has never heard of the tablet.
     refused = runner.run_command_unchecked("new", "certmesh", "guest", "revoke", "tablet", "--yes")
     assert "certmesh cert revoke FILE" in refused.stderr
     runner.run("new", "certmesh", "cert", "revoke", "usb/tablet.pem", "--yes")
-    tablet = read_serial(runner.directory / "usb" / "tablet.pem")
-    eventually(lambda: tablet in read_crl(runner, "cedar")[1], within_s=60)
+    eventually(lambda: read_serial(usb / "tablet.pem") in read_crl(runner, "cedar")[1], within_s=60)

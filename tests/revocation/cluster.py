@@ -323,6 +323,12 @@ class Cluster(RolloverMesh):
         node.ask(Service.RENEWAL, ReportOwnCertificate(False, "", never, never, "unknown", ""), Ack)
         assert self.renew(node)
 
+    def wake(self, node: InProcessNode) -> None:
+        """Bring a member back. It asks for a bundle and a CRL before its first heartbeat."""
+        node.down = False
+        self._crl_versions.pop(node.host, None)
+        self.sync(node)
+
     def renew_now(self, host: str) -> None:
         """Renew the certificate of a node other than the primary."""
         request = RenewCallerCertificate(self[host].peer, make_csr(host))

@@ -233,12 +233,11 @@ class Run:
         return renewed
 
     def _recover(self, *, renewed: bool) -> None:
-        """Let the mesh settle. A member that was away asks for a bundle before anything else."""
+        """Let the mesh settle. A member that was away returns once the others have."""
         cluster, cedar = self.cluster, self.cluster["cedar"]
         if cedar.down:
             cluster.settle()
-            cedar.down = False
-            cluster.sync(cedar)
+            cluster.wake(cedar)
         cluster.settle()
         cluster.released.clear()
         cluster.blocked_inbound.clear()

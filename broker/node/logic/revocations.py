@@ -6,7 +6,7 @@ A revocation is identified by a key: a certificate's serial, or `KIND:ID` for an
 """
 
 from collections.abc import Iterable, Mapping
-from itertools import islice, zip_longest
+from itertools import chain, islice, repeat
 
 import msgspec
 from msgspec.structs import replace
@@ -100,10 +100,10 @@ def has_expired(expiry: int, now: int) -> bool:
 def list_revocations_in_bundle(body: TrustBundleContents) -> dict[str, int]:
     """Return everything that a trust bundle revokes."""
     serials = (*body.revoked_serials, *body.outgrown_serials)
-    expiries = islice(body.serial_expiries or (), len(serials))
+    expiries = chain(body.serial_expiries or (), repeat(NO_EXPIRY))
     members = (make_key(MEMBER_KIND, member_id) for member_id in body.revoked_members)
     return {
-        **dict(zip_longest(serials, expiries, fillvalue=NO_EXPIRY)),  # type: ignore[dict-item]  # only expiries are filled
+        **dict(zip(serials, expiries, strict=False)),
         **{key: read_expiry(key) for key in (*members, *body.other_revocations)},
     }
 
