@@ -35,7 +35,13 @@ from broker.wire.failover import PromoteNode, PromotionAnswer
 from broker.wire.ids import Service
 from broker.wire.node import NodeEndpoint
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, ReportOwnCertificate
-from broker.wire.roster import RecordHeartbeat, RevocationAnswer, RevokeMember
+from broker.wire.roster import (
+    GetTrustBundle,
+    RecordHeartbeat,
+    RevocationAnswer,
+    RevokeMember,
+    TrustBundleReply,
+)
 from tests.ledger.trimming_helpers import trim_all_old_rows
 from tests.mesh.backup_helpers import restore_node_from_backup
 from tests.mesh.failover_helpers import crls_to_pem, get_ca_certificates_and_crls
@@ -252,6 +258,8 @@ class Cluster(RolloverMesh):
         if any(query.is_pending for query in primary.failover.bundle_queries.values()):
             return "the primary is fetching bundles"
         ledger = primary.core.ledger
+        if len(running) == 1:  # a bundle is signed when it is asked for
+            primaries[0].ask(Service.GATEWAY, GetTrustBundle(), TrustBundleReply)
         version = (ledger.term, ledger.get_last_bundle_change_sequence())
         for node in running:
             state, own = node.broker.subsystems.node, node.broker.ledger
