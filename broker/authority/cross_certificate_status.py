@@ -83,6 +83,17 @@ def list_warnings_about_names(authority: AuthorityState, names: Iterable[str]) -
     return ExternalChain(chain.cross, chain.root).describe_rejected(names, "this certificate")
 
 
+def find_domain_that_all_cas_permit(authority: AuthorityState) -> str:
+    """Return a domain that the intermediate and any external root permit, ideally the mesh's."""
+    own = authority.node.require_key_holder_role().domain
+    permitted = authority.get_unlocked_issuer_or_raise().facts.names
+    domains = [own] if any(f".{own}".endswith(f".{name}") for name in permitted) else []
+    domains += permitted
+    chain = find_last_expiring_external_chain(authority)
+    name = ExternalChain(chain.cross, chain.root).find_test_name(domains) if chain else ""
+    return name.partition(".")[2] or next(iter(domains), "")
+
+
 def external_chain_limits_path_length(authority: AuthorityState, pin: str) -> bool:
     """Return whether the external root's chain has a path length constraint."""
     external = authority.ledger.get_external_root(pin)

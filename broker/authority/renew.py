@@ -122,6 +122,7 @@ def sign_with_root_key_in_background(
         if isinstance(reply, CAInfoView) and authority.node.is_active_primary:
             try:
                 on_recorded(batch)
+                reply = build_ca_info_view(authority)  # its warnings depend on the policy
             except (errors.PolicyRefusedError, StandbyTooOldError) as error:
                 reply = convert_error_to_reply(error)
         batch.after_commit.append(partial(core.resolve_deferred_reply, caller.request_id, reply))

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from broker.authority.cross_certificate_status import find_domain_that_all_cas_permit
 from broker.authority.issue import (
     SERIAL_BYTES,
     cap_not_after_at_cross_cert_expiry,
@@ -17,7 +18,6 @@ from broker.guests.names import check_guest_may_use_names
 from broker.guests.state import GuestState
 from broker.ledger.rows import GuestRow
 from broker.pki.csr import CertificateRequest
-from broker.pki.issuer import Issuer
 from broker.pki.profile import GuestProfile, parse_ip_san
 from broker.policy.names import canonicalize_sans
 from broker.policy.renewal_schedule import BACKDATE_S, compute_renewal_due_time
@@ -93,7 +93,7 @@ def issue_guest_certificate(
     profile = GuestProfile(
         serial=make_serial_from_random_bytes(guests.core.random_bytes(SERIAL_BYTES)),
         common_name=common_name,
-        sans=_add_dns_name_if_none(guest, names, issuer, mesh.domain) if common_name else names,
+        sans=_add_dns_name_if_none(guests, guest, names) if common_name else names,
         not_before=caller.now - BACKDATE_S,
         not_after=not_after,
         mesh_id=mesh.mesh_id,
@@ -131,7 +131,7 @@ def issue_guest_certificate(
 
 
 def _add_dns_name_if_none(
-    guest: GuestRow, names: tuple[str, ...], issuer: Issuer, domain: str
+    guests: GuestState, guest: GuestRow, names: tuple[str, ...]
 ) -> tuple[str, ...]:
     """Add a placeholder DNS name to a list of addresses. It is nobody's real name.
 
@@ -140,10 +140,8 @@ def _add_dns_name_if_none(
     """
     if not all(map(parse_ip_san, names)) or len(names) >= SANS_MAX:
         return names
-    permitted = issuer.facts.names
-    is_domain_permitted = any(f".{domain}".endswith(f".{name}") for name in permitted)
-    parents = (domain,) if is_domain_permitted else permitted[:1]
-    return (*names, *(f"{guest.guest_id}.{parent}" for parent in parents))
+    domain = find_domain_that_all_cas_permit(guests.authority)
+    return (*names, f"{guest.guest_id}.{domain}") if domain else names
 
 
 def _choose_common_name(

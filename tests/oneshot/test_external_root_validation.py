@@ -31,6 +31,7 @@ from tests.mesh.failover_helpers import MakeMesh
 from tests.mesh.in_process_broker import PASSPHRASE, make_broker_settings, make_csr
 from tests.mesh.in_process_mesh import InProcessNode
 from tests.mesh_params import create_mesh_params
+from tests.pki.factories import make_csr_der
 from tests.pki.test_external_root import create_ca_for_chain
 from tests.services.chain_verifiers import ChainVerifier
 
@@ -190,6 +191,19 @@ def test_certificate_outside_the_roots_constraints_is_issued_with_a_warning(
     assert (good.warnings, find_client_error(tmp_path, root, good)) == ((), "")
     assert outside in bad.warnings[0]
     assert "subtree violation" in find_client_error(tmp_path, root, bad)
+
+
+def test_address_and_reissue_respect_the_roots_dns_constraints(
+    atlas: InProcessNode, tmp_path: Path
+) -> None:
+    root = make_root([CA, ONLY_LAN])
+    reissue_intermediate(atlas, domains=("lan",))
+    install_root(atlas, root)
+    csr = make_csr_der(common_name="10.0.0.7", sans=[])
+    request = IssueGuestCertificate("cam", csr, ("10.0.0.7",), None, 0, "csr", "ann")
+    reply = atlas.ask(Service.CONSOLE, request, GuestCertificateIssued)
+    assert find_client_error(tmp_path, root, reply) == ""
+    assert "*.fritz.box" in reissue_intermediate(atlas, domains=("fritz.box",)).warnings[0]
 
 
 def test_reissue_under_external_root_needs_no_new_cross_signature(

@@ -9,6 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.certfiles.ca_certificate import get_crl_url
+from tests.certfiles.openssl_helpers import run_command_in_directory
 from tests.services.chain_verifiers import ChainVerifier
 from tests.services.conftest import PORT
 from tests.services.mesh import Node, create_and_start_node, stop_and_delete_node
@@ -17,6 +18,7 @@ from tests.support import eventually
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(240)]
 
 ADDRESS = f"127.0.0.1:{PORT + 3}"
+ACME_PORT = PORT + 5
 WAIT_S = 90
 
 
@@ -28,6 +30,7 @@ def node() -> Iterator[Node]:
         "--setting",
         f'listen.http="{ADDRESS}"',
     )
+    options += ("--setting", f'listen.acme="127.0.0.1:{ACME_PORT}"')
     # The largest CA certificates that `init` creates must fit in every message and file.
     options += tuple(f"--domain={'d' * 20}{number}.example" for number in range(60))
     options += tuple(f"--network=2001:db8:{number}::/48" for number in range(59))
@@ -84,7 +87,7 @@ def test_clients_download_the_crls_of_both_cas_in_a_rollover(node: Node, tmp_pat
     assert [client.find_error(*kept, download_crls=True) for client in clients] == ["", ""]
 
 
-def test_reissue_checks_the_url_and_reaches_the_node_and_its_services(node: Node) -> None:
+def test_reissue_checks_the_url_and_reaches_the_node_its_services_and_acme(node: Node) -> None:
     node.pool.certmesh("cert", "add", "wiki", "--name", "wiki.home.arpa")
     findings = json.loads(node.pool.run("doctor", "--skip", "ledger").stdout)["findings"]
     assert [found["state"] for found in findings if found["check"] == "crl-url"] == ["ok"]
@@ -95,14 +98,20 @@ def test_reissue_checks_the_url_and_reaches_the_node_and_its_services(node: Node
     url = f"http://localhost:{PORT + 3}"
     assert run_with_passphrase(node, "ca", "reissue", "--crl-url", url)["reissued"]
 
-    service = node.live_certificate_dir.parent / "services" / "wiki" / "live"
-    files = (
-        node.live_certificate_dir / "chain.pem",
-        node.home / "trust/ca.pem",
-        service / "chain.pem",
-    )
+    def has_new_intermediate(file: Path) -> bool:
+        return get_crl_url(load_certificates(file)[0]) == url
+
+    def fetch_acme_chain() -> str:
+        line = f"openssl s_client -showcerts -connect 127.0.0.1:{ACME_PORT}"
+        return run_command_in_directory(node.home, line).decode()
+
     eventually(
-        lambda: all(get_crl_url(load_certificates(f)[0]) == url for f in files),
-        within_s=WAIT_S,
+        lambda: has_new_intermediate(node.live_certificate_dir / "chain.pem"), within_s=WAIT_S
     )
-    assert get_crl_url(load_certificates(service / "cert.pem")[0]) == url
+    eventually(lambda: has_new_intermediate(node.home / "trust" / "ca.pem"), within_s=WAIT_S)
+    issuing_pem = node.pool.certmesh("ca", "show")["issuing_pem"]
+    eventually(lambda: issuing_pem in fetch_acme_chain(), within_s=WAIT_S)
+    services = node.live_certificate_dir.parent / "services"
+    (services / "wiki.json").touch()  # otherwise the service is checked once a minute
+    eventually(lambda: has_new_intermediate(services / "wiki/live/chain.pem"), within_s=WAIT_S)
+    assert get_crl_url(load_certificates(services / "wiki/live/cert.pem")[0]) == url
