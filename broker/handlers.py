@@ -28,6 +28,7 @@ from broker.backup import handlers as backup_requests
 from broker.core.handler import BoundHandler, collect_declared_handlers
 from broker.enrollment import approvals, invites, join, tokens
 from broker.failover import probes, promotion
+from broker.guests import download as guest_downloads
 from broker.guests import handlers as guest_requests
 from broker.guests import service_certs
 from broker.inventory import handlers as inventory_requests
@@ -77,6 +78,7 @@ HANDLERS = collect_declared_handlers(
     ssh_authority,
     ssh_hosts,
     ssh_users,
+    guest_downloads,
     bundle,
     heartbeat,
     trust_and_crl,

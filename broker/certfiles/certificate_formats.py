@@ -1,5 +1,6 @@
 """Key generation and certificate file formats (PEM, DER, PKCS #7, PKCS #12) for guests."""
 
+import secrets
 from typing import Literal
 
 import msgspec
@@ -25,6 +26,9 @@ from broker.wire.guests import KeyType as KeyType  # noqa: PLC0414 (re-exported)
 
 OutputFormat = Literal["pem", "der", "p7b", "split", "p12"]
 
+PASSWORD_LENGTH = 20
+PASSWORD_ALPHABET = "abcdefghijkmnpqrstuvwxyz23456789"
+"""Omits look-alike characters, for typing on phones. Twenty characters give 100 random bits."""
 KDF_ROUNDS = 50_000
 """Kept low so that slow devices open the file quickly. The default password is long and random."""
 
@@ -90,6 +94,10 @@ def explain_short_lifetime(issued: IssuedCertificateChain) -> str:
     if int(issuing.not_valid_after_utc.timestamp()) <= issued.not_after:
         return "the intermediate CA certificate expires then: certmesh ca renew"
     return "the external root's cross-signature expires then: certmesh ca show (docs/moving.md)"
+
+
+def generate_pkcs12_password() -> str:
+    return "".join(secrets.choice(PASSWORD_ALPHABET) for _ in range(PASSWORD_LENGTH))
 
 
 def build_pkcs12(

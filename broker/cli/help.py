@@ -62,7 +62,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     ),
     "config unset": ("config unset log.level",),
     "service install": ("service install --dry-run",),
-    "open": ("open",),
+    "open": ("open", "open --https"),
     "member list": ("member list",),
     "member names": ("member names web --add wiki.home.internal",),
     "member revoke": ("member revoke web",),

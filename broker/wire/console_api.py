@@ -284,11 +284,20 @@ class DrillReport(Body, frozen=True):
     survives_until: UnixSeconds | None = None
 
 
+DEFAULT_DASHBOARD_HTTPS_PORT = 7648
+
+
 @with_schema_name("DashboardBody")
 class OpenDashboardSessionBody(Body, frozen=True):
-    """Body of POST /v1/dashboard/open: the scopes of the new session."""
+    """Body of POST /v1/dashboard/open: the scopes of the new session.
+
+    With `https`, the link is for the HTTPS listener, which other devices can reach. It opens on
+    `port`, or on the default port if that is 0.
+    """
 
     scopes: Scopes = ("admin",)
+    https: bool = False
+    port: Annotated[int, Meta(ge=0, le=65_535)] = 0
 
 
 @with_schema_name("DashboardLink")

@@ -135,6 +135,19 @@ class GuestCertificateIssued(Reply, frozen=True, tag="guest-issued"):
     warnings: tuple[Text, ...] = ()
 
 
+class GetGuestCertificateChain(Request, frozen=True, tag="get-guest-chain"):
+    """Get a certificate that was issued to a guest earlier."""
+
+    serial: Hex
+
+
+class GuestCertificateChain(Reply, frozen=True, tag="guest-chain"):
+    """A guest's certificate, followed by the CA certificates that it must send with it."""
+
+    label: Host
+    chain: tuple[DER, ...]
+
+
 class ChangeGuestNames(Request, frozen=True, tag="change-guest"):
     """Add or remove a guest's names. Certificates with a removed name are revoked immediately.
 

@@ -36,5 +36,7 @@ class ErrorRecordingBrowserPage:
             self.problems.append(message.text)
 
     def _on_request(self, request: Request) -> None:
-        if not request.url.startswith(("http://127.0.0.1:", "data:")):
+        if not request.url.startswith(
+            ("http://127.0.0.1:", "https://127.0.0.1:", "data:", "blob:")
+        ):
             self.problems.append(f"external request to {request.url}")

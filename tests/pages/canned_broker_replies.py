@@ -21,6 +21,7 @@ from broker.wire.approval import (
 )
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit, VerifyAudit
 from broker.wire.authority import GetCAInfo
+from broker.wire.backup import ListBackups
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,
@@ -37,10 +38,19 @@ from broker.wire.failover import (
     CloseMergeConflictReview,
     ListMergeConflictReviews,
     ListStandbys,
+    NominateStandby,
+    StandbyListEntry,
     StandbyListView,
 )
-from broker.wire.guests import GuestsView, ListGuests
+from broker.wire.guests import GetGuest, GuestsView, ListGuests
 from broker.wire.ids import Role
+from broker.wire.inventory import (
+    CertificateListEntry,
+    CertificateRevocation,
+    CertificatesView,
+    ListCertificates,
+    RevokeCertificate,
+)
 from broker.wire.metrics import GetMetrics
 from broker.wire.node import GetStatus, ListWorkers, MemberListEntry, StatusView
 from broker.wire.policy import GetPolicy, Policy, PolicyView, PolicyViolationEntry, SetPolicy
@@ -56,7 +66,7 @@ from broker.wire.roster import (
 )
 from broker.wire.tokens import ListTokens, TokensView
 from broker.wire.watchdog import PendingProcessRestart, RestartProcess
-from tests.cli.guests import GUESTS, GUESTS_SUMMARY
+from tests.cli.guests import GUESTS, GUESTS_SUMMARY, PRINTER_VIEW
 from tests.cli.sample_views import (
     DAY_S,
     NOW,
@@ -81,6 +91,8 @@ def make_member_expiring_in(host: str, days: float, **changed: object) -> Member
     end = UnixSeconds(int(NOW + days * DAY_S))
     times: dict[str, object] = {
         "member_id": make_member_id(host),
+        "serial": make_member_id(host),
+        "served_serial": make_member_id(host),
         "not_before": UnixSeconds(end - 30 * DAY_S),
         "not_after": end,
         "renew_at": UnixSeconds(end - 10 * DAY_S),
@@ -90,6 +102,13 @@ def make_member_expiring_in(host: str, days: float, **changed: object) -> Member
         "sans": (f"{host}.home.internal",),
     }
     return replace(member(host), **(times | changed))
+
+
+def make_certificate_entry(one: MemberListEntry) -> CertificateListEntry:
+    """Return the inventory entry of a member's latest certificate."""
+    return CertificateListEntry(
+        one.serial, "member", one.host, one.sans, one.not_before, one.not_after, "node", "active"
+    )
 
 
 def make_sample_members() -> tuple[MemberListEntry, ...]:
@@ -148,6 +167,8 @@ class SampleMesh:
     is_open: bool = True
     restarts: list[PendingProcessRestart] = field(default_factory=list)
     policy: Policy = views.POLICY
+    holders: tuple[StandbyListEntry, ...] = (sample_primary_entry(), standby("nas"))
+    root: bytes = field(default_factory=views.make_ca_certificate)
 
     def get_request_handlers(self) -> Mapping[type[Request], Callable[[Any], Reply]]:
         """Return a handler for each broker request that the dashboard sends."""
@@ -157,6 +178,11 @@ class SampleMesh:
             GetMember: self._get_member,
             GetRevocationPropagation: lambda request: self._make_revocation_reply(request.host),
             ListGuests: lambda _request: GuestsView(GUESTS, len(GUESTS)),
+            GetGuest: lambda _request: PRINTER_VIEW,
+            ListCertificates: self._list_certificates,
+            RevokeCertificate: lambda _request: CertificateRevocation(self.list_inventory()[0]),
+            ListBackups: lambda _request: views.backups(),
+            NominateStandby: lambda _request: Ack(),
             RevokeMember: self._revoke_member,
             ListAudit: self._list_audit_rows,
             VerifyAudit: lambda _request: views.make_audit_verification_result(len(self.rows)),
@@ -164,7 +190,7 @@ class SampleMesh:
             DecideApproval: self._approve_or_deny_join_request,
             GetCAInfo: lambda _request: authority(),
             GetCACertificatesAndCRLs: lambda _request: CACertificatesAndCRLsReply(
-                b"\x30\x03\x02\x01\x01", b"", b"", 0
+                self.root, views.make_ca_certificate("internal"), b"", 0
             ),
             GetPolicy: lambda _request: views.policy(self.policy),
             SetPolicy: self._set_policy,
@@ -199,7 +225,7 @@ class SampleMesh:
             member_count=len(active),
             survives_until=expiry,
             own=self.members[0],
-            standbys=(sample_primary_entry(), standby("nas")),
+            standbys=self.holders,
             outage=sample_outage_view(weakest="pi-4", survives_until=expiry),
             warnings=tuple(
                 f"{one.host} serves an old certificate (stale 3 h ago: {one.served_detail}): "
@@ -213,6 +239,33 @@ class SampleMesh:
         active = [one for one in self.members if one.state != "revoked"]
         known = sorted(active, key=lambda one: one.not_after or 0)
         return MembersView(tuple(known[: request.limit]), total=len(known))
+
+    def list_inventory(self) -> list[CertificateListEntry]:
+        """Return the certificates of the members and guests, earliest expiry first."""
+        entries = [
+            *(make_certificate_entry(one) for one in self.members if one.state != "revoked"),
+            *(
+                CertificateListEntry(
+                    g.guest_id,
+                    "guest",
+                    g.label,
+                    g.names,
+                    g.created_at,
+                    g.not_after,
+                    "manual",
+                    "active",
+                )
+                for g in GUESTS
+            ),
+        ]
+        return sorted(entries, key=lambda entry: entry.not_after)
+
+    def _list_certificates(self, request: ListCertificates) -> CertificatesView:
+        entries, start = self.list_inventory(), int(request.after or 0)
+        end = start + request.limit
+        return CertificatesView(
+            tuple(entries[start:end]), len(entries), str(end) if end < len(entries) else ""
+        )
 
     def _get_member(self, request: GetMember) -> MemberView:
         for one in self.members:

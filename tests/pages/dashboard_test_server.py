@@ -26,7 +26,11 @@ from workers.console.service import ConsoleService
 from workers.shared.httpserver.limits import HTTPServerLimits
 from workers.shared.os_accounts import get_current_os_account
 
-SETTINGS: dict[str, Any] = {"node": {"name": "atlas"}, "discovery": {"mdns": False}}
+SETTINGS: dict[str, Any] = {
+    "node": {"name": "atlas"},
+    "listen": {"enroll": "127.0.0.1:0", "metrics": ""},
+    "discovery": {"mdns": False},
+}
 
 
 @dataclass
@@ -36,6 +40,7 @@ class RunningDashboard:
     paths: Paths
     broker: StubBroker
     console: ConsoleService
+    harness: EventLoopThread
     mesh: SampleMesh = field(default_factory=SampleMesh)
 
     @property
@@ -44,10 +49,10 @@ class RunningDashboard:
         account = get_current_os_account()
         return f"ann (as {account.name})" if account.shared else account.name
 
-    def create_login_link(self, *scopes: Scope) -> str:
+    def create_login_link(self, *scopes: Scope, https_port: int = 0) -> str:
         """Return a new login link, as `certmesh open` does."""
         api = APIClient(self.paths.api_socket, 10_000, UnavailableError("no console"), "ann")
-        body = OpenDashboardSessionBody(scopes=scopes or ("admin",))
+        body = OpenDashboardSessionBody(scopes or ("admin",), bool(https_port), https_port)
         return api.post("/v1/dashboard/open", DashboardLoginLink, body).url
 
     def serve_sample_mesh(self, mesh: SampleMesh) -> None:
@@ -82,7 +87,7 @@ def run_test_dashboard_server() -> Iterator[RunningDashboard]:
             console = harness.create_listeners(
                 lambda client: ConsoleService(settings, paths, client, HTTPServerLimits())
             )
-            site = RunningDashboard(paths, broker, console)
+            site = RunningDashboard(paths, broker, console, harness)
             site.serve_sample_mesh(site.mesh)
             harness.open_or_reload_listeners(console)
             yield site

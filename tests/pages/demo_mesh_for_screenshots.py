@@ -11,7 +11,7 @@ from tests.mesh.fake_hosts import CommandResult, FakeHosts, create_fake_hosts
 from tests.support import eventually
 
 PORT = 18_842
-MEMBERS = ("nas", "pi", "wiki", "mail", "printer")
+MEMBERS = ("nas", "pi", "laptop")
 GUEST = "kitchen"
 ADD_FAILING_HOOK = "certmesh hook add nginx -- sh -c 'echo no such file: mesh.pem; exit 1'"
 
@@ -50,12 +50,14 @@ def running_demo_mesh() -> Iterator[ScreenshotDemoMesh]:
             invite = mesh.run_and_assert_exit_code("atlas", f"certmesh invite create {host}").stdout
             mesh.run_and_assert_exit_code(host, "certmesh join -", given=invite)
             mesh.run_and_assert_exit_code(host, "certmesh up")
-        mesh.run_and_assert_exit_code("atlas", "certmesh standby nominate nas --wait 1m")
+        mesh.run_and_assert_exit_code("atlas", "certmesh standby nominate nas --wait 3m")
+        for guest in ("printer --name printer.home.arpa", "phone --use client"):
+            mesh.run_and_assert_exit_code("atlas", f"certmesh guest make {guest}")
         mesh.run_and_assert_exit_code("pi", ADD_FAILING_HOOK)
         # Renewal is limited to once a minute, and the host has just joined.
         renew = "certmesh cert renew"
         eventually(lambda: site.run_on("pi", renew).returncode == Exit.FAILED, within_s=90)
-        mesh.run_and_assert_exit_code("printer", "certmesh down")
+        mesh.run_and_assert_exit_code("laptop", "certmesh down")
         ask = f"certmesh join --url https://127.0.0.1:{PORT} --pin {made['pin']} --totp - --wait 1s"
         mesh.run_and_assert_exit_code(
             GUEST, ask, Exit.WAITING, given=compute_totp_code(made["totp_uri"])
@@ -72,4 +74,4 @@ def _status_shows_staged_problems(mesh: ScreenshotDemoMesh) -> bool:
     delivery_by_host = {
         member["host"]: member["delivery"] for member in json.loads(shown)["members"]
     }
-    return (delivery_by_host["printer"], delivery_by_host["pi"]) == ("away", "failed")
+    return (delivery_by_host["laptop"], delivery_by_host["pi"]) == ("away", "failed")

@@ -19,10 +19,20 @@ from tests.pages.dashboard_test_server import RunningDashboard, run_test_dashboa
 from tests.pages.demo_mesh_for_screenshots import running_demo_mesh
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
-WIDE, NARROW = (1280, 800), (390, 780)
+WIDE, NARROW = (1366, 860), (390, 780)
 PAGES = (
     *("/", "/certificates", "/guests", "/processes", "/approvals", "/continuity"),
-    *("/hooks", "/audit", "/settings", "/members/pi-4", "/processes/heartbeat"),
+    *(
+        "/hooks",
+        "/audit",
+        "/settings",
+        "/members/pi-4",
+        "/guests/printer",
+        "/invites",
+        "/issue",
+        "/trust",
+        "/processes/heartbeat",
+    ),
     *("/settings/policy", "/settings/policy?leaf_lifetime=20d&networks=-"),
 )
 PALETTE_SIZE = 256

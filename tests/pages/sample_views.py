@@ -1,13 +1,19 @@
 """Sample data for the dashboard: audit rows, approvals, processes, failover and hooks."""
 
+import functools
 from collections.abc import Mapping
+from datetime import UTC, datetime
 
 import msgspec
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec.structs import replace
 
 from broker.units import UnixSeconds
 from broker.wire.approval import WITHIN_POLICY_NOTE, JoinApprovalRequest
 from broker.wire.audit import AuditLogEntry, AuditVerificationResult
+from broker.wire.backup import BackupListEntry, BackupListView
 from broker.wire.console_api import HookRun
 from broker.wire.enrollment import CreateInvite, InviteView
 from broker.wire.failover import LatestDrillResult, MergeConflictListView, StandbyListView
@@ -231,3 +237,22 @@ def invite(request: CreateInvite) -> InviteView:
         primary=endpoint(),
         rejoin=request.rejoin,
     )
+
+
+def backups() -> BackupListView:
+    """Return one backup from last night."""
+    name, at = "home-20261123.cmbackup", UnixSeconds(NOW - 7 * HOUR_S)
+    backup = BackupListEntry(name, f"/backups/{name}", 48_000, at, TERM, 1_830, "ab" * 32)
+    return BackupListView((backup,), "/backups", DAY_S, UnixSeconds(at + DAY_S))
+
+
+@functools.cache
+def make_ca_certificate(domain: str = "") -> bytes:
+    """Return a self-signed certificate, with a name constraint if `domain` is given."""
+    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=home")
+    at = datetime.fromtimestamp(NOW, UTC)
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, at, at)
+    if domain:
+        constraints = x509.NameConstraints([x509.DNSName(domain)], None)
+        builder = builder.add_extension(constraints, critical=True)
+    return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.DER)

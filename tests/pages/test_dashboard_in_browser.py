@@ -11,10 +11,11 @@ from playwright.sync_api import Browser, Page, ViewportSize, expect
 from broker.wire.approval import DecideApproval
 from broker.wire.console_api import HookRun
 from broker.wire.enrollment import CreateInvite
+from broker.wire.failover import NominateStandby
 from broker.wire.renewal import StartHookTest
 from broker.wire.roster import RevokeMember
 from broker.wire.watchdog import RestartProcess
-from tests.cli.sample_views import NOW
+from tests.cli.sample_views import NOW, sample_primary_entry, standby
 from tests.pages.browser import CHROMIUM, ErrorRecordingBrowserPage, launch_chromium
 from tests.pages.canned_broker_replies import (
     SampleMesh,
@@ -23,7 +24,7 @@ from tests.pages.canned_broker_replies import (
     make_member_expiring_in,
 )
 from tests.pages.dashboard_test_server import RunningDashboard, run_test_dashboard_server
-from tests.pages.sample_views import POLICY, WORDS, make_pending_approval
+from tests.pages.sample_views import POLICY, WORDS, make_ca_certificate, make_pending_approval
 
 pytestmark = [
     pytest.mark.skipif(not CHROMIUM, reason="chromium is not installed"),
@@ -33,8 +34,15 @@ TIMEOUT_MS = 40_000
 PHONE: ViewportSize = {"width": 390, "height": 780}
 XSS_PAYLOAD = "<img src=x onerror=\"document.title='taken'\">"
 PAGES = {
-    "/": "If the CA goes offline",
-    "/certificates": "offline for 7 days",
+    "/": "2 things need attention",
+    "/certificates": "14 certificates in use",
+    "/certificates/7a02/revoke": "Revoke this certificate",
+    "/guests/printer": "printer",
+    "/invites": "Invite a host",
+    "/issue": "Issue a certificate",
+    "/issue?way=csr": "Issue a certificate",
+    "/issue?way=acme": "Issue a certificate",
+    "/trust": "Trust this CA",
     "/guests": "2 guests; next expiry",
     "/processes": "heartbeat is slow to respond",
     "/approvals": "is waiting to join",
@@ -104,7 +112,7 @@ def test_every_page_loads_with_expected_headline(page: Page) -> None:
 def test_approve_button_approves_join_request_as_operator(
     page: Page, dashboard_server: RunningDashboard
 ) -> None:
-    page.get_by_role("link", name="1 join request").click()
+    page.locator("#headline").get_by_role("link", name="Approvals").click()
     expect(page.locator(".words")).to_have_text(" ".join(WORDS), use_inner_text=False)
     expect(page.locator(".request")).to_contain_text("the names are allowed")
     page.get_by_role("button", name="Approve kitchen").click()
@@ -269,7 +277,7 @@ def test_untrusted_text_is_html_escaped(page: Page, dashboard_server: RunningDas
     dashboard_server.mesh.write("member.revoked", XSS_PAYLOAD, host=XSS_PAYLOAD, reason=XSS_PAYLOAD)
     log = dashboard_server.paths.log / "gateway.log"
     log.write_text(f'{XSS_PAYLOAD}\n{{"event": "x", "host": {json.dumps(XSS_PAYLOAD)}}}\n')
-    for path in ("/", "/certificates", "/approvals", "/audit", "/processes/gateway"):
+    for path in ("/", "/certificates", "/continuity", "/approvals", "/audit", "/processes/gateway"):
         navigate_to_path(page, path)
         expect(page.get_by_text("<img src=x").first).to_be_attached()
         assert page.locator("img[src=x]").count() == 0
@@ -282,27 +290,79 @@ def test_ca_outage_slider_and_hostname_filter_work_with_and_without_javascript(
 ) -> None:
     navigate_to_path(page, "/certificates")
     page.locator("#down").fill("13")
-    expect(page.locator("h1")).to_have_text(
-        "2 hosts would stop working if the CA were offline for 13 days."
+    expect(page.locator("#outage p")).to_have_text(
+        "pi-4, printer would stop working if the CA were offline for 13 days."
     )
     page.get_by_label("Name").fill("wik")
-    expect(page.locator(".timeline a")).to_have_text(["wiki"])
+    expect(page.locator(".timeline td:first-child a")).to_have_text(["wiki"])
     plain = browser.new_context(java_script_enabled=False)
     no_js_page = plain.new_page()
     no_js_page.goto(dashboard_server.create_login_link())
     no_js_page.get_by_role("link", name="Certificates").click()
     no_js_page.get_by_label("Name").fill("wik")
     no_js_page.get_by_role("button", name="Filter").click()
-    expect(no_js_page.locator(".timeline a")).to_have_text(["wiki"])
+    expect(no_js_page.locator(".timeline td:first-child a")).to_have_text(["wiki"])
     plain.close()
 
 
 @pytest.mark.long
-def test_expiry_timeline_includes_the_root_and_issuing_ca_certificates(page: Page) -> None:
-    navigate_to_path(page, "/certificates")
-    expect(page.locator(".timeline .ca strong")).to_have_text(["Root CA", "Intermediate CA"])
-    ends = page.locator(".timeline .ca .span")
-    assert [one.get_attribute("width") for one in ends.all()] == ["100.0%", "100.0%"]
+def test_overview_turns_amber_when_a_failover_leaves_no_standby(
+    page: Page, dashboard_server: RunningDashboard
+) -> None:
+    mesh = dashboard_server.mesh
+    mesh.approvals, mesh.members = [], mesh.members[:2]
+    navigate_to_path(page, "/")
+    expect(page.locator("#headline.good h1")).to_have_text("Everything is fine.")
+    expect(page.locator("#hosts tbody td:first-child")).to_have_text(["atlas", "nas"])
+    mesh.holders = (sample_primary_entry(), standby("nas", "away"))
+    dashboard_server.record_and_publish_event(
+        "failover.promoted", "atlas", host="atlas", cause="silence"
+    )
+    banner = page.locator("#headline.warn")
+    expect(banner.locator("h1")).to_have_text("nas is offline. No standby is available.")
+    expect(banner).to_contain_text("atlas took over")
+    expect(page.locator("nav a").first).to_have_text("Overview 1")
+
+
+@pytest.mark.long
+def test_trust_page_calls_the_root_constrained_only_if_it_is(
+    page: Page, dashboard_server: RunningDashboard
+) -> None:
+    navigate_to_path(page, "/trust")
+    statements = page.locator("#constraints dd")
+    expect(statements).to_contain_text(["Not constrained", "constrained to *.internal"])
+    dashboard_server.mesh.root = make_ca_certificate("lan")
+    page.reload()
+    expect(statements.first).to_have_text("Constrained to *.lan.")
+
+
+@pytest.mark.long
+def test_acme_request_is_not_described_as_a_joining_host(
+    page: Page, dashboard_server: RunningDashboard
+) -> None:
+    dashboard_server.mesh.approvals = [replace(make_pending_approval("photos"), method="acme")]
+    navigate_to_path(page, "/approvals")
+    expect(page.locator(".request h2")).to_have_text("Certificate request (ACME)")
+    assert not {"join", "join.", "words."} & {*page.locator("main").inner_text().split()}
+
+
+@pytest.mark.long
+def test_session_cookie_alone_cannot_add_a_standby(
+    page: Page, dashboard_server: RunningDashboard
+) -> None:
+    """Another program on this host can receive the cookie, and a standby gets the CA key."""
+    origin = page.evaluate("location.origin")
+    for key in ("", "é"):
+        fields = {"host": "wiki", "browser_key": key}
+        answer = page.request.post(f"{origin}/continuity", form=fields, headers={"Origin": origin})
+        assert answer.status == 403
+    assert dashboard_server.broker.received_requests(NominateStandby) == []
+    navigate_to_path(page, "/continuity")
+    page.get_by_label("Host").select_option("wiki")
+    with page.expect_navigation():
+        page.get_by_role("button", name="Give it the CA key").click()
+    nominated = dashboard_server.broker.received_requests(NominateStandby)
+    assert nominated == [NominateStandby("wiki", dashboard_server.operator_name)]
 
 
 @pytest.mark.long
@@ -332,7 +392,7 @@ def test_join_request_can_be_approved_by_keyboard(page: Page) -> None:
 
 @pytest.mark.long
 def test_new_invite_is_shown_with_join_command_and_qr_code(page: Page) -> None:
-    navigate_to_path(page, "/settings")
+    page.get_by_role("link", name="Invite a host").click()
     page.get_by_label("Host", exact=True).fill("cellar")
     page.get_by_role("button", name="Create invite").click()
     expect(page.locator("pre")).to_contain_text("certmesh join 'cm1:")
@@ -357,12 +417,14 @@ def test_pages_fit_phone_screen_width(browser: Browser, dashboard_server: Runnin
             for box in page.locator(item).all():
                 wide, available = box.evaluate("one => [one.scrollWidth, one.clientWidth]")
                 assert wide <= available, f"{item} of {path}"
-        headings = "table => [...table.querySelectorAll('th')].map(one => one.textContent)"
+        headings = (
+            "table => [...table.tHead.rows[0].cells].map(th => th.ariaLabel ?? th.textContent)"
+        )
         labels = "row => [...row.children].map(one => one.dataset.th ?? '')"
         for table in page.locator("table:not(.trail)").all():
             rows = table.locator("tbody tr").all()
             assert all(one.evaluate(labels) == table.evaluate(headings) for one in rows), path
-    navigate_to_path(page, "/settings")
+    navigate_to_path(page, "/invites")
     page.get_by_role("button", name="Revoke").scroll_into_view_if_needed()
     button = page.get_by_role("button", name="Revoke").bounding_box()
     assert button is not None
@@ -377,7 +439,7 @@ def test_member_dashboard_shows_local_pages_and_points_to_primary(
     dashboard_server.serve_sample_mesh(SampleMeshSeenByMember())
     navigate_to_path(page, "/")
     expect(page.locator("#self")).to_contain_text("run certmesh open on atlas")
-    assert page.locator("nav a").all_inner_texts() == ["Mesh", "Processes", "Hooks"]
+    assert page.locator("nav a").all_inner_texts() == ["Overview", "Processes", "Hooks"]
     assert not page.locator("#map").count()
     navigate_to_path(page, "/certificates")
     expect(page.locator("main")).to_contain_text("certmesh open on atlas")
@@ -411,8 +473,8 @@ def test_long_hook_output_is_truncated_on_overview(
         *dashboard_server.mesh.members[3:],
     )
     navigate_to_path(page, "/")
-    warning = page.locator(".warnings li")
-    assert len(warning.inner_text()) < 200
+    warning = page.locator(".warnings li").last
+    assert len(warning.inner_text()) < 320
     warning.get_by_role("link", name="Hooks").click()
     page.wait_for_url("**/hooks")
 
@@ -438,7 +500,7 @@ def test_unknown_path_returns_html_page_and_unknown_api_path_returns_json(
     navigate_to_path(page, "/nowhere")
     expect(page.locator("h1")).to_have_text("Page not found")
     page.get_by_role("link", name="Back to the overview").click()
-    expect(page.locator("h1")).to_contain_text("If the CA goes offline")
+    expect(page.locator("h1")).to_contain_text(PAGES["/"])
     answer = page.request.get(page.evaluate("location.origin") + "/v1/nowhere")
     assert answer.json()["code"] == "not_found"
     error_recording_page.problems.clear()  # the browser logs the 404 as an error

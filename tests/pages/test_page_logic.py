@@ -13,6 +13,7 @@ from broker.units import UnixSeconds
 from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Reply, Request
 from broker.wire.console_api import CreateInviteBody
+from broker.wire.inventory import ListCertificates
 from tests.cli.sample_views import (
     DAY_S,
     NOW,
@@ -22,13 +23,20 @@ from tests.cli.sample_views import (
     standby,
     status,
 )
-from tests.pages.canned_broker_replies import SampleMesh, make_member_expiring_in
-from tests.pages.sample_views import workers
+from tests.pages.canned_broker_replies import (
+    SampleMesh,
+    make_certificate_entry,
+    make_member_expiring_in,
+)
+from tests.pages.sample_views import make_audit_row, workers
 from workers.console.site.audit import ROWS_SHOWN, AuditFilter, search_audit_log
+from workers.console.site.certificates import search_certificates
 from workers.console.site.failover import fetch_recent_term_start_entries, find_next_primary
 from workers.console.site.forms import decode_form
+from workers.console.site.headline import build_status_headline
+from workers.console.site.jinja_filters import TRUNCATE_LENGTH, truncate_text
 from workers.console.site.logtail import LINES_SHOWN, TEXT_LENGTH_MAX, parse_log_line, read_log_tail
-from workers.console.site.mesh import build_status_headline
+from workers.console.site.mesh import get_event_severity
 from workers.console.site.process_history import SAMPLES, ProcessLivenessHistory
 from workers.console.site.timeline import (
     build_certificate_timeline_bars,
@@ -101,8 +109,10 @@ def test_audit_log_pages_are_contiguous() -> None:
 def test_outage_timeline_uses_expiry_of_served_certificate() -> None:
     fresh = make_member_expiring_in("wiki", 20)
     stale = make_member_expiring_in("pi", 20, survives_until=UnixSeconds(NOW + 2 * DAY_S))
-    scale = build_time_axis_to_fit_certificates((fresh, stale), NOW, 7 * DAY_S)
-    shown = build_certificate_timeline_bars((fresh, stale), scale, 7 * DAY_S)
+    entries = [make_certificate_entry(fresh), make_certificate_entry(stale)]
+    scale = build_time_axis_to_fit_certificates(entries, NOW, 7 * DAY_S)
+    members = {one.serial: one for one in (fresh, stale)}
+    shown = build_certificate_timeline_bars(entries, members, scale, 7 * DAY_S)
     assert [bar.ends for bar in shown] == [False, True]
     assert all(0 <= bar.start <= bar.start + bar.width <= 100 for bar in shown)
 
@@ -175,18 +185,54 @@ def _line_crosses_box(box: Box, line: tuple[tuple[float, float], tuple[float, fl
     return any(_boxes_overlap(box, (*point, *point)) for point in points)
 
 
-def test_headline_reflects_expired_unknown_and_revoked_states() -> None:
-    assert build_status_headline(status()).tone == "good"
-    assert build_status_headline(status(survives_until=UnixSeconds(NOW - 1))).tone == "bad"
-    assert build_status_headline(status(survives_until=None)).tone == "warn"
-    out = build_status_headline(status(node=node(put_out="atlas was revoked")))
-    assert (out.tone, out.detail) == ("bad", "atlas was revoked.")
-    by_list = sample_outage_view(ends_first="revocation list")
-    assert build_status_headline(status(outage=by_list)).detail.endswith(
-        "The revocation list expires first."
+@pytest.mark.parametrize(
+    ("changed", "tone", "text"),
+    [
+        ({}, "good", "Everything is fine."),
+        ({"node": node(role="standby")}, "good", "Everything is fine on atlas."),
+        ({"approvals_pending": 1}, "warn", "1 thing needs attention."),
+        ({"warnings": ("one", "two")}, "warn", "2 things need attention."),
+        ({"standbys": (standby("nas", "away"), standby("pi"))}, "warn", "1 thing needs"),
+        ({"standbys": (standby("nas", "locked"),)}, "warn", "nas is not ready. No standby is"),
+        ({"node": node(ca="locked")}, "bad", "The CA is locked"),
+        ({"node": node(storage="disk full")}, "bad", "atlas cannot write"),
+        ({"node": node(role="standby", phase="suspecting")}, "bad", "The primary is not"),
+        ({"node": node(put_out="atlas was revoked")}, "bad", "This node is no longer"),
+        (
+            {"survives_until": NOW, "outage": sample_outage_view(ends_first="revocation list")},
+            "bad",
+            "The revocation list of ",
+        ),
+    ],
+)
+def test_headline_names_the_most_serious_problem(
+    changed: dict[str, object], tone: str, text: str
+) -> None:
+    headline = build_status_headline(status(**changed), 5_000)
+    assert (headline.tone, headline.text[: len(text)]) == (tone, text)
+
+
+def test_refusals_and_failovers_are_marked_but_a_planned_switchover_is_not() -> None:
+    events = (
+        ("action.refused", ""),
+        ("failover.promoted", "silence"),
+        ("failover.promoted", "handover"),
     )
-    over = build_status_headline(status(outage=by_list, survives_until=UnixSeconds(NOW - 1)))
-    assert over.text.startswith("The revocation list of ")
+    rows = [make_audit_row(1, 0, event, "ann", {"cause": cause}) for event, cause in events]
+    assert list(map(get_event_severity, rows)) == ["warn", "warn", "good"]
+
+
+def test_long_text_is_cut_between_words() -> None:
+    assert set(truncate_text("certificate " * 99).removesuffix("…").split()) == {"certificate"}
+    assert truncate_text("x" * 999) == "x" * TRUNCATE_LENGTH + "…"
+
+
+def test_certificate_search_reads_past_pages_without_a_match() -> None:
+    first = ListCertificates(limit=2)
+    view = asyncio.run(
+        search_certificates(FakeBrokerClient(), first, lambda each: each.holder == "atlas")
+    )  # type: ignore[arg-type]  # a partial fake
+    assert ([each.holder for each in view.certificates], view.next_after) == (["atlas"], "")
 
 
 def test_process_history_fills_gaps_with_unknown_and_forgets_exited_processes() -> None:

@@ -21,6 +21,12 @@ BODIES: dict[str, Any] = {
     "POST /v1/backups": {},
     "PUT /v1/ca/policy": {"patch": {}},
     "POST /invites": {"host": "guest"},
+    "POST /issue": {"way": "acme", "label": "gadget", "names": "gadget.home.internal"},
+    "POST /guests/{name}/revoke": {"reason": "lost"},
+    "POST /v1/guests/{name}/revoke": {"reason": "lost"},
+    "POST /certificates/{serial}/revoke": {"reason": "lost"},
+    "POST /v1/certificates/{serial}/revoke": {"reason": "lost"},
+    "POST /continuity": {"host": "nobody"},
     "POST /settings/policy": {"leaf_lifetime": "30d"},
 }
 

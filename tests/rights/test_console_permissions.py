@@ -3,6 +3,7 @@
 import base64
 import itertools
 import os
+import re
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -60,6 +61,7 @@ class ConsoleCallers:
         self.mesh, self.node, self.last = mesh, mesh.atlas, ConnectionCache()
         self.origin = f"http://127.0.0.1:{self.node.dashboard}"
         self._credentials: dict[str, dict[str, str]] = {"no token": {}}
+        self._browser_keys: dict[str, bytes] = {}
         for scope in SCOPES:
             self._credentials[f"{scope} token"] = self._create_token_headers(scope, scope)
         self._credentials["unknown token"] = {"Authorization": "Bearer cmt_" + "Z" * 43}
@@ -90,6 +92,8 @@ class ConsoleCallers:
             self.node.caller = ConnectionOrigin(source="uid:0", uid=0)
             return response
         headers, source = self._get_caller_headers(caller), next(SOURCES)
+        if format_route_label(route) == "POST /continuity" and isinstance(body, bytes):
+            body += b"&browser_key=" + self._browser_keys.get(headers.get("Cookie", ""), b"")
         who = source if caller in BAD_TOKENS else headers
         client = self.last.get(
             who, lambda: HTTPClient(make_tcp_connector(self.node.dashboard, source), headers)
@@ -123,6 +127,7 @@ class ConsoleCallers:
         with HTTPClient(make_tcp_connector(self.node.dashboard)) as client:
             login = client.ask("GET", self.create_login_link(scope))
         cookie = login.headers["Set-Cookie"].partition(";")[0]
+        (self._browser_keys[cookie],) = re.findall(rb'"browser-key" content="(.+?)"', login.body)
         return {"Cookie": cookie, "Host": self.origin[len("http://") :], "Origin": self.origin}
 
     def create_login_link(self, scope: str = "admin") -> str:
@@ -163,7 +168,10 @@ def test_admin_api_permissions_match_table(console_callers: ConsoleCallers) -> N
 def test_dashboard_permissions_match_table(console_callers: ConsoleCallers) -> None:
     table = load_documented_permission_tables()["Dashboard pages"]
     site = DashboardSite(
-        SessionStore(), console_callers.node.paths, apis_by_file_name()["openapi.json"][1]
+        SessionStore(),
+        console_callers.node.settings,
+        console_callers.node.paths,
+        apis_by_file_name()["openapi.json"][1],
     )
     routes = {format_route_label(route): route for route in site.routes()}
     assert diff_routes_against_table(table, routes) == ([], [])

@@ -19,7 +19,7 @@ def main(settings: Settings, paths: Paths) -> int:
     """Serve until stopped and return the exit status."""
     setup_logs(settings, Service.CONSOLE)
     limits = cap_connections_to_fd_limit(
-        HTTPServerLimits(body_bytes=settings.listen.body_limit), server_count=3
+        HTTPServerLimits(body_bytes=settings.listen.body_limit), server_count=4
     )
 
     def build_console(broker: BrokerRequester) -> ConsoleService:

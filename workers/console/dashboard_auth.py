@@ -1,8 +1,8 @@
-"""Authenticate requests on the dashboard port by API token or browser session.
+"""Authenticate requests on the dashboard's ports by API token or browser session.
 
-The port uses plain HTTP, so three rules protect these credentials: it binds only to a loopback
-address, the `Host` header must name this machine (against DNS rebinding), and responses carry no
-CORS headers.
+The HTTPS port accepts sessions only. The other port uses plain HTTP, so three rules protect its
+credentials: it binds only to a loopback address, the `Host` header must name this machine (against
+DNS rebinding), and responses carry no CORS headers.
 """
 
 import hashlib
@@ -145,12 +145,12 @@ class SessionCaller(Caller, frozen=True, kw_only=True):
     session: Session
 
 
-def check_same_origin(credentials: RequestCredentials) -> None:
+def check_same_origin(credentials: RequestCredentials, scheme: str = "http") -> None:
     """Raise ForbiddenError for a cross-origin request that changes state (CSRF protection).
 
     A missing `Origin` header counts as cross-origin.
     """
-    if credentials.changes and credentials.origin != f"http://{credentials.host}":
+    if credentials.changes and credentials.origin != f"{scheme}://{credentials.host}":
         raise ForbiddenError(
             "this request did not come from a page of this dashboard",
             hint="open the page in this dashboard and try again",
@@ -160,7 +160,7 @@ def check_same_origin(credentials: RequestCredentials) -> None:
 class DashboardAuthenticator:
     """Authenticates dashboard requests by session cookie or API token.
 
-    The token is used if the request has one, or if it has no valid session.
+    On the loopback port, the token is used if the request has one, or if it has no valid session.
     """
 
     def __init__(self, sessions: SessionStore, broker: BrokerRequester) -> None:
@@ -169,10 +169,22 @@ class DashboardAuthenticator:
 
     async def __call__(self, caller: Caller, credentials: RequestCredentials) -> Caller:
         """Return the authenticated caller. Raises the same errors as `APITokenAuthenticator`."""
-        require_localhost_host_header(credentials.host)
         session = self._sessions.find_session(credentials.cookies, boottime_ms())
-        if credentials.scope == "none" or credentials.bearer or session is None:
-            return await self._tokens(caller, credentials)
-        check_same_origin(credentials)
+        if not self._sessions.https:
+            require_localhost_host_header(credentials.host)
+            if credentials.bearer or session is None:
+                return await self._tokens(caller, credentials)
+        if credentials.scope == "none":
+            return caller
+        if session is None:
+            raise BadCredentialError(
+                "this port requires a browser session", hint="certmesh open --https"
+            )
+        check_same_origin(credentials, "https" if self._sessions.https else "http")
         require_scope_for_route("this session", session.scopes, credentials.scope, "certmesh open")
-        return SessionCaller(source=caller.source, operator=session.operator, session=session)
+        return SessionCaller(
+            source=caller.source,
+            operator=session.operator,
+            lacks_admin_scope="admin" not in session.scopes,
+            session=session,
+        )

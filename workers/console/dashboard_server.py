@@ -38,6 +38,7 @@ class DashboardServer:
         limits: Resource limits for clients.
         api: The API routes.
         build: Creates the site. It is called on the first request, to save memory on idle nodes.
+        name: The listener's name in logs and metrics.
 
     Raises:
         SettingsError: `address` is not a loopback address.
@@ -50,6 +51,7 @@ class DashboardServer:
         limits: HTTPServerLimits,
         api: RouteTable,
         build: Callable[[], "DashboardSite"],
+        name: str = "dashboard",
     ) -> None:
         if address:
             check_loopback_address(address)  # fail at startup: retrying cannot fix the setting
@@ -57,7 +59,7 @@ class DashboardServer:
         self._log_throttle = PerKeyIntervalThrottle(1)
         self._history_task: asyncio.Task[None] | None = None
         self._load_site = partial(self._build_dispatchers, broker, limits, api, build)
-        self.server = HTTPServer("dashboard", self._serve, limits, meter=broker.meter)
+        self.server = HTTPServer(name, self._serve, limits, meter=broker.meter)
 
     @property
     def is_ready(self) -> bool:

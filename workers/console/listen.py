@@ -1,5 +1,7 @@
 """Open a TCP port exclusively for this process."""
 
+import ssl
+
 from broker.errors import UnavailableError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
@@ -7,8 +9,10 @@ from workers.shared.httpserver.listener import open_tcp_listener
 from workers.shared.httpserver.server import HTTPServer
 
 
-def start_http_server_on_port(server: HTTPServer, address: str, setting: str) -> None:
-    """Start a plain HTTP server on `address`, which comes from the named setting.
+def start_http_server_on_port(
+    server: HTTPServer, address: str, setting: str, context: ssl.SSLContext | None = None
+) -> None:
+    """Start a server on `address`, which comes from the named setting or option.
 
     Unlike the gateway's ports, this one is not shared: two nodes on one machine would give
     different answers.
@@ -24,5 +28,5 @@ def start_http_server_on_port(server: HTTPServer, address: str, setting: str) ->
             f"cannot listen on {address}: {error.strerror or error}",
             hint=f"stop the program that uses this port, or change {setting}",
         ) from None
-    server.open(listener, None)
+    server.open(listener, context)
     log(EventName.LISTENER_OPENED, listener=server.name, address=address)

@@ -1,6 +1,6 @@
 """`POST /v1/dashboard/open`: create a one-time dashboard login link for the local user."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from broker.clock import boottime_ms
 from broker.wire.console_api import DashboardLoginLink, OpenDashboardSessionBody
@@ -15,19 +15,19 @@ from workers.shared.httpserver.routes import (
 
 CREATED = 201
 LOGIN_PATH = "/login/"
+OpenDashboard = Callable[[OpenDashboardSessionBody], Awaitable[tuple[SessionStore, str]]]
 
 
 class LoginLinkHandler:
     """Creates dashboard login links.
 
     Args:
-        sessions: The session store.
-        address: Opens the dashboard port if necessary and returns its `host:port`.
+        open_dashboard: Opens the requested listener if necessary, and returns its sessions and its
+            origin, such as `http://127.0.0.1:7641`.
     """
 
-    def __init__(self, sessions: SessionStore, address: Callable[[], str]) -> None:
-        self._sessions = sessions
-        self._address = address
+    def __init__(self, open_dashboard: OpenDashboard) -> None:
+        self._open_dashboard = open_dashboard
 
     def routes(self) -> tuple[Route, ...]:
         """Return the route. It is local only, so a token or session cannot create a session."""
@@ -47,16 +47,13 @@ class LoginLinkHandler:
     async def _create_one_time_login_link(
         self, request: HTTPRequest, _broker: BrokerRequester
     ) -> HTTPResponse:
-        scopes, operator = (
-            request.get_typed_body(OpenDashboardSessionBody).scopes,
-            request.caller.operator,
-        )
-        address = self._address()
-        secret = self._sessions.create_login_link(operator, scopes, boottime_ms())
+        body, operator = request.get_typed_body(OpenDashboardSessionBody), request.caller.operator
+        sessions, origin = await self._open_dashboard(body)
+        secret = sessions.create_login_link(operator, body.scopes, boottime_ms())
         link = DashboardLoginLink(
-            url=f"http://{address}{LOGIN_PATH}{secret}",
+            url=f"{origin}{LOGIN_PATH}{secret}",
             ttl_s=LINK_TTL_MS // 1000,
             operator=operator,
-            scopes=scopes,
+            scopes=body.scopes,
         )
         return HTTPResponse(make_json_response(link).body, CREATED)

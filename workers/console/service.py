@@ -3,6 +3,7 @@
 The socket authenticates callers by peer credentials. The port authenticates them by API token or
 browser session, and opens at startup if configured or otherwise on the first `certmesh open`. Both
 have the same routes, and each route declares the scope that a token or session needs.
+`certmesh open --https` adds a third listener, for browser sessions only.
 """
 
 import asyncio
@@ -15,11 +16,12 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
+from broker.wire.console_api import OpenDashboardSessionBody
 from workers.console.composite_handlers import LocalNodeHandler
-from workers.console.dashboard_server import ANY_PORT, DashboardServer
+from workers.console.dashboard_server import DashboardServer
 from workers.console.journal_event_stream import EventStreamHandler
 from workers.console.logic import require_node_user_or_root
-from workers.console.login_link import LoginLinkHandler
+from workers.console.login_link import LoginLinkHandler, OpenDashboard
 from workers.console.metrics import MetricsServer
 from workers.console.routes import BROKER_ROUTES, build_local_node_routes
 from workers.console.sessions import SessionStore
@@ -36,6 +38,7 @@ from workers.shared.httpserver.server import HTTPServer, OriginOf, get_unix_conn
 from workers.shared.os_accounts import lookup_account
 
 if TYPE_CHECKING:
+    from workers.console.https_dashboard import HTTPSDashboard
     from workers.console.site.service import DashboardSite
 
 
@@ -61,21 +64,18 @@ class ConsoleService:
         self._paths = paths
         self._limits = limits
         self._inode = 0
-        sessions = SessionStore()
-        login_links = LoginLinkHandler(sessions, self._open_dashboard_port)
-        table = RouteTable(build_admin_api_routes(settings, paths, login_links))
+        self._settings = settings
+        self._broker = broker
+        self._sessions = SessionStore()
+        self._https: HTTPSDashboard | None = None
+        table = RouteTable(build_admin_api_routes(settings, paths, self._open_dashboard))
+        self._api = table
         local = RequestDispatcher(table, broker, identify_unix_socket_caller, limits)
         self.server = HTTPServer(
             "local", local.handle_request, limits, origin_of, meter=broker.meter
         )
-
-        def load_dashboard_site() -> "DashboardSite":
-            from workers.console.site.service import DashboardSite  # noqa: PLC0415 (lazy import)
-
-            return DashboardSite(sessions, paths, table.routes)
-
-        self._dashboard = DashboardServer(
-            settings.listen.dashboard, broker, limits, table, load_dashboard_site
+        self._dashboard = self._create_dashboard_server(
+            settings.listen.dashboard, self._sessions, "dashboard"
         )
         self.metrics = MetricsServer(settings.listen.metrics, broker, limits)
 
@@ -100,6 +100,8 @@ class ConsoleService:
             self._open_admin_api_socket()
         self._dashboard.round()
         self.metrics.round()
+        if self._https is not None:
+            self._https.round()
 
     def _open_admin_api_socket(self) -> None:
         path = self._paths.api_socket
@@ -114,20 +116,41 @@ class ConsoleService:
     async def close(self) -> None:
         """Finish the requests in flight and remove the socket."""
         remove_socket_file_if_same_inode(self._paths.api_socket, self._inode)
-        await asyncio.gather(
-            self.server.close(), self._dashboard.close(), self.metrics.server.close()
-        )
+        servers = (self.server, self._dashboard, self._https, self.metrics.server)
+        await asyncio.gather(*(server.close() for server in servers if server is not None))
 
-    def _open_dashboard_port(self) -> str:
-        return self._dashboard.open_port_and_get_address()
+    def _create_dashboard_server(
+        self, address: str, sessions: SessionStore, name: str
+    ) -> DashboardServer:
+        def load_site() -> "DashboardSite":
+            from workers.console.site.service import DashboardSite  # noqa: PLC0415 (lazy import)
+
+            return DashboardSite(sessions, self._settings, self._paths, self._api.routes)
+
+        return DashboardServer(address, self._broker, self._limits, self._api, load_site, name)
+
+    async def _open_dashboard(self, body: OpenDashboardSessionBody) -> tuple[SessionStore, str]:
+        if not body.https:
+            return self._sessions, f"http://{self._dashboard.open_port_and_get_address()}"
+        if self._https is None:
+            from workers.console.https_dashboard import HTTPSDashboard  # noqa: PLC0415 (lazy import)
+
+            sessions = SessionStore(https=True)
+            server = self._create_dashboard_server("", sessions, "dashboard-https")
+            self._https = HTTPSDashboard(self._settings, self._paths, server, sessions)
+        return self._https.sessions, await self._https.open_and_get_origin(body.port)
+
+
+async def _refuse_to_open_dashboard(_body: OpenDashboardSessionBody) -> tuple[SessionStore, str]:
+    raise UnavailableError("these routes are not part of a running console")
 
 
 def build_admin_api_routes(
-    settings: Settings, paths: Paths, login_links: LoginLinkHandler | None = None
+    settings: Settings, paths: Paths, open_dashboard: OpenDashboard = _refuse_to_open_dashboard
 ) -> tuple[Route, ...]:
     """Return all admin API routes, for both the socket and the dashboard port."""
     secret_source = IdempotentSecretGenerator(secrets.token_bytes(32))
-    login_links = login_links or LoginLinkHandler(SessionStore(), lambda: ANY_PORT)
+    login_links = LoginLinkHandler(open_dashboard)
     routes = BROKER_ROUTES + TokenHandler(secret_source).routes() + login_links.routes()
     routes += EventStreamHandler(paths).routes()
     local = build_local_node_routes(LocalNodeHandler(settings, paths, secret_source))

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from broker.errors import BadCredentialError
 from broker.units import Millis
+from broker.wire.base import RedactedRepr
 from broker.wire.tokens import Scope
 
 LINK_TTL_MS = 120_000
@@ -24,23 +25,30 @@ ENTRIES_MAX = 64
 SECRET_BYTES = 32
 
 
-class Session(msgspec.Struct, frozen=True):
-    """A session's operator, scopes and expiry time on the boot clock."""
+class Session(RedactedRepr, msgspec.Struct, frozen=True):
+    """A session's operator, scopes and expiry time on the boot clock.
+
+    `browser_key` is a second secret, which only the login page contains. The browser keeps it in
+    storage that, unlike a cookie, is never sent to other ports of the same host.
+    """
 
     operator: str
     scopes: tuple[Scope, ...]
     ends_ms: Millis
+    browser_key: str = msgspec.field(default_factory=lambda: secrets.token_urlsafe(SECRET_BYTES))
 
 
 class SessionStore:
     """Unused login links and active sessions, oldest first.
 
     Cookies are not isolated by port, so each process uses a random cookie name. Otherwise the
-    dashboards of several nodes on one machine would overwrite each other's cookies.
+    dashboards of several nodes on one machine would overwrite each other's cookies. Each listener
+    has its own store, so a link or cookie that has traveled over plain HTTP is useless elsewhere.
     """
 
-    def __init__(self) -> None:
-        self.cookie = f"certmesh-{secrets.token_hex(4)}"
+    def __init__(self, *, https: bool = False) -> None:
+        self.https = https
+        self.cookie = f"{'__Host-' if https else ''}certmesh-{secrets.token_hex(4)}"
         self._links: OrderedDict[str, Session] = OrderedDict()
         self._open: OrderedDict[str, Session] = OrderedDict()
 
@@ -70,6 +78,12 @@ class SessionStore:
         """Return the unexpired session that matches the request's cookies, if any."""
         session = self._open.get(_hash_secret(cookies.get(self.cookie, "")))
         return session if session is not None and now_ms < session.ends_ms else None
+
+    def is_in_use(self, now_ms: Millis) -> bool:
+        """Return whether any link or session is still valid."""
+        return any(
+            now_ms < entry.ends_ms for entry in (*self._links.values(), *self._open.values())
+        )
 
     def end(self, session: Session) -> None:
         """Remove a session. Its open streams stop before their next chunk."""

@@ -1,5 +1,6 @@
 """`certmesh events` and `certmesh open`, and the descriptions of journal entries."""
 
+import io
 import json
 from typing import Any, get_args
 
@@ -7,6 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from broker.cli.terminal.output import draw_qr
 from broker.errors import ForbiddenError
 from broker.runtime.exit_codes import Exit
 from broker.units import UnixSeconds
@@ -160,7 +162,9 @@ def test_open_command_prints_dashboard_link_on_stdout_and_link_lifetime_on_stder
     result = certmesh("open", "--scope", "read")
     assert result.out == "http://127.0.0.1:7641/login/x\n"
     assert "for ann, valid for 2 min" in result.err
-    assert console.asked == [RecordedRequest("POST", "/v1/dashboard/open", b'{"scopes":["read"]}')]
+    assert console.asked == [
+        RecordedRequest("POST", "/v1/dashboard/open", b'{"scopes":["read"],"https":false,"port":0}')
+    ]
     assert "login" not in repr(link)
 
 
@@ -174,3 +178,18 @@ def test_open_command_asks_for_operator_name_only_if_the_policy_requires_one(
         policy = replace(view.policy, operator_required=required)
         console.answer("GET", "/v1/ca/policy", replace(view, policy=policy))
         assert ("--operator NAME" in certmesh("open").err) is required
+
+
+def test_open_command_prints_the_https_link_as_a_qr_code(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    link = DashboardLoginLink("https://192.168.1.10:8443/login/x", 120, "ann", ("admin",))
+    console.answer("POST", "/v1/dashboard/open", link)
+    code = io.StringIO()
+    draw_qr(link.url, code)
+    assert (
+        certmesh("open", "--https", "--port", "8443", "--qr").out
+        == f"{link.url}\n{code.getvalue()}"
+    )
+    assert console.asked[0].body == b'{"scopes":["admin"],"https":true,"port":8443}'
+    assert certmesh("open", "--port", "8443").status == Exit.USAGE

@@ -1,57 +1,136 @@
-"""The member page, and the certificate timeline with its simulated CA outage."""
+"""The certificate inventory with its simulated CA outage, revocation, and the member page."""
+
+from collections.abc import Callable
+from typing import cast
+from urllib.parse import quote
+
+from msgspec.structs import replace
 
 from broker.wire import roster as wire
 from broker.wire.authority import CAInfoView, GetCAInfo
-from broker.wire.node import GetStatus, MemberListEntry, StatusView
-from workers.console.site.page_spec import Content, DashboardPageSpec
+from broker.wire.guests import GetGuestCertificateChain, GuestCertificateChain
+from broker.wire.inventory import (
+    CertificateListEntry,
+    CertificateRevocation,
+    CertificateStateFilter,
+    CertificatesView,
+    ListCertificates,
+    RevokeCertificate,
+)
+from broker.wire.node import GetStatus, StatusView
+from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
 from workers.console.site.timeline import (
     DAY_S,
     build_certificate_timeline_bars,
     build_time_axis_to_fit_certificates,
 )
+from workers.shared.certificates.pem import encode_certificate_pem
 from workers.shared.httpserver.routes import (
     BrokerRequester,
     HTTPRequest,
+    HTTPResponse,
     IntQueryParameter,
+    Route,
     StrQueryParameter,
+    validate_request,
 )
 
-PAGE_MAX = 500
+PAGE_SIZE = 200
+SEARCHED_PAGES_MAX = 10
+"""Pages searched per request. Later certificates are reached through the next-page link."""
+MEMBERS_MAX = 500
 OUTAGE_DAYS_MAX = 60
-STATES = ("served", "installed", "stale", "failed", "expired", "away")
+STATE_LABELS = {
+    "active": "in use",
+    "superseded": "replaced",
+    "revoked": "revoked",
+    "all": "all unexpired",
+    "expired": "expired",
+}
+DELIVERY_STATES = ("served", "installed", "stale", "failed", "away")
+"""Further values of the state filter, which select members by what they report."""
 
 
 async def _build_certificates_page_context(
     request: HTTPRequest, broker: BrokerRequester
 ) -> Content:
     status = await broker.ask(GetStatus(limit=1), StatusView)
-    search = request.query.get("q", "").strip().lower()
-    state, after = request.query.get("state", ""), request.query.get("after", "")
-    page = wire.ListMembers(after=after, limit=PAGE_MAX, order="expiry", state=state)
-    view = await broker.ask(page, wire.MembersView)
-    members = [member for member in view.members if _host_or_san_matches_search(member, search)]
+    search, state = (
+        request.query.get("q", "").strip().lower(),
+        request.query.get("state") or "active",
+    )
+    delivery = state if state in DELIVERY_STATES else ""
+    page = wire.ListMembers(limit=MEMBERS_MAX, order="expiry", state=delivery)
+    members = {m.serial: m for m in (await broker.ask(page, wire.MembersView)).members}
+
+    def matches(certificate: CertificateListEntry) -> bool:
+        texts = (certificate.holder, certificate.serial, *certificate.names)
+        is_selected = not delivery or certificate.serial in members
+        return is_selected and any(search in text.lower() for text in texts)
+
+    listed = cast("CertificateStateFilter", "active" if delivery else state.replace("all", ""))
+    first = ListCertificates(listed, after=request.query.get("after", ""), limit=PAGE_SIZE)
+    view = await search_certificates(broker, first, matches)
     budget_s = status.outage.budget_s if status.outage else 7 * DAY_S
     days = request.get_int_query_parameter(
         "down", default=min(OUTAGE_DAYS_MAX, max(1, budget_s // DAY_S))
     )
-    axis = build_time_axis_to_fit_certificates(members, status.now, days * DAY_S)
-    timeline = build_certificate_timeline_bars(members, axis, days * DAY_S)
+    axis = build_time_axis_to_fit_certificates(view.certificates, status.now, days * DAY_S)
+    bars = build_certificate_timeline_bars(view.certificates, members, axis, days * DAY_S)
     return {
         "authority": await broker.ask(GetCAInfo(), CAInfoView),
         "scale": axis,
-        "bars": timeline,
-        "ending": [bar.member.host for bar in timeline if bar.ends],
+        "bars": bars,
+        "ending": list(dict.fromkeys(bar.certificate.holder for bar in bars if bar.ends)),
         "days": days,
         "days_max": OUTAGE_DAYS_MAX,
         "filters": {"q": search, "state": state},
-        "states": STATES,
+        "states": STATE_LABELS | ({delivery: delivery} if delivery else {}),
         "total": view.total,
         "next_after": view.next_after,
     }
 
 
-def _host_or_san_matches_search(member: MemberListEntry, search: str) -> bool:
-    return any(search in name.lower() for name in (member.host, *member.sans))
+async def search_certificates(
+    broker: BrokerRequester,
+    page: ListCertificates,
+    matches: Callable[[CertificateListEntry], bool],
+) -> CertificatesView:
+    """Read pages of the inventory, starting with `page`, until about a page of them match."""
+    view = await broker.ask(page, CertificatesView)
+    found = list(filter(matches, view.certificates))
+    for _ in range(SEARCHED_PAGES_MAX - 1):
+        if not view.next_after or len(found) >= page.limit:
+            break
+        view = await broker.ask(replace(page, after=view.next_after), CertificatesView)
+        found += filter(matches, view.certificates)
+    return replace(view, certificates=tuple(found))
+
+
+async def _preview_revocation(request: HTTPRequest, broker: BrokerRequester) -> Content:
+    """Show what a revocation would cover, without making it."""
+    preview = RevokeCertificate(
+        request.parameters["serial"], "", request.caller.operator, dry_run=True
+    )
+    return {"preview": await broker.ask(validate_request(preview), CertificateRevocation)}
+
+
+async def _download_certificate(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+    asked = validate_request(GetGuestCertificateChain(request.parameters["serial"]))
+    view = await broker.ask(asked, GuestCertificateChain)
+    pem = "".join(map(encode_certificate_pem, view.chain))
+    headers = {"Content-Disposition": f'attachment; filename="{quote(view.label)}.pem"'}
+    return HTTPResponse(pem.encode(), content_type="application/x-pem-file", headers=headers)
+
+
+DOWNLOAD_ROUTE = Route(
+    method="GET",
+    path="/certificates/{serial}/download",
+    summary="Download a guest's certificate and its chain.",
+    reply=NonJSONReplyPlaceholder,
+    serve=_download_certificate,
+    scope="read",
+)
 
 
 async def _build_member_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
@@ -74,10 +153,22 @@ CERTIFICATES = DashboardPageSpec(
         IntQueryParameter(
             name="down", summary="Length of the CA outage in days.", highest=OUTAGE_DAYS_MAX
         ),
-        StrQueryParameter(name="q", summary="Substring of a host name or SAN."),
-        StrQueryParameter(name="state", summary="Certificate delivery status.", choices=STATES),
+        StrQueryParameter(name="q", summary="Substring of a holder, name or serial."),
+        StrQueryParameter(
+            name="state",
+            summary="State of the certificates.",
+            choices=(*STATE_LABELS, *DELIVERY_STATES),
+        ),
         StrQueryParameter(name="after", summary="Cursor from the previous page."),
     ),
+)
+REVOKE_CERTIFICATE = DashboardPageSpec(
+    path="/certificates/{serial}/revoke",
+    title="Revoke a certificate",
+    template="revoke.html",
+    compose=_preview_revocation,
+    scope="admin",
+    listed=False,
 )
 MEMBER = DashboardPageSpec(
     path="/members/{host}",

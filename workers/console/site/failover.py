@@ -1,23 +1,36 @@
-"""The failover page: the next primary, past terms and split-brain conflicts to review."""
+"""The continuity page: standbys, backups, past terms and split-brain conflicts to review."""
 
+import hmac
+import shlex
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
+from broker.errors import ForbiddenError, MeshError
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
+from broker.wire.backup import BackupListView, ListBackups
+from broker.wire.base import Ack, Body, RedactedRepr
 from broker.wire.failover import (
     ListMergeConflictReviews,
     ListStandbys,
     MergeConflictListView,
+    NominateStandby,
     StandbyListEntry,
     StandbyListView,
 )
+from broker.wire.ids import Host, Text
+from broker.wire.roster import ListMembers, MembersView
+from workers.console.backups import LIST_TIMEOUT_MS
+from workers.console.dashboard_auth import SessionCaller
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest
 
 TERMS_SHOWN = 8
 REVIEWS_SHOWN = 50
+CANDIDATES_MAX = 500
 
 
-async def _build_failover_page_context(_request: HTTPRequest, broker: BrokerRequester) -> Content:
+async def _build_failover_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
     view = await broker.ask(ListStandbys(), StandbyListView)
     reviews = await broker.ask(ListMergeConflictReviews(limit=REVIEWS_SHOWN), MergeConflictListView)
     lines = sorted(view.lines, key=lambda line: (line.role != "primary", line.rank))
@@ -29,7 +42,19 @@ async def _build_failover_page_context(_request: HTTPRequest, broker: BrokerRequ
         "remedy": remedy,
         "reviews": reviews,
         "terms": await fetch_recent_term_start_entries(broker),
+        **({} if request.caller.lacks_admin_scope else await _fetch_admin_context(broker)),
     }
+
+
+async def _fetch_admin_context(broker: BrokerRequester) -> Content:
+    """Return the members that could become a standby, and the backups or why they are missing."""
+    members = (await broker.ask(ListMembers(limit=CANDIDATES_MAX), MembersView)).members
+    candidates = [m.host for m in members if m.role == "member" and m.state != "revoked"]
+    try:
+        backups = await broker.ask(ListBackups(), BackupListView, timeout_ms=LIST_TIMEOUT_MS)
+    except MeshError as error:
+        return {"candidates": candidates, "backups": None, "backups_error": error.detail}
+    return {"candidates": candidates, "backups": backups}
 
 
 def find_next_primary(lines: Sequence[StandbyListEntry]) -> tuple[StandbyListEntry | None, str]:
@@ -49,6 +74,40 @@ FAILOVER_PAGE = DashboardPageSpec(
     title="Continuity",
     template="continuity.html",
     compose=_build_failover_page_context,
+)
+
+
+class AddStandbyForm(RedactedRepr, Body, frozen=True):
+    """The form that nominates a standby. A script fills in `browser_key`."""
+
+    host: Host
+    browser_key: Text = ""
+
+
+async def _add_standby(request: HTTPRequest, broker: BrokerRequester) -> Content:
+    """Nominate a standby, if the request comes from the browser that used the login link.
+
+    A standby receives the CA key. A cookie is not proof enough for that, because browsers also send
+    it to other programs on this host.
+    """
+    form, caller = request.get_typed_body(AddStandbyForm), request.caller
+    assert isinstance(caller, SessionCaller), "every page requires a session"
+    if not hmac.compare_digest(form.browser_key.encode(), caller.session.browser_key.encode()):
+        raise ForbiddenError(
+            "a standby can be added only from the browser that logged in, with JavaScript enabled",
+            hint=f"certmesh standby nominate {shlex.quote(form.host)}",
+        )
+    await broker.ask(NominateStandby(form.host, caller.operator), Ack)
+    return await _build_failover_page_context(request, broker)
+
+
+ADD_STANDBY = replace(
+    FAILOVER_PAGE,
+    compose=_add_standby,
+    scope="admin",
+    listed=False,
+    form=AddStandbyForm,
+    retry=FAILOVER_PAGE,
 )
 
 

@@ -66,12 +66,18 @@ FORMS = (
     ("POST /v1/approvals/{id}/approve", "/approvals/{id}/approve", "/approvals"),
     ("POST /v1/approvals/{id}/deny", "/approvals/{id}/deny", "/approvals"),
     ("POST /v1/members/{host}/revoke", "/members/{host}/revoke", "/members/{host}"),
-    ("POST /v1/guests/{name}/revoke", "/guests/{name}/revoke", "/guests"),
+    ("POST /v1/guests/{name}/revoke", "/guests/{name}/revoke", "/guests/{name}"),
     ("POST /v1/workers/{name}/restart", "/processes/{name}/restart", "/processes/{name}"),
+    ("POST /v1/certificate/renew", "/certificate/renew", "/"),
     ("POST /v1/hooks/test", "/hooks/test", "/hooks"),
     ("POST /v1/reviews/{id}/close", "/reviews/{id}/close", "/continuity"),
     ("PUT /v1/enrollment", "/settings/enrollment", "/settings"),
-    ("DELETE /v1/invites/{id}", "/invites/{id}/revoke", "/settings"),
+    ("DELETE /v1/invites/{id}", "/invites/{id}/revoke", "/invites"),
+    (
+        "POST /v1/certificates/{serial}/revoke",
+        "/certificates/{serial}/revoke",
+        "/certificates?state=revoked",
+    ),
 )
 """For each form: the API route, the form's action path and the page to redirect to."""
 

@@ -1,16 +1,32 @@
-"""The guests page: external certificate holders and their expiry dates."""
+"""The list of guests, and the page of a single guest."""
 
-from broker.wire.guests import GuestsView, ListGuests
+from broker.wire.guests import GetGuest, GuestsView, GuestView, ListGuests
 from workers.console.site.page_spec import Content, DashboardPageSpec
-from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, StrQueryParameter
+from workers.shared.httpserver.routes import (
+    BrokerRequester,
+    HTTPRequest,
+    StrQueryParameter,
+    validate_request,
+)
 
 PAGE_MAX = 200
 
 
 async def _build_guests_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    page = ListGuests(after=request.query.get("after", ""), limit=PAGE_MAX)
+    revoked = request.query.get("revoked") == "true"
+    page = ListGuests(after=request.query.get("after", ""), limit=PAGE_MAX, revoked=revoked)
     view = await broker.ask(page, GuestsView)
-    return {"guests": view.guests, "total": view.total, "next_after": view.next_after}
+    return {
+        "guests": view.guests,
+        "total": view.total,
+        "next_after": view.next_after,
+        "revoked": revoked,
+    }
+
+
+async def _build_guest_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
+    view = await broker.ask(validate_request(GetGuest(request.parameters["name"])), GuestView)
+    return {"view": view, "guest": view.guest}
 
 
 GUESTS = DashboardPageSpec(
@@ -18,5 +34,15 @@ GUESTS = DashboardPageSpec(
     title="Guests",
     template="guests.html",
     compose=_build_guests_page_context,
-    query=(StrQueryParameter(name="after", summary="Cursor from the previous page."),),
+    query=(
+        StrQueryParameter(name="after", summary="Cursor from the previous page."),
+        StrQueryParameter(name="revoked", summary="`true` lists revoked guests."),
+    ),
+)
+GUEST = DashboardPageSpec(
+    path="/guests/{name}",
+    title="Guest",
+    template="guest.html",
+    compose=_build_guest_page_context,
+    listed=False,
 )

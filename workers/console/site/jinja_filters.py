@@ -6,7 +6,7 @@ from broker.runtime.formatting import format_date
 
 _SAME_YEAR_S = 300 * 86_400
 _SOON_S = 2 * 86_400
-TRUNCATE_LENGTH = 160
+TRUNCATE_LENGTH = 280
 
 
 def format_day(at: int, now: int) -> str:
@@ -21,8 +21,19 @@ def format_day(at: int, now: int) -> str:
 
 
 def truncate_text(text: str) -> str:
-    """Truncate long text, such as hook output, with an ellipsis."""
-    return text if len(text) <= TRUNCATE_LENGTH else f"{text[:TRUNCATE_LENGTH].rstrip()}…"
+    """Truncate long text, such as hook output, at the end of a word."""
+    if len(text) <= TRUNCATE_LENGTH:
+        return text
+    words = text[: TRUNCATE_LENGTH + 1].rpartition(" ")[0]
+    return f"{words.rstrip(' ,;:') or text[:TRUNCATE_LENGTH]}…"
+
+
+def make_qr_code_data_uri(text: str) -> str:
+    """Return a QR code for `text` as an SVG data URI."""
+    import segno  # noqa: PLC0415 (needed only for QR codes)
+
+    code = segno.make(text, error="l", micro=False)
+    return str(code.svg_data_uri(scale=4, border=4, light="#fff"))
 
 
 def plural(count: int, singular: str, plural_form: str = "") -> str:

@@ -30,6 +30,9 @@ class DashboardPageSpec(msgspec.Struct, frozen=True, kw_only=True):
         listed: Whether the page appears in the navigation bar.
         roster: Whether the page needs mesh-wide data, which only key holders have. Other nodes show
             a pointer to the primary instead.
+        form: If set, the page is the result of posting this form.
+        retry: The page with that form. If `compose` raises a `MeshError`, it is shown again, with
+            the error and what the operator entered.
     """
 
     path: str
@@ -40,3 +43,5 @@ class DashboardPageSpec(msgspec.Struct, frozen=True, kw_only=True):
     query: tuple[Parameter, ...] = ()
     listed: bool = True
     roster: bool = True
+    form: type[Body] | None = None
+    retry: "DashboardPageSpec | None" = None

@@ -90,7 +90,9 @@ def _list_changed_policy_settings(before: Policy, after: Policy) -> list[tuple[s
         {rule.key: rule.label for rule in POLICY_FIELDS},
     )
     return [
-        (labels[key], old[key], new) for key, new in format_policy_items(after) if new != old[key]
+        (labels.get(key, key), old[key], new)
+        for key, new in format_policy_items(after)
+        if new != old[key]
     ]
 
 

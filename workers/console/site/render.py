@@ -16,10 +16,11 @@ from broker.runtime.formatting import (
     escape_for_terminal,
     format_date,
     format_rfc3339,
+    format_size,
     group_digits,
     short_serial,
 )
-from workers.console.site.jinja_filters import plural, truncate_text
+from workers.console.site.jinja_filters import make_qr_code_data_uri, plural, truncate_text
 from workers.shared.httpserver.routes import HTTPResponse
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ STATIC = Path(__file__).parent / "static"
 MEDIA_TYPES = {
     "style.css": "text/css; charset=utf-8",
     "live.js": "text/javascript; charset=utf-8",
+    "actions.js": "text/javascript; charset=utf-8",
     "mark.svg": "image/svg+xml",
 }
 HTML_TYPE = "text/html; charset=utf-8"
@@ -49,8 +51,10 @@ FILTERS: Mapping[str, Callable[..., str]] = {
     "plural": plural,
     "remaining": format_time_left,
     "rfc3339": format_rfc3339,
+    "qr_code": make_qr_code_data_uri,
     "short_serial": short_serial,
     "shorten": truncate_text,
+    "size": format_size,
 }
 """Jinja filters, by the name that templates use."""
 

@@ -1,16 +1,19 @@
 """The dashboard's route table: pages, forms, login and logout.
 
-A page is a few broker requests and a template. A form is an API route that redirects back to its
-page, so the dashboard can do nothing that the API would not allow the same caller to do.
+A page is a few broker requests and a template. Most forms are API routes that redirect back to
+their page. The one action that a session may take and an API token may not is adding a standby.
 """
 
 from collections.abc import Mapping, Sequence
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from broker.clock import boottime_ms
-from broker.errors import BadCredentialError, ErrorCode, NotFoundError
+from broker.errors import BadCredentialError, ErrorCode, MeshError, NotFoundError
+from broker.runtime.health import collect_concerns
 from broker.runtime.paths import Paths
+from broker.runtime.settings import Settings
 from broker.wire.node import GetStatus, NodeEndpoint, StatusView
 from workers.console.dashboard_auth import SessionCaller, has_scope
 from workers.console.login_link import LOGIN_PATH
@@ -18,23 +21,29 @@ from workers.console.sessions import SESSION_TTL_MS, SessionStore
 from workers.console.site import render
 from workers.console.site.approvals import APPROVALS
 from workers.console.site.audit import AuditPageHandler
-from workers.console.site.certificates import CERTIFICATES, MEMBER
-from workers.console.site.failover import FAILOVER_PAGE
-from workers.console.site.forms import build_form_routes
-from workers.console.site.guests import GUESTS
+from workers.console.site.certificates import (
+    CERTIFICATES,
+    DOWNLOAD_ROUTE,
+    MEMBER,
+    REVOKE_CERTIFICATE,
+)
+from workers.console.site.failover import ADD_STANDBY, FAILOVER_PAGE
+from workers.console.site.forms import build_form_routes, decode_form
+from workers.console.site.guests import GUEST, GUESTS
 from workers.console.site.hooks import build_hooks_page_spec
-from workers.console.site.mesh import MESH
-from workers.console.site.page_spec import DashboardPageSpec, NonJSONReplyPlaceholder
+from workers.console.site.issue import ISSUE, ISSUED
+from workers.console.site.mesh import build_overview_page_spec
+from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
 from workers.console.site.policy import POLICY, build_apply_policy_route
 from workers.console.site.process_history import ProcessLivenessHistory
 from workers.console.site.processes import (
     build_process_detail_page_spec,
     build_process_list_page_spec,
 )
-from workers.console.site.settings import SETTINGS, build_create_invite_route
-from workers.console.site.trust import build_root_cert_download_routes
+from workers.console.site.settings import INVITES, SETTINGS, build_create_invite_route
+from workers.console.site.trust import build_root_cert_download_routes, build_trust_page_spec
 from workers.shared.httpserver.connection import make_response_with_default_headers
-from workers.shared.httpserver.problem import HTTPError
+from workers.shared.httpserver.problem import HTTPError, to_http_error
 from workers.shared.httpserver.routes import (
     PATH_NOT_FOUND,
     BrokerRequester,
@@ -63,27 +72,40 @@ class DashboardSite:
 
     Args:
         sessions: The session store.
+        settings: The node's settings.
         paths: The node's paths, for its settings and logs.
         api: The API routes that the forms reuse.
     """
 
-    def __init__(self, sessions: SessionStore, paths: Paths, api: Sequence[Route]) -> None:
+    def __init__(
+        self, sessions: SessionStore, settings: Settings, paths: Paths, api: Sequence[Route]
+    ) -> None:
         self.sessions = sessions
+        self._tick_ms = settings.failover.tick.ms
         self._api = api
         self._renderer = render.TemplateRenderer()
         self._audit = AuditPageHandler()
         self.history = ProcessLivenessHistory()
         self._pages = (
-            *(
-                MESH,
-                CERTIFICATES,
-                GUESTS,
-                build_process_list_page_spec(self.history),
-                APPROVALS,
-                FAILOVER_PAGE,
-            ),
-            *(build_hooks_page_spec(paths), self._audit.build_page_spec(), SETTINGS, MEMBER),
-            *(build_process_detail_page_spec(self.history, paths), POLICY),
+            build_overview_page_spec(self._tick_ms),
+            CERTIFICATES,
+            GUESTS,
+            APPROVALS,
+            FAILOVER_PAGE,
+            build_process_list_page_spec(self.history),
+            build_hooks_page_spec(paths),
+            self._audit.build_page_spec(),
+            SETTINGS,
+            MEMBER,
+            GUEST,
+            INVITES,
+            ISSUE,
+            ISSUED,
+            REVOKE_CERTIFICATE,
+            ADD_STANDBY,
+            build_trust_page_spec(settings),
+            build_process_detail_page_spec(self.history, paths),
+            POLICY,
         )
 
     def routes(self) -> tuple[Route, ...]:
@@ -97,6 +119,7 @@ class DashboardSite:
             *build_form_routes(self._api),
             build_apply_policy_route(self._api),
             *self._audit.routes(),
+            DOWNLOAD_ROUTE,
             *build_root_cert_download_routes(),
             build_create_invite_route(create, self._renderer),
             _build_html_route("GET", f"{LOGIN_PATH}{{link}}", self._log_in, "none"),
@@ -132,26 +155,47 @@ class DashboardSite:
                 raise BadCredentialError(
                     "dashboard pages require a browser session, not an API token"
                 )
-            scopes = request.caller.session.scopes
             status = await broker.ask(GetStatus(limit=1), StatusView)
-            knows_mesh = status.node.role in ("primary", "standby")
-            listed = (tab for tab in self._pages if tab.listed and has_scope(scopes, tab.scope))
-            content = {
-                "page": spec,
-                "tabs": [tab for tab in listed if knows_mesh or not tab.roster],
-                "knows_mesh": knows_mesh,
-                "may_admin": has_scope(scopes, "admin"),
-                "me": request.caller,
-                "status": status,
-                "now": status.now,
-            }
-            if spec.roster and not knows_mesh:
-                return self._renderer.render("elsewhere.html", content)
-            return self._renderer.render(
-                spec.template, {**content, **await spec.compose(request, broker)}
-            )
+            shared = self._build_shared_context(spec, request.caller, status)
+            if spec.roster and not shared["knows_mesh"]:
+                return self._renderer.render("elsewhere.html", shared)
+            try:
+                content = await spec.compose(request, broker)
+            except MeshError as error:
+                if spec.retry is None:
+                    raise
+                content = {**shared, **await spec.retry.compose(request, broker), "error": error}
+                return self._renderer.render(
+                    spec.retry.template, content, to_http_error(error).status
+                )
+            return self._renderer.render(spec.template, {**shared, **content})
 
-        return _build_html_route("GET", spec.path, serve, spec.scope, spec)
+        route = _build_html_route("GET", spec.path, serve, spec.scope, spec)
+        if spec.form is None:
+            return route
+        return replace(route, method="POST", body=spec.form, decode=decode_form)
+
+    def _build_shared_context(
+        self, spec: DashboardPageSpec, caller: SessionCaller, status: StatusView
+    ) -> Content:
+        """Return the variables that every page can use."""
+        scopes = caller.session.scopes
+        knows_mesh = status.node.role in ("primary", "standby")
+        listed = (tab for tab in self._pages if tab.listed and has_scope(scopes, tab.scope))
+        return {
+            "page": spec,
+            "tabs": [tab for tab in listed if knows_mesh or not tab.roster],
+            "knows_mesh": knows_mesh,
+            "is_primary": status.node.role == "primary",
+            "may_admin": has_scope(scopes, "admin"),
+            "may_invite": has_scope(scopes, "invite"),
+            "may_approve": has_scope(scopes, "approve"),
+            "me": caller,
+            "status": status,
+            "concerns": collect_concerns(status, self._tick_ms),
+            "now": status.now,
+            "error": None,
+        }
 
     async def _log_in(self, request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
         """Set the session cookie and return a page that navigates to the dashboard.
@@ -159,9 +203,13 @@ class DashboardSite:
         An HTTP redirect would still count as cross-site, so the browser would not send the
         `SameSite=Strict` cookie.
         """
-        value = self.sessions.redeem_login_link(request.parameters["link"], boottime_ms())
+        now_ms = boottime_ms()
+        value = self.sessions.redeem_login_link(request.parameters["link"], now_ms)
+        session = self.sessions.find_session({self.sessions.cookie: value}, now_ms)
         cookie = f"{self.sessions.cookie}={value}; Path=/; HttpOnly; SameSite=Strict"
-        page = self._renderer.render("welcome.html", {"hours": SESSION_TTL_MS // 3_600_000})
+        cookie += "; Secure" if self.sessions.https else ""
+        content = {"hours": SESSION_TTL_MS // 3_600_000, "session": session}
+        page = self._renderer.render("welcome.html", content)
         return HTTPResponse(
             page.body, page.status, render.HTML_TYPE, {**page.headers, "Set-Cookie": cookie}
         )

@@ -1,11 +1,9 @@
-"""The settings page: policy, invites, API tokens and root certificate downloads."""
+"""The settings page (policy, enrollment and API tokens) and the invites page."""
 
 import msgspec
 
-from broker.wire.authority import CAInfoView, GetCAInfo
 from broker.wire.console_api import CreateInviteBody, InviteCreated
 from broker.wire.enrollment import InviteListView, ListInvites
-from broker.wire.node import GetStatus, StatusView
 from broker.wire.policy import GetPolicy, PolicyView
 from broker.wire.tokens import ListTokens, TokensView
 from workers.console.policy import POLICY_SCAN_TIMEOUT_MS
@@ -27,8 +25,6 @@ CREATED = 201
 async def _build_settings_page_context(_request: HTTPRequest, broker: BrokerRequester) -> Content:
     return {
         "policy": await broker.ask(GetPolicy(), PolicyView, timeout_ms=POLICY_SCAN_TIMEOUT_MS),
-        "authority": await broker.ask(GetCAInfo(), CAInfoView),
-        "invites": (await broker.ask(ListInvites(limit=INVITES_SHOWN), InviteListView)).invites,
         "tokens": (await broker.ask(ListTokens(), TokensView)).tokens,
     }
 
@@ -42,6 +38,20 @@ SETTINGS = DashboardPageSpec(
 )
 
 
+async def _build_invites_page_context(_request: HTTPRequest, broker: BrokerRequester) -> Content:
+    return {"invites": (await broker.ask(ListInvites(limit=INVITES_SHOWN), InviteListView)).invites}
+
+
+INVITES = DashboardPageSpec(
+    path="/invites",
+    title="Invite a host",
+    template="invites.html",
+    compose=_build_invites_page_context,
+    scope="invite",
+    listed=False,
+)
+
+
 def build_create_invite_route(create: Serve, renderer: TemplateRenderer) -> Route:
     """Return the route that creates an invite. Its response is the only page with the secret.
 
@@ -52,13 +62,7 @@ def build_create_invite_route(create: Serve, renderer: TemplateRenderer) -> Rout
 
     async def serve(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
         created = msgspec.json.decode((await create(request, broker)).body, type=InviteCreated)
-        status = await broker.ask(GetStatus(limit=1), StatusView)
-        content = {
-            "created": created,
-            "code": _make_qr_code_data_uri(created.invite),
-            "now": status.now,
-        }
-        return renderer.render("invite.html", content, CREATED)
+        return renderer.render("invite.html", {"created": created}, CREATED)
 
     return Route(
         method="POST",
@@ -70,10 +74,3 @@ def build_create_invite_route(create: Serve, renderer: TemplateRenderer) -> Rout
         serve=serve,
         scope="invite",
     )
-
-
-def _make_qr_code_data_uri(text: str) -> str:
-    """Return a QR code for `text` as an SVG data URI."""
-    import segno  # noqa: PLC0415 (only needed for invites)
-
-    return str(segno.make(text, error="l").svg_data_uri(scale=4, border=4, light="#fff"))

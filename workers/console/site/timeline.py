@@ -1,11 +1,12 @@
 """Sans-IO layout of the certificate timeline, mapping times to percentages of its width."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
 from broker.runtime.duration import format_duration
 from broker.units import UnixSeconds
+from broker.wire.inventory import CertificateListEntry
 from broker.wire.node import MemberListEntry
 
 MINUTE_S, HOUR_S, DAY_S = 60, 3600, 86_400
@@ -13,7 +14,8 @@ STEPS_S = (
     *(10, MINUTE_S, 10 * MINUTE_S, HOUR_S, 6 * HOUR_S, DAY_S, 7 * DAY_S, 14 * DAY_S),
     *(30 * DAY_S, 90 * DAY_S, 365 * DAY_S, 3650 * DAY_S),
 )
-TICKS_MAX = 7
+TICKS_MAX = 5
+HORIZON_S = 100 * DAY_S
 PAST_FRACTION_MAX = 0.45
 """The largest fraction of the width that is used for the past."""
 
@@ -45,10 +47,12 @@ class TimeAxis(msgspec.Struct, frozen=True):
 class CertificateTimelineBar(msgspec.Struct, frozen=True):
     """A certificate's bar on the timeline, positioned in percent of the width.
 
-    `ends` is true if the member would stop working during the simulated CA outage.
+    `member` is set for a member's latest certificate. `ends` is true if the certificate is in use
+    and its holder would stop working during the simulated CA outage.
     """
 
-    member: MemberListEntry
+    certificate: CertificateListEntry
+    member: MemberListEntry | None
     start: float
     width: float
     renewal: float | None
@@ -56,41 +60,46 @@ class CertificateTimelineBar(msgspec.Struct, frozen=True):
 
 
 def build_time_axis_to_fit_certificates(
-    members: Sequence[MemberListEntry], now: UnixSeconds, outage_s: int
+    certificates: Sequence[CertificateListEntry], now: UnixSeconds, outage_s: int
 ) -> TimeAxis:
-    """Return an axis that fits all certificates and the simulated outage."""
-    ends = [member.not_after for member in members if member.not_after is not None]
-    end = max([*ends, now + outage_s, now + MINUTE_S])
+    """Return an axis that fits the simulated outage and the certificates that end soon.
+
+    A device's certificate can last a year, and would shrink all other bars to a sliver.
+    """
+    ends = [each.not_after for each in certificates]
+    latest = max([end for end in ends if end <= now + HORIZON_S] or ends, default=now)
+    end = max(latest, now + outage_s, now + MINUTE_S)
     end += (end - now) // 30
-    starts = [member.not_before for member in members if member.not_before is not None]
+    starts = [each.not_before for each in certificates if each.not_before is not None]
     oldest = now - int((end - now) * PAST_FRACTION_MAX / (1 - PAST_FRACTION_MAX))
     return TimeAxis(max(min([*starts, now]), oldest), end, now)
 
 
 def build_certificate_timeline_bars(
-    members: Iterable[MemberListEntry], scale: TimeAxis, outage_s: int
+    certificates: Iterable[CertificateListEntry],
+    members: Mapping[str, MemberListEntry],
+    scale: TimeAxis,
+    outage_s: int,
 ) -> list[CertificateTimelineBar]:
-    """Return a bar for each member that has a certificate."""
-    return [
-        _build_certificate_timeline_bar(
-            member, member.not_before, member.not_after, scale, outage_s
-        )
-        for member in members
-        if member.not_before is not None and member.not_after is not None
-    ]
+    """Return a bar for each certificate. `members` is keyed by the serial of their latest one."""
+    return [_build_bar(each, members.get(each.serial), scale, outage_s) for each in certificates]
 
 
-def _build_certificate_timeline_bar(
-    member: MemberListEntry, start: UnixSeconds, end: UnixSeconds, scale: TimeAxis, outage_s: int
+def _build_bar(
+    certificate: CertificateListEntry,
+    member: MemberListEntry | None,
+    scale: TimeAxis,
+    outage_s: int,
 ) -> CertificateTimelineBar:
-    left = scale.at(start)
-    until = end if member.survives_until is None else member.survives_until
+    left = scale.at(certificate.not_before or scale.start)
+    until = (member.survives_until if member else None) or certificate.not_after
     return CertificateTimelineBar(
+        certificate=certificate,
         member=member,
         start=left,
-        width=round(scale.at(end) - left, 2),
-        renewal=None if member.renew_at is None else scale.at(member.renew_at),
-        ends=until < scale.now + outage_s,
+        width=round(scale.at(certificate.not_after) - left, 2),
+        renewal=scale.at(member.renew_at) if member and member.renew_at else None,
+        ends=certificate.state == "active" and until < scale.now + outage_s,
     )
 
 

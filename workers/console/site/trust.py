@@ -1,10 +1,22 @@
-"""Downloads of the root certificate as PEM, DER or an Apple configuration profile."""
+"""The page that helps a device to trust this CA, and the downloads of the root certificate."""
 
-from broker.certfiles.root_formats import MEDIA_TYPES, ROOT_FILES, encode_root
+import asyncio
+
+from cryptography import x509
+
+from broker.certfiles.describe import list_permitted_names
+from broker.certfiles.root_formats import (
+    MEDIA_TYPES,
+    ROOT_FILES,
+    compute_root_fingerprints,
+    encode_root,
+)
 from broker.errors import NotFoundError
-from broker.wire.authority import CAInfoView, GetCAInfo
+from broker.runtime.settings import Settings
+from broker.runtime.trust_page import get_trust_page_url
 from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
-from workers.console.site.page_spec import NonJSONReplyPlaceholder
+from broker.wire.node import GetNode, NodeView
+from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, HTTPResponse, Route
 
 
@@ -26,10 +38,37 @@ async def _serve_root_certificate_download(
     request: HTTPRequest, broker: BrokerRequester
 ) -> HTTPResponse:
     root = (await broker.ask(GetCACertificatesAndCRLs(), CACertificatesAndCRLsReply)).root
-    authority = await broker.ask(GetCAInfo(), CAInfoView)
+    mesh = (await broker.ask(GetNode(), NodeView)).mesh
     name = request.parameters["name"]
     if name not in ROOT_FILES:
         raise NotFoundError("no such file")
-    content = encode_root(root, ROOT_FILES[name], authority.mesh_name)
+    content = encode_root(root, ROOT_FILES[name], mesh.name if mesh else "")
     headers = {"Content-Disposition": f'attachment; filename="certmesh-{name}"'}
     return HTTPResponse(content, content_type=MEDIA_TYPES[ROOT_FILES[name]], headers=headers)
+
+
+def build_trust_page_spec(settings: Settings) -> DashboardPageSpec:
+    """Return the page. Its statement about name constraints is read from the certificates."""
+
+    async def build_page_context(_request: HTTPRequest, broker: BrokerRequester) -> Content:
+        trust = await broker.ask(GetCACertificatesAndCRLs(), CACertificatesAndCRLsReply)
+        return {
+            "url": await asyncio.to_thread(get_trust_page_url, settings),
+            "fingerprints": compute_root_fingerprints(trust.root),
+            "next_root": compute_root_fingerprints(trust.next_root) if trust.next_root else None,
+            "root_permits": _list_constraints(trust.root),
+            "issuing_permits": _list_constraints(trust.issuing),
+        }
+
+    return DashboardPageSpec(
+        path="/trust",
+        title="Trust this CA",
+        template="trust.html",
+        compose=build_page_context,
+        listed=False,
+        roster=False,
+    )
+
+
+def _list_constraints(certificate: bytes) -> list[str]:
+    return list_permitted_names(x509.load_der_x509_certificate(certificate)) if certificate else []

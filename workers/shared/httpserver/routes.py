@@ -67,7 +67,7 @@ class Caller(msgspec.Struct, frozen=True):
     """The client as authenticated by the transport: an address, a certificate or a local user.
 
     `account` is set for a shared local account, whose user must supply an operator name.
-    `lacks_admin_scope` is set for an API token with only narrower scopes.
+    `lacks_admin_scope` is set for an API token or session with only narrower scopes.
     """
 
     source: str

@@ -1,7 +1,6 @@
 """`certmesh guest`: certificates for devices, proxies and phones that run no node."""
 
 import re
-import secrets
 import shlex
 from typing import get_args
 
@@ -60,9 +59,6 @@ SUFFIXES: dict[certificate_formats.OutputFormat, tuple[str, ...]] = {
     "split": (".key", ".crt", ".chain.crt"),
     "p12": (".p12",),
 }
-PASSWORD_LENGTH = 20
-PASSWORD_ALPHABET = "abcdefghijkmnpqrstuvwxyz23456789"
-"""Omits look-alike characters, for typing on phones. Twenty characters give 100 random bits."""
 ACCOUNT_DIGITS_SHOWN = 12
 LIFETIME_SHORTFALL_NOTICE_S = 86_400
 
@@ -215,7 +211,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
     password = (
         read_secret_from_file_or_stdin(password_file)
         if password_file
-        else "".join(secrets.choice(PASSWORD_ALPHABET) for _ in range(PASSWORD_LENGTH))
+        else certificate_formats.generate_pkcs12_password()
     )
     paths = resolve_output_paths(output, label, SUFFIXES[form])
     key = certificate_formats.generate_key(kind or "p256")

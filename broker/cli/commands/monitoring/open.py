@@ -1,6 +1,7 @@
 """`certmesh open`: print a single-use dashboard login link."""
 
 import os
+import sys
 from typing import get_args
 from urllib.parse import urlsplit
 
@@ -9,9 +10,14 @@ import click
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.output import draw_qr
 from broker.errors import MeshError
 from broker.runtime.duration import format_duration
-from broker.wire.console_api import DashboardLoginLink, OpenDashboardSessionBody
+from broker.wire.console_api import (
+    DEFAULT_DASHBOARD_HTTPS_PORT,
+    DashboardLoginLink,
+    OpenDashboardSessionBody,
+)
 from broker.wire.operator_names import is_operator_an_identified_person
 from broker.wire.policy import PolicyView
 from broker.wire.tokens import Scope
@@ -29,35 +35,60 @@ SCOPES: tuple[Scope, ...] = get_args(Scope)
     show_default=True,
     help="Scope of the session; use read for read-only access. Repeatable.",
 )
+@click.option(
+    "--https",
+    is_flag=True,
+    help="Make the dashboard reachable from other devices over HTTPS, until you log out.",
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1, 65_535),
+    help=f"Port for --https (default: {DEFAULT_DASHBOARD_HTTPS_PORT}).",
+)
+@click.option(
+    "--qr/--no-qr", default=None, help="Print a QR code (default: with --https, on a terminal)."
+)
 @pass_session
-def open_(ctx: CLIContext, *, scopes: tuple[Scope, ...]) -> None:
+def open_(
+    ctx: CLIContext, *, scopes: tuple[Scope, ...], https: bool, port: int | None, qr: bool | None
+) -> None:
     """Print a single-use login link for the dashboard.
 
-    Starts the dashboard listener if it is disabled.
+    The link works only on this machine. To log in from a phone, add --https and scan the QR code.
     """
-    body = OpenDashboardSessionBody(scopes=scopes)
+    if port and not https:
+        raise click.UsageError("--port requires --https")
+    body = OpenDashboardSessionBody(scopes, https, port or 0)
     link = ctx.create_api_client().post("/v1/dashboard/open", DashboardLoginLink, body)
     if ctx.json:
         ctx.screen.print_json("open", to_json_value(link))
         return
     ctx.screen.line(link.url)
+    if (https and sys.stdout.isatty()) if qr is None else qr:
+        draw_qr(link.url, sys.stdout)
     ctx.screen.print_note(
         f"single-use link for {link.operator}, valid for {format_duration(link.ttl_s)}"
     )
-    if not is_operator_an_identified_person(link.operator) and _requires_operator_name(ctx):
+    if not is_operator_an_identified_person(link.operator) and _is_operator_name_required(ctx):
         ctx.screen.warn(
             "no operator name is set; to make changes, use "
             f"{ctx.format_command('open --operator NAME')}"
         )
-    if os.environ.get("SSH_CONNECTION"):
-        port = urlsplit(link.url).port
+    if https:
         ctx.screen.print_note(
-            f"first forward the port from your own machine:  ssh -L {port}:127.0.0.1:{port} HOST"
+            f"if the device warns about the certificate, install the root first: "
+            f"{ctx.format_command('trust page')}"
+        )
+    elif os.environ.get("SSH_CONNECTION"):
+        local_port = urlsplit(link.url).port
+        ctx.screen.print_note(
+            f"from another machine, use {ctx.format_command('open --https')}, or forward the port:"
+            f"  ssh -L {local_port}:127.0.0.1:{local_port} HOST"
         )
 
 
-def _requires_operator_name(ctx: CLIContext) -> bool:
+def _is_operator_name_required(ctx: CLIContext) -> bool:
     try:
         return ctx.create_api_client().get("/v1/ca/policy", PolicyView).policy.operator_required
     except MeshError:
-        return False  # a member has no policy, and its dashboard makes no such changes
+        return False  # a plain member has no policy, and no changes that need a name

@@ -78,7 +78,7 @@ async function updatePage() {
   announceNewRequests(fresh);
   for (const old of document.querySelectorAll("[data-live]")) {
     const now = fresh.getElementById(old.id);
-    if (now && now.innerHTML !== old.innerHTML && !isInUse(old)) replaceRegion(old, now);
+    if (now && now.outerHTML !== old.outerHTML && !isInUse(old)) replaceRegion(old, now);
   }
   document.title = fresh.title;
 }

@@ -1,0 +1,102 @@
+"""The dashboard's HTTPS listener, for phones and other machines.
+
+It opens on `certmesh open --https` and closes once its last link and session have ended, so the
+network reaches the dashboard only while an operator uses it. It presents the node's certificate.
+"""
+
+import asyncio
+import ssl
+from pathlib import Path
+
+from cryptography import x509
+
+from broker.clock import boottime_ms
+from broker.errors import ConflictError
+from broker.runtime.addresses import detect_addresses
+from broker.runtime.endpoints import (
+    choose_advertised_addresses,
+    join_host_port,
+    split_host_and_port,
+)
+from broker.runtime.paths import Paths
+from broker.runtime.settings import Settings
+from broker.wire.console_api import DEFAULT_DASHBOARD_HTTPS_PORT
+from workers.console.dashboard_server import DashboardServer
+from workers.console.listen import start_http_server_on_port
+from workers.console.sessions import SessionStore
+from workers.shared.httpserver.tls import (
+    build_server_tls_context,
+    load_tls_material,
+    translate_certificate_load_errors,
+)
+
+
+class HTTPSDashboard:
+    """Opens, refreshes and closes a dashboard server whose sessions are in `sessions`."""
+
+    def __init__(
+        self, settings: Settings, paths: Paths, dashboard: DashboardServer, sessions: SessionStore
+    ) -> None:
+        self.sessions = sessions
+        self._settings = settings
+        self._paths = paths
+        self._dashboard = dashboard
+        self._version: Path | None = None
+        self._closing: asyncio.Task[None] | None = None
+
+    async def open_and_get_origin(self, port: int) -> str:
+        """Listen on the address of the enrollment port, and return `https://host:port`.
+
+        Raises:
+            ConflictError: The listener is already open on a port other than `port`.
+            UnavailableError: The port is in use, or the node has no usable certificate.
+        """
+        if self._closing is not None:
+            await self._closing
+        server, listen = self._dashboard.server, self._settings.listen
+        context, names = self._load_certificate()
+        if server.is_open:
+            server.swap_tls_context(context)
+        else:
+            host, _ = split_host_and_port(listen.enroll or listen.mesh)
+            address = join_host_port(host or "::", port or DEFAULT_DASHBOARD_HTTPS_PORT)
+            start_http_server_on_port(server, address, "the port with --port", context)
+        _, open_port = split_host_and_port(server.address)
+        if port not in (0, open_port):
+            raise ConflictError(
+                f"the dashboard is already open on port {open_port}", hint="leave out --port"
+            )
+        return f"https://{join_host_port(self._choose_host(names), open_port)}"
+
+    def round(self) -> None:
+        """Close the listener if nobody can log in, or else pick up a renewed certificate."""
+        server = self._dashboard.server
+        if not server.is_open:
+            return
+        if not self.sessions.is_in_use(boottime_ms()):
+            self._closing = asyncio.create_task(server.close())
+        elif load_tls_material(self._paths).directory != self._version:
+            server.swap_tls_context(self._load_certificate()[0])
+
+    async def close(self) -> None:
+        if self._closing is not None:
+            await self._closing
+        await self._dashboard.close()
+
+    def _load_certificate(self) -> tuple[ssl.SSLContext, x509.SubjectAlternativeName]:
+        material = load_tls_material(self._paths)
+        with translate_certificate_load_errors(material):
+            context = build_server_tls_context(material)
+            leaf = x509.load_pem_x509_certificate((material.directory / "cert.pem").read_bytes())
+        self._version = material.directory
+        return context, leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+
+    def _choose_host(self, names: x509.SubjectAlternativeName) -> str:
+        """Return a certified name of this node, preferring addresses, which need no DNS record."""
+        listen = self._settings.listen
+        current = choose_advertised_addresses(
+            self._settings.node.addresses, (listen.enroll or listen.mesh,), detect_addresses()
+        )
+        dns_names = names.get_values_for_type(x509.DNSName)
+        certified = {*map(str, names.get_values_for_type(x509.IPAddress)), *dns_names}
+        return next((address for address in current if address in certified), dns_names[0])

@@ -1,0 +1,92 @@
+"""The answer to "is everything fine now?" at the top of the overview. No I/O.
+
+It is good only if `certmesh status` has no warning. The most serious problem picks the words.
+"""
+
+from collections.abc import Sequence
+from typing import Literal
+
+import msgspec
+
+from broker.runtime.duration import format_age
+from broker.runtime.health import collect_concerns, get_primary_silence_s
+from broker.runtime.standby_text import list_standbys, list_unready_standbys
+from broker.wire.audit import AuditLogEntry
+from broker.wire.node import StatusView
+from workers.console.site.jinja_filters import format_day, plural
+
+Tone = Literal["good", "warn", "bad"]
+
+
+class StatusHeadline(msgspec.Struct, frozen=True):
+    """The status summary at the top of the page."""
+
+    text: str
+    tone: Tone
+    detail: str = ""
+
+
+def build_status_headline(
+    status: StatusView, tick_ms: int, recent: Sequence[AuditLogEntry] = ()
+) -> StatusHeadline:
+    """Summarize the current health. `recent` holds the latest audit entries, oldest first."""
+    if status.node.mesh is None:
+        return StatusHeadline(
+            "This node is not in a mesh.", "warn", "Run certmesh init or certmesh join."
+        )
+    if outage := _find_outage(status, tick_ms):
+        return outage
+    unready = list_unready_standbys(status.standbys)
+    if unready and not any(line.state == "ready" for line in list_standbys(status.standbys)):
+        states = (
+            f"{line.host} is {'offline' if line.state == 'away' else 'not ready'}."
+            for line in unready
+        )
+        takeover = _describe_takeover(status, recent)
+        detail = f"{takeover} Failover needs a standby: start or repair one, or add another."
+        return StatusHeadline(
+            f"{' '.join(states)} No standby is available.", "warn", detail.strip()
+        )
+    if count := len(collect_concerns(status, tick_ms)):
+        return StatusHeadline(f"{plural(count, 'thing needs', 'things need')} attention.", "warn")
+    if status.node.role == "primary":
+        return StatusHeadline("Everything is fine.", "good", _describe_hosts(status))
+    # Only the primary checks the certificates of other hosts and of guests.
+    return StatusHeadline(f"Everything is fine on {status.node.host}.", "good")
+
+
+def _find_outage(status: StatusView, tick_ms: int) -> StatusHeadline | None:
+    """Describe a problem that stops the CA or a host from working right now."""
+    node, until = status.node, status.survives_until
+    if node.put_out:
+        text = "This node is no longer accepted by the mesh."
+        return StatusHeadline(text, "bad", f"{node.put_out}.")
+    if until is not None and until <= status.now:
+        source = status.outage or status.own
+        part = "certificate" if source is None else source.ends_first
+        host = status.outage.weakest if status.outage else node.host
+        return StatusHeadline(f"The {part} of {host} has expired.", "bad", "Other hosts reject it.")
+    if node.role == "primary" and node.ca == "locked":
+        text = "The CA is locked and cannot issue or renew certificates."
+    elif node.storage:
+        text = f"{node.host} cannot write to its ledger."
+    elif get_primary_silence_s(status, tick_ms) or node.phase == "suspecting":
+        text = "The primary is not responding."
+    else:
+        return None
+    detail = f"Certificates stay valid until {format_day(until, status.now)}." if until else ""
+    return StatusHeadline(text, "bad", detail)
+
+
+def _describe_takeover(status: StatusView, recent: Sequence[AuditLogEntry]) -> str:
+    """Say when the primary took over, if that is among the recent entries."""
+    for row in reversed(recent):
+        if row.event == "failover.promoted" and row.term == status.node.term:
+            return f"{row.fields.get('host')} took over {format_age(row.at, status.now)}."
+    return ""
+
+
+def _describe_hosts(status: StatusView) -> str:
+    offline = sum(member.state == "away" for member in status.members)
+    summary = "The CA is running, and no certificate needs attention."
+    return f"{summary} {plural(offline, 'host is', 'hosts are')} offline." if offline else summary

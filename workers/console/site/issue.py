@@ -1,0 +1,196 @@
+"""The page that issues a guest's certificate or ACME credentials, and its result.
+
+A private key never travels unencrypted. For PEM files, the browser generates the key and sends only
+a CSR. For PKCS #12, the console generates it and returns it encrypted with a random password. The
+downloads are part of the result page, so nothing is kept here.
+"""
+
+import asyncio
+import base64
+from typing import Annotated, Literal
+
+from msgspec import Meta
+from msgspec.structs import replace
+
+from broker.certfiles import certificate_formats as formats
+from broker.certfiles.loader import load_pki_file
+from broker.errors import ConflictError, FileRejectedError, MalformedMessageError, NotFoundError
+from broker.runtime.acme_address import get_ca_address
+from broker.runtime.acme_client_configs import CLIENTS, ACMEClientSetup, render_client_config
+from broker.wire.acme import CreateGuestEABCredentials, GuestEABCredentials
+from broker.wire.base import Body, RedactedRepr
+from broker.wire.guests import (
+    GetGuest,
+    GuestCertificateIssued,
+    GuestUse,
+    GuestView,
+    IssueGuestCertificate,
+)
+from broker.wire.ids import Text
+from workers.console.site.page_spec import Content, DashboardPageSpec
+from workers.console.site.timeline import DAY_S
+from workers.shared.httpserver.routes import (
+    BrokerRequester,
+    Caller,
+    HTTPRequest,
+    StrQueryParameter,
+    validate_request,
+)
+
+WAYS = {"key": "New key and certificate", "csr": "Sign a CSR", "acme": "ACME credentials"}
+KEY_MARKER = "PRIVATE KEY"
+
+
+class IssueForm(RedactedRepr, Body, frozen=True):
+    """The form in each of its `WAYS`. Empty `names` or `days` keep a guest's current values."""
+
+    way: Literal["key", "csr", "acme"] = "key"
+    label: Text = ""
+    names: tuple[Text, ...] = ()
+    use: GuestUse | None = None
+    days: Annotated[int, Meta(ge=0, le=36_500)] = 0
+    csr: str = ""
+    key_type: Literal["p256", "rsa2048"] = "p256"
+    format: Literal["pem", "p12"] = "pem"
+    below: tuple[Text, ...] = ()
+    client: Text = ""
+
+
+async def _build_issue_page_context(request: HTTPRequest, _broker: BrokerRequester) -> Content:
+    if isinstance(request.body, IssueForm):
+        form = request.body
+        way: str = form.way
+    else:
+        form = IssueForm(
+            label=request.query.get("label", ""),
+            use="client" if request.query.get("use") == "client" else "server",
+        )
+        way = request.query.get("way") or form.way
+    if KEY_MARKER in form.csr:
+        form = replace(form, csr="")
+    return {"form": form, "way": way, "ways": WAYS, "clients": tuple(CLIENTS)}
+
+
+async def _issue(request: HTTPRequest, broker: BrokerRequester) -> Content:
+    form, caller = request.get_typed_body(IssueForm), request.caller
+    form = replace(form, label=form.label.lower())
+    if not form.label:
+        raise MalformedMessageError("the device needs a name", hint="enter one, such as printer")
+    await _require_names(broker, form)
+    if form.way == "acme":
+        return await _create_acme_credentials(broker, form, caller)
+    if form.way == "key" and form.format == "p12":
+        return await _issue_pkcs12(broker, form, caller)
+    csr = _read_csr(form)
+    result = await _sign(broker, form, csr, caller)
+    leaf, chain = formats.build_output_files("split", result.issued, None)
+    (der,) = formats.build_output_files("der", result.issued, None)
+    files = (
+        _make_download(f"{form.label}.pem", "Certificate and chain", leaf.content + chain.content),
+        _make_download(f"{form.label}.crt", "Certificate only", leaf.content),
+        _make_download(f"{form.label}.chain.crt", "Chain only", chain.content),
+        _make_download(f"{form.label}.der", "Certificate only, DER", der.content),
+    )
+    return {"form": form, "result": result, "files": files, "password": "", "acme": None}
+
+
+def _read_csr(form: IssueForm) -> bytes:
+    if form.way == "key" and not form.csr:
+        raise MalformedMessageError(
+            "the browser did not generate a key", hint="enable JavaScript, or choose PKCS #12"
+        )
+    if KEY_MARKER in form.csr:
+        raise FileRejectedError(
+            "the text contains a private key", hint="paste only the CERTIFICATE REQUEST block"
+        )
+    return load_pki_file(form.csr.encode(), "the CSR field").request()
+
+
+async def _require_names(broker: BrokerRequester, form: IssueForm) -> None:
+    """Make the operator enter a new server's names. Those in its CSR are only a suggestion."""
+    if form.names or form.below or form.use == "client":
+        return
+    try:
+        await broker.ask(validate_request(GetGuest(form.label)), GuestView)
+    except NotFoundError:
+        requested = formats.get_csr_names(_read_csr(form)) if form.way == "csr" else ()
+        suggestion = f"; the CSR asks for {' '.join(requested)}" if requested else ""
+        raise ConflictError(
+            f"{form.label} needs at least one DNS name or IP address{suggestion}",
+            hint="enter the names under which clients reach it",
+        ) from None
+
+
+async def _issue_pkcs12(broker: BrokerRequester, form: IssueForm, caller: Caller) -> Content:
+    key = await asyncio.to_thread(formats.generate_key, form.key_type)
+    result = await _sign(broker, form, formats.build_csr(key, form.label), caller)
+    password = formats.generate_pkcs12_password()
+    file = await asyncio.to_thread(
+        formats.build_pkcs12, result.issued, key, form.label, password, modern=False
+    )
+    download = _make_download(f"{form.label}.p12", "Key, certificate and chain", file.content)
+    return {
+        "form": form,
+        "result": result,
+        "files": (download,),
+        "password": password,
+        "acme": None,
+    }
+
+
+async def _sign(
+    broker: BrokerRequester, form: IssueForm, csr: bytes, caller: Caller
+) -> GuestCertificateIssued:
+    way = "made" if form.way == "key" else "csr"
+    request = IssueGuestCertificate(
+        form.label,
+        csr,
+        form.names,
+        form.use,
+        form.days * DAY_S,
+        way,
+        caller.operator,
+        own_guests_only=caller.lacks_admin_scope,
+    )
+    return await broker.ask(validate_request(request), GuestCertificateIssued)
+
+
+def _make_download(name: str, description: str, content: bytes) -> dict[str, str]:
+    media = "application/x-pkcs12" if name.endswith(".p12") else "application/octet-stream"
+    uri = f"data:{media};base64,{base64.b64encode(content).decode()}"
+    return {"name": name, "description": description, "uri": uri}
+
+
+async def _create_acme_credentials(
+    broker: BrokerRequester, form: IssueForm, caller: Caller
+) -> Content:
+    request = CreateGuestEABCredentials(
+        form.label,
+        form.names,
+        caller.operator,
+        form.below,
+        own_guests_only=caller.lacks_admin_scope,
+    )
+    acme = await broker.ask(validate_request(request), GuestEABCredentials)
+    address = get_ca_address(acme.door)
+    # With only a domain, the client chooses the names, so the configuration has a placeholder.
+    names = acme.names or tuple(f"NAME.{domain}" for domain in acme.below[:1])
+    setup = ACMEClientSetup(address, acme.door.mesh, names, acme.kid, acme.key)
+    config = render_client_config(form.client, setup) if form.client in CLIENTS else ""
+    return {"form": form, "acme": acme, "directory": address.directory_url, "config": config}
+
+
+ISSUE = DashboardPageSpec(
+    path="/issue",
+    title="Issue a certificate",
+    template="issue.html",
+    compose=_build_issue_page_context,
+    scope="invite",
+    query=(
+        StrQueryParameter(name="way", summary="Which form to show.", choices=tuple(WAYS)),
+        StrQueryParameter(name="label", summary="The guest to fill in."),
+        StrQueryParameter(name="use", summary="The use to select."),
+    ),
+    listed=False,
+)
+ISSUED = replace(ISSUE, template="issued.html", compose=_issue, form=IssueForm, retry=ISSUE)
