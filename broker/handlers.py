@@ -30,6 +30,7 @@ from broker.enrollment import approvals, invites, join, tokens
 from broker.failover import probes, promotion
 from broker.guests import download as guest_downloads
 from broker.guests import handlers as guest_requests
+from broker.guests import probes as guest_probes
 from broker.guests import service_certs
 from broker.inventory import handlers as inventory_requests
 from broker.notifications import outbox
@@ -73,6 +74,7 @@ HANDLERS = collect_declared_handlers(
     expired,
     renewal_requests,
     guest_requests,
+    guest_probes,
     inventory_requests,
     service_certs,
     ssh_authority,

@@ -24,10 +24,12 @@ from broker.failover.role import (
 )
 from broker.failover.rollback import cancel_rollback_recovery_if_superseded
 from broker.failover.takeover import run_periodic_failover_tasks
+from broker.guests.probes import update_probe_schedule
 from broker.node.addresses import refresh_advertised_addresses
 from broker.node.clock import check_and_log_clock_skew
 from broker.node.membership import read_membership, repair_membership_file
 from broker.node.presence import compute_last_seen_resave_cutoff, save_changed_member_presence
+from broker.notifications.guest_probes import raise_guest_probe_alerts
 from broker.notifications.monitor import scan_for_alerts
 from broker.notifications.outbox import queue_notifications_for_new_alerts
 from broker.notifications.storage_alert import update_storage_alert
@@ -122,6 +124,8 @@ class PeriodicTasks:
         clear_backoff_if_cert_became_valid(subsystems.renewal, now)
         expire_undecided_join_requests(subsystems.enrollment, batch, now)
         fail_timed_out_challenges(subsystems.acme, batch, now_ms)
+        update_probe_schedule(subsystems.guests, batch, now_ms)
+        raise_guest_probe_alerts(subsystems.guests, batch, now)
         sync_role_with_roster(subsystems.failover, batch, now_ms)
         merge_own_unreplicated_entries(subsystems.replication, batch, now_ms)
         cancel_rollback_recovery_if_superseded(subsystems.failover, batch, now_ms)

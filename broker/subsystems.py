@@ -180,6 +180,7 @@ def _connect_callbacks(subsystems: Subsystems) -> None:
     )
     failover.known_alerts = partial(list_alerts_sent_by_this_node, subsystems.notifications)
     subsystems.processes.grant_of = partial(find_active_remote_worker_grant, subsystems.renewal)
+    subsystems.processes.has_guest_probes = lambda: bool(subsystems.guests.probes.checks)
     subsystems.processes.work = map_worker_services_to_work_sources(
         subsystems.enrollment, subsystems.renewal, subsystems.acme, subsystems.notifications
     )

@@ -6,9 +6,14 @@ from broker.acme import challenges
 from broker.acme.state import ACMEState
 from broker.enrollment import approvals
 from broker.enrollment.state import EnrollmentState
+from broker.guests import probes
 from broker.notifications import outbox
 from broker.notifications.state import NotificationState
-from broker.processes.state import BoundLeasableWorkCallbacks, bind_work_callbacks_to_state
+from broker.processes.state import (
+    BoundLeasableWorkCallbacks,
+    bind_work_callbacks_to_state,
+    combine_work_sources,
+)
 from broker.renewal import outcomes
 from broker.renewal.state import RenewalState
 from broker.wire.ids import Service
@@ -24,7 +29,10 @@ def map_worker_services_to_work_sources(
     return dict(
         (
             bind_work_callbacks_to_state(enrollment, approvals.WORK),
-            bind_work_callbacks_to_state(acme, challenges.WORK),
+            combine_work_sources(
+                bind_work_callbacks_to_state(acme, challenges.WORK),
+                bind_work_callbacks_to_state(acme.guests, probes.WORK),
+            ),
             bind_work_callbacks_to_state(notifications, outbox.WORK),
             bind_work_callbacks_to_state(renewal, outcomes.WORK),
             bind_work_callbacks_to_state(renewal, outcomes.REMOTE_WORK),

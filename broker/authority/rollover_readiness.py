@@ -132,7 +132,8 @@ def format_guests_on_old_ca(authority: AuthorityState, row: RolloverRow, now: Un
     key_id = get_subject_key_identifier(row.retiring_issuing)
     old = CertificateFilter(kinds=GUEST_KINDS, state="active", valid_at=now, issuer_key_id=key_id)
     certificates = authority.ledger.list_certificates(old, GUESTS_LISTED_MAX + 1)
-    names = tuple(dict.fromkeys(certificate.holder for certificate in certificates))
+    serving = authority.ledger.list_guests_serving_issuer(key_id, now, GUESTS_LISTED_MAX + 1)
+    names = tuple(dict.fromkeys((*(certificate.holder for certificate in certificates), *serving)))
     more = " and more" if len(names) > GUESTS_LISTED_MAX else ""
     return ", ".join(names[:GUESTS_LISTED_MAX]) + more
 

@@ -47,6 +47,8 @@ def find_guests_overdue_for_renewal(ledger: Ledger, now: UnixSeconds) -> tuple[O
 
 
 def _format_guest_renewal_command(row: InventoryRow) -> str:
+    if not row.is_current:
+        return f"install its newest certificate, then run certmesh guest probe {row.holder}"
     if row.way == "csr":
         return f"certmesh guest sign {row.holder} CSR"
     if row.way == "made":

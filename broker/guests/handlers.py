@@ -21,6 +21,7 @@ from broker.guests.grants import (
 )
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.guests.names import require_own_guest
+from broker.guests.served import describe_probes, summarize_probes
 from broker.guests.state import GuestState
 from broker.ledger.inventory import InventoryRow
 from broker.ledger.rows import ACMEAccountRow, GuestRow
@@ -85,6 +86,7 @@ def get_guest(
             wire.GuestACMEClient(row.source, row.client, row.created_at, row.ended, row.account_id)
             for row in guests.ledger.list_acme_accounts_of_guest(guest.guest_id, CLIENTS_MAX)
         ),
+        probes=describe_probes(guests, guest, caller.now),
         restored_at=_find_restore_that_may_hide_certificates(guests, guest, caller.now),
     )
 
@@ -261,6 +263,7 @@ def build_guest_list_entry(
     way = (
         "member" if guest.owner else guests.ledger.get_latest_issue_method_of_guest(guest.guest_id)
     )
+    in_use = guests.ledger.list_guest_certs_by_expiry(now, CERTIFICATES_MAX, guest.guest_id)
     return wire.GuestListEntry(
         guest_id=guest.guest_id,
         label=guest.label,
@@ -269,10 +272,11 @@ def build_guest_list_entry(
         lifetime_s=guest.lifetime_s,
         state="active" if guest.is_active else "revoked",
         created_at=guest.created_at,
-        not_after=guests.ledger.get_earliest_cert_expiry_of_guest(guest.guest_id, now),
+        not_after=UnixSeconds(in_use[0].not_after) if in_use else None,
         owner="" if owner is None else owner.host,
         below=guest.below,
         reason=guest.reason,
         renewed_by=get_renewal_method(way),
+        served=summarize_probes(guests, guest, now),
         revoked_at=guest.revoked_at,
     )

@@ -1,16 +1,59 @@
 """State of the guest subsystem."""
 
+import msgspec
+
 from broker.authority.state import AuthorityState
 from broker.core.state import CoreState
 from broker.core.subsystem import Subsystem
 from broker.enrollment.state import EnrollmentState
 from broker.node.state import NodeState
+from broker.units import UnixSeconds
+
+ProbeKey = tuple[str, str]
+"""A guest ID and a target."""
+
+
+class ProbeCheck(msgspec.Struct):
+    """The schedule and the latest result of one probe target.
+
+    Attributes:
+        revision: Changes with the guest's certificates.
+        is_requested: An operator asked for a check, which has not started yet.
+        is_running: That check has started.
+        error: Why the target did not answer.
+        foreign_count: How many answers in a row had a foreign certificate.
+    """
+
+    due_ms: int = 0
+    revision: int = -1
+    is_requested: bool = False
+    is_running: bool = False
+    checked_at: UnixSeconds | None = None
+    error: str = ""
+    lacks_intermediate: bool = False
+    foreign_count: int = 0
+
+
+class ProbeSchedule(msgspec.Struct):
+    """The probe targets of the active primary.
+
+    Attributes:
+        ledger_key: The state of the ledger that `checks` was read from.
+        leased: Targets that may be leased to the validator.
+        answered: Targets that have answered and are not yet evaluated for alerts.
+    """
+
+    checks: dict[ProbeKey, ProbeCheck] = msgspec.field(default_factory=dict)
+    ledger_key: str = ""
+    leased: set[ProbeKey] = msgspec.field(default_factory=set)
+    answered: set[ProbeKey] = msgspec.field(default_factory=set)
 
 
 class GuestState(Subsystem):
-    """References to the subsystems that guest handlers depend on."""
+    """References to the subsystems that guest handlers depend on, and the probe schedule."""
 
     core: CoreState
     node: NodeState
     authority: AuthorityState
     enrollment: EnrollmentState
+    probes: ProbeSchedule = msgspec.field(default_factory=ProbeSchedule)

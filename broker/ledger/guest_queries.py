@@ -4,7 +4,6 @@ import hashlib
 from collections.abc import Iterator
 from typing import Any
 
-from broker.ledger.inventory import EXPIRED_RETENTION_S
 from broker.ledger.rows import GuestCertificateRow, GuestRow
 from broker.ledger.sql_common import decode_and_unwrap_record, decode_string_list_column
 from broker.ledger.transactions import Store
@@ -42,8 +41,6 @@ _SELECT_CERTIFICATE = """SELECT c.serial, c.guest_id, c.key_hash, c.names, c.not
         c.way, CASE WHEN c.revoked_at IS NOT NULL THEN 'revoked'
             WHEN c.is_current = 1 THEN 'active' ELSE 'superseded' END, j.payload
     FROM guest_certificates c JOIN journal j ON j.sequence = c.sequence"""
-_NEXT_EXPIRY = """SELECT min(not_after) FROM guest_certificates
-    WHERE guest_id = ? AND is_current = 1 AND revoked_at IS NULL AND not_after >= ?"""
 _ORDERED_BY_ACCOUNT = """SELECT serial FROM guest_certificates
     WHERE guest_id = ? AND account_id = ? AND revoked_at IS NULL ORDER BY sequence"""
 _CREATION = """SELECT j.actor, j.payload FROM guests g JOIN journal j ON j.sequence = g.sequence
@@ -146,11 +143,6 @@ class GuestQueries(Store):
             _to_certificate_row(row)
             for row in self._fetch_all(f"{statement} LIMIT ?", (guest_id, limit))
         ]
-
-    def get_earliest_cert_expiry_of_guest(self, guest_id: str, now: int) -> UnixSeconds | None:
-        """Return the earliest expiry of a guest's current certificates, or None if it has none."""
-        row = self._fetch_one(_NEXT_EXPIRY, (guest_id, now - EXPIRED_RETENTION_S))
-        return None if row is None or row[0] is None else UnixSeconds(row[0])
 
     def get_latest_issue_method_of_guest(self, guest_id: str) -> str:
         """Return the `way` of a guest's newest certificate, or "" if it has none."""

@@ -201,17 +201,6 @@ class InventoryQueries(Store):
         rows = self.list_certificates(CertificateFilter(serial=serial), 1) if serial else ()
         return rows[0] if rows else None
 
-    def list_guest_certs_by_expiry(self, now: int, limit: int) -> list[InventoryRow]:
-        """Return the active certificates of guests and services, even if recently expired."""
-        since = now - EXPIRED_RETENTION_S
-        return self.list_certificates(
-            CertificateFilter(kinds=GUEST_KINDS, state="active", valid_at=since), limit
-        )
-
-    def list_unrevoked_certificates_of_guest(self, guest_id: str) -> list[InventoryRow]:
-        selection = CertificateFilter(kinds=GUEST_KINDS, state="unrevoked", holder_id=guest_id)
-        return self.list_certificates(selection, NO_LIMIT)
-
     def list_revocations(self, now: int) -> list[Revocation]:
         """Return every revoked X.509 certificate that has not expired, once each.
 

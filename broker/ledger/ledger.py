@@ -20,8 +20,8 @@ from broker.ledger.acme import ACMEQueries
 from broker.ledger.backend import Backend, Connection
 from broker.ledger.enrollment import EnrollmentQueries
 from broker.ledger.external_root import ExternalRootQueries
+from broker.ledger.guest_probes import GuestProbeQueries
 from broker.ledger.guest_queries import GuestQueries
-from broker.ledger.inventory import InventoryQueries
 from broker.ledger.journal import ChainVerificationResult, RowMetadata
 from broker.ledger.metrics import MetricQueries
 from broker.ledger.notifications import NotificationStore
@@ -54,7 +54,7 @@ class Ledger(
     TokenQueries,
     RemoteWorkerGrantQueries,
     GuestQueries,
-    InventoryQueries,
+    GuestProbeQueries,
     SSHQueries,
     ACMEQueries,
     RevocationQueries,

@@ -24,6 +24,7 @@ from broker.ledger import (
     enrollment,
     external_root,
     failover,
+    guest_probes,
     guest_projection,
     journal,
     remote_workers,
@@ -78,6 +79,7 @@ JOURNAL_ONLY: frozenset[type] = frozenset(
 SKIPPED_WHEN_ADOPTED: frozenset[type] = JOURNAL_ONLY | {
     facts.MeshCreated,
     facts.CertificateDeploymentReported,
+    facts.GuestCertificateObserved,
     facts.RenewalFailed,
     facts.RecordMergedFromFormerPrimary,
 }
@@ -184,6 +186,8 @@ PROJECTORS: dict[type, Projector] = {
     facts.SSHRevoked: ssh.apply_ssh_revoked,
     facts.GuestCreated: guest_projection.apply_guest_created,
     facts.GuestNamesChanged: guest_projection.apply_guest_names_changed,
+    facts.GuestProbesChanged: guest_probes.apply_guest_probes_changed,
+    facts.GuestCertificateObserved: guest_probes.apply_guest_certificate_observed,
     facts.GuestRevoked: guest_projection.apply_guest_revoked,
     facts.GuestCertificateIssued: guest_projection.apply_guest_certificate_issued,
     facts.ACMEAccountBoundToGuest: acme.apply_acme_account_bound_to_guest,

@@ -113,11 +113,16 @@ def find_superseded_rows(lines: Iterable[ScannedRow]) -> list[int]:
     """
     members: dict[str, _MemberCertificateHistory] = {}
     outdated: list[int] = []
+    observations: dict[tuple[str, str], int] = {}
     for sequence, at, payload in lines:
         fact = decode_journal_record(payload)
         if isinstance(fact, AUDIT_ONLY_FACTS):
             outdated.append(sequence)
             continue
+        if isinstance(fact, facts.GuestCertificateObserved):
+            if earlier := observations.get((fact.guest_id, fact.target)):
+                outdated.append(earlier)
+            observations[fact.guest_id, fact.target] = sequence
         adopted = (
             decode_journal_record(fact.payload)
             if isinstance(fact, facts.RecordMergedFromFormerPrimary)

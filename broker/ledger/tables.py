@@ -46,6 +46,8 @@ PROJECTION_TABLES = (
     "guest_names",
     "guest_name_changes",
     "guest_certificates",
+    "guest_probe_lists",
+    "guest_probes",
     "acme_accounts",
     "acme_orders",
     "acme_proofs",
@@ -412,6 +414,23 @@ PROJECTIONS: tuple[str, ...] = (
         WHERE is_current = 1 AND revoked_at IS NULL""",
     """CREATE INDEX guest_certificates_revoked ON guest_certificates (not_after)
         WHERE revoked_at IS NOT NULL""",
+    """CREATE TABLE guest_probe_lists (
+        guest_id TEXT PRIMARY KEY,
+        stamp TEXT NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    # One row per target. The other columns are those of its last `guest.served` record.
+    """CREATE TABLE guest_probes (
+        guest_id TEXT NOT NULL,
+        target TEXT NOT NULL,
+        fingerprint TEXT NOT NULL DEFAULT '',
+        serial TEXT NOT NULL DEFAULT '',
+        not_before INTEGER NOT NULL DEFAULT 0,
+        not_after INTEGER NOT NULL DEFAULT 0,
+        issuer_key_id TEXT NOT NULL DEFAULT '',
+        subject TEXT NOT NULL DEFAULT '',
+        was_own INTEGER NOT NULL DEFAULT 0,
+        PRIMARY KEY (guest_id, target)
+    ) STRICT, WITHOUT ROWID""",
     """CREATE TABLE acme_accounts (
         account_id TEXT PRIMARY KEY,
         sequence INTEGER NOT NULL,

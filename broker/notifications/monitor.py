@@ -41,6 +41,7 @@ from broker.notifications.deduplication import (
     does_primary_alert_for_this_node,
     list_alerts_sent_by_primary,
 )
+from broker.notifications.guest_probes import clear_guest_probe_alert_if_resolved
 from broker.notifications.logic import alerts
 from broker.notifications.outbox import is_notification_enabled_for_event
 from broker.notifications.redundancy import update_redundancy_alert
@@ -337,8 +338,11 @@ def _recheck_next_page_of_stored_alerts(
         if has_uptime_to_judge_reachability(notifications.failover, boottime_ms())
         else {}
     )
+    of_guests = [row for row in rows if row.about.startswith(alerts.GUEST_SUBJECT_PREFIX)]
     for row in rows:
-        if row.event == "approval.pending":
+        if row in of_guests:
+            clear_guest_probe_alert_if_resolved(notifications, batch, row, now)
+        elif row.event == "approval.pending":
             approval = ledger.approval(row.about)
             if approval is None or approval.state != "pending":
                 _clear_alert(batch, row)
@@ -351,7 +355,9 @@ def _recheck_next_page_of_stored_alerts(
                 _clear_alert(batch, row)
         elif row.event in detectors and row.host not in detectors[row.event](notifications):
             _clear_alert(batch, row)
-    return {row.about for row in rows if row.event in alerts.RECOVERABLE_EVENTS}
+    return {
+        row.about for row in rows if row.event in alerts.RECOVERABLE_EVENTS and row not in of_guests
+    }
 
 
 def _fetch_next_members_with_expiring_crl(

@@ -7,6 +7,7 @@ that does the work, lists the available items and handles their results.
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import partial
+from itertools import chain
 from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -98,6 +99,27 @@ def bind_work_callbacks_to_state(
     )
 
 
+def combine_work_sources(
+    first: tuple[Service, BoundLeasableWorkCallbacks],
+    second: tuple[Service, BoundLeasableWorkCallbacks],
+) -> tuple[Service, BoundLeasableWorkCallbacks]:
+    """Combine two sources of work for one service. Items of the first have priority."""
+    (service, urgent), (_, other) = first, second
+
+    def owner(grant: WorkLease) -> BoundLeasableWorkCallbacks:
+        return urgent if isinstance(grant.item, urgent.kinds) else other
+
+    return service, BoundLeasableWorkCallbacks(
+        (*urgent.kinds, *other.kinds),
+        lambda caller: chain(urgent.offers(caller), other.offers(caller)),
+        lambda batch, caller, grant, result: owner(grant).on_result(batch, caller, grant, result),
+        lambda caller: min(urgent.next_poll_ms(caller), other.next_poll_ms(caller)),
+        lambda caller: urgent.has_local_work(caller) or other.has_local_work(caller),
+        lambda batch, caller, grant: owner(grant).on_leased(batch, caller, grant),
+        lambda batch, caller, grant: owner(grant).on_released(batch, caller, grant),
+    )
+
+
 class AwaitedWorkerTask(msgspec.Struct, frozen=True):
     """In-memory work that a caller is waiting for, identified by the caller's request ID.
 
@@ -145,6 +167,7 @@ class ProcessRegistry(Subsystem):
         programs: The supervisord process table from the watchdog's latest report.
         restarts: Pending restart requests.
         grant_of: Looks up the current grant of a CURVE key.
+        has_guest_probes: Returns whether this node has guests to probe.
         remote_port: The state of the listener for remote workers.
         remote_renewals: Renewals completed by remote workers, by grant ID.
     """
@@ -158,5 +181,6 @@ class ProcessRegistry(Subsystem):
     programs: dict[str, SupervisedProcessEntry] = msgspec.field(default_factory=dict)
     restarts: RestartRequests = msgspec.field(default_factory=RestartRequests)
     grant_of: GrantLookup = null_worker_grant_lookup
+    has_guest_probes: Callable[[], bool] = bool
     remote_port: RemoteListenerState = msgspec.field(default_factory=RemoteListenerState)
     remote_renewals: Counter[str] = msgspec.field(default_factory=Counter)

@@ -37,14 +37,16 @@ def parse_tls_probe_target(text: str) -> TLSProbeTarget:
     return TLSProbeTarget(scheme, match["six"] or match["host"], int(match["port"]))
 
 
-def choose_server_name(target: str, names: Sequence[str]) -> str:
+def choose_server_name(target: str, names: Sequence[str], below: Sequence[str] = ()) -> str:
     """Return the SNI name for a target of a certificate with these names, or "" for none.
 
-    It is the target's host if the names cover it, and otherwise the first plain DNS name.
+    It is the target's host if the names or the domains in `below` cover it, and otherwise the
+    first plain DNS name.
     """
     host = parse_tls_probe_target(target).host.lower()
     wildcard = f"*.{host.partition('.')[2]}"
-    candidates = (host, *names) if host in names or wildcard in names else names
+    is_covered = host in names or wildcard in names or any(host.endswith(f".{d}") for d in below)
+    candidates = (host, *names) if is_covered else names
     return next(filter(is_dns_name, candidates), "")
 
 

@@ -5,6 +5,7 @@ bounded index scan, so the cost does not grow with the size of the mesh.
 """
 
 from collections.abc import Iterable, Iterator
+from itertools import islice
 
 from broker.authority.ca_expiry import (
     build_cross_signature_expiry_warning,
@@ -24,6 +25,7 @@ from broker.errors import StorageError
 from broker.failover.clone_detection import iter_cloned_key_holder_warnings
 from broker.failover.post_restore import format_post_restore_warning
 from broker.guests.expiry import find_guests_overdue_for_renewal
+from broker.guests.served import iter_probe_warnings
 from broker.ledger.rows import CertificateRow, MemberRow
 from broker.node.clock import make_clock_skew_warning
 from broker.node.clone_detection import (
@@ -100,6 +102,9 @@ def collect_warnings(
             warnings.extend(_collect_member_warnings(member, caller))
         warnings.extend(_collect_expired_hosts_warnings(status, caller))
         warnings.extend(_collect_guest_expiry_warnings(status, caller))
+        warnings.extend(
+            islice(iter_probe_warnings(status.ledger, caller.now), PROBLEMS_PER_KIND_MAX)
+        )
     warnings.extend(iter_ssh_warnings(status.node, caller.now))
     if outage is not None:
         warnings.extend(_collect_outage_tolerance_warnings(outage, warnings))

@@ -65,8 +65,10 @@ from broker.wire.facts_failover import (
 )
 from broker.wire.facts_guests import (
     GuestCertificateIssued,
+    GuestCertificateObserved,
     GuestCreated,
     GuestNamesChanged,
+    GuestProbesChanged,
     GuestRevoked,
 )
 from broker.wire.facts_revocation import CertificateRevoked
@@ -119,8 +121,10 @@ __all__ = [
     "EnrollmentOpened",
     "FailoverPromoted",
     "GuestCertificateIssued",
+    "GuestCertificateObserved",
     "GuestCreated",
     "GuestNamesChanged",
+    "GuestProbesChanged",
     "GuestRevoked",
     "InviteCreated",
     "InviteRevoked",
@@ -374,6 +378,8 @@ AnyFact = (
     | GuestNamesChanged
     | GuestRevoked
     | GuestCertificateIssued
+    | GuestProbesChanged
+    | GuestCertificateObserved
     | ACMEAccountBoundToGuest
     | AccountKeyChanged
     | AccountContactChanged

@@ -56,3 +56,30 @@ class GuestCertificateIssued(JournalRecord, frozen=True, tag="guest.certified"):
     certificate: DER
     way: Text
     order_id: Hex = ""
+
+
+class GuestProbesChanged(JournalRecord, frozen=True, tag="guest.probes_changed"):
+    """An operator changed the ports at which a guest is probed. `targets` is the complete list."""
+
+    guest_id: Hex
+    label: Host
+    targets: tuple[Text, ...]
+
+
+class GuestCertificateObserved(JournalRecord, frozen=True, tag="guest.served"):
+    """A guest's port presented a different certificate than before.
+
+    `fingerprint` is its SHA-256. The guest's own certificate has a `serial`, dates and an issuer;
+    any other has only a `subject`. `was_own` is true once the port has served one of the guest's.
+    """
+
+    guest_id: Hex
+    label: Host
+    target: Text
+    fingerprint: Hex
+    serial: Hex = ""
+    not_before: UnixSeconds = UnixSeconds(0)
+    not_after: UnixSeconds = UnixSeconds(0)
+    issuer_key_id: Hex = ""
+    subject: Text = ""
+    was_own: bool = False

@@ -16,6 +16,16 @@ KeyType = Literal["p256", "p384", "rsa2048", "rsa3072", "rsa4096"]
 MANUAL_ISSUE_METHODS = frozenset({"csr", "made"})
 """Values of `GuestCertified.way` for certificates that are installed manually."""
 
+PROBE_STATES = ("served", "unverified", "unreachable", "stale", "foreign", "revoked", "expired")
+"""The states of a probe target, from best to worst."""
+PROBE_PROBLEMS = {
+    "stale": "a certificate that was replaced",
+    "foreign": "a certificate that is not this guest's",
+    "revoked": "a revoked certificate",
+    "expired": "an expired certificate",
+}
+"""The states that need attention, with what the target serves."""
+
 
 def is_under_domains(name: str, domains: Iterable[str]) -> bool:
     """Return whether a DNS name or wildcard is one of `domains` or a subdomain of one."""
@@ -28,7 +38,8 @@ class GuestListEntry(Body, frozen=True):
 
     The guest may use `names`, and any name under `below` that it validates with a challenge.
     `owner` is the member that keeps its key and renews it automatically, if any. `renewed_by` is
-    `node`, `acme` or `manual`, or empty before the first certificate.
+    `node`, `acme` or `manual`, or empty before the first certificate. `served` is the worst state
+    of its probe targets, `unverified` without any, or empty if it needs none.
     """
 
     guest_id: Hex
@@ -43,6 +54,7 @@ class GuestListEntry(Body, frozen=True):
     below: tuple[Text, ...] = ()
     reason: Text = ""
     renewed_by: Text = ""
+    served: Text = ""
     revoked_at: UnixSeconds | None = None
 
 
@@ -90,6 +102,23 @@ class GuestACMEClient(Body, frozen=True):
     account_id: Hex = ""
 
 
+class GuestProbe(Body, frozen=True):
+    """A port at which the CA checks a guest; `state` is one of `PROBE_STATES`.
+
+    `serial` and `not_after` describe the guest's certificate last seen there. `detail` may quote a
+    foreign certificate. `pending` is true while a requested check is unfinished.
+    """
+
+    target: Text
+    state: Text
+    server_name: Text = ""
+    serial: Hex = ""
+    not_after: UnixSeconds | None = None
+    checked_at: UnixSeconds | None = None
+    detail: Text = ""
+    pending: bool = False
+
+
 class GuestView(Reply, frozen=True, tag="guest-view"):
     """One guest with its certificates and its ACME clients, newest first.
 
@@ -99,6 +128,7 @@ class GuestView(Reply, frozen=True, tag="guest-view"):
     guest: GuestListEntry
     certificates: tuple[GuestCertificate, ...]
     clients: tuple[GuestACMEClient, ...] = ()
+    probes: tuple[GuestProbe, ...] = ()
     restored_at: UnixSeconds | None = None
 
 
@@ -160,6 +190,21 @@ class ChangeGuestNames(Request, frozen=True, tag="change-guest"):
     remove: tuple[Text, ...]
     operator: Text
     below: tuple[Text, ...] = ()
+
+
+class ChangeGuestProbes(Request, frozen=True, tag="change-guest-probes"):
+    """Add or remove the ports at which the CA checks which certificate a guest serves."""
+
+    label: Host
+    add: tuple[Text, ...]
+    remove: tuple[Text, ...]
+    operator: Text
+
+
+class CheckGuestProbes(Request, frozen=True, tag="check-guest-probes"):
+    """Start checking all of a guest's ports."""
+
+    label: Host
 
 
 class RevokeGuest(Request, frozen=True, tag="revoke-guest"):
@@ -278,6 +323,13 @@ class ChangeGuestNamesBody(Body, frozen=True):
     add: tuple[Text, ...] = ()
     remove: tuple[Text, ...] = ()
     below: tuple[Text, ...] = ()
+
+
+class GuestProbesBody(Body, frozen=True):
+    """Body of POST /v1/guests/{name}/probes. Targets have the form of `renewal.probe`."""
+
+    add: tuple[Text, ...] = ()
+    remove: tuple[Text, ...] = ()
 
 
 class GuestRevokeBody(Body, frozen=True):

@@ -1,6 +1,6 @@
 """Messages between the watchdog and the broker: the process table, kills and restarts."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from broker.wire.base import Body, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Text, UnixSeconds
@@ -9,6 +9,15 @@ EXTRA_GROUP_SUFFIX = "-more"
 """Suffix of the supervisord group for a service's extra processes, which only key holders run."""
 KEY_HOLDER_GROUPS = ("approval", f"renewal{EXTRA_GROUP_SUFFIX}", "acme", "validator")
 """Supervisord groups that are needed only on a key holder."""
+
+
+def is_dormant(process_info: Mapping[str, object]) -> bool:
+    """Return whether an entry of supervisord's table is a validator that was never started.
+
+    Without ACME it has `autostart=false`. The watchdog starts it when guests are probed, and
+    otherwise removes it, so it does not count as one of the node's programs.
+    """
+    return process_info["group"] == "validator" and process_info.get("start") == 0
 
 
 def get_service_name_for_process_group(group: str) -> str:
@@ -79,13 +88,14 @@ class OverdueProcessesView(Reply, frozen=True, tag="overdue-view"):
 
     `greeted` holds the reported PIDs that have registered, which the watchdog passes on to a
     restarted broker. `keyless` is true on a plain member, where the `KEY_HOLDER_GROUPS` programs
-    have no work.
+    have no work. `needs_validator` is false if there is neither ACME nor a guest to probe.
     """
 
     overdue: tuple[OverdueProcess, ...]
     restarts: tuple[PendingProcessRestart, ...] = ()
     greeted: tuple[Count, ...] = ()
     keyless: bool = False
+    needs_validator: bool = True
 
 
 class RestartProcess(Request, frozen=True, tag="restart-process"):

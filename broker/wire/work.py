@@ -114,6 +114,16 @@ class ValidateChallenge(RedactedRepr, Message, frozen=True, tag="validate"):
     networks: tuple[Text, ...]
 
 
+class ProbeGuest(Message, frozen=True, tag="probe-guest"):
+    """Read the certificate at a guest's port. Only addresses within `networks` are contacted."""
+
+    host: Host
+    guest_id: Hex
+    target: Text
+    server_name: Text
+    networks: tuple[Text, ...]
+
+
 WorkItem = (
     RenewMember
     | RenewOwnCertificate
@@ -124,6 +134,7 @@ WorkItem = (
     | SendNotification
     | DryRunHook
     | ValidateChallenge
+    | ProbeGuest
 )
 
 
@@ -235,6 +246,14 @@ class ChallengeValidationResult(Message, frozen=True, tag="validated"):
     final: bool = False
 
 
+class GuestProbeResult(Message, frozen=True, tag="guest-probed"):
+    """Result of `ProbeGuest`: the unverified leaf and the number of certificates, or an error."""
+
+    leaf: DER = b""
+    chain_length: Count = 0
+    error: Text = ""
+
+
 WorkResult = (
     RekeyResult
     | InstallResult
@@ -244,6 +263,7 @@ WorkResult = (
     | NotificationResult
     | DryRunHookResult
     | ChallengeValidationResult
+    | GuestProbeResult
 )
 
 

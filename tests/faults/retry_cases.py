@@ -36,6 +36,7 @@ from broker.wire.failover import NominateStandby, RemoveStandby
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
     ChangeGuestNames,
+    ChangeGuestProbes,
     IssueGuestCertificate,
     IssueServiceCertificate,
     RevokeGuest,
@@ -296,6 +297,9 @@ CASES: dict[type[Request], RetryCase] = {
     ),
     RevokeSSHUser: _make_console_retry_case(
         lambda _: RevokeSSHUser("", KEY, "lost", False, OPERATOR)
+    ),
+    ChangeGuestProbes: _make_console_retry_case(
+        lambda _: ChangeGuestProbes("tv", ("tcp://tv.home.arpa:443",), (), OPERATOR)
     ),
     RevokeGuest: _make_console_retry_case(lambda _: RevokeGuest("tv", "sold", OPERATOR)),
     RevokeCertificate: _make_console_retry_case(

@@ -84,6 +84,23 @@ GUEST_ROUTES = (
     ),
     Route(
         method="POST",
+        path="/v1/guests/{name}/probes",
+        summary="Add or remove ports at which the CA checks a guest's certificate.",
+        body=wire.GuestProbesBody,
+        build_request=make_broker_request_builder(wire.ChangeGuestProbes, path=NAME_AS_LABEL),
+        reply=wire.GuestView,
+        scope="admin",
+    ),
+    Route(
+        method="POST",
+        path="/v1/guests/{name}/probes/check",
+        summary="Start checking a guest's ports. Poll the guest until none is pending.",
+        build_request=make_broker_request_builder(wire.CheckGuestProbes, path=NAME_AS_LABEL),
+        reply=wire.GuestView,
+        scope="admin",
+    ),
+    Route(
+        method="POST",
         path="/v1/guests/{name}/grant",
         summary="Authorize a member to obtain a certificate for one of its services.",
         body=wire.AuthorizeServiceCertificateBody,

@@ -194,6 +194,7 @@ class LocalRenewalRunner(msgspec.Struct):
                 | wire.RequestApproval()
                 | wire.SendNotification()
                 | wire.ValidateChallenge()
+                | wire.ProbeGuest()
             ):
                 raise AssertionError("not a local work item")
 

@@ -1,6 +1,6 @@
-"""The validator's worker loop, which runs concurrent validations in threads with a deadline."""
+"""The validator's loop, which runs challenges and guest probes in threads with a deadline."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 
 from broker.clock import boottime_ms
@@ -15,9 +15,11 @@ from broker.wire.ids import Service
 from broker.wire.work import (
     ChallengeValidationResult,
     CompleteWork,
+    GuestProbeResult,
     Lease,
     LeaseWork,
     LeaseWorkReply,
+    ProbeGuest,
     ReleaseLease,
     ValidateChallenge,
 )
@@ -29,7 +31,10 @@ PERIOD_MS = 60_000
 CONCURRENT_MAX = 8
 ABORT_AFTER_MS = 6_000
 """Hard deadline. A validation times out a second earlier unless the server trickles data."""
+PROBE_ABORT_AFTER_MS = 20_000
 RELEASE_TIMEOUT_MS = 300
+
+Result = ChallengeValidationResult | GuestProbeResult
 
 
 class ValidatorLoop:
@@ -45,7 +50,7 @@ class ValidatorLoop:
     def run_iteration(self, ctx: WorkerContext) -> IterationResult:
         """Validate challenges until none is in flight or available."""
         in_flight: dict[int, Lease] = {}
-        with closing(ThreadedCalls[int, ChallengeValidationResult]()) as calls:
+        with closing(ThreadedCalls[int, Result]()) as calls:
             while True:
                 next_ms = self._lease_and_start_validations(ctx, calls, in_flight)
                 if ctx.stopping():
@@ -64,7 +69,7 @@ class ValidatorLoop:
     def _lease_and_start_validations(
         self,
         ctx: WorkerContext,
-        calls: ThreadedCalls[int, ChallengeValidationResult],
+        calls: ThreadedCalls[int, Result],
         in_flight: dict[int, Lease],
     ) -> int:
         """Take challenges from the broker and start validating them, up to the concurrency limit.
@@ -79,15 +84,19 @@ class ValidatorLoop:
             in_flight[answer.lease.lease_id] = answer.lease
         return 0
 
-    def _start_validation(
-        self, calls: ThreadedCalls[int, ChallengeValidationResult], lease: Lease
-    ) -> None:
+    def _start_validation(self, calls: ThreadedCalls[int, Result], lease: Lease) -> None:
         from workers.shared.peers.abortable_sockets import OpenSockets  # noqa: PLC0415 (lazy import: TLS is large and may never be needed)
         from workers.validator.validation import ValidationAttempt  # noqa: PLC0415 (lazy import)
 
         item = lease.item
-        assert isinstance(item, ValidateChallenge), "a validator only leases Validate items"
         sockets = OpenSockets()
+        if isinstance(item, ProbeGuest):
+            from workers.validator.guest_probe import probe_guest  # noqa: PLC0415 (lazy import)
+
+            probe = partial(probe_guest, self._resolver, sockets, item)
+            calls.start(lease.lease_id, sockets, probe, PROBE_ABORT_AFTER_MS)
+            return
+        assert isinstance(item, ValidateChallenge), "not a validator's work item"
         calls.start(
             lease.lease_id,
             sockets,
@@ -97,7 +106,7 @@ class ValidatorLoop:
 
 
 def to_validation_result(
-    item: ValidateChallenge, answer: ChallengeValidationResult | Exception
+    item: ValidateChallenge, answer: Result | Exception
 ) -> ChallengeValidationResult:
     """Return the validation result, mapping a timeout or exception to a connection problem."""
     if isinstance(answer, ChallengeValidationResult):
@@ -117,11 +126,15 @@ def _wait_for_result_or_work(ctx: WorkerContext, wait_ms: int, wakeup_fd: int) -
         pass  # drain the events; the caller polls the broker anyway
 
 
-def _report_validation_result(
-    ctx: WorkerContext, lease: Lease, answer: ChallengeValidationResult | Exception
-) -> None:
+def _report_validation_result(ctx: WorkerContext, lease: Lease, answer: Result | Exception) -> None:
     """Log a validation result and report it to the broker."""
-    assert isinstance(lease.item, ValidateChallenge), "a validator only leases Validate items"
+    if isinstance(lease.item, ProbeGuest):
+        if not isinstance(answer, GuestProbeResult):
+            answer = GuestProbeResult(error="timed out")
+        with suppress(LeaseLostError):  # the check is still due
+            ctx.ask(CompleteWork(lease.lease_id, answer), Ack)
+        return
+    assert isinstance(lease.item, ValidateChallenge), "not a validator's work item"
     answer = to_validation_result(lease.item, answer)
     fields = {"name": lease.item.name, "challenge": lease.item.challenge}
     if answer.problem:

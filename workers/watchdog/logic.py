@@ -49,6 +49,7 @@ class ProcessInfo(msgspec.Struct, frozen=True):
     pid: int
     state: str
     exit_status: int
+    is_dormant: bool = False
 
     @property
     def qualified_name(self) -> str:
@@ -248,26 +249,36 @@ def plan_operator_requested_restarts(
 
 
 class ProcessGroupChanges(msgspec.Struct, frozen=True):
-    """Processes to stop, and groups to remove from or add to supervisord."""
+    """Processes to stop or start, and groups to remove from or add to supervisord."""
 
     to_stop: tuple[ProcessInfo, ...] = ()
     to_remove: tuple[str, ...] = ()
     to_add: tuple[str, ...] = ()
+    to_start: tuple[ProcessInfo, ...] = ()
 
 
 def plan_supervisord_group_changes(
-    rows: Sequence[ProcessInfo], unknown: Collection[str], *, keyless: bool
+    rows: Sequence[ProcessInfo],
+    unknown: Collection[str],
+    *,
+    keyless: bool,
+    needs_validator: bool = True,
 ) -> ProcessGroupChanges:
     """Plan which supervisord groups to add or remove, based on whether the node has a CA key.
 
     Only CA key holders run `KEY_HOLDER_GROUPS`. Removal takes two steps, because supervisord cannot
     remove a group that has a running process. Groups in `unknown` are missing from its
-    configuration and are not added.
+    configuration and are not added. A dormant validator is started or removed.
     """
     present = {*unknown, *(row.group for row in rows)}
     if not keyless:
+        dormant = tuple(row for row in rows if row.is_dormant)
+        missing = tuple(name for name in KEY_HOLDER_GROUPS if name not in present)
+        if needs_validator:
+            return ProcessGroupChanges(to_add=missing, to_start=dormant)
         return ProcessGroupChanges(
-            to_add=tuple(name for name in KEY_HOLDER_GROUPS if name not in present)
+            to_add=tuple(name for name in missing if name != "validator"),
+            to_remove=tuple(row.group for row in dormant),
         )
     unneeded = [row for row in rows if row.group in KEY_HOLDER_GROUPS]
     busy = {row.group for row in unneeded if row.state not in STOPPED_STATES}

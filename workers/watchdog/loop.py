@@ -187,7 +187,7 @@ class Watchdog:
             name: start for name in recently_started if (start := starts.load(name)) is not None
         }
         return ProcessSnapshot(
-            state.rows,
+            tuple(row for row in state.rows if not row.is_dormant),
             state.instances,
             state.exits,
             state.repairs,
@@ -240,7 +240,7 @@ class Watchdog:
         if (requests or state.signaled) and self._read_process_table():
             self._advance_requested_restarts(requests, now_ms)
         if not state.stopping:
-            self._add_or_remove_ca_only_programs(keyless=answer.reply.keyless)
+            self._add_or_remove_ca_only_programs(answer.reply)
 
     def _get_pids_registered_with_broker(self, pids: tuple[int, ...]) -> frozenset[int]:
         """Return the PIDs of the running processes that have ever registered with a broker."""
@@ -268,22 +268,21 @@ class Watchdog:
                 f"killed: did not exit when {operators[row.program]} requested a restart"
             )
 
-    def _add_or_remove_ca_only_programs(self, *, keyless: bool) -> None:
+    def _add_or_remove_ca_only_programs(self, view: OverdueProcessesView) -> None:
         """Add or remove the supervisord programs that run only on nodes that hold the CA key."""
         state = self.state
-        if keyless:
+        needs = {"keyless": view.keyless, "needs_validator": view.needs_validator}
+        if view.keyless:
             state.unknown_groups.clear()  # `certmesh up` may rewrite the configuration
-        plan = logic.plan_supervisord_group_changes(
-            state.rows, state.unknown_groups, keyless=keyless
-        )
+        plan = logic.plan_supervisord_group_changes(state.rows, state.unknown_groups, **needs)
         if plan == logic.ProcessGroupChanges() or not self._read_process_table():
             return
-        plan = logic.plan_supervisord_group_changes(
-            state.rows, state.unknown_groups, keyless=keyless
-        )
+        plan = logic.plan_supervisord_group_changes(state.rows, state.unknown_groups, **needs)
         for row in plan.to_stop:
             log(EventName.SUPERVISOR_STATE_CHANGED, program=row.program, state="NOT NEEDED")
             self._call_supervisord_and_log_errors(self._supervisor.stop, row)
+        for row in plan.to_start:
+            self._call_supervisord_and_log_errors(self._supervisor.start, row)
         for group in plan.to_remove:
             self._call_supervisord_and_log_errors(self._supervisor.remove_group, group)
         for group in plan.to_add:

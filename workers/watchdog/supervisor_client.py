@@ -9,6 +9,7 @@ from typing import Any
 
 from broker.errors import UnavailableError
 from broker.runtime import xmlrpc
+from broker.wire.watchdog import is_dormant
 from workers.watchdog.logic import ProcessInfo
 
 CALL_S_MAX = 2.0
@@ -88,4 +89,5 @@ def _parse_process_info(raw: dict[str, Any]) -> ProcessInfo:
         pid=int(raw["pid"]),
         state=str(raw["statename"]),
         exit_status=int(raw["exitstatus"]),
+        is_dormant=is_dormant(raw),
     )

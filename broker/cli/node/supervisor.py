@@ -16,13 +16,14 @@ from typing import Any
 import msgspec
 
 from broker.cli.node.home import PRIVATE_UMASK
+from broker.cli.node.supervisord_conf import is_validator_on_demand
 from broker.clock import boottime_ms
 from broker.errors import InternalError
 from broker.runtime import xmlrpc
 from broker.runtime.paths import Paths
 from broker.runtime.process_handle import ProcessHandle
 from broker.runtime.restart_backoff import ProcessStartHistory
-from broker.wire.watchdog import KEY_HOLDER_GROUPS, get_service_name_for_process_group
+from broker.wire.watchdog import KEY_HOLDER_GROUPS, get_service_name_for_process_group, is_dormant
 
 RPC_TIMEOUT_S = 5.0
 STOP_TIMEOUT_S = 60.0
@@ -80,6 +81,7 @@ class Supervisor:
                 log=Path(info["stdout_logfile"] or self._paths.log / f"{info['name']}.log"),
             )
             for info in processes
+            if not is_dormant(info)
         )
 
     def resume_if_suspended(self) -> bool:
@@ -159,6 +161,8 @@ class Supervisor:
                 hint=f"see {self._paths.log / 'supervisord.log'}",
             )
         added, changed, removed = result[0]
+        if is_validator_on_demand(self._paths):
+            excluded = (*excluded, "validator")
         added = [name for name in added if name not in excluded]
         for name in (*changed, *removed):
             self._call_xmlrpc("supervisor.stopProcessGroup", name, timeout_s=STOP_TIMEOUT_S)

@@ -27,6 +27,8 @@ GENERATED_HEADER = f"""{GENERATED_MARKER}
 ; Its [pool], [notify] and [listen] sections decide what runs. To keep your edits, delete line 1.
 ;
 """
+_VALIDATOR_LOG = "/log/validator.log\n"
+_ON_DEMAND = "; Started by the watchdog when guests are probed.\nautostart=false\n"
 _SECTION = re.compile(r"^(?=\[)", re.MULTILINE)
 _SPECIAL = re.compile(r"[^\w/.,:@+=~-]")
 _COMMENT = re.compile(r"\s[;#]")
@@ -103,7 +105,17 @@ def find_programs_missing_from_conf(paths: Paths, settings: Settings) -> tuple[s
     present = set(_HEADING.findall(paths.supervisord.read_text(encoding="utf-8")))
     required = set(_HEADING.findall(render_supervisord_conf(settings)))
     default_programs = set(_HEADING.findall(render_supervisord_conf(Settings())))
+    if settings.listen.acme:
+        default_programs.discard(Service.VALIDATOR.value)
     return tuple(sorted((required - default_programs) - present))
+
+
+def is_validator_on_demand(paths: Paths) -> bool:
+    """Return whether supervisord.conf leaves it to the watchdog to start the validator."""
+    try:
+        return _ON_DEMAND in paths.supervisord.read_text(encoding="utf-8")
+    except (OSError, UnicodeDecodeError):
+        return False
 
 
 def render_supervisord_conf(settings: Settings) -> str:
@@ -114,7 +126,6 @@ def render_supervisord_conf(settings: Settings) -> str:
         Service.REMOTE_RENEWAL: settings.pool.remote_renewal,
         Service.NOTIFY: min(1, len(settings.notify.configured_target_names)),
         Service.ACME: int(bool(settings.listen.acme)),
-        Service.VALIDATOR: int(bool(settings.listen.acme)),
     }
     sections = _SECTION.split(read_supervisord_template())
     scaled = (_set_process_count(section, counts) for section in sections)
@@ -123,6 +134,8 @@ def render_supervisord_conf(settings: Settings) -> str:
         for section in scaled
         for part in _split_off_first_renewal_worker(section)
     )
+    if not settings.listen.acme:
+        config = config.replace(_VALIDATOR_LOG, f"{_VALIDATOR_LOG}{_ON_DEMAND}")
     if settings.users.uses_separate_accounts:
         # Every process reads its last exit from supervisord.log, and sets its own umask.
         config = config.replace("\numask=077", "\numask=027")

@@ -26,6 +26,8 @@ THRESHOLDS_S = (30 * DAY_S, 14 * DAY_S, 7 * DAY_S, DAY_S)
 SHORT_VALIDITY_S = 7 * DAY_S
 """With this much validity or less at the due date, thresholds are fractions instead of days."""
 DETAIL_LENGTH_MAX = 500
+GUEST_SUBJECT_PREFIX = "guest:"
+"""Marks the subject of an alert that is about a guest, although its event is usually a member's."""
 
 RECOVERABLE_EVENTS: tuple[NoticeEvent, ...] = (
     "renewal.failed",

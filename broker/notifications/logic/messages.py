@@ -6,7 +6,7 @@ from types import MappingProxyType
 import msgspec
 from msgspec.structs import replace
 
-from broker.notifications.logic.alerts import PLANNED_PROMOTION_STEP, Alert
+from broker.notifications.logic.alerts import GUEST_SUBJECT_PREFIX, PLANNED_PROMOTION_STEP, Alert
 from broker.wire.notifications import NoticeEvent, Severity
 
 
@@ -192,9 +192,16 @@ PLANNED_PROMOTION = replace(
     impact="Certificates are not affected. Commands that change the mesh now run on {host}.",
     hint="",
 )
+GUEST_MISMATCH = replace(
+    TEXTS["served.mismatch"],
+    summary="guest {host} is not serving its current certificate",
+    hint="install its newest certificate, then run: certmesh guest probe {host}",
+)
 
 
 def get_alert_text(alert: Alert) -> AlertText:
     """Return the format strings for a single alert."""
+    if alert.event == "served.mismatch" and alert.about.startswith(GUEST_SUBJECT_PREFIX):
+        return GUEST_MISMATCH
     is_planned = alert.event == "failover.promoted" and alert.step == PLANNED_PROMOTION_STEP
     return PLANNED_PROMOTION if is_planned else TEXTS[alert.event]

@@ -49,7 +49,17 @@ def test_cert_add_on_member_saves_config_and_prints_grant_command(
 ) -> None:
     console.set_error_reply("POST", GRANT, NotPrimaryError("this is a member"))
     done = run_cli_command(
-        home, "cert", "add", "wiki", "--name", "wiki.home.arpa", "--", "reload", "-x"
+        home,
+        "cert",
+        "add",
+        "wiki",
+        "--name",
+        "wiki.home.arpa",
+        "--probe=443",
+        "--probe=wiki:8443",
+        "--",
+        "reload",
+        "-x",
     )
     assert done.exit_code == Exit.CONFLICT
     assert f"certmesh guest grant wiki --to {HOST} --name wiki.home.arpa" in " ".join(
@@ -59,6 +69,7 @@ def test_cert_add_on_member_saves_config_and_prints_grant_command(
         (service_certificates_dir / "wiki.json").read_bytes(), ServiceCertificateConfig
     )
     assert (config.label, config.command) == ("wiki", ("reload", "-x"))
+    assert config.probes == ("tcp://127.0.0.1:443", "tcp://wiki:8443")
 
 
 def test_cert_add_requires_existing_target_directory(
@@ -139,7 +150,7 @@ def test_corrupt_file_of_another_service_breaks_neither_add_nor_list(
         "--group-readable",
         "--to / --user no-such-user",
         "--to / --user 1:no-such-group",
-        "--probe printer:443",
+        "--probe printer",
         "--probe-wait 1m",
         "--probe tcp://printer:443 --probe-wait 6m",
         "--hook-timeout 0s -- true",

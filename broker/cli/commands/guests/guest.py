@@ -24,6 +24,12 @@ from broker.cli.commands.guests.output import (
     resolve_output_paths,
     write_certificate_output_files,
 )
+from broker.cli.commands.guests.probe import (
+    add_or_suggest_probes,
+    guest_probe_option,
+    print_probes,
+    probe,
+)
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.terminal.already_done import run_ignoring_already_done_error
@@ -83,7 +89,7 @@ _short_chain_option = click.option(
 _output_option = click.option("-o", "--output", default="", metavar="FILE", help="Output file.")
 
 
-@click.group(cls=CommandGroup, commands=(invite,))
+@click.group(cls=CommandGroup, commands=(invite, probe))
 def guest() -> None:
     """Manage certificates for devices and ACME clients.
 
@@ -104,6 +110,7 @@ def guest() -> None:
     help="Output format (default: pem, unless FILE ends in .der or .p7b).",
 )
 @_short_chain_option
+@guest_probe_option
 @_output_option
 @pass_session
 def sign(  # noqa: PLR0913 (one parameter per option)
@@ -116,8 +123,9 @@ def sign(  # noqa: PLR0913 (one parameter per option)
     lifetime: Duration | None,
     form: certificate_formats.OutputFormat | None,
     short_chain: bool,
+    probes: tuple[str, ...],
     output: str,
-) -> None:
+) -> int:
     """Sign a CSR from a device.
 
     The certificate contains the names given with --name. Names in the CSR are only compared with
@@ -135,13 +143,15 @@ def sign(  # noqa: PLR0913 (one parameter per option)
     write_certificate_output_files(paths, files)
     if ctx.json:
         _print_issued_json(ctx, "guest-sign", result, [str(path) for path in paths])
-        return
-    _print_issued_certificate(ctx, result, lifetime)
-    ctx.screen.line(f"wrote {', '.join(map(str, paths))}; upload it to the device")
-    if result.ignored:
-        ctx.screen.print_note(
-            f"requested in the CSR but not included in the certificate: {', '.join(result.ignored)}"
-        )
+    else:
+        _print_issued_certificate(ctx, result, lifetime)
+        ctx.screen.line(f"wrote {', '.join(map(str, paths))}; upload it to the device")
+        if result.ignored:
+            ctx.screen.print_note(
+                "requested in the CSR but not included in the certificate: "
+                f"{', '.join(result.ignored)}"
+            )
+    return add_or_suggest_probes(ctx, label, probes, result.guest.names, result.guest.served)
 
 
 def _request_certificate(
@@ -180,6 +190,7 @@ def _request_certificate(
 )
 @_lifetime_option
 @_short_chain_option
+@guest_probe_option
 @_output_option
 @pass_session
 def make(  # noqa: PLR0913 (one parameter per option)
@@ -194,8 +205,9 @@ def make(  # noqa: PLR0913 (one parameter per option)
     password_file: str | None,
     lifetime: Duration | None,
     short_chain: bool,
+    probes: tuple[str, ...],
     output: str,
-) -> None:
+) -> int:
     """Generate a key and certificate for a device.
 
     Use this for devices that cannot create a CSR. The private key is stored only in the output
@@ -232,14 +244,15 @@ def make(  # noqa: PLR0913 (one parameter per option)
         _print_issued_json(
             ctx, "guest-make", result, [str(path) for path in paths], generated_password
         )
-        return
-    _print_issued_certificate(ctx, result, lifetime)
-    ctx.screen.line(f"wrote {', '.join(map(str, paths))}")
-    if generated_password:
-        ctx.screen.line(f"password: {generated_password}")
-    ctx.screen.print_note(
-        "this is the only copy of the private key; delete the file after importing it"
-    )
+    else:
+        _print_issued_certificate(ctx, result, lifetime)
+        ctx.screen.line(f"wrote {', '.join(map(str, paths))}")
+        if generated_password:
+            ctx.screen.line(f"password: {generated_password}")
+        ctx.screen.print_note(
+            "this is the only copy of the private key; delete the file after importing it"
+        )
+    return add_or_suggest_probes(ctx, label, probes, result.guest.names, result.guest.served)
 
 
 def _print_issued_json(
@@ -308,13 +321,14 @@ def list_(ctx: CLIContext, *, revoked: bool) -> None:
         return
     now = wall_clock_s()
     ctx.screen.print_table(
-        ("GUEST", "USE", "EXPIRES IN", "RENEWED BY", "NAMES"),
+        ("GUEST", "USE", "EXPIRES IN", "RENEWED BY", "SERVED", "NAMES"),
         [
             (
                 entry.label,
                 entry.use,
                 "-" if entry.not_after is None else format_due_in(entry.not_after, now),
                 entry.owner or format_renewal_method(entry.renewed_by),
+                entry.served or "-",
                 ", ".join(format_granted_names(entry.names, entry.below)),
             )
             for entry in guests
@@ -364,6 +378,9 @@ def _print_guest(ctx: CLIContext, view: GuestView, command: str) -> None:
         rows.append(("renewed by", entry.owner or format_renewal_method(entry.renewed_by)))
     rows.append(("since", format_rfc3339(entry.created_at)))
     ctx.screen.print_label_value_pairs(rows)
+    if view.probes:
+        ctx.screen.line()
+        print_probes(ctx, view.probes)
     if view.clients:
         ctx.screen.line()
         ctx.screen.print_table(

@@ -1,6 +1,7 @@
 """`certmesh guest invite`: create EAB credentials and a configuration for an ACME client."""
 
 import shlex
+from functools import partial
 from pathlib import Path
 
 import click
@@ -13,6 +14,7 @@ from broker.cli.commands.guests.output import (
     resolve_output_paths,
     write_certificate_output_files,
 )
+from broker.cli.commands.guests.probe import add_or_suggest_probes, guest_probe_option
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
@@ -55,6 +57,7 @@ from broker.wire.acme import GuestEABCredentials, GuestInvitationBody
     metavar="FILE",
     help="Write that configuration to a private file, to keep the key out of shell histories.",
 )
+@guest_probe_option
 @pass_session
 def invite(
     ctx: CLIContext,
@@ -64,7 +67,8 @@ def invite(
     domains: tuple[str, ...],
     client: str | None,
     output: str,
-) -> None:
+    probes: tuple[str, ...],
+) -> int:
     """Create credentials for an ACME client.
 
     Prints the external account binding (EAB) key for the guest LABEL. A new guest needs at least
@@ -89,11 +93,12 @@ def invite(
     if client is not None and paths:
         content = render_client_file(client, setup).encode()
         write_certificate_output_files(paths, [OutputFile("", content, is_secret=True)])
+    finish = partial(add_or_suggest_probes, ctx, label, probes, invitation.names, "unverified")
     if ctx.json:
         payload = to_json_value(invitation) | {"directory": address.directory_url}
         del payload["door"]
         ctx.screen.print_json("guest-invite", payload)
-        return
+        return finish()
     if client is not None:
         _print_client_config(ctx, client, setup, paths)
     else:
@@ -112,6 +117,7 @@ def invite(
     if not invitation.door.port:
         command = ctx.format_command("acme enable")
         ctx.screen.warn(f"ACME is disabled on this node; on each CA node, run: {command}")
+    return finish()
 
 
 def _print_client_config(

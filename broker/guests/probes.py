@@ -1,0 +1,191 @@
+"""Check which certificates guests serve: manage the targets, and lease checks to the validator.
+
+The schedule and reachability are held in memory. The journal gets a row only when a target presents
+a different certificate, so a stable mesh writes nothing.
+"""
+
+import hashlib
+from collections.abc import Iterator
+
+from broker.core.batch import Batch
+from broker.core.caller import Caller
+from broker.core.handler import handler
+from broker.core.logic.write_limits import RateQuota
+from broker.errors import ConflictError, MalformedMessageError, NotFoundError
+from broker.guests.grants import require_active_guest
+from broker.guests.handlers import get_guest
+from broker.guests.served import get_latest_issuance, get_observed_state, identify_certificate
+from broker.guests.state import GuestState, ProbeCheck, ProbeKey
+from broker.node.standby_levels import require_standbys_at_level
+from broker.policy.renewal_schedule import BACKDATE_S
+from broker.processes.leases import make_wrong_result_type_error
+from broker.processes.logic.lease import WorkLease
+from broker.processes.state import POLL_DELAY_MS_MAX, Candidate, LeasableWorkCallbacks
+from broker.runtime.probe_target import TARGETS_MAX, choose_server_name, normalize_probe_target
+from broker.units import Millis
+from broker.wire.events import WorkAvailable
+from broker.wire.facts_guests import GuestProbesChanged
+from broker.wire.guests import ChangeGuestProbes, CheckGuestProbes, GetGuest, GuestView
+from broker.wire.ids import Service
+from broker.wire.work import GuestProbeResult, ProbeGuest, WorkResult
+
+INTERVAL_MS = 3_600_000
+JITTER = 0.1
+FAST_INTERVAL_MS, FAST_PERIOD_S = 60_000, 900
+"""A new certificate that is not served yet is looked for this often, for this long."""
+FIRST_CHECK_SPREAD_MS = 120_000
+"""A new primary spreads its first checks over this time."""
+CONCURRENT_MAX = 2
+"""Leaves most of the validator's slots to ACME challenges, however many targets hang."""
+POLL_DELAY_MS_MIN = 1_000
+OBSERVATION_QUOTA = RateQuota(20, 6 * INTERVAL_MS)
+"""Journal rows per target, in case it is a load balancer that alternates between certificates."""
+
+
+@handler(by=Service.CONSOLE, remembered=True, decision=True)
+def change_guest_probes(
+    guests: GuestState, batch: Batch, caller: Caller, request: ChangeGuestProbes
+) -> GuestView:
+    """Add or remove probe targets. Adding one that exists changes nothing.
+
+    Raises:
+        ConflictError: The guest is a client, or would have too many targets.
+        NotFoundError: The guest or a target to remove does not exist.
+    """
+    guests.node.require_active_primary_role()
+    guest = require_active_guest(guests, request.label)
+    try:
+        add, remove = ({*map(normalize_probe_target, t)} for t in (request.add, request.remove))
+    except ValueError as error:
+        raise MalformedMessageError(str(error)) from None
+    if add and guest.use == "client":
+        raise ConflictError(f"{guest.label} has a client certificate, which no port serves")
+    before = {row.target for row in guests.ledger.list_probes_of_guest(guest.guest_id)}
+    if missing := sorted(remove - before):
+        raise NotFoundError(
+            f"{guest.label} has no probe target {missing[0]}",
+            hint=f"certmesh guest show {guest.label}",
+        )
+    targets = (before - remove) | add
+    if len(targets) > TARGETS_MAX:
+        raise ConflictError(
+            f"a guest can have at most {TARGETS_MAX} probe targets",
+            hint=f"certmesh guest probe {guest.label} --remove TARGET",
+        )
+    if targets != before:
+        require_standbys_at_level(guests.node, "guest probes")
+        fact = GuestProbesChanged(guest.guest_id, guest.label, tuple(sorted(targets)))
+        batch.append(fact, request.operator)
+        update_probe_schedule(guests, batch, caller.now_ms)
+    return get_guest(guests, batch, caller, GetGuest(guest.label))
+
+
+@handler(by=Service.CONSOLE)
+def check_guest_probes(
+    guests: GuestState, batch: Batch, caller: Caller, request: CheckGuestProbes
+) -> GuestView:
+    """Start checking a guest's targets. They are `pending` until the results arrive."""
+    guests.node.require_active_primary_role()
+    guest = require_active_guest(guests, request.label)
+    update_probe_schedule(guests, batch, caller.now_ms)
+    for row in guests.ledger.list_probes_of_guest(guest.guest_id):
+        guests.probes.checks[guest.guest_id, row.target].is_requested = True
+        batch.publish(WorkAvailable(Service.VALIDATOR))
+    return get_guest(guests, batch, caller, GetGuest(guest.label))
+
+
+def update_probe_schedule(guests: GuestState, batch: Batch, now_ms: Millis) -> None:
+    """Follow the ledger's targets. New ones, and those of a renewed guest, are due at once."""
+    schedule, ledger = guests.probes, guests.ledger
+    if not guests.node.is_active_primary:
+        schedule.checks, schedule.ledger_key = {}, ""
+        return
+    if schedule.ledger_key == ledger.mesh_state_cache_key:
+        return
+    spread_ms = 0 if schedule.ledger_key else FIRST_CHECK_SPREAD_MS
+    before, schedule.checks, schedule.ledger_key = schedule.checks, {}, ledger.mesh_state_cache_key
+    for guest_id, target, revision in ledger.list_probe_targets():
+        check = schedule.checks[guest_id, target] = before.get((guest_id, target), ProbeCheck())
+        if check.revision != revision:
+            check.revision = revision
+            check.due_ms = now_ms + int(spread_ms * guests.core.random_fraction())
+            batch.publish(WorkAvailable(Service.VALIDATOR), even_on_rollback=True)
+
+
+def _iter_due_probes(guests: GuestState, caller: Caller) -> Iterator[Candidate]:
+    mesh, checks = guests.node.get_mesh_row(), guests.probes.checks
+    leases = guests.enrollment.processes.leases
+    guests.probes.leased = set(filter(leases.is_item_leased, guests.probes.leased))
+    if mesh is None or len(guests.probes.leased) >= CONCURRENT_MAX:
+        return
+    due = [key for key, c in checks.items() if c.is_requested or c.due_ms <= caller.now_ms]
+    for key in sorted(due, key=lambda key: (not checks[key].is_requested, checks[key].due_ms)):
+        guest_id, target = key
+        if (guest := guests.ledger.get_guest(guest_id)) is not None:
+            server_name = choose_server_name(target, guest.names, guest.below)
+            networks = mesh.policy.networks
+            yield key, ProbeGuest(guests.node.host, guest_id, target, server_name, networks)
+
+
+def _get_ms_until_next_probe(guests: GuestState, caller: Caller) -> int:
+    waits_ms = (check.due_ms - caller.now_ms for check in guests.probes.checks.values())
+    return max(POLL_DELAY_MS_MIN, min((*waits_ms, POLL_DELAY_MS_MAX)))
+
+
+def _get_key(grant: WorkLease) -> ProbeKey:
+    assert isinstance(grant.item, ProbeGuest)
+    return grant.item.guest_id, grant.item.target
+
+
+def _record_start(guests: GuestState, _batch: Batch, caller: Caller, grant: WorkLease) -> None:
+    """Note a leased check. It stays due, so that it is repeated if the lease is lost."""
+    key = _get_key(grant)
+    guests.probes.leased.add(key)
+    check = guests.probes.checks[key]
+    check.due_ms = min(check.due_ms, caller.now_ms)
+    check.is_running, check.is_requested = check.is_running or check.is_requested, False
+
+
+def _record_result(
+    guests: GuestState, batch: Batch, caller: Caller, grant: WorkLease, result: WorkResult
+) -> None:
+    if not isinstance(result, GuestProbeResult):
+        raise make_wrong_result_type_error(result)
+    guest_id, target = key = _get_key(grant)
+    ledger, check = guests.ledger, guests.probes.checks.get(key)
+    guest = ledger.get_guest(guest_id)
+    row = next((r for r in ledger.list_probes_of_guest(guest_id) if r.target == target), None)
+    if check is None or guest is None or row is None or not guests.node.is_active_primary:
+        return  # the target was removed, or another node became the primary
+    fingerprint = hashlib.sha256(result.leaf).hexdigest()
+    if result.leaf and fingerprint != row.fingerprint:
+        limiter, quota_key = guests.core.write_limiter, ("probe", *key)
+        if check.is_running or limiter.try_acquire(quota_key, caller.now_ms, OBSERVATION_QUOTA):
+            batch.append(identify_certificate(guests, guest, row, result.leaf), guests.node.host)
+            row = next(r for r in ledger.list_probes_of_guest(guest_id) if r.target == target)
+    state = get_observed_state(ledger, guest_id, row, caller.now)
+    age_s = caller.now - get_latest_issuance(ledger, guest_id)[0] - BACKDATE_S
+    is_awaited = state != "served" and age_s < FAST_PERIOD_S
+    jitter = 1 - JITTER * guests.core.random_fraction()
+
+    def remember() -> None:
+        check.checked_at, check.is_running = caller.now, False
+        check.error = "" if result.leaf else result.error or "no answer"
+        check.lacks_intermediate = result.chain_length == 1
+        if result.leaf:
+            check.foreign_count = check.foreign_count + 1 if state == "foreign" else 0
+            guests.probes.answered.add(key)
+        is_soon = is_awaited or (bool(result.leaf) and check.foreign_count == 1)
+        check.due_ms = caller.now_ms + (FAST_INTERVAL_MS if is_soon else int(INTERVAL_MS * jitter))
+
+    batch.after_commit.append(remember)
+
+
+WORK = LeasableWorkCallbacks(
+    service=Service.VALIDATOR,
+    kinds=(ProbeGuest,),
+    offers=_iter_due_probes,
+    on_result=_record_result,
+    next_poll_ms=_get_ms_until_next_probe,
+    on_leased=_record_start,
+)

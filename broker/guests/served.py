@@ -1,0 +1,159 @@
+"""Decide what a probed certificate means for its guest.
+
+Only the identity of a certificate is journaled. Its state is derived on every read, so it follows
+renewals, revocations and expiry without another check.
+"""
+
+import hashlib
+from collections.abc import Iterator
+
+from cryptography import x509
+
+from broker.certfiles.x509_fields import PARSE_ERRORS
+from broker.guests.state import GuestState, ProbeCheck
+from broker.ledger.guest_probes import GuestProbeRow
+from broker.ledger.ledger import Ledger
+from broker.ledger.rows import GuestRow
+from broker.pki.chain import check_issued_by, get_subject_key_identifier, parse_der_certificate
+from broker.policy.renewal_schedule import BACKDATE_S
+from broker.runtime.probe_target import choose_server_name
+from broker.text import replace_unprintable, truncate
+from broker.units import UnixSeconds
+from broker.wire.facts_guests import GuestCertificateObserved
+from broker.wire.guests import PROBE_PROBLEMS, PROBE_STATES, GuestProbe
+
+STALE_GRACE_S, ACME_STALE_GRACE_S = 86_400, 3_600
+"""How long a new certificate may take to be installed, by hand or by an ACME client."""
+WARNINGS_SCANNED_MAX = 64
+SUBJECT_LENGTH_MAX = 120
+MISSING_INTERMEDIATE = "it sends no intermediate certificate, so clients may reject it"
+
+
+def identify_certificate(
+    guests: GuestState, guest: GuestRow, last: GuestProbeRow, der: bytes
+) -> GuestCertificateObserved:
+    """Describe an untrusted certificate.
+
+    It is the guest's own if our CA signed it for this guest ID, whether or not the ledger has it.
+    A copied serial number proves nothing.
+    """
+    identity = (guest.guest_id, guest.label, last.target, hashlib.sha256(der).hexdigest())
+    subject = "unreadable"
+    try:
+        leaf = x509.load_der_x509_certificate(der)
+        subject = truncate(replace_unprintable(leaf.subject.rfc4514_string()), SUBJECT_LENGTH_MAX)
+        ids = leaf.subject.get_attributes_for_oid(x509.NameOID.SERIAL_NUMBER)
+        is_for_guest = [attribute.value for attribute in ids] == [guest.guest_id]
+        if is_for_guest and (key_id := _find_issuer_key_id(guests, leaf, der)):
+            return GuestCertificateObserved(
+                *identity,
+                serial=f"{leaf.serial_number:x}",
+                not_before=UnixSeconds(int(leaf.not_valid_before_utc.timestamp())),
+                not_after=UnixSeconds(int(leaf.not_valid_after_utc.timestamp())),
+                issuer_key_id=key_id.hex(),
+                was_own=True,
+            )
+    except PARSE_ERRORS:
+        pass
+    return GuestCertificateObserved(*identity, subject=subject, was_own=bool(last.was_own))
+
+
+def _find_issuer_key_id(guests: GuestState, leaf: x509.Certificate, der: bytes) -> bytes:
+    """Return the key identifier of the CA of ours that issued the certificate, or b""."""
+    known = guests.ledger.get_guest_certificate(f"{leaf.serial_number:x}")
+    if known is not None and known.certificate == der:
+        extension = leaf.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier)
+        return extension.value.key_identifier or b""
+    vault, rollover = guests.authority.keys.vault, guests.node.rollover()
+    for issuing in (vault and vault.issuing, rollover and rollover.retiring_issuing):
+        if issuing:
+            try:
+                check_issued_by(leaf, parse_der_certificate(issuing))
+            except ValueError:
+                continue
+            return get_subject_key_identifier(issuing)
+    return b""
+
+
+def get_observed_state(ledger: Ledger, guest_id: str, row: GuestProbeRow, now: UnixSeconds) -> str:
+    """Return the state of the certificate last seen at a target, even if it is down now."""
+    if not row.serial:
+        return "foreign" if row.fingerprint else "unverified"
+    known = ledger.find_certificate(row.serial)
+    if known is not None and known.state == "revoked":
+        return "revoked"
+    if row.not_after < now:
+        return "expired"
+    if known is not None:
+        return "served" if known.state == "active" else "stale"
+    return "stale" if row.not_before < get_latest_issuance(ledger, guest_id)[0] else "served"
+
+
+def get_latest_issuance(ledger: Ledger, guest_id: str) -> tuple[int, str]:
+    """Return the `not_before` and the `way` of a guest's newest certificate."""
+    newest = ledger.guest_certificates(guest_id, 1)
+    return (newest[0].not_before, newest[0].way) if newest else (0, "")
+
+
+def find_overdue_problem(
+    ledger: Ledger, guest_id: str, row: GuestProbeRow, now: UnixSeconds
+) -> str:
+    """Return a target's state if an operator should hear about it, and otherwise ""."""
+    state = get_observed_state(ledger, guest_id, row, now)
+    if state == "stale":
+        issued_at, way = get_latest_issuance(ledger, guest_id)
+        grace_s = ACME_STALE_GRACE_S if way == "acme" else STALE_GRACE_S
+        return state if now - issued_at - BACKDATE_S >= grace_s else ""
+    # A device that still has its factory certificate is only waiting for its first one.
+    return state if state in PROBE_PROBLEMS and row.was_own else ""
+
+
+def iter_probe_warnings(ledger: Ledger, now: UnixSeconds) -> Iterator[str]:
+    """Yield a warning for each target that serves the wrong certificate.
+
+    An expired one is left to the expiry warnings.
+    """
+    for label, guest_id in ledger.list_guests_not_serving_current(WARNINGS_SCANNED_MAX):
+        for row in ledger.list_probes_of_guest(guest_id):
+            if (state := find_overdue_problem(ledger, guest_id, row, now)) not in {"", "expired"}:
+                yield (
+                    f"guest {label} serves {PROBE_PROBLEMS[state]} at {row.target}: install its "
+                    f"newest certificate, then run certmesh guest probe {label}"
+                )
+
+
+def describe_probes(
+    guests: GuestState, guest: GuestRow, now: UnixSeconds
+) -> tuple[GuestProbe, ...]:
+    """Return the status of each target. Only the primary knows about the latest check."""
+    probes = []
+    for row in guests.ledger.list_probes_of_guest(guest.guest_id) if guest.is_active else ():
+        check = guests.probes.checks.get((guest.guest_id, row.target), ProbeCheck())
+        state = get_observed_state(guests.ledger, guest.guest_id, row, now)
+        detail = f"subject {row.subject}" if state == "foreign" else ""
+        if check.error:
+            last_seen = f"; last seen: {state}" if row.fingerprint else ""
+            state, detail = "unreachable", f"{check.error}{last_seen}"
+        elif row.serial and check.lacks_intermediate:
+            detail = MISSING_INTERMEDIATE
+        probes.append(
+            GuestProbe(
+                target=row.target,
+                state=state,
+                server_name=choose_server_name(row.target, guest.names, guest.below),
+                serial=row.serial,
+                not_after=row.not_after or None,
+                checked_at=check.checked_at,
+                detail=detail,
+                pending=check.is_requested or check.is_running,
+            )
+        )
+    return tuple(probes)
+
+
+def summarize_probes(guests: GuestState, guest: GuestRow, now: UnixSeconds) -> str:
+    """Return the worst state of a guest's targets; see `GuestListEntry.served`."""
+    states = [probe.state for probe in describe_probes(guests, guest, now)]
+    if states:
+        return max(states, key=PROBE_STATES.index)
+    return "unverified" if guest.is_active and guest.use == "server" and not guest.owner else ""

@@ -1,0 +1,66 @@
+"""Alerts for guests that serve the wrong certificate.
+
+Only a target that has just answered raises one, because devices sleep. An alert ends when the
+ledger shows no problem, so a new primary neither repeats nor loses it.
+"""
+
+from functools import partial
+
+from broker.core.batch import Batch
+from broker.guests.served import find_overdue_problem, get_observed_state
+from broker.guests.state import GuestState
+from broker.ledger.ledger import Ledger
+from broker.ledger.notifications import AlertRow
+from broker.notifications.logic.alerts import (
+    DETAIL_LENGTH_MAX,
+    GUEST_SUBJECT_PREFIX,
+    sanitize_line,
+)
+from broker.notifications.outbox import is_notification_enabled_for_event
+from broker.notifications.state import NotificationState
+from broker.units import UnixSeconds
+from broker.wire.guests import PROBE_PROBLEMS
+from broker.wire.notifications import NoticeEvent
+
+EVENT: NoticeEvent = "served.mismatch"
+RECOVERED: NoticeEvent = "renewal.recovered"
+FOREIGN_CHECKS_MIN = 2
+
+
+def raise_guest_probe_alerts(guests: GuestState, batch: Batch, now: UnixSeconds) -> None:
+    """Raise or escalate alerts for the targets that have answered since the last call."""
+    ledger = guests.ledger
+    answered, guests.probes.answered = guests.probes.answered, set()
+    for guest_id, target in sorted(answered):
+        guest, check = ledger.get_guest(guest_id), guests.probes.checks.get((guest_id, target))
+        row = next((r for r in ledger.list_probes_of_guest(guest_id) if r.target == target), None)
+        if guest is None or check is None or row is None:
+            continue
+        state = find_overdue_problem(ledger, guest_id, row, check.checked_at or now)
+        if not state or (state == "foreign" and check.foreign_count < FOREIGN_CHECKS_MIN):
+            continue
+        about, step = GUEST_SUBJECT_PREFIX + guest_id, 1 if state == "stale" else 2
+        stored = [
+            alert for alert in ledger.list_alerts_for_subjects([about]) if alert.event == EVENT
+        ]
+        if all(alert.step < step for alert in stored):
+            detail = sanitize_line(f"{target} serves {PROBE_PROBLEMS[state]}", DETAIL_LENGTH_MAX)
+            alert = AlertRow(EVENT, about, guest.label, now, step, "", detail, told=False)
+            batch.run_unreplicated_ledger_write(partial(Ledger.save_alert, alert=alert))
+
+
+def clear_guest_probe_alert_if_resolved(
+    notifications: NotificationState, batch: Batch, alert: AlertRow, now: UnixSeconds
+) -> None:
+    """Clear an alert whose guest has no problem left, and notify if the device was fixed."""
+    ledger, guest_id = notifications.ledger, alert.about.removeprefix(GUEST_SUBJECT_PREFIX)
+    guest = ledger.get_guest(guest_id)
+    rows = ledger.list_probes_of_guest(guest_id) if guest is not None and guest.is_active else []
+    states = {get_observed_state(ledger, guest_id, row, now) for row in rows if row.was_own}
+    if alert.event != EVENT or not states.isdisjoint(PROBE_PROBLEMS):
+        return
+    batch.run_unreplicated_ledger_write(partial(Ledger.delete_alert, alert=alert))
+    if states and alert.told and is_notification_enabled_for_event(notifications, RECOVERED):
+        detail = "it serves its current certificate"
+        recovery = AlertRow(RECOVERED, alert.about, alert.host, now, 0, "", detail, told=False)
+        batch.run_unreplicated_ledger_write(partial(Ledger.save_alert, alert=recovery))

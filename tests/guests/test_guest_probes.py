@@ -1,0 +1,350 @@
+"""The CA follows the certificates that guests serve. A simulated validator reads the devices."""
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from broker.clock import wall_clock_s
+from broker.errors import ConflictError, MalformedMessageError, NotFoundError
+from broker.ledger.superseded_rows import find_superseded_rows
+from broker.pki.csr import parse_csr
+from broker.pki.profile import GuestProfile
+from broker.wire.base import Ack
+from broker.wire.fact_levels import GUESTS_LEVEL
+from broker.wire.guests import (
+    ChangeGuestProbes,
+    CheckGuestProbes,
+    GetGuest,
+    GuestCertificateIssued,
+    GuestView,
+    IssueGuestCertificate,
+    RevokeGuest,
+)
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.work import (
+    CompleteWork,
+    GuestProbeResult,
+    LeaseWork,
+    LeaseWorkReply,
+    ProbeGuest,
+    ValidateChallenge,
+)
+from tests.acme.challenge_helpers import (
+    APPS,
+    BrokerACMEAccountClient,
+    create_acme_broker,
+    create_guest_eab_credentials,
+)
+from tests.mesh.failover_helpers import get_journal_event_names, stop_primary_and_await_failover
+from tests.mesh.in_process_broker import make_csr
+from tests.mesh.in_process_mesh import InProcessMesh, install_fake_clock
+from tests.mesh.notification_helpers import (
+    DAY_MS,
+    advance_clock_and_check_alerts,
+    list_notifications,
+    mesh_with_notifications,
+    run_notification_checks,
+)
+from tests.mesh.rollover_mesh import RolloverMesh
+
+NAME = "tv.home.arpa"
+TARGET, OTHER = f"tcp://{NAME}:443", "tcp://10.0.0.5:8443"
+DAY_S, HOUR_MS = 86_400, 3_600_000
+OFF = b""
+
+
+class Device:
+    """The guest `tv`, with the operator's commands and a validator that sees `serving`."""
+
+    def __init__(self, mesh: InProcessMesh, lifetime_s: int = 0) -> None:
+        self.mesh = mesh
+        self.serving = self.issue(lifetime_s)
+        self.change(add=(TARGET,))
+        assert self.check() == "served"
+
+    def issue(self, lifetime_s: int = 0) -> bytes:
+        request = IssueGuestCertificate("tv", make_csr("tv"), (NAME,), None, lifetime_s, "csr", "a")
+        return self.mesh.primary().ask(Service.CONSOLE, request, GuestCertificateIssued).issued.leaf
+
+    def change(self, add: tuple[str, ...] = (), remove: tuple[str, ...] = ()) -> GuestView:
+        request = ChangeGuestProbes("tv", add, remove, "ann")
+        return self.mesh.primary().ask(Service.CONSOLE, request, GuestView)
+
+    def show(self) -> GuestView:
+        return self.mesh.primary().ask(Service.CONSOLE, GetGuest("tv"), GuestView)
+
+    def run_validator(self) -> int:
+        """Answer the checks that are due, and return their number."""
+        broker, count = self.mesh.primary().broker, 0
+        worker = broker.register_worker(Service.VALIDATOR)
+        while lease := broker.send(worker, LeaseWork(), LeaseWorkReply).lease:
+            assert isinstance(lease.item, ProbeGuest)
+            assert lease.item.server_name == NAME
+            result = GuestProbeResult(self.serving, 2) if self.serving else GuestProbeResult()
+            broker.send(worker, CompleteWork(lease.lease_id, result), Ack)
+            count += 1
+        return count
+
+    def check(self) -> str:
+        """Check on demand, and return the guest's state."""
+        view = self.mesh.primary().ask(Service.CONSOLE, CheckGuestProbes("tv"), GuestView)
+        assert all(probe.pending for probe in view.probes)
+        self.run_validator()
+        view = self.show()
+        assert not any(probe.pending for probe in view.probes)
+        return view.guest.served
+
+    def wait(self, ms: int) -> int:
+        """Let time pass, and return the number of scheduled checks that then ran."""
+        advance_clock_and_check_alerts(self.mesh, ms)
+        count = self.run_validator()
+        run_notification_checks(self.mesh)
+        return count
+
+    def list_warnings(self) -> list[str]:
+        status = self.mesh.primary().ask(Service.CONSOLE, GetStatus(), StatusView)
+        return [warning for warning in status.warnings if "guest tv" in warning]
+
+    def list_events(self) -> list[str]:
+        return [
+            notice.event
+            for node in self.mesh.nodes.values()
+            for notice in list_notifications(node)
+            if notice.subject == "tv"
+        ]
+
+
+@pytest.fixture
+def lone(home: Path) -> Iterator[InProcessMesh]:
+    with mesh_with_notifications(home) as mesh:
+        yield mesh
+
+
+def forge(der: bytes) -> bytes:
+    """Return a self-signed certificate with the same serial number, subject and public key."""
+    real = x509.load_der_x509_certificate(der)
+    builder = x509.CertificateBuilder(
+        real.issuer,
+        real.subject,
+        real.public_key(),
+        real.serial_number,
+        real.not_valid_before_utc,
+        real.not_valid_after_utc,
+    )
+    key = ec.generate_private_key(ec.SECP256R1())
+    return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.DER)
+
+
+def test_expiry_warning_stays_until_the_new_certificate_is_served(lone: InProcessMesh) -> None:
+    tv = Device(lone, 6 * DAY_S)
+    tv.wait(5 * DAY_MS)
+    expiry = tv.show().guest.not_after
+    tv.issue(365 * DAY_S)
+    assert (tv.check(), tv.show().guest.not_after) == ("stale", expiry)
+    assert ["expires in" in warning for warning in tv.list_warnings()] == [True]
+    tv.wait(2 * DAY_MS)
+    tv.issue()
+    renewed = tv.issue()  # the ledger has now forgotten the expired certificate
+    assert (tv.check(), tv.show().guest.not_after) == ("expired", expiry)
+    assert "has expired" in tv.list_warnings()[0]
+    tv.serving = renewed
+    assert (tv.check(), tv.list_warnings()) == ("served", [])
+
+
+@pytest.mark.parametrize("make_foreign", [forge, lambda _der: b"not a certificate"])
+def test_foreign_certificate_is_notified_after_two_checks(
+    lone: InProcessMesh, make_foreign: Callable[[bytes], bytes]
+) -> None:
+    tv = Device(lone)
+    own, tv.serving = tv.serving, make_foreign(tv.serving)
+    tv.wait(HOUR_MS)
+    assert (tv.show().guest.served, tv.list_events()) == ("foreign", [])
+    tv.wait(HOUR_MS)
+    assert (tv.list_events(), len(tv.list_warnings())) == (["served.mismatch"], 1)
+    tv.serving = own
+    tv.wait(HOUR_MS)
+    assert tv.list_events() == ["served.mismatch", "renewal.recovered"]
+
+
+def test_factory_certificate_raises_nothing_before_the_first_installation(
+    lone: InProcessMesh,
+) -> None:
+    tv = Device(lone)
+    tv.change(remove=(TARGET,))
+    tv.serving = forge(tv.serving)
+    tv.change(add=(TARGET,))
+    assert [tv.wait(HOUR_MS), tv.wait(HOUR_MS)] == [1, 1]
+    assert (tv.show().guest.served, tv.list_events(), tv.list_warnings()) == ("foreign", [], [])
+
+
+def test_device_that_is_off_raises_only_the_expiry_notice(lone: InProcessMesh) -> None:
+    tv = Device(lone, 9 * DAY_S)
+    tv.issue(365 * DAY_S)
+    tv.serving = OFF
+    tv.wait(2 * DAY_MS)
+    assert (tv.show().guest.served, tv.list_events()) == ("unreachable", [])
+    tv.wait(5 * DAY_MS)
+    assert tv.list_events() == ["guest.expiring"]
+
+
+def test_unchanged_checks_write_no_rows_and_flapping_writes_few(lone: InProcessMesh) -> None:
+    tv, ledger = Device(lone), lone["atlas"].broker.ledger
+    head = ledger.head
+    for _ in range(100):
+        lone.clock.advance(HOUR_MS // 100)
+        lone["atlas"].tick()
+        tv.check()
+    assert ledger.head == head
+    own = tv.serving
+    for _ in range(40):
+        lone["atlas"].broker.subsystems.guests.probes.checks[
+            tv.show().guest.guest_id, TARGET
+        ].due_ms = 0
+        tv.serving = forge(own)
+        assert tv.run_validator() == 1
+    assert ledger.head.sequence - head.sequence == 20
+    rows = ledger.list_audit_rows(0, 1_000)
+    served = [row.sequence for row in rows if row.event == "guest.served"]
+    outdated = find_superseded_rows((row.sequence, row.at, row.payload) for row in rows)
+    assert sorted({*served} - {*outdated}) == served[-1:]
+
+
+def test_checks_are_hourly_and_every_minute_after_an_issuance(lone: InProcessMesh) -> None:
+    tv = Device(lone)
+    assert [tv.wait(HOUR_MS // 2), tv.wait(HOUR_MS // 2)] == [0, 1]
+    tv.issue()
+    assert [tv.wait(0), tv.wait(60_000), tv.wait(900_000), tv.wait(60_000)] == [1, 1, 1, 0]
+
+
+def test_hanging_targets_leave_slots_for_challenges_which_go_first(home: Path) -> None:
+    broker = create_acme_broker(home)
+    client = BrokerACMEAccountClient(broker, create_guest_eab_credentials(broker))
+    targets = tuple(f"tcp://10.0.0.5:{port}" for port in range(1, 9))
+    broker.ask(Service.CONSOLE, ChangeGuestProbes("proxy", targets, (), "ann"), GuestView)
+    broker.ask(Service.CONSOLE, CheckGuestProbes("proxy"), GuestView)
+    worker = broker.register_worker(Service.VALIDATOR)
+
+    def lease_all() -> list[type]:
+        leases = iter(lambda: broker.send(worker, LeaseWork(), LeaseWorkReply).lease, None)
+        return [type(lease.item) for lease in leases]
+
+    client.start(client.place_order(f"a.{APPS}"))
+    assert lease_all() == [ValidateChallenge, ProbeGuest, ProbeGuest]
+    client.start(client.place_order(f"b.{APPS}"))
+    assert lease_all() == [ValidateChallenge]
+
+
+def test_revoked_certificate_is_notified_and_revoked_guest_is_not_probed(
+    lone: InProcessMesh,
+) -> None:
+    tv = Device(lone)
+    serial = tv.show().probes[0].serial
+    lone["atlas"].ask(Service.CONSOLE, RevokeGuest("tv", "", "ann", serial), Ack)
+    assert (tv.wait(0), tv.show().guest.served) == (1, "revoked")
+    assert tv.list_events() == ["served.mismatch"]
+    lone["atlas"].ask(Service.CONSOLE, RevokeGuest("tv", "", "ann"), Ack)
+    assert (tv.wait(HOUR_MS), tv.show().probes, tv.list_warnings()) == (0, (), [])
+    assert lone["atlas"].broker.ledger.count_alerts("served.mismatch") == 0
+
+
+def test_certificate_that_a_restored_ledger_lacks_is_the_guests(lone: InProcessMesh) -> None:
+    tv = Device(lone, 6 * DAY_S)
+    tv.wait(5 * DAY_MS)
+    subsystems, now = lone["atlas"].broker.subsystems, wall_clock_s()
+    mesh_row = subsystems.node.require_active_primary_role()
+    profile = GuestProfile(
+        serial=1 << 126,
+        common_name=NAME,
+        sans=(NAME,),
+        not_before=now - 60,
+        not_after=now + 90 * DAY_S,
+        mesh_id=mesh_row.mesh_id,
+        guest_id=tv.show().guest.guest_id,
+        use="server",
+    )
+    issuer = subsystems.authority.get_unlocked_issuer_or_raise()
+    tv.serving = issuer.sign_guest_certificate(parse_csr(make_csr("tv")), profile)
+    assert (tv.check(), tv.show().guest.not_after) == ("served", profile.not_after)
+    assert tv.list_warnings() == []
+
+
+def test_unusable_targets_are_refused(lone: InProcessMesh) -> None:
+    tv = Device(lone)
+    with pytest.raises(MalformedMessageError):
+        tv.change(add=("https://tv",))
+    with pytest.raises(NotFoundError):
+        tv.change(remove=(OTHER,))
+    with pytest.raises(ConflictError, match="at most 8"):
+        tv.change(add=tuple(f"tcp://{NAME}:{port}" for port in range(1, 9)))
+    client = IssueGuestCertificate("ann", make_csr("ann"), (), "client", 0, "csr", "ann")
+    lone["atlas"].ask(Service.CONSOLE, client, GuestCertificateIssued)
+    with pytest.raises(ConflictError, match="client certificate"):
+        lone["atlas"].ask(Service.CONSOLE, ChangeGuestProbes("ann", (OTHER,), (), "a"), GuestView)
+
+
+def test_old_standby_blocks_probes(mesh: InProcessMesh) -> None:
+    mesh.levels["birch"] = GUESTS_LEVEL
+    mesh.run(1_000)
+    with pytest.raises(ConflictError, match=r"birch .* guest probes"):
+        Device(mesh)
+
+
+@pytest.mark.long
+def test_stale_guest_is_reported_once_across_a_takeover(home: Path) -> None:
+    with mesh_with_notifications(home, "birch", "nas") as mesh:
+        mesh.nominate_standby("birch")
+        tv = Device(mesh)
+        tv.issue()
+        tv.wait(HOUR_MS)
+        assert tv.list_events() == []
+        advance_clock_and_check_alerts(mesh, DAY_MS)
+        assert tv.check() == "stale"
+        run_notification_checks(mesh)
+        assert tv.list_events() == ["served.mismatch"]
+        mesh["birch"].broker.subsystems.core.random_fraction = lambda: 0.01  # an early first check
+        stop_primary_and_await_failover(mesh)
+        assert tv.show().guest.served == "stale"
+        run_notification_checks(mesh)
+        assert tv.wait(0) == 1
+        assert (tv.show().guest.served, tv.list_events()) == ("stale", ["served.mismatch"])
+
+
+@pytest.mark.long
+def test_merge_keeps_the_targets_of_the_higher_term(mesh: InProcessMesh) -> None:
+    tv = Device(mesh)
+    mesh.run(1_000)
+    mesh.cuts |= {("atlas", "birch"), ("atlas", "cedar")}
+    tv.change(add=("tcp://10.0.0.6:1",))
+    tv.serving = forge(tv.serving)
+    tv.check()
+    stop_primary_and_await_failover(mesh)
+    tv.change(add=(OTHER,))
+    mesh.cuts.clear()
+    mesh["atlas"].restart()
+    mesh.run(30_000, until=lambda: "merge.adopted" in get_journal_event_names(mesh, "atlas"))
+    states = {probe.target: probe.state for probe in tv.show().probes}
+    assert states == {TARGET: "served", OTHER: "unverified"}
+    assert mesh["atlas"].broker.ledger.find_corrupt_derived_tables() == ()
+
+
+@pytest.mark.long
+def test_rollover_waits_for_a_device_that_serves_the_old_certificate(home: Path) -> None:
+    with install_fake_clock() as clock:
+        mesh = RolloverMesh.begin(home, clock)
+        tv = Device(mesh)
+        mesh.start()
+        mesh.run(120_000, until=lambda: mesh.status().trusting == mesh.status().members)
+        mesh.finish()
+        renewed = tv.issue()
+        mesh.run(120_000)
+        assert (tv.check(), mesh.status().phase) == ("stale", "switched")
+        assert "certificates: tv;" in mesh.status().detail
+        tv.serving = renewed
+        assert tv.check() == "served"
+        mesh.run(120_000, until=lambda: mesh.status().phase == "none")

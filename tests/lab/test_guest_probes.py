@@ -1,0 +1,54 @@
+"""A real node probes a device on the lab LAN, starting its validator only when it needs one."""
+
+import json
+import sys
+
+import pytest
+
+from broker.runtime.exit_codes import Exit
+from tests.lab.network_layouts import ApplyLayout
+from tests.support import eventually
+
+pytestmark = [pytest.mark.mesh, pytest.mark.timeout(180)]
+DEVICE = "192.168.78.2"
+DEVICE_SCRIPT = """
+import sys, time
+from pathlib import Path
+from tests.tls_devices import TLSDevice
+
+with TLSDevice("tls12-rsa", sys.argv[1]) as device:
+    print(device.target, flush=True)
+    while True:
+        device.load(Path(sys.argv[2]).resolve())
+        time.sleep(0.1)
+"""
+
+
+def test_guest_probe_follows_what_the_device_serves(network: ApplyLayout) -> None:
+    atlas, birch, _ = network("ipv4")
+    birch.home.mkdir(exist_ok=True)
+    first, second, installed = (birch.home / f"{name}.pem" for name in ("a", "b", "installed"))
+    atlas.certmesh("init", "home", "--node-name", "atlas", "--setting=discovery.mdns=false")
+    atlas.start_node()
+    eventually(lambda: "validator" not in atlas.run_supervisorctl("status"), within_s=20)
+    make = ("guest", "make", "tv", "--key", "rsa2048", "--name", "tv.home.arpa", "-o")
+    assert atlas.certmesh(*make, str(first))["guest"]["served"] == "unverified"
+    installed.symlink_to(first)
+
+    def check() -> tuple[int, dict[str, str]]:
+        done = atlas.run("guest", "probe", "tv")
+        return done.returncode, json.loads(done.stdout)["probes"][0]
+
+    with birch.background(sys.executable, "-c", DEVICE_SCRIPT, DEVICE, str(installed)) as device:
+        assert device.stdout is not None
+        target = device.stdout.readline().strip()
+        atlas.certmesh(*make, str(second), "--probe", target)
+        status, probe = check()
+        assert (status, probe["state"], probe["detail"]) == (Exit.ATTENTION, "stale", "")
+        second.replace(first)
+        eventually(lambda: check()[0] == Exit.OK, within_s=30)
+    atlas.certmesh("guest", "probe", "tv", "--remove", target)
+    atlas.certmesh("guest", "probe", "tv", "--add", "tcp://127.0.0.1:7642")
+    status, probe = check()
+    assert (status, "loopback" in probe["detail"]) == (Exit.UNREACHABLE, True)
+    atlas.stop_node()
