@@ -1,6 +1,7 @@
 """No mutation of a valid ACME request, signed or not, causes a server error.
 
-Set ACME_SEEDS to run more seeds.
+The seed selects the mutations; keys are random, so a failure prints its request. Set ACME_SEEDS to
+run more seeds.
 """
 
 import json
@@ -21,6 +22,7 @@ from joserfc.jwk import OKPKey
 from broker.clock import wall_clock_s
 from broker.runtime.formatting import format_rfc3339
 from broker.runtime.paths import Paths
+from broker.wire.hostname import looks_like_ip_address
 from tests.acme.challenge_helpers import APPS, create_acme_broker, create_guest_eab_credentials
 from tests.acme.client import (
     Key,
@@ -224,4 +226,20 @@ def test_mutated_requests_never_cause_a_server_error(
                     assert response.json["type"].startswith("urn:ietf:params:acme:error:"), context
                 statuses[response.status] += 1
     assert not [r for r in caplog.records if r.exc_info or r.levelno >= logging.ERROR]
-    assert {200, 400, 403, 404} <= set(statuses), "the mutations must reach past the first checks"
+    assert min(statuses[200], statuses[400]) > 10, "the mutations must reach past the first checks"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["approved", "open"])
+def test_odd_identifiers_never_cause_a_server_error(
+    tmp_path: Path, paths: Paths, mode: str
+) -> None:
+    """A guest's label is derived from the name, which random mutations rarely get as far as."""
+    with install_fake_clock(), serve_acme(create_acme_broker(tmp_path, mode=mode), paths) as server:
+        client = server.create_client()
+        client.open()
+        for value in ODD_TEXTS:
+            identifier = {"type": "ip" if looks_like_ip_address(value) else "dns", "value": value}
+            body = client.sign("new-order", {"identifiers": [identifier]})
+            response = client.send("POST", "new-order", body)
+            assert response.status < 500, (value, response.body)

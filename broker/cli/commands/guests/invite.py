@@ -87,7 +87,7 @@ def invite(
     setup = build_client_setup(invitation)
     if client is not None and list_unsupported_names(client, setup.names) == setup.names:
         raise ConflictError(
-            f"{client} cannot order {', '.join(setup.names)}",
+            f"{invitation.label} is invited, but {client} cannot order {', '.join(setup.names)}",
             hint="repeat the command with --name and a plain DNS name, or use another client",
         )
     if client is not None and paths:
