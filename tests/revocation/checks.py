@@ -61,7 +61,7 @@ def check_withdrawn_certificates_are_revoked(run: Run, revoked: set[str], kept: 
         holder = promise.holder
         for certificate in holder.certificates if KINDS[holder.kind].is_x509 else ():
             serial = certificate.serial
-            if promise.withdrawal.covers(certificate) and serial in promise.known | kept:
+            if promise.covers(certificate) and serial in promise.known | kept:
                 assert serial in revoked, (
                     f"{serial} of {holder.label} outlives withdrawing {promise.withdrawal.what}"
                 )

@@ -32,6 +32,8 @@ from tests.mesh.in_process_mesh import InProcessNode
 from tests.ssh.helpers import revoke_user, sign_user
 
 Key = ec.EllipticCurvePrivateKey
+Origin = tuple[int, str]
+"""The number of the event during which something happened, and the node that did it."""
 
 
 @dataclass(eq=False)
@@ -62,6 +64,7 @@ class Certificate:
     key: Key
     der: bytes
     may_be_lost: bool = False
+    origin: Origin = (0, "")
 
 
 @dataclass(frozen=True)
@@ -72,12 +75,14 @@ class Withdrawal:
         covers: Whether a certificate of the holder must end up revoked.
         forbids: Whether the holder must be refused a certificate like this one from now on.
         key: The key to ask with when that is checked, if not a new one.
+        covers_concurrent: Whether it also covers what another primary has issued meanwhile.
     """
 
     what: str
     covers: Callable[[Certificate], bool]
     forbids: Callable[[Certificate], bool] = lambda _certificate: False
     key: Key | None = None
+    covers_concurrent: bool = False
 
 
 Withdraw = Callable[[InProcessNode, Holder], Withdrawal]
@@ -235,7 +240,7 @@ def _order(node: InProcessNode, holder: Holder, key: Key) -> Certificate:
 
 def _deactivate_account(node: InProcessNode, holder: Holder) -> Withdrawal:
     node.ask(Service.ACME, acme.DeactivateACMEAccount(_register(node, holder)), acme.ACMEAccount)
-    return Withdrawal("account", lambda _certificate: False, _always)
+    return Withdrawal("account", lambda _certificate: False, _always, covers_concurrent=True)
 
 
 # Services of a member

@@ -23,7 +23,7 @@ from broker.wire.roster import SignedTrustBundle
 from tests.mesh.backup_helpers import take_backup
 from tests.mesh.in_process_mesh import InProcessNode
 from tests.revocation.cluster import Cluster
-from tests.revocation.holders import KINDS, Certificate, Holder, Key, Withdrawal, add_name
+from tests.revocation.holders import KINDS, Certificate, Holder, Key, Origin, Withdrawal, add_name
 
 NAMES = tuple(f"name{number}.home.arpa" for number in range(3 * len(KINDS) + 2))
 WITNESS_MODES = ("normal", "behind NAT", "earlier release", "away", "away, earlier release")
@@ -40,6 +40,14 @@ class Promise:
     holder: Holder
     withdrawal: Withdrawal
     known: frozenset[str]
+    origin: Origin
+
+    def covers(self, certificate: Certificate) -> bool:
+        """Return whether the certificate must end up revoked."""
+        event, host = certificate.origin
+        is_concurrent = event == self.origin[0] and host != self.origin[1]
+        withdrawal = self.withdrawal
+        return withdrawal.covers(certificate) or (is_concurrent and withdrawal.covers_concurrent)
 
 
 @dataclass
@@ -52,6 +60,7 @@ class Run:
     promises: list[Promise] = field(default_factory=list)
     trace: list[str] = field(default_factory=list)
     labels: int = 0
+    events: int = 0
     _witnessed: JournalHead | None = None
 
     # Operations. A primary may refuse any of them.
@@ -105,6 +114,7 @@ class Run:
         self._record(node, holder, KINDS[holder.kind].obtain(node, holder, holder.key))
 
     def _record(self, node: InProcessNode, holder: Holder, certificate: Certificate) -> None:
+        certificate.origin = (self.events, node.host)
         holder.certificates.append(certificate)
         self.cluster.issued_serials.add(certificate.serial)
         names = ", ".join(certificate.names)
@@ -125,7 +135,9 @@ class Run:
         for other in self.holders:
             if other is holder or (is_member and other.owner is holder):
                 known = (c.serial for c in other.certificates if ledger.find_certificate(c.serial))
-                self.promises.append(Promise(other, withdrawal, frozenset(known)))
+                self.promises.append(
+                    Promise(other, withdrawal, frozenset(known), (self.events, node.host))
+                )
 
     def report_without_proof(self) -> None:
         """Have a member report every certificate in a bundle that the CA never signed."""
@@ -143,7 +155,7 @@ class Run:
 
     def fail_over(self) -> None:
         """The primary stops before it has replicated its last changes, and returns later."""
-        cluster, old, focus = self.cluster, self.cluster.primary(), self.rng.choice(self.holders)
+        cluster, old, focus = self.cluster, self.cluster.primary(), self._pick_contested_holder()
         if self.rng.random() < 0.5:  # only the member hears of the first changes
             self.operate(old, 2, focus)
             cluster.send_heartbeats(cluster["cedar"])
@@ -155,11 +167,17 @@ class Run:
 
     def partition(self) -> None:
         """Both key holders act as primary, and the mesh then heals."""
-        cluster, old, focus = self.cluster, self.cluster.primary(), self.rng.choice(self.holders)
+        cluster, old, focus = self.cluster, self.cluster.primary(), self._pick_contested_holder()
         for host in cluster.nodes.keys() - {old.host}:
             cluster.partition(old.host, host)
-        self.operate(old, 4, focus)
-        self.operate(self._wait_for_takeover(old), 4, focus)
+        on_old_side, on_new_side = self.rng.sample((self.withdraw, self.issue), 2)
+        with suppress(MeshError):
+            on_old_side(old, focus)
+        self.operate(old, 3, focus)
+        new = self._wait_for_takeover(old)
+        with suppress(MeshError):
+            on_new_side(new, focus)
+        self.operate(new, 3, focus)
         self.operate(old, 1, focus)
         cluster.cuts.clear()
 
@@ -173,11 +191,11 @@ class Run:
         """The primary returns to a snapshot, sometimes twice, and is used before it notices."""
         cluster, primary = self.cluster, self.cluster.primary()
         roll_back = cluster.take_snapshot(primary.host)
-        since = self._count_certificates()
+        since, renewed = self._count_certificates(), False
         for _ in range(self.rng.choice((1, 1, 2))):
             head, reviews = primary.broker.ledger.head, self._list_reviews("rollback")
-            renewed = self._write_history_to_lose(since, standby_may_miss_it=True)
-            is_alone = all(node.role != "standby" for node in cluster.nodes.values())
+            renewed |= self._write_history_to_lose(since, standby_may_miss_it=True)
+            is_alone = self._is_alone()
             must_notice = is_alone and self._witnessed != head
             roll_back()
             self.trace.append(f"{primary.host} is rolled back")
@@ -209,7 +227,8 @@ class Run:
         other = next(others, None)
         if other is not None and rng.random() < 0.6:
             other.down = other.role == "member" or standby_may_miss_it
-        renewed = rng.random() < 0.25 and all(n.role != "standby" for n in cluster.nodes.values())
+        # During a rollover, a member whose certificate is lost has to join again.
+        renewed = rng.random() < 0.25 and self._is_alone() and not primary.broker.ledger.rollover()
         if renewed:
             cluster.renew_now("cedar")
         self.operate(primary, 6)
@@ -274,9 +293,17 @@ class Run:
 
     def choose_event(self) -> Callable[[], None]:
         events = [self.roll_back] * 7 + [self.restore] * 3 + [self.archive] * 2 + [self.roll_over]
-        if any(node.role == "standby" for node in self.cluster.nodes.values()):
+        if not self._is_alone():
             events += [self.partition] * 8 + [self.fail_over] * 4
         return self.rng.choice(events)
+
+    def _is_alone(self) -> bool:
+        return all(node.role != "standby" for node in self.cluster.nodes.values())
+
+    def _pick_contested_holder(self) -> Holder:
+        """Prefer the kinds of holder from which most can be withdrawn."""
+        weights = [len(KINDS[holder.kind].withdrawals) ** 2 for holder in self.holders]
+        return self.rng.choices(self.holders, weights)[0]
 
     def _pick_name(self) -> str:
         """Prefer the few names that start out free, so that two primaries compete for them."""

@@ -55,7 +55,7 @@ def open_seed_runner() -> Iterator[Callable[[int], None]]:
 def _play(run: Run) -> None:
     run.cluster.settle()
     for _ in range(run.rng.choice(EVENTS_PER_SEED)):
-        event = run.choose_event()
+        event, run.events = run.choose_event(), run.events + 1
         run.trace.append(f"-- {event.__name__}")
         event()
         run.cluster.settle()
