@@ -130,7 +130,7 @@ def _require_key_holders_accept_reissue(node: NodeState) -> None:
         require_standbys_at_level(node, "a reissued intermediate")
     elif (primary := load_primary_level(node)) is not None and primary.level < CURRENT_LEVEL:
         raise errors.ConflictError(
-            f"the primary {primary.host} runs an older certmesh release that cannot use a reissued "
+            f"the primary {primary.host} runs an older release that cannot use a reissued "
             "intermediate",
             hint=f"upgrade certmesh on {primary.host} and restart it, then try again",
         )

@@ -138,7 +138,7 @@ class _ContentsBuilder:
         return FileRejectedError(
             f"a certificate in {self.name} has a subject or issuer with an invalid string "
             "encoding, such as an underscore in a PrintableString or Latin-1 in a T61String",
-            hint="certmesh cannot use it; to see the encodings: openssl x509 -noout -subject "
+            hint="it cannot be used; to see the encodings: openssl x509 -noout -subject "
             "-issuer -nameopt show_type -in FILE",
         )
 

@@ -153,7 +153,7 @@ def cross_sign_mesh_root(
     if signer.subject.public_bytes() not in signer.tbs_certificate_bytes:
         # Go and NSS compare issuer names byte by byte.
         raise FileRejectedError(
-            f"certmesh cannot reproduce the encoding of the subject of {_format_subject(signer)}",
+            f"cannot reproduce the encoding of the subject of {_format_subject(signer)}",
             hint="sign with the old CA's own tools: use --request FILE, or certmesh ca request",
         )
     root, issuing = map(_parse_certificate, mesh)

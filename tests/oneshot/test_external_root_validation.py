@@ -19,7 +19,11 @@ from broker.clock import wall_clock_s
 from broker.errors import FileRejectedError
 from broker.oneshot.create import create_mesh
 from broker.pki.external_constraints import ExternalChain
-from broker.pki.external_root import build_chain_to_external_root, cross_sign_mesh_root
+from broker.pki.external_root import (
+    build_chain_to_external_root,
+    cross_sign_mesh_root,
+    require_chain_valid_at,
+)
 from broker.pki.renew_issuer import IntermediateProfile, reissue_issuing_certificate
 from broker.runtime.paths import resolve_node_paths
 from broker.wire.authority import CAInfoView, CreateMeshResult, InstallCrossCertificate
@@ -78,6 +82,7 @@ def init_under_root(
 def install_root(node: InProcessNode, *chain: bytes, key: bytes = ROOT_KEY_DER) -> CAInfoView:
     """Do what `certmesh ca install --root --root-key` does."""
     vault, known = get_stored_ca(node), build_chain_to_external_root(chain, key)
+    require_chain_valid_at(known, wall_clock_s())
     cross = cross_sign_mesh_root(known, key, (vault.root, vault.issuing), (5, 6))
     request = InstallCrossCertificate(split_concatenated_der(cross), known, "ann")
     return node.ask(Service.CONSOLE, request, CAInfoView)
