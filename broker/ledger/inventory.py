@@ -201,6 +201,10 @@ class InventoryQueries(Store):
         rows = self.list_certificates(CertificateFilter(serial=serial), 1) if serial else ()
         return rows[0] if rows else None
 
+    def list_unrevoked_certificates_of_guest(self, guest_id: str) -> list[InventoryRow]:
+        selection = CertificateFilter(kinds=GUEST_KINDS, state="unrevoked", holder_id=guest_id)
+        return self.list_certificates(selection, NO_LIMIT)
+
     def list_revocations(self, now: int) -> list[Revocation]:
         """Return every revoked X.509 certificate that has not expired, once each.
 
