@@ -35,6 +35,8 @@ def count_kdf_iterations(der: bytes) -> int:
         case [_Element(children=[version, _, _Element(children=[_, _, count])]), *_]:
             if version.tag == count.tag == _INTEGER:  # the MacData of a PFX
                 total += int.from_bytes(count.content)
+        case _:
+            pass
     return total
 
 

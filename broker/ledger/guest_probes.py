@@ -120,7 +120,9 @@ class GuestProbeQueries(InventoryQueries):
         )
         only, values = (" AND p.guest_id = ?", (guest_id,)) if guest_id else ("", ())
         seen = {
-            row[0]: InventoryRow(*row[:4], "", decode_string_list_column(row[4]), *row[5:])
+            row[0]: InventoryRow(
+                row[0], row[1], row[2], row[3], "", decode_string_list_column(row[4]), *row[5:]
+            )
             for row in self._fetch_all(
                 f"{_NOT_CURRENT}{only} ORDER BY p.not_after LIMIT ?", (since, *values, limit)
             )

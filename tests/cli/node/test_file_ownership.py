@@ -102,8 +102,9 @@ def test_certificate_directory_is_created_for_renewal_user(home: Path, host: str
     membership = msgspec.structs.replace(make_sample_message(Membership), host=host)
     paths.membership.write_bytes(msgspec.json.encode(membership))
     apply_ownership(paths, settings)
-    found = {path.name for path in paths.certificates.iterdir()}
+    found = {path.name for path in paths.certificates.iterdir()} - {"_services"}
     assert found == ({"atlas", "cedar"} if host == "cedar" else {"atlas"})
+    assert (paths.certificates / "_services").is_dir()
     assert not (paths.data / "cedar").exists()
     if host == "cedar":
         assert _read_file_owner_and_mode(paths.certificates / "cedar") == (WORKERS, 0o3750)

@@ -22,6 +22,8 @@ from broker.runtime.service_files import (
 from broker.runtime.unsafe_dirs import read_file_in_untrusted_directory
 from broker.wire.guests import ServiceCertificateConfig
 
+_READ_ERRORS: tuple[type[Exception], ...] = (OSError, *PARSE_ERRORS)
+
 
 def check_destination(ctx: CLIContext, config: ServiceCertificateConfig) -> None:
     """Check that the directory exists, and that this node can give files to their owner."""
@@ -79,7 +81,7 @@ def _has_earlier_copies(config: ServiceCertificateConfig, host_dir: Path) -> boo
         pem = read_file_in_untrusted_directory(Path(config.place), "fullchain.pem")
         leaf = x509.load_pem_x509_certificate(pem)
         own = x509.load_pem_x509_certificate((host_dir / "live" / "cert.pem").read_bytes())
-    except (OSError, *PARSE_ERRORS):
+    except _READ_ERRORS:
         return False
     names = [name.value for name in leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
     return leaf.issuer == own.issuer and leaf.subject != own.subject and names == [config.label]

@@ -4,6 +4,7 @@ import os
 import shlex
 import shutil
 from collections.abc import Iterable
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, get_args
 
@@ -35,7 +36,6 @@ from broker.errors import (
     NotFoundError,
     NotPrimaryError,
 )
-from broker.policy.names import canonicalize_sans
 from broker.runtime.duration import format_due_in
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import (
@@ -54,7 +54,7 @@ from broker.wire.guests import (
     KeyType,
     ServiceCertificateConfig,
 )
-from broker.wire.hostname import is_dns_name
+from broker.wire.hostname import is_dns_name, normalize_dns_name
 from broker.wire.json_files import decode_json
 
 FIRST_ISSUE_TIMEOUT_MS = 30_000
@@ -108,7 +108,7 @@ WAIT_MS_MAX = 300_000
     "--hook-timeout", type=DURATION, help="How long COMMAND may run (default: 30s, at most 5m)."
 )
 @pass_session
-def add(ctx: CLIContext, *, names: tuple[str, ...], use: GuestUse | None, **options: Any) -> int:
+def add(ctx: CLIContext, /, *, names: tuple[str, ...], use: GuestUse | None, **options: Any) -> int:
     """Add a separate certificate for a service or a device.
 
     Example:  certmesh cert add wiki --name wiki.home.arpa -- systemctl reload wiki
@@ -148,7 +148,7 @@ def add(ctx: CLIContext, *, names: tuple[str, ...], use: GuestUse | None, **opti
     is_unconfirmed = bool(error and config.probes) and delivery == "installed"
     if error != "" and not is_unconfirmed:
         raise _build_unfinished_error(ctx, f"the certificate of {label} is not deployed", error)
-    if missing := [name for name in canonicalize_sans(names) if name not in leaf.names]:
+    if missing := [name for name in names if _normalize_name(name) not in leaf.names]:
         raise ConflictError(
             f"the certificate of {label} lacks {', '.join(missing)}",
             hint=f"run on the primary: certmesh guest names {label} "
@@ -210,6 +210,13 @@ def _wait_for_result(
     timeout_ms += config.hook_timeout_ms if config.command else 0
     timeout_ms += config.probe_wait_ms if config.probes else 0
     return poll_until_result_or_timeout(read_error, ctx.get_timeout_ms_or_default(timeout_ms))
+
+
+def _normalize_name(name: str) -> str:
+    try:
+        return str(ip_address(name))
+    except ValueError:
+        return normalize_dns_name(name)
 
 
 def _format_options(option: str, values: Iterable[str]) -> str:

@@ -39,9 +39,8 @@ def probe(ctx: CLIContext, *, label: str, add: tuple[str, ...], remove: tuple[st
     """
     api, path = ctx.create_api_client(), f"/v1/guests/{quote_path_segment(label)}"
     if add or remove:
-        view = api.post(f"{path}/probes", GuestView, GuestProbesBody(add, remove))
-    if add or not remove:
-        view = _check_now(ctx, path)
+        api.post(f"{path}/probes", GuestView, GuestProbesBody(add, remove))
+    view = api.get(path, GuestView) if remove and not add else _check_now(ctx, path)
     if not view.probes and not remove:
         raise ConflictError(
             f"{label} has no probe targets", hint=_format_add_command(ctx, label, view.guest.names)
