@@ -9,6 +9,7 @@ import traceback
 from tests.revocation.seeds import open_seed_runner
 
 FAILURES_SHOWN = 3
+PROGRESS_EVERY = 50
 
 
 def main() -> int:
@@ -28,7 +29,9 @@ def main() -> int:
                 failed += 1
                 shown = traceback.format_exc() if failed <= FAILURES_SHOWN else ""
                 sys.stdout.write(f"seed {seed} FAILED: {error!r}\n{shown}")
-                sys.stdout.flush()
+            if (done := seed - options.first + 1) % PROGRESS_EVERY == 0:
+                sys.stdout.write(f"{done} seeds so far, {failed} failed\n")
+            sys.stdout.flush()
         spent_s = time.process_time() - started_s
     sys.stdout.write(f"{options.seeds} seeds, {failed} failed, {spent_s:.0f} s of processor time\n")
     return 1 if failed else 0
