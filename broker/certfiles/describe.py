@@ -11,6 +11,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, load_der_private_key
+from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec.structs import replace
 
 from broker.certfiles.contents import PKIFileContents, is_ca_certificate
@@ -21,8 +22,8 @@ from broker.units import UnixSeconds
 
 E = TypeVar("E", bound=x509.ExtensionType)
 _USAGES = {
-    x509.ExtendedKeyUsageOID.SERVER_AUTH: "server",
-    x509.ExtendedKeyUsageOID.CLIENT_AUTH: "client",
+    ExtendedKeyUsageOID.SERVER_AUTH: "server",
+    ExtendedKeyUsageOID.CLIENT_AUTH: "client",
 }
 _CRL_PEM = re.compile(rb"-----BEGIN X509 CRL-----[^-]*-----END X509 CRL-----")
 
@@ -100,7 +101,7 @@ def _compare_with_mesh(
     for issuer in x509.load_pem_x509_certificates(ca_pem):
         try:
             certificate.verify_directly_issued_by(issuer)
-        except (InvalidSignature, *PARSE_ERRORS):
+        except (InvalidSignature, ValueError, TypeError):
             continue
         crls = map(x509.load_pem_x509_crl, _CRL_PEM.findall(crl_pem))
         is_revoked = any(

@@ -1,4 +1,4 @@
-"""Run every command in docs/tutorial.md on three isolated lab hosts."""
+"""Run docs/tutorial.md on three isolated lab hosts. `test_first_day.py` covers the web servers."""
 
 import os
 import re
@@ -33,6 +33,7 @@ FAST_ENV = (
     "CERTMESH_FAILOVER_TICK=500ms",
     "CERTMESH_FAILOVER_GRACE=4s",
     "CERTMESH_HEARTBEAT_INTERVAL=500ms",
+    "CERTMESH_RENEWAL_ATTEMPT_EVERY=1s",
     "CERTMESH_CA_KDF_MEMORY=8388608",
 )
 """Faster timers and key derivation.
@@ -63,6 +64,7 @@ class TutorialRunner:
     network: str
     cleanup: ExitStack
     invite: str = ""
+    last_stdout: str = ""
     workdirs: dict[str, str] = field(default_factory=dict)
     logs: list[Path] = field(default_factory=list)
 
@@ -87,13 +89,13 @@ class TutorialRunner:
         result = host.execute(
             *(
                 "env",
-                f"PATH={Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin",
+                f"PATH={Path(sys.executable).parent}:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
                 *FAST_ENV,
             ),
             *("sh", "-c", f"cd {self.workdirs[step.machine]}\n{line}"),
             timeout=COMMAND_TIMEOUT_S,
         )
-        output = result.stdout + result.stderr
+        self.last_stdout, output = result.stdout, result.stdout + result.stderr
         assert step.find_missing_output_lines(output) == [], (step, output)
         fails = any(line.startswith("curl: (") for line in step.expected_lines)
         assert (result.returncode not in SUCCESS_CODES) is fails, (step, result.returncode, output)
@@ -135,7 +137,8 @@ def test_tutorial_commands_produce_documented_output(tutorial_runner: TutorialRu
     (service,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     tutorial_runner.machine("birch")
     (Path(tutorial_runner.workdirs["birch"]) / "hello.py").write_text(service)
-    for step in parse_documented_commands(text):
+    without_web_servers = re.sub(r"## Serve a site .*?(?=\n## )", "", text, flags=re.DOTALL)
+    for step in parse_documented_commands(without_web_servers):
         tutorial_runner.run_step(step)
     assert not [log for log in tutorial_runner.logs if "conflict" in log.read_text()]
 
@@ -143,5 +146,5 @@ def test_tutorial_commands_produce_documented_output(tutorial_runner: TutorialRu
 def test_tutorial_shows_output_for_every_nonsilent_command() -> None:
     steps = parse_documented_commands(PAGE.read_text(encoding="utf-8"))
     silent = [step.line for step in steps if not step.expected_lines]
-    assert {line.split()[0] for line in silent} == {"cd", "poweroff", "python3"}
+    assert {line.split()[0] for line in silent} == {"cd", "poweroff", "python3", "systemctl"}
     assert len(extract_console_code_blocks(PAGE.read_text(encoding="utf-8"))) > 1

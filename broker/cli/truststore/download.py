@@ -24,8 +24,8 @@ from broker.runtime.trust_page import DEFAULT_TRUST_PAGE_PORT
 from broker.text import remove_whitespace
 
 DOWNLOAD_BYTES_MAX = 65_536
-_PATHS = {"http": ("/root.crt", "/next/root.crt", "/previous/root.crt")}
-_PATHS["https"] = ("/v1/ca.pem", *_PATHS["http"])
+_PAGE_PATHS = ("/root.crt", "/next/root.crt", "/previous/root.crt")
+_PATHS: dict[str, tuple[str, ...]] = {"http": _PAGE_PATHS, "https": ("/v1/ca.pem", *_PAGE_PATHS)}
 """Where to look if the URL names no file: on the enrollment port, or on a trust page."""
 
 

@@ -61,9 +61,10 @@ def _split_assignments(words: tuple[str, ...]) -> list[tuple[str, str]]:
             return [(name, value)]
         case (name, "=", value):
             return [(name, value)]
-    if not all("=" in word for word in words):
-        raise click.UsageError("expected KEY VALUE, or one or more KEY=VALUE")
-    return [(word.partition("=")[0].strip(), word.partition("=")[2]) for word in words]
+        case _ if all("=" in word for word in words):
+            return [(word.partition("=")[0].strip(), word.partition("=")[2]) for word in words]
+        case _:
+            raise click.UsageError("expected KEY VALUE, or one or more KEY=VALUE")
 
 
 def _get_setting_type(name: str) -> object:

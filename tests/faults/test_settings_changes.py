@@ -1,0 +1,44 @@
+"""`config set` and `restart` on a real node."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from broker.runtime.exit_codes import Exit
+from tests.faults.real_node import RealNode
+
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
+
+PORT = 18_742
+
+
+@pytest.fixture
+def node() -> Iterator[RealNode]:
+    created = RealNode.create(PORT, "pool.renewal=1")
+    try:
+        created.certmesh("up")
+        yield created
+    finally:
+        created.stop_and_delete()
+
+
+def list_restarted(node: RealNode, *words: str) -> set[str]:
+    """Run a command and return the programs that have a new process afterward."""
+    before = node.get_program_pids()
+    node.certmesh(*words)
+    return {name for name, pid in node.get_program_pids().items() if before.get(name) != pid}
+
+
+def test_changes_restart_only_what_they_affect_and_a_failed_one_is_undone(node: RealNode) -> None:
+    port = str(PORT + 5)
+    assert list_restarted(node, "trust", "page", "--port", port) == {"gateway", "console"}
+    assert list_restarted(node, "restart", "heartbeat") == {"heartbeat"}
+
+    file = node.home / "certmesh.toml"
+    before = file.read_text()
+    # The file is valid, but the console refuses to serve the dashboard off loopback.
+    result = node.run("config", "set", "listen.dashboard", f"0.0.0.0:{PORT + 6}", timeout=200)
+    assert (result.returncode, file.read_text()) == (Exit.SETTINGS, before)
+    assert node.certmesh("trust", "page")["serving"] is True
+    assert node.certmesh("reload", "--dry-run")["restarted"] == []
+    assert node.certmesh("ca", "show")["state"] == "unlocked"
