@@ -9,7 +9,7 @@ from tests.faults.real_node import RealNode
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 
-PORT = 18_742
+PORT = 21_342
 
 
 @pytest.fixture
@@ -36,8 +36,9 @@ def test_changes_restart_only_what_they_affect_and_a_failed_one_is_undone(node: 
 
     file = node.home / "certmesh.toml"
     before = file.read_text()
-    # The file is valid, but the console refuses to serve the dashboard off loopback.
-    result = node.run("config", "set", "listen.dashboard", f"0.0.0.0:{PORT + 6}", timeout=200)
+    # The settings are valid, but the approval process does not start without its secret.
+    values = ("decider=webhook", "webhook=https://127.0.0.1:9/", "webhook_secret_file=missing")
+    result = node.run("config", "set", *(f"approval.{value}" for value in values), timeout=200)
     assert (result.returncode, file.read_text()) == (Exit.SETTINGS, before)
     assert node.certmesh("trust", "page")["serving"] is True
     assert node.certmesh("reload", "--dry-run")["restarted"] == []

@@ -47,7 +47,8 @@ case "$*" in
 "reload nginx")
     test -s {work}/nginx.pid && signal="-s reload"
     {nginx} -e {work}/nginx.log -c {work}/nginx.conf $signal >>{work}/nginx.log 2>&1;;
-"reload caddy") {caddy} run --adapter caddyfile --config /etc/caddy/Caddyfile >{work}/caddy.log 2>&1 & ;;
+"reload caddy")
+    {caddy} run --adapter caddyfile --config /etc/caddy/Caddyfile >{work}/caddy.log 2>&1 & ;;
 *) exit 1;;
 esac
 """
