@@ -122,7 +122,15 @@ def test_first_day_ends_with_two_sites_that_a_new_browser_trusts(runner: Tutoria
     url, fingerprint = play_first_day(runner)
     laptop = runner.machine("cedar")
     work = Path(runner.workdirs["cedar"])
-    eventually(lambda: laptop.execute("curl", "-skf", "https://photos.lan/").returncode == 0, 60)
+
+    def is_caddy_serving() -> bool:
+        done = laptop.execute("curl", "-sSkf", "https://photos.lan/")
+        assert done.returncode == 0, (
+            done.stderr + Path(runner.workdirs["atlas"], "caddy.log").read_text()[-2000:]
+        )
+        return True
+
+    eventually(is_caddy_serving, within_s=60)
 
     script = 'cd "$1"; home=$2; shift 2; python -m tests.lab.new_browser "$home" "$@"'
     seen = json.loads(run_shell(laptop, script, str(ROOT), str(work / "home"), url, *SITES))
