@@ -20,6 +20,7 @@ from cryptography import x509
 from tests.documented_commands import DocumentedCommand, parse_documented_commands
 from tests.lab.host import ROOT, LabHost
 from tests.lab.hosts import Lab, lab_skip_reason
+from tests.lab.network_layouts import NETWORKS
 from tests.lab.test_tutorial import PAGE, TutorialRunner
 from tests.services.third_party_programs import (
     find_program_or_skip_test,
@@ -30,6 +31,7 @@ from tests.support import eventually
 pytestmark = [pytest.mark.long, pytest.mark.mesh, pytest.mark.timeout(600)]
 
 CERTMESH_COMMANDS_MAX = 10
+ATLAS_ADDRESS, BIRCH_ADDRESS = map(NETWORKS["ipv4"].get_reachable_host_address, (1, 2))
 SITES = {"https://wiki.lan/": "the wiki", "https://photos.lan/": "the photos"}
 HOST_SETUP = r"""
 cp -a /etc "$1/etc"
@@ -84,7 +86,7 @@ def runner() -> Iterator[TutorialRunner]:
     (server,) = re.findall(r"```nginx\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
     with Lab.open() as lab, ExitStack() as cleanup:
         created = TutorialRunner(lab, "ipv4", cleanup)
-        dns = f"{lab.host('birch').address} wiki.lan\n{lab.host('atlas').address} photos.lan"
+        dns = f"{BIRCH_ADDRESS} wiki.lan\n{ATLAS_ADDRESS} photos.lan"
         for name in ("atlas", "birch", "cedar"):
             host, work = created.machine(name), Path(created.workdirs[name])
             systemctl = SYSTEMCTL.format(libraries=libraries, work=work, **programs)
@@ -152,7 +154,7 @@ def check_member_serves_root_and_crl_without_the_primary(
     runner: TutorialRunner, fingerprint: str
 ) -> None:
     laptop, birch, work = runner.machine("cedar"), runner.machine("birch"), runner.workdirs["cedar"]
-    url = f"http://{birch.address}:7647"
+    url = f"http://{BIRCH_ADDRESS}:7647"
     assert laptop.execute("curl", "-s", url).returncode == 7  # nothing listens by default
     runner.machine("atlas").power_off()
     runner.run_step(DocumentedCommand("birch", "certmesh trust page --enable", (url,)))
