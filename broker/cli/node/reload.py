@@ -23,10 +23,13 @@ from broker.clock import boottime_ms
 from broker.errors import ConflictError, MeshError
 from broker.units import Millis
 from broker.wire.authority import CAInfoView
+from broker.wire.ids import Service
 from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
 from broker.wire.watchdog import get_service_names_for_process_groups
 
 RELOAD_TIMEOUT_MS = 120_000
+OPTIONAL_SERVICES = (Service.ACME, Service.NOTIFY)
+"""Programs that a setting adds. The reload has succeeded only once they have started."""
 LOCK_CONFIRMATION = "The broker will restart, and the CA must then be unlocked manually. Continue?"
 
 
@@ -91,6 +94,9 @@ def apply_reload(ctx: CLIContext, supervisor: Supervisor, plan: ReloadResult) ->
     for entry in remaining:
         ctx.screen.print_note(f"restarting {entry.program.name}{format_changed_sections(entry)}")
         restarter.restart(entry.program)
+    for program in supervisor.list_programs() or ():
+        if program.group in changed_groups and program.service in OPTIONAL_SERVICES:
+            restarter.wait_until_replaced(msgspec.structs.replace(program, pid=0))
     return ReloadResult(
         remaining, get_service_names_for_process_groups(changed_groups), locks_ca=plan.locks_ca
     )

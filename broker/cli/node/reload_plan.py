@@ -172,6 +172,10 @@ class RollingRestart:
                 Later programs have not been restarted.
         """
         self._supervisor.restart_program(program)
+        self.wait_until_replaced(program)
+
+    def wait_until_replaced(self, program: SupervisedProgram) -> None:
+        """Wait for a registered process with another PID than `program`. Raises like `restart`."""
         sleeper = select.poll()
         while not self._has_restarted(program):
             if boottime_ms() > self._deadline_ms or self._keeps_exiting(program):

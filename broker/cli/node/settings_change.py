@@ -122,7 +122,9 @@ def edit_settings(
 def print_how_change_applies(ctx: CLIContext, change: SettingsChange) -> None:
     """Tell the user if the change is not in effect yet, or if it locked the CA."""
     if change.reload is None:
-        if change.changed:
+        if change.changed and ctx.paths.timer.exists():
+            ctx.screen.print_note(f"this takes effect at the next {ctx.format_command('sync')}")
+        elif change.changed:
             ctx.screen.print_note(
                 f"the node is not running; this takes effect at: {ctx.format_command('up')}"
             )

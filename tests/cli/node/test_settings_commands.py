@@ -183,3 +183,12 @@ def test_notify_add_smtp_needs_sender_and_recipients(file: Path, certmesh: Certm
     assert load_settings(file).notify.smtp_to == ("a@example.org", "b@example.org")
     assert certmesh("notify", "remove", "smtp").status == Exit.OK
     assert load_settings(file).notify.smtp_to == ()
+
+
+def test_timer_member_is_not_turned_into_a_daemon(
+    file: Path, member_home: Paths, certmesh: Certmesh
+) -> None:
+    member_home.timer.write_text("900\n")
+    assert certmesh("restart").status == Exit.CONFLICT
+    assert " sync" in certmesh("config", "set", "log.level", "debug").err
+    assert load_settings(file).log.level == "debug"

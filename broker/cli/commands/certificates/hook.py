@@ -37,7 +37,7 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import format_rfc3339
 from broker.runtime.hooks import RELOAD_EVENTS, HookEvent
 from broker.runtime.hooks import get_default_hook_events as usual_events
-from broker.runtime.probe_target import parse_tls_probe_target
+from broker.runtime.probe_target import normalize_probe_target
 from broker.runtime.settings import HookSettings, Settings
 from broker.wire.console_api import HookRun, HookRunsView, HooksView, HookTestResult
 
@@ -191,12 +191,11 @@ def _parse_probe(text: str) -> str:
     address = f"127.0.0.1:{text}" if text.isdecimal() else text
     target = address if "://" in address else f"tcp://{address}"
     try:
-        parse_tls_probe_target(target)
+        return normalize_probe_target(target)
     except ValueError:
         raise click.BadParameter(
             f"{text!r} is not PORT, HOST:PORT or postgresql://HOST:PORT"
         ) from None
-    return target
 
 
 def _add_probes(text: str, probes: tuple[str, ...]) -> str:

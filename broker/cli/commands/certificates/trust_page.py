@@ -13,6 +13,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.output import draw_qr
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.truststore.anchor import load_node_trust_anchors
+from broker.errors import ConflictError
 from broker.runtime.endpoints import join_host_port, split_host_and_port
 from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import group_digits
@@ -39,6 +40,11 @@ def page(ctx: CLIContext, *, enable: bool | None, port: int | None, qr: bool | N
     if enable is False and port:
         raise click.UsageError("--disable cannot be used with --port")
     anchors = load_node_trust_anchors(ctx)
+    if (enable or port) and ctx.paths.timer.exists():
+        raise ConflictError(
+            "this node runs from a timer, so it cannot serve the page",
+            hint="run this command on a node that is always up",
+        )
     is_starting = False
     if enable is not None or port:
         address = None if enable is False else _choose_listen_address(ctx, port)

@@ -20,12 +20,14 @@ from broker.cli.node.reload_plan import (
     get_restart_sort_key,
     get_settings_sections_for_service,
 )
+from broker.cli.node.settings_backup import back_up_settings
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.clock import boottime_ms
 from broker.errors import ConflictError, NotFoundError
 from broker.runtime.duration import format_duration
 from broker.runtime.exit_codes import Exit
+from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -39,6 +41,12 @@ def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
     Nothing is stopped if the settings are invalid.
     """
     started_ms = boottime_ms()
+    if ctx.paths.timer.exists():
+        raise ConflictError(
+            "this node runs from a timer, so there is nothing to restart",
+            hint=f"to run it now: {ctx.format_command('sync')}",
+        )
+    reject_dirs_other_users_could_create(ctx.paths)
     check_listen_addresses_bindable(ctx.settings)
     supervisor = Supervisor(ctx.paths)
     supervisor.resume_if_suspended()
@@ -58,6 +66,7 @@ def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
         stop_node(ctx)
         start_node(ctx)
     wait_until_ready(ctx)
+    back_up_settings(ctx.settings_file)
     took_s = (boottime_ms() - started_ms) / 1000
     restarted = [program.name for program in selected]
     if ctx.json:
