@@ -104,8 +104,8 @@ class CLIContext:
 
     def _salvage_settings(self, error: SettingsError) -> "Settings":
         """Warn about `error` and return the valid settings. Raises it if they lead to no node."""
-        from broker.cli.node.settings_backup import salvage_settings  # noqa: PLC0415 (help needs no msgspec)
-        from broker.runtime.paths import resolve_node_paths  # noqa: PLC0415 (as above)
+        from broker.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
+        from broker.runtime.settings_backup import salvage_settings  # noqa: PLC0415 (help needs no msgspec)
 
         settings = salvage_settings(self.settings_file)
         if not resolve_node_paths(self.settings_file, settings).membership.exists():

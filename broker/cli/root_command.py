@@ -83,7 +83,7 @@ _COMMANDS_BY_TASK = {
             "node.reload:reload_node",
             "Reload the configuration without stopping the node.",
         ),
-        "review": ("members.review:review", "Review conflicts resolved after a split brain."),
+        "review": ("members.review:review", "Review the results of a merge, restore or rollback."),
         "token": ("members.token:token", "Create, list and revoke API tokens."),
         "version": ("version:version", "Print the versions of certmesh and its dependencies."),
         "worker": ("members.worker:worker", "Manage remote renewal workers."),

@@ -13,12 +13,12 @@ import msgspec
 
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
-from broker.cli.node.settings_backup import salvage_settings
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.clock import wall_clock_s
 from broker.errors import MeshError, SettingsError, UnavailableError
 from broker.runtime.paths import Paths, resolve_node_paths
 from broker.runtime.settings import Settings, load_settings
+from broker.runtime.settings_backup import salvage_settings
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership, StatusView
 

@@ -24,7 +24,6 @@ from broker.cli.node.reload_plan import (
     check_listen_addresses_bindable,
     check_listen_addresses_well_formed,
 )
-from broker.cli.node.settings_backup import back_up_settings
 from broker.cli.node.settings_file import (
     parse_toml,
     read_settings_text,
@@ -36,6 +35,7 @@ from broker.errors import ConflictError, MeshError, SettingsError
 from broker.runtime.files import write_atomic_keep_group_read
 from broker.runtime.paths import resolve_node_paths
 from broker.runtime.settings import Settings, apply_environment_overrides, parse_settings
+from broker.runtime.settings_backup import back_up_settings
 
 
 class SettingsChange(msgspec.Struct, frozen=True):

@@ -55,7 +55,7 @@ def test_help_does_not_import_heavy_modules() -> None:
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
     )
-    assert "Commands:" in done.stdout
+    assert "Get started:" in done.stdout
     assert not set(done.stderr.split()) & set(HEAVY_MODULES)
 
 

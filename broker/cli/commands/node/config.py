@@ -41,7 +41,7 @@ setting_override_option = click.option(
 DURATION_TEXT = Annotated[str, msgspec.Meta(pattern=r"^\d{1,9}(\.\d{1,3})?(ms|s|m|h|d)$")]
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, commands=(set_, unset))
 def config() -> None:
     """Show, change and validate settings."""
 
@@ -73,10 +73,6 @@ def show(ctx: CLIContext, *, section: str, origin: bool, trial: tuple[str, ...])
         ctx.screen.line(
             f"{origins.get_origin_category(source):<11}  {assignment}" if origin else assignment
         )
-
-
-config.add_command(set_)
-config.add_command(unset)
 
 
 def _load_effective_settings(ctx: CLIContext, overrides: SettingValues) -> Settings:

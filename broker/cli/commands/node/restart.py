@@ -20,13 +20,13 @@ from broker.cli.node.reload_plan import (
     get_restart_sort_key,
     get_settings_sections_for_service,
 )
-from broker.cli.node.settings_backup import back_up_settings
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.clock import boottime_ms
 from broker.errors import ConflictError, NotFoundError
 from broker.runtime.duration import format_duration
 from broker.runtime.exit_codes import Exit
+from broker.runtime.settings_backup import back_up_settings
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
 
 

@@ -20,7 +20,6 @@ from broker.cli.node.readiness import (
     check_readiness,
     choose_log_to_show_after_timeout,
 )
-from broker.cli.node.settings_backup import back_up_settings, restore_empty_settings_from_backup
 from broker.cli.node.subprocesses import read_log_tail
 from broker.cli.node.supervisor import Supervisor, build_supervisord_environment
 from broker.cli.node.supervisord_conf import (
@@ -41,6 +40,7 @@ from broker.runtime.duration import format_duration
 from broker.runtime.exit_codes import Exit
 from broker.runtime.process_handle import ProcessHandle
 from broker.runtime.restart_backoff import ProcessStartHistory
+from broker.runtime.settings_backup import back_up_settings, restore_empty_settings_from_backup
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
 from broker.wire.watchdog import get_service_names_for_process_groups
 
