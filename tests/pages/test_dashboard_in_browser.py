@@ -12,9 +12,12 @@ from broker.wire.approval import DecideApproval
 from broker.wire.console_api import HookRun
 from broker.wire.enrollment import CreateInvite
 from broker.wire.failover import NominateStandby
+from broker.wire.guests import GetGuest, GuestProbe, GuestsView, GuestView, ListGuests
+from broker.wire.inventory import CertificateListEntry, CertificatesView, ListCertificates
 from broker.wire.renewal import StartHookTest
 from broker.wire.roster import RevokeMember
 from broker.wire.watchdog import RestartProcess
+from tests.cli.guests import PRINTER
 from tests.cli.sample_views import NOW, sample_primary_entry, standby
 from tests.pages.browser import CHROMIUM, ErrorRecordingBrowserPage, launch_chromium
 from tests.pages.canned_broker_replies import (
@@ -344,6 +347,30 @@ def test_acme_request_is_not_described_as_a_joining_host(
     navigate_to_path(page, "/approvals")
     expect(page.locator(".request h2")).to_have_text("Certificate request (ACME)")
     assert not {"join", "join.", "words."} & {*page.locator("main").inner_text().split()}
+
+
+@pytest.mark.long
+def test_pages_show_what_a_guest_serves_and_list_ssh_certificates(
+    page: Page, dashboard_server: RunningDashboard
+) -> None:
+    guest = replace(PRINTER, served="foreign")
+    probe = GuestProbe("tcp://printer.home.arpa:443", "foreign", detail=XSS_PAYLOAD)
+    ssh = CertificateListEntry(
+        "2a", "ssh-user", "ann", ("root",), NOW, NOW + 60, "manual", "active"
+    )
+    inventory = CertificatesView((*dashboard_server.mesh.list_inventory(), ssh), 15)
+    dashboard_server.broker.answers.update(
+        {
+            ListGuests: lambda _request: GuestsView((guest,), 1),
+            GetGuest: lambda _request: GuestView(guest, (), probes=(probe,)),
+            ListCertificates: lambda _request: inventory,
+        }
+    )
+    for path in ("/guests", "/guests/printer", "/certificates"):
+        navigate_to_path(page, path)
+        expect(page.locator("tbody tr", has_text="serves a foreign certificate")).to_have_count(1)
+        assert page.locator("img[src=x]").count() == 0
+    expect(page.locator("tbody tr").last).to_contain_text("ann SSH user")
 
 
 @pytest.mark.long

@@ -8,7 +8,12 @@ from msgspec.structs import replace
 
 from broker.wire import roster as wire
 from broker.wire.authority import CAInfoView, GetCAInfo
-from broker.wire.guests import GetGuestCertificateChain, GuestCertificateChain
+from broker.wire.guests import (
+    GetGuestCertificateChain,
+    GuestCertificateChain,
+    GuestsView,
+    ListGuests,
+)
 from broker.wire.inventory import (
     CertificateListEntry,
     CertificateRevocation,
@@ -38,7 +43,8 @@ from workers.shared.httpserver.routes import (
 PAGE_SIZE = 200
 SEARCHED_PAGES_MAX = 10
 """Pages searched per request. Later certificates are reached through the next-page link."""
-MEMBERS_MAX = 500
+MEMBERS_MAX = GUESTS_MAX = 500
+"""The holders whose deployment state is shown next to their certificates."""
 OUTAGE_DAYS_MAX = 60
 STATE_LABELS = {
     "active": "in use",
@@ -77,7 +83,9 @@ async def _build_certificates_page_context(
     )
     axis = build_time_axis_to_fit_certificates(view.certificates, status.now, days * DAY_S)
     bars = build_certificate_timeline_bars(view.certificates, members, axis, days * DAY_S)
+    guests = (await broker.ask(ListGuests(limit=GUESTS_MAX), GuestsView)).guests
     return {
+        "guests": {guest.label: guest for guest in guests},
         "authority": await broker.ask(GetCAInfo(), CAInfoView),
         "scale": axis,
         "bars": bars,

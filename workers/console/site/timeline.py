@@ -48,7 +48,8 @@ class CertificateTimelineBar(msgspec.Struct, frozen=True):
     """A certificate's bar on the timeline, positioned in percent of the width.
 
     `member` is set for a member's latest certificate. `ends` is true if the certificate is in use
-    and its holder would stop working during the simulated CA outage.
+    and its holder would stop working during the simulated CA outage. SSH user certificates are
+    meant to expire within hours, so they never count.
     """
 
     certificate: CertificateListEntry
@@ -99,7 +100,9 @@ def _build_bar(
         start=left,
         width=round(scale.at(certificate.not_after) - left, 2),
         renewal=scale.at(member.renew_at) if member and member.renew_at else None,
-        ends=certificate.state == "active" and until < scale.now + outage_s,
+        ends=certificate.state == "active"
+        and certificate.kind != "ssh-user"
+        and until < scale.now + outage_s,
     )
 
 
