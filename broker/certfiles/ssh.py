@@ -55,7 +55,7 @@ def parse_public_key(text: str, name: str) -> SSHPublicKey:
     if key_type.startswith("sk-"):
         # cryptography loads it as a plain key, so the certificate would be for another key.
         raise FileRejectedError(
-            f"{name} is a FIDO security key, which certmesh cannot certify",
+            f"{name} is a FIDO security key, which cannot be certified",
             hint=f"keep it in authorized_keys, or {NEW_KEY_HINT}",
         )
     if key_type not in SUPPORTED_TYPES:

@@ -19,6 +19,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/enrollment/totp/confirm": {"code": "123456"},
     "POST /v1/invites": {"host": "guest"},
     "POST /v1/backups": {},
+    "POST /v1/ssh/revoke": {"label": "nobody"},
     "PUT /v1/ca/policy": {"patch": {}},
     "POST /invites": {"host": "guest"},
     "POST /issue": {"way": "acme", "label": "gadget", "names": "gadget.home.internal"},

@@ -272,7 +272,8 @@ def test_one_timer_run_renews_the_certificate_and_installs_the_krl(net: SSHLab) 
     cedar.stop_node()
     cedar.run("sync")
     cedar.certmesh("ssh", "disable", "--yes")
-    cedar.certmesh("ssh", "enable", *ALLOW)
+    enabled = cedar.run("ssh", "enable", *ALLOW, timeout=200)  # starts the node three times
+    assert enabled.returncode == 0, enabled.stdout
     net.sign("kim", "admins")
     before = net.wait_until_served("cedar")
     atlas.run("ssh", "revoke", "kim", "--yes", "--wait", "0s")

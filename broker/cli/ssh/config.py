@@ -138,7 +138,7 @@ def list_known_hosts_files(options: Options) -> list[str]:
     """
     if set(options.get("revokedhostkeys", ())) - {"none", str(openssh.HOST_KRL)}:
         raise ConflictError(
-            "ssh already sets RevokedHostKeys, which certmesh would override",
+            "ssh already sets RevokedHostKeys, which this would override",
             hint=f"remove it from {CLIENT_CONFIG}, or use @revoked lines in ssh_known_hosts",
         )
     files = options.get("globalknownhostsfile", [""])[0].split()

@@ -298,7 +298,8 @@ def revoke(ctx: CLIContext, *, label: str, key: str, reason: str, wait: Duration
         return api.post("/v1/ssh/revoke", wire.SSHRevocationAnswer, body)
 
     if not (answer := send(dry_run=True)).already:
-        if not ask_yes_no(ctx, f"Permanently revoke {', '.join(answer.fingerprints)}?"):
+        keys = ", ".join(answer.fingerprints)
+        if not ask_yes_no(ctx, f"Permanently revoke {keys}, even where authorized_keys lists it?"):
             ctx.screen.print_note("nothing was revoked")
             return Exit.FAILED
         send(dry_run=False)
