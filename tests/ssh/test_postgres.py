@@ -1,0 +1,37 @@
+"""SSH certificates in a PostgreSQL ledger."""
+
+from pathlib import Path
+
+import pytest
+
+from broker.ledger.inventory import SSH_KINDS, CertificateFilter
+from broker.wire.ids import Service
+from broker.wire.roster import RevocationAnswer, RevokeMember
+from broker.wire.ssh import ListSSHCertificates, SSHCertificatesView
+from tests.mesh.in_process_mesh import InProcessMesh, install_fake_clock
+from tests.postgres_cluster import PostgresCluster
+from tests.ssh.helpers import certify_host, get_trust, make_ssh_public_key, revoke_user, sign_user
+
+
+@pytest.mark.long
+def test_certificates_are_issued_listed_and_revoked(home: Path, cluster: PostgresCluster) -> None:
+    cluster.run_sql("DROP DATABASE IF EXISTS ssh")
+    cluster.run_sql("CREATE DATABASE ssh")
+    with install_fake_clock() as clock:
+        mesh = InProcessMesh.open(home, clock, "pi", broker={"database": cluster.address("ssh")})
+        atlas, key = mesh["atlas"], make_ssh_public_key()
+        host, ledger = certify_host(mesh, "pi", key), atlas.broker.ledger
+        assert certify_host(mesh, "pi", key) == host
+        sign_user(atlas, "alice", make_ssh_public_key())
+        assert len(ledger.list_valid_ssh_certificates(ledger.mesh().pin, host.not_before)) == 2
+        revoke_user(atlas, "alice")
+        atlas.ask(Service.CONSOLE, RevokeMember("pi", "lost", "ann"), RevocationAnswer)
+
+        trust = get_trust(atlas)
+        assert (trust.hosts.keys, len(trust.users.keys)) == ((host.key_hash,), 1)
+        listed = atlas.ask(Service.CONSOLE, ListSSHCertificates(), SSHCertificatesView)
+        assert [entry.state for entry in listed.certificates] == ["revoked", "revoked"]
+        assert len(ledger.list_certificates(CertificateFilter(kinds=SSH_KINDS), 9)) == 2
+        assert ledger.find_corrupt_derived_tables() == ()
+        for node in mesh.nodes.values():
+            node.broker.ledger.close()
