@@ -197,7 +197,8 @@ def _list_revoked_and_outgrown_serials(
     authority: AuthorityState, valid_at: int
 ) -> tuple[dict[Hex, int], dict[Hex, int]]:
     """Return the newest serials with their expiry, including those that the journal lacks."""
-    revoked, outgrown = list_inherited_serials(authority.node, valid_at), {}
+    revoked = list_inherited_serials(authority.node, valid_at)
+    outgrown: dict[Hex, int] = {}
     for entry in authority.ledger.list_revocations(valid_at):
         (outgrown if entry.kind == "outgrown" else revoked)[entry.serial] = entry.not_after
     return keep_newest(revoked, BUNDLE_REVOKED_MAX), keep_newest(outgrown, BUNDLE_REVOKED_MAX)
