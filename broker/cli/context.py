@@ -12,6 +12,8 @@ from broker.cli.terminal.output import ColorMode, Screen
 from broker.errors import MeshError, NoMeshError, SettingsError, UnavailableError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from broker.cli.api.client import APIClient
     from broker.runtime.paths import Paths
     from broker.runtime.settings import Settings
@@ -42,6 +44,7 @@ class CLIContext:
     yes: bool = False
     timeout_ms: int | None = None
     operator_option: str = ""
+    run_timer_member: "Callable[[Paths], None] | None" = None
     tolerates_invalid_settings: bool = False
     settings_error: SettingsError | None = None
     """Set once the command has gone on despite an error in the settings file."""
@@ -169,10 +172,8 @@ class CLIContext:
 
     def start_timer_member(self) -> None:
         """If this is a timer member, run it until the current command ends."""
-        if self.settings_error is None and self.paths.timer.exists():
-            from broker.cli.node.timer import start_node_for_this_command  # noqa: PLC0415 (rarely needed)
-
-            start_node_for_this_command(self.paths)
+        if self.run_timer_member and self.settings_error is None and self.paths.timer.exists():
+            self.run_timer_member(self.paths)
 
     def format_command(self, arguments: str) -> str:
         """Format a `certmesh` command for the user to copy, with `--home` if one was specified."""

@@ -2,7 +2,7 @@
 
 import os
 from contextlib import nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -19,6 +19,9 @@ from broker.cli.terminal.exit_status import print_error_and_get_exit_status
 from broker.cli.terminal.progress import QUIET
 from broker.errors import MeshError
 from broker.runtime.duration import Duration
+
+if TYPE_CHECKING:
+    from broker.runtime.paths import Paths
 
 pass_session = click.make_pass_decorator(CLIContext, ensure=True)
 
@@ -146,6 +149,12 @@ def build_global_options(*, hidden: bool) -> list[click.Option]:
     ]
 
 
+def _run_timer_member(paths: "Paths") -> None:
+    from broker.cli.node.timer import start_node_for_this_command  # noqa: PLC0415 (rarely needed)
+
+    start_node_for_this_command(paths)
+
+
 class CommandWithGlobalOptions(click.Command):
     """A command that also accepts the global options.
 
@@ -175,6 +184,7 @@ class CommandWithGlobalOptions(click.Command):
     def invoke(self, ctx: click.Context) -> Any:  # type: ignore[explicit-override]  # typing.override is 3.12
         """Run the command, converting a `MeshError` to an error message and exit status."""
         cli = ctx.ensure_object(CLIContext)
+        cli.run_timer_member = _run_timer_member
         cli.tolerates_invalid_settings = get_command_words(ctx) in TOLERATE_INVALID_SETTINGS
         try:
             with (
