@@ -122,7 +122,7 @@ def build_name_taken_error(name: str, other: NameHolder) -> NameNotAllowedError:
                 f"to free the name: certmesh guest names {other.label} --remove {held}, or "
                 f"certmesh guest revoke {other.label}"
             )
-        case "validated":
+        case _:
             detail = (
                 f"the guest {other.label} has validated {other.name!r} and holds a certificate "
                 "for it"

@@ -67,7 +67,7 @@ _ISSUED_BY = """EXISTS (SELECT 1 FROM journal j
 
 _REVOKED_GUEST_SERIALS = """SELECT serial, revoked_at, not_after, 'guest'
     FROM guest_certificates INDEXED BY guest_certificates_revoked
-    WHERE revoked_at IS NOT NULL AND not_after >= ? ORDER BY sequence"""
+    WHERE revoked_at IS NOT NULL AND not_after >= ? ORDER BY not_after, sequence"""
 _REVOKED_SINGLE_SERIALS = """SELECT serial, revoked_at, not_after, 'serial' FROM revoked_serials
     WHERE not_after >= ? ORDER BY sequence"""
 # Walks newest first and stops at an expired certificate, since older ones have expired too.
@@ -134,6 +134,7 @@ class CertificateFilter(msgspec.Struct, frozen=True, kw_only=True):
         state: `active`, `superseded`, `unrevoked` (either of them) or `revoked`.
         valid_at: Omit certificates that expired before this time.
         expired_at: Omit certificates that are still valid at this time.
+        in_last_third_at: Omit certificates with more than a third of their lifetime left then.
         issuer_key_id: The key identifier of the issuing CA.
         has_compromised_key: Only certificates for a key that was revoked as compromised.
     """
@@ -146,6 +147,7 @@ class CertificateFilter(msgspec.Struct, frozen=True, kw_only=True):
     key_hash: str = ""
     valid_at: int = 0
     expired_at: int = 0
+    in_last_third_at: int = 0
     issuer_key_id: bytes = b""
     has_compromised_key: bool = False
 
@@ -173,7 +175,7 @@ class InventoryQueries(Store):
         """
         position = " AND (not_after, serial) > (?, ?)" if after else ""
         rows = [
-            InventoryRow(*row[:5], decode_string_list_column(row[5]), *row[6:])
+            _to_inventory_row(row)
             for source, values in _select_from_sources(selection)
             for row in self._fetch_all(
                 f"SELECT {_COLUMNS} {source}{position} ORDER BY not_after, serial LIMIT ?",
@@ -211,8 +213,10 @@ class InventoryQueries(Store):
         Those that a mesh endpoint could accept come last, so a list that must be shortened should
         lose its beginning.
         """
-        rows = chain.from_iterable(self._fetch_all(query, (now,)) for query in REVOCATION_QUERIES)
-        return list(starmap(Revocation, {row[0]: row for row in rows}.values()))
+        lists = [rows for query in REVOCATION_QUERIES if (rows := self._fetch_all(query, (now,)))]
+        # Only a serial that was revoked in two ways can appear twice.
+        unique = lists[0] if len(lists) == 1 else {row[0]: row for row in chain(*lists)}.values()
+        return list(starmap(Revocation, unique))
 
     def is_single_serial_revoked(self, serial: str) -> bool:
         """Return whether a `CertificateRevoked` record names this serial number."""
@@ -228,6 +232,11 @@ class InventoryQueries(Store):
         return self._fetch_one(statement, (key_hash,)) is not None
 
 
+def _to_inventory_row(row: tuple[Any, ...]) -> InventoryRow:
+    values = (*row[:5], decode_string_list_column(row[5]), *row[6:])
+    return InventoryRow(*values)
+
+
 def _select_from_sources(selection: CertificateFilter) -> list[tuple[str, tuple[Any, ...]]]:
     """Return a FROM and WHERE clause with its parameters for each source that may match."""
     bound = {
@@ -237,6 +246,7 @@ def _select_from_sources(selection: CertificateFilter) -> list[tuple[str, tuple[
         "key_hash = ?": selection.key_hash,
         "not_after >= ?": selection.valid_at,
         "not_after < ?": selection.expired_at,
+        "not_after - (not_after - not_before) / 3 <= ?": selection.in_last_third_at,
         _ISSUED_BY: selection.issuer_key_id,
     }
     bound = {condition: value for condition, value in bound.items() if value}

@@ -371,6 +371,7 @@ PROJECTIONS: tuple[str, ...] = (
         reason TEXT NOT NULL DEFAULT ''
     ) STRICT, WITHOUT ROWID""",
     "CREATE INDEX guests_by_label ON guests (label, stamp)",
+    "CREATE INDEX guests_revoked ON guests (revoked_at, sequence) WHERE revoked_at IS NOT NULL",
     "CREATE INDEX guests_owned ON guests (owner) WHERE owner <> ''",
     "CREATE INDEX guests_with_domains ON guests (guest_id) WHERE below <> '[]'",
     # A revocation may precede the guest's creation in the journal.
@@ -410,9 +411,11 @@ PROJECTIONS: tuple[str, ...] = (
         account_id TEXT NOT NULL DEFAULT ''
     ) STRICT""",
     "CREATE INDEX guest_certificates_of ON guest_certificates (guest_id, sequence)",
-    """CREATE INDEX guest_certificates_ending ON guest_certificates (not_after, serial)
+    """CREATE INDEX guest_certificates_ending ON guest_certificates (not_after, serial, not_before)
         WHERE is_current = 1 AND revoked_at IS NULL""",
-    """CREATE INDEX guest_certificates_revoked ON guest_certificates (not_after)
+    # Covers the query that every new trust bundle and CRL needs.
+    """CREATE INDEX guest_certificates_revoked
+        ON guest_certificates (not_after, sequence, serial, revoked_at)
         WHERE revoked_at IS NOT NULL""",
     """CREATE TABLE guest_probe_lists (
         guest_id TEXT PRIMARY KEY,

@@ -102,6 +102,8 @@ def enforce_withdrawals(
                 facts.CertificateIssued() | facts.CertificateRenewed() | facts.CertificateRevoked()
             ):
                 _revoke_member_if_its_serial_is_revoked(ledger, batch, fact.serial, actor)
+            case _:
+                pass
     revoke_certificates_of_compromised_keys(ledger, batch, actor)
 
 

@@ -152,6 +152,10 @@ def finish(ctx: CLIContext, *, dry_run: bool) -> int:
     ctx.screen.print_note(
         f"earlier backups restore the old CA, which will no longer be trusted; {advice}"
     )
+    ctx.screen.print_note(
+        "ACME accounts carry over; if an EAB key may have been copied, check certmesh guest show "
+        "GUEST, and revoke unknown accounts: certmesh guest revoke GUEST --account ID"
+    )
     return Exit.OK
 
 
