@@ -197,10 +197,11 @@ def _list_revoked_and_outgrown_serials(
     authority: AuthorityState, valid_at: int
 ) -> tuple[dict[Hex, int], dict[Hex, int]]:
     """Return the newest serials with their expiry, including those that the journal lacks."""
-    revoked = list_inherited_serials(authority.node, valid_at)
-    outgrown: dict[Hex, int] = {}
-    for entry in authority.ledger.list_revocations(valid_at):
-        (outgrown if entry.kind == "outgrown" else revoked)[entry.serial] = entry.not_after
+    by_kind = authority.ledger.get_revoked_expiries_by_kind(valid_at)
+    renamed, revoked = by_kind.pop("outgrown"), list_inherited_serials(authority.node, valid_at)
+    for expiries in by_kind.values():
+        revoked.update(expiries)
+    outgrown = {serial: at for serial, at in renamed.items() if serial not in by_kind["serial"]}
     return keep_newest(revoked, BUNDLE_REVOKED_MAX), keep_newest(outgrown, BUNDLE_REVOKED_MAX)
 
 

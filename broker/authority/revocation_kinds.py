@@ -8,6 +8,7 @@ import hashlib
 import re
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from itertools import filterfalse
 from typing import NamedTuple, get_args
 
 from broker.authority import ssh_trust
@@ -158,9 +159,11 @@ def list_other_revocations(
     keys: list[str] = []
     for name, kind in KINDS.items():
         ids = () if name == MEMBER_KIND else kind.list_ids(ledger, BUNDLE_OTHERS_MAX)
-        newest_first = (*(make_key(name, one) for one in ids), *inherited_by_kind.get(name, ()))
+        prefix = make_key(name, "")
+        newest_first = [prefix + one for one in ids] + inherited_by_kind.get(name, [])
         keys += newest_first[:BUNDLE_OTHERS_MAX]
-    return tuple(key for key in dict.fromkeys(keys) if not 0 < read_expiry(key) < valid_at)
+    expired = {key for key in keys if "@" in key and 0 < read_expiry(key) < valid_at}
+    return tuple(filterfalse(expired.__contains__, dict.fromkeys(keys)))
 
 
 def reapply_revocation(ledger: Ledger, batch: Batch, key: str, reason: str) -> str:

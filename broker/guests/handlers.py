@@ -131,7 +131,9 @@ def sign_guest_csr(
             )
     spec = GuestSpec(request.label, request.names, request.use or "server", request.lifetime_s)
     guest = existing or create_guest(guests, batch, caller, spec, request.operator)
-    order = GuestCertificateParams(csr, guest.names, request.way, operator=request.operator)
+    order = GuestCertificateParams(
+        csr, guest.names, request.way, operator=request.operator, is_new_guest=existing is None
+    )
     issued = issue_guest_certificate(guests, batch, caller, guest, order)
     return wire.GuestCertificateIssued(
         build_guest_list_entry(guests, guest, caller.now),

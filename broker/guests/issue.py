@@ -39,6 +39,7 @@ class GuestCertificateParams(msgspec.Struct, frozen=True):
         proven: Names validated by an ACME challenge.
         operator: The requesting operator, if any.
         order_id: The ACME order that this certificate fulfills, if any.
+        is_new_guest: This request created the guest, so its names have just been checked.
         dns_common_name: Give a member's service a DNS name as its common name, not its label.
     """
 
@@ -49,6 +50,7 @@ class GuestCertificateParams(msgspec.Struct, frozen=True):
     proven: tuple[str, ...] = ()
     operator: str = ""
     order_id: str = ""
+    is_new_guest: bool = False
     dns_common_name: bool = False
 
 
@@ -79,7 +81,8 @@ def issue_guest_certificate(
             f"{', '.join(guest.below)}",
             hint=f"certmesh guest names {guest.label} --add NAME",
         )
-    check_guest_may_use_names(guests, guest, names, caller.now, order.proven)
+    if not order.is_new_guest or names != guest.names:
+        check_guest_may_use_names(guests, guest, names, caller.now, order.proven)
     require_unexpired_issuer(issuer.not_after, caller.now)
     lifetime_s = min(order.lifetime_s or guest.lifetime_s, guest.lifetime_s)
     expiry = min(caller.now + lifetime_s, issuer.not_after)

@@ -25,7 +25,7 @@ def require_available_guest_label(guests: GuestState, label: str) -> str:
         NameNotAllowedError: The label is not a valid host name, or a member uses it.
         ConflictError: A guest uses it, or it belonged to a revoked member.
     """
-    mesh = guests.node.require_active_primary_role()
+    mesh = guests.node.require_key_holder_role()
     validate_joining_host_name(label, mesh.domain)
     if guests.ledger.find_active_guest_by_label(label) is not None:
         raise ConflictError(f"guest {label} already exists", hint=f"certmesh guest show {label}")
@@ -54,7 +54,7 @@ def check_names_allowed_and_unused(
     Earlier releases granted wildcards that cover a member's extra names. Such a name still renews
     if it is in `already_granted`.
     """
-    mesh, requested = guests.node.require_active_primary_role(), tuple(names)
+    mesh, requested = guests.node.require_key_holder_role(), tuple(names)
     require_sans_allowed(mesh.policy, mesh.domain, requested)
     for name in requested:
         claim = NameHolder("granted", guest.guest_id, guest.label, name)

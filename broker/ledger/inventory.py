@@ -4,7 +4,6 @@ Each kind of holder keeps its certificates in a table of its own and contributes
 `SOURCES`. Code that counts, lists or revokes certificates uses this module, not those tables.
 """
 
-from itertools import chain, starmap
 from typing import Any
 
 import msgspec
@@ -65,19 +64,19 @@ _STATE_CONDITIONS = {
 _ISSUED_BY = """EXISTS (SELECT 1 FROM journal j
     WHERE j.sequence = i.sequence AND instr(j.payload, ?) > 0)"""
 
-_REVOKED_GUEST_SERIALS = """SELECT serial, revoked_at, not_after, 'guest'
+_REVOKED_GUEST_SERIALS = """SELECT serial, {columns}
     FROM guest_certificates INDEXED BY guest_certificates_revoked
     WHERE revoked_at IS NOT NULL AND not_after >= ? ORDER BY not_after, sequence"""
-_REVOKED_SINGLE_SERIALS = """SELECT serial, revoked_at, not_after, 'serial' FROM revoked_serials
+_REVOKED_SINGLE_SERIALS = """SELECT serial, {columns} FROM revoked_serials
     WHERE not_after >= ? ORDER BY sequence"""
 # Walks newest first and stops at an expired certificate, since older ones have expired too.
-_OLD_NAME_SERIALS = """WITH RECURSIVE held (sequence, bound, at) AS (
+_OLD_NAME_SERIALS = """WITH RECURSIVE held (sequence, bound, revoked_at) AS (
         SELECT m.current_sequence, m.outgrown_sequence, m.outgrown_at
         FROM members m INDEXED BY members_outgrown
         WHERE m.state = 'active' AND m.outgrown_sequence > 0 UNION ALL
-        SELECT p.previous, held.bound, held.at FROM held
+        SELECT p.previous, held.bound, held.revoked_at FROM held
         JOIN certificates p ON p.sequence = held.sequence WHERE p.not_after >= ?1)
-    SELECT c.serial, held.at, c.not_after, 'outgrown'
+    SELECT c.serial, {columns}
     FROM held JOIN certificates c ON c.sequence = held.sequence
     WHERE c.sequence < held.bound AND c.not_after >= ?1 ORDER BY c.sequence"""
 _REVOKED_MEMBER_SERIALS = """WITH RECURSIVE held (sequence, revoked_at) AS (
@@ -85,18 +84,20 @@ _REVOKED_MEMBER_SERIALS = """WITH RECURSIVE held (sequence, revoked_at) AS (
         WHERE m.state = 'revoked' AND m.last_not_after >= ?1 UNION ALL
         SELECT p.previous, held.revoked_at FROM held
         JOIN certificates p ON p.sequence = held.sequence)
-    SELECT c.serial, held.revoked_at, c.not_after, 'member'
+    SELECT c.serial, {columns}
     FROM held JOIN certificates c ON c.sequence = held.sequence
     WHERE c.not_after >= ?1 ORDER BY c.sequence"""
-REVOCATION_QUERIES = (
-    _REVOKED_GUEST_SERIALS,
-    _OLD_NAME_SERIALS,
-    _REVOKED_SINGLE_SERIALS,
-    _REVOKED_MEMBER_SERIALS,
-)
+REVOCATION_QUERIES = {
+    "guest": _REVOKED_GUEST_SERIALS,
+    "outgrown": _OLD_NAME_SERIALS,
+    "serial": _REVOKED_SINGLE_SERIALS,
+    "member": _REVOKED_MEMBER_SERIALS,
+}
+"""By `Revocation.kind`. Serials that a mesh endpoint could accept come last, so a list that must be
+shortened should lose its beginning."""
 
 
-class InventoryRow(msgspec.Struct, frozen=True):
+class InventoryRow(msgspec.Struct, frozen=True, gc=False):
     """One certificate.
 
     `way` is how it was requested. For a member's certificate, `names` are the member's current
@@ -208,15 +209,22 @@ class InventoryQueries(Store):
         return self.list_certificates(selection, NO_LIMIT)
 
     def list_revocations(self, now: int) -> list[Revocation]:
-        """Return every revoked X.509 certificate that has not expired, once each.
+        """Return every revoked X.509 certificate that has not expired, once each."""
+        entries = {
+            serial: Revocation(serial, at, not_after, kind)
+            for kind, query in REVOCATION_QUERIES.items()
+            for serial, at, not_after in self._fetch_all(
+                query.format(columns="revoked_at, not_after"), (now,)
+            )
+        }
+        return list(entries.values())
 
-        Those that a mesh endpoint could accept come last, so a list that must be shortened should
-        lose its beginning.
-        """
-        lists = [rows for query in REVOCATION_QUERIES if (rows := self._fetch_all(query, (now,)))]
-        # Only a serial that was revoked in two ways can appear twice.
-        unique = lists[0] if len(lists) == 1 else {row[0]: row for row in chain(*lists)}.values()
-        return list(starmap(Revocation, unique))
+    def get_revoked_expiries_by_kind(self, now: int) -> dict[str, dict[str, int]]:
+        """Return the expiry of each serial in `list_revocations`, at a fraction of its cost."""
+        return {
+            kind: dict(self._fetch_all(query.format(columns="not_after"), (now,)))
+            for kind, query in REVOCATION_QUERIES.items()
+        }
 
     def is_single_serial_revoked(self, serial: str) -> bool:
         """Return whether a `CertificateRevoked` record names this serial number."""

@@ -278,7 +278,10 @@ def test_members_due_returns_only_due_members_most_overdue_first(home: Path) -> 
 
 @pytest.mark.parametrize(
     "statement",
-    [*roster_reads.PARTIAL_INDEX_QUERIES, *(q for q in REVOCATION_QUERIES if "members" in q)],
+    [
+        *roster_reads.PARTIAL_INDEX_QUERIES,
+        *(REVOCATION_QUERIES[kind].format(columns="not_after") for kind in ("member", "outgrown")),
+    ],
 )
 def test_queries_for_members_due_for_renewal_use_a_partial_index(
     home: Path, statement: str

@@ -205,4 +205,5 @@ def find_serials_still_required(
 
 def keep_newest(revocations: dict[str, int], limit: int = REMEMBERED_MAX) -> dict[str, int]:
     """Return the last `limit` revocations."""
-    return dict(islice(revocations.items(), max(0, len(revocations) - limit), None))
+    excess = len(revocations) - limit
+    return dict(islice(revocations.items(), excess, None)) if excess > 0 else revocations.copy()
