@@ -17,8 +17,9 @@ _BY_LABEL = f"{_SELECT_GUEST} WHERE g.label = ? AND g.revoked_at IS NULL ORDER B
 _LATEST = (
     f"{_SELECT_GUEST} WHERE g.label = ? ORDER BY g.revoked_at IS NULL DESC, g.stamp DESC LIMIT 1"
 )
-_PAGE = f"""{_SELECT_GUEST} WHERE g.revoked_at IS {{}} AND (g.label, g.guest_id) > (?, ?)
+_PAGE = f"""{_SELECT_GUEST} WHERE g.revoked_at IS NULL AND (g.label, g.guest_id) > (?, ?)
     ORDER BY g.label, g.guest_id LIMIT ?"""
+_REVOKED_PAGE = _PAGE.replace("IS NULL", "IS NOT NULL")
 _OWNED = (
     f"{_SELECT_GUEST} WHERE g.owner = ? AND g.owner <> '' AND g.revoked_at IS NULL ORDER BY g.label"
 )
@@ -52,7 +53,8 @@ _LATEST_EXPIRY = (
 )
 _IS_REVOKED = """SELECT (SELECT count(*) FROM guest_revocations WHERE guest_id = ?)
     + (SELECT count(*) FROM guests WHERE guest_id = ? AND revoked_at IS NOT NULL)"""
-_COUNT = "SELECT count(*) FROM guests WHERE revoked_at IS {}"
+_COUNT = "SELECT count(*) FROM guests WHERE revoked_at IS NULL"
+_COUNT_REVOKED = "SELECT count(*) FROM guests WHERE revoked_at IS NOT NULL"
 
 
 class GuestQueries(Store):
@@ -74,7 +76,7 @@ class GuestQueries(Store):
         self, after: tuple[str, str], limit: int, *, revoked: bool = False
     ) -> list[GuestRow]:
         """Return a page of active or of revoked guests by (label, ID), starting after `after`."""
-        statement = _PAGE.format("NOT NULL" if revoked else "NULL")
+        statement = _REVOKED_PAGE if revoked else _PAGE
         return [_to_guest_row(row) for row in self._fetch_all(statement, (*after, limit))]
 
     def list_guests_owned_by_member(self, member_id: str) -> list[GuestRow]:
@@ -122,7 +124,7 @@ class GuestQueries(Store):
         return [row[0] for row in self._fetch_all(_ORDERED_BY_ACCOUNT, (guest_id, account_id))]
 
     def count_guests(self, *, revoked: bool = False) -> int:
-        return self._fetch_int(_COUNT.format("NOT NULL" if revoked else "NULL"))
+        return self._fetch_int(_COUNT_REVOKED if revoked else _COUNT)
 
     def is_guest_revoked(self, guest_id: str) -> bool:
         """Return whether a guest was revoked, even if its creation is not in this journal yet."""

@@ -64,34 +64,30 @@ _STATE_CONDITIONS = {
 _ISSUED_BY = """EXISTS (SELECT 1 FROM journal j
     WHERE j.sequence = i.sequence AND instr(j.payload, ?) > 0)"""
 
-_REVOKED_GUEST_SERIALS = """SELECT serial, {columns}
-    FROM guest_certificates INDEXED BY guest_certificates_revoked
-    WHERE revoked_at IS NOT NULL AND not_after >= ? ORDER BY not_after, sequence"""
-_REVOKED_SINGLE_SERIALS = """SELECT serial, {columns} FROM revoked_serials
-    WHERE not_after >= ? ORDER BY sequence"""
-# Walks newest first and stops at an expired certificate, since older ones have expired too.
-_OLD_NAME_SERIALS = """WITH RECURSIVE held (sequence, bound, revoked_at) AS (
-        SELECT m.current_sequence, m.outgrown_sequence, m.outgrown_at
-        FROM members m INDEXED BY members_outgrown
-        WHERE m.state = 'active' AND m.outgrown_sequence > 0 UNION ALL
-        SELECT p.previous, held.bound, held.revoked_at FROM held
-        JOIN certificates p ON p.sequence = held.sequence WHERE p.not_after >= ?1)
-    SELECT c.serial, {columns}
-    FROM held JOIN certificates c ON c.sequence = held.sequence
-    WHERE c.sequence < held.bound AND c.not_after >= ?1 ORDER BY c.sequence"""
-_REVOKED_MEMBER_SERIALS = """WITH RECURSIVE held (sequence, revoked_at) AS (
-        SELECT m.current_sequence, m.revoked_at FROM members m INDEXED BY members_revoked
-        WHERE m.state = 'revoked' AND m.last_not_after >= ?1 UNION ALL
-        SELECT p.previous, held.revoked_at FROM held
-        JOIN certificates p ON p.sequence = held.sequence)
-    SELECT c.serial, {columns}
-    FROM held JOIN certificates c ON c.sequence = held.sequence
-    WHERE c.not_after >= ?1 ORDER BY c.sequence"""
 REVOCATION_QUERIES = {
-    "guest": _REVOKED_GUEST_SERIALS,
-    "outgrown": _OLD_NAME_SERIALS,
-    "serial": _REVOKED_SINGLE_SERIALS,
-    "member": _REVOKED_MEMBER_SERIALS,
+    "guest": """SELECT serial, {columns}
+        FROM guest_certificates INDEXED BY guest_certificates_revoked
+        WHERE revoked_at IS NOT NULL AND not_after >= ? ORDER BY not_after, sequence""",
+    "serial": """SELECT serial, {columns}
+        FROM revoked_serials WHERE not_after >= ? ORDER BY sequence""",
+    # Walks newest first and stops at an expired certificate, since older ones have expired too.
+    "outgrown": """WITH RECURSIVE held (sequence, bound, revoked_at) AS (
+            SELECT m.current_sequence, m.outgrown_sequence, m.outgrown_at
+            FROM members m INDEXED BY members_outgrown
+            WHERE m.state = 'active' AND m.outgrown_sequence > 0 UNION ALL
+            SELECT p.previous, held.bound, held.revoked_at FROM held
+            JOIN certificates p ON p.sequence = held.sequence WHERE p.not_after >= ?1)
+        SELECT c.serial, {columns}
+        FROM held JOIN certificates c ON c.sequence = held.sequence
+        WHERE c.sequence < held.bound AND c.not_after >= ?1 ORDER BY c.sequence""",
+    "member": """WITH RECURSIVE held (sequence, revoked_at) AS (
+            SELECT m.current_sequence, m.revoked_at FROM members m INDEXED BY members_revoked
+            WHERE m.state = 'revoked' AND m.last_not_after >= ?1 UNION ALL
+            SELECT p.previous, held.revoked_at FROM held
+            JOIN certificates p ON p.sequence = held.sequence)
+        SELECT c.serial, {columns}
+        FROM held JOIN certificates c ON c.sequence = held.sequence
+        WHERE c.not_after >= ?1 ORDER BY c.sequence""",
 }
 """By `Revocation.kind`. Serials that a mesh endpoint could accept come last, so a list that must be
 shortened should lose its beginning."""
