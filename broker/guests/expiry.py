@@ -8,9 +8,6 @@ by a tenth of its lifetime.
 import msgspec
 
 from broker.ledger.inventory import (
-    EXPIRED_RETENTION_S,
-    GUEST_KINDS,
-    CertificateFilter,
     InventoryRow,
 )
 from broker.ledger.ledger import Ledger
@@ -37,10 +34,7 @@ def find_guests_overdue_for_renewal(ledger: Ledger, now: UnixSeconds) -> tuple[O
     """Return each overdue guest once, earliest expiry first."""
     overdue: dict[str, OverdueGuest] = {}
     # No certificate is overdue before the last third of its lifetime.
-    candidates = CertificateFilter(
-        kinds=GUEST_KINDS, state="active", valid_at=now - EXPIRED_RETENTION_S, in_last_third_at=now
-    )
-    for row in ledger.list_certificates(candidates, SCAN_LIMIT):
+    for row in ledger.list_guest_certs_by_expiry(now, SCAN_LIMIT, only_last_third=True):
         late_at = compute_guest_renewal_overdue_time(
             row.not_before, row.not_after, by_hand=row.method == "manual"
         )

@@ -27,7 +27,9 @@ _OBSERVE = """UPDATE guest_probes SET fingerprint = ?, serial = ?, not_before = 
     issuer_key_id = ?, subject = ?, was_own = ? WHERE guest_id = ? AND target = ?"""
 _OF_GUEST = """SELECT target, fingerprint, serial, not_before, not_after, subject, was_own
     FROM guest_probes WHERE guest_id = ? ORDER BY target"""
-_ACTIVE = "FROM guest_probes p JOIN guests g ON g.guest_id = p.guest_id AND g.revoked_at IS NULL"
+# Few guests have probes, so CROSS JOIN forces the scan to start with the probes.
+_ACTIVE = """FROM guest_probes p CROSS JOIN guests g
+    WHERE g.guest_id = p.guest_id AND g.revoked_at IS NULL"""
 _TARGETS = f"""SELECT p.guest_id, p.target,
     (SELECT coalesce(max(c.sequence), 0) + count(c.revoked_at) FROM guest_certificates c
         WHERE c.guest_id = p.guest_id) {_ACTIVE}"""
@@ -35,13 +37,13 @@ _NOT_CURRENT = f"""SELECT p.serial, CASE WHEN g.owner = '' THEN 'guest' ELSE 'se
         g.guest_id, g.label, g.names, p.not_before, p.not_after,
         coalesce((SELECT c.way FROM guest_certificates c WHERE c.guest_id = g.guest_id
             ORDER BY c.sequence DESC LIMIT 1), '')
-    {_ACTIVE} WHERE p.serial <> '' AND NOT EXISTS (SELECT 1 FROM guest_certificates c
+    {_ACTIVE} AND p.serial <> '' AND NOT EXISTS (SELECT 1 FROM guest_certificates c
         WHERE c.serial = p.serial AND c.is_current = 1 AND c.revoked_at IS NULL
             AND c.not_after >= ?)"""
-_SUSPECT = f"""SELECT DISTINCT g.label, g.guest_id {_ACTIVE} WHERE p.was_own = 1 AND NOT EXISTS (
+_SUSPECT = f"""SELECT DISTINCT g.label, g.guest_id {_ACTIVE} AND p.was_own = 1 AND NOT EXISTS (
     SELECT 1 FROM guest_certificates c
     WHERE c.serial = p.serial AND c.is_current = 1 AND c.revoked_at IS NULL) ORDER BY 1 LIMIT ?"""
-_BY_ISSUER = f"""SELECT g.label {_ACTIVE} WHERE p.issuer_key_id = ? AND p.not_after >= ?
+_BY_ISSUER = f"""SELECT g.label {_ACTIVE} AND p.issuer_key_id = ? AND p.not_after >= ?
     AND NOT EXISTS (SELECT 1 FROM guest_certificates c
         WHERE c.serial = p.serial AND c.revoked_at IS NOT NULL) ORDER BY g.label LIMIT ?"""
 
@@ -104,17 +106,22 @@ class GuestProbeQueries(InventoryQueries):
         return [row[0] for row in self._fetch_all(_BY_ISSUER, (key_id.hex(), now, limit))]
 
     def list_guest_certs_by_expiry(
-        self, now: int, limit: int, guest_id: str = ""
+        self, now: int, limit: int, guest_id: str = "", *, only_last_third: bool = False
     ) -> list[InventoryRow]:
         """Return the certificates that guests and services depend on, earliest expiry first.
 
         These are the active ones, including recently expired ones, and any other of the guest's
         certificates that was last seen at one of its targets. Those have `is_current` unset.
+        `only_last_third` omits active ones with more than a third of their lifetime left.
         """
         since = now - EXPIRED_RETENTION_S
         issued = self.list_certificates(
             CertificateFilter(
-                kinds=GUEST_KINDS, state="active", valid_at=since, holder_id=guest_id
+                kinds=GUEST_KINDS,
+                state="active",
+                valid_at=since,
+                holder_id=guest_id,
+                in_last_third_at=now if only_last_third else 0,
             ),
             limit,
         )
