@@ -113,6 +113,16 @@ debian: ## run `make test` and the demo in a minimal Debian SUITE (needs root an
 deb: $(DEV) ## build a Debian package in ./dist for this machine's /usr/bin/python3
 	@$(BIN)/python -m contrib.debian.build dist
 
+.PHONY: image
+image: ## build the container image certmesh:local with Docker, Podman or Buildah
+	@tool=$$(command -v docker || command -v podman || command -v buildah) || \
+	    { echo "install Docker, Podman or Buildah" >&2; exit 69; }; \
+	    BUILDAH_FORMAT=docker $$tool build -f contrib/container/Containerfile -t certmesh:local .
+
+.PHONY: containers
+containers: $(DEV) ## build the image without a registry and test it (needs root, Podman and debootstrap)
+	@sh contrib/container/test.sh
+
 .PHONY: services
 services: ## download nginx, HAProxy, Caddy and other test programs into ./.services (needs apt)
 	@sh contrib/services.sh

@@ -177,7 +177,9 @@ class CLIContext:
 
     def format_command(self, arguments: str) -> str:
         """Format a `certmesh` command for the user to copy, with `--home` if one was specified."""
-        explicit_home = self.home_option or self.config_option or os.environ.get(HOME_VARIABLE, "")
+        # An image sets the variable for every command. Elsewhere, another shell may lack it.
+        from_shell = "container" not in os.environ and os.environ.get(HOME_VARIABLE, "")
+        explicit_home = self.home_option or self.config_option or from_shell
         return (
             f"certmesh --home {quote(str(self.home))} {arguments}"
             if explicit_home

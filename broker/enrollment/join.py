@@ -52,7 +52,7 @@ from broker.policy.names import (
     validate_joining_host_name,
 )
 from broker.policy.rules import ADDRESSES_MAX, build_policy_allowed_host_sans, validate_endpoint
-from broker.runtime.endpoints import choose_addresses_to_record_for_peer
+from broker.runtime.endpoints import choose_addresses_to_record_for_peer, is_routable
 from broker.text import quote_if_unprintable
 from broker.wire.enrollment import (
     IssuedCertificateChain,
@@ -176,11 +176,14 @@ def _build_certificate_subject(
 ) -> CertificateSubject:
     """Build the certificate subject for a joining host.
 
-    The TCP connection proves the host's source address. Any other SAN must be granted by the
-    invite.
+    The TCP connection proves the host's source address, unless the host advertises only others: it
+    then belongs to a proxy or NAT gateway. Any other SAN must be granted by the invite.
     """
+    advertised = choose_addresses_to_record_for_peer(request.addresses, request.source)
+    is_own = request.source in advertised or not is_routable(request.source)
+    sources = [request.source] if is_own else []
     sans = build_policy_allowed_host_sans(
-        mesh.policy, request.host, mesh.domain, [request.source], credential.granted_extra_sans
+        mesh.policy, request.host, mesh.domain, sources, credential.granted_extra_sans
     )
     disallowed = [san for san in request.sans if san not in {request.host, *sans}]
     if disallowed:

@@ -14,6 +14,7 @@ import msgspec
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.clock import wall_clock_s
+from broker.runtime.container import is_in_container
 from broker.runtime.duration import format_duration
 from broker.runtime.remote_clock import fetch_remote_time
 from broker.wire.node import Membership, NodeEndpoint
@@ -91,6 +92,8 @@ def _list_peer_endpoints(node: DoctorContext, membership: Membership) -> Iterabl
 
 
 def _is_synchronized() -> bool | None:
-    """Return whether the kernel reports a synchronized clock, or None if the call fails."""
+    """Return whether the kernel reports a synchronized clock, or None if that is unknown."""
+    if is_in_container():
+        return None  # the host keeps the time, and our advice could not be followed here
     state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(TIMEX_BYTES))
     return None if state < 0 else bool(state != TIME_ERROR)

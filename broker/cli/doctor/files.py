@@ -104,6 +104,21 @@ def evaluate_file_permissions(
         yield Finding(NAME, "ok", f"{len(files)} files {ownership}; secret files are private")
 
 
+def restrict_exposed_secrets(paths: Paths, settings: Settings) -> list[Path]:
+    """Remove other users' access to this user's secret files, and return the files."""
+    if settings.users.uses_separate_accounts:
+        return []  # `apply_file_ownership` has set every mode
+    exposed = [
+        file
+        for file in _scan_directory(paths.data, paths, skip=set())
+        if file.is_secret and file.mode != file.mode_without_public_access
+    ]
+    own = [file for file in exposed if file.uid == os.geteuid()]
+    for file in own:
+        file.path.chmod(file.mode_without_public_access)
+    return [file.path for file in own]
+
+
 def _lookup_user_name(uid: int) -> str:
     try:
         return pwd.getpwuid(uid).pw_name
@@ -132,7 +147,7 @@ def _scan_directory(top: Path, paths: Paths, skip: set[Path]) -> Iterator[FileOw
     if not top.is_dir():
         return
     yield _read_file_owner_and_mode(top, paths, is_secret=top in (paths.data, paths.run))
-    remaining = FILES_MAX
+    remaining, skip = FILES_MAX, {*skip, top / "lost+found"}
     for parent, directories, files in os.walk(top):
         directories[:] = [name for name in directories if Path(parent, name) not in skip]
         for name in (*directories, *files)[:remaining]:

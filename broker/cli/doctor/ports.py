@@ -16,6 +16,11 @@ from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.node.reload_plan import check_endpoint_can_be_bound
 from broker.errors import MeshError
 from broker.runtime.addresses import detect_addresses, is_local_address
+from broker.runtime.container import (
+    BRIDGE_NETWORK_HINT,
+    BRIDGE_NETWORK_WARNING,
+    is_on_bridge_network,
+)
 from broker.runtime.endpoints import (
     choose_advertised_addresses,
     filter_ip_literals,
@@ -135,6 +140,8 @@ def check_ports_and_addresses(node: DoctorContext) -> Iterator[Finding]:
         ports, should_listen=should_listen, ps_command=node.format_command("ps")
     )
     configured = node.settings.node.addresses
+    if not configured and is_on_bridge_network():
+        yield Finding(ADDRESSES, "warn", BRIDGE_NETWORK_WARNING, BRIDGE_NETWORK_HINT)
     external = [
         address
         for address in configured

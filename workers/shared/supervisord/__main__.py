@@ -5,6 +5,7 @@ own are started with a normal exec. So are all programs once the code on disk di
 preloaded code.
 """
 
+import signal
 import sys
 
 from supervisor import supervisord
@@ -24,6 +25,8 @@ from workers.shared.supervisord.preload import (
 
 def main() -> None:
     """Preload the programs' modules, then run supervisord."""
+    # In a container this is PID 1, which would ignore the signal until supervisord has started.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     preloaded = PreloadedPrograms.load(read_config_file_named_in_argv(sys.argv))
 
     class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # supervisor has no types

@@ -7,6 +7,7 @@ import click
 
 from broker.cli.api.client import APIClient, quote_path_segment
 from broker.cli.context import CLIContext
+from broker.cli.node.options import warn_about_bridge_network
 from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.terminal.already_done import run_ignoring_already_done_error
@@ -91,6 +92,7 @@ def create(
     ctx.screen.print_note("on the new host, run:  certmesh join 'INVITE'")
     for warning in iter_reachability_warnings(created.places):
         ctx.screen.print_note(warning)
+    warn_about_bridge_network(ctx)
 
 
 def _build_empty_invite_for_member(api: APIClient, params: CreateInviteBody) -> InviteCreated:

@@ -17,6 +17,7 @@ import msgspec
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.errors import NotFoundError, StorageError
+from broker.runtime.parent_death import die_with_parent
 
 LEVELS = ("debug", "info", "warning", "error")
 READ_BYTES_MAX = 8 << 20
@@ -24,7 +25,9 @@ READ_BYTES_MAX = 8 << 20
 BYTES_PER_LINE = 2_048
 """How much of a file's end is read for each line to show, unless lines are filtered."""
 POLL_INTERVAL_MS = 250
+RETRY_MS = 60_000
 SUPERVISORD = "supervisord"
+ALL_PROGRAMS = ("*",)
 _SHOWN_SEPARATELY = frozenset({"ts", "level", "event", "node", "worker", "pid", "traceback"})
 _SUPERVISORD_LEVELS = {"DEBG": "debug", "INFO": "info", "WARN": "warning"}
 
@@ -73,6 +76,28 @@ def logs(
         ctx.screen.print_note(f"no log entries in {directory}")
 
 
+def fork_log_follower(ctx: CLIContext) -> None:
+    """Start a process that copies new log lines to standard output until this one exits."""
+    directory, parent = ctx.paths.log, os.getpid()
+    readers = {file: _LogReader(file) for file in directory.glob("*.log")}
+    for reader in readers.values():
+        reader.read_tail(0)
+    sys.stdout.flush()
+    if os.fork():
+        return
+    try:
+        os.setresuid(*[os.geteuid()] * 3)  # give up the saved root ID
+        die_with_parent()
+        while os.getppid() == parent:
+            try:
+                _follow(ctx, directory, ALL_PROGRAMS, readers, LEVELS)
+            except StorageError as error:
+                ctx.screen.warn(error.detail)
+                select.poll().poll(RETRY_MS)
+    finally:
+        os._exit(0)
+
+
 def _follow(
     ctx: CLIContext,
     directory: Path,
@@ -91,6 +116,8 @@ def _follow(
 
 def _select_log_files(directory: Path, programs: tuple[str, ...]) -> list[Path]:
     files = sorted(directory.glob("*.log"))
+    if programs == ALL_PROGRAMS:
+        return files
     if not programs:
         return [file for file in files if file.stem != SUPERVISORD]
     return [file for file in files if {file.stem, _get_pool_name(file.stem)} & set(programs)]

@@ -45,6 +45,8 @@ from broker.cli.node.options import (
     add_node_options,
     build_default_node_settings,
     pop_node_options,
+    reject_container_id_as_node_name,
+    warn_about_bridge_network,
 )
 from broker.cli.node.subprocesses import run_broker_subcommand
 from broker.cli.options import CommandWithGlobalOptions, pass_session
@@ -164,6 +166,8 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         _report_mesh_already_exists(ctx, membership)
         return Exit.OK
     check_not_enrolled(ctx.home)
+    if not ctx.settings_file.exists():
+        reject_container_id_as_node_name(node.requested_settings())
     kit = check_new_file_can_be_created(options["kit"], "kit") if options["kit"] else None
     csr_path = check_csr_file_can_be_created(options["request"])
     external_root = _load_external_root(ctx, options)
@@ -205,6 +209,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         sign=sign,
         is_root_constrained=ca_options.constrain_root,
     )
+    warn_about_bridge_network(ctx)
     return status
 
 

@@ -6,6 +6,7 @@ user's confirmation.
 """
 
 import contextlib
+import os
 import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -15,6 +16,7 @@ import msgspec
 
 from broker.cli.commands.node.leave import leave_mesh_without_notifying_ca, require_no_ca_key
 from broker.cli.context import CLIContext
+from broker.cli.node.certificates import read_leaf_summary
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.node.home import NodeHome, check_not_enrolled, prepare_node_home_directory
 from broker.cli.node.idempotency import (
@@ -27,6 +29,7 @@ from broker.cli.node.options import (
     build_default_node_settings,
     derive_node_name_from_hostname,
     pop_node_options,
+    reject_container_id_as_node_name,
 )
 from broker.cli.node.subprocesses import (
     HelperProcessErrorOutput,
@@ -43,10 +46,13 @@ from broker.cli.terminal.prompt import (
 from broker.errors import (
     InviteMalformedError,
     InviteUsedError,
+    MeshError,
     NameNotAllowedError,
     PinMismatchError,
 )
+from broker.runtime.addresses import detect_addresses
 from broker.runtime.duration import Duration
+from broker.runtime.endpoints import filter_ip_literals
 from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import format_count, format_rfc3339, group_digits
 from broker.text import EncodingError, iter_numbered_decoded_lines, remove_whitespace
@@ -114,6 +120,8 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
     node = pop_node_options(options)
     params, host = _build_join_params(ctx, options)
     settings = node.requested_settings()
+    if not host and not ctx.settings_file.exists():
+        reject_container_id_as_node_name(settings)
     if host and node.node_name and node.node_name != host:
         raise NameNotAllowedError(
             f"the invite is for {host}, not for {node.node_name}; nothing was sent",
@@ -131,7 +139,10 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
     # A host that left can rejoin under a new name, using an invite for it and --node-name.
     renames = bool(host and node.node_name)
     home = prepare_node_home_directory(
-        ctx.home, settings, build_default_node_settings(host), renames=renames
+        ctx.home,
+        settings,
+        build_default_node_settings(os.environ.get("CERTMESH_NODE_NAME", "").lower() or host),
+        renames=renames,
     )
     try:
         outcome = _enroll_this_host(ctx, home, params, options)
@@ -358,12 +369,26 @@ def _report_join_result(ctx: CLIContext, outcome: EnrollMessage) -> int:
         _print_note_if_hostname_differs(ctx, str(outcome.get("host")))
         if outcome.get("warning"):
             ctx.screen.print_note(str(outcome["warning"]))
+        _print_note_if_address_was_left_out(ctx, str(outcome.get("host")))
         ctx.screen.line(f"next  {ctx.format_command('up')}")
     elif kind == "waiting":
         ctx.screen.line("still waiting for approval; run the same command again to resume")
     else:
         ctx.screen.line("checked: the CA is reachable and has the expected fingerprint")
     return Exit.WAITING if kind == "waiting" else Exit.OK
+
+
+def _print_note_if_address_was_left_out(ctx: CLIContext, host: str) -> None:
+    """Print a note if the certificate has no IP address, as after a join through NAT."""
+    with contextlib.suppress(OSError, MeshError):
+        names = read_leaf_summary(ctx.paths.certificates / host / "live" / "cert.pem").names
+        addresses = filter_ip_literals(ctx.settings.node.addresses) or detect_addresses()
+        if addresses and not filter_ip_literals(names):
+            ctx.screen.print_note(
+                "the certificate has no IP address, because the CA saw this host at an address "
+                "that it cannot certify for it; to add one, run on the primary: "
+                f"certmesh member names {host} --add {addresses[0]}"
+            )
 
 
 def _print_note_if_hostname_differs(ctx: CLIContext, host: str) -> None:

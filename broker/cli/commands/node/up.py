@@ -6,9 +6,13 @@ from typing import NoReturn
 
 import click
 
+from broker.cli.commands.monitoring.logs import fork_log_follower
 from broker.cli.context import CLIContext
+from broker.cli.doctor.files import restrict_exposed_secrets
+from broker.cli.doctor.finding import abbreviate_list
 from broker.cli.node.build_id import compute_build_id
 from broker.cli.node.file_ownership import apply_file_ownership, check_process_users_match_settings
+from broker.cli.node.first_start import wait_for_mesh
 from broker.cli.node.home import ensure_runtime_directories, reject_read_only_directories
 from broker.cli.node.primary_change_messages import (
     fetch_primary_name_if_standby,
@@ -57,14 +61,29 @@ POLL_INTERVAL_MS = 100
     is_flag=True,
     help="Run supervisord in the foreground, for systemd and containers.",
 )
+@click.option(
+    "--wait-for-mesh",
+    "awaits_mesh",
+    is_flag=True,
+    help="With --foreground: first wait for init or join, or join with $CERTMESH_INVITE_FILE.",
+)
+@click.option(
+    "--follow-logs", is_flag=True, help="With --foreground: copy all logs to standard output."
+)
 @pass_session
-def up(ctx: CLIContext, *, wait: bool, foreground: bool) -> int:
+def up(
+    ctx: CLIContext, *, wait: bool, foreground: bool, awaits_mesh: bool, follow_logs: bool
+) -> int:
     """Start the node and wait until it is ready.
 
     If the node is already running, this only starts or stops processes to match [pool], [notify]
     and listen.acme. After an upgrade, it stops the old version first. --timeout limits the wait
     (default: 60s).
     """
+    if (awaits_mesh or follow_logs) and not foreground:
+        raise click.UsageError("--wait-for-mesh and --follow-logs require --foreground")
+    if awaits_mesh and not wait_for_mesh(ctx):
+        return Exit.OK
     if restore_empty_settings_from_backup(ctx.settings_file):
         ctx.invalidate_settings()
         ctx.screen.warn(
@@ -85,7 +104,7 @@ def up(ctx: CLIContext, *, wait: bool, foreground: bool) -> int:
             "command again"
         )
     if foreground:
-        _exec_supervisord(ctx, supervisor)
+        _exec_supervisord(ctx, supervisor, follow_logs=follow_logs)
     started_ms = boottime_ms()
     if supervisor.resume_if_suspended():
         ctx.screen.warn("supervisord was suspended by a signal and has been resumed")
@@ -105,7 +124,7 @@ def up(ctx: CLIContext, *, wait: bool, foreground: bool) -> int:
     return Exit.OK
 
 
-def _exec_supervisord(ctx: CLIContext, supervisor: Supervisor) -> NoReturn:
+def _exec_supervisord(ctx: CLIContext, supervisor: Supervisor, *, follow_logs: bool) -> NoReturn:
     if supervisor.list_programs() is not None:  # check before _prepare changes file ownership
         raise ConflictError(
             f"the node in {ctx.home} is already running", hint=ctx.format_command("down")
@@ -114,6 +133,14 @@ def _exec_supervisord(ctx: CLIContext, supervisor: Supervisor) -> NoReturn:
     ProcessStartHistory(ctx.home).reset_all_backoffs()
     os.chdir(ctx.home)
     argv = supervisor.build_foreground_command()
+    if restricted := restrict_exposed_secrets(ctx.paths, ctx.settings):
+        ctx.screen.warn(
+            f"made {abbreviate_list(restricted)} private again; other users had access, as after "
+            "a mount with Kubernetes fsGroup"
+        )
+    if follow_logs:
+        fork_log_follower(ctx)
+        argv.append("--silent")  # or a blocked reader of the output would stall supervisord
     os.execve(argv[0], argv, build_supervisord_environment())  # noqa: S606 (runs this Python interpreter)
 
 

@@ -1,0 +1,73 @@
+"""`up --wait-for-mesh`: keep a container with an empty volume alive until it has a mesh.
+
+It never creates a CA. A missing volume would silently produce a new root, and the passphrase would
+end up in the container's log.
+"""
+
+import fcntl
+import os
+import select
+import subprocess
+import sys
+from pathlib import Path
+
+from broker.cli.context import CLIContext
+from broker.clock import boottime_ms
+from broker.errors import MeshError
+from broker.runtime.exit_codes import Exit
+from broker.runtime.signals import StopSignal
+
+INVITE_FILE_VARIABLE = "CERTMESH_INVITE_FILE"
+POLL_INTERVAL_MS = 250
+JOIN_RETRY_MS = 10_000
+
+
+def wait_for_mesh(ctx: CLIContext) -> bool:
+    """Wait until `init`, `join` or a restore has completed. Return False if asked to stop."""
+    if _is_set_up(ctx):
+        return True
+    invite_file, join_due_ms = os.environ.get(INVITE_FILE_VARIABLE, ""), 0
+    ctx.screen.print_note(
+        f"waiting for a mesh in {ctx.home}; run {ctx.format_command('init NAME')} or "
+        f"{ctx.format_command('join INVITE')}"
+    )
+    with StopSignal() as stop:  # PID 1 ignores every signal that it has no handler for
+        while not _is_set_up(ctx):
+            if invite_file and boottime_ms() >= join_due_ms:
+                if not _should_retry_after_join(ctx, Path(invite_file)):
+                    invite_file = ""
+                join_due_ms = boottime_ms() + JOIN_RETRY_MS
+            if select.select([stop], [], [], POLL_INTERVAL_MS / 1000)[0] and stop.requested():
+                return False
+    return True
+
+
+def _is_set_up(ctx: CLIContext) -> bool:
+    """Return whether the node has a membership, and the broker that wrote it has finished."""
+    ctx.invalidate_settings()
+    try:
+        paths = ctx.paths
+        if not paths.membership.exists():
+            return False
+    except MeshError:
+        return ctx.settings_file.exists()  # `up` reports what is wrong with it
+    try:
+        with paths.lock.open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except FileNotFoundError:
+        return True
+    except BlockingIOError:
+        return paths.api_socket.exists()  # a running node, which `up` reports
+    return True
+
+
+def _should_retry_after_join(ctx: CLIContext, invite_file: Path) -> bool:
+    """Join with the invite in a file. Return whether a later attempt could succeed."""
+    try:
+        with invite_file.open("rb") as invite:
+            command = [sys.executable, "-P", "-m", "broker.cli", "--home", str(ctx.home)]
+            done = subprocess.run([*command, "join", "-"], stdin=invite, check=False)  # noqa: S603 (our own interpreter)
+    except OSError as error:
+        ctx.screen.warn(f"cannot read {INVITE_FILE_VARIABLE} {invite_file}: {error.strerror}")
+        return True
+    return done.returncode in {Exit.UNREACHABLE, Exit.LOCKED, Exit.WAITING, Exit.CONFLICT}

@@ -1,0 +1,43 @@
+#!/bin/sh
+# Builds the image from a Debian base made with debootstrap, and tests it with Podman. It needs no
+# daemon and no image registry. Everything is kept in ./.chroot/containers; delete that to start over.
+# Usage: sh contrib/container/test.sh [PYTEST-OPTION ...]     Exits with 69 if a prerequisite is missing.
+set -eu
+cd "$(dirname "$0")/../.."
+place=$PWD/.chroot/containers
+
+for program in podman buildah runc debootstrap; do
+    command -v $program >/dev/null && [ "$(id -u)" = 0 ] ||
+        { echo "This needs root, and: apt install podman buildah runc debootstrap" >&2; exit 69; }
+done
+
+mkdir -p "$place"
+export CONTAINERS_STORAGE_CONF="$place/storage.conf" CONTAINERS_CONF="$place/containers.conf"
+printf '[storage]\ndriver = "overlay"\ngraphroot = "%s"\nrunroot = "/run/certmesh-test"\n' \
+    "$place/storage" >"$CONTAINERS_STORAGE_CONF"
+cat >"$CONTAINERS_CONF" <<END
+[containers]
+default_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]
+log_driver = "k8s-file"
+[engine]
+runtime = "runc"
+cgroup_manager = "cgroupfs"
+events_logger = "none"
+tmp_dir = "/run/certmesh-test/engine"
+END
+
+if ! podman image exists localhost/certmesh-base; then
+    # The wheels are downloaded for the Python of .venv, so the base must have that version too.
+    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' | head -n 1)
+    debootstrap --variant=minbase --include=python3,python3-venv,nginx \
+        "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$place/base" "${MIRROR:-$mirror}" >"$place/base.log"
+    tar -C "$place/base" --exclude='*.deb' -c . | podman import --quiet - localhost/certmesh-base
+    rm -rf --one-file-system "$place/base"
+fi
+
+sh contrib/container/requirements.sh >"$place/requirements.txt"
+.venv/bin/python -m pip download --quiet --require-hashes --no-deps -r "$place/requirements.txt" -d dist/wheels
+buildah bud --quiet --format docker --isolation chroot --pull-never -f contrib/container/Containerfile \
+    --build-arg BASE=localhost/certmesh-base \
+    --build-arg PIP_OPTIONS="--no-index --find-links /source/dist/wheels" -t localhost/certmesh:local .
+TEST_IMAGE=localhost/certmesh:local exec .venv/bin/pytest -q tests/container "$@"
