@@ -26,12 +26,12 @@ CONTENTS = {
     "Get started": ("tutorial", "concepts", "comparison"),
     "Guides": (
         *("install", "hosts", "renewal", "clients", "guests", "acme", "ssh", "failover"),
-        *("recovery", "monitoring", "dashboard", "moving", "postgresql"),
+        *("recovery", "monitoring", "dashboard", "moving", "postgresql", "containers"),
     ),
     "Evaluate": ("security", "reliability", "performance"),
     "Reference": (
         *("reference/commands", "reference/screens", "reference/settings", "reference/files"),
-        *("reference/http", "reference/rights", "reference/metrics"),
+        *("reference/states", "reference/http", "reference/rights", "reference/metrics"),
     ),
     "Contribute": ("development", "architecture", "decisions", "CHANGELOG"),
 }
