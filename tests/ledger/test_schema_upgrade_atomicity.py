@@ -29,7 +29,7 @@ from tests.ledger.old_schema_versions import (
 
 PRESERVED_TABLES = ("journal", "head", "local", "requests", "presence")
 KILLS = 25
-SCHEMA_DIGEST = "4dc0eebbb58048c7"
+SCHEMA_DIGEST = "12a3d8c051eaa63d"
 """The SHA-256 prefix of the current version's schema statements."""
 
 
@@ -198,7 +198,7 @@ def test_schema_changes_require_a_new_version(home: Path) -> None:
     tables = ledger._connection.execute("SELECT sql FROM sqlite_schema ORDER BY name").fetchall()
     ledger.close()
     digest = hashlib.sha256(repr(tables).encode()).hexdigest()
-    assert (CURRENT_VERSION, digest[:16]) == (11, SCHEMA_DIGEST)
+    assert (CURRENT_VERSION, digest[:16]) == (12, SCHEMA_DIGEST)
 
 
 def _corrupt_journal_row(path: Path) -> None:
