@@ -1,54 +1,67 @@
 """Copying a service's files must not follow a symlink that the service's user controls."""
 
 import os
+from unittest.mock import Mock
 
 import pytest
 
+from broker.runtime.metrics import MetricsRecorder
+from broker.runtime.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
+from broker.runtime.settings import Settings
 from broker.wire.guests import ServiceCertificateConfig
-from workers.renewal.service_certs import COPIED_FILES, copy_cert_files_to_service_directory
+from workers.renewal.service_hooks import ServiceHooks
 
 OTHER_UID = 65_534
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can create another's files")
 
 
 @pytest.fixture
-def live_certificate_dir(tmp_path):
-    """A live certificate directory, next to `target/tls`, which has another service's key."""
+def deliver(tmp_path, paths):
+    """A function that delivers a service's files to a directory and returns the error messages.
+
+    `target/tls` has another service's key.
+    """
     for directory in ("live", "service", "target/tls"):
         (tmp_path / directory).mkdir(parents=True)
-    for name in COPIED_FILES:
+    for name in CERTIFICATE_FILES:
         (tmp_path / "live" / name).write_text("new")
     (tmp_path / "target/tls/key.pem").write_text("old")
-    return tmp_path / "live"
+    (paths.certificates / SERVICES_DIR / "wiki").mkdir(parents=True)
+    paths.trust.mkdir(parents=True, exist_ok=True)
+    for name in TRUST_FILES:
+        (paths.trust / name).write_text("new")
+    environment = {"CERTMESH_LIVE_DIR": str(tmp_path / "live"), "CERTMESH_SERIAL": "01"}
 
+    def deliver_to(directory, event="renewed"):
+        config = ServiceCertificateConfig("wiki", (), "", str(directory), "")
+        hooks = ServiceHooks(paths, Settings(), Mock(), MetricsRecorder(), config)
+        return [run.output for run in hooks.run("deploy", event, environment) if run.failed]
 
-def copy_live_files_to_directory(live, directory):
-    copy_cert_files_to_service_directory(
-        live, ServiceCertificateConfig("wiki", (), "", str(directory), "")
-    )
+    return deliver_to
 
 
 @needs_root
+@pytest.mark.parametrize("event", ["renewed", "crl_changed"])
 @pytest.mark.parametrize("owned", ["service", "service/link"])
 @pytest.mark.parametrize(("target", "rest"), [("target/tls", ""), ("target", "tls")])
 def test_copy_refuses_a_symlink_that_another_user_controls(
-    tmp_path, live_certificate_dir, owned, target, rest
+    tmp_path, deliver, event, owned, target, rest
 ):
     (tmp_path / "service/link").symlink_to(tmp_path / target)
     os.lchown(tmp_path / owned, OTHER_UID, OTHER_UID)
-    with pytest.raises(PermissionError):
-        copy_live_files_to_directory(live_certificate_dir, tmp_path / "service/link" / rest)
+    (error,) = deliver(tmp_path / "service/link" / rest, event)
+    assert "symlink" in error
     assert [path.read_text() for path in (tmp_path / "target/tls").iterdir()] == ["old"]
 
 
 @pytest.mark.parametrize("relative", [True, False])
-def test_copy_follows_a_symlink_of_the_current_user(tmp_path, live_certificate_dir, relative):
+def test_copy_follows_a_symlink_of_the_current_user(tmp_path, deliver, relative):
     (tmp_path / "service/link").symlink_to("../target" if relative else tmp_path / "target")
-    copy_live_files_to_directory(live_certificate_dir, tmp_path / "service/link/tls")
+    assert deliver(tmp_path / "service/link/tls") == []
     assert (tmp_path / "target/tls/key.pem").read_text() == "new"
 
 
-def test_copy_fails_on_a_symlink_loop(tmp_path, live_certificate_dir):
+def test_copy_fails_on_a_symlink_loop(tmp_path, deliver):
     (tmp_path / "loop").symlink_to("loop")
-    with pytest.raises(OSError, match="symbolic links"):
-        copy_live_files_to_directory(live_certificate_dir, tmp_path / "loop")
+    (error,) = deliver(tmp_path / "loop")
+    assert "symbolic links" in error
