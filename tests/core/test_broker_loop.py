@@ -116,6 +116,12 @@ def make_broker_loop_with_fake_sockets(
     )
 
 
+@pytest.fixture
+def no_batch_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the queued requests in one batch, however slow the machine is."""
+    monkeypatch.setattr("broker.core.loop.BATCH_MS_MAX", 3_600_000)
+
+
 def test_control_requests_are_answered_before_ordinary_requests(home: Path) -> None:
     """A burst of renewals must not delay worker heartbeats (covers fault 49)."""
     broker = InProcessBroker.create_with_new_mesh(home)
@@ -162,6 +168,7 @@ def test_every_caller_gets_reply_when_batch_commit_fails(home: Path) -> None:
     assert isinstance(requests.sent_replies()[99], EnrollmentView)
 
 
+@pytest.mark.usefixtures("no_batch_time_limit")
 def test_batch_size_is_bounded(home: Path) -> None:
     broker = InProcessBroker.create_with_new_mesh(home)
     loop, _, requests = make_broker_loop_with_fake_sockets(broker)
@@ -371,6 +378,7 @@ def _run_until_unlock_reply(
     return 1 in requests.sent_replies()
 
 
+@pytest.mark.usefixtures("no_batch_time_limit")
 def test_audit_verification_ignores_uncommitted_journal_entries(home: Path) -> None:
     broker = InProcessBroker.create_with_new_mesh(home)
     loop, _, requests = make_broker_loop_with_fake_sockets(broker)
@@ -378,6 +386,7 @@ def test_audit_verification_ignores_uncommitted_journal_entries(home: Path) -> N
     requests.queue_request(console, 0, SetTOTPEnrollmentOpen(open=False, operator="root"))
     requests.queue_request(console, 1, VerifyAudit())
     loop.process_one_batch({requests})
+    assert not requests.waiting
 
     def poll_for_verdict() -> object:
         loop.process_one_batch({broker.subsystems.core.background.wakeup.fileno()})

@@ -149,7 +149,7 @@ def test_call_all_returns_at_the_deadline_when_one_peer_hangs(
 def test_repeated_calls_to_a_hanging_peer_use_one_thread(
     fanout: ParallelPeerCaller[str], worker_context: WorkerContext, unblock_event: threading.Event
 ) -> None:
-    before = threading.active_count()
+    before = set(threading.enumerate())  # threads of earlier tests may still be exiting
     for _ in range(4):
         fanout.call_peers_in_parallel(
             {"dead": make_blocking_peer_call(unblock_event)}, worker_context, 20
@@ -158,7 +158,7 @@ def test_repeated_calls_to_a_hanging_peer_use_one_thread(
         {"dead": make_blocking_peer_call(unblock_event)}, worker_context, 20
     )
 
-    assert threading.active_count() == before + 1
+    assert len(set(threading.enumerate()) - before) == 1
     assert "still pending" in str(answers["dead"])
 
 
