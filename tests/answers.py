@@ -18,6 +18,7 @@ from msgspec import UNSET, Meta, UnsetType
 from broker.certfiles.describe import Description
 from broker.units import UnixSeconds
 from broker.wire import (
+    acme,
     approval,
     audit,
     authority,
@@ -25,6 +26,7 @@ from broker.wire import (
     console_api,
     cross_sign_and_migrate,
     enrollment,
+    guests,
     inventory,
     node,
     policy,
@@ -41,7 +43,7 @@ from broker.wire import tokens as token
 
 FILE = Path(__file__).parents[1] / "docs" / "schemas" / "answers.json"
 TIME = Annotated[str, Meta(description="RFC 3339, UTC", extra_json_schema={"format": "date-time"})]
-OMITTED_FIELDS = {(backup.RestoreResult, "settings")}
+OMITTED_FIELDS = {(backup.RestoreResult, "settings"), (acme.GuestEABCredentials, "door")}
 JSON_TYPES = {UnixSeconds: TIME, bytes: str, object: Any}
 Fields = dict[str, Any]
 Shape = tuple[type[msgspec.Struct] | None, Fields]
@@ -94,6 +96,21 @@ JOINED = (
 )
 RESTORED = (backup.RestoreResult, {"next": list[str]})
 SERVICE = {"unit": str, "home": str, "steps": list[str]} | DRY
+SERVICE_CERTIFICATE = msgspec.defstruct(
+    "ServiceCertificate",
+    [
+        *((name, str) for name in ("service", "ends_in", "files", "trouble", "served")),
+        ("names", list[str]),
+        ("not_after", TIME | None),
+    ],
+)
+GUEST: Shape = (guests.GuestView, {})
+GUEST_CERTIFICATE: Shape = (
+    None,
+    {"guest": guests.GuestListEntry, "serial": str, "not_after": UnixSeconds, "files": list[str]}
+    | dict.fromkeys(("ignored", "warnings"), make_optional_field_type(list[str]))
+    | {"password": make_optional_field_type(str)},
+)
 
 ANSWERS: dict[str, Shape] = {
     "error": (
@@ -165,6 +182,18 @@ ANSWERS: dict[str, Shape] = {
     "ca-export": (None, {"pem": str, "file": str, "crl_number": int}),
     "ca-destroy": (backup.DestroyResult, {}),
     "ledger-migrate": (cross_sign_and_migrate.LedgerMigrationResult, {}),
+    "guest-sign": GUEST_CERTIFICATE,
+    "guest-make": GUEST_CERTIFICATE,
+    "guest-invite": (acme.GuestEABCredentials, {"directory": str}),
+    "guest-list": (None, {"guests": list[guests.GuestListEntry]}),
+    "guest-show": GUEST,
+    "guest-names": GUEST,
+    "guest-grant": GUEST,
+    "guest-probe": GUEST,
+    "guest-revoke": (None, dict.fromkeys(("guest", "serial", "account", "state"), str)),
+    "cert-add": (None, {"service": str, "not_after": UnixSeconds, "files": str}),
+    "cert-remove": (None, {"service": str, "state": str}),
+    "cert-list": (None, {"services": list[SERVICE_CERTIFICATE]}),  # type: ignore[valid-type]  # created by defstruct
     "cert-list-all": (None, {"certificates": list[inventory.CertificateListEntry]}),
     "cert-revoke": (
         None,
