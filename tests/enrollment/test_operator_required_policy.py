@@ -1,7 +1,6 @@
 """The `operator_required` policy: which broker requests must name an operator."""
 
 import hashlib
-import inspect
 import secrets
 from pathlib import Path
 from typing import Any, get_args
@@ -197,8 +196,7 @@ def test_every_request_with_an_operator_field_is_classed_as_decision_or_maintena
 def test_every_administrative_decision_without_an_operator_name_is_rejected(
     kind: type[Request],
 ) -> None:
-    fields = dict.fromkeys(inspect.signature(kind).parameters, "")
-    fields.pop("dry_run", None)
+    fields = {name: False if name == "dry_run" else "" for name in kind.__struct_fields__}
     with pytest.raises(ForbiddenError):
         require_operator_name(STRICT, kind(**{**fields, "operator": UNNAMED_OPERATOR}))
     require_operator_name(STRICT, kind(**{**fields, "operator": "ann"}))

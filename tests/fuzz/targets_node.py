@@ -126,7 +126,7 @@ def _fuzz_membership_file(data: bytes) -> None:
         lambda: get_live_certificate_dir(context),
         lambda: load_own_membership(context),
         lambda: leave._read_membership(context),
-        lambda: trust._load_trust_anchors(context),
+        lambda: trust._load_trust_anchors(context, url="", pin=""),
         lambda: load_trusted_roots(cast("Membership", load_membership(node))),
     )
     for read in readers:

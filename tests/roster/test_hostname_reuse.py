@@ -137,7 +137,7 @@ def test_certificate_with_old_name_is_revoked_once_new_one_is_served(mesh: InPro
     mesh["atlas"].ask(Service.GATEWAY, WhoAmI(old), WhoAmIAnswer)
     mesh.run(3_000)
     report_certificate_deployment(mesh, node)
-    with pytest.raises(RevokedError, match="revoked when the host's names changed"):
+    with pytest.raises(RevokedError, match="this certificate of nas-old was revoked"):
         mesh["atlas"].ask(Service.GATEWAY, WhoAmI(old), WhoAmIAnswer)
     assert mesh["atlas"].ask(Service.GATEWAY, WhoAmI(node.peer), WhoAmIAnswer).host == "nas-old"
     view = mesh["atlas"].ask(Service.CONSOLE, GetMember("nas-old"), MemberView)

@@ -71,7 +71,13 @@ KEY_EXPOSING_ROUTES = (
     ("POST", "/v1/dashboard/open"),
 )
 """Routes that hand out a CA key, a way to unlock one, or the right to request either."""
-PATH_PARAMETER_VALUES = {"{host}": "nas", "{id}": "beef", "{name}": "x", "{ticket}": "beef"}
+PATH_PARAMETER_VALUES = {
+    "{host}": "nas",
+    "{id}": "beef",
+    "{name}": "x",
+    "{serial}": "beef",
+    "{ticket}": "beef",
+}
 
 
 def hash_token(token: str) -> str:
@@ -409,6 +415,7 @@ PUBLIC = {
     ("openapi.json", "GET", "/readyz"),
     ("openapi-mesh.json", "GET", "/healthz"),
     ("openapi-mesh.json", "GET", "/readyz"),
+    ("openapi-enroll.json", "GET", "/"),
     ("openapi-enroll.json", "GET", "/healthz"),
     ("openapi-enroll.json", "GET", "/readyz"),
     ("openapi-enroll.json", "GET", "/v1/mesh"),
@@ -418,7 +425,7 @@ PUBLIC = {
     ("openapi-enroll.json", "GET", "/v1/bundle"),
     ("openapi-enroll.json", "GET", "/v1/handover"),
 }
-"""Routes that need no authentication: health checks and public CA data."""
+"""Routes that need no authentication: health checks, the trust check page and public CA data."""
 WITH_BODY_CREDENTIAL = {
     ("openapi-enroll.json", "POST", "/v1/join"),
     ("openapi-enroll.json", "POST", "/v1/renew-expired"),

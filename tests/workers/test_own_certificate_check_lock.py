@@ -72,6 +72,7 @@ class RecordingWorkerContext(FakeWorkerContext):
 
     def __init__(self) -> None:
         super().__init__(2_000_000_000)
+        self.settings = Settings()
         self.used: list[str] = []
 
     def wait(self, _ms: int) -> None:
@@ -93,6 +94,6 @@ def test_worker_without_the_lock_waits_before_requesting_work(paths: Paths) -> N
     paths.membership.write_bytes(msgspec.json.encode(membership()))
     owner, recorder = CertificateMonitorLock(paths.certificates), RecordingWorkerContext()
     assert owner.should_check_certificate(cast("WorkerContext", recorder))
-    RenewalLoop(Settings(), paths).run_iteration(cast("WorkerContext", recorder))
+    RenewalLoop(recorder.settings, paths).run_iteration(cast("WorkerContext", recorder))
     assert recorder.used == ["wait", "LeaseWork"]
     owner.close()

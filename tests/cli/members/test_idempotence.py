@@ -1,5 +1,6 @@
 """Commands are idempotent: repeating one succeeds, while other conflicts still fail."""
 
+import socket
 from collections.abc import Mapping
 
 import msgspec
@@ -13,13 +14,14 @@ from broker.wire.enrollment import InviteListView, InviteView
 from broker.wire.failover import StandbyListView
 from broker.wire.roster import MemberView, RevocationAnswer
 from broker.wire.tokens import TokensView, TokenView
-from tests.cli.cli_runner import Certmesh
+from tests.cli.cli_runner import Certmesh, CommandResult
 from tests.cli.fake_console import FakeConsole
 from tests.cli.members.test_ca_member_invite_commands import approval
 from tests.cli.sample_views import (
     DAY_S,
     NOW,
     authority,
+    endpoint,
     member,
     node,
     sample_primary_entry,
@@ -129,14 +131,34 @@ def test_member_revoke_waits_briefly_for_online_nodes(
     )
 
 
-def test_ca_lock_command_reports_new_primary_if_locking_causes_failover(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
+def lock_ca_with_ready_standby(
+    console: FakeConsole, certmesh: Certmesh, *, is_listening: bool
+) -> CommandResult:
     view: StandbyListView = sample_standby_list(sample_primary_entry(), standby("nas"))
     console.answer("GET", "/v1/standbys", view)
     console.answer("POST", "/v1/ca/lock", authority(state="locked"))
-    console.answer("GET", "/v1/node", node(role="standby", led_by="nas"))
-    result = certmesh("ca", "lock")
+    with socket.socket() as mesh_port:
+        mesh_port.bind(("127.0.0.1", 0))
+        if is_listening:
+            mesh_port.listen()
+        holders = (replace(endpoint("nas"), mesh_port=mesh_port.getsockname()[1]),)
+        console.set_reply_sequence(
+            "GET", "/v1/node", node(key_holders=holders), node(role="standby", led_by="nas")
+        )
+        return certmesh("ca", "lock")
+
+
+def test_ca_lock_command_does_not_wait_for_a_standby_that_has_just_stopped(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    result = lock_ca_with_ready_standby(console, certmesh, is_listening=False)
+    assert (result.out, result.err) == ("CA locked\n", "")
+
+
+def test_ca_lock_command_reports_new_primary_if_locking_causes_failover(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    result = lock_ca_with_ready_standby(console, certmesh, is_listening=True)
     assert result.out == "CA locked\n"
     assert "nas is now the primary" in result.err
     assert "ca unlock, then" in result.err
