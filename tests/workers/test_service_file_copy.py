@@ -41,12 +41,16 @@ def deliver(tmp_path, paths):
 
 
 @needs_root
+@pytest.mark.parametrize("is_first", [True, False])
 @pytest.mark.parametrize("event", ["renewed", "crl_changed"])
 @pytest.mark.parametrize("owned", ["service", "service/link"])
 @pytest.mark.parametrize(("target", "rest"), [("target/tls", ""), ("target", "tls")])
 def test_copy_refuses_a_symlink_that_another_user_controls(
-    tmp_path, deliver, event, owned, target, rest
+    tmp_path, deliver, is_first, event, owned, target, rest
 ):
+    """The first delivery reads the directory's `ca.pem` before it copies; later ones do not."""
+    if not is_first:
+        assert deliver(tmp_path / "service") == []
     (tmp_path / "service/link").symlink_to(tmp_path / target)
     os.lchown(tmp_path / owned, OTHER_UID, OTHER_UID)
     (error,) = deliver(tmp_path / "service/link" / rest, event)
