@@ -19,3 +19,12 @@ def test_guest_show_lists_every_client_with_its_address(
     output = certmesh("guest", "show", "proxy").out
     assert "Caddy/2.11       192.168.1.20" in output
     assert "- (deactivated)  192.168.1.66" in output
+
+
+def test_guest_show_and_probe_print_the_guest_as_json(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    console.answer("GET", "/v1/guests/printer", PRINTER_VIEW)
+    console.answer("POST", "/v1/guests/printer/probes", PRINTER_VIEW)
+    for words in (("show", "printer"), ("probe", "printer", "--remove", "tcp://printer:443")):
+        assert certmesh("--json", "guest", *words).body["guest"]["label"] == "printer"

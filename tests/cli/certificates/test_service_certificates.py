@@ -15,6 +15,7 @@ from broker.runtime.service_files import SERVICES_DIR
 from broker.wire.console_api import CertificateView
 from broker.wire.guests import SERVICE_ERROR_FILE, ServiceCertificateConfig
 from broker.wire.json_files import decode_json
+from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole, running_fake_console
 from tests.small_mesh import build_console_responses
 
@@ -82,7 +83,7 @@ def test_cert_add_requires_existing_target_directory(
 
 
 def test_cert_list_shows_errors_and_cert_remove_deletes_key(
-    home: Path, service_certificates_dir: Path
+    home: Path, certmesh: Certmesh, service_certificates_dir: Path
 ) -> None:
     assert run_cli_command(home, "cert", "list").exit_code == Exit.OK
     (service_certificates_dir / "wiki").mkdir(parents=True)
@@ -94,7 +95,9 @@ def test_cert_list_shows_errors_and_cert_remove_deletes_key(
     done = run_cli_command(home, "cert", "list")
     assert done.exit_code == Exit.ATTENTION
     assert "wiki: not granted" in done.output
-    assert run_cli_command(home, "cert", "remove", "wiki").exit_code == Exit.OK
+    (listed,) = certmesh("--json", "cert", "list").body["services"]
+    assert (listed["trouble"], listed["not_after"]) == ("not granted", None)
+    assert certmesh("--json", "--yes", "cert", "remove", "wiki").body["state"] == "removed"
     assert list(service_certificates_dir.iterdir()) == []
     assert run_cli_command(home, "cert", "remove", "../x").exit_code == Exit.FAILED
 
