@@ -15,8 +15,7 @@ from msgspec.structs import replace
 from broker.certfiles import certificate_formats as formats
 from broker.certfiles.loader import load_pki_file
 from broker.errors import ConflictError, FileRejectedError, MalformedMessageError, NotFoundError
-from broker.runtime.acme_address import get_ca_address
-from broker.runtime.acme_client_configs import CLIENTS, ACMEClientSetup, render_client_config
+from broker.runtime.acme_client_configs import CLIENTS, build_client_setup, render_client_config
 from broker.wire.acme import CreateGuestEABCredentials, GuestEABCredentials
 from broker.wire.base import Body, RedactedRepr
 from broker.wire.guests import (
@@ -172,10 +171,8 @@ async def _create_acme_credentials(
         own_guests_only=caller.lacks_admin_scope,
     )
     acme = await broker.ask(validate_request(request), GuestEABCredentials)
-    address = get_ca_address(acme.door)
-    # With only a domain, the client chooses the names, so the configuration has a placeholder.
-    names = acme.names or tuple(f"NAME.{domain}" for domain in acme.below[:1])
-    setup = ACMEClientSetup(address, acme.door.mesh, names, acme.kid, acme.key)
+    setup = build_client_setup(acme)
+    address = setup.ca_address
     config = render_client_config(form.client, setup) if form.client in CLIENTS else ""
     return {"form": form, "acme": acme, "directory": address.directory_url, "config": config}
 
