@@ -81,8 +81,11 @@ class SSHStatus(Body, frozen=True):
 
 def read_file(path: Path) -> bytes:
     """Return a file's contents, or b"" if it is unreadable. Never blocks, even on a FIFO."""
+    flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
+    if path.parent == LIVE_DIR:
+        flags |= os.O_NOFOLLOW  # root reads here too, and the node's user could plant a symlink
     try:
-        with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
+        with os.fdopen(os.open(path, flags), "rb") as file:
             return file.read(FILE_BYTES_MAX) or b""
     except OSError:
         return b""

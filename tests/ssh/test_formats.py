@@ -1,6 +1,7 @@
 """Key parsing, key derivation and host patterns."""
 
 import base64
+from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
@@ -9,6 +10,7 @@ from broker.certfiles.ssh import encode_public_key, hash_key_to_revoke, parse_pu
 from broker.errors import FileRejectedError
 from broker.pki.issuer import Issuer
 from broker.pki.ssh import get_ssh_ca_public_key
+from broker.runtime import openssh
 from broker.wire.ssh_formats import NO_LETTERS, SHORT_NAMES, encode_krl, list_host_patterns
 from broker.wire.ssh_trust import RevokedSSHSerial, SSHAnchors, SSHRevocations
 from tests.ssh.helpers import make_ssh_public_key
@@ -80,3 +82,19 @@ def test_host_patterns_cover_only_the_policy() -> None:
 def test_serial_zero_never_reaches_a_krl() -> None:
     zero = SSHRevocations(serials=(RevokedSSHSerial("0" * 16, 1),))
     assert encode_krl(zero) == encode_krl(SSHRevocations())
+
+
+def test_symlink_in_the_live_directory_is_replaced_instead_of_followed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    live, target = tmp_path / "live", tmp_path / "elsewhere"
+    monkeypatch.setattr(openssh, "LIVE_DIR", live)
+    live.mkdir()
+    openssh.write_if_changed(target, b"list")
+    for link in (live / "users.krl", tmp_path / "sshd_config"):
+        link.symlink_to(target)
+    assert openssh.read_file(tmp_path / "sshd_config") == b"list"
+    assert openssh.read_file(live / "users.krl") == b""
+    assert openssh.write_if_changed(live / "users.krl", b"list")
+    target.unlink()
+    assert (live / "users.krl").read_bytes() == b"list"
