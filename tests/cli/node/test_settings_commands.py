@@ -5,16 +5,19 @@ import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from broker.cli.context import CLIContext
 from broker.cli.node.settings_change import change_settings
 from broker.cli.node.settings_file import replace_hook_table_in_toml, set_toml_key
+from broker.runtime import openssh
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.runtime.secret_file import read_secret_file
 from broker.runtime.settings import load_settings
 from broker.runtime.settings_backup import back_up_settings
+from broker.wire.ssh_trust import SSHAnchors
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole
 from tests.cli.fake_supervisord import run_fake_supervisord
@@ -192,3 +195,17 @@ def test_timer_member_is_not_turned_into_a_daemon(
     assert certmesh("restart").status == Exit.CONFLICT
     assert " sync" in certmesh("config", "set", "log.level", "debug").err
     assert load_settings(file).log.level == "debug"
+
+
+def test_ssh_cannot_be_turned_off_while_its_configuration_is_installed(
+    file: Path, certmesh: Certmesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(openssh, "SETUP_FILE", tmp_path / "setup.json")
+    setup = openssh.SSHSetup(str(file.parent.resolve()), "", None, {}, SSHAnchors())
+    openssh.SETUP_FILE.write_bytes(msgspec.json.encode(setup))
+    file.write_text("[ssh]\nenabled = true\n")
+    for words in (("set", "ssh.enabled", "false"), ("unset", "ssh.enabled")):
+        assert certmesh("config", *words).status != Exit.OK
+        assert load_settings(file).ssh.enabled
+    openssh.SETUP_FILE.unlink()  # as after a restore on another machine
+    assert certmesh("config", "unset", "ssh.enabled").status == Exit.OK

@@ -1,6 +1,7 @@
 """`certmesh config set` and `unset`: change settings without an editor."""
 
 import difflib
+import os
 import tomllib
 from collections.abc import Mapping
 from typing import Literal, get_args, get_origin, get_type_hints
@@ -12,6 +13,7 @@ from broker.cli.node.settings_change import change_settings, print_how_change_ap
 from broker.cli.node.settings_file import format_toml_value, parse_toml, read_settings_text
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.errors import ConflictError, SettingsError
+from broker.runtime import openssh
 from broker.runtime.duration import Duration
 from broker.runtime.settings import Settings
 from broker.runtime.toml_parsing import parse_lenient_toml
@@ -127,9 +129,16 @@ def _reject_settings_with_own_command(ctx: CLIContext, values: Mapping[str, obje
             reason, command = "is read only at enrollment", "member names HOST --add NAME"
         elif name == "broker.database" and bool(value) != bool(ctx.settings.broker.database):
             reason, command = "does not move the node's data", "ledger migrate --help"
+        elif name == "ssh.enabled" and not value and _maintains_ssh_configuration(ctx):
+            reason, command = "must stay on while sshd uses the revocation lists", "ssh disable"
         else:
             continue
         raise ConflictError(f"{name} {reason}", hint=ctx.format_command(command))
+
+
+def _maintains_ssh_configuration(ctx: CLIContext) -> bool:
+    setup = openssh.load_setup()
+    return setup is not None and setup.home == os.path.realpath(ctx.home)
 
 
 def _change_and_print(
