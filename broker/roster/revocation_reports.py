@@ -49,6 +49,8 @@ def adopt_reported_revocations(
     else:
         _require_crl_signed_by_this_ca(roster, request.proof.crl)
         evidence = RevocationEvidence()
+        # What this node already lists is no news about a holder, who may only have been renamed.
+        evidence.add(roster.node.mesh_view.revocations.omitted)
         serials = sorted(list_crl_serials(request.proof.crl, skip_tests=True))
         evidence.add(dict.fromkeys(serials, NO_EXPIRY), is_bare=True)
         adopt_evidence_of_member(roster.failover, batch, caller.now, member.host, evidence)

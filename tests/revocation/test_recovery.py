@@ -12,9 +12,10 @@ from broker.node.logic import revocations
 from broker.pki.bundle import sign_bundle
 from broker.units import UnixSeconds
 from broker.wire import guests
-from broker.wire.base import Ack, Body
+from broker.wire.base import Ack, Body, Reply
 from broker.wire.codec import encode_body
 from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.facts import CertificateDeploymentReported
 from broker.wire.failover import (
     CloseMergeConflictReview,
     ListMergeConflictReviews,
@@ -25,6 +26,7 @@ from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.revocation_reports import ReportRevocations, RevocationProof, RevocationsAdopted
 from broker.wire.roster import (
+    RenameMember,
     RevocationAnswer,
     RevokeMember,
     TrustBundleContents,
@@ -34,7 +36,7 @@ from broker.wire.roster import (
 from broker.wire.signed_statements import JournalHeadPosition
 from broker.wire.tokens import CreateToken, RevokeToken, TokenView
 from tests.mesh.backup_helpers import take_backup
-from tests.mesh.failover_helpers import copy_crls
+from tests.mesh.failover_helpers import copy_crls, get_ca_certificates_and_crls
 from tests.mesh.in_process_broker import InProcessBroker, make_csr
 from tests.mesh.in_process_mesh import install_fake_clock
 from tests.mesh.notification_helpers import list_notified_events
@@ -227,6 +229,29 @@ def test_member_keeps_and_reports_a_crl_that_is_newer_than_its_bundle(cluster: C
     cluster.settle()
     assert cluster.read_crl("cedar") == cluster.issued_serials
     assert get_guest(cluster, "phone").guest.state == "revoked"
+
+
+@pytest.mark.long
+def test_reported_crl_does_not_revoke_a_member_that_was_only_renamed(cluster: Cluster) -> None:
+    """The restored ledger takes the certificate with the old name for the one in use."""
+    dora = grant(cluster, "member", "dora")
+    backup, primary = take_backup(cluster["atlas"].broker), cluster.primary()
+    member = primary.broker.ledger.member_by_host("dora")
+    outgrown = {dora.certificates[0].serial}
+    primary.ask(Service.CONSOLE, RenameMember("dora", "dune", "ann"), Reply)
+    dora.label = "dune"
+    serial = KINDS["member"].obtain(primary, dora, generate_key()).serial
+    served = CertificateDeploymentReported(member.member_id, serial, "served", "")
+    primary.broker.dispatch_request_batch([], lambda batch: batch.append(served, "dune"))
+    cluster.settle()
+    cluster.restore("atlas", backup)
+    cluster.settle()
+    assert cluster.read_crl("atlas") == outgrown
+    crl = get_ca_certificates_and_crls(cluster, "atlas").crl
+    report = ReportRevocations(cluster["cedar"].peer, RevocationProof(crl=crl))
+    cluster.primary().ask(Service.GATEWAY, report, RevocationsAdopted)
+    assert cluster.primary().broker.ledger.member(member.member_id).state == "active"
+    assert cluster.read_crl("atlas") == outgrown
 
 
 @pytest.mark.long
