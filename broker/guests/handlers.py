@@ -8,7 +8,6 @@ from broker.authority.revocation import (
     record_revocation,
     reject_compromised_key,
 )
-from broker.certfiles.csr_fields import read_csr_fields
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -139,9 +138,7 @@ def sign_guest_csr(
         build_guest_list_entry(guests, guest, caller.now),
         issued,
         is_new=existing is None,
-        ignored=read_csr_fields(request.csr).list_ignored(guest.names)
-        if request.way == "csr"
-        else (),
+        ignored=csr.fields.list_ignored(guest.names) if csr.fields and request.way == "csr" else (),
         warnings=list_warnings_about_names(guests.authority, guest.names)
         if guest.use == "server"
         else (),

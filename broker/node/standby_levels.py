@@ -51,9 +51,9 @@ def load_primary_level(node: NodeState) -> PrimaryLevel | None:
 
 def get_member_level(node: NodeState, member: MemberRow) -> int:
     """Return a member's fact level. One that was never heard from is assumed to be current."""
-    presence, primary = node.presence.get(member.member_id), load_primary_level(node)
     if member.host == node.host:
         return CURRENT_LEVEL
+    presence, primary = node.presence.get(member.member_id), load_primary_level(node)
     heard_at = presence.seen_at if presence is not None else 0
     if primary is not None and primary.host == member.host and heard_at < primary.since:
         return primary.level

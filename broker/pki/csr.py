@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, SignatureAlgorithmOID
 
+from broker.certfiles.csr_fields import CSRFields
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.errors import CSRRejectedError
 from broker.pki.chain import STRICT_ERRORS, encode_public_key_info, has_canonical_signature_encoding
@@ -56,6 +57,7 @@ class CertificateRequest(msgspec.Struct, frozen=True):
         sans: DNS names and IP addresses, as strings.
         preferred_common_names: Common names to keep if granted; only for an operator's CSR.
         is_rsa_pss: The key is an RSA key restricted to PSS, which the certificate must say too.
+        fields: Everything that an operator's CSR requests, to report what was ignored.
     """
 
     public_key: LeafKey
@@ -65,6 +67,7 @@ class CertificateRequest(msgspec.Struct, frozen=True):
     sans: tuple[str, ...]
     preferred_common_names: tuple[str, ...] = ()
     is_rsa_pss: bool = False
+    fields: CSRFields | None = None
 
 
 def parse_csr(der: bytes) -> CertificateRequest:

@@ -87,6 +87,7 @@ def parse_operator_csr(der: bytes) -> CertificateRequest:
         sans=fields.sans,
         preferred_common_names=fields.common_names,
         is_rsa_pss=is_rsa_pss,
+        fields=fields,
     )
 
 
