@@ -5,6 +5,7 @@ import pytest
 
 from broker.authority.crl import CRL_MARGIN_S, LOCAL_CRL, StoredCRL
 from broker.wire.codec import decode_body, encode_body
+from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from broker.wire.policy import PolicyPatch
 from broker.wire.roster import RevocationAnswer, RevokeMember
@@ -13,6 +14,7 @@ from tests.mesh.failover_helpers import (
     get_ca_certificates_and_crls,
     get_crl_validity_period,
 )
+from tests.mesh.in_process_broker import make_csr
 from tests.mesh.in_process_mesh import InProcessMesh
 from tests.mesh.served_certificate_helpers import (
     DAY_S,
@@ -45,6 +47,15 @@ def test_crl_outlives_a_certificate_issued_just_before_the_crl_is_reissued(
     mesh.clock.advance((ends - begins) * 1000 // 2 - 120_000)
     assert get_ca_certificates_and_crls(mesh, "atlas").crl == first.crl
     assert ends - mesh.clock.wall() >= get_policy_leaf_lifetime_s(mesh) + CRL_MARGIN_S
+
+
+@pytest.mark.long
+def test_crl_outlives_the_longest_guest_certificate(mesh: InProcessMesh) -> None:
+    get_ca_certificates_and_crls(mesh, "atlas")
+    request = IssueGuestCertificate("tv", make_csr("tv"), (), "client", 825 * DAY_S, "csr", "ann")
+    issued = mesh["atlas"].ask(Service.CONSOLE, request, GuestCertificateIssued).issued
+    ends = get_crl_validity_period(get_ca_certificates_and_crls(mesh, "atlas"))[1]
+    assert ends == issued.not_after + CRL_MARGIN_S
 
 
 def test_longer_leaf_lifetime_extends_crl_immediately(mesh: InProcessMesh) -> None:

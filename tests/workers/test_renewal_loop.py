@@ -19,16 +19,19 @@ from broker.errors import (
     DeadlineError,
     LeaseLostError,
     MeshError,
+    NotFoundError,
     RenewalInProgressError,
     RevokedError,
     ThrottledError,
 )
 from broker.runtime.paths import Paths
+from broker.runtime.service_files import SERVICES_DIR
 from broker.runtime.settings import RenewalSettings, Settings, load_settings
 from broker.units import UnixSeconds
 from broker.wire.base import Ack, Request
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.events import CALockStateChanged, RoleChanged, WorkAvailable
+from broker.wire.guests import SERVICE_ERROR_FILE, ServiceCertificateConfig
 from broker.wire.ids import Service
 from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.mesh_api import (
@@ -446,6 +449,34 @@ def test_rejected_member_initiated_renewal_fails_with_detail_and_hint(
         WorkFailed("nas was revoked (join again with a new invite)")
     ]
     assert read_live_certificate_serial(certificate_store) == before
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("hint", "advice"),
+    [
+        ("see the list of routes in the documentation", "upgrade certmesh on atlas"),
+        ("on the CA: certmesh guest grant wiki --to nas --name NAME", "certmesh guest grant wiki"),
+    ],
+    ids=["older primary", "not granted"],
+)
+@pytest.mark.usefixtures("certificate_store")
+def test_service_certificate_error_tells_an_older_primary_from_a_missing_grant(
+    paths: Paths, ca: SmallCA, hint: str, advice: str
+) -> None:
+    def raise_not_found(_: RecordedRequest) -> None:
+        raise NotFoundError("not found", hint=hint)
+
+    directory = paths.certificates / SERVICES_DIR
+    directory.mkdir()
+    (directory / "wiki.json").write_bytes(msgspec.json.encode(ServiceCertificateConfig("wiki")))
+    table = {("POST", "/v1/services/wiki/renew"): raise_not_found}
+    with FakeNode(ca, table, mutual=True) as atlas, WorkQueueBroker(paths, ca) as broker:
+        view = make_enrolled_node_view("nas")
+        mesh = msgspec.structs.replace(view.mesh, primary=atlas.endpoint())
+        broker.answers[GetNode] = lambda _: msgspec.structs.replace(view, mesh=mesh)
+        run_one_renewal_iteration(paths)
+    assert advice in (directory / "wiki" / SERVICE_ERROR_FILE).read_text()
 
 
 @pytest.mark.parametrize("busy", [BusyError, ThrottledError, RenewalInProgressError])

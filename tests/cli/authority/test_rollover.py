@@ -109,6 +109,14 @@ def test_rollover_finish_requires_confirmation_except_for_dry_run(
     assert [body.dry_run for body in bodies] == [True, False]
 
 
+def test_rollover_finish_says_how_to_revoke_acme_accounts_that_carry_over(
+    certmesh: Certmesh, console: FakeConsole
+) -> None:
+    console.answer("POST", f"{PATH}/finish", make_rollover_view("switched"))
+    result = certmesh("ca", "rollover", "finish", "--yes")
+    assert "certmesh guest revoke GUEST --account ID" in " ".join(result.err.split())
+
+
 def test_blocked_rollover_finish_prints_error_and_exits_9(
     certmesh: Certmesh, console: FakeConsole
 ) -> None:
