@@ -73,15 +73,22 @@ def require_own_guest(
     The label of a revoked guest counts too, because it is the common name that services trust.
 
     Raises:
-        ForbiddenError: Someone else created the guest, or one whose name a wildcard would cover.
+        ForbiddenError: Someone else created the guest, or one whose names or domains overlap a
+            new name.
     """
     ledger, mesh = guests.ledger, guests.node.require_active_primary_role()
     latest = ledger.find_latest_guest_by_label(label)
     affected = {} if latest is None else {latest.guest_id: label}
     for name in canonicalize_sans(names):
-        if name.startswith(WILDCARD_PREFIX) and (latest is None or name not in latest.names):
-            holders = find_name_holders(ledger, mesh, name, now)
-            affected |= {other.holder_id: other.label for other in holders if other.is_guest}
+        if latest is not None and latest.is_active and name in latest.names:
+            continue
+        for other in find_name_holders(ledger, mesh, name, now):
+            # The same exact name is refused later, for every caller.
+            if other.is_guest and (other.name != name or name.startswith(WILDCARD_PREFIX)):
+                affected[other.holder_id] = other.label
+        labels = name.split(".")
+        for domain in (".".join(labels[start:]) for start in range(len(labels))):
+            affected |= {g.guest_id: g.label for g in ledger.list_guests_granted_domain(domain)}
     for guest_id, other_label in affected.items():
         if ledger.get_guest_creator(guest_id) != operator:
             raise ForbiddenError(

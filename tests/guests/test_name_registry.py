@@ -94,3 +94,18 @@ def test_invite_token_cannot_change_or_impersonate_other_guests(primary: InProce
             invite_as_token(primary, label, name)
     view = get_guest(primary, "tv")
     assert (view.guest.names, len(view.certificates)) == ((TV,), 1)
+
+
+@pytest.mark.parametrize(("names", "below"), [((WILDCARD,), ()), ((), ("home.arpa",))])
+def test_invite_token_cannot_take_a_name_that_another_guest_covers(
+    primary: InProcessBroker, names: tuple[str, ...], below: tuple[str, ...]
+) -> None:
+    sign(primary, "tv", TV, token=BOT)
+    request = CreateGuestEABCredentials("proxy", names, "ann", below)
+    primary.ask(Service.CONSOLE, request, GuestEABCredentials)
+    with pytest.raises(ForbiddenError, match="guest proxy"):
+        sign(primary, "vault", VAULT, token=BOT)
+    with pytest.raises(ForbiddenError, match="guest proxy"):
+        invite_as_token(primary, "tv", VAULT)
+    sign(primary, "tv", TV, token=BOT)
+    sign(primary, "vault", VAULT)
