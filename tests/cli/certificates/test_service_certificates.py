@@ -1,5 +1,6 @@
 """The commands `certmesh cert add`, `cert list` and `cert remove`."""
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from broker.wire.json_files import decode_json
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole, running_fake_console
 from tests.small_mesh import build_console_responses
+from tests.workers.tls_server_test_ca import TLSServerTestCA
 
 HOST = "atlas"
 GRANT = "/v1/guests/wiki/grant"
@@ -164,3 +166,41 @@ def test_cert_add_rejects_unusable_options(
 ) -> None:
     assert run_cli_command(home, "cert", "add", "git", *options.split()).exit_code == Exit.USAGE
     assert not service_certificates_dir.exists()
+
+
+def test_cert_add_does_not_block_on_a_fifo_among_the_node_files(
+    home: Path, paths: Paths, service_certificates_dir: Path
+) -> None:
+    live = paths.certificates / HOST / "live"
+    for directory in (service_certificates_dir, live, home / "tls"):
+        directory.mkdir(parents=True)
+    os.mkfifo(service_certificates_dir / "wiki.json")
+    os.mkfifo(live / "cert.pem")
+    (home / "tls" / "fullchain.pem").write_bytes(TLSServerTestCA().issue_leaf("git").chain)
+    done = run_cli_command(home, "cert", "add", "git", "--to", str(home / "tls"))
+    assert (done.exit_code, "fullchain.pem" in done.output) == (Exit.CONFLICT, True)
+
+
+@pytest.mark.parametrize(
+    ("common_name", "is_accepted"),
+    [("wiki", True), ("docs.home.arpa", True), ("git.home.arpa", False)],
+)
+def test_cert_add_accepts_only_its_own_earlier_copies(
+    home: Path,
+    paths: Paths,
+    console: FakeConsole,
+    service_certificates_dir: Path,
+    *,
+    common_name: str,
+    is_accepted: bool,
+) -> None:
+    console.set_error_reply("POST", GRANT, NotPrimaryError("this is a member"))
+    ca, host_dir = TLSServerTestCA(), paths.certificates / HOST
+    for directory in (host_dir / "1", home / "tls"):
+        directory.mkdir(parents=True)
+    (host_dir / "live").symlink_to("1")
+    (host_dir / "live" / "cert.pem").write_bytes(ca.issue_leaf(HOST).chain)
+    (home / "tls" / "fullchain.pem").write_bytes(ca.issue_leaf(common_name).chain)
+    options = ("--name", "Docs.home.arpa", "--dns-common-name", "--to", str(home / "tls"))
+    run_cli_command(home, "--timeout", "300ms", "cert", "add", "wiki", *options)
+    assert (service_certificates_dir / "wiki.json").exists() == is_accepted

@@ -2,7 +2,7 @@
 
 import os
 import shlex
-from collections.abc import Iterable
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import click
@@ -50,10 +50,29 @@ def check_destination(ctx: CLIContext, config: ServiceCertificateConfig) -> None
             )
 
 
+def read_node_file(path: Path) -> bytes:
+    """Read a bounded part of a node's file, or return b"" unless it is a readable regular file.
+
+    Symlinks are followed, so call this as the node's user.
+    """
+    real = Path(os.path.realpath(path))
+    try:
+        return read_file_in_untrusted_directory(real.parent, real.name)
+    except OSError:
+        return b""
+
+
 def require_unused_destination(
-    config: ServiceCertificateConfig, services: Iterable[ServiceCertificateConfig], host_dir: Path
+    config: ServiceCertificateConfig,
+    names: Collection[str],
+    services: Sequence[ServiceCertificateConfig],
+    host_dir: Path,
 ) -> None:
-    """Refuse a directory in which the copies would replace somebody else's files."""
+    """Refuse a directory in which the copies would replace somebody else's files.
+
+    `names` are the names requested for the service, normalized.
+    """
+    host_pem = read_node_file(host_dir / "live" / "cert.pem")
     place, hint = Path(config.place), "give each service its own --to directory"
     with working_as_root():
         users = {
@@ -68,20 +87,21 @@ def require_unused_destination(
         found = [
             name for name in (*CERTIFICATE_FILES, *TRUST_FILES) if os.path.lexists(place / name)
         ]
-        if found and not users and not _has_earlier_copies(config, host_dir):
+        if found and not users and not _has_earlier_copies(place, {config.label, *names}, host_pem):
             raise ConflictError(
                 f"{place} already contains {', '.join(found)}, which would be replaced",
                 hint=f"{hint}, or move those files away first",
             )
 
 
-def _has_earlier_copies(config: ServiceCertificateConfig, host_dir: Path) -> bool:
+def _has_earlier_copies(place: Path, common_names: Collection[str], host_pem: bytes) -> bool:
     """Return whether the directory has this service's certificate, as after `cert remove`."""
     try:
-        pem = read_file_in_untrusted_directory(Path(config.place), "fullchain.pem")
+        pem = read_file_in_untrusted_directory(place, "fullchain.pem")
         leaf = x509.load_pem_x509_certificate(pem)
-        own = x509.load_pem_x509_certificate((host_dir / "live" / "cert.pem").read_bytes())
+        own = x509.load_pem_x509_certificate(host_pem)
     except _READ_ERRORS:
         return False
     names = [name.value for name in leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
-    return leaf.issuer == own.issuer and leaf.subject != own.subject and names == [config.label]
+    is_ours = len(names) == 1 and names[0] in common_names
+    return is_ours and leaf.issuer == own.issuer and leaf.subject != own.subject

@@ -14,6 +14,7 @@ import msgspec
 from broker.cli.api.client import APIClient, quote_path_segment
 from broker.cli.commands.certificates.destination import (
     check_destination,
+    read_node_file,
     require_unused_destination,
 )
 from broker.cli.context import CLIContext
@@ -126,8 +127,9 @@ def add(ctx: CLIContext, /, *, names: tuple[str, ...], use: GuestUse | None, **o
     host = api.get("/v1/certificate", CertificateView).host
     directory = find_services_directory(ctx.paths, host)
     if config.place:
-        others = (_read_config(file) for file in directory.glob("*.json"))
-        require_unused_destination(config, filter(None, others), ctx.paths.certificates / host)
+        others = list(filter(None, map(_read_config, directory.glob("*.json"))))
+        requested = [_normalize_name(name) for name in names]
+        require_unused_destination(config, requested, others, ctx.paths.certificates / host)
     is_granted = not names or _try_to_grant(api, label, AuthorizeServiceCertificateBody(names, use))
     _ensure_directory(directory)
     _ensure_directory(directory / label)
@@ -226,8 +228,8 @@ def _format_options(option: str, values: Iterable[str]) -> str:
 def _read_config(file: Path) -> ServiceCertificateConfig | None:
     """Return a service's configuration, or None if its file is corrupt."""
     try:
-        return decode_json(file.read_bytes(), ServiceCertificateConfig)
-    except (MalformedMessageError, IsADirectoryError, FileNotFoundError):
+        return decode_json(read_node_file(file), ServiceCertificateConfig)
+    except MalformedMessageError:
         return None
 
 
