@@ -163,13 +163,19 @@ def _check_hosts(
     """Among the hosts that accept user certificates, find those whose KRL has `version`.
 
     Returns:
-        Their number, the other hosts that are online, and the other hosts that are offline.
+        Their number, the other hosts that are online, and the other hosts that are offline. The
+        last include hosts with a valid certificate but no report, as after a restore.
     """
     node, enforcing, lacking, away = roster.node, 0, list[str](), list[str]()
     online_since = caller.now - compute_heartbeat_timeout_s(node)
     for member_id, host in roster.ledger.list_active_member_ids_and_hosts():
         report, presence = get_ssh_report(node, member_id), node.presence.get(member_id)
-        if report is None or not report.accepts_users:
+        if report is None:
+            rows = roster.ledger.list_ssh_certificates_of(member_id)
+            if any(row.is_valid(caller.now) for row in rows):
+                away.append(host)
+            continue
+        if not report.accepts_users:
             continue
         if (report.krl_term, report.krl_sequence) >= version:
             enforcing += 1

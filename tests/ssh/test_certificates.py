@@ -376,3 +376,11 @@ def test_revoked_serial_leaves_the_lists_after_its_expiry_but_a_key_stays(
     revoke_user(mesh["atlas"], key_hash="cd" * 32)
     mesh.run(1_000)
     assert get_trust(mesh["cedar"]).users == SSHRevocations(("ab" * 32, "cd" * 32))
+
+
+def test_certified_host_without_a_report_is_not_known_to_enforce(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh("cedar")
+    certify_host(mesh, "cedar", KEY)
+    sign_user(mesh["atlas"], "alice", OTHER_KEY)
+    answer = revoke_user(mesh["atlas"], "alice")
+    assert (answer.enforced_by, answer.lacking, answer.away) == (0, (), ("cedar",))

@@ -317,7 +317,8 @@ def _print_revocation(ctx: CLIContext, answer: wire.SSHRevocationAnswer) -> None
         ctx.screen.line(f"{'already ' if answer.already else ''}revoked {fingerprint}")
     total = answer.enforced_by + len(answer.lacking) + len(answer.away)
     ctx.screen.line(f"enforced by {answer.enforced_by} of {total} hosts that accept certificates")
-    for hosts, state in ((answer.lacking, "not yet"), (answer.away, "offline or on a timer")):
+    unknown = "not known (offline, on a timer or not reporting)"
+    for hosts, state in ((answer.lacking, "not yet"), (answer.away, unknown)):
         if hosts:
             ctx.screen.line(f"{state}: {', '.join(hosts)}")
     ctx.screen.print_note(
