@@ -3,8 +3,10 @@
 import resource
 from collections.abc import Iterator
 from contextlib import contextmanager
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from broker.errors import StorageError
 from broker.runtime.paths import Paths
@@ -52,3 +54,20 @@ def test_resuming_a_deployment_on_a_full_disk_runs_hooks_only_once(paths: Paths)
         assert sorted(path.name for path in paths.home.glob("ran-*")) == ["ran-1", "ran-2"]
         loop.run_iteration(context)
     assert sorted(path.name for path in paths.home.glob("ran-*")) == ["ran-1", "ran-2"]
+
+
+def test_ssh_revocation_lists_are_repaired_even_if_the_iteration_fails(
+    paths: Paths, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ca, update_krls = SmallCA(), Mock()
+    write_membership_file(paths, ca)
+    monkeypatch.setattr("workers.shared.ssh_krls.update_krls_if_permitted", update_krls)
+    settings = load_settings(paths.settings)
+    settings = replace(settings, ssh=replace(settings.ssh, enabled=True))
+    with (
+        WorkQueueBroker(paths, ca),
+        open_worker_context(paths, settings, Service.RENEWAL) as context,
+        pytest.raises(StorageError),
+    ):
+        RenewalLoop(settings, paths, Mock(side_effect=OSError("disk full"))).run_iteration(context)
+    update_krls.assert_called_once()

@@ -10,6 +10,7 @@ need it (see `workers.renewal.certificate_monitor_lock`).
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -73,6 +74,13 @@ class RenewalLoop:
 
     def run_iteration(self, ctx: WorkerContext) -> IterationResult:
         """Process all available work and schedule the next iteration."""
+        if ctx.settings.ssh.enabled and self._owner_lock.try_hold():
+            from workers.shared.ssh_krls import update_krls_if_permitted  # noqa: PLC0415 (SSH is off by default)
+
+            # A damaged KRL blocks logins, so repair it before anything else can fail. Errors are
+            # reported by `maintain_ssh`, which tries again.
+            with suppress(MeshError):
+                update_krls_if_permitted(ctx)
         try:
             membership = self._reload_membership_file()
             if membership is None:
