@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -17,7 +18,7 @@ from broker.clock import wall_clock_s
 from broker.errors import BadPassphraseError, NotPrimaryError, WithheldError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.runtime.settings import ListenSettings, Settings
 from broker.units import UnixSeconds
 from broker.wire.approval import ApprovalView, DecideApproval, JoinApprovalRequest
 from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
@@ -533,3 +534,23 @@ def test_console_process_exits_cleanly_on_sigterm_and_logs_no_passphrase(paths: 
         assert broker.received_requests(Goodbye)
     assert not paths.api_socket.exists()
     assert PASSPHRASE not in log.read_text()
+
+
+def test_busy_dashboard_port_does_not_stop_maintenance_of_the_https_listener(
+    paths: Paths, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as other,
+        StubBroker(paths),
+        EventLoopThread(paths, Service.CONSOLE) as house,
+    ):
+        address = f"127.0.0.1:{other.getsockname()[1]}"
+        settings = Settings(listen=ListenSettings(dashboard=address))
+        console = house.create_listeners(
+            lambda asker: ConsoleService(settings, paths, asker, HTTPServerLimits())
+        )
+        https = Mock(close=AsyncMock())
+        monkeypatch.setattr(console, "_https", https)
+        house.open_or_reload_listeners(console)
+        assert not console.is_open
+        https.round.assert_called()

@@ -98,10 +98,13 @@ class ConsoleService:
         """
         if not self.server.is_open:
             self._open_admin_api_socket()
-        self._dashboard.round()
-        self.metrics.round()
-        if self._https is not None:
-            self._https.round()
+        try:
+            self._dashboard.round()
+            self.metrics.round()
+        finally:
+            # A port that is in use must not keep the HTTPS listener open to the network.
+            if self._https is not None:
+                self._https.round()
 
     def _open_admin_api_socket(self) -> None:
         path = self._paths.api_socket
