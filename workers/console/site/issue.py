@@ -1,8 +1,9 @@
 """The page that issues a guest's certificate or ACME credentials, and its result.
 
-A private key never travels unencrypted. For PEM files, the browser generates the key and sends only
-a CSR. For PKCS #12, the console generates it and returns it encrypted with a random password. The
-downloads are part of the result page, so nothing is kept here.
+For PEM files, the browser generates the key and sends only a CSR. For PKCS #12, the console
+generates it, and the result page holds both the file and its password. The password protects only
+the saved file: in transit, the key is as private as the connection, which is HTTPS or plain HTTP on
+loopback. The downloads are part of the result page, so nothing is kept here.
 """
 
 import asyncio
