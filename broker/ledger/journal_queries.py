@@ -57,7 +57,11 @@ class JournalQueries(Store):
             after = rows[-1][0]
 
     def find_highest_fact_level(self, after: int) -> int:
-        """Return the highest fact level among the rows after `after` that are in the ledger."""
+        """Return the highest fact level among the rows after `after`.
+
+        The archive is not needed: a row above the base level leaves the ledger only if a later row
+        of the same type stays (see `broker.ledger.superseded_rows`).
+        """
         level = BASE_LEVEL
         for (event,) in self._fetch_all(_EVENTS, (after,)):
             level = max(level, get_tag_level(event))

@@ -9,6 +9,7 @@ from broker.cli.commands.recovery.failover_forecast import FailoverForecast
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import ConflictError, UnknownKindError
 from broker.failover.handover import list_standbys_ready_for_handover
+from broker.ledger.superseded_rows import AUDIT_ONLY_FACTS
 from broker.node.standby_levels import list_standbys_below_level
 from broker.runtime.exit_codes import Exit
 from broker.runtime.settings import FailoverSettings
@@ -156,3 +157,9 @@ def test_standby_that_stops_advancing_is_not_ready_and_fails_the_drill(
     monkeypatch.undo()
     mesh.run(1_000)
     assert {get_standby_line(mesh, asked).state for asked in ("atlas", "birch")} == {"ready"}
+
+
+def test_records_that_can_all_be_archived_need_only_the_base_level() -> None:
+    """The journal's level is computed without reading the archive."""
+    tags = [str(kind.__struct_config__.tag) for kind in AUDIT_ONLY_FACTS]
+    assert set(map(fact_levels.get_tag_level, tags)) == {BASE_LEVEL}

@@ -137,7 +137,7 @@ def test_busy_port_does_not_keep_the_mesh_port_closed(paths: Paths) -> None:
 
 
 def test_every_download_contains_the_pinned_root(site: Site) -> None:
-    assert site.ask("/root.crt").body == site.ca.root
+    assert site.ask("/root.crt").body == site.ask("/root.crt?v=1").body == site.ca.root
     assert ssl.PEM_cert_to_DER_cert(site.ask("/root.pem").body.decode()) == site.ca.root
     response = site.ask("/root.mobileconfig")
     assert response.headers["Content-Type"] == "application/x-apple-aspen-config"
