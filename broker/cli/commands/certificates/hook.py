@@ -181,7 +181,7 @@ def _put_hook(text: str, entry: Mapping[str, object], *, replace: bool) -> str:
     if not replace:
         raise ConflictError(
             f"a different hook named {name} already exists",
-            hint="to replace it, add --replace before the --",
+            hint=f"add --replace before the --, or first run: certmesh hook remove {name}",
         )
     return replace_hook_table_in_toml(text, entry)
 
