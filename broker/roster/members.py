@@ -273,5 +273,8 @@ def _build_revocation_report(
 def _get_member_by_host_or_raise(roster: RosterState, host: str) -> MemberRow:
     member = roster.ledger.member_by_host(host) or roster.ledger.find_latest_member_by_host(host)
     if member is None:
-        raise NotFoundError(f"no member named {host!r}", hint="certmesh member list")
+        hint = "certmesh member list"
+        if roster.ledger.find_active_guest_by_label(host) is not None:
+            hint = f"{host} is a guest: certmesh guest show {host}, or certmesh guest revoke {host}"
+        raise NotFoundError(f"no member named {host!r}", hint=hint)
     return member

@@ -5,7 +5,7 @@ import pytest
 
 from broker.authority.revocation import record_revocation
 from broker.clock import wall_clock_s
-from broker.errors import ConflictError, RevokedError
+from broker.errors import ConflictError, NotFoundError, RevokedError
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.events import BundleChanged
 from broker.wire.facts import MemberJoined, MemberRevoked
@@ -24,6 +24,7 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
+from tests.guests.helpers import sign
 from tests.mesh.failover_helpers import MakeMesh
 from tests.mesh.in_process_broker import make_csr
 from tests.mesh.in_process_mesh import InProcessMesh
@@ -220,3 +221,12 @@ def test_member_with_a_bundle_from_an_earlier_term_is_not_counted_as_enforcing(
             subsystems.node.presence.store_latest_heartbeat(member_id, old)
     assert answer.enforced_by == 1
     assert get_revocation_progress(mesh, "cedar").enforced_by == 1
+
+
+def test_revoking_a_guest_as_a_member_suggests_guest_revoke(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh()
+    sign(mesh.primary().broker, "laptop", "laptop.home.internal")
+    for name, command in (("laptop", "guest revoke laptop"), ("nobody", "member list")):
+        with pytest.raises(NotFoundError) as error:
+            revoke_member(mesh, name)
+        assert command in error.value.hint

@@ -228,6 +228,17 @@ def test_nominate_without_wait_returns_immediately(
     assert [(asked.method, asked.path) for asked in console.asked] == [("POST", "/v1/standbys/nas")]
 
 
+def test_nominate_mentions_acme_only_if_this_node_serves_it(
+    console: FakeConsole, certmesh: Certmesh, paths: Paths
+) -> None:
+    console.answer("POST", "/v1/standbys/nas", Ack())
+    assert certmesh("standby", "nominate", "nas").err == ""
+    text = paths.settings.read_text()
+    paths.settings.write_text(text.replace("[listen]\n", '[listen]\nacme = "127.0.0.1:7646"\n'))
+    result = certmesh("standby", "nominate", "nas")
+    assert (result.status, "certmesh acme enable" in result.err) == (Exit.OK, True)
+
+
 @pytest.mark.long
 def test_nominate_wait_reports_each_state_change_on_stderr(
     console: FakeConsole, certmesh: Certmesh

@@ -234,7 +234,7 @@ def sign(
     if answer.revoked:
         ctx.screen.print_note("revoked this key's earlier certificates, which had other roles")
     if file:
-        ctx.screen.print_note("put it next to the private key; ssh then uses it automatically")
+        ctx.screen.print_note(f"keep {Path(file).name} next to the private key, where ssh finds it")
     return Exit.OK
 
 
@@ -255,11 +255,21 @@ def list_(ctx: CLIContext) -> int:
         ctx.screen.print_note("no SSH certificates; start with: sudo certmesh ssh enable")
     else:
         headings = ("TYPE", "NAME", "STATE", "EXPIRES IN", "NAMES OR ROLES", "KEY")
-        ctx.screen.print_table(headings, map(_format_row, entries))
+        ctx.screen.print_table(headings, map(_format_row, _omit_replaced(entries)))
         for entry in entries:
             if entry.report is not None and entry.report.detail:
                 ctx.screen.warn(f"{entry.label}: {entry.report.detail}")
     return Exit.OK
+
+
+def _omit_replaced(entries: list[wire.SSHCertificateEntry]) -> list[wire.SSHCertificateEntry]:
+    """Omit a revoked certificate whose key was certified again, as after a restore or a rejoin."""
+    in_use = {(e.usage, e.label, e.fingerprint) for e in entries if e.state != "revoked"}
+    return [
+        entry
+        for entry in entries
+        if entry.state != "revoked" or (entry.usage, entry.label, entry.fingerprint) not in in_use
+    ]
 
 
 def _format_row(entry: wire.SSHCertificateEntry) -> tuple[str, ...]:
@@ -298,7 +308,7 @@ def revoke(ctx: CLIContext, *, label: str, key: str, reason: str, wait: Duration
         return api.post("/v1/ssh/revoke", wire.SSHRevocationAnswer, body)
 
     if not (answer := send(dry_run=True)).already:
-        keys = ", ".join(answer.fingerprints)
+        keys = ", ".join(answer.fingerprints) + (f" of {label}" if label else "")
         if not ask_yes_no(ctx, f"Permanently revoke {keys}, even where authorized_keys lists it?"):
             ctx.screen.print_note("nothing was revoked")
             return Exit.FAILED
@@ -308,13 +318,14 @@ def revoke(ctx: CLIContext, *, label: str, key: str, reason: str, wait: Duration
     if ctx.json:
         ctx.screen.print_json("ssh-revoke", to_json_value(answer))
     else:
-        _print_revocation(ctx, answer)
+        _print_revocation(ctx, answer, label)
     return Exit.WAITING if answer.lacking else Exit.OK
 
 
-def _print_revocation(ctx: CLIContext, answer: wire.SSHRevocationAnswer) -> None:
+def _print_revocation(ctx: CLIContext, answer: wire.SSHRevocationAnswer, label: str) -> None:
+    owner = f" of {label}" if label else ""
     for fingerprint in answer.fingerprints:
-        ctx.screen.line(f"{'already ' if answer.already else ''}revoked {fingerprint}")
+        ctx.screen.line(f"{'already ' if answer.already else ''}revoked {fingerprint}{owner}")
     total = answer.enforced_by + len(answer.lacking) + len(answer.away)
     ctx.screen.line(f"enforced by {answer.enforced_by} of {total} hosts that accept certificates")
     unknown = "not known (offline, on a timer or not reporting)"

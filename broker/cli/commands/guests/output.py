@@ -26,7 +26,9 @@ reason_option = click.option("--reason", default="", help="Reason to record in t
 compromised_option = click.option(
     "--compromised", is_flag=True, help="The private key was exposed: never certify it again."
 )
-CRL_NOTE = "services need the updated CRL to enforce this: certmesh ca export --crl"
+CRL_NOTE = (
+    "members fetch the updated CRL automatically; for other machines: certmesh ca export --crl"
+)
 
 
 def format_renewal_method(method: str) -> str:

@@ -125,7 +125,7 @@ def list_(ctx: CLIContext) -> None:
         schedule = (
             (f"next backup at {format_rfc3339(view.next_at)}")
             if view.next_at > wall_clock_s()
-            else ("next backup within minutes")
+            else "a backup is due, but may wait until the node has been running for 5 minutes"
         )
     ctx.screen.print_note(f"stored in {view.directory}; {schedule}")
 

@@ -99,6 +99,11 @@ def nominate(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
     nominated = run_ignoring_already_done_error(
         ctx.screen, lambda: api.post(f"{STANDBYS_ROUTE}/{quote_path_segment(host)}", Ack)
     )
+    if not ctx.node_option and ctx.settings.listen.acme:
+        ctx.screen.print_note(
+            f"to keep ACME available after a failover, run this on {host} once it is ready: "
+            "certmesh acme enable"
+        )
     if wait is None:
         nominated_text = f"{host} is nominated and will fetch the CA key automatically"
         message = nominated_text if nominated is not None else f"{host} is a standby"
