@@ -23,7 +23,7 @@ _INLINE_COMMAND = re.compile(r"(?:`|<code>)certmesh +([a-z-][^`<]*)")
 _CLAUSE_ENDS = re.compile(r"[,;:.)`'\"!?]+(?= |$)|[|>&#\\]| -- |  ")
 _PROSE_WORDS = frozenset(
     {"and", "as", "broker", "bug", "command", "in", "message", "node", "on", "recovery", "seal"}
-    | {"settings", "under", "where", "writes"}
+    | {"release", "runs", "settings", "under", "where", "writes"}
 )
 """Words that follow "certmesh" in prose and are not subcommands."""
 
@@ -98,13 +98,13 @@ def get_command_line_error(line: str) -> str:
                 if command is root and words[0] in _PROSE_WORDS
                 else f"unknown command {words[0]}"
             )
-        command, context = subcommand, click.Context(subcommand, parent=context)
+        command, context = subcommand, click.Context(subcommand, context, words[0])
         del words[0]
     options |= _option_flags_by_name(command.params)
     unknown = [word for word in words if word.startswith("--") and word not in options]
     if unknown:
         return f"unknown option {unknown[0]}"
-    if command.name == "set" and (
+    if context.command_path.endswith("policy set") and (
         given := [word for word in words if "=" in word and not word.isupper()]
     ):
         return _validate_policy_args(given)

@@ -43,7 +43,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "cert renew": ("cert renew",),
     "hook add": ("hook add nginx --probe 443 --user root -- systemctl reload nginx",),
     "hook test": ("hook test nginx",),
-    "ssh enable": ("ssh enable", "ssh enable --allow root=admins --allow deploy=ci,admins"),
+    "ssh enable": ("ssh enable", "ssh enable --allow root=admins"),
     "ssh sign": ("ssh sign alice id_ed25519.pub --role admins",),
     "ssh revoke": ("ssh revoke alice",),
     "ssh export": ("ssh export known-hosts",),

@@ -9,7 +9,8 @@ from tests.lab.host import LabHost
 from tests.lab.mesh import LabMesh
 from tests.support import eventually
 
-pytestmark = [pytest.mark.mesh, pytest.mark.timeout(180)]
+# The shared mesh runs until the session ends, and would slow down tests in parallel.
+pytestmark = [pytest.mark.mesh, pytest.mark.timeout(180), pytest.mark.alone]
 
 
 def have_all_discovered_primary(hosts: Iterable[LabHost], primary: str) -> bool:

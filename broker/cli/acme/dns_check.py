@@ -79,8 +79,8 @@ def find_record_problems(
 
 def format_enable_acme_hint(port: int) -> str:
     """Return a hint that explains how to enable the ACME endpoint on a node."""
-    option = "" if port in {0, DEFAULT_ACME_PORT} else f" --port {port}"
-    return f"on that node: certmesh acme enable{option}"
+    hint = "on that node: certmesh acme enable"
+    return hint if port in {0, DEFAULT_ACME_PORT} else f"{hint} --port {port}"
 
 
 def _resolve_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:

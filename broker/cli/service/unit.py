@@ -34,7 +34,7 @@ _LONG_RUNNING_ONLY = re.compile(
     re.MULTILINE,
 )
 _TIMER = """\
-# Runs a certmesh member in timer mode. Installed by `certmesh service install --timer`.
+# Runs a certmesh node in timer mode. Installed by `certmesh service install --timer`.
 
 [Unit]
 Description=certmesh sync
