@@ -9,7 +9,7 @@ from pathlib import Path
 from types import FrameType
 
 from broker.authority.vault import OLD_SUFFIX
-from broker.errors import StorageError
+from broker.errors import BusyError, StorageError
 from broker.ledger.sqlite.copy import append_suffix
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory
@@ -50,6 +50,7 @@ def copy_ca_key_directory(live: Path, copy: Path) -> int:
     `<directory>.old` is copied too, because it holds the keys after an interrupted replacement.
 
     Raises:
+        BusyError: A file disappeared, as during a rollover.
         StorageError: The copy failed.
     """
     count = 0
@@ -57,6 +58,10 @@ def copy_ca_key_directory(live: Path, copy: Path) -> int:
         source, target = append_suffix(live, suffix), append_suffix(copy, suffix)
         try:
             count += _copy_files(source, target) if source.is_dir() else 0
+        except FileNotFoundError:
+            raise BusyError(
+                "the CA keys changed while they were copied", hint="try again"
+            ) from None
         except OSError as error:
             raise StorageError(f"cannot copy {source}: {error.strerror}") from None
     return count
