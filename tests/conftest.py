@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 
+import hypothesis
 import msgspec
 import pytest
 
@@ -27,6 +28,18 @@ from tests.support import eventually
 
 SHM_FREE_BYTES_MIN = 1 << 30
 LOG_LINES = 60
+
+# By default, Hypothesis fails a test that is slow, which any test can be on a busy machine.
+hypothesis.settings.register_profile(
+    "untimed",
+    hypothesis.settings(),
+    deadline=None,
+    suppress_health_check=[
+        *hypothesis.settings().suppress_health_check,
+        hypothesis.HealthCheck.too_slow,
+    ],
+)
+hypothesis.settings.load_profile("untimed")
 
 
 def pytest_configure() -> None:
