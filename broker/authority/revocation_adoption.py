@@ -10,7 +10,12 @@ from contextlib import suppress
 import msgspec
 
 from broker.authority.revocation import revoke_holder, revoke_serials
-from broker.authority.revocation_kinds import ACTOR, KINDS, reapply_revocation
+from broker.authority.revocation_kinds import (
+    ACTOR,
+    KINDS,
+    find_repeated_name_removals,
+    reapply_revocation,
+)
 from broker.authority.revocation_memory import save_revocation_memory
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.ledger.inventory import CertificateFilter, InventoryRow
@@ -68,7 +73,9 @@ def adopt_revocations(
     bounded = {s: at or memory.omitted.get(s) or latest for s, at in serials.items()}
     omitted = _find_missing_from_journal(ledger, memory.omitted | missing | bounded, now)
     omitted.pop(own_key, None)
-    if unrecorded := len(omitted.keys() - memory.omitted.keys()):
+    added = omitted.keys() - memory.omitted.keys()
+    repeated = find_repeated_name_removals(ledger, added, revocations.REMEMBERED_MAX)
+    if unrecorded := len(added - repeated):
         descriptions.append(f"{unrecorded} other item(s) that this ledger cannot record")
     updated = revocations.RevocationMemory(omitted=revocations.keep_newest(omitted))
     save_revocation_memory(node, batch, updated)

@@ -69,6 +69,21 @@ def _list_removed_names(ledger: Ledger, limit: int) -> list[str]:
     return [f"{guest_id}:{_hash_name(name)}:{at}" for guest_id, name, at in rows]
 
 
+def find_repeated_name_removals(ledger: Ledger, keys: Iterable[str], limit: int) -> set[str]:
+    """Return the keys of name removals that the journal has with the same or a later time.
+
+    A merge or a recovery removes the name in a new record, which gives the removal another key.
+    """
+    matches = [m for key in keys if (m := _REMOVED_NAME.fullmatch(key.removeprefix("name:")))]
+    if not matches:
+        return set()
+    latest: dict[tuple[str, str], int] = {}
+    for guest_id, name, at in ledger.list_removed_guest_names(limit):
+        subject = (guest_id, _hash_name(name))
+        latest[subject] = max(at, latest.get(subject, at))
+    return {make_key("name", m[0]) for m in matches if latest.get((m[1], m[2]), -1) >= int(m[3])}
+
+
 def _hash_name(name: str) -> str:
     """Shorten a name to a fixed length. It also keeps names out of the public bundle."""
     return hashlib.sha256(name.encode()).hexdigest()[:16]

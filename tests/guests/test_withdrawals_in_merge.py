@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from broker.authority.revocation_kinds import KINDS, find_repeated_name_removals
 from broker.errors import CSRRejectedError, RevokedError
 from broker.wire.acme import ACMEAccount, DeactivateACMEAccount
 from broker.wire.base import Ack
@@ -91,6 +92,17 @@ def test_removed_name_stays_removed_and_goes_to_its_new_holder(fork: Fork) -> No
     assert (is_on_crl(primary, renewed), is_on_crl(primary, bank)) == (True, False)
     # The addition is either kept or reported.
     assert fork.list_reviews() == ([] if NEW in names else [("grant", "proxy")])
+
+
+def test_later_removal_of_a_name_stands_for_an_earlier_one(make_mesh) -> None:
+    broker = make_mesh()["atlas"].broker
+    sign(broker, "proxy", WEB, BANK)
+    change_guest(broker, "proxy", remove=BANK)
+    [removal] = KINDS["name"].list_ids(broker.ledger, 10)
+    guest_id, name_hash, at = removal.split(":")
+    earlier, later = (f"name:{guest_id}:{name_hash}:{int(at) + shift}" for shift in (-1, 1))
+    keys = [earlier, later, f"name:{guest_id}:00:{at}", f"guest:{guest_id}"]
+    assert find_repeated_name_removals(broker.ledger, keys, 10) == {earlier}
 
 
 def test_certificate_stays_revoked_when_its_name_is_granted_again(fork: Fork) -> None:
