@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from broker.errors import NotAMemberError, StorageError
+from broker.errors import RevokedError, StorageError
 from broker.oneshot import restore as restoring
 from broker.oneshot.destroy import destroy_mesh
 from broker.wire.backup import DestroyParams, TakeBackup
@@ -138,7 +138,7 @@ def test_revocation_newer_than_backup_stays_on_crl_after_restore_and_failover(
     stop_primary_and_await_failover(mesh, successor="cedar")
     mesh.run(5_000)
     assert serial in fetch_served_crl_serials(mesh, "cedar")
-    with pytest.raises(NotAMemberError):
+    with pytest.raises(RevokedError):
         mesh["cedar"].ask(Service.GATEWAY, WhoAmI(late.peer), WhoAmIAnswer)
 
 

@@ -41,6 +41,9 @@ HISTORY_TABLES = frozenset(
         *("worker_grants", "worker_keys", "worker_revocations"),
         *("guests", "guest_names", "guest_certificates", "guest_revocations"),
         *("acme_accounts", "acme_orders", "acme_proofs", "outside_roots"),
+        *("revoked_serials", "compromised_keys", "holder_changes"),
+        *("guest_name_changes", "guest_probe_lists", "guest_probes"),
+        *("ssh_authorities", "ssh_certificates", "ssh_revocations"),
     }
 )
 """Tables that hold the journal or are derived from it, and grow by design."""
