@@ -446,7 +446,7 @@ def test_new_primary_keeps_role_and_term_after_immediate_restart(mesh: InProcess
 
 
 def test_member_keeps_rejecting_a_revoked_ca_key_holder_that_a_newer_bundle_omits(
-    make_mesh: MakeMesh,
+    make_mesh: MakeMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mesh = make_mesh("birch", "cedar", "dune")
     mesh.nominate_standby("birch")
@@ -456,11 +456,17 @@ def test_member_keeps_rejecting_a_revoked_ca_key_holder_that_a_newer_bundle_omit
     mesh["dune"].down = True
     mesh["atlas"].ask(Service.CONSOLE, RevokeMember("dune", "stolen", "ann"), RevocationAnswer)
     mesh.run(1_000)
-    stop_primary_and_await_failover(mesh)
-    mesh.run(2_000)
-    cedar = mesh["cedar"].broker.subsystems.node
-    assert cedar.mesh_view.bundle is not None
-    assert dune.serial not in cedar.mesh_view.bundle.revoked_serials
+    # The new primary cannot adopt the revocation: cedar's reports are lost, and fetching its bundle
+    # fails. Birch needs cedar as a witness, so that route is blocked only after the takeover.
+    monkeypatch.setattr(mesh, "_report_revocations", lambda *_args: None)
+    with monkeypatch.context() as patch:
+        patch.setattr(mesh, "poll_trust_bundles", lambda _node: ())
+        stop_primary_and_await_failover(mesh)
+    mesh.block_inbound_connections("cedar", "birch")
+    view = mesh["cedar"].broker.subsystems.node.mesh_view
+    mesh.run(60_000, until=lambda: view.bundle is not None and view.bundle.head.term == 2)
+    assert view.bundle is not None
+    assert dune.serial not in view.bundle.revoked_serials
     with pytest.raises(RevokedError):
         mesh["cedar"].ask(Service.GATEWAY, StartRekey(dune, 2), Ack)
 
