@@ -133,7 +133,7 @@ def _find_commands_in_module(path: Path) -> Iterator[tuple[str, str]]:
     docstrings = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
     parts = {id(part) for node in ast.walk(tree) for part in _iter_string_operands(node)}
     for node in ast.walk(tree):
-        if id(node) in docstrings | parts:
+        if id(node) in docstrings or id(node) in parts:
             continue
         location = f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 0)}"
         if isinstance(node, ast.Call) and _is_command_builder(node.func) and node.args:
