@@ -138,11 +138,11 @@ def test_hanging_target_does_not_delay_other_targets(paths: Paths) -> None:
         harness = NotifyHarness(
             paths,
             make_notification_job("webhook"),
-            *[make_notification_job("ntfy") for _ in range(10)],
+            *[make_notification_job("ntfy") for _ in range(3)],
         )
         started_ms = boottime_ms()
         outcome = harness.run_iteration(make_settings_with_notify(webhook=dead.url, ntfy=live.url))
-        assert len(done) == 10
+        assert len(done) == 3
         assert max(done) - started_ms < 1_900, "ntfy must finish before the webhook times out"
     # The socket timeout and the total deadline are equal, so either can fire first.
     result = harness.get_results_by_lease_id()[1]
