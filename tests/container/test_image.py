@@ -159,6 +159,7 @@ def test_nginx_as_another_user_serves_renewals_and_rejects_a_revoked_client(lab,
         return run(*inside, *curl, *files, f"https://{name}:8443", check=False).stdout
 
     eventually(lambda: "hello" in fetch("wiki.home.arpa"), within_s=60)
+    atlas.certmesh("guest", "names", "wiki", "--add", "docs.home.arpa")
     atlas.certmesh(*add, "--name", "docs.home.arpa")
     eventually(lambda: "hello" in fetch("docs.home.arpa"), within_s=60)
     atlas.certmesh("guest", "revoke", "phone")
