@@ -1,4 +1,4 @@
-"""What SSH adds to a CA rollover: hosts must trust the next CA, and users need new certificates."""
+"""SSH checks for a CA rollover: hosts must trust the next CA, and users need new certificates."""
 
 from itertools import islice
 
@@ -29,7 +29,7 @@ def is_ssh_ready_for_ca(node: NodeState, member_id: str, pin: str) -> bool:
 def advise_on_ssh_hosts(
     authority: AuthorityState, row: RolloverRow, readiness: RolloverReadiness
 ) -> str:
-    """Return what to do about online members whose SSH configuration lacks the next CA, or ""."""
+    """Return advice for online members whose SSH configuration lacks the next CA, or ""."""
     members = filter(None, map(authority.ledger.member_by_host, readiness.online_not_ready))
     waiting = (
         m.host for m in members if not is_ssh_ready_for_ca(authority.node, m.member_id, row.pin)

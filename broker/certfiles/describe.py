@@ -153,7 +153,7 @@ def describe_certificate(certificate: x509.Certificate) -> Description:
 
 
 def describe_csr(der: bytes) -> Description:
-    """Return what a CSR asks for."""
+    """Describe the contents of a CSR."""
     try:
         with warnings.catch_warnings(action="ignore"):  # about the length of an attribute
             request = x509.load_der_x509_csr(der)

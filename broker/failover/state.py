@@ -93,7 +93,7 @@ class RestoreProgress(msgspec.Struct):
 
     @property
     def cause(self) -> str:
-        """What happened to this node, as a clause for an operator-facing message."""
+        """The cause of this recovery, as a clause for an operator-facing message."""
         if self.mark.rolled_back:
             return "rolled back to an earlier state"
         return "restored from a backup"

@@ -71,7 +71,7 @@ def can_read_journal(node: NodeState, member: MemberRow) -> bool:
 
 
 def list_standbys_below_level(node: NodeState, level: int = CURRENT_LEVEL) -> tuple[str, ...]:
-    """Return the standbys and nominees that a record of this level would put out of sync."""
+    """Return the standbys and nominees that cannot replicate a record of this level."""
     if level <= BASE_LEVEL:
         return ()
     return tuple(

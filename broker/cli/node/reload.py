@@ -60,7 +60,7 @@ def check_reload_is_possible(ctx: CLIContext, supervisor: Supervisor) -> None:
 
 
 def plan_reload(ctx: CLIContext, supervisor: Supervisor) -> ReloadResult:
-    """Return what a reload would do, without changing anything."""
+    """Plan a reload without changing anything."""
     stale = find_programs_with_stale_settings(supervisor, ctx.paths, ctx.settings)
     restarts_broker = any(entry.program.group == BROKER for entry in stale)
     groups = find_changed_program_groups(ctx.paths, ctx.settings).difference(

@@ -68,7 +68,7 @@ def require_unused_destination(
     services: Sequence[ServiceCertificateConfig],
     host_dir: Path,
 ) -> None:
-    """Refuse a directory in which the copies would replace somebody else's files.
+    """Refuse a directory in which the copies would replace unrelated files.
 
     `names` are the names requested for the service, normalized.
     """

@@ -299,9 +299,9 @@ def print_service_certificates(ctx: CLIContext) -> int:
     for file in sorted(directory.glob("*.json")):
         config, service_dir = _read_config(file), directory / file.stem
         leaf, error_file = _read_live_leaf(service_dir), service_dir / SERVICE_ERROR_FILE
-        trouble = error_file.read_text(encoding="utf-8") if error_file.exists() else ""
+        error_text = error_file.read_text(encoding="utf-8") if error_file.exists() else ""
         if config is None:
-            trouble = f"{file} is corrupt; repeat certmesh cert add {file.stem} with its options"
+            error_text = f"{file} is corrupt; repeat certmesh cert add {file.stem} with its options"
         rows.append(
             {
                 "service": file.stem,
@@ -309,7 +309,7 @@ def print_service_certificates(ctx: CLIContext) -> int:
                 "not_after": format_rfc3339(leaf.not_after) if leaf else None,
                 "ends_in": format_due_in(leaf.not_after, now) if leaf else "-",
                 "files": (config and config.place) or str(service_dir / "live"),
-                "trouble": trouble,
+                "trouble": error_text,
                 "served": read_last_deployment_result(service_dir).state,
             }
         )
