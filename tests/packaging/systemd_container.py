@@ -1,6 +1,7 @@
 """A disposable container that runs systemd on an in-memory overlay of the root file system.
 
-Accounts, packages and services are real inside it and leave no trace on the host.
+Accounts, packages and services are real inside it and leave no trace on the host. It has its own
+device nodes, and does not inherit a certmesh node or unit from the host.
 """
 
 import shutil
@@ -20,11 +21,18 @@ cd "$1/root"
 mount -t proc proc proc
 mount -t sysfs sysfs sys
 mount -t cgroup2 cgroup2 sys/fs/cgroup
-mount --rbind /dev dev
+mount -t tmpfs -o mode=755 tmpfs dev
+for device in null:1:3 zero:1:5 full:1:7 random:1:8 urandom:1:9 tty:5:0; do
+    mknod -m 666 "dev/${device%%:*}" c $(echo "${device#*:}" | tr : ' ')
+done
+mkdir dev/pts
+mount -t devpts -o newinstance,ptmxmode=0666 devpts dev/pts
+ln -s pts/ptmx dev/ptmx
 mount -t tmpfs tmpfs run
 mount -t tmpfs tmpfs tmp
 ip link set lo up
 rm -f usr/sbin/policy-rc.d  # container images use this to stop packages starting services
+rm -rf etc/certmesh var/lib/certmesh etc/systemd/system/certmesh* etc/systemd/system/*/certmesh*
 printf '[Unit]\\nRequires=dbus.service\\n' > etc/systemd/system/lab.target
 mkdir -p before
 pivot_root . before
@@ -55,7 +63,14 @@ class SystemdContainer:
     def check_output(self, *argv: str, given: bytes = b"") -> str:
         """Run a command, assert that it succeeds, and return its standard output."""
         done = self.run(*argv, given=given)
-        assert done.returncode == 0, (argv, done.returncode, done.stdout[-2000:], done.stderr)
+        assert done.returncode == 0, "\n".join(
+            (
+                f"{argv} exited with {done.returncode}",
+                done.stdout[-2000:],
+                done.stderr,
+                self.run("journalctl", "--lines=25", "--output=cat").stdout,
+            )
+        )
         return done.stdout
 
     def path_exists(self, path: str) -> bool:
