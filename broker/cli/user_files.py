@@ -6,6 +6,7 @@ then as root. Root is never used for a path through a directory that the node's 
 symlink could point to any file on the host.
 """
 
+import errno
 import os
 import pwd
 import shlex
@@ -13,7 +14,7 @@ import shutil
 import stat
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -58,6 +59,23 @@ def open_file_as_invoking_user(path: Path) -> BinaryIO:
 def as_user_who_can_write(path: Path) -> Iterator[None]:
     """Run the block as a user who can create files in the parent directory of `path`."""
     with _switch_to_user_with_file_access(path, path.absolute().parent, os.W_OK | os.X_OK):
+        yield
+
+
+@contextmanager
+def as_user_who_can_replace(path: Path) -> Iterator[None]:
+    """Like `as_user_who_can_write`, for a block that renames a new file to `path`.
+
+    Raises:
+        FileExistsError: `path` is not a regular file. The rename would destroy a device, FIFO,
+            socket or symlink such as /dev/stdout instead of writing to it.
+    """
+    with as_user_who_can_write(path):
+        with suppress(FileNotFoundError):
+            mode = path.lstat().st_mode
+            if not stat.S_ISREG(mode):
+                problem = "a symbolic link" if stat.S_ISLNK(mode) else "not a regular file"
+                raise FileExistsError(errno.EEXIST, f"it is {problem}")
         yield
 
 

@@ -89,7 +89,7 @@ def make_backup(settings: Settings, paths: Paths, params: BackupParams) -> Stage
         StorageError: The write failed.
     """
     target = _choose_unused_backup_path(params)
-    if target.exists():
+    if os.path.lexists(target):
         raise errors.ConflictError(f"{target} already exists", hint="choose a different file name")
     staged = get_backup_staging_path(target)
     try:

@@ -1,5 +1,6 @@
 """`cert inspect`, `ca export --format`, output file extensions, and a throttled `cert renew`."""
 
+import os
 import plistlib
 import ssl
 from pathlib import Path
@@ -74,6 +75,23 @@ def test_inspect_checks_the_mesh_crl(paths: Paths, tmp_path: Path, certmesh: Cer
         (False, "", None),
         (None, "", 1),
     ]
+
+
+def test_ca_export_replaces_only_a_regular_file(
+    console: FakeConsole, tmp_path: Path, certmesh: Certmesh
+) -> None:
+    console.answer("GET", "/v1/ca/trust", CACertificatesAndCRLsReply(b"root", b"issuing", b"", 1))
+    file, fifo, link = (tmp_path / name for name in ("file", "fifo", "link"))
+    file.touch()
+    os.mkfifo(fifo)
+    link.symlink_to(file)
+    for path, problem in ((fifo, "not a regular file"), (link, "a symbolic link")):
+        result = certmesh("ca", "export", "-o", str(path))
+        assert result.status == Exit.FAILED
+        assert problem in " ".join(result.err.split())
+    assert (fifo.is_fifo(), link.is_symlink(), file.read_bytes()) == (True, True, b"")
+    assert certmesh("ca", "export", "-o", str(file)).status == Exit.OK
+    assert file.read_bytes()
 
 
 def test_ca_export_writes_each_format(

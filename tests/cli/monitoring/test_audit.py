@@ -1,6 +1,7 @@
 """The commands `audit export`, `audit verify`, `member reach` and `status --compliance`."""
 
 import json
+import os
 import stat
 from pathlib import Path
 
@@ -97,6 +98,15 @@ def test_audit_export_file_has_mode_600(
     assert result.body["rows"] == 4
     assert stat.S_IMODE(export.stat().st_mode) == 0o600
     assert [path.name for path in home.glob("*trail*")] == ["trail.ndjson"]
+
+
+def test_audit_export_does_not_replace_a_fifo(
+    console: FakeConsole, certmesh: Certmesh, home: Path
+) -> None:
+    serve_audit_pages(console, make_hash_chained_audit_entries(4), page=2)
+    os.mkfifo(home / "fifo")
+    assert certmesh("audit", "export", "-o", str(home / "fifo")).status == Exit.FAILED
+    assert (home / "fifo").is_fifo()
 
 
 def test_interrupted_audit_export_leaves_no_file(

@@ -10,7 +10,7 @@ import click
 from broker.certfiles.root_formats import RootFormat, encode_root
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.cli.user_files import as_user_who_can_write, expand_user_path
+from broker.cli.user_files import as_user_who_can_replace, expand_user_path
 from broker.errors import ConflictError, StorageError
 from broker.runtime.files import write_atomic
 from broker.wire.enrollment import CACertificatesAndCRLsReply
@@ -113,7 +113,10 @@ def _encode_pem(der: bytes, label: str) -> str:
 
 def _write_public_file(path: Path, content: bytes) -> None:
     try:
-        with as_user_who_can_write(path):
+        with as_user_who_can_replace(path):
             write_atomic(path, content, PUBLIC_MODE)
     except OSError as error:
-        raise StorageError(f"cannot write {path}: {error.strerror}") from None
+        raise StorageError(
+            f"cannot write {path}: {error.strerror}",
+            hint="choose another path with -o, or omit -o to write to stdout",
+        ) from None

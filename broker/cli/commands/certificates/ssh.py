@@ -19,7 +19,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.cli.user_files import (
-    as_user_who_can_write,
+    as_user_who_can_replace,
     expand_user_path,
     open_file_as_invoking_user,
 )
@@ -217,7 +217,7 @@ def sign(
     if key_file != "-":
         file = str(expand_user_path(f"{key_file.removesuffix('.pub')}-cert.pub"))
         try:
-            with as_user_who_can_write(Path(file)):
+            with as_user_who_can_replace(Path(file)):
                 write_atomic(Path(file), f"{line}\n".encode(), openssh.PUBLIC_FILE_MODE)
         except OSError as error:
             raise StorageError(

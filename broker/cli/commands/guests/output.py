@@ -1,5 +1,6 @@
 """Options, texts and file I/O shared by the `certmesh guest` commands and `cert revoke`."""
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -75,7 +76,7 @@ def resolve_output_paths(output: str, label: str, suffixes: Sequence[str]) -> tu
     paths = tuple(Path(base if is_exact_name else f"{base}{suffix}") for suffix in suffixes)
     for path in paths:
         with as_user_who_can_write(path):
-            if path.exists():
+            if os.path.lexists(path):
                 raise ConflictError(
                     f"{path} already exists and was not overwritten",
                     hint="choose another file with -o, or move the existing file",

@@ -14,7 +14,11 @@ from typing import IO
 
 import msgspec
 
-from broker.cli.user_files import as_user_who_can_write, open_file_as_invoking_user
+from broker.cli.user_files import (
+    as_user_who_can_replace,
+    as_user_who_can_write,
+    open_file_as_invoking_user,
+)
 from broker.errors import MalformedMessageError, StorageError
 from broker.runtime.audit_export import ExportedAuditEntry, encode_export_line
 from broker.runtime.files import fsync_directory
@@ -55,7 +59,7 @@ def open_export_output(path: Path | None) -> Iterator[IO[bytes]]:
     staged = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
-        with as_user_who_can_write(path):
+        with as_user_who_can_replace(path):
             descriptor = os.open(staged, flags, FILE_MODE)
         with os.fdopen(descriptor, "wb") as file:
             yield file
@@ -66,7 +70,8 @@ def open_export_output(path: Path | None) -> Iterator[IO[bytes]]:
             fsync_directory(path.parent)
     except OSError as error:
         raise StorageError(
-            f"cannot write {path}: {error.strerror or error}", hint="choose another path with -o"
+            f"cannot write {path}: {error.strerror or error}",
+            hint="choose another path with -o, or omit -o to write to stdout",
         ) from None
     finally:
         with as_user_who_can_write(path), suppress(OSError):
