@@ -1,7 +1,7 @@
 """Check this host's clock, which certificates, TOTP codes and failover depend on.
 
-The clock is compared with another node's. If none responds, the kernel's synchronization status is
-used.
+The clock is compared with another key holder's. If none responds, the kernel's synchronization
+status is used.
 """
 
 import contextlib
@@ -55,7 +55,7 @@ def build_clock_skew_finding(clock: ClockStatus) -> Finding:
         summary = (
             "synchronized by a time service"
             if clock.is_synchronized
-            else "no other node to compare with"
+            else "not compared: no other key holder responded"
         )
         return Finding(NAME, "ok" if clock.is_synchronized else "skip", summary)
     offset_s = abs(clock.ahead_s)
