@@ -74,7 +74,8 @@ def _check_readiness_via_api(
         node = api.get("/v1/node", NodeView)
         workers = api.get("/v1/workers", WorkersView)
     except MeshError as error:
-        return NodeReadiness(f"broker and console ({error.code})", len(programs))
+        cause = "" if error.retryable else f" ({error.code})"  # no response is normal at startup
+        return NodeReadiness(f"broker and console{cause}", len(programs))
     locked = node.ca == "locked"
     if node.role == "member":  # the watchdog is about to stop the key-holder programs
         programs = tuple(program for program in programs if program.group not in KEY_HOLDER_GROUPS)

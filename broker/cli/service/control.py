@@ -1,5 +1,6 @@
 """Start and stop a node through its systemd unit, so that the unit's sandboxing applies."""
 
+from contextlib import suppress
 from pathlib import Path
 
 from broker.cli.context import CLIContext
@@ -11,6 +12,8 @@ from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_
 from broker.errors import ForbiddenError, InternalError, MeshError, SettingsError
 
 INACTIVE_STATES = frozenset({"inactive", "failed"})
+STATE_PROPERTIES = "ActiveState,SubState,UnitFileState,Result,ExecMainStatus"
+JOURNAL_LINES = 10
 
 
 def find_installed_systemd_unit(home: Path) -> SystemdUnit | None:
@@ -26,9 +29,9 @@ def find_installed_systemd_unit(home: Path) -> SystemdUnit | None:
 
 
 def get_systemd_unit_state(unit: SystemdUnit, name: str = "") -> dict[str, str]:
-    """Return `ActiveState` and `UnitFileState` of the service, or of the unit called `name`."""
+    """Return the `STATE_PROPERTIES` of the service, or of the unit called `name`."""
     command = unit.build_systemctl_command(
-        "show", name or unit.name, "--property=ActiveState,UnitFileState"
+        "show", name or unit.name, f"--property={STATE_PROPERTIES}"
     )
     return dict(
         line.split("=", 1) for line in run_system_command(command).splitlines() if "=" in line
@@ -58,6 +61,19 @@ def start_with_systemd(ctx: CLIContext) -> bool:
     return True
 
 
+def raise_if_unit_failed(unit: SystemdUnit) -> None:
+    """Raise InternalError, with the end of its journal, if the unit failed or awaits a restart."""
+    state = get_systemd_unit_state(unit)
+    if state.get("ActiveState") != "failed" and state.get("SubState") != "auto-restart":
+        return
+    result = state.get("Result", "unknown")
+    cause = f"exit status {state.get('ExecMainStatus')}" if result == "exit-code" else result
+    command, journal = _build_journalctl_command(unit), ""
+    with suppress(MeshError), working_as_root():
+        journal = run_system_command([*command, "-q", "-o", "cat", "-n", str(JOURNAL_LINES)])
+    raise InternalError(f"{unit.name} failed ({cause})\n{journal}".rstrip(), hint=" ".join(command))
+
+
 def stop_with_systemd(ctx: CLIContext) -> bool:
     """Stop the node's unit, even if it is waiting to restart.
 
@@ -80,5 +96,8 @@ def _run_systemctl(unit: SystemdUnit, verb: str) -> None:
     try:
         run_system_command(unit.build_systemctl_command(verb, unit.name))
     except MeshError as error:
-        scope = "" if unit.system else "--user "
-        raise InternalError(error.detail, hint=f"journalctl {scope}-u {unit.name}") from None
+        raise InternalError(error.detail, hint=" ".join(_build_journalctl_command(unit))) from None
+
+
+def _build_journalctl_command(unit: SystemdUnit) -> list[str]:
+    return ["journalctl", *([] if unit.system else ["--user"]), "-u", unit.name]

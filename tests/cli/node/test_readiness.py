@@ -3,13 +3,14 @@
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from broker.cli.node.readiness import check_readiness
 from broker.cli.node.supervisor import SupervisedProgram
-from broker.errors import UnavailableError
+from broker.errors import ForbiddenError, MeshError, UnavailableError
 from broker.runtime.settings import ListenSettings, Settings
 from broker.wire.node import NodeView, WorkersView, WorkerView
 from tests.cli.sample_views import node
@@ -130,3 +131,13 @@ def test_readiness_does_not_wait_for_a_key_holder_program_that_a_member_is_stopp
     replies = {"/v1/node": replace(node(), role="member", mesh=None)}
     api = SimpleNamespace(get=lambda path, _kind: replies.get(path, WorkersView((), 1, 1)))
     assert check_readiness(FakeSupervisor(stopping), api, Settings()).waiting_for == ""
+
+
+@pytest.mark.parametrize(
+    ("error", "suffix"),
+    [(UnavailableError("no socket"), ""), (ForbiddenError("no"), " (forbidden)")],
+)
+def test_readiness_names_only_an_unexpected_api_error(error: MeshError, suffix: str) -> None:
+    api = SimpleNamespace(get=Mock(side_effect=error))
+    readiness = check_readiness(FakeSupervisor(), api, Settings())
+    assert readiness.waiting_for == f"broker and console{suffix}"

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can change 
 
 UID = 12345
 STUB_TOOL_SCRIPT = """#!/bin/sh
-# One program for systemctl, loginctl, systemd-sysusers, userdel and getent; the account is a file.
+# One program for systemctl and the other system tools; the account is a file.
 here=$(dirname "$0"); name=$(basename "$0")
 test "$name" = getent || echo "$name $*" >> "$here/said"
 for word in "$@"; do test -e "$here/refuse-$word" && { echo "refused: $word" >&2; exit 1; }; done
@@ -29,7 +29,8 @@ case $name in
     systemd-sysusers) touch "$here/account";;
     userdel) rm "$here/account";;
     getent) test -e "$here/account" || exit 2; echo "certmesh:x:12345:12345::/:/bin/false";;
-    systemctl) case "$*" in *show*) echo ActiveState=active; echo UnitFileState=enabled;; esac;;
+    systemctl) case "$*" in *show*) cat "$here/state";; esac;;
+    journalctl) echo "the disk is read-only";;
 esac
 """
 UNPRIVILEGED_UID = 65_534
@@ -49,10 +50,11 @@ class FakeSystemdMachine:
         self.unit = root / "etc/systemd/system/certmesh.service"
         self.etc = root / "etc/certmesh"
         self.tools.mkdir(parents=True)
-        programs = ("systemctl", "loginctl", "systemd-sysusers", "userdel", "getent")
+        programs = ("systemctl", "loginctl", "systemd-sysusers", "userdel", "getent", "journalctl")
         for name in (*programs, "python3", "certmesh"):
             (self.tools / name).write_text(STUB_TOOL_SCRIPT)
             (self.tools / name).chmod(0o755)
+        (self.tools / "state").write_text("ActiveState=active\nUnitFileState=enabled\n")
         (root / "run/systemd/system").mkdir(parents=True)
         (root / "etc/systemd/system").mkdir(parents=True)
         (root / "var/lib").mkdir(parents=True)
@@ -343,3 +345,27 @@ def test_service_install_as_non_root_creates_systemd_user_unit(
     assert fake_systemd_machine.files() - before == {
         str(p.relative_to(fake_systemd_machine.root)) for p in unit.parents[:3]
     }
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"),
+    [
+        ("ActiveState=failed Result=exit-code ExecMainStatus=78", "(exit status 78) the disk is"),
+        ("ActiveState=activating SubState=auto-restart Result=oom-kill", "(oom-kill) the disk is"),
+        ("ActiveState=active SubState=running Result=success", "did not start"),
+    ],
+)
+def test_up_stops_waiting_and_shows_the_journal_only_if_the_unit_failed(
+    fake_systemd_machine: FakeSystemdMachine,
+    run_service_command: Certmesh,
+    certmesh: Certmesh,
+    state: str,
+    expected: str,
+) -> None:
+    assert run_service_command("install").status == Exit.OK
+    (fake_systemd_machine.home / "certmesh.toml").write_text("node.name = 'atlas'\n")
+    (fake_systemd_machine.tools / "state").write_text(state.replace(" ", "\n"))
+    os.chown(fake_systemd_machine.home, 0, 0)  # or this process would switch to the node's user
+    result = certmesh("up", "--home", str(fake_systemd_machine.home), "--timeout", "100ms")
+    assert result.status == Exit.FAILED
+    assert expected in " ".join(result.err.split())

@@ -35,9 +35,11 @@ from broker.cli.node.timer import leave_timer_mode
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.service.control import (
     find_installed_systemd_unit,
+    raise_if_unit_failed,
     start_with_systemd,
     stop_with_systemd,
 )
+from broker.cli.service.unit import SystemdUnit
 from broker.clock import boottime_ms
 from broker.errors import ConflictError, DeadlineError, InternalError, MeshError
 from broker.runtime.duration import format_duration
@@ -178,23 +180,26 @@ def _wait_for_readiness(ctx: CLIContext, supervisor: Supervisor) -> NodeReadines
     """Poll until the node is ready, printing what it is waiting for whenever that changes."""
     deadline = boottime_ms() + ctx.get_timeout_ms_or_default(START_TIMEOUT_MS)
     api, last_missing = ctx.create_api_client(), ""
-    sleeper = select.poll()
+    sleeper, unit = select.poll(), find_installed_systemd_unit(ctx.home)
     while True:
         readiness = check_readiness(supervisor, api, ctx.settings)
         if not readiness.waiting_for:
             return readiness
+        if unit is not None and not readiness.programs and supervisor.find_process() is None:
+            raise_if_unit_failed(unit)
         if readiness.waiting_for != last_missing:
             last_missing = readiness.waiting_for
             ctx.screen.print_note(f"waiting for {last_missing}")
         if boottime_ms() > deadline:
-            raise _build_startup_timeout_error(ctx, readiness)
+            raise _build_startup_timeout_error(ctx, readiness, unit)
         sleeper.poll(POLL_INTERVAL_MS)
 
 
-def _build_startup_timeout_error(ctx: CLIContext, readiness: NodeReadiness) -> DeadlineError:
+def _build_startup_timeout_error(
+    ctx: CLIContext, readiness: NodeReadiness, unit: SystemdUnit | None
+) -> DeadlineError:
     """Build the startup timeout error, with a pointer to the relevant log or unit."""
-    unit = find_installed_systemd_unit(ctx.home) if not readiness.programs else None
-    if unit is not None:
+    if unit is not None and not readiness.programs:
         return DeadlineError(f"{unit.name} did not start", hint=f"systemctl status {unit.name}")
     log = choose_log_to_show_after_timeout(ctx.paths, readiness.blocking_log)
     return DeadlineError(
