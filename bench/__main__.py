@@ -9,28 +9,20 @@ from types import FrameType
 from bench import (
     acme,
     cost_by_mesh_size,
-    due_renewal_queries,
     failover,
     gateway_mtls_throughput,
-    issuing,
     ledger_growth,
     push_renewal,
     rejected_joins,
     renewal_latency,
     renewal_storm,
     resource_usage,
-    round_trip,
     startup_and_recovery,
     step_ca_renewal,
-    work_lease_overhead,
 )
 from bench.report import BenchmarkResult, format_results_table, write
 
 BENCHMARKS = {
-    "round_trip": round_trip.measure_broker_round_trip,
-    "issuing": issuing.measure_issuance_throughput,
-    "durability": work_lease_overhead.measure_fsync_overhead,
-    "leases": work_lease_overhead.measure_work_lease_throughput,
     "mesh_port": gateway_mtls_throughput.measure_gateway_throughput,
     "beside": step_ca_renewal.measure_renewal_against_step_ca,
     "acme": acme.measure_acme_issuance,
@@ -39,7 +31,6 @@ BENCHMARKS = {
     "weight": resource_usage.measure_node_resource_usage,
     "failover": failover.measure_replication_and_failover,
     "renewing": renewal_latency.measure_renewal_latency,
-    "due": due_renewal_queries.measure_due_renewal_queries,
     "growth": cost_by_mesh_size.measure_cost_by_mesh_size,
     "storm": renewal_storm.measure_renewal_storm,
     "sweep": push_renewal.measure_push_renewal,

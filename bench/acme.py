@@ -58,7 +58,7 @@ def measure_acme_issuance() -> list[BenchmarkResult]:
     note = f"{CLIENTS} clients, {statistics.median(rates):.0f}/s"
     results = [
         summarize_samples("acme_order_ms", order_times_ms, unit="ms", better="lower", target=100),
-        summarize_samples("acme_door_pss_mb", [memory_mb], unit="MB", better="lower", target=30),
+        summarize_samples("acme_pss_mb", [memory_mb], unit="MB", better="lower", target=30),
         summarize_samples("acme_certificates_per_s", rates, unit="1/s", better="higher", note=note),
     ]
     if step_ca_rates:

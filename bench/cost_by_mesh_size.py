@@ -41,9 +41,7 @@ def measure_cost_by_mesh_size() -> list[BenchmarkResult]:
     with contextlib.ExitStack() as stack:
         brokers = {}
         for size in SIZES:
-            paths = stack.enter_context(
-                temporary_large_mesh_home(size, JOURNALED_MEMBERS, due=False)
-            )
+            paths = stack.enter_context(temporary_large_mesh_home(size, JOURNALED_MEMBERS))
             brokers[size] = stack.enter_context(open_timed_broker(paths))
         peers = {
             size: list_journaled_members_as_peers(

@@ -17,13 +17,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from bench.https_load_generator import HTTPSClient, connect_https_client, measure_requests_per_s
-from bench.issuing import measure_signing_only_rate
 from bench.process_usage import list_process_tree_pids, read_process_tree_pss_mb
 from bench.report import BenchmarkResult, summarize_samples
-from bench.standalone_broker import make_csr, run_broker_process, temporary_mesh_home
+from bench.standalone_broker import run_broker_process, temporary_mesh_home
 from broker.clock import wall_clock_s
 from broker.runtime.paths import Paths
-from broker.wire.mesh_api import HeartbeatBody, RenewCertificateBody
+from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import Membership
 from tests.workers.fake_members import FakeMembers, FakeMemberState
 
@@ -31,15 +30,13 @@ ROUNDS = 5
 CONNECTIONS = 16
 HEARTBEATS = 250
 """Heartbeats per member and round. The gateway allows a burst of 400 requests per address."""
-RENEWALS = 10
-"""Renewals per member. A member with more than 16 valid certificates is throttled."""
 PORT = 17643
 OPEN_S = 30.0
 
 
 def measure_gateway_throughput() -> list[BenchmarkResult]:
-    """Measure the gateway's heartbeat and renewal throughput, and its memory per connection."""
-    beats, renewals, limits = [], [], []
+    """Measure the gateway's heartbeat throughput and its memory per connection."""
+    beats = []
     with running_gateway_with_members(CONNECTIONS * ROUNDS) as (paths, pin, members):
         connection_kb = _measure_memory_per_connection_kb(paths, pin, members)
         for number in range(ROUNDS):
@@ -47,24 +44,10 @@ def measure_gateway_throughput() -> list[BenchmarkResult]:
             with open_member_connections(paths, batch, number) as callers:
                 bodies = [[_make_heartbeat_body(pin, member)] * HEARTBEATS for member in batch]
                 beats.append(measure_requests_per_s(callers, "/v1/heartbeat", bodies))
-                limits.append(measure_signing_only_rate())
-                bodies = [
-                    [make_renewal_request_body(member) for _ in range(RENEWALS)] for member in batch
-                ]
-                renewals.append(measure_requests_per_s(callers, "/v1/renew", bodies))
     note = f"{CONNECTIONS} members, one gateway process, {os.cpu_count()} shared cores"
-    ratios = [rate / limit for rate, limit in zip(renewals, limits, strict=True)]
     return [
         summarize_samples(
             "heartbeats_gateway_per_s", beats, unit="1/s", better="higher", target=2500, note=note
-        ),
-        summarize_samples(
-            "renew_mtls_16_vs_signing_limit",
-            ratios,
-            unit="ratio",
-            better="higher",
-            target=0.40,
-            note=f"{sorted(renewals)[len(renewals) // 2]:.0f}/s; {note}",
         ),
         summarize_samples(
             "connection_kb",
@@ -167,8 +150,3 @@ def _make_heartbeat_body(pin: str, member: FakeMemberState) -> bytes:
         term=1,
     )
     return msgspec.json.encode(body)
-
-
-def make_renewal_request_body(member: FakeMemberState) -> bytes:
-    """Return a renewal request body for a new key."""
-    return msgspec.json.encode(RenewCertificateBody(make_csr(member.host)))

@@ -36,12 +36,12 @@ _MEMBERS = """
 
 
 @contextlib.contextmanager
-def temporary_large_mesh_home(members: int, real: int, *, due: bool) -> Iterator[Paths]:
+def temporary_large_mesh_home(members: int, real: int) -> Iterator[Paths]:
     """Create a mesh with `members` hosts.
 
     Only `real` of them have journal entries and can send requests.
     """
-    with temporary_mesh_home(real, due=due) as paths:
+    with temporary_mesh_home(real) as paths:
         insert_filler_members(paths.ledger, members - real)
         yield paths
 

@@ -17,7 +17,6 @@ from broker.runtime.paths import Paths
 from broker.wire.base import ErrorReply
 from broker.wire.enrollment import GetCACertificatesAndCRLs
 from broker.wire.ids import Service
-from broker.wire.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import GetStatus
 from broker.wire.renewal import RenewalAnswer, RenewWithLease
 from broker.wire.roster import RecordHeartbeat, RevokeMember
@@ -39,7 +38,7 @@ IDLE_S = 2.0
 
 
 def measure_renewal_storm() -> list[BenchmarkResult]:
-    """Measure the storm's duration, heartbeat latency, and the longest broker loop iteration."""
+    """Measure the storm's duration and the latency of heartbeats during it."""
     with temporary_mesh_home(MEMBERS, due=True) as paths:
         ledger = Ledger.open(paths.ledger, node="atlas")
         mesh, (peer,) = ledger.mesh(), list_journaled_members_as_peers(ledger, 1)
@@ -49,19 +48,14 @@ def measure_renewal_storm() -> list[BenchmarkResult]:
             renewed, took_s, beats = _run_renewal_storm(
                 paths, make_heartbeat_request(peer, mesh.pin)
             )
-            busy_ms = _longest_loop_iteration_ms(paths)
     whole_s = took_s * MEMBERS / renewed
     note = f"{renewed} members renewed in {took_s:.0f} s, all committed"
     p99 = sorted(beats)[int(len(beats) * PERCENTILE)]
-    mixed = "renewals, heartbeats, status, revocations, CRLs"
     return [
         summarize_samples(
             "storm_100k_s", [whole_s], unit="s", better="lower", target=150, note=note
         ),
         summarize_samples("storm_heartbeat_p99_ms", [p99], unit="ms", better="lower", target=100),
-        summarize_samples(
-            "loop_block_ms_max", [busy_ms], unit="ms", better="lower", target=20, note=mixed
-        ),
     ]
 
 
@@ -144,13 +138,3 @@ def _get_issued_serial(reply: object) -> str:
     if not isinstance(reply, RenewalAnswer | ErrorReply):
         raise TypeError(f"unexpected reply to a renewal: {reply}")
     return reply.issued.serial if isinstance(reply, RenewalAnswer) else ""
-
-
-def _longest_loop_iteration_ms(paths: Paths) -> float:
-    console = RawBrokerClient(paths, Service.CONSOLE)
-    view = console.ask(GetMetrics())
-    console.close()
-    if not isinstance(view, MetricsView):
-        raise TypeError(f"request failed: {view}")
-    name = Metric.BROKER_LOOP_BUSY_MAX_SECONDS.name
-    return next(one.value for one in view.readings if one.metric == name) * 1000

@@ -72,7 +72,7 @@ class RawBrokerClient:
 
     def send(self, request: Request) -> None:
         """Send a request with a new ID."""
-        call = RequestEnvelope(secrets.token_bytes(16), 60_000, request)  # type: ignore[arg-type]  # any kind
+        call = RequestEnvelope(secrets.token_bytes(16), 60_000, request)
         self.socket.send_multipart(encode(call))
 
     def receive_reply(self) -> AnyReply:
@@ -119,10 +119,9 @@ def temporary_mesh_home(members: int = 0, *, due: bool = False) -> Iterator[Path
 
 
 @contextmanager
-def run_broker_process(paths: Paths, *program: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Run the broker without supervisord. `program` replaces the arguments `-m broker`."""
-    args = program or ("-m", "broker")
-    command = [sys.executable, *args, str(paths.settings), "--foreground"]
+def run_broker_process(paths: Paths) -> Iterator[subprocess.Popen[bytes]]:
+    """Run the broker without supervisord."""
+    command = [sys.executable, "-m", "broker", str(paths.settings), "--foreground"]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     try:
         yield process
