@@ -1,7 +1,7 @@
 """Sign a new trust bundle when its content changes; serve the last one while the CA is locked."""
 
 from broker.authority.revocation_kinds import list_other_revocations
-from broker.authority.revocation_memory import list_inherited_serials
+from broker.authority.revocation_memory import list_inherited_serials, remember_expired_serials
 from broker.authority.ssh_trust import build_ssh_anchors
 from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
@@ -60,6 +60,8 @@ def get_or_sign_trust_bundle(
     batch.bundle, batch.bundle_sequence = (raw, body), sequence
     batch.set_local(LOCAL_BUNDLE, raw)
     store_retiring_ca_last_bundle(authority, batch, body)
+    if previous is not None:
+        remember_expired_serials(node, batch, previous, now)
 
     def update_cached_bundle() -> None:
         mesh_view.bundle, mesh_view.bundle_bytes = body, raw

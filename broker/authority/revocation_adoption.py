@@ -77,7 +77,10 @@ def adopt_revocations(
     repeated = find_repeated_name_removals(ledger, added, revocations.REMEMBERED_MAX)
     if unrecorded := len(added - repeated):
         descriptions.append(f"{unrecorded} other item(s) that this ledger cannot record")
-    updated = revocations.RevocationMemory(omitted=revocations.keep_newest(omitted))
+    updated = revocations.RevocationMemory(
+        omitted=revocations.keep_newest(omitted),
+        departed=revocations.select_expired(memory.departed, now),
+    )
     save_revocation_memory(node, batch, updated)
     return AdoptionResult(tuple(filter(None, descriptions)), members_before - ledger.member_count())
 

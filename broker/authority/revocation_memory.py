@@ -11,7 +11,7 @@ from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
 from broker.errors import BundleRejectedError
 from broker.node.logic import revocations
-from broker.node.logic.revocations import NO_EXPIRY, RevocationMemory
+from broker.node.logic.revocations import BUNDLE_REVOKED_MAX, NO_EXPIRY, RevocationMemory
 from broker.node.state import NodeState
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.crl import list_crl_serials, read_crl_next_update
@@ -71,6 +71,22 @@ def remember_revocations_dropped_by_bundle(
         node.mesh_view.revocations, body, raw, offered, pins, now
     )
     save_revocation_memory(node, batch, memory)
+
+
+def remember_expired_serials(
+    node: NodeState, batch: Batch, replaced: TrustBundleContents, now: UnixSeconds
+) -> None:
+    """On a primary that signs a new bundle, remember which serials of the old one have expired.
+
+    The ledger prunes expired certificates and a CRL states no expiry, so an old CRL would otherwise
+    seem to prove a lost revocation.
+    """
+    serials = (*replaced.revoked_serials, *replaced.outgrown_serials)
+    expiries = dict(zip(serials, replaced.serial_expiries or (), strict=False))
+    if expired := revocations.select_expired(expiries, now):
+        memory = node.mesh_view.revocations
+        departed = revocations.keep_newest(memory.departed | expired, BUNDLE_REVOKED_MAX)
+        save_revocation_memory(node, batch, replace(memory, departed=departed))
 
 
 def require_crl_keeps_revocations(

@@ -13,7 +13,7 @@ from broker.core.handler import handler
 from broker.core.logic.write_limits import RateQuota
 from broker.errors import BundleRejectedError, ThrottledError
 from broker.failover.lost_revocations import adopt_bundle_of_member, adopt_evidence_of_member
-from broker.node.logic.revocations import NO_EXPIRY, RevocationEvidence
+from broker.node.logic.revocations import NO_EXPIRY, RevocationEvidence, select_expired
 from broker.node.peer_auth import authorize_member
 from broker.pki.crl import list_crl_serials, verify_crl
 from broker.roster.state import RosterState
@@ -50,8 +50,10 @@ def adopt_reported_revocations(
         _require_crl_signed_by_this_ca(roster, request.proof.crl)
         evidence = RevocationEvidence()
         # What this node already lists is no news about a holder, who may only have been renamed.
-        evidence.add(roster.node.mesh_view.revocations.omitted)
-        serials = sorted(list_crl_serials(request.proof.crl, skip_tests=True))
+        memory = roster.node.mesh_view.revocations
+        evidence.add(memory.omitted)
+        expired = select_expired(memory.departed, caller.now)
+        serials = sorted(list_crl_serials(request.proof.crl, skip_tests=True) - expired.keys())
         evidence.add(dict.fromkeys(serials, NO_EXPIRY), is_bare=True)
         adopt_evidence_of_member(roster.failover, batch, caller.now, member.host, evidence)
     get_or_sign_trust_bundle(roster.authority, batch, caller.now)

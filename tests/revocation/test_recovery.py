@@ -282,6 +282,29 @@ def test_expired_serial_leaves_the_crl_without_a_report(cluster: Cluster) -> Non
 
 
 @pytest.mark.long
+def test_old_crl_with_an_expired_and_pruned_serial_opens_no_review(cluster: Cluster) -> None:
+    def issue() -> str:
+        csr = make_csr("badge")
+        request = guests.IssueGuestCertificate("badge", csr, (), "client", 3_600, "csr", "ann")
+        answer = cluster.primary().ask(Service.CONSOLE, request, guests.GuestCertificateIssued)
+        cluster.issued_serials.add(answer.issued.serial)
+        return answer.issued.serial
+
+    serial = issue()
+    revoke_guest(cluster, "badge", serial)
+    proof = RevocationProof(crl=get_ca_certificates_and_crls(cluster, "atlas").crl)
+    cluster.clock.advance(2 * 3_600_000)
+    cluster.settle()
+    issue()
+    revoke_guest(cluster, "badge", issue())
+    assert cluster.primary().broker.ledger.find_certificate(serial) is None
+    for _ in range(2):
+        report = ReportRevocations(cluster["cedar"].peer, proof)
+        cluster.primary().ask(Service.GATEWAY, report, RevocationsAdopted)
+        assert list_reviews(cluster) == ()
+
+
+@pytest.mark.long
 def test_name_granted_again_after_a_recovery_is_not_removed_again(cluster: Cluster) -> None:
     proxy, name = grant(cluster, "guest", "proxy"), "bank.home.arpa"
     add_name(cluster.primary(), proxy, name)

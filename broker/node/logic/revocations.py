@@ -97,6 +97,11 @@ def has_expired(expiry: int, now: int) -> bool:
     return NO_EXPIRY < expiry <= now + EXPIRY_MARGIN_S
 
 
+def select_expired(revocations: Revocations, now: int) -> dict[str, int]:
+    """Return the revocations whose expiry was stated and has passed. `EXPIRED` is only a guess."""
+    return {key: at for key, at in revocations.items() if EXPIRED < at < now}
+
+
 def list_revocations_in_bundle(body: TrustBundleContents) -> dict[str, int]:
     """Return everything that a trust bundle revokes."""
     serials = (*body.revoked_serials, *body.outgrown_serials)
