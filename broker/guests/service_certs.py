@@ -12,7 +12,6 @@ from broker.core.handler import handler
 from broker.core.logic.write_limits import RateQuota
 from broker.errors import (
     ConflictError,
-    MalformedMessageError,
     NotFoundError,
     RenewalNotDueError,
     ThrottledError,
@@ -21,8 +20,7 @@ from broker.guests.grants import GuestSpec, create_guest, update_guest_names_and
 from broker.guests.handlers import get_guest
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.guests.state import GuestState
-from broker.ledger.rows import MemberRow
-from broker.node.peer_auth import authorize_member
+from broker.node.peer_auth import authorize_requesting_member
 from broker.pki.csr import parse_csr
 from broker.policy.names import canonicalize_sans
 from broker.wire.guests import (
@@ -86,7 +84,7 @@ def sign_service_csr(
         ThrottledError: The service exceeded its issuance quota.
     """
     guests.node.require_active_primary_role()
-    member = _authenticate_requesting_member(guests, batch, caller, request)
+    member = authorize_requesting_member(guests.node, batch, caller, request.peer)
     guest = guests.ledger.find_active_guest_by_label(request.label)
     if guest is None or guest.owner != member.member_id:
         raise NotFoundError(
@@ -113,15 +111,3 @@ def sign_service_csr(
         parse_csr(request.csr), guest.names, "member", dns_common_name=request.dns_common_name
     )
     return RenewalAnswer(issue_guest_certificate(guests, batch, caller, guest, order))
-
-
-def _authenticate_requesting_member(
-    guests: GuestState, batch: Batch, caller: Caller, request: IssueServiceCertificate
-) -> MemberRow:
-    """Return the authenticated peer, or this node if its own renewal worker sent the request."""
-    if request.peer is not None:
-        return authorize_member(guests.node, batch, caller, request.peer)
-    local_member = guests.ledger.member_by_host(guests.node.host)
-    if caller.service is not Service.RENEWAL or local_member is None:
-        raise MalformedMessageError("the request does not identify a member")
-    return local_member

@@ -14,6 +14,7 @@ from broker.core.caller import Caller
 from broker.core.logic.write_limits import RateQuota
 from broker.errors import (
     ErrorCode,
+    MalformedMessageError,
     MeshError,
     NotAMemberError,
     NotPrimaryError,
@@ -26,6 +27,7 @@ from broker.runtime.endpoints import choose_advertised_addresses, split_host_and
 from broker.runtime.settings import Settings
 from broker.units import UnixSeconds
 from broker.wire.facts import MERGE_REASON_PREFIX, PeerCertificateRejected
+from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.rejoin_hint import NAME_TAKEN_REASON
 from broker.wire.roster import AuthenticatedPeer
@@ -60,6 +62,18 @@ def authorize_member(
     except MeshError as error:
         record_rejected_peer_in_audit_log(node, batch, caller, peer, error.code)
         raise
+
+
+def authorize_requesting_member(
+    node: NodeState, batch: Batch, caller: Caller, peer: AuthenticatedPeer | None
+) -> MemberRow:
+    """Return the authenticated peer, or this node if its own renewal worker sent the request."""
+    if peer is not None:
+        return authorize_member(node, batch, caller, peer)
+    member = node.ledger.member_by_host(node.host)
+    if caller.service is not Service.RENEWAL or member is None:
+        raise MalformedMessageError("the request does not identify a member")
+    return member
 
 
 def find_member_named_in_unknown_cert(

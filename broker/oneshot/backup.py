@@ -42,6 +42,7 @@ from broker.ledger.rows import JournalHead, MeshRow, RolloverRow
 from broker.ledger.sqlite.archive import copy_archive
 from broker.node.ledger_factory import copy_local_ledger
 from broker.node.membership import read_membership
+from broker.oneshot.json_command import run_json_command
 from broker.oneshot.snapshot import copy_ca_key_directory
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.backup_format import (
@@ -52,7 +53,6 @@ from broker.pki.backup_format import (
     SignedHeader,
     encrypt_backup_content_key,
 )
-from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
@@ -67,15 +67,12 @@ WORKDIR_PREFIX = "backup.new-"
 def run_backup_command(settings: Settings, paths: Paths) -> int:
     """Read `BackupParams` from stdin, write the backup and print a `StagedBackup`."""
     os.nice(NICE_INCREMENT)
-    try:
+
+    def run() -> StagedBackup:
         params = msgspec.json.decode(sys.stdin.buffer.read(), type=BackupParams)
-        result = make_backup(settings, paths, params)
-    except errors.MeshError as error:
-        error_reply = {"code": error.code.value, "detail": error.detail, "hint": error.hint}
-        sys.stdout.write(msgspec.json.encode(error_reply).decode() + "\n")
-        return Exit.FAILED
-    sys.stdout.write(msgspec.json.encode(result).decode() + "\n")
-    return Exit.OK
+        return make_backup(settings, paths, params)
+
+    return run_json_command(run)
 
 
 def make_backup(settings: Settings, paths: Paths, params: BackupParams) -> StagedBackup:

@@ -18,11 +18,12 @@ from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
 from broker.authority.vault import INACTIVE_PREFIX, create_ca_key_directory, write_key_slot_secret
 from broker.clock import boottime_ms, wall_clock_s
 from broker.core.lock import hold_broker_lock
-from broker.errors import MeshError, MeshExistsError, NameNotAllowedError
+from broker.errors import MeshExistsError, NameNotAllowedError
 from broker.ledger.ledger import Ledger
 from broker.node.ledger_factory import open_local_ledger
 from broker.node.membership import get_local_node_name, read_membership, write_membership
 from broker.node.peer_auth import build_endpoint
+from broker.oneshot.json_command import run_json_command
 from broker.pki.authority import (
     CAProfile,
     CreatedAuthority,
@@ -56,7 +57,6 @@ from broker.policy.names import (
 from broker.policy.renewal_schedule import suggest_fix_for_few_renewal_attempts
 from broker.policy.rules import build_policy_allowed_host_sans, require_sans_allowed, widen_policy
 from broker.runtime.addresses import detect_addresses, fallback_addresses
-from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory
 from broker.runtime.formatting import format_datetime
 from broker.runtime.paths import Paths
@@ -75,16 +75,13 @@ UNFINISHED_PREFIX = "unfinished-"
 
 def run_create_mesh_command(settings: Settings, paths: Paths) -> int:
     """Read a `CreateMeshParams` from stdin, create the mesh and print the `CreateMeshResult`."""
-    try:
+
+    def run() -> CreateMeshResult:
         request = msgspec.json.decode(sys.stdin.buffer.read(), type=CreateMeshParams)
         with hold_broker_lock(paths.lock):
-            created = create_mesh(settings, paths, request)
-    except MeshError as error:
-        error_reply = {"code": error.code.value, "detail": error.detail, "hint": error.hint}
-        sys.stdout.write(msgspec.json.encode(error_reply).decode() + "\n")
-        return Exit.CONFLICT if isinstance(error, MeshExistsError) else Exit.FAILED
-    sys.stdout.write(msgspec.json.encode(created).decode() + "\n")
-    return Exit.OK
+            return create_mesh(settings, paths, request)
+
+    return run_json_command(run)
 
 
 def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> CreateMeshResult:

@@ -6,7 +6,6 @@ These are separate processes, so that the running broker sees neither the mesh's
 
 import os
 import sys
-from collections.abc import Callable
 
 import msgspec
 
@@ -14,7 +13,8 @@ from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
 from broker.authority.vault import StoredCA, find_sealed_root_key, load_ca_key_directory
 from broker.certfiles.pem import split_concatenated_der
 from broker.clock import wall_clock_s
-from broker.errors import MeshError, NoMeshError, NotFoundError
+from broker.errors import NoMeshError, NotFoundError
+from broker.oneshot.json_command import run_json_command
 from broker.pki.external_root import (
     build_chain_to_external_root,
     create_cross_sign_csr,
@@ -22,7 +22,6 @@ from broker.pki.external_root import (
     require_chain_valid_at,
 )
 from broker.pki.seal import decrypt_root_key
-from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.wire.cross_sign_and_migrate import (
@@ -51,7 +50,7 @@ def run_cross_signing_csr_command(_settings: Settings, paths: Paths) -> int:
         key = decrypt_root_key(sealed, params.passphrase.encode())
         return CrossSignCSRResult(create_cross_sign_csr(vault.root, key), vault.root)
 
-    return _run_json_command(build_cross_signing_csr)
+    return run_json_command(lambda: build_cross_signing_csr(sys.stdin.buffer.read()))
 
 
 def run_cross_sign_root_command(_settings: Settings, paths: Paths) -> int:
@@ -75,7 +74,7 @@ def run_cross_sign_root_command(_settings: Settings, paths: Paths) -> int:
             chain,
         )
 
-    return _run_json_command(sign_with_external_root)
+    return run_json_command(lambda: sign_with_external_root(sys.stdin.buffer.read()))
 
 
 def _require_ca_key_directory(paths: Paths) -> StoredCA:
@@ -83,14 +82,3 @@ def _require_ca_key_directory(paths: Paths) -> StoredCA:
     if vault is None:
         raise NoMeshError("this machine has no CA", hint="on a CA node, run: certmesh ca show")
     return vault
-
-
-def _run_json_command(handler: Callable[[bytes], msgspec.Struct]) -> int:
-    try:
-        reply: object = handler(sys.stdin.buffer.read())
-    except MeshError as error:
-        reply = {"code": error.code.value, "detail": error.detail, "hint": error.hint}
-        sys.stdout.write(msgspec.json.encode(reply).decode() + "\n")
-        return Exit.FAILED
-    sys.stdout.write(msgspec.json.encode(reply).decode() + "\n")
-    return Exit.OK

@@ -33,7 +33,7 @@ from broker.ledger.sqlite.pre_upgrade_backup import list_upgrade_backups
 from broker.node.ledger_factory import require_sqlite_ledger_backend
 from broker.node.membership import read_membership
 from broker.oneshot.create import UNFINISHED_PREFIX
-from broker.runtime.exit_codes import Exit
+from broker.oneshot.json_command import run_json_command
 from broker.runtime.files import ensure_private_directory, fsync_directory, write_atomic
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
@@ -50,17 +50,14 @@ MESH_DESTROYED = "mesh.destroyed"
 
 def run_destroy_mesh_command(settings: Settings, paths: Paths) -> int:
     """Read `DestroyParams` from stdin, destroy the mesh and print the `DestroyResult`."""
-    try:
+
+    def run() -> DestroyResult:
         params = msgspec.json.decode(sys.stdin.buffer.read(), type=DestroyParams)
         require_sqlite_ledger_backend(settings)
         with hold_broker_lock(paths.lock):
-            result = destroy_mesh(paths, params)
-    except errors.MeshError as error:
-        error_reply = {"code": error.code.value, "detail": error.detail, "hint": error.hint}
-        sys.stdout.write(msgspec.json.encode(error_reply).decode() + "\n")
-        return Exit.FAILED
-    sys.stdout.write(msgspec.json.encode(result).decode() + "\n")
-    return Exit.OK
+            return destroy_mesh(paths, params)
+
+    return run_json_command(run)
 
 
 def destroy_mesh(paths: Paths, params: DestroyParams) -> DestroyResult:

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.core.lock import hold_broker_lock
-from broker.errors import ConflictError, LedgerDamagedError, MeshError, NoMeshError
+from broker.errors import ConflictError, LedgerDamagedError, NoMeshError
 from broker.ledger.backend import Connection
 from broker.ledger.copying import (
     CopySummary,
@@ -26,7 +26,7 @@ from broker.ledger.sqlite.backend import SQLiteBackend
 from broker.ledger.sqlite.file import connect
 from broker.node.ledger_factory import open_postgres_backend
 from broker.node.membership import read_membership
-from broker.runtime.exit_codes import Exit
+from broker.oneshot.json_command import run_json_command
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.wire.cross_sign_and_migrate import LedgerMigrationParams, LedgerMigrationResult
@@ -34,19 +34,15 @@ from broker.wire.cross_sign_and_migrate import LedgerMigrationParams, LedgerMigr
 
 def run_migrate_ledger_command(settings: Settings, paths: Paths) -> int:
     """Read `LedgerMigrationParams` from stdin, copy and verify the ledger, and print the result."""
-    try:
+
+    def run() -> LedgerMigrationResult:
         params = msgspec.json.decode(sys.stdin.buffer.read(), type=LedgerMigrationParams)
         if params.only_look:
-            result = dry_run_ledger_migration(settings, paths, params)
-        else:
-            with hold_broker_lock(paths.lock):
-                result = migrate_ledger_to_other_backend(settings, paths, params)
-    except MeshError as error:
-        error_reply = {"code": error.code.value, "detail": error.detail, "hint": error.hint}
-        sys.stdout.write(msgspec.json.encode(error_reply).decode() + "\n")
-        return Exit.FAILED
-    sys.stdout.write(msgspec.json.encode(result).decode() + "\n")
-    return Exit.OK
+            return dry_run_ledger_migration(settings, paths, params)
+        with hold_broker_lock(paths.lock):
+            return migrate_ledger_to_other_backend(settings, paths, params)
+
+    return run_json_command(run)
 
 
 def migrate_ledger_to_other_backend(

@@ -47,7 +47,6 @@ from broker.errors import (
     BackupRejectedError,
     LedgerDamagedError,
     MalformedMessageError,
-    MeshError,
     MeshExistsError,
     StorageError,
 )
@@ -59,6 +58,7 @@ from broker.ledger.rows import MeshRow
 from broker.ledger.sqlite.file import assign_new_incarnation_id
 from broker.node.membership import read_membership, write_membership
 from broker.oneshot.create import move_aside_interrupted_setup_files
+from broker.oneshot.json_command import run_json_command
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.backup_format import (
     BackupHeader,
@@ -77,7 +77,6 @@ from broker.pki.seal_format import (
     DecryptedCAKeys,
     make_argon2_cost,
 )
-from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory, fsync_directory
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
@@ -94,17 +93,14 @@ SETTINGS_BYTES_MAX = 1_048_576
 
 def run_restore_command(settings: Settings, paths: Paths, *, file: Path) -> int:
     """Read `RestoreParams` from stdin, restore or verify the backup, and print the result."""
-    try:
+
+    def run() -> RestoreResult:
         params = msgspec.json.decode(sys.stdin.buffer.read(), type=RestoreParams)
         ensure_private_directory(paths.data)
         with hold_broker_lock(paths.lock):
-            result = restore_backup(settings, paths, file, params)
-    except MeshError as error:
-        error_reply = {"code": error.code.value, "detail": error.detail, "hint": error.hint}
-        sys.stdout.write(msgspec.json.encode(error_reply).decode() + "\n")
-        return Exit.CONFLICT if isinstance(error, MeshExistsError) else Exit.FAILED
-    sys.stdout.write(msgspec.json.encode(result).decode() + "\n")
-    return Exit.OK
+            return restore_backup(settings, paths, file, params)
+
+    return run_json_command(run)
 
 
 class ExtractedBackup(RedactedRepr, msgspec.Struct, frozen=True):

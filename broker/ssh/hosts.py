@@ -5,10 +5,10 @@ from broker.certfiles.ssh import SSHPublicKey, parse_public_key
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.errors import ConflictError, MalformedMessageError
+from broker.errors import ConflictError
 from broker.ledger.rows import MemberRow, MeshRow
 from broker.ledger.ssh import SSHCertificateRow
-from broker.node.peer_auth import authorize_member
+from broker.node.peer_auth import authorize_requesting_member
 from broker.pki.profile import parse_ip_san
 from broker.pki.ssh import SSHProfile, sign_ssh_certificate
 from broker.policy.renewal_schedule import BACKDATE_S
@@ -40,7 +40,7 @@ def certify_ssh_host(
         ConflictError: The key is revoked or belongs to another member.
     """
     mesh = roster.node.require_active_primary_role()
-    member = _authenticate_member(roster, batch, caller, request)
+    member = authorize_requesting_member(roster.node, batch, caller, request.peer)
     issuer, pin = prepare_to_sign(roster, batch, caller)
     if not request.public_key:
         return SSHHostCertificate("")
@@ -75,18 +75,6 @@ def certify_ssh_host(
     fact = SSHHostCertified(member.member_id, member.host, key.key_hash, *fields, pin, certificate)
     batch.append(fact, member.host)
     return SSHHostCertificate(certificate, needs_confirmation=bool(outdated))
-
-
-def _authenticate_member(
-    roster: RosterState, batch: Batch, caller: Caller, request: CertifySSHHost
-) -> MemberRow:
-    """Return the authenticated peer, or this node if its own renewal worker sent the request."""
-    if request.peer is not None:
-        return authorize_member(roster.node, batch, caller, request.peer)
-    member = roster.ledger.member_by_host(roster.node.host)
-    if caller.service is not Service.RENEWAL or member is None:
-        raise MalformedMessageError("the request does not identify a member")
-    return member
 
 
 def _choose_principals(roster: RosterState, mesh: MeshRow, member: MemberRow) -> tuple[str, ...]:

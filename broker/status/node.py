@@ -165,7 +165,7 @@ def list_workers(
             continue
         views.append(_build_worker_view(worker, processes.pop(worker.instance, None), caller))
     views.extend(
-        _build_unregistered_worker_view(process)
+        wire.build_unregistered_worker_view(process, "absent")
         for process in processes.values()
         if process.program != "broker"
     )
@@ -215,25 +215,4 @@ def _build_worker_view(
         last_exit_at=process.last_exit_at if process else None,
         next_start_ms=process.next_start_ms if process else None,
         ends=process.ends if process else 0,
-    )
-
-
-def _build_unregistered_worker_view(process: SupervisedProcessEntry) -> wire.WorkerView:
-    return wire.WorkerView(
-        instance=process.program,
-        service=process.program,
-        pid=process.pid,
-        liveness="absent",
-        supervisor=process.state,
-        restarts=process.restarts,
-        state="",
-        last_success_at=None,
-        last_error="",
-        next_run_ms=None,
-        silent_ms=0,
-        uptime_ms=process.uptime_ms,
-        last_exit=process.last_exit,
-        last_exit_at=process.last_exit_at,
-        next_start_ms=process.next_start_ms,
-        ends=process.ends,
     )

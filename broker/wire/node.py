@@ -120,6 +120,28 @@ class WorkerView(Body, frozen=True):
     ends: ids.Count = 0
 
 
+def build_unregistered_worker_view(process: SupervisedProcessEntry, liveness: str) -> WorkerView:
+    """Describe a process that only supervisord has reported on."""
+    return WorkerView(
+        instance=process.program,
+        service=process.program,
+        pid=process.pid,
+        liveness=liveness,
+        supervisor=process.state,
+        restarts=process.restarts,
+        state="",
+        last_success_at=None,
+        last_error="",
+        next_run_ms=None,
+        silent_ms=0,
+        uptime_ms=process.uptime_ms,
+        last_exit=process.last_exit,
+        last_exit_at=process.last_exit_at,
+        next_start_ms=process.next_start_ms,
+        ends=process.ends,
+    )
+
+
 class WorkersView(Reply, frozen=True, tag="workers-view"):
     """All processes of this node. `broker` is supervisord's view of the broker, if available.
 

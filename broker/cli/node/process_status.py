@@ -12,7 +12,7 @@ from broker.runtime.paths import Paths
 from broker.runtime.restart_backoff import ProcessStartHistory
 from broker.runtime.watchdog_state import RestartCount, read_restart_counts
 from broker.units import UnixSeconds
-from broker.wire.node import WorkersView, WorkerView
+from broker.wire.node import WorkersView, WorkerView, build_unregistered_worker_view
 from broker.wire.watchdog import SupervisedProcessEntry
 
 BROKER = "broker"
@@ -41,7 +41,10 @@ def fetch_worker_status_from_supervisord(
         )
     broker = processes.pop(BROKER, None)
     return WorkersView(
-        workers=tuple(_to_worker_view(process) for _, process in sorted(processes.items())),
+        workers=tuple(
+            build_unregistered_worker_view(process, "unknown")
+            for _, process in sorted(processes.items())
+        ),
         broker_pid=broker.pid if broker else 0,
         broker_uptime_ms=broker.uptime_ms if broker else 0,
         broker=broker,
@@ -68,27 +71,6 @@ def _build_process_status_entry(
         last_exit_at=UnixSeconds(exited_at) if exited_at is not None else None,
         next_start_ms=backoff_ms or None,
         ends=start.count_consecutive_early_exits(now_ms) if start is not None else 0,
-    )
-
-
-def _to_worker_view(process: SupervisedProcessEntry) -> WorkerView:
-    return WorkerView(
-        instance=process.program,
-        service=process.program,
-        pid=process.pid,
-        liveness="unknown",
-        supervisor=process.state,
-        restarts=process.restarts,
-        state="",
-        last_success_at=None,
-        last_error="",
-        next_run_ms=None,
-        silent_ms=0,
-        uptime_ms=process.uptime_ms,
-        last_exit=process.last_exit,
-        last_exit_at=process.last_exit_at,
-        next_start_ms=process.next_start_ms,
-        ends=process.ends,
     )
 
 
