@@ -100,6 +100,7 @@ def _build_guest_not_found_error(guests: GuestState, label: str) -> NotFoundErro
 def _find_restore_that_may_hide_certificates(
     guests: GuestState, guest: GuestRow, now: UnixSeconds
 ) -> UnixSeconds | None:
+    """Return the time of a restore that may have lost a still valid certificate of this guest."""
     at = guests.node.restored_at()
     is_relevant = at is not None and guest.created_at <= at and now <= at + GUEST_LIFETIME_S_MAX
     return at if is_relevant else None
@@ -238,7 +239,7 @@ def _require_certificate_of_guest(guests: GuestState, guest: GuestRow, serial: s
     if row is None or row.holder_id != guest.guest_id:
         raise NotFoundError(
             f"{guest.label} has no certificate with serial number {serial}",
-            hint=f"see certmesh guest show {guest.label}; to revoke it whatever its holder: "
+            hint=f"see certmesh guest show {guest.label}; to revoke any certificate by serial: "
             f"certmesh cert revoke {serial}",
         )
     return row

@@ -136,7 +136,7 @@ def issue_guest_certificate(
 def _add_dns_name_if_none(
     guests: GuestState, guest: GuestRow, names: tuple[str, ...]
 ) -> tuple[str, ...]:
-    """Add a placeholder DNS name to a list of addresses. It is nobody's real name.
+    """Add a unique placeholder DNS name if `names` has only IP addresses.
 
     Without a DNS name, OpenSSL, GnuTLS and Java check the common name against the intermediate's
     DNS constraints, which a label or an address violates.

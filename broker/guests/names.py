@@ -58,9 +58,9 @@ def check_names_allowed_and_unused(
     require_sans_allowed(mesh.policy, mesh.domain, requested)
     for name in requested:
         claim = NameHolder("granted", guest.guest_id, guest.label, name)
-        is_kept = name in already_granted and name.startswith(WILDCARD_PREFIX)
+        is_existing_wildcard = name in already_granted and name.startswith(WILDCARD_PREFIX)
         for other in find_conflicting_holders(guests.ledger, mesh, claim, now):
-            if not (is_kept and other.basis == "san" and other.name != name):
+            if not (is_existing_wildcard and other.basis == "san" and other.name != name):
                 raise build_name_taken_error(name, other)
     check_addresses_unused(guests.enrollment, guest.label, requested, now)
 
@@ -68,13 +68,13 @@ def check_names_allowed_and_unused(
 def require_own_guest(
     guests: GuestState, label: str, names: Iterable[str], operator: str, now: UnixSeconds
 ) -> None:
-    """Keep a token without the admin scope from changing or impersonating another's guest.
+    """Restrict a token without the admin scope to the guests that it created.
 
     The label of a revoked guest counts too, because it is the common name that services trust.
 
     Raises:
-        ForbiddenError: Someone else created the guest, or one whose names or domains overlap a
-            new name.
+        ForbiddenError: Someone else created this guest, or a guest whose names or domains
+            overlap a new name.
     """
     ledger, mesh = guests.ledger, guests.node.require_active_primary_role()
     latest = ledger.find_latest_guest_by_label(label)

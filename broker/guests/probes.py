@@ -32,14 +32,14 @@ from broker.wire.work import GuestProbeResult, ProbeGuest, WorkResult
 INTERVAL_MS = 3_600_000
 JITTER = 0.1
 FAST_INTERVAL_MS, FAST_PERIOD_S = 60_000, 900
-"""A new certificate that is not served yet is looked for this often, for this long."""
+"""After issuance, probe at this interval until the certificate is served or the period ends."""
 FIRST_CHECK_SPREAD_MS = 120_000
 """A new primary spreads its first checks over this time."""
 CONCURRENT_MAX = 2
 """Leaves most of the validator's slots to ACME challenges, however many targets hang."""
 POLL_DELAY_MS_MIN = 1_000
 OBSERVATION_QUOTA = RateQuota(20, 6 * INTERVAL_MS)
-"""Journal rows per target, in case it is a load balancer that alternates between certificates."""
+"""Limits journal rows per target, since a load balancer may alternate between certificates."""
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
@@ -59,7 +59,7 @@ def change_guest_probes(
     except ValueError as error:
         raise MalformedMessageError(str(error)) from None
     if add and guest.use == "client":
-        raise ConflictError(f"{guest.label} has a client certificate, which no port serves")
+        raise ConflictError(f"{guest.label} has a client certificate; only servers can be probed")
     before = {row.target for row in guests.ledger.list_probes_of_guest(guest.guest_id)}
     if missing := sorted(remove - before):
         raise NotFoundError(
@@ -95,7 +95,7 @@ def check_guest_probes(
 
 
 def update_probe_schedule(guests: GuestState, batch: Batch, now_ms: Millis) -> None:
-    """Follow the ledger's targets. New ones, and those of a renewed guest, are due at once."""
+    """Sync the schedule with the ledger. New targets and those of renewed guests become due."""
     schedule, ledger = guests.probes, guests.ledger
     if not guests.node.is_active_primary:
         schedule.checks, schedule.ledger_key = {}, ""
@@ -165,20 +165,22 @@ def _record_result(
             row = next(r for r in ledger.list_probes_of_guest(guest_id) if r.target == target)
     state = get_observed_state(ledger, guest_id, row, caller.now)
     age_s = caller.now - get_latest_issuance(ledger, guest_id)[0] - BACKDATE_S
-    is_awaited = state != "served" and age_s < FAST_PERIOD_S
+    awaits_new_certificate = state != "served" and age_s < FAST_PERIOD_S
     jitter = 1 - JITTER * guests.core.random_fraction()
 
-    def remember() -> None:
+    def update_check() -> None:
         check.checked_at, check.is_running = caller.now, False
         check.error = "" if result.leaf else result.error or "no answer"
         check.lacks_intermediate = result.chain_length == 1
         if result.leaf:
             check.foreign_count = check.foreign_count + 1 if state == "foreign" else 0
             guests.probes.answered.add(key)
-        is_soon = is_awaited or (bool(result.leaf) and check.foreign_count == 1)
-        check.due_ms = caller.now_ms + (FAST_INTERVAL_MS if is_soon else int(INTERVAL_MS * jitter))
+        recheck_soon = awaits_new_certificate or (bool(result.leaf) and check.foreign_count == 1)
+        check.due_ms = caller.now_ms + (
+            FAST_INTERVAL_MS if recheck_soon else int(INTERVAL_MS * jitter)
+        )
 
-    batch.after_commit.append(remember)
+    batch.after_commit.append(update_check)
 
 
 WORK = LeasableWorkCallbacks(

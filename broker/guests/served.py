@@ -1,4 +1,4 @@
-"""Decide what a probed certificate means for its guest.
+"""Classify the certificate that a guest serves: current, stale, expired, revoked or foreign.
 
 Only the identity of a certificate is journaled. Its state is derived on every read, so it follows
 renewals, revocations and expiry without another check.
@@ -32,7 +32,7 @@ MISSING_INTERMEDIATE = "it sends no intermediate certificate, so clients may rej
 def identify_certificate(
     guests: GuestState, guest: GuestRow, last: GuestProbeRow, der: bytes
 ) -> GuestCertificateObserved:
-    """Describe an untrusted certificate.
+    """Build the journal record for the untrusted certificate that a target presented.
 
     It is the guest's own if our CA signed it for this guest ID, whether or not the ledger has it.
     A copied serial number proves nothing.
@@ -59,7 +59,7 @@ def identify_certificate(
 
 
 def _find_issuer_key_id(guests: GuestState, leaf: x509.Certificate, der: bytes) -> bytes:
-    """Return the key identifier of the CA of ours that issued the certificate, or b""."""
+    """Return the key identifier of the issuing CA, or b"" if it is not one of ours."""
     known = guests.ledger.get_guest_certificate(f"{leaf.serial_number:x}")
     if known is not None and known.certificate == der:
         extension = leaf.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier)
@@ -98,7 +98,7 @@ def get_latest_issuance(ledger: Ledger, guest_id: str) -> tuple[int, str]:
 def find_overdue_problem(
     ledger: Ledger, guest_id: str, row: GuestProbeRow, now: UnixSeconds
 ) -> str:
-    """Return a target's state if an operator should hear about it, and otherwise ""."""
+    """Return a target's state if it warrants an alert, and otherwise ""."""
     state = get_observed_state(ledger, guest_id, row, now)
     if state == "stale":
         issued_at, way = get_latest_issuance(ledger, guest_id)

@@ -103,8 +103,7 @@ def sign_service_csr(
     ):
         raise ThrottledError(
             f"rate limit exceeded: {guest.label} was issued {ISSUANCE_QUOTA.burst} certificates "
-            "in a "
-            "short time",
+            "in a short time",
             retry_after_ms=ISSUANCE_QUOTA.every_ms,
         )
     order = GuestCertificateParams(

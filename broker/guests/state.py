@@ -19,9 +19,9 @@ class ProbeCheck(msgspec.Struct):
     Attributes:
         revision: Changes with the guest's certificates.
         is_requested: An operator asked for a check, which has not started yet.
-        is_running: That check has started.
+        is_running: The requested check has started.
         error: Why the target did not answer.
-        foreign_count: How many answers in a row had a foreign certificate.
+        foreign_count: Consecutive answers with a certificate that was not issued to this guest.
     """
 
     due_ms: int = 0
@@ -38,8 +38,8 @@ class ProbeSchedule(msgspec.Struct):
     """The probe targets of the active primary.
 
     Attributes:
-        ledger_key: The state of the ledger that `checks` was read from.
-        leased: Targets that may be leased to the validator.
+        ledger_key: The ledger's cache key when `checks` was last updated.
+        leased: Targets leased to the validator, including leases that may have ended since.
         answered: Targets that have answered and are not yet evaluated for alerts.
     """
 

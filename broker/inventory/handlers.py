@@ -31,7 +31,7 @@ from broker.wire.ids import Service
 
 PAGE_MAX = 500
 PAGE_NAME_BYTES_MAX = 400_000
-"""Certificates with very many names shorten a page, so that it fits in one message."""
+"""A page ends early once its names exceed this size, so that it fits in one message."""
 SAME_KEY_LISTED_MAX = 20
 _CURSOR = re.compile(r"([0-9]{1,15}):([0-9a-f]+)")
 _ISSUED_SERIAL = re.compile(r"[4-7][0-9a-f]{31}")
@@ -132,7 +132,7 @@ def revoke_certificate(
         raise ConflictError(f"certificate {row.serial} is already revoked", already=True)
     elif row.not_after < caller.now:
         raise ConflictError(f"certificate {row.serial} has already expired", already=True)
-    facts = [plan_revocation(ledger, row, reason), *_plan_revoking_its_user(ledger, row, reason)]
+    facts = [plan_revocation(ledger, row, reason), *_plan_member_revocation(ledger, row, reason)]
     implied = [plan_revocation(ledger, other, SAME_KEY_REASON) for other in same_key]
     for fact in (*facts, *implied):
         require_replicable(authority.node, fact)
@@ -161,8 +161,8 @@ def _list_other_certificates_of_key(
     return [other for other in rows if other.serial != row.serial]
 
 
-def _plan_revoking_its_user(ledger: Ledger, row: InventoryRow, reason: str) -> list[AnyFact]:
-    """Revoke the member of an unrecorded certificate, if it is newer than all recorded ones."""
+def _plan_member_revocation(ledger: Ledger, row: InventoryRow, reason: str) -> list[AnyFact]:
+    """Plan to revoke the member too, if `row` is unrecorded and is its newest certificate."""
     member = ledger.member(row.holder_id) if row.kind == "unknown" else None
     current = ledger.find_certificate(member.current_serial) if member is not None else None
     if current is None or current.revoked_at is not None or current.not_before > row.not_before:
@@ -202,7 +202,7 @@ def _describe_presented_certificate(authority: AuthorityState, der: bytes) -> In
         raise MalformedMessageError(f"cannot parse the certificate: {error}") from None
     if not any(_is_signed_by(leaf, issuing) for issuing in list_trusted_issuing_certs(authority)):
         raise NotFoundError(
-            "this certificate was not issued by this CA, or only by one that a rollover retired",
+            "this certificate was issued by another CA, or by one that a rollover has retired",
             hint="to see the certificates of this CA: certmesh cert list --all",
         )
     ledger = authority.ledger

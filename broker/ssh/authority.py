@@ -40,7 +40,7 @@ def get_ssh_trust_view(
 
 
 def prepare_to_sign(roster: RosterState, batch: Batch, caller: Caller) -> tuple[Issuer, str]:
-    """Check that this primary may sign and publish its keys. Return the issuer and its pin."""
+    """Check that signing is possible, publish the SSH CA keys, and return the issuer and pin."""
     issuer = roster.authority.get_unlocked_issuer_or_raise()
     check_clock_accurate_enough_to_sign(roster.authority, caller)
     publish_ssh_keys(roster, batch)
@@ -52,7 +52,7 @@ def make_serial(roster: RosterState) -> str:
 
 
 def publish_ssh_keys(roster: RosterState, batch: Batch) -> None:
-    """Add the SSH keys of the CA, and of both CAs in a rollover, to the bundle if it lacks them."""
+    """Add any missing SSH CA keys to the trust bundle. A rollover has keys for both CAs."""
     require_standbys_at_level(roster.node, "SSH certificates")
     published, rollover = roster.ledger.list_ssh_authorities(), roster.node.rollover()
     issuers = [roster.authority.keys.issuer]
@@ -83,7 +83,7 @@ def revoke_outdated_certificates(
 
 
 def publish_ssh_keys_of_next_ca(roster: RosterState, batch: Batch) -> None:
-    """Once a rollover has started in a mesh that uses SSH, let hosts learn the next CA's keys."""
+    """During a rollover, publish the next CA's SSH keys if the mesh uses SSH."""
     node = roster.node
     if not node.is_active_primary or node.rollover() is None:
         return

@@ -13,7 +13,7 @@ from broker.runtime.duration import format_duration_floor
 from broker.wire.ssh_trust import SSHHostReport
 
 LISTED_MAX = 64
-WARNING_S = 14 * 86_400
+EXPIRY_WARNING_S = 14 * 86_400
 SHORT_LIFETIME_S = 7 * 86_400
 """A user certificate with a shorter lifetime is meant to expire, and causes no warning."""
 OUTDATED = "its SSH configuration is incomplete or out of date (sudo certmesh ssh enable)"
@@ -24,7 +24,7 @@ def is_ssh_in_use(node: NodeState) -> bool:
 
 
 def find_failing_ssh_hosts(node: NodeState) -> dict[str, str]:
-    """Return what is wrong with SSH by host: on a primary for all members, otherwise for itself."""
+    """Return each host's SSH problem. A primary reports all members, others only themselves."""
     problems = {node.host: _describe_problem(node.own_certificate.ssh)}
     if node.role == "primary" and is_ssh_in_use(node):
         failing = (i for i in node.presence.ids() if _describe_problem(get_ssh_report(node, i)))
@@ -47,10 +47,12 @@ def list_active_ssh_certificates(node: NodeState, usage: str, now: int) -> list[
 
 
 def find_expiring_user_certificates(node: NodeState, now: int) -> Iterator[InventoryRow]:
-    """Yield the user certificates in the last two weeks and the last third of their lifetime."""
+    """Yield user certificates with less than two weeks and a third of their lifetime left."""
     for row in list_active_ssh_certificates(node, "user", now):
         lifetime_s = row.not_after - row.not_before
-        if lifetime_s > SHORT_LIFETIME_S and row.not_after - now < min(WARNING_S, lifetime_s / 3):
+        if lifetime_s > SHORT_LIFETIME_S and row.not_after - now < min(
+            EXPIRY_WARNING_S, lifetime_s / 3
+        ):
             yield row
 
 

@@ -21,7 +21,7 @@ from broker.wire.ids import Service
 from broker.wire.ssh import CertifySSHHost, SSHHostCertificate
 
 LIFETIME_S_MIN = 7 * 86_400
-RENEW_AT = 2 / 3
+RENEW_AT_FRACTION = 2 / 3
 UNEXPIRED_MAX = 32
 """Limit on a member's unexpired certificates, so that it cannot flood the journal or the KRLs."""
 NEW_KEYS_HINT = (
@@ -113,6 +113,6 @@ def _check_key_is_available(
 
 def _is_renewal_due(mesh: MeshRow, row: SSHCertificateRow, now: int) -> bool:
     """Renew no later than a TLS certificate would, so that the outage budget covers SSH too."""
-    fraction = min(RENEW_AT, mesh.policy.renew_at)
+    fraction = min(RENEW_AT_FRACTION, mesh.policy.renew_at)
     age_s, lifetime_s = now - row.not_before, row.not_after - row.not_before
     return age_s < 0 or age_s >= lifetime_s * fraction or lifetime_s < mesh.policy.leaf_lifetime_s

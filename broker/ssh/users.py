@@ -35,7 +35,7 @@ PAGE_MAX = 40
 def sign_ssh_user_key(
     roster: RosterState, batch: Batch, caller: Caller, request: wire.SignSSHUserKey
 ) -> wire.SSHUserCertificate:
-    """Certify a user's key, and revoke its earlier certificates that have a role it no longer has.
+    """Certify a user's key, and revoke its earlier certificates if they grant a removed role.
 
     Raises:
         FileRejectedError: The key is malformed or weak.
@@ -109,7 +109,7 @@ def revoke_ssh_user(
 
     Raises:
         NotFoundError: No user key has this label.
-        ConflictError: The bundle is full.
+        ConflictError: The trust bundle cannot list any more revoked keys.
     """
     roster.node.require_active_primary_role()
     ledger, keys = roster.ledger, _find_keys_to_revoke(roster, request)
@@ -127,7 +127,9 @@ def revoke_ssh_user(
         ledger.get_last_bundle_change_sequence() + (request.dry_run and bool(new)),
     )
     fingerprints = tuple(map(format_fingerprint, keys))
-    return wire.SSHRevocationAnswer(fingerprints, not new, *_check_hosts(roster, version, caller))
+    return wire.SSHRevocationAnswer(
+        fingerprints, not new, *_summarize_krl_enforcement(roster, version, caller)
+    )
 
 
 def _find_keys_to_revoke(roster: RosterState, request: wire.RevokeSSHUser) -> tuple[str, ...]:
@@ -157,30 +159,31 @@ def _check_room_in_bundle(count: int, what: str) -> None:
         )
 
 
-def _check_hosts(
+def _summarize_krl_enforcement(
     roster: RosterState, version: tuple[int, int], caller: Caller
 ) -> tuple[int, tuple[str, ...], tuple[str, ...]]:
-    """Among the hosts that accept user certificates, find those whose KRL has `version`.
+    """Compare the KRL of each host that accepts user certificates with `version` (term, sequence).
 
     Returns:
-        Their number, the other hosts that are online, and the other hosts that are offline. The
-        last include hosts with a valid certificate but no report, as after a restore.
+        The number of hosts that are up to date, then the outdated hosts that are online, then those
+        that are offline. A host with a valid certificate but no report, as after a restore, counts
+        as offline.
     """
-    node, enforcing, lacking, away = roster.node, 0, list[str](), list[str]()
+    node, enforcing, online, offline = roster.node, 0, list[str](), list[str]()
     online_since = caller.now - compute_heartbeat_timeout_s(node)
     for member_id, host in roster.ledger.list_active_member_ids_and_hosts():
         report, presence = get_ssh_report(node, member_id), node.presence.get(member_id)
         if report is None:
             rows = roster.ledger.list_ssh_certificates_of(member_id)
             if any(row.is_valid(caller.now) for row in rows):
-                away.append(host)
+                offline.append(host)
             continue
         if not report.accepts_users:
             continue
         if (report.krl_term, report.krl_sequence) >= version:
             enforcing += 1
         elif host == node.host or (presence is not None and presence.seen_at >= online_since):
-            lacking.append(host)
+            online.append(host)
         else:
-            away.append(host)
-    return enforcing, tuple(sorted(lacking)[:HOSTS_MAX]), tuple(sorted(away)[:HOSTS_MAX])
+            offline.append(host)
+    return enforcing, tuple(sorted(online)[:HOSTS_MAX]), tuple(sorted(offline)[:HOSTS_MAX])

@@ -18,7 +18,7 @@ USER_DIRECTIVES = {
     "RevokedKeys": str(openssh.USER_KRL),
 }
 CONFLICTING_DIRECTIVES = (*USER_DIRECTIVES, "AuthorizedPrincipalsCommand")
-"""The command would also be asked about our certificates, and could open other accounts."""
+"""sshd would also run that command for our certificates, so it could grant other accounts."""
 CLIENT_CONFIG = openssh.SSH_DIR / "ssh_config"
 SAMPLE_HOST = "certmesh-host"
 """A name for which `ssh -G` prints the configuration. Nothing connects to it."""
@@ -100,7 +100,7 @@ def check_no_conflicting_directives(options: Options) -> None:
         values = set(options.get(directive.lower(), ())) - {"none", USER_DIRECTIVES.get(directive)}
         if values or re.search(rf"(?im)^[ \t]*{directive}[ \t=]+(?![ \t=]|none\b)".encode(), text):
             raise ConflictError(
-                f"sshd already sets {directive}, which --allow would override or be affected by",
+                f"sshd already sets {directive}, which conflicts with --allow",
                 hint=f"remove it from the configuration in {openssh.SSH_DIR}, or omit --allow",
             )
 
@@ -151,7 +151,7 @@ def _list_server_directives(setup: SSHSetup) -> dict[str, str]:
 
 
 def render_files(setup: SSHSetup, known_hosts_files: list[str]) -> dict[Path, str | None]:
-    """Return root's files in the order to write them, with None for those to delete.
+    """Return the content of each root-owned file in write order. None means delete the file.
 
     Each drop-in comes after the files that it refers to.
     """

@@ -45,7 +45,7 @@ from broker.wire.ssh_trust import SSHHostReport
 DIRECTORY_MODE = 0o755
 NODE_TIMEOUT_MS = 60_000
 POLKIT_RULE = "ssh host certificate"
-"""Takes the place of a hook's name in the rule's file name."""
+"""Used instead of a hook name in the polkit rule's file name."""
 SANDBOX_DROP_IN = f"{config.HEADER}[Service]\nReadWritePaths=-{openssh.LIVE_DIR}\n"
 
 
@@ -74,7 +74,7 @@ def install(ctx: CLIContext, setup: SSHSetup, known_hosts_files: list[str]) -> S
     """
     previous, was_enabled = openssh.load_setup(), ctx.settings.ssh.enabled
     _create_directories(ctx)
-    _open_sandbox(ctx)
+    _allow_unit_to_write_live_dir(ctx)
     try:
         # Until the new files are in place, the node must keep reporting the old ones.
         allow = previous.allow if previous is not None else {}
@@ -127,8 +127,8 @@ def _get_sandbox_drop_in(ctx: CLIContext) -> tuple[str, Path] | None:
     return unit.name, unit.file.with_name(f"{unit.name}.d") / "50-ssh.conf"
 
 
-def _open_sandbox(ctx: CLIContext) -> None:
-    """Let the node's unit write to the live directory, which takes a restart.
+def _allow_unit_to_write_live_dir(ctx: CLIContext) -> None:
+    """Let the node's unit write to the live directory, which requires a restart.
 
     This is never undone on failure: the restart may lock the CA, and a retry must not repeat it.
     """
@@ -173,7 +173,7 @@ def _wait_for_certificate(ctx: CLIContext, setup: SSHSetup) -> SSHTrustView:
     view = poll_until_result_or_timeout(check, ctx.get_timeout_ms_or_default(NODE_TIMEOUT_MS))
     if view is None:
         raise DeadlineError(
-            "the node has not obtained the SSH CA keys in time",
+            "timed out waiting for the node to obtain the SSH CA keys",
             hint=f"check {ctx.format_command('status')}, then try again",
         )
     return view
@@ -191,8 +191,8 @@ def _write_configuration(
         steps.append(UndoableStep(f"write {path}", do, undo))
     steps.append(UndoableStep("check ssh", config.check_client_reads_drop_in))
     if (server := setup.server) is not None:
-        reload_again = partial(openssh.reload_server, server)
-        steps.insert(0, UndoableStep("reload sshd", lambda: None, reload_again))
+        reload_on_undo = partial(openssh.reload_server, server)
+        steps.insert(0, UndoableStep("reload sshd", lambda: None, reload_on_undo))
         steps.append(UndoableStep("check sshd", partial(config.check_server_reads_drop_in, setup)))
         steps.append(UndoableStep("probe sshd", partial(_reload_and_probe, server)))
     apply_steps_or_roll_back(steps, ctx.screen.warn)
