@@ -12,7 +12,7 @@ from broker.authority.trust import get_root_fingerprints, read_trust_anchors_fro
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.errors import ErrorCode, NotAMemberError
+from broker.errors import ConflictError, ErrorCode, NotAMemberError
 from broker.failover.clone_detection import record_instance_id_and_log_clones
 from broker.failover.gossip import build_outgoing_gossip, verify_gossip
 from broker.failover.handover import has_prolonged_write_failure
@@ -83,7 +83,9 @@ def handle_key_holder_probe(
     """Process another key holder's role report and reply with this node's own.
 
     Raises:
-        NotAMemberError: Either node is not a key holder, or the report names a different host.
+        NotAMemberError: The caller is not a key holder, or the report names a different host.
+        ConflictError: This node is not a key holder. That is routine just after a nomination or
+            a removal, so it must not count as an authentication failure.
         RevokedError: The caller was revoked.
     """
     is_removed = request.claim.role == "primary" and _is_active_member_without_ca_role(
@@ -102,7 +104,7 @@ def handle_key_holder_probe(
         feed_peer_message_to_election(failover, batch, observation, request.gossip, caller.now_ms)
     claim = build_own_role_report(failover, caller.now_ms)
     if claim is None:
-        raise NotAMemberError(f"{failover.node.host} is not a key holder of this mesh")
+        raise ConflictError(f"{failover.node.host} is not a key holder of this mesh")
     gossip = build_outgoing_gossip(failover, caller.now_ms, caller.now)
     if is_removed:
         return wire.HelloAnswer(claim, gossip)

@@ -98,6 +98,13 @@ def test_removed_standby_loses_role_and_key(mesh: InProcessMesh) -> None:
     assert not mesh["birch"].broker.paths.ca_unlock_secret_file.exists()
 
 
+def test_probe_of_a_plain_member_is_not_an_authentication_failure(mesh: InProcessMesh) -> None:
+    claim = get_role_report(mesh, "atlas")
+    probe = KeyHolderProbe(mesh["atlas"].peer, claim, SignedStatementGossip())
+    with pytest.raises(ConflictError):
+        mesh["cedar"].ask(Service.GATEWAY, probe, HelloAnswer)
+
+
 def test_standby_does_not_journal_rejected_requests(mesh: InProcessMesh) -> None:
     """Only the primary writes to the journal."""
     before = mesh["birch"].broker.ledger.head
