@@ -19,6 +19,7 @@ from bench import (
     resource_usage,
     startup_and_recovery,
     step_ca_renewal,
+    timer_member,
 )
 from bench.report import BenchmarkResult, format_results_table, write
 
@@ -29,6 +30,7 @@ BENCHMARKS = {
     "refusals": rejected_joins.measure_rejected_join_cost,
     "pool": startup_and_recovery.measure_startup_and_recovery,
     "weight": resource_usage.measure_node_resource_usage,
+    "timer": timer_member.measure_timer_member,
     "failover": failover.measure_replication_and_failover,
     "renewing": renewal_latency.measure_renewal_latency,
     "growth": cost_by_mesh_size.measure_cost_by_mesh_size,
