@@ -181,6 +181,41 @@ def test_packaged_node_can_migrate_ledger_to_postgresql(
 
 
 @pytest.mark.long
+def test_packaged_member_runs_from_a_systemd_timer(
+    systemd_container: SystemdContainer, old_and_new_debs: tuple[bytes, bytes]
+) -> None:
+    run = systemd_container.check_output
+    install_package(systemd_container, old_and_new_debs[0])
+    primary = ("certmesh", "--home", "/srv/atlas", "--operator", "ann")
+    no_metrics = ("--setting", 'listen.metrics=""')
+    run(*primary, "init", "home", "--node-name", "atlas", "--listen", "127.0.0.2", *no_metrics)
+    run(*primary, "up", "--timeout", "3m")
+    invite = json.loads(run(*primary, "invite", "create", "pi", "--json"))["invite"]
+
+    # A timer that fires before the host has joined must fire again.
+    run("certmesh", "service", "install", "--timer", "--every", "5s")
+    show = ("systemctl", "show", "certmesh", "--value", "--property")
+    eventually(lambda: run(*show, "ConditionTimestamp").strip(), within_s=60)
+    run("certmesh", "join", invite, "--node-name", "pi", "--listen", "127.0.0.3", "--yes")
+    eventually(lambda: run(*show, "ExecMainExitTimestamp").strip(), within_s=60)
+    run("systemctl", "stop", "certmesh.timer")
+    run("systemctl", "start", "certmesh")  # fails unless the run exits with status 0
+    assert "certmesh" not in run("ps", "-eo", "user:20").split()
+    assert systemd_container.path_exists("/var/lib/certmesh/trust/crl.pem")
+    members = json.loads(run(*primary, "status", "--json"))["members"]
+    assert {row["host"]: row["state"] for row in members}["pi"] == "timer"
+
+    run(*primary, "down")
+    run("systemctl", "start", "certmesh.timer")
+    run("dpkg", "--remove", "certmesh")
+    assert systemd_container.run("systemctl", "is-active", "certmesh.timer").returncode != 0
+    install_package(systemd_container, old_and_new_debs[1])
+    run("systemctl", "is-active", "certmesh.timer")
+    run("dpkg", "--purge", "certmesh")
+    assert run("find", "/etc/systemd/system", "-name", "certmesh*") == ""
+
+
+@pytest.mark.long
 def test_multi_user_systemd_unit_runs_each_process_as_its_own_user(
     systemd_container: SystemdContainer, old_and_new_debs: tuple[bytes, bytes]
 ) -> None:
