@@ -92,11 +92,13 @@ class MemberRolloverStatus(msgspec.Struct, frozen=True):
         heard_at: When the member was last seen; None if never.
         ready: Before the switch, the member and its services trust the next root. After the switch,
             it no longer presents a certificate from the old CA.
+        absence_s: How much longer than a full node a timer member counts as online.
     """
 
     host: Host
     heard_at: UnixSeconds | None
     ready: bool
+    absence_s: int = 0
 
 
 class RolloverReadiness(msgspec.Struct, frozen=True):
@@ -128,7 +130,7 @@ def summarize_rollover_readiness(
     for member in members:
         if member.ready:
             ready += 1
-        elif member.heard_at is not None and now - member.heard_at <= live_for_s:
+        elif member.heard_at is not None and now - member.heard_at <= live_for_s + member.absence_s:
             online_not_ready.append(member.host)
         else:
             offline_not_ready.append(member.host)

@@ -26,6 +26,7 @@ from broker.authority.rollover_keys import has_ca_key, require_next_ca_wrapping_
 from broker.authority.rollover_new_ca import NextCAParams, NextCAResult, create_next_ca
 from broker.authority.rollover_readiness import (
     advise_on_standbys_lacking_next_key,
+    advise_on_timer_members,
     compute_rollover_readiness,
     explain_why_old_ca_is_not_retired,
     find_member_on_old_ca,
@@ -173,6 +174,7 @@ def finish_rollover(
     lacking = list_standbys_without_next_ca_key(authority, row)
     readiness = compute_rollover_readiness(authority, row, caller.now)
     advice = advise_on_standbys_lacking_next_key(authority, row, lacking)
+    advice = advice or advise_on_timer_members(authority, readiness)
     check_rollover_can_finish(
         readiness, lacking, advice or advise_on_ssh_hosts(authority, row, readiness)
     )

@@ -75,6 +75,14 @@ def advise_on_standbys_lacking_next_key(
     )
 
 
+def advise_on_timer_members(authority: AuthorityState, readiness: logic.RolloverReadiness) -> str:
+    """Return advice if the rollover waits for a timer member, or ""."""
+    members = filter(None, map(authority.ledger.member_by_host, readiness.online_not_ready))
+    if any(member.member_id in authority.node.presence.timer_ids for member in members):
+        return "wait for the next run of each timer member, or run certmesh sync on it"
+    return ""
+
+
 def find_standbys_too_old_for_key(
     authority: AuthorityState, row: RolloverRow, lacking: tuple[Host, ...]
 ) -> tuple[Host, ...]:
@@ -169,7 +177,8 @@ def _iter_member_rollover_statuses(
             ready = ready and is_ssh_ready_for_ca(authority.node, member.member_id, row.pin)
         else:
             ready = not _may_member_still_use_old_ca(authority, member, key_id, now)
-        yield logic.MemberRolloverStatus(member.host, heard_at, ready)
+        absence_s = authority.node.presence.get_timeout_s(member.member_id, 0)
+        yield logic.MemberRolloverStatus(member.host, heard_at, ready, absence_s)
 
 
 def _get_root_fingerprints_member_trusts(

@@ -171,7 +171,8 @@ def schedule_renewal_if_chain_outdated(authority: AuthorityState, now: UnixSecon
     # Same roots but a new serial: a renewal happened and did not fix the chain.
     is_retry = state.due_at is not None and state.target_pins == trusted
     spread_s = 0
-    if node.role not in {"primary", "standby"}:
+    # A timer member's run would end before the delay does, and its runs are spread out already.
+    if node.role not in {"primary", "standby"} and not node.paths.timer.exists():
         interval_ms = authority.settings.heartbeat.interval.ms
         spread_s = int(
             authority.core.random_fraction() * RENEWAL_SPREAD_HEARTBEATS * interval_ms / 1000

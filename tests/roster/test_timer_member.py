@@ -10,6 +10,8 @@ from broker.wire.node import GetStatus, StatusView
 from broker.wire.roster import RevocationAnswer, RevokeMember
 from broker.wire.work import LeaseWork, LeaseWorkReply, RenewMember, RenewOwnCertificate
 from tests.mesh.failover_helpers import stop_primary_and_await_failover
+from tests.mesh.in_process_mesh import install_fake_clock
+from tests.mesh.rollover_mesh import RolloverMesh
 
 DAY_MS = 86_400_000
 
@@ -87,3 +89,18 @@ def test_due_timer_member_is_asked_to_renew_instead_of_being_pushed(make_mesh):
     pushed = {host for kind, host in lease_all_work(mesh["atlas"]) if kind is RenewMember}
     assert pushed == {"dora"}
     assert (RenewOwnCertificate, "cedar") in lease_all_work(mesh["cedar"])
+
+
+def test_rollover_waits_for_a_timer_member_until_it_has_missed_three_runs(home):
+    with install_fake_clock() as clock:
+        mesh = RolloverMesh.begin(home, clock, "cedar")
+        run_once(mesh, "cedar")
+        mesh.start()
+        clock.advance(600_000)
+        mesh.run(2_000)
+        with pytest.raises(ConflictError) as refused:
+            mesh.finish()
+        assert "certmesh sync" in refused.value.hint
+        clock.advance(3 * 900_000)
+        mesh.run(2_000)
+        assert mesh.finish().away == ("cedar",)
