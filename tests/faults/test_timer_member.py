@@ -5,6 +5,7 @@ import json
 import os
 import pwd
 import signal
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -88,9 +89,8 @@ def test_timer_member_renews_learns_revocations_and_follows_a_failover(nodes):
     atlas.certmesh("guest", "make", "phone", "--use", "client", "-o", str(phone))
     atlas.certmesh("guest", "revoke", "phone", "--yes")
     sync(pi)
-    crl = x509.load_pem_x509_crl((pi.home / "trust/crl.pem").read_bytes())
     revoked = x509.load_pem_x509_certificates(phone.read_bytes())[0]
-    assert revoked.serial_number in {entry.serial_number for entry in crl}
+    assert revoked.serial_number in read_revoked_serials(pi)
 
     os.kill(atlas.read_supervisord_pid(), signal.SIGKILL)
     eventually(lambda: get_status(birch)["node"]["role"] == "primary", within_s=60)
@@ -107,3 +107,42 @@ def test_timer_member_renews_learns_revocations_and_follows_a_failover(nodes):
     pi.certmesh("down")
     birch.certmesh("down")
     assert pi.run("sync").returncode == Exit.UNREACHABLE
+
+
+def read_revoked_serials(node):
+    crl = x509.load_pem_x509_crl((node.home / "trust/crl.pem").read_bytes())
+    return {entry.serial_number for entry in crl}
+
+
+def test_timer_member_follows_a_rollback_and_each_rollover_step_in_one_run(tmp_path):
+    with contextlib.ExitStack() as stack:
+        atlas = RealNode.create(PORT + 2, GRACE)
+        stack.callback(atlas.stop_and_delete)
+        atlas.certmesh("up")
+        pi = atlas.enroll_new_node("pi", "127.0.0.3", GRACE)
+        stack.callback(pi.stop_and_delete)
+        atlas.certmesh("guest", "make", "phone", "--use", "client", "-o", str(tmp_path / "p.pem"))
+        atlas.certmesh("down")
+        subprocess.run(["cp", "-a", atlas.home, tmp_path / "snapshot"], check=True)
+        atlas.certmesh("up")
+        atlas.certmesh("guest", "revoke", "phone", "--yes")
+        sync(pi)
+
+        atlas.stop_and_delete()
+        subprocess.run(["cp", "-a", tmp_path / "snapshot", atlas.home], check=True)
+        atlas.certmesh("up")
+        sync(pi)
+        assert atlas.certmesh("guest", "show", "phone")["guest"]["state"] == "revoked"
+        phone = x509.load_pem_x509_certificates((tmp_path / "p.pem").read_bytes())[0]
+        assert phone.serial_number in read_revoked_serials(pi)
+
+        start = ("ca", "rollover", "start", "--passphrase-file", "-", "--yes")
+        assert atlas.run(*start, text=atlas.passphrase).returncode == 0
+        assert atlas.run("ca", "rollover", "finish", "--yes").returncode == Exit.CONFLICT
+        sync(pi)
+        old = read_certificate(pi).extensions.get_extension_for_class(x509.AuthorityKeyIdentifier)
+        atlas.certmesh("ca", "rollover", "finish", "--yes")
+        sync(pi)
+        assert old not in read_certificate(pi).extensions
+        status = ("ca", "rollover", "status")
+        eventually(lambda: json.loads(atlas.run(*status).stdout)["phase"] == "none", within_s=60)

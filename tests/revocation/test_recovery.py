@@ -111,6 +111,23 @@ def test_snapshot_rollback_keeps_revocations_and_tells_the_operator(cluster: Clu
     assert not [text for text in list_warnings(cluster) if "review" in text or "audit" in text]
 
 
+def test_timer_member_returns_a_revocation_to_a_restored_primary_in_one_pass(
+    cluster: Cluster,
+) -> None:
+    grant(cluster, "guest", "phone")
+    backup = take_backup(cluster["atlas"].broker)
+    cluster.timers["cedar"], cluster["birch"].down = 900, True
+    revoke_guest(cluster, "phone")
+    cluster["cedar"].down = True
+    cluster.restore("atlas", backup)
+    assert get_guest(cluster, "phone").guest.state != "revoked"
+    cluster["cedar"].restart()
+    cluster.block_inbound_connections("cedar")
+    cluster.send_heartbeats(cluster["cedar"])
+    cluster.sync(cluster["cedar"])
+    assert get_guest(cluster, "phone").guest.state == "revoked"
+
+
 @pytest.mark.long
 def test_rolled_back_primary_issues_nothing_until_it_has_polled(cluster: Cluster) -> None:
     phone = grant(cluster, "guest", "phone")

@@ -17,8 +17,10 @@ from pathlib import Path
 from typing import Self
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.client import BrokerClient
+from broker.client.protocol import R
 from broker.clock import boottime_ms
 from broker.errors import DeadlineError, InternalError, MeshError
 from broker.runtime.exit_codes import Exit
@@ -28,8 +30,11 @@ from broker.runtime.main import FOREGROUND, MANAGED, ONCE, run_process
 from broker.runtime.parent_death import die_with_parent
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
+from broker.wire.base import Request
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
+from broker.wire.roster import GetHeartbeatPlan, HeartbeatPlan
+from broker.wire.signed_statements import SignedStatementGossip
 from broker.wire.timer import INTERVAL_VARIABLE, SyncParameters, SyncResult
 from workers.shared.supervisord.child import run_in_process
 
@@ -44,6 +49,9 @@ POLL_INTERVAL_MS = 20
 CHECK_INTERVAL_MS = 500
 STOP_TIMEOUT_MS = 10_000
 SEARCH_INTERVAL_MS = 3_000
+PASSES_MAX = 8
+RETRY_DELAY_MS = 5_000
+"""The passes must outlast a rolled-back primary's poll of its members, about 15 seconds."""
 ENVIRONMENT = {
     "CERTMESH_HEARTBEAT_INTERVAL": "5s",  # sets the timeout, and a run gets few attempts
     "CERTMESH_LOG_FORMAT": "json",
@@ -81,28 +89,39 @@ class TimerRun:
         for pid in reversed(list(self._children)):
             self._stop(pid)
 
-    def run_cycle(self, *, search: bool) -> SyncResult:
-        """Run the workers once. With `search`, look for the CA by mDNS if it does not answer."""
+    def run_cycle(self, *, patient: bool) -> SyncResult:
+        """Run the workers in turn, and again while that changes what a heartbeat reports.
+
+        If `patient`, look for the CA by mDNS if it does not answer, and wait for a primary that
+        answers but withholds its trust bundle, as it does while it recovers from a rollback.
+        """
         self._start(BROKER)
         # The broker learns from the renewal worker that there is a certificate to connect with.
         self._run_once(RENEWAL)
-        unreachable = self._run_once(HEARTBEAT)
-        if unreachable and search and self._settings.discovery.mdns:
-            unreachable = self._search_for_ca()
-        errors = [self._run_once(ROSTER_SYNC), self._run_once(RENEWAL)]
-        last_error = self._run_once(HEARTBEAT)  # reports what this run has installed
-        unreachable = unreachable and last_error
+        reached, state = False, self._read_reported_state()
+        unreachable = sync_error = renewal_error = ""
+        for number in range(PASSES_MAX):
+            unreachable = self._run_once(HEARTBEAT)
+            if unreachable and patient and number == 0 and self._settings.discovery.mdns:
+                unreachable = self._search_for_ca()
+            reached = reached or not unreachable
+            sync_error, renewal_error = self._run_once(ROSTER_SYNC), self._run_once(RENEWAL)
+            before, state = state, self._read_reported_state()
+            if state != before or (number == 0 and unreachable and not sync_error):
+                continue
+            has_time = boottime_ms() + 2 * RETRY_DELAY_MS < self._deadline_ms
+            is_withheld = reached and state.targets and sync_error
+            if not (patient and is_withheld and has_time) or number == PASSES_MAX - 1:
+                break
+            select.poll().poll(RETRY_DELAY_MS)
+        errors = [sync_error, renewal_error]
         if self._settings.notify.recipients_checksum:
             errors.append(self._run_once(NOTIFY))
-        return SyncResult(
-            not unreachable, tuple(filter(None, [unreachable] if unreachable else errors))
-        )
+        return SyncResult(reached, tuple(filter(None, errors if reached else [unreachable])))
 
     def add_status_warnings(self, result: SyncResult) -> SyncResult:
-        """Add the warnings of `certmesh status`. This starts threads, so fork nothing after it."""
-        with BrokerClient(self._paths, Service.CONSOLE, "sync") as client:
-            client.introduce()
-            status = client.ask(GetStatus(limit=1), StatusView)
+        """Add the warnings of `certmesh status`."""
+        status = self._ask_broker(Service.CONSOLE, GetStatus(limit=1), StatusView)
         if status.node.put_out:  # the CA answered, with a refusal
             return SyncResult(reached=True, attention=status.warnings)
         return SyncResult(result.reached, (*result.attention, *status.warnings))
@@ -119,6 +138,19 @@ class TimerRun:
             if self._wait(console, POLL_INTERVAL_MS) is not None:
                 raise InternalError("the admin API did not start", hint=f"see {self._log_path}")
             self._check_broker_and_deadline(CONSOLE)
+
+    def _read_reported_state(self) -> HeartbeatPlan:
+        """Return the next heartbeat, without the fields that a heartbeat's reply changes."""
+        plan = self._ask_broker(Service.HEARTBEAT, GetHeartbeatPlan(), HeartbeatPlan)
+        return replace(plan, gossip=SignedStatementGossip(), witness=None, missed=())
+
+    def _ask_broker(self, service: Service, request: Request, kind: type[R]) -> R:
+        """Send one request. Closing the client ends its threads, so it is safe to fork again."""
+        with BrokerClient(self._paths, service, service.value) as client:
+            client.introduce()
+            reply = client.ask(request, kind)
+            client.goodbye("done")
+        return reply
 
     def _search_for_ca(self) -> str:
         """Repeat the heartbeat until the broker has tried the addresses that mDNS finds."""
@@ -218,7 +250,7 @@ def main(settings: Settings, paths: Paths) -> int:
         importlib.import_module(module)
     try:
         with TimerRun(settings, paths, parameters) as run:
-            result = run.run_cycle(search=not parameters.serve)
+            result = run.run_cycle(patient=not parameters.serve)
             if parameters.serve:
                 run.start_serving()
                 _print_json(result)
@@ -232,4 +264,5 @@ def main(settings: Settings, paths: Paths) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_process(main, [*sys.argv[1:], FOREGROUND]))
+    # Nothing is buffered, and finalizing the interpreter would take a tenth of the run.
+    os._exit(run_process(main, [*sys.argv[1:], FOREGROUND]))
