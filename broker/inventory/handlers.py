@@ -13,6 +13,7 @@ from broker.authority.revocation import (
     plan_revocation,
     record_revocation,
 )
+from broker.authority.ssh_rollover import get_ssh_report
 from broker.authority.state import AuthorityState
 from broker.authority.trust import list_trusted_issuing_certs
 from broker.core.batch import Batch
@@ -54,7 +55,10 @@ def list_certificates(
     entries: list[wire.CertificateListEntry] = []
     name_bytes = 0
     for row in rows[:limit]:
-        entries.append(_build_list_entry(ledger, row, caller.now))
+        entry = _build_list_entry(ledger, row, caller.now)
+        if (entry.kind, entry.state) == ("ssh-host", "active"):
+            entry = replace(entry, served=_get_sshd_state(authority, row))
+        entries.append(entry)
         name_bytes += sum(map(len, entries[-1].names))
         if name_bytes > PAGE_NAME_BYTES_MAX:
             break
@@ -84,6 +88,13 @@ def _parse_cursor(after: str) -> tuple[int, str] | None:
             f"{after[:80]!r} is not a valid cursor", hint="use next_after from the previous page"
         )
     return None
+
+
+def _get_sshd_state(authority: AuthorityState, row: InventoryRow) -> str:
+    report = get_ssh_report(authority.node, row.holder_id.removeprefix("ssh:"))
+    if report is None or report.state not in {"served", "stale"}:
+        return "unverified"
+    return report.state if report.serial == row.serial else "stale"
 
 
 def _build_list_entry(

@@ -22,7 +22,8 @@ class CertificateListEntry(Body, frozen=True):
 
     `kind` is that of its holder: `member`, `guest`, `service`, `ssh-host`, `ssh-user`, or `unknown`
     if the ledger has no record of its issuance. `method` is how it is renewed: `node`, `acme` or
-    `manual`. `state` is `active`, `superseded`, `revoked` or `expired`.
+    `manual`. `state` is `active`, `superseded`, `revoked` or `expired`. For an active SSH host
+    certificate, `served` is what its host reports about sshd: `served`, `stale` or `unverified`.
     """
 
     serial: Hex
@@ -35,6 +36,7 @@ class CertificateListEntry(Body, frozen=True):
     state: Text
     revoked_at: UnixSeconds | None = None
     reason: Text = ""
+    served: Text = ""
 
 
 class ListCertificates(Request, frozen=True, tag="list-certificates"):

@@ -32,21 +32,29 @@ def test_guest_probe_follows_what_the_device_serves(network: ApplyLayout) -> Non
     atlas.start_node()
     eventually(lambda: "validator" not in atlas.run_supervisorctl("status"), within_s=20)
     make = ("guest", "make", "tv", "--key", "rsa2048", "--name", "tv.home.arpa", "-o")
-    assert atlas.certmesh(*make, str(first))["guest"]["served"] == "unverified"
+    assert atlas.certmesh(*make, str(first), "--lifetime=1s")["guest"]["served"] == "unverified"
     installed.symlink_to(first)
 
     def check() -> tuple[int, dict[str, str]]:
         done = atlas.run("guest", "probe", "tv")
         return done.returncode, json.loads(done.stdout)["probes"][0]
 
+    def list_warnings() -> list[str]:
+        warnings = json.loads(atlas.run("status").stdout)["warnings"]
+        return [text for text in warnings if "guest tv" in text]
+
     with birch.background(sys.executable, "-c", DEVICE_SCRIPT, DEVICE, str(installed)) as device:
         assert device.stdout is not None
         target = device.stdout.readline().strip()
-        atlas.certmesh(*make, str(second), "--probe", target)
-        status, probe = check()
-        assert (status, probe["state"], probe["detail"]) == (Exit.ATTENTION, "stale", "")
+        atlas.certmesh(*make, str(second), "--lifetime=365d", "--probe", target)
+        eventually(lambda: check()[1]["state"] == "expired", within_s=30)
+        assert "has expired" in list_warnings()[0]
         second.replace(first)
         eventually(lambda: check()[0] == Exit.OK, within_s=30)
+        assert list_warnings() == []
+        atlas.certmesh(*make, str(second))
+        status, probe = check()
+        assert (status, probe["state"], probe["detail"]) == (Exit.ATTENTION, "stale", "")
     atlas.certmesh("guest", "probe", "tv", "--remove", target)
     atlas.certmesh("guest", "probe", "tv", "--add", "tcp://127.0.0.1:7642")
     status, probe = check()

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from broker.errors import NotFoundError
 from broker.policy.rules import apply_policy_patch, list_changed_policy_fields
 from broker.units import UnixSeconds
+from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.approval import (
     ApprovalListView,
     ApprovalView,
@@ -199,6 +200,9 @@ class SampleMesh:
             StartHookTest: lambda _request: HookTestReply(0, 120, timed_out=False),
             GetMetrics: lambda _request: views.make_queue_metrics_view(),
             ListStandbys: lambda _request: views.make_standbys_view(),
+            GetACMEEndpoints: lambda _request: ACMEEndpointsView(
+                "ca.home.internal", 7646, invited=True, named=True, holders=(), root="", mesh="home"
+            ),
             ListMergeConflictReviews: lambda _request: views.reviews(),
             CloseMergeConflictReview: lambda _request: Ack(),
             ListTokens: lambda _request: TokensView((views.token(),)),

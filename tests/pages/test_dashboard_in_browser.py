@@ -353,12 +353,13 @@ def test_acme_request_is_not_described_as_a_joining_host(
 def test_pages_show_what_a_guest_serves_and_list_ssh_certificates(
     page: Page, dashboard_server: RunningDashboard
 ) -> None:
-    guest = replace(PRINTER, served="foreign")
+    guest = replace(PRINTER, served="foreign", not_after=NOW + 60)
     probe = GuestProbe("tcp://printer.home.arpa:443", "foreign", detail=XSS_PAYLOAD)
     ssh = CertificateListEntry(
         "2a", "ssh-user", "ann", ("root",), NOW, NOW + 60, "manual", "active"
     )
-    inventory = CertificatesView((*dashboard_server.mesh.list_inventory(), ssh), 15)
+    sshd = replace(ssh, kind="ssh-host", holder="pi", not_after=NOW + 10**6, served="stale")
+    inventory = CertificatesView((*dashboard_server.mesh.list_inventory(), sshd, ssh), 16)
     dashboard_server.broker.answers.update(
         {
             ListGuests: lambda _request: GuestsView((guest,), 1),
@@ -370,7 +371,9 @@ def test_pages_show_what_a_guest_serves_and_list_ssh_certificates(
         navigate_to_path(page, path)
         expect(page.locator("tbody tr", has_text="serves a foreign certificate")).to_have_count(1)
         assert page.locator("img[src=x]").count() == 0
+        expect(page.locator(".headline.warn")).to_contain_text("printer")
     expect(page.locator("tbody tr").last).to_contain_text("ann SSH user")
+    expect(page.locator("tbody tr", has_text="SSH host")).to_contain_text("not served by sshd")
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""The dashboard's actions, in a real browser against real nodes."""
+"""The dashboard's actions in a real browser, and the trust page, against real nodes."""
 
 import hashlib
 import json
@@ -6,6 +6,9 @@ import re
 import socket
 import ssl
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -21,6 +24,7 @@ from tests.mesh.fake_hosts import FakeHosts, create_fake_hosts
 from tests.pages.browser import CHROMIUM, launch_chromium
 from tests.support import eventually
 from workers.console.site.jinja_filters import make_qr_code_data_uri
+from workers.gateway.trust_page.server import CONNECTIONS_MAX, PER_SOURCE_MAX
 
 pytestmark = [
     pytest.mark.skipif(not CHROMIUM, reason="chromium is not installed"),
@@ -33,8 +37,8 @@ TIMEOUT_MS = 40_000
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[FakeHosts]:
-    """The running primary atlas, and the host nas, which has not joined."""
-    with create_fake_hosts(("atlas", "nas"), PORT) as site:
+    """The running primary atlas, and the hosts nas and pi, which have not joined."""
+    with create_fake_hosts(("atlas", "nas", "pi"), PORT) as site:
         run(
             site,
             "init home --setting renewal.attempt_every=0s --setting listen.http=127.0.0.1:18867",
@@ -267,3 +271,39 @@ def test_renew_button_renews_this_nodes_certificate(hosts: FakeHosts, page: Page
     page.locator("#hosts").get_by_role("link", name="atlas").click()
     page.get_by_role("button", name="Renew the certificate now").click()
     eventually(lambda: live.read_bytes() != before, within_s=60)
+
+
+def test_member_renews_while_the_trust_page_has_no_free_connection(hosts: FakeHosts) -> None:
+    join = "certmesh join - --setting renewal.attempt_every=0s && certmesh up"
+    assert hosts.run_on("pi", join, run(hosts, "invite create pi")).returncode == 0
+    live = hosts.directory / "pi" / "certs" / "pi" / "live" / "cert.pem"
+    before = live.read_bytes()
+    visitors: list[HTTPConnection] = []
+
+    def use_every_connection() -> None:
+        """Keep the connections from timing out. Raises if the server has closed one."""
+        for visitor in visitors:
+            visitor.request("HEAD", "/root.crt")
+            with visitor.getresponse() as response:
+                assert (response.status, response.will_close) == (200, False)
+
+    with ExitStack() as stack, ThreadPoolExecutor() as pool:
+
+        def add_visitor() -> None:
+            source = (f"127.0.1.{1 + len(visitors) // PER_SOURCE_MAX}", 0)
+            visitor = HTTPConnection("127.0.0.1", PORT + 5, timeout=30, source_address=source)
+            visitors.append(stack.enter_context(closing(visitor)))
+
+        for _ in range(CONNECTIONS_MAX):
+            add_visitor()
+        use_every_connection()
+        renewal = pool.submit(hosts.run_on, "pi", "certmesh cert renew")
+        while not renewal.done():
+            wait([renewal], timeout=0.5)
+            use_every_connection()
+        assert renewal.result().returncode == 0, renewal.result().stderr
+        assert live.read_bytes() != before
+
+        add_visitor()  # one too many, which proves that the budget was used up
+        with pytest.raises(ConnectionError):
+            eventually(use_every_connection)

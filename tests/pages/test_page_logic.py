@@ -112,7 +112,7 @@ def test_outage_timeline_uses_expiry_of_served_certificate() -> None:
     entries = [make_certificate_entry(fresh), make_certificate_entry(stale)]
     scale = build_time_axis_to_fit_certificates(entries, NOW, 7 * DAY_S)
     members = {one.serial: one for one in (fresh, stale)}
-    shown = build_certificate_timeline_bars(entries, members, scale, 7 * DAY_S)
+    shown = build_certificate_timeline_bars(entries, members, {}, scale, 7 * DAY_S)
     assert [bar.ends for bar in shown] == [False, True]
     assert all(0 <= bar.start <= bar.start + bar.width <= 100 for bar in shown)
 

@@ -325,6 +325,23 @@ def test_inventory_lists_and_revokes_ssh_certificates_but_the_crl_does_not(
     assert certify_host(mesh, "atlas", KEY).serial != host.serial
 
 
+def test_inventory_says_whether_sshd_serves_a_host_certificate(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh("cedar")
+    serial = certify_host(mesh, "cedar", KEY).serial
+    for report, expected in (
+        (None, "unverified"),
+        (SSHHostReport("installed", "", serial), "unverified"),
+        (SSHHostReport("stale", "sshd is down", serial), "stale"),
+        (SSHHostReport("served", "", serial), "served"),
+        (SSHHostReport("served", "", "01"), "stale"),
+    ):
+        report_ssh(mesh["cedar"], report)
+        mesh.run(10_000)
+        listing = ListCertificates(holder_kind="ssh-host")
+        (entry,) = mesh["atlas"].ask(Service.CONSOLE, listing, CertificatesView).certificates
+        assert entry.served == expected, report
+
+
 def test_failing_host_and_expiring_user_raise_one_warning_and_alert_each(home: Path) -> None:
     with mesh_with_notifications(home, "cedar") as mesh:
         atlas = mesh["atlas"]

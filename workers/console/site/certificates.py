@@ -82,10 +82,10 @@ async def _build_certificates_page_context(
         "down", default=min(OUTAGE_DAYS_MAX, max(1, budget_s // DAY_S))
     )
     axis = build_time_axis_to_fit_certificates(view.certificates, status.now, days * DAY_S)
-    bars = build_certificate_timeline_bars(view.certificates, members, axis, days * DAY_S)
-    guests = (await broker.ask(ListGuests(limit=GUESTS_MAX), GuestsView)).guests
+    guest_list = await broker.ask(ListGuests(limit=GUESTS_MAX), GuestsView)
+    guests = {guest.label: guest for guest in guest_list.guests}
+    bars = build_certificate_timeline_bars(view.certificates, members, guests, axis, days * DAY_S)
     return {
-        "guests": {guest.label: guest for guest in guests},
         "authority": await broker.ask(GetCAInfo(), CAInfoView),
         "scale": axis,
         "bars": bars,

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from broker.errors import ForbiddenError, MeshError
+from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
 from broker.wire.backup import BackupListView, ListBackups
 from broker.wire.base import Ack, Body, RedactedRepr
@@ -40,6 +41,7 @@ async def _build_failover_page_context(request: HTTPRequest, broker: BrokerReque
         "lines": lines,
         "successor": successor,
         "remedy": remedy,
+        "serves_acme": bool((await broker.ask(GetACMEEndpoints(), ACMEEndpointsView)).port),
         "reviews": reviews,
         "terms": await fetch_recent_term_start_entries(broker),
         **({} if request.caller.lacks_admin_scope else await _fetch_admin_context(broker)),

@@ -34,8 +34,8 @@ class PolicyField(msgspec.Struct, frozen=True):
 
 POLICY_FIELDS = (
     PolicyField("profile", "Profile", "changing it resets the last three settings", (*PROFILES,)),
-    PolicyField("names", "Names", "comma-separated, such as *.home.arpa"),
-    PolicyField("networks", "Networks", "comma-separated, such as 192.168.0.0/16; - for none"),
+    PolicyField("names", "Names", "one per line, such as *.home.arpa"),
+    PolicyField("networks", "Networks", "one per line, such as 192.168.0.0/16; - for none"),
     PolicyField("wildcards", "Allow wildcard names", "", YES_NO),
     PolicyField("leaf_lifetime", "Certificate lifetime", "such as 30d"),
     PolicyField("renew_at", "Renew after this fraction of the lifetime", "such as 0.667"),
@@ -50,7 +50,11 @@ POLICY_FIELDS = (
 async def _build_policy_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
     current = await broker.ask(GetPolicy(), PolicyView, timeout_ms=POLICY_SCAN_TIMEOUT_MS)
     before = dict(format_policy_items(current.policy))
-    submitted = {key: request.query[key].strip() for key in before if key in request.query}
+    submitted = {  # in the fields for lists, a line break separates items like a comma
+        key: ",".join(request.query[key].strip().splitlines())
+        for key in before
+        if key in request.query
+    }
     edits = {key: text for key, text in submitted.items() if text != before[key]}
     content = {
         "rules": POLICY_FIELDS,

@@ -6,6 +6,7 @@ import msgspec
 
 from broker.runtime.duration import format_duration
 from broker.units import UnixSeconds
+from broker.wire.guests import GuestListEntry
 from broker.wire.inventory import CertificateListEntry
 from broker.wire.node import MemberListEntry
 
@@ -54,6 +55,7 @@ class CertificateTimelineBar(msgspec.Struct, frozen=True):
 
     certificate: CertificateListEntry
     member: MemberListEntry | None
+    guest: GuestListEntry | None
     start: float
     width: float
     renewal: float | None
@@ -79,24 +81,38 @@ def build_time_axis_to_fit_certificates(
 def build_certificate_timeline_bars(
     certificates: Iterable[CertificateListEntry],
     members: Mapping[str, MemberListEntry],
+    guests: Mapping[str, GuestListEntry],
     scale: TimeAxis,
     outage_s: int,
 ) -> list[CertificateTimelineBar]:
-    """Return a bar for each certificate. `members` is keyed by the serial of their latest one."""
-    return [_build_bar(each, members.get(each.serial), scale, outage_s) for each in certificates]
+    """Return a bar for each certificate. `members` is keyed by latest serial, `guests` by label."""
+    return [
+        _build_bar(
+            each,
+            members.get(each.serial),
+            guests.get(each.holder) if each.kind in {"guest", "service"} else None,
+            scale,
+            outage_s,
+        )
+        for each in certificates
+    ]
 
 
 def _build_bar(
     certificate: CertificateListEntry,
     member: MemberListEntry | None,
+    guest: GuestListEntry | None,
     scale: TimeAxis,
     outage_s: int,
 ) -> CertificateTimelineBar:
     left = scale.at(certificate.not_before or scale.start)
     until = (member.survives_until if member else None) or certificate.not_after
+    if guest and guest.served and guest.not_after:  # a device may serve an older certificate
+        until = min(until, guest.not_after)
     return CertificateTimelineBar(
         certificate=certificate,
         member=member,
+        guest=guest,
         start=left,
         width=round(scale.at(certificate.not_after) - left, 2),
         renewal=scale.at(member.renew_at) if member and member.renew_at else None,
