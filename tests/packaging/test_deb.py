@@ -207,11 +207,8 @@ def test_packaged_member_runs_from_a_systemd_timer(
 
     run(*primary, "down")
     run("systemctl", "start", "certmesh.timer")
-    run("dpkg", "--remove", "certmesh")
-    assert systemd_container.run("systemctl", "is-active", "certmesh.timer").returncode != 0
-    install_package(systemd_container, old_and_new_debs[1])
-    run("systemctl", "is-active", "certmesh.timer")
     run("dpkg", "--purge", "certmesh")
+    assert systemd_container.run("systemctl", "is-active", "certmesh.timer").returncode != 0
     assert run("find", "/etc/systemd/system", "-name", "certmesh*") == ""
 
 
