@@ -67,15 +67,14 @@ def as_user_who_can_replace(path: Path) -> Iterator[None]:
     """Like `as_user_who_can_write`, for a block that renames a new file to `path`.
 
     Raises:
-        FileExistsError: `path` is not a regular file. The rename would destroy a device, FIFO,
-            socket or symlink such as /dev/stdout instead of writing to it.
+        FileExistsError: `path` leads to a device, FIFO, socket or open descriptor such as
+            /dev/stdout. The rename would destroy it instead of writing to it.
     """
     with as_user_who_can_write(path):
         with suppress(FileNotFoundError):
-            mode = path.lstat().st_mode
-            if not stat.S_ISREG(mode):
-                problem = "a symbolic link" if stat.S_ISLNK(mode) else "not a regular file"
-                raise FileExistsError(errno.EEXIST, f"it is {problem}")
+            is_descriptor = path.is_symlink() and path.readlink().is_relative_to("/proc")
+            if is_descriptor or not stat.S_ISREG(path.stat().st_mode):
+                raise FileExistsError(errno.EEXIST, "it is not a regular file")
         yield
 
 

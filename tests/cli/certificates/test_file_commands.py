@@ -84,14 +84,18 @@ def test_ca_export_replaces_only_a_regular_file(
     file, fifo, link = (tmp_path / name for name in ("file", "fifo", "link"))
     file.touch()
     os.mkfifo(fifo)
-    link.symlink_to(file)
-    for path, problem in ((fifo, "not a regular file"), (link, "a symbolic link")):
-        result = certmesh("ca", "export", "-o", str(path))
-        assert result.status == Exit.FAILED
-        assert problem in " ".join(result.err.split())
+    with file.open("rb") as opened:
+        link.symlink_to(f"/proc/self/fd/{opened.fileno()}")  # as /dev/stdout is
+        for path in (fifo, link):
+            result = certmesh("ca", "export", "-o", str(path))
+            assert result.status == Exit.FAILED
+            assert "not a regular file" in " ".join(result.err.split())
     assert (fifo.is_fifo(), link.is_symlink(), file.read_bytes()) == (True, True, b"")
-    assert certmesh("ca", "export", "-o", str(file)).status == Exit.OK
-    assert file.read_bytes()
+    link.unlink()
+    link.symlink_to(file)
+    for path in (link, file):
+        assert certmesh("ca", "export", "-o", str(path)).status == Exit.OK
+        assert path.read_bytes()
 
 
 def test_ca_export_writes_each_format(
