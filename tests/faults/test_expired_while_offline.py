@@ -111,7 +111,12 @@ def test_member_expired_beyond_grace_period_shows_hint_and_rejoins(
     set_ca_policy(primary_node, "expired_grace=0s")
     eventually(lambda: get_member_list_entry(primary_node)["state"] == "expired", within_s=40)
     set_ca_policy(primary_node, "leaf_lifetime=1h")
+    # On a slow machine, the short certificate also expired once while the member was first running.
+    earlier = stopped_member_node.log("broker").count('"certificate.expired"')
     stopped_member_node.certmesh("up")
+
+    def count_expiry_alerts() -> int:
+        return stopped_member_node.log("broker").count('"certificate.expired"') - earlier
 
     def shows_rejoin_hint() -> bool:
         done = stopped_member_node.run("status")
@@ -123,8 +128,8 @@ def test_member_expired_beyond_grace_period_shows_hint_and_rejoins(
     assert get_member_list_entry(primary_node)["state"] == "expired"
     # The member logs this only after two failover grace periods, since the primary may already have
     # notified the same recipients.
-    eventually(lambda: '"certificate.expired"' in stopped_member_node.log("broker"), within_s=40)
-    assert stopped_member_node.log("broker").count('"certificate.expired"') == 1
+    eventually(count_expiry_alerts, within_s=40)
+    assert count_expiry_alerts() == 1
     stopped_member_node.certmesh("leave", "--force", "--yes")
     join(primary_node, stopped_member_node, rejoin=True)
     stopped_member_node.certmesh("up")

@@ -13,7 +13,7 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.signals import StopSignal
 
 PROGRAM_IGNORING_STOP = """
-import sys, zmq
+import select, sys, zmq
 from broker.runtime.signals import StopSignal
 with StopSignal() as stop:
     print("ready", flush=True)
@@ -21,7 +21,9 @@ with StopSignal() as stop:
     poller.register(stop.fileno(), zmq.POLLIN)
     poller.poll()
     print("asked", flush=True)
-    sys.stdin.read()
+    # Python would not handle a signal that arrived just before an unlimited wait began.
+    while not select.select([sys.stdin], [], [], 0.05)[0]:
+        pass
 """
 
 
