@@ -141,6 +141,16 @@ def primary_with_one_member_at_a_time() -> Iterator[tuple[BenchNode, Iterator[Be
 
 
 @contextlib.contextmanager
+def running_primary_and_member() -> Iterator[list[BenchNode]]:
+    """Run a primary and a member with default settings, except that they stay on loopback."""
+    options = _build_setup_cli_options(("discovery.mdns=false", 'listen.metrics=""'))
+    with _create_temporary_nodes("atlas", "birch") as (atlas, birch):
+        _create_mesh_and_start_node(atlas, options)
+        _join_and_start_node(atlas, birch, options)
+        yield [atlas, birch]
+
+
+@contextlib.contextmanager
 def _create_temporary_nodes(*names: str) -> Iterator[list[BenchNode]]:
     """Yield nodes with empty home directories. Stop and remove them on exit."""
     home = Path(tempfile.mkdtemp(prefix="cmq-", dir="/tmp"))

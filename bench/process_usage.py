@@ -1,7 +1,9 @@
 """Read the memory, CPU and I/O usage of a process tree from /proc."""
 
+import contextlib
 import os
 import re
+import time
 from pathlib import Path
 
 
@@ -36,12 +38,19 @@ def total_cpu_time_s(pid: int) -> float:
 
 def running_cpu_time_s(pid: int) -> float:
     """Return the CPU time of the running processes, with nanosecond resolution."""
-    tasks = [
-        task
-        for each in list_process_tree_pids(pid)
-        for task in Path(f"/proc/{each}/task").iterdir()
-    ]
-    return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1e9
+    # This is the clock ID that clock_getcpuclockid(3) returns. It includes exited threads.
+    return sum(time.clock_gettime((~member << 3) | 2) for member in list_process_tree_pids(pid))
+
+
+def count_wakeups(pid: int) -> float:
+    """Return how often the running threads have gone to sleep."""
+    count = 0
+    for member in list_process_tree_pids(pid):
+        for status in Path(f"/proc/{member}/task").glob("*/status"):
+            with contextlib.suppress(OSError):  # the thread has exited
+                _, _, rest = status.read_text().partition("\nvoluntary_ctxt_switches:")
+                count += int(rest.split()[0])
+    return count
 
 
 def read_disk_writes_mb(pid: int) -> float:

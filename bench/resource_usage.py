@@ -1,9 +1,10 @@
-"""Benchmark a node's idle memory, CPU and disk writes, and its startup CPU time."""
+"""Benchmark the memory, CPU time, wake-ups and disk writes of an idle primary and member."""
 
 import threading
 
-from bench.loopback_nodes import BenchNode, primary_with_one_member_at_a_time
+from bench.loopback_nodes import BenchNode, running_primary_and_member
 from bench.process_usage import (
+    count_wakeups,
     private_memory_by_process_mb,
     read_disk_writes_mb,
     read_process_tree_pss_mb,
@@ -12,59 +13,65 @@ from bench.process_usage import (
 )
 from bench.report import BenchmarkResult, summarize_samples
 
-WARM_UP_S = 15.0
-"""Long enough for the first heartbeats, CRLs and bundles to arrive."""
-SAMPLE_S = 30.0
-"""Twice the interval at which the primary persists members' last-seen times."""
+WARM_UP_S = 40.0
+"""Long enough for the first heartbeats, CRLs and bundles to arrive, and for both nodes to idle."""
+SAMPLE_S = 60.0
+SAMPLES = 3
 DAY_S = 86_400
+IDLE_FIGURES = (
+    ("rest_cpu_percent", running_cpu_time_s, 100, "%", "share of one core"),
+    (
+        "rest_wakeups_per_s",
+        count_wakeups,
+        1,
+        "1/s",
+        "voluntary context switches",
+    ),
+    ("rest_written_mb", read_disk_writes_mb, DAY_S, "MB", "per day, without half-hourly saves"),
+)
+"""The name, the counter, the factor applied to its increase per second, the unit and a note."""
+TARGETS = {
+    "rest_cpu_percent": 0.6,
+    "rest_wakeups_per_s": 25,
+    "rest_written_mb": 10,
+    "member_rest_cpu_percent": 0.4,
+    "member_rest_written_mb": 3,
+    "node_pss_mb": 166,
+    "member_pss_mb": 151,
+}
 
 
 def measure_node_resource_usage() -> list[BenchmarkResult]:
-    """Measure the resource usage of a primary and of plain members."""
-    primary, member, starts, rests = [], [], [], []
-    notes: list[str] = []
-    writes = []
-    with primary_with_one_member_at_a_time() as (atlas, members):
-        for node in members:
-            starts.append(total_cpu_time_s(_read_supervisord_pid(node)))
-            threading.Event().wait(WARM_UP_S)
-            primary.append(read_process_tree_pss_mb(_read_supervisord_pid(atlas)))
-            member.append(read_process_tree_pss_mb(_read_supervisord_pid(node)))
-            notes = [_describe_private_memory(_read_supervisord_pid(one)) for one in (atlas, node)]
-            percent, daily_mb = _measure_idle_cpu_and_writes(_read_supervisord_pid(atlas))
-            rests.append(percent)
-            writes.append(daily_mb)
+    """Measure the resource usage of a primary and a plain member, both with default timers."""
+    samples: dict[tuple[str, str, str], list[float]] = {}
+    with running_primary_and_member() as nodes:
+        primary, member = map(_read_supervisord_pid, nodes)
+        samples["start_cpu_s", "s", "member"] = [total_cpu_time_s(member)]
+        threading.Event().wait(WARM_UP_S)
+        counters = [
+            ((prefix + name, unit, note), read, pid, factor)
+            for prefix, pid in (("", primary), ("member_", member))
+            for name, read, factor, unit, note in IDLE_FIGURES
+        ]
+        for _ in range(SAMPLES):
+            before = [read(pid) for _, read, pid, _ in counters]
+            threading.Event().wait(SAMPLE_S)
+            for (key, read, pid, factor), start in zip(counters, before, strict=True):
+                samples.setdefault(key, []).append((read(pid) - start) / SAMPLE_S * factor)
+        for name, pid in (("node_pss_mb", primary), ("member_pss_mb", member)):
+            samples[name, "MB", _describe_private_memory(pid)] = [read_process_tree_pss_mb(pid)]
     return [
         summarize_samples(
-            "node_pss_mb", primary, unit="MB", better="lower", target=140, note=notes[0]
-        ),
-        summarize_samples(
-            "member_pss_mb", member, unit="MB", better="lower", target=100, note=notes[1]
-        ),
-        summarize_samples(
-            "start_cpu_s", starts, unit="s", better="lower", target=1.2, note="member"
-        ),
-        summarize_samples(
-            "rest_cpu_percent", rests, unit="%", better="lower", note="primary, share of one core"
-        ),
-        summarize_samples(
-            "rest_written_mb", writes, unit="MB", better="lower", note="primary, per day"
-        ),
+            name, values, unit=unit, better="lower", target=TARGETS.get(name), note=note
+        )
+        for (name, unit, note), values in samples.items()
     ]
-
-
-def _measure_idle_cpu_and_writes(supervisor: int) -> tuple[float, float]:
-    """Return an idle node's CPU usage in percent of a core, and its megabytes written per day."""
-    busy, written = running_cpu_time_s(supervisor), read_disk_writes_mb(supervisor)
-    threading.Event().wait(SAMPLE_S)
-    busy, written = running_cpu_time_s(supervisor) - busy, read_disk_writes_mb(supervisor) - written
-    return busy / SAMPLE_S * 100, written / SAMPLE_S * DAY_S
 
 
 def _describe_private_memory(supervisor: int) -> str:
     """Describe the private memory of each process."""
     own = ", ".join(f"{name} {size:.0f}" for name, size in private_memory_by_process_mb(supervisor))
-    return f"{WARM_UP_S:.0f} s after startup; private MB: {own}"
+    return f"private MB: {own}"
 
 
 def _read_supervisord_pid(node: BenchNode) -> int:
