@@ -17,18 +17,20 @@ from broker.enrollment.approvals import expire_undecided_join_requests
 from broker.errors import DeadlineError, MeshError
 from broker.failover.post_restore import resume_as_primary_if_poll_allows
 from broker.failover.role import (
+    can_be_replaced_as_primary,
+    is_primary_suspected,
     restore_election_from_saved_state,
     save_election_state_with_heartbeat,
     sync_role_with_roster,
     write_last_tick_time_to_disk,
 )
 from broker.failover.rollback import cancel_rollback_recovery_if_superseded
-from broker.failover.takeover import run_periodic_failover_tasks
+from broker.failover.takeover import get_failover_deadline_ms, run_periodic_failover_tasks
 from broker.guests.probes import update_probe_schedule
 from broker.node.addresses import refresh_advertised_addresses
 from broker.node.clock import check_and_log_clock_skew
 from broker.node.membership import read_membership, repair_membership_file
-from broker.node.presence import compute_last_seen_resave_cutoff, save_changed_member_presence
+from broker.node.presence import save_changed_member_presence
 from broker.notifications.guest_probes import raise_guest_probe_alerts
 from broker.notifications.monitor import scan_for_alerts
 from broker.notifications.outbox import queue_notifications_for_new_alerts
@@ -51,7 +53,11 @@ from broker.wire.events import RoleChanged
 
 FLUSH_INTERVAL_MS = 5_000
 SLOW_INTERVAL_MS = 1_000
+IDLE_INTERVAL_MS_MAX = 5_000
+ADDRESS_CHECK_INTERVAL_MS = 15_000
 PRUNE_INTERVAL_MS = 600_000
+RESAVE_INTERVAL_MS = 1_800_000
+"""How often to save values that change with every heartbeat. Each write wears an SD card."""
 REPLY_RETENTION_S = 86_400
 """How long a stored reply stays available for retries."""
 
@@ -63,7 +69,12 @@ class PeriodicTasks:
         self._subsystems = subsystems
         now_ms = boottime_ms()
         self._next_storage_check_ms = self._next_slow_ms = self._next_flush_ms = now_ms
+        self._next_address_check_ms = now_ms
         self._next_prune_ms = Millis(now_ms + PRUNE_INTERVAL_MS)
+        self._next_resave_ms = Millis(now_ms + RESAVE_INTERVAL_MS)
+        failover = subsystems.core.settings.failover
+        # A gap of half the grace period counts as a pause of this node, so stay well below that.
+        self._idle_ms = min(IDLE_INTERVAL_MS_MAX, failover.tick.ms, failover.grace.ms // 6)
         self._recheck_alerts = False
         self._last_logged_error = ""
 
@@ -75,6 +86,28 @@ class PeriodicTasks:
             # The task should have checked first, but that must not stop the broker.
             if self._subsystems.core.error_throttle.allow("fact level", now_ms, PRUNE_INTERVAL_MS):
                 log(EventName.ROSTER_REJECTED, detail=error.detail, hint=error.hint)
+
+    def get_idle_deadline_ms(self, last_run_ms: Millis, now_ms: Millis) -> int:
+        """Return when the tasks must run again if nothing changes. It may be in the past.
+
+        A task whose timer is not listed here runs up to `IDLE_INTERVAL_MS_MAX` late.
+        """
+        subsystems = self._subsystems
+        core, polls = subsystems.core, subsystems.replication.polls
+        if (
+            self._recheck_alerts
+            or core.storage is not None
+            or len(subsystems.processes.leases)
+            or subsystems.status.member_counter.after is not None
+        ):
+            return now_ms
+        return min(
+            last_run_ms + self._idle_ms,
+            get_failover_deadline_ms(subsystems.failover, now_ms, self._idle_ms),
+            *subsystems.processes.workers.list_heartbeat_deadlines_ms(),
+            *(waiting.deadline_ms for waiting in core.waiting.values()),
+            *(poll.until_ms for poll in polls.values()),
+        )
 
     def _run_due_tasks(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:
         subsystems = self._subsystems
@@ -98,13 +131,17 @@ class PeriodicTasks:
             self._run_alert_scan(batch, now)
         if now_ms >= self._next_flush_ms:
             self._next_flush_ms = Millis(now_ms + FLUSH_INTERVAL_MS)
-            save_changed_member_presence(
-                subsystems.node, batch, compute_last_seen_resave_cutoff(subsystems.node, now)
-            )
+            is_resave_due = now_ms >= self._next_resave_ms
+            if is_resave_due:
+                self._next_resave_ms = Millis(now_ms + RESAVE_INTERVAL_MS)
+            save_changed_member_presence(subsystems.node, batch, with_timestamps=is_resave_due)
             save_failed_auth_attempt_counts(subsystems.core, batch, now)
             flush_turns(subsystems.renewal, batch, now)
-            save_election_state_with_heartbeat(subsystems.failover, batch)
-            refresh_advertised_addresses(subsystems.node, batch)
+            if is_resave_due or is_primary_suspected(subsystems.failover):
+                save_election_state_with_heartbeat(subsystems.failover, batch)
+            if now_ms >= self._next_address_check_ms:
+                self._next_address_check_ms = Millis(now_ms + ADDRESS_CHECK_INTERVAL_MS)
+                refresh_advertised_addresses(subsystems.node, batch)
             register_primary_machine_key(subsystems.authority, batch)
             journal_issuing_cert_if_unpublished(subsystems.authority, batch)
             renew_own_cert_if_missing_ca_name(subsystems.acme, batch)
@@ -114,12 +151,14 @@ class PeriodicTasks:
 
     def flush_state_before_exit(self, batch: Batch, now: UnixSeconds) -> None:
         """Flush buffered state before the broker exits."""
-        save_changed_member_presence(self._subsystems.node, batch, now)
+        save_changed_member_presence(self._subsystems.node, batch, with_timestamps=True)
+        save_election_state_with_heartbeat(self._subsystems.failover, batch)
         save_failed_auth_attempt_counts(self._subsystems.core, batch, now)
 
     def _run_once_per_second_tasks(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:
         subsystems = self._subsystems
-        write_last_tick_time_to_disk(subsystems.core.paths.broker_runtime_dir, now_ms)
+        if can_be_replaced_as_primary(subsystems.failover):
+            write_last_tick_time_to_disk(subsystems.core.paths.broker_runtime_dir, now_ms)
         check_and_log_clock_skew(subsystems.node, now, now_ms)
         clear_backoff_if_cert_became_valid(subsystems.renewal, now)
         expire_undecided_join_requests(subsystems.enrollment, batch, now)

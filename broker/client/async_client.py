@@ -233,16 +233,16 @@ class AsyncBrokerClient:
             if is_due and self._send_heartbeat():
                 beat_at = Millis(now_ms + self._heartbeat_interval_ms())
             self._drain_replies()
-            await self._wait_for_work()
+            await self._wait_for_work(beat_at)
 
-    async def _wait_for_work(self) -> None:
+    async def _wait_for_work(self, beat_at: Millis) -> None:
         """Sleep briefly if work is pending, otherwise until the next heartbeat or request."""
         if self._waiting or not self._core.registered:
             await asyncio.sleep(POLL_SLICE_MS / 1000)
             return
         self._wakeup.clear()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._heartbeat_interval_ms() / 1000):
+            async with asyncio.timeout(max(POLL_SLICE_MS, beat_at - boottime_ms()) / 1000):
                 await self._wakeup.wait()
 
     def _heartbeat_interval_ms(self) -> int:

@@ -53,7 +53,7 @@ class FDExhaustionGuard:
         limit = UNLIMITED if soft == resource.RLIM_INFINITY else soft
         self._high = limit // HIGH_WATER_DIVISOR
         self._low = self._high - limit // HYSTERESIS_DIVISOR
-        self._blocking = False
+        self.is_blocking = False
         self._next_check_ms = Millis(0)
         for path in self._listeners:
             # Left behind by a broker that was killed.
@@ -67,14 +67,14 @@ class FDExhaustionGuard:
     @property
     def is_blocking_new_connections(self) -> bool:
         """Whether new connections are blocked."""
-        return self._blocking
+        return self.is_blocking
 
     def hide_or_restore_socket_files(self, ready: Container[object]) -> None:
         """Hide or restore the socket files according to current descriptor usage."""
         for monitor_socket in self._monitors:
             if monitor_socket in ready:
                 _discard_socket_monitor_events(monitor_socket)
-        if not self._blocking:
+        if not self.is_blocking:
             if self._find_lowest_free_fd() >= self._high:
                 self._block_connects_by_renaming_sockets()
         elif boottime_ms() >= self._next_check_ms:
@@ -84,7 +84,7 @@ class FDExhaustionGuard:
 
     def close(self) -> None:
         """Stop monitoring, and restore the socket files so that libzmq can remove them."""
-        if self._blocking:
+        if self.is_blocking:
             self._restore_socket_files()
         for listener, monitor_socket in zip(self._listeners.values(), self._monitors, strict=True):
             listener.disable_monitor()
@@ -100,7 +100,7 @@ class FDExhaustionGuard:
         return fd
 
     def _block_connects_by_renaming_sockets(self) -> None:
-        self._blocking = True
+        self.is_blocking = True
         self._next_check_ms = Millis(boottime_ms() + RECHECK_INTERVAL_MS)
         for path in self._listeners:
             _rename_if_exists(path, _get_hidden_socket_path(path))
@@ -113,7 +113,7 @@ class FDExhaustionGuard:
         )
 
     def _restore_socket_files(self) -> None:
-        self._blocking = False
+        self.is_blocking = False
         for path in self._listeners:
             _rename_if_exists(_get_hidden_socket_path(path), path)
         log(

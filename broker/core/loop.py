@@ -3,6 +3,9 @@
 The control socket is read before the request socket, so that a burst of renewals cannot delay a
 heartbeat. Remote workers are read last. A batch is bounded by count and by time, and the remaining
 messages stay queued in the sockets. Read-only requests are served during a slow commit.
+
+Periodic tasks run every `TICK_MS` for a while after a change. An idle broker sleeps until their
+next deadline.
 """
 
 from collections import deque
@@ -38,10 +41,9 @@ PEER_ADDRESS = "Peer-Address"
 UNKNOWN_PEER = "nobody"
 """Address of a peer without credentials, because it did not connect through a Unix socket."""
 TICK_MS = 200
-"""Maximum poll timeout.
-
-It bounds the delay in noticing an unresponsive worker or an expired lease.
-"""
+"""Shortest interval between runs of the periodic tasks."""
+BUSY_MS = 10_000
+"""How long the tasks keep running at that interval after a change, to act on its consequences."""
 
 
 class PeriodicRunner(Protocol):
@@ -49,6 +51,9 @@ class PeriodicRunner(Protocol):
 
     def run(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:
         """Run the tasks that are due."""
+
+    def get_idle_deadline_ms(self, last_run_ms: Millis, now_ms: Millis) -> int:
+        """Return when the tasks must run again if nothing changes. It may be in the past."""
 
     def flush_state_before_exit(self, batch: Batch, now: UnixSeconds) -> None:
         """Run the final tasks before the broker exits."""
@@ -93,6 +98,8 @@ class BrokerLoop:
         self._watched: tuple[zmq.Socket[bytes], ...] = ()
         self._periodic = periodic
         self._next_tick_ms = boottime_ms()
+        self._last_tick_ms = Millis(self._next_tick_ms - TICK_MS)
+        self._busy_until_ms = self._next_tick_ms + BUSY_MS
         self._postponed: dict[object, deque[IncomingMessage]] = {s: deque() for s in self._sockets}
         self._served_ms = 0
 
@@ -123,14 +130,17 @@ class BrokerLoop:
         started_ms, self._served_ms = boottime_ms(), 0
         batch = self._dispatcher.start_request_batch()
         outgoing: list[OutgoingReply] = []
+        periodic_writes = 0
         try:
             if self._dispatcher.core.background.wakeup.fileno() in ready:
+                self._busy_until_ms = started_ms + BUSY_MS
                 self._run_completed_job_callbacks(batch)
             if started_ms >= self._next_tick_ms:
-                self._next_tick_ms = Millis(boottime_ms() + TICK_MS)
+                self._last_tick_ms = started_ms
                 self._periodic.run(batch, started_ms, wall_clock_s())
                 if self._remote is not None:
                     self._remote.tick(batch, started_ms)
+                periodic_writes = batch.writes
             until_ms = started_ms + BATCH_MS_MAX
             for socket in self._sockets:
                 if socket in ready or self._postponed[socket]:
@@ -143,9 +153,18 @@ class BrokerLoop:
             events = batch.events
         self._send(outgoing)
         self._publish(events)
-        self._dispatcher.core.record_loop_iteration_time(
-            boottime_ms() - started_ms - self._served_ms
-        )
+        now_ms = boottime_ms()
+        if events or batch.facts or batch.writes > periodic_writes:
+            self._busy_until_ms = now_ms + BUSY_MS
+        self._schedule_next_tick(now_ms)
+        self._dispatcher.core.record_loop_iteration_time(now_ms - started_ms - self._served_ms)
+
+    def _schedule_next_tick(self, now_ms: Millis) -> None:
+        due_ms = self._last_tick_ms + TICK_MS
+        is_guarding = self._fd_guard is not None and self._fd_guard.is_blocking
+        if now_ms >= self._busy_until_ms and self._remote is None and not is_guarding:
+            due_ms = max(due_ms, self._periodic.get_idle_deadline_ms(self._last_tick_ms, now_ms))
+        self._next_tick_ms = Millis(due_ms)
 
     def _serve_reads_during_commit(self, flushed: PollWakeupEvent) -> None:
         """Serve read-only requests until the commit in progress is on disk. Queue all others."""

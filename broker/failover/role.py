@@ -5,7 +5,7 @@ that role.
 
 A broker that restarts quickly keeps its role, but one that was down for more than half the grace
 period may have been replaced. The `awake` file records the last tick. It is valid only for the
-current boot, so it needs no fsync.
+current boot, so it needs no fsync, and only a primary that has a standby needs to write it.
 """
 
 import contextlib
@@ -46,6 +46,18 @@ def read_downtime_ms(run: Path, now_ms: Millis) -> int | None:
     except (OSError, ValueError):
         return None
     return now_ms - seen_ms if boot == boot_id() and seen_ms <= now_ms else None
+
+
+def can_be_replaced_as_primary(failover: FailoverState) -> bool:
+    """Return whether this node is the primary and another node holds the CA key."""
+    node = failover.node
+    return node.role == "primary" and bool(node.get_other_key_holder_endpoints())
+
+
+def is_primary_suspected(failover: FailoverState) -> bool:
+    """Return whether this node is a standby that no longer hears from the primary."""
+    election = failover.node.election
+    return election is not None and election.phase is Phase.SUSPECTING
 
 
 def write_last_tick_time_to_disk(run: Path, now_ms: Millis) -> None:
@@ -122,7 +134,10 @@ def save_election_state_if_changed(failover: FailoverState, batch: Batch) -> Non
 
 
 def save_election_state_with_heartbeat(failover: FailoverState, batch: Batch) -> None:
-    """Periodically persist the election state, including the newest leader heartbeat."""
+    """Persist the election state, including the number of the newest leader heartbeat.
+
+    After a restart, replaying a heartbeat up to that number cannot delay a takeover.
+    """
     election = failover.node.election
     if election is None:
         return

@@ -17,6 +17,7 @@ from broker.election.phases import (
     Effect,
     FollowPrimaryEffect,
     HandOverEffect,
+    Phase,
     PhaseChangedEffect,
     PromoteEffect,
     TakeoverBlockedEffect,
@@ -138,6 +139,24 @@ def run_periodic_failover_tasks(failover: FailoverState, batch: Batch, now_ms: M
     finish_handover(failover, batch, now_ms)
     _sign_heartbeat_if_due(failover, now_ms)
     _journal_unrecorded_ca_unlock(failover, batch)
+
+
+def get_failover_deadline_ms(failover: FailoverState, now_ms: Millis, idle_ms: int) -> int:
+    """Return when `run_periodic_failover_tasks` is next needed, or `idle_ms` from now."""
+    node, election = failover.node, failover.node.election
+    if election is None or election.phase is Phase.MEMBER:
+        return now_ms + idle_ms
+    if (
+        isinstance(election, LeasedElection)
+        or election.phase in (Phase.PENDING, Phase.SUSPECTING)
+        or election.is_promotion_requested(now_ms)
+        or node.handover is not None
+    ):
+        return now_ms
+    if election.phase is Phase.FOLLOWING:
+        return now_ms + election.config.timing.suspect_primary_after_ms - election.silent_ms(now_ms)
+    can_sign = failover.authority.keys.issuer is not None
+    return failover.gossip.next_beat_ms if can_sign else now_ms + idle_ms
 
 
 def apply_election_effects(

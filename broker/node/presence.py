@@ -6,7 +6,6 @@ from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
 from broker.node.logic.presence import MemberPresence
 from broker.node.state import NodeState
-from broker.units import UnixSeconds
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -19,9 +18,9 @@ def load_saved_member_presence(ledger: Ledger) -> dict[str, MemberPresence]:
     }
 
 
-def save_changed_member_presence(node: NodeState, batch: Batch, stale_at: UnixSeconds) -> None:
+def save_changed_member_presence(node: NodeState, batch: Batch, *, with_timestamps: bool) -> None:
     """Write all changed presence rows in one batch. See `PresenceTable.take_unsaved_rows`."""
-    rows = node.presence.take_unsaved_rows(stale_at)
+    rows = node.presence.take_unsaved_rows(with_timestamps=with_timestamps)
     if rows:
         batch.on_rollback.append(lambda: node.presence.mark_dirty(rows))
         batch.save_last_member_heartbeats({key: _encoder.encode(row) for key, row in rows.items()})
@@ -44,12 +43,3 @@ def compute_heartbeat_timeout_s(node: NodeState) -> int:
     """Return how many seconds after its last heartbeat a member still counts as online."""
     silent_ms = compute_heartbeat_interval_ms(node) * node.settings.heartbeat.suspect_after
     return max(HEARTBEAT_TIMEOUT_S_MIN, -(-silent_ms // 1000))
-
-
-def compute_last_seen_resave_cutoff(node: NodeState, now: UnixSeconds) -> UnixSeconds:
-    """Return the time before which a saved last-seen timestamp is stale and is rewritten.
-
-    A newer timestamp still shows the member as online after a crash. Writing on every heartbeat
-    would wear out SD cards.
-    """
-    return UnixSeconds(now - compute_heartbeat_timeout_s(node) // 2)

@@ -21,6 +21,7 @@ from broker.runtime.logs import log
 from broker.units import Millis
 from broker.wire.base import Ack
 from broker.wire.codec import WIRE_VERSION
+from broker.wire.events import WorkAvailable
 from broker.wire.facts import ActionRefused
 from broker.wire.ids import Service
 from broker.wire.liveness import (
@@ -88,6 +89,7 @@ def release_expired_or_dead_worker_leases(
     """Release expired leases and the leases of dead workers."""
     for worker in processes.workers.update_liveness(now_ms):
         log(EventName.WORKER_LOST, instance=worker.instance, liveness=worker.liveness)
+        batch.publish(WorkAvailable(Service.WATCHDOG), even_on_rollback=True)
         if worker.liveness == "dead":
             publish_work_available(
                 processes, batch, processes.leases.pop_leases_held_by(worker.identity)
@@ -120,7 +122,7 @@ def handle_watchdog_process_report(
 
 @handler(by=Service.CONSOLE)
 def queue_process_restart(
-    processes: ProcessRegistry, _batch: Batch, caller: Caller, request: RestartProcess
+    processes: ProcessRegistry, batch: Batch, caller: Caller, request: RestartProcess
 ) -> Ack:
     """Queue a restart, which the watchdog receives in the reply to its next report.
 
@@ -141,6 +143,7 @@ def queue_process_restart(
         raise ConflictError(f"{request.process} is being stopped", hint="certmesh ps")
     restart = PendingProcessRestart(line.program, line.pid, request.operator)
     processes.restarts.add(restart, caller.request_id, caller.now_ms)
+    batch.publish(WorkAvailable(Service.WATCHDOG), even_on_rollback=True)
     return Ack()
 
 

@@ -11,8 +11,8 @@ from broker.wire.metrics import MetricSample
 
 SILENCE_MS_MAX = 120_000
 """The longest heartbeat deadline that a worker may announce."""
-HEARTBEATS_PER_DEADLINE = 5
-"""Heartbeats requested per deadline period, so that losing a few does not raise an alarm."""
+HEARTBEATS_PER_DEADLINE = 3
+"""Heartbeats requested per deadline period, so that a late one does not raise an alarm."""
 
 
 class RegisterWorker(Request, frozen=True, tag="ready"):

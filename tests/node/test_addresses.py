@@ -7,6 +7,7 @@ import pytest
 
 from broker.node import addresses
 from broker.node.addresses import LOCAL_ADDRESSES
+from broker.periodic import ADDRESS_CHECK_INTERVAL_MS
 from tests.mesh.failover_helpers import MakeMesh
 from tests.mesh.in_process_mesh import InProcessMesh, InProcessNode
 
@@ -49,14 +50,14 @@ def test_primary_keeps_advertising_last_address_while_network_is_down(
     """The primary must not advertise the container bridge instead, even after a restart."""
     mesh: InProcessMesh = make_mesh("birch")
     atlas = mesh["atlas"]
-    mesh.run(6_000)
+    mesh.run(ADDRESS_CHECK_INTERVAL_MS + 1000)
     assert get_advertised_addresses(atlas) == (LAN,)
     routes.address = ""
-    mesh.run(6_000)
+    mesh.run(ADDRESS_CHECK_INTERVAL_MS + 1000)
     atlas.restart()
     assert get_advertised_addresses(atlas) == (LAN,)
     routes.address = NEXT
-    mesh.run(6_000)
+    mesh.run(ADDRESS_CHECK_INTERVAL_MS + 1000)
     assert get_advertised_addresses(atlas) == (NEXT,)
 
 
@@ -68,7 +69,7 @@ def test_unrouted_address_is_advertised_but_not_persisted(
     mesh: InProcessMesh = make_mesh("birch")
     subsystems = mesh["atlas"].broker.subsystems
     row = subsystems.core.ledger.member_by_host("atlas")
-    mesh.run(6_000)
+    mesh.run(ADDRESS_CHECK_INTERVAL_MS + 1000)
     assert get_advertised_addresses(mesh["atlas"]) == (BRIDGE,)
     stored = subsystems.core.ledger.get_local_value(LOCAL_ADDRESSES)
     assert stored is None or msgspec.msgpack.decode(stored) == []
@@ -77,5 +78,5 @@ def test_unrouted_address_is_advertised_but_not_persisted(
     assert after is not None
     assert after.endpoint == row.endpoint
     routes.address = LAN
-    mesh.run(6_000)
+    mesh.run(ADDRESS_CHECK_INTERVAL_MS + 1000)
     assert get_advertised_addresses(mesh["atlas"]) == (LAN,)

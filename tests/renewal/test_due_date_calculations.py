@@ -75,8 +75,8 @@ def test_each_new_heartbeat_record_is_handed_out_for_saving_only_once() -> None:
     stale = MemberPresence(UnixSeconds(10), "bb", "served", bundle_sequence=9, skew_s=0)
     table.store_latest_heartbeat("m1", fresh)
     table.store_latest_heartbeat("m2", stale)
-    assert table.take_unsaved_rows(NOW) == {"m1": fresh, "m2": stale}
-    assert table.take_unsaved_rows(NOW) == {}
+    assert table.take_unsaved_rows(with_timestamps=True) == {"m1": fresh, "m2": stale}
+    assert table.take_unsaved_rows(with_timestamps=True) == {}
 
 
 def test_unchanged_heartbeat_record_is_saved_only_rarely() -> None:
@@ -85,12 +85,20 @@ def test_unchanged_heartbeat_record_is_saved_only_rarely() -> None:
     first = MemberPresence(UnixSeconds(100), "aa", "served", bundle_sequence=7, skew_s=0)
     again, news = replace(first, seen_at=UnixSeconds(110), skew_s=1), replace(first, served="stale")
     table.store_latest_heartbeat("m1", first)
-    assert table.take_unsaved_rows(UnixSeconds(0)) == {"m1": first}
+    assert table.take_unsaved_rows(with_timestamps=False) == {"m1": first}
     table.store_latest_heartbeat("m1", again)
-    assert table.take_unsaved_rows(UnixSeconds(99)) == {}
-    assert table.take_unsaved_rows(UnixSeconds(100)) == {"m1": again}
+    assert table.take_unsaved_rows(with_timestamps=False) == {}
+    assert table.take_unsaved_rows(with_timestamps=True) == {"m1": again}
     table.store_latest_heartbeat("m1", news)
-    assert table.take_unsaved_rows(UnixSeconds(0)) == {"m1": news}
+    assert table.take_unsaved_rows(with_timestamps=False) == {"m1": news}
+
+
+def test_every_run_of_a_timer_member_is_saved() -> None:
+    table = PresenceTable({})
+    for seen_at in (100, 1000):
+        run = MemberPresence(UnixSeconds(seen_at), "aa", "served", 7, 0, timer_s=900)
+        table.store_latest_heartbeat("m1", run)
+        assert table.take_unsaved_rows(with_timestamps=False) == {"m1": run}
 
 
 def test_count_of_members_with_the_current_trust_bundle_excludes_silent_members() -> None:

@@ -437,6 +437,8 @@ def test_mdns_announcement_matches_failover_plan_and_is_withdrawn_without_a_mesh
         )
         loop.run_iteration(worker_context)
     stub_broker.answers[GetNode] = lambda _: make_unenrolled_node_view()
+    stub_broker.restart()
+    worker_context.node()  # registers with the new broker
 
     outcome = loop.run_iteration(worker_context)
 

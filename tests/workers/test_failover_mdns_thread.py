@@ -36,8 +36,8 @@ def make_announcement_for_term(term: int) -> MDNSAnnouncement:
 class FakeMDNSBackend:
     """An mDNS backend whose state and failures the test controls."""
 
-    def __init__(self, studio: "FakeMDNSBackendFactory") -> None:
-        self.factory = studio
+    def __init__(self, factory: "FakeMDNSBackendFactory") -> None:
+        self.factory = factory
         self.alive = True
         self.moved = False
         self.announced: MDNSAnnouncement | None = None
@@ -84,16 +84,22 @@ class FakeMDNSBackendFactory:
         self.backends: list[FakeMDNSBackend] = []
         self.failing: set[str] = set()
         self.changes: list[tuple[str, bool]] = []
+        self._on_change: Callable[[], None] = lambda: None
+
+    def report_changes(self, *changes: tuple[str, bool]) -> None:
+        """Queue service changes and wake the thread, as the real browser does."""
+        self.changes += changes
+        self._on_change()
 
     def raise_if_failing(self, what: str) -> None:
         """Raise `OSError` if the operation `what` is set to fail."""
         if what in self.failing:
             raise OSError(f"{what} failed")
 
-    def open(self, ring: Callable[[], None]) -> MDNSBackend:
+    def open(self, on_change: Callable[[], None]) -> MDNSBackend:
         """Create and record a new fake backend."""
         self.raise_if_failing("open")
-        ring()
+        self._on_change = on_change
         self.backends.append(FakeMDNSBackend(self))
         return self.backends[-1]
 
@@ -101,6 +107,13 @@ class FakeMDNSBackendFactory:
     def current_announcement(self) -> MDNSAnnouncement | None:
         """The announcement that the newest backend is publishing."""
         return self.backends[-1].announced if self.backends else None
+
+
+@pytest.fixture
+def _frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Check the backend often. In a node, each iteration of the failover loop causes a check."""
+    monkeypatch.setattr("workers.failover.mdns_thread.IDLE_MS_MAX", 50)
+    monkeypatch.setattr("workers.failover.mdns_thread.ADDRESS_CHECK_INTERVAL_MS", 50)
 
 
 @pytest.fixture
@@ -159,6 +172,7 @@ def test_announcement_is_withdrawn_if_it_is_not_refreshed_in_time(
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("_frequent_checks")
 def test_stopped_mdns_browser_is_logged_and_restarted(
     mdns_thread: MDNSThread,
     mdns_backend_factory: FakeMDNSBackendFactory,
@@ -184,6 +198,7 @@ def test_stopped_mdns_browser_is_logged_and_restarted(
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("_frequent_checks")
 def test_address_change_reopens_the_backend_without_an_error(
     mdns_thread: MDNSThread,
     mdns_backend_factory: FakeMDNSBackendFactory,
@@ -243,7 +258,7 @@ def test_unparsable_record_does_not_restart_the_backend(
     mdns_thread.set_announcement(ANNOUNCEMENT, PIN)
     eventually(lambda: mdns_backend_factory.current_announcement)
 
-    mdns_backend_factory.changes += [("rubbish", True), ("good", True)]
+    mdns_backend_factory.report_changes(("rubbish", True), ("good", True))
 
     eventually(
         lambda: [hint.instance for hint in mdns_thread.get_discovered_services()] == ["good"]
@@ -257,10 +272,10 @@ def test_removed_service_is_dropped_from_discovered_records(
     mdns_thread: MDNSThread, mdns_backend_factory: FakeMDNSBackendFactory
 ) -> None:
     mdns_thread.set_announcement(None, PIN)
-    mdns_backend_factory.changes.append(("good", True))
+    mdns_backend_factory.report_changes(("good", True))
     eventually(mdns_thread.get_discovered_services)
 
-    mdns_backend_factory.changes.append(("good", False))
+    mdns_backend_factory.report_changes(("good", False))
 
     eventually(lambda: mdns_thread.get_discovered_services() == ())
 
@@ -376,6 +391,7 @@ def test_real_mdns_announcement_can_be_withdrawn_and_published_again(
 
 @pytest.mark.long
 @pytest.mark.parametrize("part", ["browser", "engine"])
+@pytest.mark.usefixtures("_frequent_checks")
 def test_mdns_thread_recovers_when_zeroconf_browser_or_engine_stops(
     discovery_settings: Discovery, part: str
 ) -> None:

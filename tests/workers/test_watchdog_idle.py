@@ -3,15 +3,19 @@
 import os
 import subprocess
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 import zmq
 
+from broker.clock import boottime_ms
+from broker.runtime.paths import Paths
 from tests.mesh.in_process_mesh import install_fake_clock
 from tests.support import assert_stays_true, eventually
 from workers.watchdog import supervisord_wakeup
 from workers.watchdog.exit_watcher import ProcessExitWatcher
 from workers.watchdog.logic import ProcessInfo, has_pending_process_state_change
+from workers.watchdog.loop import BUSY_MS, Watchdog
 from workers.watchdog.supervisord_wakeup import SupervisorWakeupThread
 
 
@@ -63,6 +67,33 @@ def test_supervisord_tick_events_do_not_count_as_pending_state_transitions() -> 
         assert has_pending_process_state_change(
             [], [*rest, ProcessInfo("console", "console", 0, state, 0)]
         )
+
+
+def test_idle_watchdog_reports_without_asking_supervisord_until_an_event(paths: Paths) -> None:
+    supervisor, client = mock.Mock(), mock.Mock(beat_every_ms=5000)
+    supervisor.list_processes.return_value = (ProcessInfo("broker", "broker", 7, "RUNNING", 0),)
+    client.collect.return_value = []
+    with install_fake_clock() as clock:
+        watchdog = Watchdog(client, supervisor, paths, 15_000)
+
+        def count_reports_and_table_reads(for_ms: int, *, answered: bool = True) -> tuple[int, int]:
+            client.post.reset_mock()
+            supervisor.list_processes.reset_mock()
+            until_ms = boottime_ms() + for_ms
+            while boottime_ms() < until_ms:
+                clock.advance(watchdog.get_poll_timeout_ms(boottime_ms()))
+                if answered:
+                    client.heard_ms = boottime_ms()
+                watchdog.run_iteration(boottime_ms(), hinted=False)
+            return client.post.call_count, supervisor.list_processes.call_count
+
+        client.heard_ms = boottime_ms()
+        watchdog.run_iteration(boottime_ms(), hinted=True)
+        count_reports_and_table_reads(BUSY_MS + 1000)
+        assert count_reports_and_table_reads(30_000) == (6, 0)
+        assert count_reports_and_table_reads(8000, answered=False) == (4, 3)
+        watchdog.stay_busy(boottime_ms())
+        assert count_reports_and_table_reads(5000) == (5, 5)
 
 
 def test_ticker_does_not_treat_a_system_suspend_as_a_hang(monkeypatch: pytest.MonkeyPatch) -> None:

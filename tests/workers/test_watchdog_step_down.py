@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.client import BrokerClient
+from broker.client import BrokerClient, Subscription
 from broker.clock import boottime_ms
 from broker.errors import ConflictError, NotPrimaryError
 from broker.runtime.paths import Paths
@@ -17,7 +17,7 @@ from tests.stub_broker import StubBroker
 from tests.support import eventually
 from tests.workers.worker_loop_helpers import FakeStopSignal
 from workers.watchdog.logic import SHUTDOWN_EVENT, STEP_DOWN_TIMEOUT_MS
-from workers.watchdog.loop import Watchdog, _run_until_stopped
+from workers.watchdog.loop import WAKE_EVENTS, Watchdog, _run_until_stopped
 from workers.watchdog.supervisor_client import SupervisorClient
 from workers.watchdog.supervisord_event_listener import DONE, READY, EventListener
 from workers.watchdog.supervisord_wakeup import SupervisorWakeupThread
@@ -32,6 +32,7 @@ class WatchdogHarness:
     def __init__(self, link: BrokerClient, paths: Paths) -> None:
         self._source, self._feeder = os.pipe()
         self._reader, self._sink = os.pipe()
+        self._paths = paths
         self.stop = FakeStopSignal()
         self.watchdog = Watchdog(link, SupervisorClient(paths.supervisor_socket), paths, 60_000)
         self.errors: list[BaseException] = []
@@ -61,7 +62,9 @@ class WatchdogHarness:
     def _run_watchdog(self) -> None:
         try:
             listener = EventListener(self._source, self._sink)
-            _run_until_stopped(self.stop, self.watchdog, listener, SupervisorWakeupThread(2))  # type: ignore[arg-type]  # a test double for the stop signal
+            with Subscription(self._paths, WAKE_EVENTS) as events:
+                ticker = SupervisorWakeupThread(2)
+                _run_until_stopped(self.stop, self.watchdog, listener, events, ticker)
         except BaseException as error:  # noqa: BLE001 (checked by the fixture)
             self.errors.append(error)
 

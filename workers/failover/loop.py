@@ -71,8 +71,7 @@ class FailoverLoop:
     def run_iteration(self, ctx: WorkerContext) -> IterationResult:
         """Fetch the plan, update the announcement, probe the peers and report to the broker."""
         started_ms = boottime_ms()
-        node = ctx.node()
-        if node.mesh is None:
+        if not ctx.is_in_mesh():
             self._update_mdns_announcement(None)
             return IterationResult(state="no mesh")
         plan = ctx.ask(GetFailoverPlan(), FailoverPlan)

@@ -21,10 +21,12 @@ from workers.failover.logic import add_discovered_service
 if TYPE_CHECKING:
     from workers.failover.mdns import MDNSBackend
 
-STEP_S = 0.25
+IDLE_MS_MAX = 10_000
+"""Longest sleep. The failover loop and the backend normally wake the thread sooner."""
+RECOVERY_STEP_MS = 250
 RESOLVES_PER_STEP = 4
 REFRESH_MS = 60_000
-ADDRESS_CHECK_INTERVAL_MS = 2_000
+ADDRESS_CHECK_INTERVAL_MS = 9_000
 BACKOFF_MS_MIN = 1_000
 BACKOFF_MS_MAX = 60_000
 CLOSE_TIMEOUT_S = 0.8
@@ -98,13 +100,20 @@ class MDNSThread:
 
     def _run(self) -> None:
         while not self._closing:
-            self._wake.wait(STEP_S)
+            self._wake.wait(self._compute_sleep_ms(boottime_ms()) / 1000)
             self._wake.clear()
             try:
                 self._run_iteration(boottime_ms())
             except Exception as error:  # noqa: BLE001 (top of the thread: restart the backend)
                 self._record_failure_and_schedule_retry(error)
         self._close_backend("stopping")
+
+    def _compute_sleep_ms(self, now: Millis) -> int:
+        """Return the time until the announcement expires, or a short one after a failure."""
+        if self._failures:
+            return RECOVERY_STEP_MS
+        left_ms = IDLE_MS_MAX if self._announced is None else self._lease_expires_ms - now
+        return max(0, min(left_ms, IDLE_MS_MAX))
 
     def _run_iteration(self, now: Millis) -> None:
         if self._backend is None and now < self._open_at_ms:

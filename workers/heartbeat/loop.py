@@ -49,6 +49,9 @@ TIMEOUT_MS_MIN = 1_000
 INTERRUPT_GRACE_MS = 200
 """Time that key holders still get to respond after an event has interrupted the iteration."""
 
+PRIMARY_PERIOD_MS = 60_000
+"""The primary sends no heartbeats, and an event wakes the loop when its role changes."""
+
 CA_MISMATCH = "CA fingerprint mismatch"
 SENDING_ROLES = ("member", "standby")
 
@@ -87,6 +90,8 @@ class HeartbeatLoop:
             if node.role in SENDING_ROLES and self._skipped_last:
                 self._log_unless_repeated(EventName.HEARTBEAT_FAILED, node.host, reason)
             self._skipped_last = True
+            if node.role == "primary":
+                return IterationResult(PRIMARY_PERIOD_MS, state="idle (this is the primary)")
             return IterationResult(state=reason)
         self._skipped_last = False
         waiter = InterruptibleWait(ctx, INTERRUPT_GRACE_MS)

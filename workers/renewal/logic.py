@@ -30,11 +30,9 @@ HookEvent = Literal["issued", "renewed"]
 """The events that deploy a certificate. `RunHooks` covers other events too."""
 
 POLL_INTERVAL_MS_MAX = 5000
-"""Longest time between polls of the broker.
-
-It is short because a restarted broker learns about this node's certificate only from the next
-iteration.
-"""
+"""Longest time between polls of the broker, each of which also repairs damaged files."""
+SPARE_POLL_INTERVAL_MS_MAX = 30_000
+"""The same for a spare worker, which leaves those repairs to another one."""
 
 RETRY_DELAY_MS = 1000
 """Minimum delay after a failed renewal of this node's certificate."""
@@ -146,9 +144,12 @@ def choose_issued_or_renewed_hook_event(before: object | None) -> HookEvent:
     return "issued" if before is None else "renewed"
 
 
-def clamp_poll_interval_ms(suggested_ms: int, check_every_ms: int) -> int:
-    """Limit the broker's suggested delay to `check_every_ms` and to five seconds."""
-    return max(0, min(suggested_ms, check_every_ms, POLL_INTERVAL_MS_MAX))
+def clamp_poll_interval_ms(
+    suggested_ms: int, check_every_ms: int, *, is_spare: bool = False
+) -> int:
+    """Limit the broker's suggested delay to `check_every_ms` and to the longest poll interval."""
+    longest_ms = SPARE_POLL_INTERVAL_MS_MAX if is_spare else POLL_INTERVAL_MS_MAX
+    return max(0, min(suggested_ms, check_every_ms, longest_ms))
 
 
 EXPIRED_EXTRA_CALLS = 2

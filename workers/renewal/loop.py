@@ -100,7 +100,10 @@ class RenewalLoop:
             return IterationResult(state="stopping")
         except OSError as error:
             raise StorageError(f"cannot write to local storage: {error}") from None
-        return IterationResult(next_in_ms=clamp_poll_interval_ms(next_in_ms, self._check_every_ms))
+        is_spare = not self._owner_lock.try_hold()
+        return IterationResult(
+            clamp_poll_interval_ms(next_in_ms, self._check_every_ms, is_spare=is_spare)
+        )
 
     def _reload_membership_file(self) -> Membership | None:
         """Reload `membership.json`, and discard the cached renewal runners if it changed."""

@@ -37,7 +37,7 @@ from broker.wire.timer import INTERVAL_VARIABLE
 STARTUP_JITTER_MS = 200
 """Maximum random delay before the first iteration, which staggers the workers of a node."""
 BROKER_CHECK_MS = 500
-"""An idle worker notices a restarted broker within this time."""
+"""How often an unregistered worker checks whether it must exit for a new release."""
 BACKOFF_MS_MIN = 100
 ONCE_CONNECT_TIMEOUT_MS = 5000
 RECONNECT_INTERVAL_MS = 50
@@ -92,14 +92,16 @@ class WorkerContext:
         self.status = WorkerStatus()
         self.events = events
         self._stop = stop
+        self._in_mesh_boot_id = ""
 
     def ask(self, request: Request, kind: type[R], *, timeout_ms: int = REQUEST_TIMEOUT_MS) -> R:
         """Send a request and return the broker's reply.
 
-        If the request may be slow, a worker heartbeat is sent first.
+        If the request may be slow, a worker heartbeat is sent first. Otherwise the request itself
+        resets the deadline, and a heartbeat is only needed now and then to report progress.
         """
         if timeout_ms >= self._get_heartbeat_deadline_ms() or self.status.is_heartbeat_due(
-            self.client.beat_every_ms
+            2 * self.client.beat_every_ms
         ):
             self.send_heartbeat(timeout_ms)
         return self.client.ask(request, kind, timeout_ms=timeout_ms)
@@ -111,6 +113,14 @@ class WorkerContext:
     def node(self) -> NodeView:
         """Get this node's current identity and role from the broker."""
         return self.ask(GetNode(), NodeView)
+
+    def is_in_mesh(self) -> bool:
+        """Return whether this node has joined a mesh. Leaving one takes a broker restart."""
+        boot_id = self.broker_boot_id()
+        if (not boot_id or boot_id != self._in_mesh_boot_id) and self.node().mesh is None:
+            return False
+        self._in_mesh_boot_id = boot_id
+        return True
 
     def send_heartbeat(self, within_ms: int) -> None:
         """Send a worker heartbeat that tells the broker to expect the next within `within_ms`."""
@@ -132,23 +142,38 @@ class WorkerContext:
     def wait(self, wait_ms: int, *descriptors: "int | zmq.Socket[bytes]") -> list[object]:
         """Wait up to `wait_ms` while sending heartbeats, and return the readable descriptors.
 
-        Returns early if a stop was requested.
+        Returns early if a stop was requested, or if the broker has gone away or come back.
         """
         deadline_ms = boottime_ms() + wait_ms
+        connection = (self.client.registered, self.broker_boot_id())
         while True:
             self._send_heartbeat_if_due()
-            left_ms = deadline_ms - boottime_ms()
             registered = self.client.keep_registered()
-            slice_ms = self.client.beat_every_ms if registered else RECONNECT_INTERVAL_MS
-            readable = self._poll_descriptors(max(0, min(left_ms, slice_ms)), descriptors)
-            if readable or left_ms <= 0 or self.stopping():
+            now_ms = boottime_ms()
+            assert self.status.beat_ms is not None
+            until_ms = (
+                self.status.beat_ms + self.client.beat_every_ms
+                if registered
+                else now_ms + RECONNECT_INTERVAL_MS
+            )
+            readable = self._poll_descriptors(
+                max(0, min(deadline_ms, until_ms) - now_ms), descriptors
+            )
+            if (
+                readable
+                or boottime_ms() >= deadline_ms
+                or self.stopping()
+                or connection != (self.client.registered, self.broker_boot_id())
+            ):
                 return readable
 
     def _poll_descriptors(
         self, wait_ms: int, descriptors: tuple["int | zmq.Socket[bytes]", ...]
     ) -> list[object]:
         poller = zmq.Poller()
-        for item in (*self.client.descriptors(), self._stop.fileno(), *descriptors):
+        sockets = self.client.descriptors()
+        # Polling a socket does not report a disconnect, but its descriptor becomes readable.
+        for item in (*sockets, sockets[0].fileno(), self._stop.fileno(), *descriptors):
             poller.register(item, zmq.POLLIN)
         ready = dict(poller.poll(wait_ms))
         self.client.collect()
@@ -187,12 +212,12 @@ class InterruptibleWait:
         return self._ctx.paths
 
     def wait(self, wait_ms: int, /, *descriptors: int) -> None:
-        """Wait for descriptors or events, but at most `BROKER_CHECK_MS` at a time."""
+        """Wait for descriptors, events or a broker restart."""
         if self.interrupted:
             wait_ms = min(wait_ms, max(0, self._grace_until_ms - boottime_ms()))
         events = self._ctx.events
         sockets = (events.socket,) if events is not None else ()
-        self._ctx.wait(min(wait_ms, BROKER_CHECK_MS), *sockets, *descriptors)
+        self._ctx.wait(wait_ms, *sockets, *descriptors)
         while events is not None and events.receive() is not None:
             self.interrupted = True
         if self._ctx.broker_boot_id() != self._broker_boot_id:
@@ -286,6 +311,7 @@ class LoopRunner:
                 self._ctx.wait(error.retry_after_ms or BACKOFF_MS_MIN)
                 continue
             self._logged_waiting = False
+            self._broker_boot_id = self._broker_boot_id or self._ctx.broker_boot_id()
             log(EventName.PROCESS_READY)
             return
 
@@ -305,7 +331,9 @@ class LoopRunner:
         while not self._should_exit() and not self._is_iteration_due():
             due_ms = self._ctx.status.due_ms
             assert due_ms is not None
-            wait_ms = min(max(0, due_ms - boottime_ms()), BROKER_CHECK_MS)
+            wait_ms = max(0, due_ms - boottime_ms())
+            if not self._ctx.client.registered:
+                wait_ms = min(wait_ms, BROKER_CHECK_MS)
             readable = self._ctx.wait(wait_ms, self._events.socket)
             if (readable and self._drain_events()) or self._has_broker_restarted():
                 self._schedule_next_iteration(0)
@@ -334,7 +362,6 @@ class LoopRunner:
 
     def _run_iteration(self) -> None:
         status, started_ms = self._ctx.status, boottime_ms()
-        self._ctx.send_heartbeat(0)
         try:
             result = self._loop.run_iteration(self._ctx)
         except MeshError as error:

@@ -2,7 +2,9 @@
 
 import sys
 
-from broker.client import BrokerClient
+import zmq
+
+from broker.client import BrokerClient, Subscription
 from broker.clock import boottime_ms
 from broker.runtime.exit_codes import Exit
 from broker.runtime.log_events import EventName
@@ -14,7 +16,7 @@ from broker.runtime.privileges import KILL_PRIVILEGES
 from broker.runtime.settings import Settings
 from broker.wire.ids import Service
 from workers.shared.loop import get_process_instance_name
-from workers.watchdog.loop import Watchdog, run_watchdog
+from workers.watchdog.loop import WAKE_EVENTS, Watchdog, run_watchdog
 from workers.watchdog.supervisor_client import SupervisorClient
 
 
@@ -22,16 +24,19 @@ def main(settings: Settings, paths: Paths) -> int:
     """Run the watchdog until it is stopped. With `--once`, check and report one time."""
     setup_logs(settings, "watchdog", stream=LogFile(paths.log / "watchdog.log"))
     log(EventName.PROCESS_STARTED, service="watchdog")
-    with BrokerClient(
-        paths, Service.WATCHDOG, get_process_instance_name(Service.WATCHDOG)
-    ) as client:
+    instance = get_process_instance_name(Service.WATCHDOG)
+    with (
+        zmq.Context() as context,
+        BrokerClient(paths, Service.WATCHDOG, instance, context=context) as client,
+        Subscription(paths, WAKE_EVENTS, context=context) as events,
+    ):
         dead_after_ms = settings.broker.worker_dead_after.ms
         watchdog = Watchdog(client, SupervisorClient(paths.supervisor_socket), paths, dead_after_ms)
         if has_once_flag():
             client.introduce()
             watchdog.run_iteration(boottime_ms(), hinted=True)
             return Exit.FAILED if watchdog.state.table_error else Exit.OK
-        return run_watchdog(watchdog, client)
+        return run_watchdog(watchdog, client, events)
 
 
 if __name__ == "__main__":

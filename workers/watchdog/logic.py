@@ -27,7 +27,9 @@ CONFIRM_MS = 500
 """A worker must be overdue in two checks at least this far apart."""
 
 BOOT = Millis(0)
-STALL_MS = 5000
+IDLE_INTERVAL_MS_MAX = 5000
+"""Longest interval between reports to the broker."""
+STALL_MS = IDLE_INTERVAL_MS_MAX + 2000
 """After a gap this long between its own checks, the watchdog restarts its timers."""
 
 BROKER_STARTUP_MS = 120_000

@@ -1,4 +1,8 @@
-"""Watchdog loop: read and report the process table, kill hung processes, restart FATAL ones."""
+"""Watchdog loop: read and report the process table, kill hung processes, restart FATAL ones.
+
+While all processes run and respond, it only repeats its last report, to check that the broker is
+alive. An event from supervisord or the broker makes it check every second again.
+"""
 
 import contextlib
 import os
@@ -9,7 +13,7 @@ from typing import TypeVar
 import msgspec
 import zmq
 
-from broker.client import BrokerClient
+from broker.client import BrokerClient, Subscription
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import MeshError, UnavailableError
 from broker.runtime.exit_codes import Exit
@@ -20,6 +24,7 @@ from broker.runtime.paths import Paths
 from broker.runtime.restart_backoff import STABLE_AFTER_MS, WAIT_MS_MAX, ProcessStartHistory
 from broker.runtime.signals import StopSignal
 from broker.units import Millis
+from broker.wire.events import RoleChanged, RosterSyncRequested, WorkAvailable
 from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.messages import ReplyEnvelope
 from broker.wire.watchdog import (
@@ -57,7 +62,12 @@ from workers.watchdog.supervisord_wakeup import SupervisorWakeupThread
 T = TypeVar("T")
 
 CHECK_INTERVAL_MS = 1000
-"""Interval between reads of the process table. It is also read after every event."""
+"""Interval between reads of the process table while the watchdog is busy."""
+BUSY_MS = 20_000
+"""How long it stays busy after an event. Workers have 15 s to register with a new broker."""
+IDLE_READ_INTERVAL_MS = 60_000
+WAKE_EVENTS = (WorkAvailable, RoleChanged, RosterSyncRequested)
+"""Events after which the broker's reply to a report may have changed."""
 
 STARTUP_WINDOW_MS = STABLE_AFTER_MS + WAIT_MS_MAX
 """A process older than this can no longer be in its startup backoff."""
@@ -79,8 +89,10 @@ class WatchdogState(msgspec.Struct):
     suspects: logic.Suspects = msgspec.field(default_factory=dict)
     signaled: Mapping[int, Millis] = msgspec.field(default_factory=dict)
     broker: BrokerLiveness = msgspec.field(default_factory=BrokerLiveness)
-    check_due_ms: Millis = logic.BOOT
-    beat_due_ms: Millis = logic.BOOT
+    checked_ms: Millis = logic.BOOT
+    read_ms: Millis = logic.BOOT
+    busy_until_ms: Millis = logic.BOOT
+    is_heartbeat_due: bool = True
     hand_over: StepDownOnShutdownRequest = msgspec.field(default_factory=StepDownOnShutdownRequest)
     progress: int = 0
     stopping: bool = False
@@ -113,16 +125,46 @@ class Watchdog:
         """Run one iteration. `hinted` means that supervisord just reported a change."""
         state = self.state
         self._ask_broker_to_step_down(now_ms)
-        if hinted or now_ms >= state.check_due_ms:
-            self._report_processes_and_restart_fatal(now_ms)
-            self._client.note_round(boottime_ms() - now_ms)
-            state.check_due_ms = Millis(now_ms + CHECK_INTERVAL_MS)
         for answer in self._client.collect():
             self._handle_broker_reply(answer, now_ms)
-        if self._client.keep_registered() and now_ms >= state.beat_due_ms:
+        is_registered = self._client.keep_registered()
+        if hinted or not is_registered:
+            self.stay_busy(now_ms)
+        if hinted or now_ms >= self._get_check_due_ms(now_ms):
+            self._report_processes_and_restart_fatal(now_ms, must_read=self._is_busy(now_ms))
+            self._client.note_round(boottime_ms() - now_ms)
+            state.checked_ms = now_ms
+            state.is_heartbeat_due = True
+        if is_registered and state.is_heartbeat_due:
             self._send_heartbeat(now_ms)
         if not state.stopping:
             self._kill_broker_if_hung(now_ms)
+
+    def stay_busy(self, now_ms: Millis) -> None:
+        """Check every `CHECK_INTERVAL_MS` for the next `BUSY_MS`."""
+        self.state.busy_until_ms = Millis(now_ms + BUSY_MS)
+
+    def get_poll_timeout_ms(self, now_ms: Millis) -> int:
+        """Return how long to wait for an event before the next iteration."""
+        left_ms = max(0, self._get_check_due_ms(now_ms) - now_ms)
+        return min(left_ms, POLL_TIMEOUT_MS) if self._is_busy(now_ms) else left_ms
+
+    def _is_busy(self, now_ms: Millis) -> bool:
+        state = self.state
+        return bool(
+            now_ms < state.busy_until_ms
+            or (self._client.heard_ms or 0) < state.checked_ms
+            or state.repairs
+            or state.suspects
+            or state.signaled
+            or state.table_error
+            or any(line.next_start_ms for line in state.reported)
+            or logic.has_pending_process_state_change((), state.rows)
+        )
+
+    def _get_check_due_ms(self, now_ms: Millis) -> int:
+        interval_ms = CHECK_INTERVAL_MS if self._is_busy(now_ms) else logic.IDLE_INTERVAL_MS_MAX
+        return self.state.checked_ms + min(interval_ms, self._client.beat_every_ms)
 
     def handle_supervisord_shutdown(self, now_ms: Millis) -> None:
         """Handle supervisord's shutdown by asking the broker to hand over to a standby."""
@@ -141,11 +183,13 @@ class Watchdog:
         ):
             self.state.hand_over = step_down.mark_sent()
 
-    def _report_processes_and_restart_fatal(self, now_ms: Millis) -> None:
+    def _report_processes_and_restart_fatal(self, now_ms: Millis, *, must_read: bool) -> None:
         """Read the process table, report it to the broker, and restart FATAL programs."""
-        if not self._read_process_table():
-            return
         state = self.state
+        if must_read or now_ms - state.read_ms >= IDLE_READ_INTERVAL_MS:
+            if not self._read_process_table():
+                return
+            state.read_ms = now_ms
         self._record_process_exit_reasons()
         instances = logic.update_restart_counts(state.instances, state.rows, now_ms)
         _log_restarts(state.instances, instances, state.exits)
@@ -329,13 +373,12 @@ class Watchdog:
             within_ms=MAX_SILENCE_MS,
             last_success_at=wall_clock_s(),
             last_error=state.table_error[:1024],
-            next_run_ms=max(0, state.check_due_ms - now_ms),
+            next_run_ms=max(0, self._get_check_due_ms(now_ms) - now_ms),
         )
-        if self._client.beat(beat):
-            state.beat_due_ms = Millis(now_ms + min(self._client.beat_every_ms, CHECK_INTERVAL_MS))
+        state.is_heartbeat_due = not self._client.beat(beat)
 
 
-def run_watchdog(watchdog: Watchdog, client: BrokerClient) -> int:
+def run_watchdog(watchdog: Watchdog, client: BrokerClient, broker_events: Subscription) -> int:
     """Run as supervisord's event listener until stopped, and return the exit status.
 
     Standard output carries the protocol, so nothing else may write to it. The ticker writes to
@@ -346,7 +389,7 @@ def run_watchdog(watchdog: Watchdog, client: BrokerClient) -> int:
     ticker = SupervisorWakeupThread(2)
     ticker.start()
     with StopSignal() as stop:
-        _run_until_stopped(stop, watchdog, EventListener(0, channel), ticker)
+        _run_until_stopped(stop, watchdog, EventListener(0, channel), broker_events, ticker)
         stop_requested = stop.requested()
     log(EventName.PROCESS_STOPPING, reason="stop requested" if stop_requested else RELEASE_MISMATCH)
     client.goodbye("stopping")
@@ -354,16 +397,22 @@ def run_watchdog(watchdog: Watchdog, client: BrokerClient) -> int:
 
 
 def _run_until_stopped(
-    stop: StopSignal, watchdog: Watchdog, listener: EventListener, ticker: SupervisorWakeupThread
+    stop: StopSignal,
+    watchdog: Watchdog,
+    listener: EventListener,
+    broker_events: Subscription,
+    ticker: SupervisorWakeupThread,
 ) -> None:
     poller = zmq.Poller()
-    for item in (*watchdog.descriptors(), listener.source, stop.fileno()):
+    for item in (*watchdog.descriptors(), broker_events.socket, listener.source, stop.fileno()):
         poller.register(item, zmq.POLLIN)
     exit_watcher = ProcessExitWatcher(poller)
     listener.send_ready()
     log(EventName.PROCESS_READY)
     while not stop.requested() and not watchdog.is_broker_release_incompatible():
-        ready = dict(poller.poll(POLL_TIMEOUT_MS))
+        ready = dict(poller.poll(watchdog.get_poll_timeout_ms(boottime_ms())))
+        while broker_events.socket in ready and broker_events.receive() is not None:
+            watchdog.stay_busy(boottime_ms())
         events = listener.read_events() if listener.source in ready else ()
         names = [event.name for event in events]
         state = watchdog.state
@@ -374,6 +423,7 @@ def _run_until_stopped(
             or in_transition
         ):
             ticker.start_wakeup_burst()
+            watchdog.stay_busy(boottime_ms())
         if logic.SHUTDOWN_EVENT in names:
             watchdog.handle_supervisord_shutdown(boottime_ms())
         watchdog.run_iteration(boottime_ms(), hinted=bool(events))

@@ -13,7 +13,7 @@ from broker.clock import boottime_ms
 from broker.runtime.exit_codes import Exit
 
 TICK_S = 0.05
-IDLE_INTERVAL_S = 5.0
+IDLE_INTERVAL_S = 10.0
 BUSY_MS = 2_000
 """How long to tick after a wakeup. It covers supervisord's one-second timers."""
 HUNG_S = 30.0

@@ -70,7 +70,7 @@ class PresenceTable:
     def __init__(self, rows: dict[str, MemberPresence]) -> None:
         self._rows = rows
         self._dirty: set[str] = set()
-        self._timestamp_only: dict[str, UnixSeconds] = {}
+        self._timestamp_only: set[str] = set()
         self._skews: dict[str, tuple[UnixSeconds, int]] = {}
         self._by_crl_expiry: dict[UnixSeconds, set[str]] = {}
         self.timer_ids = frozenset(key for key, row in rows.items() if row.timer_s)
@@ -85,12 +85,14 @@ class PresenceTable:
         self._rows[member_id] = presence
         if bool(presence.timer_s) != (member_id in self.timer_ids):
             self.timer_ids ^= {member_id}
-        if before is None or presence != replace(
-            before, seen_at=presence.seen_at, skew_s=presence.skew_s
+        if (
+            before is None
+            or presence.timer_s  # its next heartbeat is too far off to correct a lost timestamp
+            or presence != replace(before, seen_at=presence.seen_at, skew_s=presence.skew_s)
         ):
             self._dirty.add(member_id)
         else:
-            self._timestamp_only.setdefault(member_id, before.seen_at)
+            self._timestamp_only.add(member_id)
         self.record_member_clock_skew(member_id, presence.seen_at, presence.skew_s)
 
     def record_member_clock_skew(self, member_id: str, at: UnixSeconds, skew_s: int) -> None:
@@ -122,7 +124,7 @@ class PresenceTable:
             self.timer_ids -= {member_id}
             self._skews.pop(member_id, None)
             self._dirty.discard(member_id)
-            self._timestamp_only.pop(member_id, None)
+            self._timestamp_only.discard(member_id)
 
     def iter_members_with_expiring_crl(self, before: UnixSeconds) -> Iterator[str]:
         """Yield the IDs of members whose CRL expires before `before`, earliest first.
@@ -158,14 +160,14 @@ class PresenceTable:
         """Return how far the clock of each recently seen member is ahead of this node's."""
         return [skew for at, skew in self._skews.values() if 0 <= now - at <= SKEW_FRESH_S]
 
-    def take_unsaved_rows(self, stale_at: UnixSeconds) -> dict[str, MemberPresence]:
+    def take_unsaved_rows(self, *, with_timestamps: bool) -> dict[str, MemberPresence]:
         """Return the rows to flush and mark them as clean.
 
-        Rows with only a new timestamp wait until one of them has a stored timestamp at or before
-        `stale_at`. Then all of them are flushed together.
+        Rows with only a new timestamp are included if `with_timestamps` is set. After a crash,
+        their members are shown as away until their next heartbeat.
         """
-        if any(stored <= stale_at for stored in self._timestamp_only.values()):
-            self._dirty |= self._timestamp_only.keys()
+        if with_timestamps:
+            self._dirty |= self._timestamp_only
             self._timestamp_only.clear()
         rows = {member_id: self._rows[member_id] for member_id in self._dirty}
         self._dirty.clear()

@@ -163,6 +163,14 @@ class WorkerTable:
                 changed.append(worker)
         return tuple(changed)
 
+    def list_heartbeat_deadlines_ms(self) -> list[int]:
+        """Return the deadlines of the workers whose liveness can still change by a timeout."""
+        return [
+            worker.heartbeat_deadline_ms
+            for worker in self._workers.values()
+            if worker.liveness in {"ready", "suspect"}
+        ]
+
     def list_unresponsive_local_workers(self) -> tuple[RegisteredWorker, ...]:
         """Return the suspect or dead local workers, for the watchdog to kill.
 

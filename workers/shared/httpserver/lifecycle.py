@@ -29,6 +29,7 @@ from workers.shared.loop import RELEASE_MISMATCH, get_process_instance_name
 BACKOFF_S_MIN = 0.2
 BACKOFF_S_MAX = 3.0
 OUTDATED_CHECK_S = 1.0
+REGISTERED_CHECK_S = 5.0
 TLS_READ_BYTES = 32_768
 """The read buffer size per TLS connection: two TLS records.
 
@@ -196,8 +197,9 @@ async def _wait_for_event_or_version_mismatch(
     """
     left_s = seconds
     while left_s > 0 and not client.is_outdated() and not any(event.is_set() for event in events):
-        await wait_for_any_event(min(left_s, OUTDATED_CHECK_S), *events)
-        left_s -= OUTDATED_CHECK_S
+        check_s = REGISTERED_CHECK_S if client.registered else OUTDATED_CHECK_S
+        await wait_for_any_event(min(left_s, check_s), *events)
+        left_s -= check_s
 
 
 async def _set_wake_flag_on_broker_events(
