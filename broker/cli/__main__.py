@@ -9,6 +9,7 @@ from broker.cli.cached_help import print_cached_help
 
 def main() -> None:
     """Run the CLI and exit with its status."""
+    gc.set_threshold(50_000)  # with the default, collections take a tenth of the import time
     atexit.register(gc.freeze)  # skip the full collections at interpreter shutdown
     if not print_cached_help(sys.argv[1:]):
         from broker.cli.root_command import root  # noqa: PLC0415 (see `broker.cli.cached_help`)

@@ -30,6 +30,7 @@ PROGRAMS = (
 )
 LAZY_MODULES = (
     "workers.failover.mdns",
+    "workers.renewal.job",
     "workers.shared.peers.session",
 )
 """Modules that workers import lazily to save memory. Preloading shares one copy."""
