@@ -17,6 +17,7 @@ from broker.client.client_core import ClientCore, PendingRequest
 from broker.client.protocol import (
     REQUEST_TIMEOUT_MS,
     R,
+    align_deadline_ms,
     default_heartbeat_deadline_ms,
     is_unregistered_error,
     new_request_id,
@@ -231,7 +232,8 @@ class AsyncBrokerClient:
             self._send_pending_requests()
             is_due = now_ms >= beat_at or self._state != self._reported_state
             if is_due and self._send_heartbeat():
-                beat_at = Millis(now_ms + self._heartbeat_interval_ms())
+                every_ms = self._heartbeat_interval_ms()
+                beat_at = align_deadline_ms(now_ms + every_ms, every_ms)
             self._drain_replies()
             await self._wait_for_work(beat_at)
 

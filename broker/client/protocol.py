@@ -17,6 +17,7 @@ from broker.errors import (
     UnavailableError,
     map_error_codes_to_classes,
 )
+from broker.units import Millis
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import MESSAGE_BYTES_MAX, WIRE_VERSION, encode
 from broker.wire.ids import Service
@@ -119,6 +120,14 @@ def error_from_fault(fault: ErrorReply) -> MeshError:
 def default_heartbeat_deadline_ms(beat_every_ms: int) -> int:
     """Return the default time until a worker's next heartbeat counts as overdue."""
     return max(HEARTBEATS_PER_DEADLINE * beat_every_ms, HEARTBEAT_DEADLINE_MS_MIN)
+
+
+def align_deadline_ms(due_ms: int, grid_ms: int) -> Millis:
+    """Move a timer to a multiple of `grid_ms`: earlier, or later by at most a twentieth of it.
+
+    The processes of an idle node then wake up together, which costs less than waking one by one.
+    """
+    return Millis((due_ms + grid_ms // 20) // grid_ms * grid_ms)
 
 
 def is_unregistered_error(reply: object) -> bool:

@@ -9,6 +9,7 @@ from itertools import pairwise
 
 import pytest
 
+from broker.client.protocol import align_deadline_ms
 from broker.clock import boottime_ms
 from broker.errors import BusyError, CALockedError
 from broker.runtime.exit_codes import Exit
@@ -289,7 +290,7 @@ def test_worker_heartbeat_reports_state_next_run_and_last_success(
         )
         assert beat is not None
         assert beat.next_run_ms is not None
-        assert 29_000 < beat.next_run_ms <= 30_000
+        assert 24_000 < beat.next_run_ms <= 30_250  # aligned to five seconds
         assert beat.state == "not the primary"
         assert beat.last_success_at is not None
 
@@ -467,3 +468,10 @@ def test_context_node_fetches_the_node_view_from_the_broker(
     run_worker_loop(FakeWorkerLoop(record_host), settings, paths, once=True)
     assert hosts == ["stub"]
     assert len(stub_broker.received_requests(GetNode)) == 1
+
+
+@pytest.mark.parametrize(
+    ("due_ms", "aligned_ms"), [(10_000, 10_000), (14_749, 10_000), (14_750, 15_000)]
+)
+def test_aligned_timer_is_at_most_slightly_late(due_ms: int, aligned_ms: int) -> None:
+    assert align_deadline_ms(due_ms, 5000) == aligned_ms

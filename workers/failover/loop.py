@@ -67,6 +67,7 @@ class FailoverLoop:
         self._mdns = mdns
         self._fanout: ParallelPeerCaller[NodeEndpoint] = ParallelPeerCaller(open_session)
         self._log_dedup = LogDeduplicator()
+        self._reported: tuple[str, ReportProbeResults] | None = None
 
     def run_iteration(self, ctx: WorkerContext) -> IterationResult:
         """Fetch the plan, update the announcement, probe the peers and report to the broker."""
@@ -81,7 +82,11 @@ class FailoverLoop:
         sightings = self._probe_peers(waiter, plan, hints)
         if ctx.stopping():
             return IterationResult()
-        ctx.ask(ReportProbeResults(sightings=sightings, hints=hints), Ack)
+        report = ReportProbeResults(sightings=sightings, hints=hints)
+        # A plain member probes nobody, so it has news only when the mDNS records change.
+        if plan.claim is not None or self._reported != (ctx.broker_boot_id(), report):
+            ctx.ask(report, Ack)
+            self._reported = (ctx.broker_boot_id(), report)
         next_ms = max(0, self.period_ms - (boottime_ms() - started_ms))
         return IterationResult(
             next_in_ms=0 if waiter.interrupted else next_ms,

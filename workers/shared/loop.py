@@ -15,7 +15,12 @@ import msgspec
 import zmq
 
 from broker.client import BrokerClient, Subscription
-from broker.client.protocol import REQUEST_TIMEOUT_MS, R, default_heartbeat_deadline_ms
+from broker.client.protocol import (
+    REQUEST_TIMEOUT_MS,
+    R,
+    align_deadline_ms,
+    default_heartbeat_deadline_ms,
+)
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import MeshError, UnavailableError
 from broker.runtime.exit_codes import Exit
@@ -38,6 +43,8 @@ STARTUP_JITTER_MS = 200
 """Maximum random delay before the first iteration, which staggers the workers of a node."""
 BROKER_CHECK_MS = 500
 """How often an unregistered worker checks whether it must exit for a new release."""
+ALIGNMENT_MS = 5000
+"""Periods of about this length or more are aligned with the default worker heartbeats."""
 BACKOFF_MS_MIN = 100
 ONCE_CONNECT_TIMEOUT_MS = 5000
 RECONNECT_INTERVAL_MS = 50
@@ -150,11 +157,8 @@ class WorkerContext:
             self._send_heartbeat_if_due()
             registered = self.client.keep_registered()
             now_ms = boottime_ms()
-            assert self.status.beat_ms is not None
             until_ms = (
-                self.status.beat_ms + self.client.beat_every_ms
-                if registered
-                else now_ms + RECONNECT_INTERVAL_MS
+                self._get_heartbeat_due_ms() if registered else now_ms + RECONNECT_INTERVAL_MS
             )
             readable = self._poll_descriptors(
                 max(0, min(deadline_ms, until_ms) - now_ms), descriptors
@@ -180,8 +184,12 @@ class WorkerContext:
         return [item for item in descriptors if item in ready]
 
     def _send_heartbeat_if_due(self) -> None:
-        if self.status.is_heartbeat_due(self.client.beat_every_ms):
+        if boottime_ms() >= self._get_heartbeat_due_ms():
             self.send_heartbeat(0)
+
+    def _get_heartbeat_due_ms(self) -> int:
+        sent_ms, every_ms = self.status.beat_ms, self.client.beat_every_ms
+        return 0 if sent_ms is None else align_deadline_ms(sent_ms + every_ms, every_ms)
 
     def _get_heartbeat_deadline_ms(self) -> int:
         """Return the default time after a heartbeat by which the broker expects the next."""
@@ -372,6 +380,8 @@ class LoopRunner:
         self._record_iteration_result(result)
         wait_ms = self._loop.period_ms if result.next_in_ms is None else result.next_in_ms
         self._schedule_next_iteration(wait_ms)
+        if not result.error and wait_ms > ALIGNMENT_MS * 0.95:
+            status.due_ms = align_deadline_ms(boottime_ms() + wait_ms, ALIGNMENT_MS)
         status.progress += 1
         self._ctx.send_heartbeat(0)
 

@@ -14,6 +14,7 @@ import msgspec
 import zmq
 
 from broker.client import BrokerClient, Subscription
+from broker.client.protocol import align_deadline_ms
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import MeshError, UnavailableError
 from broker.runtime.exit_codes import Exit
@@ -163,8 +164,11 @@ class Watchdog:
         )
 
     def _get_check_due_ms(self, now_ms: Millis) -> int:
-        interval_ms = CHECK_INTERVAL_MS if self._is_busy(now_ms) else logic.IDLE_INTERVAL_MS_MAX
-        return self.state.checked_ms + min(interval_ms, self._client.beat_every_ms)
+        checked_ms, every_ms = self.state.checked_ms, self._client.beat_every_ms
+        if self._is_busy(now_ms):
+            return checked_ms + min(CHECK_INTERVAL_MS, every_ms)
+        every_ms = min(logic.IDLE_INTERVAL_MS_MAX, every_ms)
+        return align_deadline_ms(checked_ms + every_ms, every_ms)
 
     def handle_supervisord_shutdown(self, now_ms: Millis) -> None:
         """Handle supervisord's shutdown by asking the broker to hand over to a standby."""

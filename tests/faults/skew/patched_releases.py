@@ -48,12 +48,12 @@ NEWER: tuple[SourcePatch, ...] = (
     ),
     (
         "workers/failover/loop.py",
-        "        node = ctx.node()\n",
+        "        if not ctx.is_in_mesh():\n",
         (
             "        from broker.wire.base import Ack\n"
             "        from broker.wire.liveness import GetWeather\n\n"
             "        ctx.ask(GetWeather(), Ack)\n"
-            "        node = ctx.node()\n"
+            "        if not ctx.is_in_mesh():\n"
         ),
     ),
 )
