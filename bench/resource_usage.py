@@ -27,7 +27,7 @@ IDLE_FIGURES = (
         "1/s",
         "voluntary context switches",
     ),
-    ("rest_written_mb", read_disk_writes_mb, DAY_S, "MB", "per day, without half-hourly saves"),
+    ("rest_written_mb", read_disk_writes_mb, DAY_S, "MB", "per day, between ten-minute saves"),
 )
 """The name, the counter, the factor applied to its increase per second, the unit and a note."""
 TARGETS = {

@@ -30,7 +30,7 @@ from broker.guests.probes import update_probe_schedule
 from broker.node.addresses import refresh_advertised_addresses
 from broker.node.clock import check_and_log_clock_skew
 from broker.node.membership import read_membership, repair_membership_file
-from broker.node.presence import save_changed_member_presence
+from broker.node.presence import RESAVE_INTERVAL_MS, save_changed_member_presence
 from broker.notifications.guest_probes import raise_guest_probe_alerts
 from broker.notifications.monitor import scan_for_alerts
 from broker.notifications.outbox import queue_notifications_for_new_alerts
@@ -56,8 +56,6 @@ SLOW_INTERVAL_MS = 1_000
 IDLE_INTERVAL_MS_MAX = 5_000
 ADDRESS_CHECK_INTERVAL_MS = 15_000
 PRUNE_INTERVAL_MS = 600_000
-RESAVE_INTERVAL_MS = 1_800_000
-"""How often to save values that change with every heartbeat. Each write wears an SD card."""
 REPLY_RETENTION_S = 86_400
 """How long a stored reply stays available for retries."""
 
@@ -101,8 +99,10 @@ class PeriodicTasks:
             or subsystems.status.member_counter.after is not None
         ):
             return now_ms
+        # Joining only writes the membership file, so nothing else would wake the broker.
+        has_joined = subsystems.node.membership is not None
         return min(
-            last_run_ms + self._idle_ms,
+            last_run_ms + (self._idle_ms if has_joined else SLOW_INTERVAL_MS),
             get_failover_deadline_ms(subsystems.failover, now_ms, self._idle_ms),
             *subsystems.processes.workers.list_heartbeat_deadlines_ms(),
             *(waiting.deadline_ms for waiting in core.waiting.values()),
@@ -126,7 +126,7 @@ class PeriodicTasks:
         )
         if now_ms >= self._next_slow_ms:
             self._next_slow_ms = Millis(now_ms + SLOW_INTERVAL_MS)
-            self._run_once_per_second_tasks(batch, now_ms, now)
+            self._run_slow_tasks(batch, now_ms, now)
         elif self._recheck_alerts:
             self._run_alert_scan(batch, now)
         if now_ms >= self._next_flush_ms:
@@ -155,7 +155,7 @@ class PeriodicTasks:
         save_election_state_with_heartbeat(self._subsystems.failover, batch)
         save_failed_auth_attempt_counts(self._subsystems.core, batch, now)
 
-    def _run_once_per_second_tasks(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:
+    def _run_slow_tasks(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:
         subsystems = self._subsystems
         if can_be_replaced_as_primary(subsystems.failover):
             write_last_tick_time_to_disk(subsystems.core.paths.broker_runtime_dir, now_ms)

@@ -203,7 +203,7 @@ class CLIContext:
         if self.paths.timer.exists():
             return UnavailableError(
                 f"the node in {self.home} runs from a timer, but this command needs a full node",
-                hint=f"run it on the primary, or leave timer mode: {self.format_command('up')}",
+                hint=f"to leave timer mode, run: {self.format_command('up')}",
             )
         return UnavailableError(
             f"the node in {self.home} is not running (cannot connect to {self.paths.api_socket})",

@@ -413,7 +413,7 @@ class Election:
             effects.append(FollowPrimaryEffect(leader.host, leader.term))
 
     def tick(self, inputs: ElectionInputs, now_ms: Millis) -> tuple[Effect, ...]:
-        """Advance the timers and return the resulting effects. Call this about once a second."""
+        """Advance the timers and return the resulting effects. Call this every few seconds."""
         effects: list[Effect] = []
         self._observe_term(inputs.version.term)  # a new primary's rows can precede its heartbeat
         self._detect_and_handle_process_pause(inputs, now_ms, effects)

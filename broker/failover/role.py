@@ -136,7 +136,8 @@ def save_election_state_if_changed(failover: FailoverState, batch: Batch) -> Non
 def save_election_state_with_heartbeat(failover: FailoverState, batch: Batch) -> None:
     """Persist the election state, including the number of the newest leader heartbeat.
 
-    After a restart, replaying a heartbeat up to that number cannot delay a takeover.
+    After a restart, replaying a heartbeat up to that number cannot delay a takeover. Replaying
+    later ones can, by at most the interval between saves, unless an honest node relays a newer one.
     """
     election = failover.node.election
     if election is None:

@@ -2,10 +2,14 @@
 
 import msgspec
 
+from broker.clock import boottime_ms
 from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
 from broker.node.logic.presence import MemberPresence
 from broker.node.state import NodeState
+
+RESAVE_INTERVAL_MS = 600_000
+"""How often to save values that change with every heartbeat. Each write wears an SD card."""
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -43,3 +47,13 @@ def compute_heartbeat_timeout_s(node: NodeState) -> int:
     """Return how many seconds after its last heartbeat a member still counts as online."""
     silent_ms = compute_heartbeat_interval_ms(node) * node.settings.heartbeat.suspect_after
     return max(HEARTBEAT_TIMEOUT_S_MIN, -(-silent_ms // 1000))
+
+
+def compute_possibly_online_timeout_s(node: NodeState) -> int:
+    """Return how many seconds after its last known heartbeat a member is still worth waiting for.
+
+    Just after a crash, the saved times of members that are online can be `RESAVE_INTERVAL_MS` old.
+    """
+    timeout_s = compute_heartbeat_timeout_s(node)
+    is_starting = boottime_ms() - node.core.started_ms < timeout_s * 1000
+    return timeout_s * 2 + RESAVE_INTERVAL_MS // 1000 if is_starting else timeout_s

@@ -1,4 +1,4 @@
-"""Scan for alerts at least once a second, with a bounded amount of work per scan.
+"""Scan for alerts every one to five seconds, with a bounded amount of work per scan.
 
 The active primary checks members named by failure entries in the journal, members whose renewal is
 overdue (one page per scan, by due date), members with a stored alert, and pending approvals. Every

@@ -14,7 +14,7 @@ from broker.core.handler import handler
 from broker.errors import ConflictError, NotFoundError
 from broker.ledger.roster_queries import NEVER
 from broker.ledger.rows import CertificateRow, MemberRow
-from broker.node.presence import compute_heartbeat_timeout_s
+from broker.node.presence import compute_possibly_online_timeout_s
 from broker.replication.long_poll import count_live_and_caught_up_standbys
 from broker.roster.member_views import MemberSummaryBuilder, build_member_summary
 from broker.roster.state import RosterState
@@ -54,7 +54,7 @@ def get_revocation_propagation(
     that never sent a heartbeat may be missing.
     """
     coverage = roster.node.presence.classify_members_by_bundle_version(
-        version, now, compute_heartbeat_timeout_s(roster.node)
+        version, now, compute_possibly_online_timeout_s(roster.node)
     )
     lacking = _list_host_names_of_active_members(
         roster, (member_id for member_id in coverage.lacking if member_id not in excluded)

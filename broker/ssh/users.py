@@ -10,7 +10,7 @@ from broker.core.handler import handler
 from broker.errors import ConflictError, MalformedMessageError, NameNotAllowedError, NotFoundError
 from broker.ledger.ssh import SSHCertificateRow
 from broker.node.logic.revocations import BUNDLE_OTHERS_MAX
-from broker.node.presence import compute_heartbeat_timeout_s
+from broker.node.presence import compute_possibly_online_timeout_s
 from broker.pki.ssh import SSHProfile, sign_ssh_certificate
 from broker.policy.renewal_schedule import BACKDATE_S
 from broker.roster.members import HOSTS_MAX
@@ -170,7 +170,7 @@ def _summarize_krl_enforcement(
         as offline.
     """
     node, enforcing, online, offline = roster.node, 0, list[str](), list[str]()
-    online_since = caller.now - compute_heartbeat_timeout_s(node)
+    online_since = caller.now - compute_possibly_online_timeout_s(node)
     for member_id, host in roster.ledger.list_active_member_ids_and_hosts():
         report, presence = get_ssh_report(node, member_id), node.presence.get(member_id)
         if report is None:

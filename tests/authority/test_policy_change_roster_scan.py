@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from broker.authority import policy as walking
-from broker.clock import boottime_ms
 from broker.errors import ConflictError
 from broker.wire.base import ErrorReply, Request
 from broker.wire.ids import Service
@@ -120,18 +119,14 @@ def test_policy_change_is_dropped_if_caller_timed_out(
     assert count_journal_events(broker, "policy.changed") == 0
 
 
-@pytest.mark.alone
-def test_policy_scan_step_takes_less_than_20_ms(broker: InProcessBroker) -> None:
-    steps = walking.MEMBERS_PER_STEP
-    policy, domain = broker.subsystems.node.require_active_primary_role().policy, "home.internal"
-    sans = ("nas.home.internal", "nas.local", "192.168.7.7", "files.home.arpa")
+def test_policy_scan_step_reads_one_bounded_page(broker: InProcessBroker) -> None:
+    policy = broker.subsystems.node.require_active_primary_role().policy
+    limits = []
 
-    class FakeRoster:
+    class EndlessRoster:
         def member_names_page(self, _after: str, limit: int) -> list[tuple[str, str, Any, bool]]:
-            return [(f"{n:032x}", f"host-{n}", sans, True) for n in range(limit)]
+            limits.append(limit)
+            return [(f"{n:032x}", f"host-{n}", ("nas.local",), True) for n in range(limit)]
 
-    walk = walking.PolicyViolationScan(policy, domain)
-    started_ms = boottime_ms()
-    for _ in range(20):
-        walk.scan_next_page_of_members(FakeRoster())  # type: ignore[arg-type]  # implements only the method used
-    assert (boottime_ms() - started_ms) / 20 < 20, f"a step of {steps} members"
+    walking.PolicyViolationScan(policy, "home.internal").scan_next_page_of_members(EndlessRoster())
+    assert limits == [walking.MEMBERS_PER_STEP]

@@ -2,10 +2,12 @@
 
 from pathlib import Path
 
-from broker.clock import boottime_ms
+from broker.clock import boottime_ms, wall_clock_s
 from broker.core.loop import BUSY_MS, TICK_MS, BrokerLoop
 from broker.failover.role import LAST_TICK_FILE
-from broker.periodic import IDLE_INTERVAL_MS_MAX, RESAVE_INTERVAL_MS
+from broker.node.presence import RESAVE_INTERVAL_MS
+from broker.periodic import IDLE_INTERVAL_MS_MAX
+from broker.roster.members import get_revocation_propagation
 from broker.wire.enrollment import CreateInvite
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
@@ -85,7 +87,7 @@ def test_idle_standby_takes_over_as_soon_as_the_grace_period_ends(mesh: InProces
         mesh.send_heartbeats(mesh["cedar"])
 
 
-def test_heartbeats_alone_are_saved_only_every_half_hour(mesh: InProcessMesh) -> None:
+def test_heartbeats_alone_are_saved_only_every_ten_minutes(mesh: InProcessMesh) -> None:
     mesh.run(60_000)
     before = {host: read_write_ahead_log(node) for host, node in mesh.nodes.items()}
     mesh.run(120_000)
@@ -96,6 +98,22 @@ def test_heartbeats_alone_are_saved_only_every_half_hour(mesh: InProcessMesh) ->
     mesh.clock.advance(RESAVE_INTERVAL_MS)
     atlas.tick()
     assert atlas.broker.ledger.load_last_heartbeats() != saved
+
+
+def test_revocation_waits_for_members_whose_last_seen_time_was_lost(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh("birch")
+    atlas = mesh["atlas"]
+    mesh.run(120_000)
+    atlas.restart()
+    mesh["birch"].down = True
+
+    def list_hosts_to_wait_for() -> tuple[str, ...]:
+        roster = atlas.broker.subsystems.roster
+        return get_revocation_propagation(roster, (9, 0), wall_clock_s(), frozenset()).lacking
+
+    assert "birch" in list_hosts_to_wait_for()
+    mesh.run(35_000)
+    assert "birch" not in list_hosts_to_wait_for()
 
 
 def test_only_a_primary_with_a_standby_records_its_last_tick(make_mesh: MakeMesh) -> None:

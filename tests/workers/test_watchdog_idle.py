@@ -10,6 +10,8 @@ import zmq
 
 from broker.clock import boottime_ms
 from broker.runtime.paths import Paths
+from broker.wire.messages import ReplyEnvelope
+from broker.wire.watchdog import OverdueProcess, OverdueProcessesView
 from tests.mesh.in_process_mesh import install_fake_clock
 from tests.support import assert_stays_true, eventually
 from workers.watchdog import supervisord_wakeup
@@ -94,6 +96,26 @@ def test_idle_watchdog_reports_without_asking_supervisord_until_an_event(paths: 
         assert count_reports_and_table_reads(8000, answered=False) == (4, 3)
         watchdog.stay_busy(boottime_ms())
         assert count_reports_and_table_reads(5000) == (5, 5)
+
+
+def test_workers_get_time_to_wake_up_after_a_system_suspend(paths: Paths) -> None:
+    supervisor, client = mock.Mock(), mock.Mock(beat_every_ms=5000)
+    supervisor.list_processes.return_value = (ProcessInfo("gateway", "gateway", 7, "RUNNING", 0),)
+    client.collect.return_value = []
+    overdue = OverdueProcessesView((OverdueProcess("gateway", 7, "boot", 60_000),))
+    with install_fake_clock() as clock:
+        watchdog = Watchdog(client, supervisor, paths, 15_000)
+        watchdog._kill_process_group = kill = mock.Mock()
+        client.heard_ms = boottime_ms()
+        watchdog.run_iteration(boottime_ms(), hinted=True)
+        clock.advance(60_000)
+        resumed_ms = boottime_ms()
+        client.collect.return_value = [ReplyEnvelope(bytes(16), overdue)]
+        while not kill.called and boottime_ms() < resumed_ms + 15_000:
+            watchdog.run_iteration(boottime_ms(), hinted=True)
+            clock.advance(1000)
+        assert kill.called
+        assert boottime_ms() - resumed_ms > client.beat_every_ms + 1000
 
 
 def test_ticker_does_not_treat_a_system_suspend_as_a_hang(monkeypatch: pytest.MonkeyPatch) -> None:

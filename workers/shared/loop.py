@@ -44,7 +44,7 @@ STARTUP_JITTER_MS = 200
 BROKER_CHECK_MS = 500
 """How often an unregistered worker checks whether it must exit for a new release."""
 ALIGNMENT_MS = 5000
-"""Periods of about this length or more are aligned with the default worker heartbeats."""
+"""Periods that are about a multiple of this are aligned with the default worker heartbeats."""
 BACKOFF_MS_MIN = 100
 ONCE_CONNECT_TIMEOUT_MS = 5000
 RECONNECT_INTERVAL_MS = 50
@@ -380,7 +380,8 @@ class LoopRunner:
         self._record_iteration_result(result)
         wait_ms = self._loop.period_ms if result.next_in_ms is None else result.next_in_ms
         self._schedule_next_iteration(wait_ms)
-        if not result.error and wait_ms > ALIGNMENT_MS * 0.95:
+        aligned_wait_ms = align_deadline_ms(wait_ms, ALIGNMENT_MS)
+        if not result.error and aligned_wait_ms >= max(wait_ms, ALIGNMENT_MS):
             status.due_ms = align_deadline_ms(boottime_ms() + wait_ms, ALIGNMENT_MS)
         status.progress += 1
         self._ctx.send_heartbeat(0)

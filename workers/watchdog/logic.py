@@ -5,8 +5,7 @@ protect healthy processes:
 
 1. A process is killed only while supervisord lists that PID as running that program. A program that
    is being stopped is left alone.
-2. A missed heartbeat must be confirmed by a second check. After a system suspend, all workers are
-   briefly late.
+2. A missed heartbeat must be confirmed by a second check.
 3. Time during which the watchdog itself was not running does not count against other processes.
 """
 
@@ -129,7 +128,10 @@ def _has_stayed_up_since_restart(
 
 
 def has_pending_process_state_change(events: Iterable[str], rows: Iterable[ProcessInfo]) -> bool:
-    """Return whether supervisord has a process state change pending. TICK events do not count."""
+    """Return whether supervisord has a process state change pending.
+
+    TICK events, which older configuration files subscribe to, do not count.
+    """
     return any(not name.startswith("TICK") for name in events) or any(
         row.state != "RUNNING" and row.state not in STOPPED_STATES for row in rows
     )

@@ -93,6 +93,7 @@ class WatchdogState(msgspec.Struct):
     checked_ms: Millis = logic.BOOT
     read_ms: Millis = logic.BOOT
     busy_until_ms: Millis = logic.BOOT
+    lenient_until_ms: Millis = logic.BOOT
     is_heartbeat_due: bool = True
     hand_over: StepDownOnShutdownRequest = msgspec.field(default_factory=StepDownOnShutdownRequest)
     progress: int = 0
@@ -126,6 +127,9 @@ class Watchdog:
         """Run one iteration. `hinted` means that supervisord just reported a change."""
         state = self.state
         self._ask_broker_to_step_down(now_ms)
+        if state.checked_ms and now_ms - state.checked_ms > logic.STALL_MS:
+            # After a system suspend, each worker first sleeps out the rest of its poll timeout.
+            state.lenient_until_ms = Millis(now_ms + logic.STALL_MS)
         for answer in self._client.collect():
             self._handle_broker_reply(answer, now_ms)
         is_registered = self._client.keep_registered()
@@ -275,7 +279,7 @@ class Watchdog:
             return
         state = self.state
         state.registered_pids = self._get_pids_registered_with_broker(answer.reply.greeted)
-        overdue = answer.reply.overdue
+        overdue = answer.reply.overdue if now_ms >= state.lenient_until_ms else ()
         state.suspects, confirmed = logic.confirm_workers_missing_heartbeats(
             state.suspects, overdue, now_ms
         )

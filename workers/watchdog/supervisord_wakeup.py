@@ -69,5 +69,5 @@ class SupervisorWakeupThread:
             if self._woken.wait(pause_s):
                 self._woken.clear()
             self._waited_s += pause_s
-            if self._waited_s > HUNG_S:
+            if self._waited_s >= HUNG_S:
                 os._exit(Exit.FAILED)

@@ -154,4 +154,4 @@ def evaluate_peer_discovery(view: PeersView, *, mdns: bool) -> Iterator[Finding]
         hint = "allow multicast on UDP port 5353; mDNS is needed only if addresses change"
         yield Finding(DISCOVERY, "warn", detail, hint)
     elif not unreachable:
-        yield Finding(DISCOVERY, "skip", "there are no other nodes to discover")
+        yield Finding(DISCOVERY, "skip", "not checked: no other CA node was contacted")

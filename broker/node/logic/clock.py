@@ -66,7 +66,7 @@ class ClockJumpDetector:
         self._has_baseline = False
 
     def update_baseline(self, now: UnixSeconds, now_ms: Millis, peers: PeerClockOffset) -> None:
-        """Update the baseline unless the clock has jumped. Call this about once a second."""
+        """Update the baseline unless the clock has jumped. Call this every few seconds."""
         steady = (
             self._has_baseline
             and abs(self.measure_jump_since_baseline_s(now, now_ms)) <= ADJUSTMENT_S_MAX

@@ -28,7 +28,7 @@ compromised_option = click.option(
     "--compromised", is_flag=True, help="The private key was exposed: never certify it again."
 )
 CRL_NOTE = (
-    "members fetch the updated CRL automatically; for other machines: certmesh ca export --crl"
+    "members fetch the CRL, timer members at their next run; elsewhere: certmesh ca export --crl"
 )
 
 
