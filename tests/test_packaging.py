@@ -69,7 +69,7 @@ def test_wheel_declares_console_script_and_license(wheel: Path) -> None:
 
 
 def test_distribution_name_is_certmesh_lan() -> None:
-    """`certmesh` on the public index is a different product."""
+    """The name `certmesh` on PyPI belongs to a different product."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert project["name"] == "certmesh-lan"
     for document in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]:

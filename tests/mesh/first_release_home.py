@@ -31,7 +31,10 @@ def open_first_release_mesh(home: Path, clock: FakeClock) -> InProcessMesh:
 
 
 def open_second_release_mesh(home: Path, clock: FakeClock) -> InProcessMesh:
-    """Do the same for a mesh that commit ebe1fb4 created with the same command."""
+    """Open the mesh that commit ebe1fb4 created, and certify its primary.
+
+    It was created with the same command as the first release's mesh, and is opened the same way.
+    """
     return _open_released_mesh(home, clock, FIXTURE_DIR / "ebe1fb4", SECOND_CREATED_AT)
 
 

@@ -1,4 +1,4 @@
-"""Helpers that add and remove CA key slots and exchange key shares between peers."""
+"""Helpers that manage key slots (ways to unlock the CA key) and exchange key shares with peers."""
 
 import secrets
 from pathlib import Path

@@ -36,7 +36,10 @@ def get_member_status(mesh: InProcessMesh, host: str, at: str = "atlas") -> Memb
 
 
 def get_outage_budget_status(mesh: InProcessMesh, at: str = "atlas") -> OutageToleranceView:
-    """Return node `at`'s view of whether hosts would outlast the tolerated CA outage."""
+    """Return the report of node `at` on whether all hosts would survive a CA outage.
+
+    The length of the outage is the configured outage budget.
+    """
     outage = status(mesh, at).outage
     assert outage is not None
     return outage

@@ -1,4 +1,4 @@
-"""Helpers for testing remote worker grants against an in-process broker."""
+"""Helpers that authorize remote renewal workers at an in-process broker and act as them."""
 
 import secrets
 from typing import Any, TypeVar, cast

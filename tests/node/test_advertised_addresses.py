@@ -25,7 +25,7 @@ SIX = "fd00::5"
 def test_primary_keeps_advertising_its_previous_address_while_it_is_still_assigned(
     known: tuple[str, ...], usual: tuple[str, ...], local: set[str], expected: tuple[str, ...]
 ) -> None:
-    """A new DHCP lease replaces the address, but a VPN address is only appended."""
+    """A new DHCP address replaces the old one, but a VPN address is only added to the list."""
     assert choose_advertised_addresses(known, (), usual, local.__contains__) == expected
 
 

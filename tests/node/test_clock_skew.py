@@ -239,7 +239,7 @@ def test_used_totp_code_is_rejected_after_clock_is_set_back(make_mesh: MakeMesh)
 
 @pytest.mark.long
 def test_bundle_signed_with_future_clock_still_lists_revoked_serials(make_mesh: MakeMesh) -> None:
-    """The revoked certificates look expired to the primary but not to members.
+    """Certificates that look expired to a primary with a fast clock are still valid to members.
 
     (covers guarantee P5, guarantee P13)
     """

@@ -15,7 +15,7 @@ from tests.mesh.in_process_mesh import InProcessMesh, install_fake_clock
 def test_node_view_shows_new_primary_when_its_name_arrives_after_the_trust_bundle(
     home: Path,
 ) -> None:
-    """The bundle of a new term can arrive before the heartbeat that names its primary."""
+    """A member can get a new term's trust bundle before the heartbeat that names the primary."""
     with install_fake_clock() as clock:
         mesh = InProcessMesh.open(home, clock, "birch", "cedar")
         mesh.nominate_standby("birch")

@@ -1,4 +1,4 @@
-"""Notifications about expiring guest certificates and new ACME accounts."""
+"""Notifications about guests (non-member devices): expiring certificates and new ACME accounts."""
 
 from pathlib import Path
 

@@ -42,7 +42,7 @@ def list_merge_review_notifications(node: InProcessNode) -> list[str]:
 
 
 def test_split_brain_merge_conflict_sends_one_notification(home: Path) -> None:
-    """Without a notification, the operator would miss the pending review.
+    """The operator must be told that an automatically resolved conflict needs checking.
 
     (covers fault 29, guarantee P11)
     """

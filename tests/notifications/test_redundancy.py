@@ -1,4 +1,4 @@
-"""Notifications about failovers, switchovers and the loss and return of redundancy."""
+"""Notifications about failovers, planned handovers, and losing or regaining a ready standby."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -45,7 +45,7 @@ def test_every_event_says_what_it_means_and_every_problem_what_to_do() -> None:
 
 
 def test_redundancy_events_do_not_change_the_recipients_checksum() -> None:
-    """Otherwise a member of an earlier release would repeat the primary's notifications."""
+    """A changed checksum would make older members repeat the primary's notifications."""
     earlier = NotifySettings(**WEBHOOK, on=("hook.failed",))
     current = NotifySettings(**WEBHOOK, on=("hook.failed", "redundancy.lost"))
     assert earlier.recipients_checksum == current.recipients_checksum

@@ -1,4 +1,7 @@
-"""The failover drill runs on copies, detects what would break a takeover, and cleans up."""
+"""The failover drill rehearses a takeover on copies of a node's files, and cleans up afterward.
+
+It must detect the problems that would break a real takeover.
+"""
 
 import os
 import shutil

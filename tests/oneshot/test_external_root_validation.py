@@ -1,4 +1,4 @@
-"""An external root either works for a real client or is rejected with the cause."""
+"""An imported external root CA either works for a real TLS client or is rejected with a reason."""
 
 import ipaddress
 from collections.abc import Iterable
@@ -221,7 +221,7 @@ def test_reissue_under_external_root_needs_no_new_cross_signature(
 
 
 def test_reissue_warns_until_the_direct_cross_certificate_is_replaced() -> None:
-    """Under a root with a path length of 1, the intermediate's key is cross-signed too."""
+    """A root with path length 1 cross-signs the intermediate directly, so a reissue affects it."""
     root = make_root([x509.BasicConstraints(ca=True, path_length=1)])
     ca = create_ca_for_chain((root,))
     profile = IntermediateProfile(("*.lan",), (), False, "http://ca.lan")

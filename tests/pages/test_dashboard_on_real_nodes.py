@@ -1,4 +1,4 @@
-"""The dashboard's actions in a real browser, and the trust page, against real nodes."""
+"""Test dashboard actions in a browser, and the root certificate download page, on real nodes."""
 
 import hashlib
 import json
@@ -66,7 +66,7 @@ def logged_in_page(hosts: FakeHosts, browser: Browser) -> Iterator[Page]:
 
 @pytest.fixture
 def page(logged_in_page: Page) -> Page:
-    """The overview of atlas."""
+    """A logged-in browser page that shows the dashboard overview of the primary, atlas."""
     logged_in_page.get_by_role("link", name="Overview").click()
     return logged_in_page
 
@@ -281,7 +281,7 @@ def test_member_renews_while_the_trust_page_has_no_free_connection(hosts: FakeHo
     visitors: list[HTTPConnection] = []
 
     def use_every_connection() -> None:
-        """Keep the connections from timing out. Raises if the server has closed one."""
+        """Send a request on each connection so that none times out. Raise if one was closed."""
         for visitor in visitors:
             visitor.request("HEAD", "/root.crt")
             with visitor.getresponse() as response:

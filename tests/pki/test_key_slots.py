@@ -1,4 +1,4 @@
-"""Adding, removing and unlocking CA key slots."""
+"""Adding, removing and unlocking key slots, which protect the CA key as LUKS key slots do."""
 
 from collections.abc import Callable
 
@@ -172,7 +172,10 @@ def test_only_passphrase_that_unlocks_root_key_cannot_be_removed() -> None:
 
 
 def test_removing_a_key_slot_keeps_a_root_key_copy_encrypted_for_an_unlisted_slot() -> None:
-    """Such a copy remains on a former primary after the new primary changes the passphrases."""
+    """A former primary keeps a root key copy for a slot that the new primary has replaced.
+
+    This happens when the new primary changes the passphrases.
+    """
     sealed, _ = _keys_with_second_passphrase()
     assert sealed.root is not None
     foreign = msgspec.structs.replace(sealed.root, slot_id="ff" * 8)

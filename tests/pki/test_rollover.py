@@ -1,4 +1,4 @@
-"""Verification of bundles and signed statements while a rollover has two CAs trusted."""
+"""Verifying trust bundles and the primary's signed messages while two root CAs are trusted."""
 
 import msgspec
 import pytest

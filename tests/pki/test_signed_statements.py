@@ -1,4 +1,4 @@
-"""Verification of signed leader heartbeats and journal heads, including forgeries."""
+"""Verification of the primary's signed heartbeats and journal positions, including forgeries."""
 
 import msgspec
 import pytest

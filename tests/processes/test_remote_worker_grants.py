@@ -1,4 +1,7 @@
-"""The lifecycle of remote worker grants, including failovers and partitions."""
+"""Granting and revoking a host's permission to run renewal workers for the CA.
+
+The tests include failovers and partitions.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Work leases have one holder at a time and increasing IDs."""
+"""A work lease (a worker's temporary claim on a job) has one holder and an increasing ID."""
 
 import pytest
 

@@ -105,7 +105,7 @@ def test_join_counts_as_renewal_attempt(mesh: RenewalHarness) -> None:
 def test_throttled_renewal_request_reserves_the_next_attempt_for_the_member(
     mesh: RenewalHarness,
 ) -> None:
-    """Otherwise, failing CA-initiated renewals would use up every attempt until expiry."""
+    """Failing CA-initiated renewals must not use up all of a host's attempts until it expires."""
     nas = mesh.enroll("nas")
     mesh.wait(DUE_S)
     mesh.fail(mesh.require_work_lease())

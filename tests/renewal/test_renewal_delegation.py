@@ -1,4 +1,4 @@
-"""How a member verifies a renewal delegation (mandate).
+"""How a member verifies that the CA has delegated its renewal to a worker on another host.
 
 A mandate is the CA's signed permission for a remote worker to renew that member.
 """

@@ -309,7 +309,7 @@ def test_ca_starts_renewal_of_a_self_renewing_host_only_when_it_is_overdue(
 def test_jitter_does_not_make_the_ca_renew_a_self_renewing_host_before_it_is_due(
     home: Path,
 ) -> None:
-    """Members do not know the CA's jitter.
+    """A member that renews itself cannot know the random offset in the CA's renewal schedule.
 
     If the CA tried to renew an unreachable host early, it would raise false alerts for hours.
     """

@@ -55,7 +55,7 @@ def report_missing_own_certificate(broker: InProcessBroker) -> None:
 def test_worker_busy_renewing_other_hosts_is_told_when_its_own_node_has_work_waiting(
     broker: InProcessBroker,
 ) -> None:
-    """A busy worker must not run this node's hooks, but local work must not wait long either."""
+    """A worker renewing other hosts must not run local hooks, yet they must not wait long."""
     enroll_member_by_invite(broker, "nas")
     enroll_member_by_invite(broker, "pi")
     worker, other = (broker.register_worker(Service.RENEWAL, f"renewal-{n}") for n in (0, 1))

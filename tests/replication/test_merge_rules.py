@@ -198,7 +198,7 @@ def test_no_conflicts_remain_after_applying_resolutions(nodes: list[MergeEntrySe
 def test_each_hostname_invite_and_totp_code_belongs_to_at_most_one_active_member(
     nodes: list[MergeEntrySet],
 ) -> None:
-    """This holds even if both sides of a partition used it (covers fault 29, guarantee P6)."""
+    """Both sides of a partition may have used the same one (covers fault 29, guarantee P6)."""
     value = apply_conflict_resolutions(merge_entry_sets(*nodes))
     assert all(len(members) == 1 for members in value.hosts.values())
     for uses in value.invites.values():

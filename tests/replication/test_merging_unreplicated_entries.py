@@ -159,7 +159,7 @@ def test_merging_the_same_entries_twice_changes_nothing() -> None:
 
 
 def test_entry_passed_on_by_several_primaries_is_identified_by_its_original_writer() -> None:
-    """Otherwise a later split-brain merge could append the same entry a second time."""
+    """Identifying an entry by its last sender would let a later merge append it a second time."""
     first = plan_single_entry_merge(
         make_unreplicated_entry(12, make_member_joined_record("a1")), FakeJournal(2)
     )[0]
@@ -199,7 +199,7 @@ def test_unreplicated_entry_with_an_undecodable_payload_is_rejected() -> None:
 
 
 def test_unreplicated_entry_from_the_current_or_a_later_term_is_rejected() -> None:
-    """An entry from such a term could override what this primary writes next."""
+    """A merged entry whose term is not older could override this primary's later writes."""
     for term in (2, 3):
         with pytest.raises(StaleTermError):
             plan_single_entry_merge(
@@ -363,7 +363,7 @@ def test_totp_step_used_on_both_sides_revokes_newer_member() -> None:
 
 
 def test_second_user_of_a_totp_code_is_revoked_once_its_certificate_entry_arrives() -> None:
-    """Only the certificate links the key to a member."""
+    """A TOTP record names only a key, and the certificate record links that key to a member."""
     journal = FakeJournal(3)
     journal.append(
         plan_single_entry_merge(make_unreplicated_entry(12, facts.TOTPStepUsed(7, "c1")), journal)
@@ -410,7 +410,7 @@ def test_opening_or_closing_enrollment_is_no_conflict_unless_the_other_side_disa
 
 
 def test_overwriting_a_replicated_write_is_not_a_conflict() -> None:
-    """A primary had replicated every row that precedes the first row of its own term."""
+    """A promoted node had already replicated all rows before the first row of its own term."""
     promoted = facts.FailoverPromoted("a9", "mail", "silence", "beats")
     journal = FakeJournal(1, facts.EnrollmentOpened(), after=4)
     journal.term = 3

@@ -160,6 +160,6 @@ def test_standby_that_stops_advancing_is_not_ready_and_fails_the_drill(
 
 
 def test_records_that_can_all_be_archived_need_only_the_base_level() -> None:
-    """The journal's level is computed without reading the archive."""
+    """The format level that a journal requires is computed without reading archived rows."""
     tags = [str(kind.__struct_config__.tag) for kind in AUDIT_ONLY_FACTS]
     assert set(map(fact_levels.get_tag_level, tags)) == {BASE_LEVEL}

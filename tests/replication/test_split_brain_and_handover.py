@@ -158,7 +158,7 @@ def make_split_brain_mesh(make_mesh: MakeMesh) -> InProcessMesh:
 def test_split_brain_merge_does_not_revoke_a_renamed_member_over_its_former_hostname(
     make_mesh: MakeMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The rename arrives several pages after the join."""
+    """The merge receives the member's rename several journal pages after its join record."""
     monkeypatch.setattr(orphans, "ORPHAN_BYTES_MAX", 1)
     mesh = make_split_brain_mesh(make_mesh)
     atlas, birch = mesh["atlas"], mesh["birch"]

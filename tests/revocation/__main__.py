@@ -1,4 +1,4 @@
-"""Check on many seeds that revocation only grows."""
+"""Run the randomized revocation test on many seeds, checking that no revocation is ever undone."""
 
 import argparse
 import logging
@@ -13,7 +13,7 @@ PROGRESS_EVERY = 50
 
 
 def main() -> int:
-    """Return 1 if a seed fails."""
+    """Run the requested seeds and return the exit status, which is 1 if any seed fails."""
     parser = argparse.ArgumentParser(prog="python -m tests.revocation", description=__doc__)
     parser.add_argument("--seeds", type=int, default=2000, help="number of seeds")
     parser.add_argument("--first", type=int, default=0, help="the first seed")

@@ -1,4 +1,4 @@
-"""What must hold once the mesh has settled."""
+"""Invariants that the randomized revocation test checks once all nodes have caught up."""
 
 from collections import Counter
 from contextlib import suppress
@@ -18,7 +18,10 @@ from tests.ssh.helpers import get_trust
 
 
 def check_all(run: Run) -> None:
-    """Run the four checks. The last one issues certificates, so the run cannot go on."""
+    """Check every revocation invariant at the end of a run.
+
+    The last check issues certificates, so the run cannot continue afterward.
+    """
     primary = run.cluster.primary()
     revoked = run.cluster.read_crl(primary.host)
     inventory = {entry.serial: entry for entry in _list_certificates(primary, "")}
@@ -46,7 +49,10 @@ def check_all(run: Run) -> None:
 
 
 def check_seen_revocations_are_on_every_crl(run: Run) -> None:
-    """Every revocation that a surviving node has seen is on every node's CRL, and never left it."""
+    """Check that every node's CRL lists each revocation that any surviving node has seen.
+
+    A serial must also never have been dropped from a node's CRL.
+    """
     cluster = run.cluster
     assert not cluster.dropped, f"a node installed a CRL that drops a serial: {cluster.dropped}"
     seen = set[str]().union(*(cluster.seen[host] for host in cluster.nodes))
@@ -56,7 +62,10 @@ def check_seen_revocations_are_on_every_crl(run: Run) -> None:
 
 
 def check_withdrawn_certificates_are_revoked(run: Run, revoked: set[str], kept: set[str]) -> None:
-    """A withdrawal covers the certificates that its primary knew, and those merged later."""
+    """Check that the CRL lists every X.509 certificate affected by a revoking operation.
+
+    That includes the certificates that the revoking primary knew, and those merged in later.
+    """
     for promise in run.promises:
         holder = promise.holder
         for certificate in holder.certificates if KINDS[holder.kind].is_x509 else ():
@@ -68,7 +77,7 @@ def check_withdrawn_certificates_are_revoked(run: Run, revoked: set[str], kept: 
 
 
 def check_withdrawn_ssh_certificates_are_on_every_krl(run: Run) -> None:
-    """Every node's KRL lists the key or the serial."""
+    """Check that each node's SSH key revocation list (KRL) has every revoked key or serial."""
     for node in run.cluster.list_running():
         trust = get_trust(node)
         krls = {"ssh-host": trust.hosts, "ssh-user": trust.users}
@@ -85,7 +94,7 @@ def check_withdrawn_ssh_certificates_are_on_every_krl(run: Run) -> None:
 
 
 def check_nothing_withdrawn_is_certified(run: Run) -> None:
-    """No revoked holder, account, name or key gets a certificate without a new decision."""
+    """Check that no revoked holder, account, name or key gets a certificate without a new grant."""
     primary = run.cluster.primary()
     for promise in run.promises:
         holder, withdrawal = promise.holder, promise.withdrawal
@@ -98,7 +107,10 @@ def check_nothing_withdrawn_is_certified(run: Run) -> None:
 
 
 def check_no_name_has_two_holders(valid: list[tuple[Holder, Certificate]]) -> None:
-    """Members may share an extra name. Certificates that a restore has lost are not counted."""
+    """Check that no DNS name is in valid certificates of two different holders.
+
+    Members may share an extra name. Certificates lost in a restore are not counted.
+    """
     holders: dict[str, Holder] = {}
     for holder, certificate in valid:
         for name in certificate.names:
@@ -110,7 +122,10 @@ def check_no_name_has_two_holders(valid: list[tuple[Holder, Certificate]]) -> No
 
 
 def check_all_views_count_the_same(node: InProcessNode) -> None:
-    """The dashboard shows the status and the lists that are compared here."""
+    """Check that the status, guest list, certificate list and metrics agree with each other.
+
+    The dashboard displays the same status and lists.
+    """
     active = _list_certificates(node, "active")
     members = sorted(entry.holder for entry in active if entry.kind == "member")
     guests = Counter(entry.holder for entry in active if entry.kind in {"guest", "service"})

@@ -97,7 +97,7 @@ class Cluster(RolloverMesh):
 
     @classmethod
     def create(cls, home: Path, clock: FakeClock, *, standby: bool) -> "Cluster":
-        """Create the mesh."""
+        """Create the three-node mesh, with birch as a standby if `standby` is true."""
         home.mkdir(exist_ok=True)
         cluster = cls.open(home, clock, "birch", "cedar", **SECTIONS)
         assert isinstance(cluster, Cluster)
@@ -145,7 +145,7 @@ class Cluster(RolloverMesh):
 
     @override
     def step_all_nodes(self) -> None:
-        """Run the nodes once. Plain members do only the work that their workers are woken for."""
+        """Run one step on every node. Plain members sync only when they have pending work."""
         if self.renewing:
             super().step_all_nodes()
             return
@@ -163,7 +163,7 @@ class Cluster(RolloverMesh):
                 self.sync(node)
 
     def is_waiting(self, key_holders: list[InProcessNode]) -> bool:
-        """Return whether a key holder is not serving, and so depends on its probes."""
+        """Return whether any given node is not an active primary and so needs failover probes."""
         return not all(map(self.is_active_primary, key_holders))
 
     def _has_sync_work(self, member: InProcessNode) -> bool:
@@ -211,7 +211,7 @@ class Cluster(RolloverMesh):
             self.dropped += [(node.host, serial) for serial in before - after]
 
     def read_crl(self, host: str) -> set[str]:
-        """Return the certificates known to the test that the node's CRL lists."""
+        """Return the serials in the node's CRL, limited to certificates that the test issued."""
         node = self[host]
         crls = load_crls(node.broker.ledger)
         if node.role == "primary":  # it signs a CRL when it is asked for one
@@ -222,7 +222,7 @@ class Cluster(RolloverMesh):
     def _send_request_to_peer(
         self, node: InProcessNode, target: NodeEndpoint, request: Request, kind: type[R]
     ) -> R:
-        """Deliver a request. Roots are compared only while certificates are being replaced."""
+        """Deliver a request, and check mutual root trust only if `renewing` is set."""
         if isinstance(request, RecordHeartbeat):
             address = node.broker.settings.listen.mesh.partition(":")[0]
             request = replace(request, peer=replace(request.peer, address=address))
@@ -308,7 +308,7 @@ class Cluster(RolloverMesh):
         return roll_back
 
     def restore(self, host: str, backup: Path) -> None:
-        """Lose every key holder, restore `host` from its backup, and let it resume."""
+        """Discard the primary and all standbys, then restore `host` from `backup` as primary."""
         lost = [node.host for node in self.nodes.values() if node.role == "standby"]
         for standby in lost:
             self.nodes.pop(standby).broker.ledger.close()
@@ -332,7 +332,7 @@ class Cluster(RolloverMesh):
         assert self.renew(node)
 
     def wake(self, node: InProcessNode) -> None:
-        """Bring a member back. It asks for a bundle and a CRL before its first heartbeat."""
+        """Bring a member online and fetch the trust bundle and CRL before it sends heartbeats."""
         node.down = False
         self._crl_versions.pop(node.host, None)
         self.sync(node)

@@ -1,4 +1,4 @@
-"""The kinds of certificate holder in the model test, and how each is granted and withdrawn.
+"""The kinds of certificate holder in the randomized revocation test, and how to revoke each.
 
 A new kind needs one row in `KINDS`.
 """
@@ -38,7 +38,7 @@ Origin = tuple[int, str]
 
 @dataclass(eq=False)
 class Holder:
-    """Someone who was granted certificates.
+    """A member, guest device, service or SSH identity that may obtain certificates.
 
     Attributes:
         names: Every name that it has ever been granted.
@@ -57,7 +57,7 @@ class Holder:
 
 @dataclass(eq=False)
 class Certificate:
-    """An issued certificate. `may_be_lost` if the journal that recorded it was later lost."""
+    """An issued certificate. `may_be_lost` means a rollback or restore may have erased it."""
 
     serial: str
     names: tuple[str, ...]
@@ -69,7 +69,7 @@ class Certificate:
 
 @dataclass(frozen=True)
 class Withdrawal:
-    """What an operation has withdrawn from a holder.
+    """The expected effect of revoking a holder, or one of its names, keys, serials or accounts.
 
     Attributes:
         covers: Whether a certificate of the holder must end up revoked.
@@ -90,7 +90,9 @@ Withdraw = Callable[[InProcessNode, Holder], Withdrawal]
 
 @dataclass(frozen=True)
 class HolderKind:
-    """How a kind of holder deals with a primary. Each function may raise `MeshError`.
+    """The broker requests that create, certify and revoke one kind of certificate holder.
+
+    Each function may raise `MeshError`.
 
     Attributes:
         grant: An operator's decision to create the holder, with its first name.
@@ -152,7 +154,7 @@ def _revoke_member(node: InProcessNode, holder: Holder) -> Withdrawal:
 
 
 def add_name(node: InProcessNode, holder: Holder, name: str) -> None:
-    """Grant a guest one more name."""
+    """Allow one more DNS name in the certificates of a guest (a holder that is not a member)."""
     request = guests.ChangeGuestNames(holder.label, (name,), (), "ann")
     node.ask(Service.CONSOLE, request, guests.GuestView)
     holder.names.append(name)
@@ -218,7 +220,7 @@ def _invite_client(node: InProcessNode, holder: Holder) -> None:
 
 
 def _register(node: InProcessNode, holder: Holder) -> acme.ACMERequestSigner:
-    """Find or create the account, as a client does that keeps its account key and its EAB key."""
+    """Find or create the holder's ACME account, reusing its account key and its EAB key."""
     key = hashlib.sha256(holder.label.encode()).hexdigest()
     binding = None if node.broker.ledger.get_acme_account(key) else holder.credential
     request = acme.CreateOrFindACMEAccount("{}", key, "10.0.0.9", binding=binding)

@@ -1,4 +1,4 @@
-"""A seeded run of random operations and events on real brokers, checked against a simple model.
+"""Run random issuance, revocation and failures on real brokers, and track the expected result.
 
 The model is a list of holders with their certificates, and a list of the withdrawals that must
 hold. A withdrawal must hold unless it was lost before any other node heard of it.
@@ -35,7 +35,10 @@ def generate_key() -> Key:
 
 @dataclass(frozen=True)
 class Promise:
-    """A withdrawal that must hold. `known` are the certificates that its primary knew."""
+    """A revocation that must survive all later failures.
+
+    `known` has the serials of the holder's certificates that the revoking primary had recorded.
+    """
 
     holder: Holder
     withdrawal: Withdrawal
@@ -52,7 +55,7 @@ class Promise:
 
 @dataclass
 class Run:
-    """One seed's cluster and model. `trace` says what has happened, for a failure report."""
+    """The cluster and expected state for one seed. `trace` logs steps for failure reports."""
 
     cluster: Cluster
     rng: random.Random
@@ -66,7 +69,7 @@ class Run:
     # Operations. A primary may refuse any of them.
 
     def operate(self, node: InProcessNode, count: int, focus: Holder | None = None) -> None:
-        """Make random requests to a node that acts as primary, many of them about `focus`."""
+        """Send `count` random grant, issue and revoke requests to `node`, mostly about `focus`."""
         operations = (self.grant, self.issue, self.issue, self.add_name, *[self.withdraw] * 3)
         for _ in range(count):
             holder = focus if focus and self.rng.random() < 0.6 else self.rng.choice(self.holders)
@@ -74,7 +77,10 @@ class Run:
                 self.rng.choice(operations)(node, holder)
 
     def populate(self) -> None:
-        """Create a member and two holders of each other kind, one with two names certified."""
+        """Create the initial certificate holders: one member and two of every other kind.
+
+        One of each pair gets a certificate, for two names if its kind allows that.
+        """
         primary, names = self.cluster.primary(), iter(NAMES)
         for kind, row in KINDS.items():
             for _ in range(1 if kind == "member" else 2):
@@ -121,7 +127,7 @@ class Run:
         self.trace.append(f"{node.host}: issue {certificate.serial} ({names}) to {holder.label}")
 
     def add_name(self, node: InProcessNode, holder: Holder) -> None:
-        """Grant a name that the holder has never had, so that no withdrawal is lifted."""
+        """Grant a DNS name that the holder has never had, so that no earlier removal is undone."""
         name = self._pick_name()
         if KINDS[holder.kind].can_add_names and name not in holder.names:
             add_name(node, holder, name)
@@ -140,7 +146,7 @@ class Run:
                 )
 
     def report_without_proof(self) -> None:
-        """Have a member report every certificate in a bundle that the CA never signed."""
+        """Check that a member cannot revoke certificates by reporting a forged trust bundle."""
         cluster = self.cluster
         view, before = cluster["cedar"].broker.subsystems.node.mesh_view, cluster.read_crl("cedar")
         body = replace(view.bundle, revoked_serials=tuple(sorted(cluster.issued_serials)))
@@ -154,7 +160,7 @@ class Run:
     # Events. Each starts and ends with a settled mesh.
 
     def fail_over(self) -> None:
-        """The primary stops before it has replicated its last changes, and returns later."""
+        """Stop the primary with unreplicated changes, fail over, then bring it back."""
         cluster, old, focus = self.cluster, self.cluster.primary(), self._pick_contested_holder()
         if self.rng.random() < 0.5:  # only the member hears of the first changes
             self.operate(old, 2, focus)
@@ -166,7 +172,7 @@ class Run:
         old.down = False
 
     def partition(self) -> None:
-        """Both key holders act as primary, and the mesh then heals."""
+        """Isolate the primary until the standby takes over, write to both, then reconnect."""
         cluster, old, focus = self.cluster, self.cluster.primary(), self._pick_contested_holder()
         for host in cluster.nodes.keys() - {old.host}:
             cluster.partition(old.host, host)
@@ -188,7 +194,10 @@ class Run:
         return standby
 
     def roll_back(self) -> None:
-        """The primary returns to a snapshot, sometimes twice, and is used before it notices."""
+        """Roll the primary back to a disk snapshot once or twice, and check that it reports this.
+
+        The primary may handle requests before it notices the rollback.
+        """
         cluster, primary = self.cluster, self.cluster.primary()
         roll_back = cluster.take_snapshot(primary.host)
         since, renewed = self._count_certificates(), False
@@ -207,7 +216,7 @@ class Run:
                 break
 
     def restore(self) -> None:
-        """Every key holder is lost, and the primary is restored from a backup."""
+        """Simulate losing the primary and any standby, and restore the primary from a backup."""
         primary = self.cluster.primary()
         backup = take_backup(primary.broker)
         renewed = self._write_history_to_lose(self._count_certificates())
@@ -252,7 +261,7 @@ class Run:
         return renewed
 
     def _recover(self, *, renewed: bool) -> None:
-        """Let the mesh settle. A member that was away returns once the others have."""
+        """Run until all nodes have caught up. An offline cedar returns after the others."""
         cluster, cedar = self.cluster, self.cluster["cedar"]
         if cedar.down:
             cluster.settle()
@@ -264,7 +273,7 @@ class Run:
             cluster.renew_now("cedar")
 
     def roll_over(self) -> None:
-        """Replace the CA, with changes in both phases."""
+        """Run a CA rollover, making random requests both during it and after it finishes."""
         cluster = self.cluster
         if cluster.primary().broker.ledger.rollover() is not None:
             return  # the previous CA is still in use
@@ -284,7 +293,7 @@ class Run:
         return True
 
     def archive(self) -> None:
-        """Every key holder archives most of its journal."""
+        """Make random requests, then archive most of the journal on the primary and any standby."""
         self.operate(self.cluster.primary(), 2)
         self.cluster.settle()
         for node in self.cluster.list_running():
@@ -301,12 +310,12 @@ class Run:
         return all(node.role != "standby" for node in self.cluster.nodes.values())
 
     def _pick_contested_holder(self) -> Holder:
-        """Prefer the kinds of holder from which most can be withdrawn."""
+        """Pick a random holder, favoring the kinds that have the most ways to be revoked."""
         weights = [len(KINDS[holder.kind].withdrawals) ** 2 for holder in self.holders]
         return self.rng.choices(self.holders, weights)[0]
 
     def _pick_name(self) -> str:
-        """Prefer the few names that start out free, so that two primaries compete for them."""
+        """Pick a DNS name, favoring the few initially unused ones so that two primaries collide."""
         return self.rng.choice(NAMES[-3:] if self.rng.random() < 0.7 else NAMES)
 
     def _count_certificates(self) -> dict[Holder, int]:

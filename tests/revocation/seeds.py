@@ -1,4 +1,4 @@
-"""Run seeds of the revocation model, each on a copy of a prebuilt mesh."""
+"""Run the randomized revocation test for given seeds, each on a copy of a prebuilt mesh."""
 
 import random
 import shutil

@@ -1,4 +1,4 @@
-"""Seeds of the revocation model. `make revocation` runs many more."""
+"""Check on a few random seeds that no revocation is undone. `make revocation` runs many more."""
 
 from collections.abc import Callable, Iterator
 
@@ -16,7 +16,7 @@ def run_seed() -> Iterator[Callable[[int], None]]:
 
 
 def test_revocation_only_grows_on_a_few_seeds(run_seed: Callable[[int], None]) -> None:
-    """Snapshots, restores, merges, rollovers and archiving undo nothing.
+    """No snapshot rollback, restore, merge, CA rollover or archiving may undo a revocation.
 
     (covers guarantee P5)
     """

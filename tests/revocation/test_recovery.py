@@ -1,4 +1,4 @@
-"""A primary that has lost revocations gets them back from its members and says so."""
+"""A rolled-back or restored primary recovers lost revocations from members and reports that."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -54,7 +54,7 @@ def cluster(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
 
 
 def grant(cluster: Cluster, kind: str, label: str, *, certify: bool = True) -> Holder:
-    """Create a holder, usually with one certificate."""
+    """Create a certificate holder of this kind, and issue it a certificate if `certify` is true."""
     holder, primary = Holder(kind, label, [f"{label}.home.arpa"], generate_key()), cluster.primary()
     certificate = KINDS[kind].grant(primary, holder)
     if certify:
@@ -64,7 +64,7 @@ def grant(cluster: Cluster, kind: str, label: str, *, certify: bool = True) -> H
 
 
 def revoke_guest(cluster: Cluster, label: str, serial: str = "") -> None:
-    """Revoke a guest or one of its certificates, and let the members hear of it."""
+    """Revoke a guest device or one of its certificates, and wait until all members know."""
     cluster.primary().ask(Service.CONSOLE, guests.RevokeGuest(label, "stolen", "ann", serial), Ack)
     cluster.settle()
 
@@ -83,7 +83,7 @@ def list_warnings(cluster: Cluster) -> tuple[str, ...]:
 
 
 def test_snapshot_rollback_keeps_revocations_and_tells_the_operator(cluster: Cluster) -> None:
-    """The status, the review list and an alert all report it.
+    """The rollback appears in the status, in the operator's review list and in a notification.
 
     (covers fault 53, guarantee P5, guarantee P16)
     """
@@ -159,7 +159,7 @@ def test_member_that_renewed_after_the_snapshot_is_still_accepted(cluster: Clust
 def test_unknown_certificate_from_a_foreign_address_cannot_start_a_recovery(
     cluster: Cluster,
 ) -> None:
-    """A recovery makes the primary accept certificates that it never recorded."""
+    """During rollback recovery, the primary accepts certificates that it never recorded."""
     cluster["birch"].down = True
     roll_back = cluster.take_snapshot("atlas")
     cluster.renew_now("cedar")
@@ -211,7 +211,7 @@ def test_restore_keeps_a_guest_revoked_with_its_account_and_eab_key(
 def test_bundle_of_an_earlier_release_revokes_a_guest_only_if_all_its_serials_are_listed(
     cluster: Cluster,
 ) -> None:
-    """Such a bundle does not name guests."""
+    """Trust bundles of earlier releases list revoked serials but not the revoked guests' names."""
     phone, tv = grant(cluster, "guest", "phone"), grant(cluster, "guest", "tv")
     KINDS["guest"].obtain(cluster.primary(), tv, generate_key())
     subsystems = cluster["atlas"].broker.subsystems
@@ -250,7 +250,7 @@ def test_member_keeps_and_reports_a_crl_that_is_newer_than_its_bundle(cluster: C
 
 @pytest.mark.long
 def test_reported_crl_does_not_revoke_a_member_that_was_only_renamed(cluster: Cluster) -> None:
-    """The restored ledger takes the certificate with the old name for the one in use."""
+    """The restored ledger treats the revoked pre-rename certificate as the current one."""
     dora = grant(cluster, "member", "dora")
     backup, primary = take_backup(cluster["atlas"].broker), cluster.primary()
     member = primary.broker.ledger.member_by_host("dora")
@@ -406,7 +406,7 @@ def test_nodes_stop_relaying_heartbeats_signed_by_a_retired_ca(
 
 
 def test_work_to_carry_revocations_into_a_new_term_is_linear() -> None:
-    """Serials count how often they are hashed or compared."""
+    """Work is measured by counting how often serials are hashed or compared, not by timing."""
     operations = 0
 
     class CountedSerial(str):

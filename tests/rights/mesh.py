@@ -226,7 +226,7 @@ class Mesh:
         return identity
 
     def outranked(self) -> ClientIdentity:
-        """Return a former primary that still sends its old term."""
+        """Return the identity of a former primary that still sends its outdated election term."""
         identity = self.standby()
         line = UnreplicatedJournalEntry(
             1, secrets.token_hex(32), _make_sample_journal_entry(identity.host, self.term)

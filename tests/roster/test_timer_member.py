@@ -1,4 +1,4 @@
-"""How CA key holders treat a member that runs from a timer."""
+"""How the primary and standbys treat a member that runs periodically instead of as a daemon."""
 
 import pytest
 

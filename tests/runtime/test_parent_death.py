@@ -28,7 +28,7 @@ def _is_process_running(pid: int) -> bool:
 
 
 def test_process_dies_when_supervisor_is_killed() -> None:
-    """Otherwise a restart after SIGKILL would run a second copy of every process.
+    """If children survived supervisord's SIGKILL, a restart would run every process twice.
 
     (covers fault 7)
     """

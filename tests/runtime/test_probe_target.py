@@ -1,4 +1,4 @@
-"""Parsing the probe targets in `renewal.probe`."""
+"""Parsing `renewal.probe`, the TLS endpoints that are checked for the renewed certificate."""
 
 import pytest
 

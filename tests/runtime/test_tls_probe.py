@@ -1,4 +1,4 @@
-"""The probe reads the certificates of old and of demanding servers."""
+"""The TLS probe reads a server's certificate even if the server has old or strict TLS settings."""
 
 from pathlib import Path
 

@@ -78,7 +78,7 @@ class AcmeClientHost:
         return self.adapt_script(output)
 
     def adapt_script(self, output: str) -> str:
-        """Return a printed script as it has to be on this machine."""
+        """Rewrite the paths and CA host name in a `guest invite` script for this machine."""
         # Only the directories and the CA's host name differ from the printed text.
         text = re.sub(r"(?<![\w.])/(etc|var|usr/local)/", rf"{self.workdir}/\1/", output)
         return (

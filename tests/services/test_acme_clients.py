@@ -333,7 +333,7 @@ def test_order_accepts_corrected_csr_after_rejection(acme_server_node: RealNode)
 def test_acme_clients_continue_through_handover_and_failover(
     acme_server_node: RealNode, acme_client_host: AcmeClientHost
 ) -> None:
-    """One DNS name resolves to both nodes.
+    """Clients reach the primary and the standby through one DNS name that resolves to both.
 
     A handover causes no errors; after a crash, the client's next run succeeds.
     """

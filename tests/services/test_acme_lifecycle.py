@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(300)]
 
 @pytest.fixture
 def node(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RealNode]:
-    """A running node without ACME. With the parameter `imported`, it is below `root.pem`."""
+    """A running node with ACME disabled. The parameter `imported` puts its CA under `root.pem`."""
     first: tuple[str, ...] = ()
     if getattr(request, "param", "") == "imported":
         make_external_root(tmp_path, "RSA, any length")

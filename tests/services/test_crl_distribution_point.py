@@ -44,7 +44,7 @@ def load_certificates(file: Path) -> list[x509.Certificate]:
 
 
 def make_guest(node: Node, workdir: Path, label: str) -> tuple[bytes, ...]:
-    """Return the current root, followed by a new guest's certificate and its intermediate."""
+    """Issue a guest certificate and return (current root, leaf, intermediate) as DER."""
     chain, root = workdir / f"{label}.pem", workdir / f"{label}-root.pem"
     name = f"{label}.home.arpa"
     node.pool.certmesh("guest", "make", label, "--name", name, "--short-chain", "-o", str(chain))

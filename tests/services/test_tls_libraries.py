@@ -1,4 +1,4 @@
-"""What each TLS library makes of the mesh's chain: name constraints and common names."""
+"""How each TLS library treats the name constraints and common names in the mesh's chain."""
 
 import contextlib
 import ipaddress
@@ -100,7 +100,7 @@ def test_noncritical_name_constraints_are_enforced(verifier: ChainVerifier) -> N
 def test_constrained_root_limits_a_wider_intermediate_except_in_java(
     verifier: ChainVerifier,
 ) -> None:
-    """Matches the list of clients in docs/security.md."""
+    """The expected results match the list of TLS clients in docs/security.md."""
     ca = create_test_ca(replace(make_ca_profile(), constrain_root=True), now=wall_clock_s())
     inside, lan = (sign_without_lint(ca, x509.DNSName(name)) for name in (NAME, "web.lan"))
     wider = add_lan_to_intermediate(ca)
@@ -113,7 +113,7 @@ def test_constrained_root_limits_a_wider_intermediate_except_in_java(
 def test_certificate_with_only_an_address_is_accepted(
     verifier: ChainVerifier, atlas: InProcessNode, common_name: str
 ) -> None:
-    """A common name without a DNS name beside it would be held against the DNS constraints."""
+    """Without a DNS SAN, verifiers would check a common name against the DNS name constraints."""
     csr = make_csr_der(common_name=common_name, sans=[])
     issued = issue_server_certificate(atlas, "cam", "10.77.0.2", csr=csr)
     assert verifier.find_error(issued.root, issued.leaf, issued.issuing) == ""

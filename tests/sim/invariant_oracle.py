@@ -1,4 +1,4 @@
-"""The eleven invariants, checked against the true state of the simulation.
+"""Check the eleven failover and replication invariants against the simulation's true state.
 
 The oracle does not rely on the election's own reasoning. It tracks promotions, link states,
 messages and disk contents itself, and reads only the outputs of production code: phases, terms and

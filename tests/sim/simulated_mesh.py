@@ -214,7 +214,7 @@ class World:
             self.hostile.record_gossip(gossip)
 
     def hostile_claim(self, _sender: int) -> KeyHolderRoleReport | None:
-        """Return None, because members send no role reports.
+        """Return the role report that a compromised member sends: None, since members send none.
 
         A mutant patches this to return a role report forged by a compromised member.
         """

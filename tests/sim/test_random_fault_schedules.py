@@ -15,7 +15,7 @@ BLOCKS = [
 @pytest.mark.long
 @pytest.mark.parametrize("first", BLOCKS)
 def test_random_fault_schedules_violate_no_invariant(first: int) -> None:
-    """Covers crashes, pauses, partitions, loss, locked keys and restores.
+    """The faults include crashes, pauses, partitions, message loss, locked CA keys and restores.
 
     (covers faults 30, 31, guarantee P9)
     """

@@ -1,4 +1,4 @@
-"""SSH requests for an in-process mesh."""
+"""Helpers that issue and revoke SSH certificates in an in-process mesh."""
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -34,5 +34,5 @@ def revoke_user(
 
 
 def get_trust(node: InProcessNode) -> SSHTrust:
-    """Return what the node would write into its KRLs and trust anchors."""
+    """Return the trusted SSH CA keys and the key revocation lists that the node would write."""
     return node.ask(Service.RENEWAL, wire.GetSSHTrust(), wire.SSHTrustView).trust

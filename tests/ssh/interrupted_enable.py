@@ -1,4 +1,4 @@
-"""Run `certmesh` and act before each change that it makes below /etc/ssh.
+"""Run `certmesh` with a shell check before each file rename or removal under /etc/ssh.
 
 Usage: `python -m tests.ssh.interrupted_enable CHECK ARGUMENT...`. The shell command CHECK runs as
 root with the changed path in $1, and sees exactly what a kill at that point would leave behind. If

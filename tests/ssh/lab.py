@@ -77,7 +77,10 @@ cp {plain_key} /etc/ssh/authorized_keys
 
 @dataclass(frozen=True)
 class SSHLab:
-    """The mesh, and a directory of user keys. The key `plain` is in every authorized_keys."""
+    """A test mesh whose hosts run sshd, and a directory of SSH user keys.
+
+    The key named `plain` is in every host's authorized_keys.
+    """
 
     lab: Lab
     keys: Path
@@ -93,7 +96,7 @@ class SSHLab:
         return done.stdout
 
     def sign(self, name: str, role: str, *, on: str = "atlas") -> None:
-        """Certify the key `name`, creating it if necessary."""
+        """Issue an SSH user certificate for the key file `name`, creating the key if needed."""
         if not (self.keys / name).exists():
             make_key(self.keys / name)
         self[on].certmesh("ssh", "sign", name, f"{self.keys / name}.pub", "--role", role)
@@ -119,7 +122,7 @@ class SSHLab:
         return {host.name: self.sh(host.name, "tail -n 4 /run/sshd.log") for host in self.lab.hosts}
 
     def is_key_refused(self, client: str, target: str, key: str) -> bool:
-        """Return whether the host was accepted but the user was not."""
+        """Return whether ssh accepts the host key but the server rejects the user's key."""
         return "Permission denied (publickey)" in self.ssh(client, target, key).stderr
 
     def get_host_entry(self, host: str, on: str = "atlas") -> SSHCertificateEntry:
@@ -127,7 +130,10 @@ class SSHLab:
         return [row for row in rows if (row.usage, row.label) == ("host", host)][-1]
 
     def wait_until_served(self, host: str, *, on: str = "atlas", replacing: str = "") -> str:
-        """Wait until the CA knows that the host serves its newest certificate."""
+        """Wait until the CA knows that the host serves its newest SSH certificate.
+
+        Return that certificate's serial.
+        """
 
         def get_serial() -> str:
             entry = self.get_host_entry(host, on)

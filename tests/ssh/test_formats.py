@@ -1,4 +1,4 @@
-"""Key parsing, key derivation and host patterns."""
+"""Parsing SSH public keys, deriving SSH CA keys, and SSH host name patterns."""
 
 import base64
 from pathlib import Path

@@ -39,7 +39,7 @@ def test_earliest_expiry_returns_the_certificate_or_crl_that_expires_first(
 
 
 def test_earliest_expiry_names_issuer_when_leaf_expires_at_same_time() -> None:
-    """Renewing the leaf certificate would not help."""
+    """Renewing the leaf would not help, because it cannot outlive the issuing certificate."""
     ends = replace(HEALTHY, issuing=HEALTHY.certificate)
     assert find_earliest_expiry(ends) == EarliestHostExpiry(
         UnixSeconds(30 * DAY_S), "issuing certificate"

@@ -247,7 +247,7 @@ def test_forced_renewal_reuses_the_pending_certificate_only_if_recent(
 def test_forced_renewal_does_not_reuse_the_live_certificate(
     deployer: CertificateDeployer, paths: Paths, ca: SmallCA
 ) -> None:
-    """`certmesh cert renew` waits for a different serial."""
+    """`certmesh cert renew` waits for the live serial to change, which reuse would prevent."""
     replace_hooks_with_shell_command(paths, "exit 1")
     deploy_new_certificate(deployer, ca, starts=now() - timedelta(seconds=100))
     assert (

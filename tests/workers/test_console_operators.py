@@ -97,7 +97,7 @@ def test_operator_header_is_ignored_for_a_personal_account() -> None:
 
 
 def test_uid_without_passwd_entry_counts_as_shared_account() -> None:
-    """Containers often run under such uids."""
+    """Containers often run under a uid that has no entry in /etc/passwd."""
     unknown = max(entry.pw_uid for entry in pwd.getpwall() if entry.pw_uid < 60_000) + 4711
     assert lookup_account(unknown).shared
     assert lookup_account(unknown).name == f"uid:{unknown}"

@@ -187,7 +187,7 @@ def test_testing_an_unknown_hook_returns_404_with_its_name(
 def test_dashboard_rejects_foreign_host_header(
     live_dashboard: RunningDashboard, logged_in_session: requests.Session
 ) -> None:
-    """This prevents DNS rebinding."""
+    """Checking the Host header prevents DNS rebinding attacks."""
     for path in ("/", "/static/style.css", "/login/x"):
         response = logged_in_session.get(
             get_dashboard_base_url(live_dashboard) + path,

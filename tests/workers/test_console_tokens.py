@@ -249,7 +249,7 @@ def test_plaintext_token_is_never_sent_to_the_broker(dashboard_harness: Dashboar
 def test_foreign_host_header_gets_403_before_token_check(
     dashboard_harness: DashboardHarness, host: str
 ) -> None:
-    """This prevents DNS rebinding."""
+    """Checking the Host header prevents DNS rebinding attacks."""
     response = dashboard_harness.ask("GET", "/v1/node", TOKEN, Host=host)
     assert (response.status_code, response.json()["code"]) == (403, "forbidden")
     assert dashboard_harness.ask("GET", "/healthz", Host=host).status_code == 403

@@ -308,7 +308,7 @@ SILENT = PeerUnreachableError("did not answer")
 def test_host_reachable_only_outside_its_roster_address_is_marked_unreachable(
     result: HelloAnswer | Exception, unreached: str
 ) -> None:
-    """Members know only the address in the roster.
+    """Members would try only the address in the roster, so an answer elsewhere does not count.
 
     An error reply from that address counts as reachable.
     """

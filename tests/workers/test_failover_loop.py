@@ -218,7 +218,7 @@ def test_impostor_at_an_address_from_mdns_is_not_accepted_as_a_ca_key_holder(
     stub_broker: StubBroker,
     ca: SmallCA,
 ) -> None:
-    """Covers a server of another CA and a member that is not the key holder.
+    """The impostors are a server certified by another CA and an ordinary member of this mesh.
 
     (covers fault 24, guarantee P8)
     """

@@ -124,7 +124,7 @@ def test_next_heartbeat_ignores_the_interval_requested_by_another_ca() -> None:
 
 
 def test_configured_heartbeat_interval_is_capped_at_the_maximum() -> None:
-    """Timers stay short because laptops suspend."""
+    """The interval must stay short because a laptop may be suspended in the middle of a wait."""
     assert compute_next_heartbeat_delay_ms([], 3_600_000) == INTERVAL_MS_MAX
 
 

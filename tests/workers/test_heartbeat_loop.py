@@ -160,7 +160,7 @@ def test_gossip_is_exchanged_with_every_key_holder(
     fake_primary: FakeNode,
     ca: SmallCA,
 ) -> None:
-    """Gossip lets a member vouch for a primary that the standbys cannot reach."""
+    """Members relay the primary's signed heartbeats to standbys that cannot reach it directly."""
     table: Table = {("POST", "/v1/heartbeat"): lambda _: make_heartbeat_reply()}
     with FakeNode(ca, table, host="node-s", mutual=True) as standby:
         stub_broker.answers[GetHeartbeatPlan] = lambda _: make_heartbeat_plan(
@@ -371,7 +371,7 @@ def test_iteration_reports_an_error_if_local_broker_rejects_a_heartbeat_reply(
     stub_broker: StubBroker,
     fake_primary: FakeNode,
 ) -> None:
-    """The key holder may have just been removed."""
+    """The broker rejects a reply from a primary or standby that has just been removed."""
 
     def raise_not_a_member(_: ReportHeartbeatReply) -> Reply:
         raise NotAMemberError("node-a is no key holder")

@@ -58,7 +58,7 @@ def is_process_running(pid: int) -> bool:
 
 
 def test_hook_arguments_are_not_interpreted_by_a_shell(tmp_path: Path) -> None:
-    """This prevents command injection (covers fault 46)."""
+    """Running hooks without a shell prevents command injection (covers fault 46)."""
     result = run_hook("/bin/echo", "$HOME; rm -rf /", "`id`")
     assert (result.exit, result.output) == (0, "$HOME; rm -rf / `id`\n")
     assert not list(tmp_path.iterdir())

@@ -159,7 +159,7 @@ def test_hook_inherits_no_file_descriptors(tmp_path: Path) -> None:
 
 
 def test_hook_runs_with_private_umask_and_core_dumps_disabled(tmp_path: Path) -> None:
-    """Hooks handle private keys."""
+    """Hooks handle private keys, which must not leak through new files or core dumps."""
     made = tmp_path / "copy"
     result = run_hook(
         write_executable_shell_script(tmp_path, f"touch {made}; pwd; ulimit -c; ulimit -H -c")

@@ -1,4 +1,4 @@
-"""Tests for `InterruptibleWait`, which ends a wait when a new iteration is needed."""
+"""Tests for `InterruptibleWait`, which ends a worker's wait early when a wake event arrives."""
 
 from collections.abc import Iterator
 

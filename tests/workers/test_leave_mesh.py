@@ -109,7 +109,7 @@ def test_leave_follows_a_redirect_from_a_standby_to_the_primary(
 def test_leave_succeeds_if_the_node_is_already_revoked(
     paths: Paths, ca: SmallCA, fake_primary: FakeNode
 ) -> None:
-    """The response to an earlier attempt may have been lost."""
+    """An earlier attempt to leave may have revoked the node, with its response then lost."""
 
     def raise_revoked(_visit: RecordedRequest) -> Ack:
         raise RevokedError("nas was revoked")

@@ -198,7 +198,7 @@ def test_scrape_without_a_broker_reports_broker_down_and_build_info(
 def test_loopback_metrics_port_rejects_a_foreign_host_header(
     loop_thread: EventLoopThread, paths: Paths, settings: Settings
 ) -> None:
-    """This prevents DNS rebinding."""
+    """Checking the Host header prevents DNS rebinding attacks."""
     console = open_console_with_metrics_port(loop_thread, paths, settings, "127.0.0.1:0")
     url = f"http://127.0.0.1:{get_listening_port(console.metrics.server)}/metrics"
     assert requests.get(url, headers={"Host": "evil.example"}, timeout=10).status_code == 403

@@ -139,7 +139,7 @@ NON_IDEMPOTENT_ROUTES = {
 
 
 def test_only_idempotent_post_routes_document_an_idempotency_key() -> None:
-    """The broker does not cache deferred replies, so retrying those is a new request."""
+    """The broker does not cache the replies of background jobs, so a retry runs the job again."""
     _info, routes = apis_by_file_name()["openapi.json"]
     assert {
         (route.method, route.path) for route in routes if not route.idempotent

@@ -89,7 +89,7 @@ class RecordingWorkerContext(FakeWorkerContext):
 
 
 def test_worker_without_the_lock_waits_before_requesting_work(paths: Paths) -> None:
-    """The lock holder should get the job, because it has already imported the X.509 modules."""
+    """The worker with the lock should get the job, since it has loaded the X.509 modules."""
     paths.certificates.mkdir(parents=True)
     paths.membership.write_bytes(msgspec.json.encode(membership()))
     owner, recorder = CertificateMonitorLock(paths.certificates), RecordingWorkerContext()

@@ -765,7 +765,7 @@ def test_failure_to_renew_the_nodes_own_certificate_ends_the_iteration(
 def test_poll_interval_follows_the_broker_but_is_capped_at_five_seconds(
     settings: Settings, paths: Paths
 ) -> None:
-    """A restarted broker learns about the certificate only from the next iteration."""
+    """A restarted broker learns of the node's certificate only when the worker next polls it."""
     assert clamp_poll_interval_ms(2000, 3_600_000) == 2000
     assert clamp_poll_interval_ms(7_200_000, 3_600_000) == 5000
     assert clamp_poll_interval_ms(50_000, 1000) == 1000

@@ -361,7 +361,7 @@ def test_corrupt_file_does_not_block_other_services(harness: ServiceCertHarness)
 
 @pytest.fixture
 def printer(harness: ServiceCertHarness, home: Path) -> Iterator[TLSDevice]:
-    """An RSA-only device that serves its first certificate, and has just been sent the second."""
+    """An RSA-only TLS device that still serves its old certificate after a new one was uploaded."""
     with TLSDevice("tls12-rsa") as device:
         upload = f"cp $CERTMESH_LIVE_DIR/combined.pem {home}/uploaded"
         options = {"key": "rsa2048", "probes": (device.target,), "probe_wait_ms": 180_000}

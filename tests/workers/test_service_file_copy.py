@@ -48,7 +48,7 @@ def deliver(tmp_path, paths):
 def test_copy_refuses_a_symlink_that_another_user_controls(
     tmp_path, deliver, is_first, event, owned, target, rest
 ):
-    """The first delivery reads the directory's `ca.pem` before it copies; later ones do not."""
+    """The first copy into a directory reads its `ca.pem` beforehand, unlike later copies."""
     if not is_first:
         assert deliver(tmp_path / "service") == []
     (tmp_path / "service/link").symlink_to(tmp_path / target)

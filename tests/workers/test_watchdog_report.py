@@ -105,7 +105,7 @@ def test_process_in_its_own_restart_delay_is_reported_as_backoff() -> None:
 
 
 def test_startup_timeout_begins_after_the_restart_delay() -> None:
-    """Otherwise the process would be killed just before it registers (covers fault 9)."""
+    """Counting the restart delay would kill a process just before it registers (covers fault 9)."""
     start = ProcessStartRecord(due_ms=NOW_MS, ends=12, words="exit status 1", delayed=True)
     instances = {"console": ProcessInstance(100, 12, Millis(NOW_MS - WAIT_MS_MAX))}
     snapshot = ProcessSnapshot(

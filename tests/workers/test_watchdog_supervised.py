@@ -177,7 +177,7 @@ def test_overdue_process_is_killed_and_restarted(supervised_node: SupervisedNode
 def test_watchdog_remembers_which_processes_registered_until_they_exit(
     supervised_node: SupervisedNode,
 ) -> None:
-    """This tells a restarted broker that a silent process had finished starting."""
+    """A restarted broker needs this record to tell a hung process from one still starting."""
     before = supervised_node.get_process_info("gateway").pid
     supervised_node.broker.answers[ReportProcesses] = lambda _: OverdueProcessesView(
         (), greeted=(before,)

@@ -152,7 +152,7 @@ def make_role_report(host: str = "node-a", **changes: Any) -> KeyHolderRoleRepor
 
 
 def make_enrolled_node_view(host: str = "node-b", **changes: Any) -> NodeView:
-    """Return a member of a mesh whose primary is node-a; `changes` replace fields."""
+    """Return the `NodeView` of a member whose primary is node-a. `changes` overrides fields."""
     mesh = MeshView(
         mesh_id="01" * 16,
         name="home",
