@@ -42,7 +42,9 @@ def grant_names_if_operator_approved(
     guest: GuestRow | None,
     names: tuple[str, ...],
 ) -> GuestRow | None:
-    """Grant the names to the account's guest if an operator has approved them.
+    """Grant DNS names or IP addresses to an ACME client if an operator has approved them.
+
+    The names go to the guest (a certificate holder without a node) that the account is bound to.
 
     Return the guest, or None if there is no valid approval.
 

@@ -94,7 +94,10 @@ def start_challenge_validation(
 def deactivate_authorization(
     acme: ACMEState, batch: Batch, caller: Caller, request: DeactivateACMEAuthorization
 ) -> ACMEOrderView:
-    """Deactivate an authorization at the client's request. A grant stays for later orders."""
+    """Deactivate an order's ACME authorization at the client's request.
+
+    A name that an operator granted to the client remains available for later orders.
+    """
     account, order, name, proof = _find_authorization(
         acme, request.signer, request.order_id, request.at
     )

@@ -1,4 +1,4 @@
-"""Labels for the guests that ACME clients without an invitation become."""
+"""Choose the label under which an uninvited ACME client is listed as a certificate holder."""
 
 import hashlib
 
@@ -31,7 +31,7 @@ def list_guest_label_candidates(acme: ACMEState, names: tuple[str, ...]) -> tupl
 
 
 def choose_guest_label(acme: ACMEState, names: tuple[str, ...]) -> str:
-    """Return an available label for a new guest with these names.
+    """Return an unused label for a new guest (here, an ACME client) with these names.
 
     Only another guest's label is avoided. The name of a member, even a revoked one, is refused.
 

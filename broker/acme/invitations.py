@@ -32,7 +32,9 @@ from broker.wire.ids import Service
 def create_guest_eab_credentials(
     acme: ACMEState, batch: Batch, caller: Caller, request: CreateGuestEABCredentials
 ) -> GuestEABCredentials:
-    """Create or extend a guest and return its EAB credentials.
+    """Grant names to an ACME client and return its external account binding credentials.
+
+    The client's guest record is created if it does not exist.
 
     Repeated calls return the same key until the guest is revoked.
     """

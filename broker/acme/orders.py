@@ -283,7 +283,7 @@ def _get_or_create_order(
 def _find_repeated_order(
     acme: ACMEState, request: PlaceACMEOrder, open_orders: list[ACMEOrderRow], now: UnixSeconds
 ) -> ACMEOrderRow | None:
-    """Return the open order that answers this request, or None if it gets a new one.
+    """Return an identical open order to reuse for a new-order request, or None to create one.
 
     A client that keeps failing before it finalizes gets its last order again, so that it does not
     use up the account's limits.

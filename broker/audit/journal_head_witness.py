@@ -79,7 +79,7 @@ def compare_member_head_with_journal(
     now_ms: Millis,
     now: UnixSeconds,
 ) -> bool:
-    """On the primary, check the head that a member reports; return whether it is missing."""
+    """On the primary, return whether the newest journal entry a member has seen is missing here."""
     if head is None or not head.hash or audit.node.role != "primary":
         return False
     restore = audit.failover.restored
@@ -129,7 +129,7 @@ def record_persistent_head_mismatches(audit: AuditState, batch: Batch, now_ms: M
 
 
 def _journal_contains_head(audit: AuditState, head: JournalHeadPosition) -> bool | None:
-    """Return whether the journal contains the head, or None if the archive is damaged."""
+    """Return whether the journal has the entry `head` names, or None if its archive is damaged."""
     try:
         return audit.ledger.has_own_or_merged_row(head.sequence, head.hash)
     except LedgerDamagedError as error:

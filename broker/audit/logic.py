@@ -1,4 +1,4 @@
-"""Compare the journal heads that members have witnessed with the local journal.
+"""Detect lost journal entries by checking the newest entry (head) that each member has seen.
 
 Each member stores the newest signed head it has seen and sends it with every heartbeat. A head that
 is missing from this journal proves that rows were lost or replaced, for example by restoring an old
@@ -24,7 +24,7 @@ MISMATCHES_MAX = 64
 
 
 class JournalHeadMismatch(msgspec.Struct, frozen=True):
-    """A head that a member has witnessed but that is missing from this journal.
+    """A journal position and hash that a member has seen but that this node's journal lacks.
 
     `recorded` is set once the mismatch has been written to the journal.
     """
@@ -45,7 +45,7 @@ class JournalHeadWitnessTracker:
     def record_matching_head(
         self, member_id: str, host: str, head: JournalHeadPosition, now: UnixSeconds
     ) -> None:
-        """Record that the member's witnessed head is in this journal."""
+        """Record that this journal contains the newest entry that the member has seen."""
         self._matches[member_id] = (host, head, now)
 
     def add_mismatch(self, host: str, head: JournalHeadPosition, now_ms: Millis) -> bool:
@@ -77,7 +77,7 @@ class JournalHeadWitnessTracker:
             self._mismatches.pop(key, None)
 
     def mark_mismatch_unconfirmed(self, mismatch: JournalHeadMismatch) -> None:
-        """Undo `resolve_mismatch` after the batch was rolled back."""
+        """Undo `confirm_or_drop_mismatch` after its transaction was rolled back."""
         self._mismatches[mismatch.host, mismatch.head.hash] = mismatch
 
     def forget_head_reported_by_member(self, member_id: str) -> None:

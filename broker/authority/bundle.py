@@ -115,7 +115,7 @@ def store_retiring_ca_last_bundle(
 def load_retiring_ca_last_bundle(
     authority: AuthorityState,
 ) -> tuple[bytes, TrustBundleContents] | None:
-    """Return the retiring CA's last bundle, or None if no CA is retiring."""
+    """Return the last trust bundle signed by the CA that a rollover replaces, if there is one."""
     raw = authority.ledger.get_local_value(LOCAL_HANDOVER)
     if not raw:
         return None
@@ -198,7 +198,11 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
 def _list_revoked_and_outgrown_serials(
     authority: AuthorityState, valid_at: int
 ) -> tuple[dict[Hex, int], dict[Hex, int]]:
-    """Return the newest serials with their expiry, including those that the journal lacks."""
+    """Return the revoked serials and those that a member's rename invalidated ("outgrown").
+
+    Both map serials to their expiry and keep only the newest. The revoked serials include those
+    that this node knows of but the journal lacks.
+    """
     by_kind = authority.ledger.get_revoked_expiries_by_kind(valid_at)
     renamed, revoked = by_kind.pop("outgrown"), list_inherited_serials(authority.node, valid_at)
     for expiries in by_kind.values():

@@ -144,7 +144,7 @@ def get_or_sign_crls(authority: AuthorityState, batch: Batch, now: UnixSeconds) 
 
 
 def derive_serial_of_crl_test_cert(pin: Hex, number: int) -> int:
-    """Return the serial of the throwaway certificate used to test for CRL `number`.
+    """Return the serial of the test certificate that shows if a service loaded CRL `number`.
 
     That CRL is the first to revoke the serial, so a service that accepts the certificate has an
     older CRL. The serial for `number` 0 is revoked by every CRL.

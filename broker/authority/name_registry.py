@@ -1,4 +1,4 @@
-"""The name registry: who holds a name, and who may therefore not be given it.
+"""Find who holds a DNS name or IP address, so that it is not issued to anyone else.
 
 Grants, joins, renames, issuance and merges all ask here. Two names overlap if they are equal or if
 one is a wildcard that covers the other. Overlapping names have one holder, with two exceptions: a
@@ -23,7 +23,7 @@ SHARED_CA_LABEL = "ca"
 
 
 class NameHolder(msgspec.Struct, frozen=True):
-    """One holder's claim to `name`.
+    """A record that the CA, a member or a guest holds the DNS name or IP address `name`.
 
     `basis` is `reserved` for the CA's own names, `host` for a name derived from a member's host
     name, `san` for a member's extra name, and `granted` or `validated` for a guest's name.
@@ -40,7 +40,10 @@ class NameHolder(msgspec.Struct, frozen=True):
 
 
 def find_name_holders(ledger: Ledger, mesh: MeshRow, name: str, now: int) -> Iterator[NameHolder]:
-    """Yield the claims that overlap `name`: the CA's first, then members', then guests'."""
+    """Yield the holders of `name` or of a name that overlaps it through a wildcard.
+
+    The CA comes first, then members, then guests.
+    """
     yield from _find_reserved_names(ledger, mesh, name)
     wildcard = _get_covering_wildcard(name)
     hosts = {name, name.removesuffix(f".{mesh.domain}"), name.removesuffix(f".{MDNS_DOMAIN}")}
@@ -59,7 +62,7 @@ def find_name_holders(ledger: Ledger, mesh: MeshRow, name: str, now: int) -> Ite
 def find_conflicting_holders(
     ledger: Ledger, mesh: MeshRow, claim: NameHolder, now: int
 ) -> Iterator[NameHolder]:
-    """Yield the claims of other holders that cannot stand together with `claim`."""
+    """Yield the other holders whose names prevent `claim.name` from going to its claimant."""
     for other in find_name_holders(ledger, mesh, claim.name, now):
         if other.basis == "reserved":
             conflicts = claim.is_guest or other.label not in {claim.label, SHARED_CA_LABEL}
@@ -77,7 +80,7 @@ def find_conflicting_holders(
 def list_member_claims(
     mesh: MeshRow, host: str, sans: Iterable[str], member_id: str = ""
 ) -> list[NameHolder]:
-    """Return the claims of a member with this host name and these SANs."""
+    """Return a `NameHolder` for each SAN of a member and each name derived from its host name."""
     derived = list_names_derived_from_host(mesh, host)
     return [
         NameHolder("host" if name in derived else "san", member_id, host, name)

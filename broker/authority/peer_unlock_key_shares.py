@@ -176,7 +176,7 @@ def store_key_share(
 def send_key_share_to_its_owner(
     authority: AuthorityState, batch: Batch, caller: Caller, request: FetchKeyShare
 ) -> KeyShareReply:
-    """Release a key share to its owner, which allows one unlock.
+    """Send a CA node the secret share stored here for it, so that it can unlock its CA key once.
 
     Raises:
         NotAMemberError, RevokedError: The caller is not a key holder, or not the share's owner.

@@ -183,7 +183,9 @@ def read_policy_limits(der: bytes) -> rules.IssuerPolicyLimits:
 
 
 def derive_policy_from_reissue(policy: Policy, old: bytes, new: bytes) -> Policy:
-    """Apply to `policy` what the issuing certificate `new` adds to or changes in `old`.
+    """Return `policy` updated with the name constraints and CRL URL of a reissued CA certificate.
+
+    Only what the issuing certificate `new` adds to or changes in `old` is applied.
 
     This is how a reissue on a standby, which cannot write to the journal, reaches the policy.
     """

@@ -139,7 +139,10 @@ def _require_key_holders_accept_reissue(node: NodeState) -> None:
 def _require_certificate_carries_policy_change(
     vault: StoredCA, current: Policy, policy: Policy
 ) -> None:
-    """On a standby, refuse a policy change that the primary could not read from the certificate."""
+    """On a standby, refuse a policy change that the reissued CA certificate would not reflect.
+
+    The primary learns of the change only by reading that certificate.
+    """
     limits = read_policy_limits(vault.issuing)
     new_names, new_networks = rules.find_policy_excess(policy, limits)
     names = [name for name in policy.names if name not in (*current.names, *new_names)]

@@ -36,7 +36,7 @@ class OwnCertificateError(ConflictError):
 
 
 def record_revocation(ledger: Ledger, batch: Batch, fact: AnyFact, actor: str) -> None:
-    """Journal a record that withdraws something, and have the members notified.
+    """Append a revocation to the journal and announce that the trust bundle has changed.
 
     If it blocks a key, the other certificates for that key are revoked too.
     """
@@ -49,7 +49,7 @@ def record_revocation(ledger: Ledger, batch: Batch, fact: AnyFact, actor: str) -
 
 
 def _revoke_ssh_host_keys(ledger: Ledger, batch: Batch, member: MemberRevoked, actor: str) -> None:
-    """Revoke a revoked member's host keys, or it could pass with them at clients that know them.
+    """Revoke a revoked member's SSH host keys, which clients that know them would still accept.
 
     A member that leaves or rejoins keeps its keys. A recovery cannot tell those cases apart, and
     finds the revoked keys in the bundle instead.

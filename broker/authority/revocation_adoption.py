@@ -29,7 +29,10 @@ from broker.units import UnixSeconds
 
 
 class AdoptionResult(msgspec.Struct, frozen=True):
-    """Describes what was revoked again. `members` counts the members among it."""
+    """The revocations that were applied again because the journal had lost them.
+
+    `members` is the number of members that they revoked.
+    """
 
     descriptions: tuple[str, ...] = ()
     members: int = 0
@@ -38,7 +41,10 @@ class AdoptionResult(msgspec.Struct, frozen=True):
 def add_own_evidence(
     node: NodeState, evidence: RevocationEvidence, crl: bytes, now: UnixSeconds
 ) -> None:
-    """Add the revocations in this node's bundle, its memory and its stored CRL to `evidence`."""
+    """Add every revocation that this node knows of outside its journal to `evidence`.
+
+    They come from its trust bundle, its stored CRL, and what it remembers from earlier bundles.
+    """
     view = node.mesh_view
     if view.bundle is not None:
         evidence.add_bundle(view.bundle)
@@ -51,7 +57,9 @@ def add_own_evidence(
 def adopt_revocations(
     node: NodeState, batch: Batch, evidence: RevocationEvidence, reason: str, now: UnixSeconds
 ) -> AdoptionResult:
-    """Apply every revocation in `evidence`, which the caller has verified.
+    """Apply the revocations that the journal lacks from verified trust bundles and CRLs.
+
+    The caller must have verified everything in `evidence`.
 
     This node's own member ID is never revoked: after a restore it gets a new one, and otherwise a
     merge decides.
@@ -111,7 +119,10 @@ def _revoke_serials_and_holders(
     reason: str,
     now: UnixSeconds,
 ) -> list[str]:
-    """Revoke serials, and the holders that `bare` serials show to be revoked; describe them.
+    """Revoke certificates by serial, and sometimes their holders; describe what was revoked.
+
+    `bare` lists the serials whose source, such as a CRL, does not say whether the holder was
+    revoked too. Such a holder is revoked if it has no other valid certificate.
 
     A member's serial is otherwise left to the caller: journaling the one in use would revoke the
     member, which may only have been renamed.

@@ -30,7 +30,7 @@ _REMOVED_NAME = re.compile(r"([0-9a-f]+):([0-9a-f]+):([0-9]{1,12})")
 
 
 class Reapplication(NamedTuple):
-    """The journal record that applies a revocation again, and what to call its subject."""
+    """A journal record that repeats a lost revocation, and a description of what it revokes."""
 
     fact: facts.AnyFact
     description: str
@@ -70,7 +70,9 @@ def _list_removed_names(ledger: Ledger, limit: int) -> list[str]:
 
 
 def find_repeated_name_removals(ledger: Ledger, keys: Iterable[str], limit: int) -> set[str]:
-    """Return the keys of name removals that the journal has with the same or a later time.
+    """Return the `keys` of guest name removals that the journal already has, as new or newer.
+
+    Each key identifies a guest, a name that was taken from it, and the time of the removal.
 
     A merge or a recovery removes the name in a new record, which gives the removal another key.
     """
@@ -90,7 +92,10 @@ def _hash_name(name: str) -> str:
 
 
 def _plan_name(ledger: Ledger, identifier: str, _reason: str) -> Reapplication | None:
-    """Remove a name or domain again, unless an operator has granted it since."""
+    """Return the record that repeats a lost removal of a guest's name or domain.
+
+    Return None if the guest no longer has the name, or an operator has granted it since.
+    """
     match = _REMOVED_NAME.fullmatch(identifier)
     guest = ledger.get_guest(match[1]) if match else None
     if match is None or guest is None or not guest.is_active:
@@ -164,7 +169,9 @@ KINDS: Mapping[str, RevocationKind] = {
 def list_other_revocations(
     ledger: Ledger, inherited: Iterable[str], valid_at: int
 ) -> tuple[str, ...]:
-    """Return the keys for a bundle's `other_revocations`, given those that the journal lacks.
+    """Return the `kind:ID` strings for a trust bundle's revocations other than X.509 serials.
+
+    They fill `other_revocations`. `inherited` lists those that the journal lacks.
 
     The journal's own members are left out, because a bundle has a field for them.
     """
@@ -182,7 +189,9 @@ def list_other_revocations(
 
 
 def reapply_revocation(ledger: Ledger, batch: Batch, key: str, reason: str) -> str:
-    """Journal the revocation with this key if it changes anything; return its description or "".
+    """Journal a lost revocation, given as `kind:ID`, and return its description.
+
+    Return "" if it would change nothing.
 
     Raises:
         StandbyTooOldError: A standby could not replicate the record.

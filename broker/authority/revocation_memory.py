@@ -1,4 +1,4 @@
-"""Keep revocations that a new trust bundle or CRL drops, until the primary has adopted them.
+"""Remember revocations missing from a new trust bundle or CRL until the primary restores them.
 
 Invariant: a node forgets a revocation only when its certificate has expired, its CA was retired, or
 the primary has seen the proof. A bundle that drops one is still installed, because it also names
@@ -38,7 +38,7 @@ def load_revocation_memory(authority: AuthorityState) -> None:
 
 
 def save_revocation_memory(node: NodeState, batch: Batch, memory: RevocationMemory) -> None:
-    """Replace the remembered revocations, with this batch."""
+    """Store the revocations remembered from earlier trust bundles, in the batch's transaction."""
     view = node.mesh_view
     before = view.revocations
     if memory == before:
@@ -49,7 +49,10 @@ def save_revocation_memory(node: NodeState, batch: Batch, memory: RevocationMemo
 
 
 def list_inherited_serials(node: NodeState, valid_at: int) -> dict[str, int]:
-    """Return the unexpired serials that a primary must list although its journal lacks them."""
+    """Return the unexpired revoked serials that this node remembers but its journal lacks.
+
+    A primary must still list them.
+    """
     return {
         key: expiry
         for key, expiry in node.mesh_view.revocations.omitted.items()
@@ -121,7 +124,10 @@ def require_crl_keeps_revocations(
 
 
 def pick_proof_to_report(node: NodeState, now_ms: Millis) -> RevocationProof | None:
-    """Return the next proof to send to the primary, or None if none is due."""
+    """Return the next signed bundle or CRL to send to the primary as proof of lost revocations.
+
+    Return None if no report is due.
+    """
     view = node.mesh_view
     proofs = [kept.proof for kept in view.revocations.proofs]
     if view.is_bundle_requested and len(view.bundle_bytes) <= PROOF_BYTES_MAX:
@@ -137,7 +143,9 @@ def pick_proof_to_report(node: NodeState, now_ms: Millis) -> RevocationProof | N
 def release_reported_proof(
     node: NodeState, batch: Batch, proof: RevocationProof, answer: RevocationsAdopted
 ) -> None:
-    """Forget a proof if the installed bundle was signed with the knowledge of it.
+    """Discard an old trust bundle or CRL that was kept to prove revocations the primary had lost.
+
+    This happens only if the primary signed the installed bundle after it had seen the proof.
 
     Whatever that bundle still omits has expired or does not fit. With another bundle installed, the
     proof is kept, because the primary could lose it again before this node has the next one.

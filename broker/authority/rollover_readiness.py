@@ -76,7 +76,7 @@ def advise_on_standbys_lacking_next_key(
 
 
 def advise_on_timer_members(authority: AuthorityState, readiness: logic.RolloverReadiness) -> str:
-    """Return advice if the rollover waits for a timer member, or ""."""
+    """Return advice if the CA rollover waits for a member that runs only periodically, or ""."""
     members = filter(None, map(authority.ledger.member_by_host, readiness.online_not_ready))
     if any(member.member_id in authority.node.presence.timer_ids for member in members):
         return "wait for the next run of each timer member, or run certmesh sync on it"

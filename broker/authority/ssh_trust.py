@@ -19,7 +19,7 @@ _CERTIFICATE = re.compile(r"([0-9a-f]{16})@([0-9]{1,12})")
 
 
 def build_ssh_anchors(node: NodeState) -> SSHAnchors | None:
-    """Return the anchors for a new bundle, or None if SSH has never been used."""
+    """Return the SSH CA keys and permitted names for a trust bundle; None if SSH was never used."""
     if not (published := node.ledger.list_ssh_authorities()):
         return None
     mesh, rollover = node.require_active_primary_role(), node.rollover()
@@ -33,7 +33,7 @@ def list_revoked_key_ids(usage: SSHUsage, ledger: Ledger, limit: int) -> list[st
 
 
 def list_revoked_certificate_ids(usage: SSHUsage, ledger: Ledger, limit: int) -> list[str]:
-    """Return the IDs of the revoked certificates that expire last."""
+    """Return `serial@expiry` for the `limit` revoked SSH certificates that expire last."""
     serials = sorted(ledger.list_ssh_revocations(usage, 0).serials, key=lambda s: -s.not_after)
     return [f"{entry.serial}@{entry.not_after}" for entry in serials[:limit]]
 
@@ -41,7 +41,7 @@ def list_revoked_certificate_ids(usage: SSHUsage, ledger: Ledger, limit: int) ->
 def plan_ssh_revocation(
     usage: SSHUsage, ledger: Ledger, identifier: str, reason: str
 ) -> SSHRevoked | None:
-    """Return the record that revokes a key or certificate again, unless the ledger has it."""
+    """Return the record that repeats a lost SSH revocation, or None if the ledger has it."""
     parsed, listed = _parse_ids([identifier]), ledger.list_ssh_revocations(usage, 0)
     if set(parsed.keys) <= set(listed.keys) and set(parsed.serials) <= set(listed.serials):
         return None
@@ -49,7 +49,7 @@ def plan_ssh_revocation(
 
 
 def get_ssh_trust(node: NodeState, bundle: TrustBundleContents | None) -> SSHTrust:
-    """Return the bundle's SSH data, together with the revocations that it has dropped."""
+    """Return a trust bundle's SSH CA keys and revocations, plus remembered ones that it omits."""
     keys = (*node.mesh_view.revocations.omitted, *(bundle.other_revocations if bundle else ()))
     hosts, users = (
         _parse_ids(key.partition(":")[2] for key in keys if key.startswith(f"ssh-{usage}-"))

@@ -125,7 +125,9 @@ def record_member_bundle_after_restore(
     caller: Caller,
     request: wire.SubmitBundleFetchedAfterRestore,
 ) -> Ack:
-    """Verify a polled member's bundle against the pin. An invalid bundle counts as no reply.
+    """Verify and process a trust bundle fetched from a member to recover lost revocations.
+
+    The bundle is verified against the pinned root. An invalid one counts as no reply.
 
     Raises:
         BundleRejectedError: Verification failed.

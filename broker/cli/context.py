@@ -106,7 +106,10 @@ class CLIContext:
             return self._salvage_settings(error)
 
     def _salvage_settings(self, error: SettingsError) -> "Settings":
-        """Warn about `error` and return the valid settings. Raises it if they lead to no node."""
+        """Warn that the settings file is invalid, and return the settings that are still usable.
+
+        Raise `error` if those settings do not point to an enrolled node.
+        """
         from broker.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
         from broker.runtime.settings_backup import salvage_settings  # noqa: PLC0415 (help needs no msgspec)
 
@@ -171,7 +174,7 @@ class CLIContext:
         return PrintRequestClient(api) if self.print_request else api
 
     def start_timer_member(self) -> None:
-        """If this is a timer member, run it until the current command ends."""
+        """If this node runs only from a systemd timer or cron, start it for the current command."""
         if self.run_timer_member and self.settings_error is None and self.paths.timer.exists():
             self.run_timer_member(self.paths)
 

@@ -238,7 +238,11 @@ class AsyncBrokerClient:
             await self._wait_for_work(beat_at)
 
     async def _wait_for_work(self, beat_at: Millis) -> None:
-        """Sleep briefly if work is pending, otherwise until the next heartbeat or request."""
+        """Pause the heartbeat and resend loop until its next iteration is due.
+
+        The pause is short while a request is unanswered or this process is unregistered. Otherwise
+        it lasts until the next heartbeat (`beat_at`) or a new request.
+        """
         if self._waiting or not self._core.registered:
             await asyncio.sleep(POLL_SLICE_MS / 1000)
             return

@@ -49,13 +49,13 @@ class BackgroundJobs:
         return True
 
     def run_in_dedicated_thread(self, job: Job, callback: JobCallback) -> None:
-        """Run a long job in a dedicated thread, so that it does not delay a queued unlock."""
+        """Run a long job in its own thread, so that queued jobs such as a CA unlock do not wait."""
         threading.Thread(
             target=self._run_job, args=(job, callback), name="aside", daemon=True
         ).start()
 
     def run_unless_already_running(self, name: str, job: Job, callback: JobCallback) -> bool:
-        """Like `run_in_thread`, but return False if a job with the same name is still running."""
+        """Run a job in its own thread, or return False if one with this name is still running."""
         if name in self._exclusive_names:
             return False
         self._exclusive_names.add(name)

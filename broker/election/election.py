@@ -231,7 +231,10 @@ class Election:
         return self._change_phase(TransitionReason.DISMISSED)
 
     def end_restricted_primary_mode(self, detail: str) -> PhaseChangedEffect:
-        """End caretaker mode, allowing all writes even if no other node is reachable."""
+        """Lift the limits on a primary that took over unconfirmed in a two-node mesh (caretaker).
+
+        All writes are then allowed, even if no other node is reachable.
+        """
         self._is_caretaker, self._operator_confirmed = False, True
         return self._change_phase(TransitionReason.CONFIRMED, detail)
 
@@ -362,7 +365,7 @@ class Election:
         )
 
     def _handle_standby_report(self, claim: KeyHolderRoleReport, effects: list[Effect]) -> None:
-        """Act on a standby's role report: leave caretaker mode, or hand over the primary role."""
+        """On a standby's report, lift this primary's caretaker limits or hand over if asked."""
         if claim.role == "primary" or not self.is_serving_as_primary:
             return
         if self.phase is Phase.CARETAKING:
@@ -395,7 +398,7 @@ class Election:
             effects.append(self._change_phase(TransitionReason.LIFE))
 
     def _set_leader(self, leader: Leader, now_ms: Millis, effects: list[Effect]) -> None:
-        """Follow `leader`.
+        """Record `leader` as the current primary and note that it is alive.
 
         Of two primaries in one term, keep the better-ranked one while it is alive.
         """

@@ -61,7 +61,9 @@ class StandbyProgressTracker:
     def publishable_sequence(
         self, local_sequence: int, now_ms: Millis, standbys: Collection[str], *, expected: bool
     ) -> int:
-        """Return the highest sequence number that may be published. The result never decreases.
+        """Return the newest journal sequence number that the primary may announce to other nodes.
+
+        While standbys are live, it must be durable on one of them. The result never decreases.
 
         Args:
             local_sequence: The last row of this node's journal.

@@ -54,7 +54,7 @@ def check_addresses_unused(
 
 
 class NameConflict(msgspec.Struct, frozen=True):
-    """A name conflict that needs operator consent.
+    """A joining host's request for another member's name, which needs an operator's consent.
 
     `active` is the member to be replaced, if any.
     """

@@ -159,7 +159,7 @@ def sign_next_leader_heartbeat(
 def sign_newest_replicated_journal_head(
     failover: FailoverState, now_ms: Millis, now: UnixSeconds
 ) -> None:
-    """Sign the newest publishable journal head, unless it is already published.
+    """Sign the position of the newest safely stored journal entry, if not yet announced.
 
     While standbys are replicating, only a head that is durable on one of them is published.
     Otherwise the loss of this disk would block every standby from taking over.

@@ -1,4 +1,4 @@
-"""On a serving primary, adopt the verified revocations that one member still knows."""
+"""On the primary, restore revocations that its journal has lost but a member can prove."""
 
 from broker.authority.revocation_adoption import adopt_revocations
 from broker.core.batch import Batch
@@ -17,7 +17,10 @@ from broker.wire.roster import TrustBundleContents
 def adopt_bundle_of_member(
     failover: FailoverState, batch: Batch, caller: Caller, host: str, body: TrustBundleContents
 ) -> None:
-    """Adopt the revocations in a member's verified bundle, or recover from a rollback it shows."""
+    """Apply the revocations in a member's verified trust bundle that the journal lacks.
+
+    If the bundle shows that this primary's data was rolled back, start that recovery instead.
+    """
     start_recovery_if_rolled_back(failover, batch, body.head, caller.now_ms, caller.now)
     if failover.node.hold_reason() and failover.restored is not None:
         failover.restored.poll.record_trust_bundle_reply(host, body)
@@ -39,7 +42,7 @@ def adopt_evidence_of_member(
     *,
     will_merge: bool = False,
 ) -> None:
-    """Apply a member's revocations that the journal lacks, and open a review if there were any.
+    """Apply a member's revocations that the journal lacks, and list them for operator review.
 
     `will_merge` says that another key holder made the revocations and is expected to return its
     journal entries, which is routine after a partition. A review is then opened only if nothing

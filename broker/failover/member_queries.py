@@ -25,7 +25,7 @@ BundleVersion = tuple[int, int]
 def query_member_bundle(
     failover: FailoverState, batch: Batch, member: MemberRow, version: BundleVersion
 ) -> None:
-    """Have the member's bundle fetched, unless the one with this version has been already.
+    """Schedule a fetch of a member's trust bundle, unless this version was already requested.
 
     A key holder is exempt, because it returns whole journal entries.
     """
@@ -46,7 +46,9 @@ def require_member_bundle_checked(
     version: BundleVersion,
     now: UnixSeconds,
 ) -> None:
-    """Check that a member may replace its bundle, which has `version`, with this primary's.
+    """Withhold a new trust bundle until the member's own has been checked for lost revocations.
+
+    `version` identifies the bundle that the member has now.
 
     A heartbeat shows whether a member's bundle comes from this journal. A member that returns after
     an absence may ask for a bundle before it sends one.
@@ -94,7 +96,7 @@ def pick_members_due_for_query(failover: FailoverState, now_ms: Millis) -> tuple
 def record_bundle_query_result(
     failover: FailoverState, batch: Batch, host: str, *, answered: bool
 ) -> None:
-    """End the query of a member that has answered or has failed too often."""
+    """Record an attempt to fetch a member's trust bundle; stop on success or repeated failure."""
     query = failover.bundle_queries.get(host)
     if query is None or query.is_answered:
         return
@@ -107,6 +109,6 @@ def record_bundle_query_result(
 
 
 def is_member_bundle_wanted(failover: FailoverState, host: str, version: BundleVersion) -> bool:
-    """Return whether this primary has yet to see the member's bundle with this version."""
+    """Return whether this primary is still waiting for this version of a member's trust bundle."""
     query = failover.bundle_queries.get(host)
     return query is not None and query.version == version and not query.is_answered

@@ -55,7 +55,10 @@ def load_post_restore_state(failover: FailoverState) -> None:
 
 
 def start_post_restore_poll(failover: FailoverState, mark: RestoreMarker) -> None:
-    """Put a restore marker into effect. Unless it is settled, all members are polled."""
+    """Start polling members for changes that this node lost in a restore or rollback.
+
+    If the node has already resumed (`mark.settled`), only members that never answered are polled.
+    """
     head = failover.ledger.head
     leaders = [row.host for row in failover.ledger.list_ca_key_holders() if row.role == "primary"]
     own = PrimaryJournalPosition(head.term, head.sequence, leaders[0] if leaders else "")

@@ -1,4 +1,4 @@
-"""Operator commands for failover: promote a standby, end caretaker mode, or step down."""
+"""Operator commands for failover: promote a standby, confirm a takeover, or step down."""
 
 from broker.core.batch import Batch
 from broker.core.caller import Caller

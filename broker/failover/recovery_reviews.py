@@ -28,7 +28,10 @@ _REVOKE_UNLISTED = (
 def open_recovery_review(
     ledger: Ledger, batch: Batch, rule: str, host: str, recovered: Sequence[str], lost: str
 ) -> None:
-    """Open a review. `recovered` describes each revocation that was applied again."""
+    """Add an item to `certmesh review` that reports a recovery from lost journal entries.
+
+    `recovered` describes each revocation that was applied again.
+    """
     kept = ", ".join(recovered[:ITEMS_LISTED_MAX])
     if len(recovered) > ITEMS_LISTED_MAX:
         kept += f" and {len(recovered) - ITEMS_LISTED_MAX} more (see certmesh audit show)"
@@ -40,7 +43,7 @@ def open_recovery_review(
 def describe_recovery_review(
     rule: str, host: str, recovered: str, lost: str
 ) -> tuple[str, tuple[str, ...]]:
-    """Return the summary and the suggested actions of a recovery review."""
+    """Return the summary and advice that `certmesh review` shows for lost journal entries."""
     if rule == ROLLBACK_RULE:
         summary = f"{host} was rolled back to an earlier state, as by a snapshot ({lost})"
     else:

@@ -32,7 +32,10 @@ def check_gossip_for_rollback(
     now_ms: Millis,
     now: UnixSeconds,
 ) -> None:
-    """Start the recovery if a member relays a signed journal head that this primary has lost."""
+    """Start rollback recovery if a member proves that this primary has lost journal entries.
+
+    The proof is a signed journal head, relayed in `gossip`, that is missing from this journal.
+    """
     if gossip.head is None:
         return
     try:
@@ -82,7 +85,10 @@ def start_recovery_if_rolled_back(
 def cancel_rollback_recovery_if_superseded(
     failover: FailoverState, batch: Batch, now_ms: Millis
 ) -> None:
-    """Leave it to the election if another key holder has the lost entries or has led since."""
+    """Cancel rollback recovery if another CA node has the lost entries or has been primary since.
+
+    The election then decides which node is the primary.
+    """
     restore, membership = failover.restored, failover.node.membership
     if restore is None or membership is None or restore.mark.settled:
         return
@@ -108,7 +114,10 @@ def cancel_rollback_recovery_if_superseded(
 
 
 def _has_other_key_holder_kept_entries(failover: FailoverState, term: int, sequence: int) -> bool:
-    """Return whether another key holder's journal has left this one and reaches that far."""
+    """Return whether another CA node's journal ends at or after (`term`, `sequence`).
+
+    Its last entry must also be missing from this journal.
+    """
     return any(
         (report.version_term, report.sequence) >= (term, sequence)
         and not failover.ledger.has_own_or_merged_row(report.sequence, report.hash)

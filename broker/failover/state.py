@@ -107,7 +107,10 @@ class RestoreProgress(msgspec.Struct):
 
 
 class BundleQuery(msgspec.Struct):
-    """Progress of fetching one member's bundle, whose (term, sequence) is `version`."""
+    """Progress of fetching a member's trust bundle to look for revocations this primary lost.
+
+    `version` is the bundle's (term, sequence).
+    """
 
     version: tuple[int, int]
     is_pending: bool = True

@@ -249,7 +249,7 @@ def _undo_promotion_on_rollback(
 def _adopt_missing_revocations(
     failover: FailoverState, batch: Batch, evidence: RevocationEvidence
 ) -> AdoptionResult:
-    """Apply `evidence`, and the revocations that reached this node only in a bundle or a CRL."""
+    """On promotion, journal the revocations known only from trust bundles, CRLs or `evidence`."""
     node, crls = failover.node, load_crls(failover.ledger)
     if not node.is_active_primary:
         return AdoptionResult()  # it was the primary already and is handing over
@@ -262,7 +262,7 @@ def _adopt_missing_revocations(
 def journal_provisional_primary_confirmed(
     failover: FailoverState, batch: Batch, reason: str, actor: str
 ) -> None:
-    """Record in the journal that this primary has left caretaker mode."""
+    """Journal that this primary's takeover is confirmed, which lifts its caretaker limits."""
     batch.append(ProvisionalPrimaryConfirmed(failover.node.host, reason), actor)
 
 

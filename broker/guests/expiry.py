@@ -21,7 +21,7 @@ REMINDER_THRESHOLDS_S = (7 * 86_400, 86_400)
 
 
 class OverdueGuest(msgspec.Struct, frozen=True):
-    """A guest that is overdue for renewal.
+    """A device or other holder without a node whose certificate is overdue for renewal.
 
     `step` starts at 1 and grows with each reminder threshold passed. `command` renews the
     certificate or helps to diagnose the delay.

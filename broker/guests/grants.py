@@ -25,7 +25,7 @@ ID_BYTES = 16
 
 
 class GuestSpec(msgspec.Struct, frozen=True):
-    """Parameters of a new guest.
+    """The label, names and certificate options for a new certificate holder without a node.
 
     A `lifetime_s` of 0 means one year. `owner` is the member that stores the guest's key.
     Subdomains of the domains in `below` require an ACME challenge.
@@ -42,7 +42,7 @@ class GuestSpec(msgspec.Struct, frozen=True):
 def create_guest(
     guests: GuestState, batch: Batch, caller: Caller, params: GuestSpec, operator: str
 ) -> GuestRow:
-    """Create and return a guest.
+    """Register a certificate holder that runs no node (a guest), and return its row.
 
     Raises:
         ConflictError: The label is in use, or a server guest has no names.

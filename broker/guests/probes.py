@@ -1,4 +1,6 @@
-"""Check which certificates guests serve: manage the targets, and lease checks to the validator.
+"""Schedule TLS probes that check which certificate each guest (a host without a node) serves.
+
+This module manages the probe targets and leases the checks to the validator worker.
 
 The schedule and reachability are held in memory. The journal gets a row only when a target presents
 a different certificate, so a stable mesh writes nothing.
@@ -84,7 +86,10 @@ def change_guest_probes(
 def check_guest_probes(
     guests: GuestState, batch: Batch, caller: Caller, request: CheckGuestProbes
 ) -> GuestView:
-    """Start checking a guest's targets. They are `pending` until the results arrive."""
+    """Request an immediate TLS probe of each address at which a guest serves its certificate.
+
+    The targets are `pending` until the results arrive.
+    """
     guests.node.require_active_primary_role()
     guest = require_active_guest(guests, request.label)
     update_probe_schedule(guests, batch, caller.now_ms)
@@ -95,7 +100,10 @@ def check_guest_probes(
 
 
 def update_probe_schedule(guests: GuestState, batch: Batch, now_ms: Millis) -> None:
-    """Sync the schedule with the ledger. New targets and those of renewed guests become due."""
+    """Update the in-memory schedule of TLS probes from the targets in the ledger.
+
+    New targets, and those of guests whose certificate was renewed, become due.
+    """
     schedule, ledger = guests.probes, guests.ledger
     if not guests.node.is_active_primary:
         schedule.checks, schedule.ledger_key = {}, ""
@@ -138,7 +146,10 @@ def _get_key(grant: WorkLease) -> ProbeKey:
 
 
 def _record_start(guests: GuestState, _batch: Batch, caller: Caller, grant: WorkLease) -> None:
-    """Note a leased check. It stays due, so that it is repeated if the lease is lost."""
+    """Record that the validator worker has taken a TLS probe to run.
+
+    The probe stays due, so that it is repeated if the worker loses its lease.
+    """
     key = _get_key(grant)
     guests.probes.leased.add(key)
     check = guests.probes.checks[key]

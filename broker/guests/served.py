@@ -90,7 +90,7 @@ def get_observed_state(ledger: Ledger, guest_id: str, row: GuestProbeRow, now: U
 
 
 def get_latest_issuance(ledger: Ledger, guest_id: str) -> tuple[int, str]:
-    """Return the `not_before` and the `way` of a guest's newest certificate."""
+    """Return the `not_before` and request method (e.g. `acme`) of a guest's newest certificate."""
     newest = ledger.guest_certificates(guest_id, 1)
     return (newest[0].not_before, newest[0].way) if newest else (0, "")
 
@@ -98,7 +98,7 @@ def get_latest_issuance(ledger: Ledger, guest_id: str) -> tuple[int, str]:
 def find_overdue_problem(
     ledger: Ledger, guest_id: str, row: GuestProbeRow, now: UnixSeconds
 ) -> str:
-    """Return a target's state if it warrants an alert, and otherwise ""."""
+    """Return what is wrong with the certificate at a probed address, or "" if no alert is due."""
     state = get_observed_state(ledger, guest_id, row, now)
     if state == "stale":
         issued_at, way = get_latest_issuance(ledger, guest_id)
@@ -125,7 +125,10 @@ def iter_probe_warnings(ledger: Ledger, now: UnixSeconds) -> Iterator[str]:
 def describe_probes(
     guests: GuestState, guest: GuestRow, now: UnixSeconds
 ) -> tuple[GuestProbe, ...]:
-    """Return the status of each target. Only the primary knows about the latest check."""
+    """Return the TLS probe status of each address at which a guest serves its certificate.
+
+    Only the primary knows about the latest check.
+    """
     probes = []
     for row in guests.ledger.list_probes_of_guest(guest.guest_id) if guest.is_active else ():
         check = guests.probes.checks.get((guest.guest_id, row.target), ProbeCheck())

@@ -35,7 +35,7 @@ class ProbeCheck(msgspec.Struct):
 
 
 class ProbeSchedule(msgspec.Struct):
-    """The probe targets of the active primary.
+    """The active primary's schedule of TLS probes, which check the certificates guests serve.
 
     Attributes:
         ledger_key: The ledger's cache key when `checks` was last updated.

@@ -43,7 +43,7 @@ _ISSUED_SERIAL = re.compile(r"[4-7][0-9a-f]{31}")
 def list_certificates(
     authority: AuthorityState, _batch: Batch, caller: Caller, request: wire.ListCertificates
 ) -> wire.CertificatesView:
-    """Return a page of the inventory.
+    """Return one page of the issued certificates that match the request's filters.
 
     Raises:
         MalformedMessageError: The cursor or the holder kind is invalid.
@@ -173,7 +173,10 @@ def _list_other_certificates_of_key(
 
 
 def _plan_member_revocation(ledger: Ledger, row: InventoryRow, reason: str) -> list[AnyFact]:
-    """Plan to revoke the member too, if `row` is unrecorded and is its newest certificate."""
+    """Return the record that revokes a member whose newest certificate, `row`, is being revoked.
+
+    This applies only to a certificate that the ledger never recorded. Otherwise return [].
+    """
     member = ledger.member(row.holder_id) if row.kind == "unknown" else None
     current = ledger.find_certificate(member.current_serial) if member is not None else None
     if current is None or current.revoked_at is not None or current.not_before > row.not_before:

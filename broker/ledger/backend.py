@@ -145,7 +145,7 @@ class Backend(Protocol):
         """
 
     def undo_journal_write(self) -> None:
-        """Roll back everything written since `before_journal_write`."""
+        """Roll back everything written since `prepare_for_journal_write`."""
 
     def acquire_leader_lease_for_term(self, term: int) -> None:
         """Hook called before this node starts writing in a new term.

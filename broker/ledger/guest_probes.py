@@ -1,4 +1,4 @@
-"""The probe targets of guests, and the certificate last seen at each.
+"""The addresses probed for each guest (a host without a node) and the certificates seen there.
 
 Target lists are last-writer-wins. Observations are not merged, because the next check repeats them.
 """
@@ -49,7 +49,7 @@ _BY_ISSUER = f"""SELECT g.label {_ACTIVE} AND p.issuer_key_id = ? AND p.not_afte
 
 
 class GuestProbeRow(NamedTuple):
-    """A target and its last observation; see `GuestCertificateObserved`.
+    """A probed TLS address and the certificate last seen there; see `GuestCertificateObserved`.
 
     `fingerprint` is empty if the target has never answered.
     """
@@ -98,7 +98,10 @@ class GuestProbeQueries(InventoryQueries):
         return [(row[0], row[1], int(row[2])) for row in self._fetch_all(_TARGETS)]
 
     def list_guests_not_serving_current(self, limit: int) -> list[tuple[str, str]]:
-        """Return (label, ID) of guests with a target that has stopped serving an active one."""
+        """Return (label, ID) of guests that no longer serve a current, unrevoked certificate.
+
+        One probe target that has stopped doing so is enough.
+        """
         return [(row[0], row[1]) for row in self._fetch_all(_SUSPECT, (limit,))]
 
     def list_guests_serving_issuer(self, key_id: bytes, now: int, limit: int) -> list[str]:
@@ -141,7 +144,10 @@ class GuestProbeQueries(InventoryQueries):
         return sorted((*issued, *seen.values()), key=lambda row: row.not_after)[:limit]
 
     def _is_replaced(self, issued: InventoryRow) -> bool:
-        """Return whether all targets serve a newer certificate that a restored ledger lacks."""
+        """Return whether all of a guest's probed addresses serve a certificate newer than `issued`.
+
+        Only certificates that the ledger lacks, as after a restore, count.
+        """
         return all(
             probe.not_before > issued.not_before and self.find_certificate(probe.serial) is None
             for probe in self.list_probes_of_guest(issued.holder_id)

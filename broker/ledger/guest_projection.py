@@ -131,7 +131,11 @@ def revoke_guests_owned_by_member(
 def apply_guest_certificate_issued(
     db: Connection, fact: facts.GuestCertificateIssued, ctx: JournalRowContext
 ) -> None:
-    """Insert a certificate. One from a merge is revoked if a withdrawal already covers it."""
+    """Insert a guest's certificate.
+
+    One that arrives in a split-brain merge is stored as revoked if an earlier revocation or name
+    removal already covers it.
+    """
     period = (fact.not_before, fact.not_after)
     row = (
         ctx.sequence,

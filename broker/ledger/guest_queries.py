@@ -147,7 +147,7 @@ class GuestQueries(Store):
         ]
 
     def get_latest_issue_method_of_guest(self, guest_id: str) -> str:
-        """Return the `way` of a guest's newest certificate, or "" if it has none."""
+        """Return how a guest's newest certificate was requested (such as `acme`), or "" if none."""
         row = self._fetch_one(_LATEST_WAY, (guest_id,))
         return "" if row is None else str(row[0])
 

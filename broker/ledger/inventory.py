@@ -242,7 +242,10 @@ def _to_inventory_row(row: tuple[Any, ...]) -> InventoryRow:
 
 
 def _select_from_sources(selection: CertificateFilter) -> list[tuple[str, tuple[Any, ...]]]:
-    """Return a FROM and WHERE clause with its parameters for each source that may match."""
+    """Return SQL FROM and WHERE clauses, with parameters, for the certificates in `selection`.
+
+    There is one for each query in `SOURCES` that may match.
+    """
     bound = {
         "serial = ?": selection.serial,
         "holder = ?": selection.holder,

@@ -33,7 +33,7 @@ def convert_row_to_replicated_entry(row: JournalRow) -> ReplicatedJournalEntry:
 def build_row_from_replicated_entry(
     after: JournalPosition, line: ReplicatedJournalEntry
 ) -> JournalRow:
-    """Rebuild the row for a line that directly follows position `after`.
+    """Rebuild the journal row for a replicated entry that directly follows position `after`.
 
     Raises:
         ValueError: `after.hash` is not valid hex. Unpacked pages are already checked for this.

@@ -57,7 +57,7 @@ class JournalQueries(Store):
             after = rows[-1][0]
 
     def find_highest_fact_level(self, after: int) -> int:
-        """Return the highest fact level among the rows after `after`.
+        """Return the record format version (fact level) needed to read the rows after `after`.
 
         The archive is not needed: a row above the base level leaves the ledger only if a later row
         of the same type stays (see `broker.ledger.superseded_rows`).

@@ -1,4 +1,4 @@
-"""Apply revocations of single serial numbers, and record compromised keys. Both only grow."""
+"""Record revoked serial numbers and compromised keys. Entries are never removed."""
 
 from broker.ledger.backend import Connection
 from broker.ledger.sql_common import (
@@ -34,7 +34,7 @@ def apply_certificate_revoked(
 def block_keys_if_compromised(
     db: Connection, ctx: JournalRowContext, reason: str, keys_query: str, value: str
 ) -> None:
-    """If `reason` is a key compromise, block the keys that a query with one parameter yields."""
+    """If `reason` is a key compromise, block the key hashes that `keys_query` finds for `value`."""
     if is_key_compromise(reason):
         keys = sorted({key_hash for (key_hash,) in db.execute(keys_query, (value,)).fetchall()})
         db.executemany(_BLOCK_KEY, [(key_hash, ctx.at) for key_hash in keys])

@@ -105,7 +105,10 @@ class MergeQueries(JournalQueries):
         return [stamp for stamp, _ in self._iter_records_for_query(_PROMOTIONS)]
 
     def list_holder_history(self, holder_id: str) -> list[HistoryRecord]:
-        """Return the records that set a holder's names or ended an account, by timestamp."""
+        """Return the records that set a certificate holder's names or ended an ACME account.
+
+        They are sorted by logical timestamp.
+        """
         rows = self._fetch_all(_HISTORY, (holder_id,))
         return sorted((self._read_history_record(row[0]) for row in rows), key=lambda r: r.stamp)
 

@@ -86,7 +86,10 @@ def apply_ssh_authority_published(
 def apply_ssh_certified(
     db: Connection, fact: SSHHostCertified | SSHUserCertified, ctx: JournalRowContext
 ) -> None:
-    """Insert a certificate as its holder's current one, unless it is merged and older."""
+    """Insert an SSH certificate and make it its holder's current one.
+
+    One from a split-brain merge does not become current if the holder has a newer one.
+    """
     if isinstance(fact, SSHHostCertified):
         usage, holder_id, label, names = "host", fact.member_id, fact.host, fact.principals
     else:
@@ -118,7 +121,10 @@ def apply_ssh_revoked(db: Connection, fact: SSHRevoked, ctx: JournalRowContext) 
 
 
 def mark_bundle_changed_if_ssh_in_use(db: Connection, ctx: JournalRowContext) -> None:
-    """Have the bundle signed again after a change to the policy, whose domains it then lists."""
+    """After a policy change, mark the trust bundle for re-signing if SSH is in use.
+
+    The bundle then lists the policy's domains.
+    """
     if db.execute("SELECT 1 FROM ssh_authorities LIMIT 1").fetchone():
         mark_trust_bundle_changed(db, ctx.sequence)
 

@@ -18,7 +18,10 @@ from broker.ledger.rows import JournalHead
 
 
 class Store:
-    """Base class that owns the connection and its transactions and runs every statement."""
+    """Base class of the ledger that manages its database connection and transactions.
+
+    Every SQL statement runs through it.
+    """
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend

@@ -32,7 +32,10 @@ def check_acme_dns_and_reachability(node: DoctorContext) -> Iterator[Finding]:
 
 
 def _check_acme_port(holder: NodeEndpoint, port: int) -> Finding | None:
-    """Blame the ACME setting only if the host answers on its mesh port."""
+    """Return a warning if a CA node's ACME port is unreachable, and otherwise None.
+
+    The warning suggests enabling ACME only if the host answers on its mesh port.
+    """
     endpoints = [join_host_port(address, port) for address in holder.addresses]
     if not endpoints or any(map(accepts_tcp_connections, endpoints)):
         return None

@@ -47,7 +47,7 @@ def check_processes(node: DoctorContext) -> Iterator[Finding]:
 
 
 def _check_timer(node: DoctorContext, every_s: int) -> Finding:
-    """Check that something runs `certmesh sync` as often as it promised."""
+    """Warn if the scheduled `certmesh sync` has not run for more than twice its interval."""
     last_run = int(node.paths.timer.stat().st_mtime)
     age = format_age(last_run, node.now)
     detail = f"timer mode, every {format_duration(every_s)}; last run {age}"

@@ -39,7 +39,7 @@ from broker.runtime.settings_backup import back_up_settings
 
 
 class SettingsChange(msgspec.Struct, frozen=True):
-    """The outcome of an edit.
+    """The outcome of editing certmesh.toml and applying the edit to the running node.
 
     Attributes:
         changed: Whether the file's text differs from before.

@@ -53,7 +53,10 @@ def record_run(paths: Paths, every_s: int) -> None:
 
 @contextlib.contextmanager
 def hold_run_lock(paths: Paths, timeout_ms: int = RUN_TIMEOUT_MS) -> Iterator[None]:
-    """Wait for a run in progress, and keep others from starting. Raises `DeadlineError`."""
+    """Hold the lock that allows only one `certmesh sync` run at a time.
+
+    Wait for a run in progress, and raise `DeadlineError` on timeout.
+    """
     deadline_ms = boottime_ms() + timeout_ms
     flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
     with os.fdopen(os.open(paths.timer.with_suffix(".lock"), flags, FILE_MODE), "rb") as lock:
@@ -79,7 +82,10 @@ def leave_timer_mode(paths: Paths) -> None:
 
 @contextlib.contextmanager
 def run_cycle(paths: Paths, parameters: SyncParameters) -> Iterator[SyncResult]:
-    """Run one cycle and yield its result. No process is left when the context ends."""
+    """Run the work of `certmesh sync` once in a subprocess, and yield its result.
+
+    No process is left when the context ends.
+    """
     reject_read_only_directories(paths)
     ensure_runtime_directories(paths)
     command = [sys.executable, "-P", "-m", MODULE, str(paths.settings)]
@@ -100,7 +106,10 @@ def _decode_result(line: bytes, log: Path) -> SyncResult:
 
 
 def start_node_for_this_command(paths: Paths) -> None:
-    """On a timer member, run one cycle and serve the admin API until the current command ends."""
+    """Start a node that is in timer mode, so that the current command can use its admin API.
+
+    The node syncs once, then serves the API until the command ends.
+    """
     current = click.get_current_context(silent=True)
     if current is None or MODULE in current.meta:
         return
@@ -112,7 +121,7 @@ def start_node_for_this_command(paths: Paths) -> None:
 
 
 def run_cycle_for_this_command(paths: Paths) -> None:
-    """Run one more cycle, if the current command has started this timer member."""
+    """Sync once more, if `start_node_for_this_command` started the node for this command."""
     running: contextlib.ExitStack | None = click.get_current_context().meta.get(MODULE)
     if running is None:
         return

@@ -1,4 +1,4 @@
-"""The crontab line that runs a timer member on a host without systemd."""
+"""The crontab line that runs `certmesh sync` periodically on a host without systemd."""
 
 import secrets
 import shlex

@@ -128,7 +128,7 @@ def _get_sandbox_drop_in(ctx: CLIContext) -> tuple[str, Path] | None:
 
 
 def _allow_unit_to_write_live_dir(ctx: CLIContext) -> None:
-    """Let the node's unit write to the live directory, which requires a restart.
+    """Let the node's systemd unit write the SSH files that it keeps current; needs a restart.
 
     This is never undone on failure: the restart may lock the CA, and a retry must not repeat it.
     """

@@ -1,4 +1,6 @@
-"""Print check results for `doctor` and the drills, in this format.
+"""Print the results of `doctor` checks and drill steps as aligned lines with hints.
+
+For example:
 
 warn  hook nginx  last run failed
                   do: certmesh hook test nginx

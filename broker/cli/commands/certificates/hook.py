@@ -167,7 +167,7 @@ def add(
 
 
 def _put_hook(text: str, entry: Mapping[str, object], *, replace: bool) -> str:
-    """Return the settings text with the hook in it.
+    """Return the TOML settings `text` with the `[[hook]]` table `entry` added or replaced.
 
     Raises:
         ConflictError: A different hook has this name, and `replace` is not set.

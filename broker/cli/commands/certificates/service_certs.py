@@ -199,7 +199,10 @@ def _build_config(options: dict[str, Any]) -> ServiceCertificateConfig:
 def _wait_for_result(
     ctx: CLIContext, service_dir: Path, config: ServiceCertificateConfig
 ) -> str | None:
-    """Return the node's error or "", or None if it has not finished in time."""
+    """Wait for the node to set up a service certificate; return its error, or "" on success.
+
+    Return None on timeout.
+    """
 
     def read_error() -> str | None:
         try:
@@ -254,7 +257,10 @@ def _ensure_directory(directory: Path) -> None:
 
 
 def _build_unfinished_error(ctx: CLIContext, summary: str, reason: str | None) -> ConflictError:
-    """Build the error for an unfinished `cert add`. A final parenthesis becomes the hint."""
+    """Build the error for a `cert add` that failed or timed out.
+
+    If `reason` ends with text in parentheses, that text becomes the hint.
+    """
     detail, advice = reason or "no response from the node yet", ""
     if detail.endswith(")") and " (" in detail:
         detail, _, advice = detail[:-1].partition(" (")

@@ -70,7 +70,7 @@ def _parse_allow(values: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
 
 
 def _require_own_setup(ctx: CLIContext) -> SSHSetup | None:
-    """Return the installed setup, if any, unless another node on this machine maintains it."""
+    """Return the OpenSSH setup that certmesh installed, if any; raise if another node owns it."""
     setup = openssh.load_setup()
     if setup is not None and setup.home != os.path.realpath(ctx.home):
         raise ConflictError(

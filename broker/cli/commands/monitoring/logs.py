@@ -124,7 +124,7 @@ def _select_log_files(directory: Path, programs: tuple[str, ...]) -> list[Path]:
 
 
 def _get_pool_name(program: str) -> str:
-    """Return `renewal` for `renewal-0`."""
+    """Return a program's name without its instance number: `renewal` for `renewal-0`."""
     return program.rstrip("0123456789").removesuffix("-")
 
 
@@ -189,7 +189,10 @@ class _LogReader:
             return False
 
     def _read(self, path: Path, from_end: int | None) -> list[LogEntry]:
-        """Read whole lines, starting `from_end` bytes before the end or else at the last place."""
+        """Read whole log lines from offset `from_end`, relative to the end of the file.
+
+        If `from_end` is None, continue where the previous read stopped.
+        """
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
             with os.fdopen(descriptor, "rb") as file:

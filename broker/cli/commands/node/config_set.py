@@ -113,7 +113,10 @@ def _parse_value(name: str, text: str) -> object:
 
 
 def _reject_settings_with_own_command(ctx: CLIContext, values: Mapping[str, object]) -> None:
-    """Refuse to change what the mesh or the ledger has fixed, since the file would have no say."""
+    """Reject settings that an enrolled node can change only through a dedicated command.
+
+    Editing the file would not change what the mesh or the ledger has already recorded.
+    """
     try:
         if not ctx.paths.membership.exists():
             return

@@ -151,7 +151,7 @@ def _format_how_ca_node_can_leave(ctx: CLIContext, host: str, node: NodeView | N
 
 
 def _notify_ca_of_leave(ctx: CLIContext, membership: Membership, *, force: bool) -> bool:
-    """Notify the CA and return True.
+    """Tell the CA that this host is leaving the mesh, and return True.
 
     If it cannot be notified, raise, or return False with `force`.
     """

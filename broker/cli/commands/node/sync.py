@@ -1,4 +1,4 @@
-"""`certmesh sync`: run one cycle of a timer member."""
+"""`certmesh sync`: run the periodic work once on a member that keeps no processes running."""
 
 import contextlib
 from pathlib import Path
@@ -83,7 +83,10 @@ def _read_installed_versions(paths: Paths) -> dict[Path, bytes]:
 
 
 def _report(ctx: CLIContext, result: SyncResult | None, changed: list[Path]) -> int:
-    """Print what a run did and return the exit status. `result` is None if there was no run."""
+    """Print the outcome of `certmesh sync` and return the exit status.
+
+    `result` is None if there was no run.
+    """
     attention = result.attention if result else ()
     if ctx.json:
         fields = {
