@@ -115,7 +115,7 @@ class ACMEClient:
     def send(
         self, method: str, path: str, body: bytes | None = None, more: dict[str, str] | None = None
     ) -> HTTPResponse:
-        """Send one request on a new connection, with `more` headers."""
+        """Send one HTTP request on a new connection, adding the headers in `more`."""
         host, _, port = self.place.rpartition(":")
         connection = http.client.HTTPConnection(host, int(port))
         connection.sock = self.connect()

@@ -184,7 +184,10 @@ def test_challenge_types_depend_on_identifier_type(broker: InProcessBroker) -> N
 def test_new_primary_in_caretaker_mode_serves_existing_guests_but_rejects_new_ones(
     make_mesh: MakeMesh,
 ) -> None:
-    """During a partition, two primaries could otherwise grant one name to different guests."""
+    """A primary that took over in a two-node mesh (a caretaker) accepts no new ACME clients.
+
+    During a partition, two primaries could otherwise grant one name to different clients.
+    """
     mesh = make_mesh("birch")
     mesh.nominate_standby("birch")
     atlas, birch = mesh["atlas"].broker, mesh["birch"].broker
@@ -215,7 +218,7 @@ def test_challenge_token_is_canonical_base64url() -> None:
 def test_client_can_deactivate_granted_and_pending_authorizations(
     broker: InProcessBroker,
 ) -> None:
-    """See RFC 8555 section 7.5.2."""
+    """A client can deactivate its own authorizations, as RFC 8555 section 7.5.2 specifies."""
     client = BrokerACMEAccountClient(broker, create_guest_eab_credentials(broker, "web.home.arpa"))
     order = client.place_order("web.home.arpa", SHOP)
     for at, states in ((0, ["deactivated", "pending"]), (1, ["deactivated", "deactivated"])):

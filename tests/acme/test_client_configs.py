@@ -1,4 +1,7 @@
-"""The client configurations that no test can run with the real client, and what all share."""
+"""Properties of all generated ACME client configurations, and checks for specific clients.
+
+The client-specific checks cover the configurations that no test can run with the real client.
+"""
 
 import base64
 import json

@@ -1,4 +1,4 @@
-"""Split-brain merge of ACME guests that two primaries created with the same label."""
+"""Merging journals after two primaries each registered an ACME client under the same label."""
 
 from pathlib import Path
 

@@ -205,7 +205,7 @@ def test_mesh_errors_map_to_acme_problem_type_and_status(
 
 
 def test_problem_detail_contains_no_json_escapes() -> None:
-    """Some clients parse JSON with regular expressions."""
+    """Some ACME clients parse JSON with regular expressions, so error text must need no escapes."""
     error = NameNotAllowedError('no "quotes"\nand \\ no \x1b[2J', hint="do\tthis")
     body = build_acme_problem_response(to_http_error(error)).body
     assert b"\\" not in body
@@ -240,7 +240,7 @@ def test_challenge_fields_are_in_order_expected_by_acme_sh() -> None:
 
 
 def test_wildcard_authorization_uses_the_base_domain_as_its_identifier() -> None:
-    """See RFC 8555 section 7.1.4."""
+    """RFC 8555 section 7.1.4 requires the identifier without `*.`, plus `wildcard: true`."""
     plain, wild = (resources.build_authorization_object(BASE_URL, ORDER, at) for at in (0, 1))
     assert plain["identifier"] == {"type": "dns", "value": "web.home.arpa"}
     assert "wildcard" not in plain

@@ -234,7 +234,10 @@ def test_mutated_requests_never_cause_a_server_error(
 def test_odd_identifiers_never_cause_a_server_error(
     tmp_path: Path, paths: Paths, mode: str
 ) -> None:
-    """A guest's label is derived from the name, which random mutations rarely get as far as."""
+    """Unusual identifiers in a new order never cause an HTTP 5xx response.
+
+    The CA derives the client's label from the name, and random mutations rarely reach that code.
+    """
     with install_fake_clock(), serve_acme(create_acme_broker(tmp_path, mode=mode), paths) as server:
         client = server.create_client()
         client.open()

@@ -200,7 +200,7 @@ def test_ungranted_name_is_rejected_in_order_and_in_csr(broker: InProcessBroker)
 
 
 def test_finalize_rejects_csr_that_reuses_account_key(broker: InProcessBroker) -> None:
-    """See RFC 8555 section 11.1."""
+    """RFC 8555 section 11.1 forbids issuing a certificate for an ACME account key."""
     key, own = create_account(broker), ec.generate_private_key(ec.SECP256R1())
     placed = place_order(broker, key)
     csr = make_csr(WEB, key=own)
@@ -276,7 +276,7 @@ def test_open_orders_per_account_are_limited(broker: InProcessBroker) -> None:
 def test_unrelated_key_cannot_revoke_and_revocation_moves_renewal_window_into_past(
     broker: InProcessBroker,
 ) -> None:
-    """See RFC 9773."""
+    """After a revocation, the renewal window (RFC 9773) tells the client to renew immediately."""
     key, own = create_account(broker), ec.generate_private_key(ec.SECP256R1())
     placed = place_order(broker, key)
     finalize_order(broker, key, placed.order_id, make_csr(WEB, key=own))

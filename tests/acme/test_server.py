@@ -140,7 +140,7 @@ def test_responses_include_location_and_link_up_headers(acme_client: ACMEClient)
 
 @pytest.mark.long
 def test_certificate_chain_is_pem_with_alternate_link(acme_client: ACMEClient) -> None:
-    """Two chains are valid during a CA rollover."""
+    """During a CA rollover two chains are valid, so the response links to the alternate one."""
     acme_client.open()
     long, headers = acme_client.post(f"cert/{ORDER.order_id}", "")
     assert headers["Content-Type"] == "application/pem-certificate-chain"
@@ -150,7 +150,7 @@ def test_certificate_chain_is_pem_with_alternate_link(acme_client: ACMEClient) -
 
 
 def test_server_accepts_tls_1_2_and_issues_no_session_ticket(acme_client: ACMEClient) -> None:
-    """Appliances have old TLS libraries.
+    """The ACME server accepts TLS 1.2, because appliances have old TLS libraries.
 
     A resumed session would skip the check for a removed root.
     """

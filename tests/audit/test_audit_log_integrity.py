@@ -33,7 +33,7 @@ from tests.support import eventually
 
 @pytest.fixture
 def broker(home: Path) -> InProcessBroker:
-    """Return a primary with some history."""
+    """Return a primary whose journal records eight changes to the TOTP enrollment setting."""
     broker = InProcessBroker.create_with_new_mesh(home)
     for number in range(8):
         is_open = bool(number % 2)
@@ -84,7 +84,7 @@ def test_partial_audit_export_verifies_from_its_first_entry(broker: InProcessBro
 def test_verify_export_identifies_modified_row(
     change: dict[str, object], expected: str, broker: InProcessBroker
 ) -> None:
-    """Changes to the decoded `fields` are detected too. The hash does not cover them.
+    """Verification finds an edited audit entry, even if only its unhashed `fields` changed.
 
     (covers fault 60)
     """

@@ -123,7 +123,10 @@ def test_archive_subcommand_works_while_broker_has_ledger_open(home: Path) -> No
 def test_missing_archive_is_reported_and_member_reports_of_its_entries_are_ignored(
     broker: InProcessBroker,
 ) -> None:
-    """A member that reports a lost archived entry as the newest one it saw is ignored."""
+    """A deleted archive is reported as damage, and members' reports of its entries are ignored.
+
+    Each member reports the newest journal entry that it saw, which may have been in the archive.
+    """
     archive_all_old_journal_entries(broker)
     gone = next(row for row in read_full_journal(broker.ledger) if row.event == "auth.failed")
     broker.paths.archive.unlink()

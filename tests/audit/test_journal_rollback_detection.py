@@ -41,7 +41,9 @@ def test_audit_verify_counts_members_whose_remembered_journal_head_matches(
 
 @pytest.mark.long
 def test_journal_rollback_is_detected_by_members(make_mesh: MakeMesh) -> None:
-    """The hash chain of an old copy is valid, so only members can detect it.
+    """Members detect that the primary's journal was replaced with an older copy.
+
+    The old copy has a valid hash chain, so the primary cannot detect the rollback by itself.
 
     (covers fault 53, guarantee P16)
     """
@@ -89,7 +91,10 @@ def test_member_persists_newest_journal_head_across_restart(make_mesh: MakeMesh)
 
 
 def test_unknown_journal_head_is_reported_only_after_grace_period(make_mesh: MakeMesh) -> None:
-    """The entry that a member reports may be a former primary's, awaiting split-brain merge."""
+    """An unknown journal entry reported by a member is not treated as tampering immediately.
+
+    The entry may have been written by a former primary and still await the split-brain merge.
+    """
     mesh = make_mesh("birch")
     mesh.run(2_000)
     subsystems = mesh["atlas"].broker.subsystems

@@ -27,7 +27,10 @@ def test_max_head_prefers_higher_term_over_higher_sequence() -> None:
 
 
 def test_journal_head_mismatch_is_checked_only_after_the_grace_period() -> None:
-    """The reported journal entry may be a former primary's, awaiting split-brain merge."""
+    """A journal entry that a member saw but the primary lacks is checked only after a delay.
+
+    The entry may have been written by a former primary and still await the split-brain merge.
+    """
     tracker = JournalHeadWitnessTracker()
     assert tracker.add_mismatch("nas", make_journal_head(5), Millis(1_000))
     assert not tracker.add_mismatch("nas", make_journal_head(5), Millis(2_000))
@@ -52,7 +55,7 @@ def test_confirmed_journal_head_mismatch_can_be_reopened_and_then_dismissed() ->
 
 
 def test_number_of_tracked_mismatches_is_bounded() -> None:
-    """Any member can report fabricated journal heads."""
+    """Any member can report fabricated journal entries, so the tracker must limit its memory."""
     tracker = JournalHeadWitnessTracker()
     for number in range(10 * MISMATCHES_MAX):
         tracker.add_mismatch("nas", make_journal_head(number, digest=f"{number:04x}"), Millis(0))

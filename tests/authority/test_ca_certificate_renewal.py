@@ -227,9 +227,10 @@ def test_ca_renew_is_rejected_during_rollover(mesh: RolloverMesh) -> None:
 def test_bundle_stays_valid_if_old_ca_certificate_expires_during_rollover(
     mesh: RolloverMesh,
 ) -> None:
-    """A new primary in caretaker mode cannot retire the old CA.
+    """Members still accept the primary's trust bundles after the old CA certificate expires.
 
-    Members must still accept its trust bundles.
+    A rollover can stay open that long, because a primary that took over in a two-node mesh
+    (caretaker mode) cannot retire the old CA.
     """
     mesh.start()
     mesh.run(120_000, until=lambda: mesh.status().trusting == len(mesh.nodes))

@@ -176,7 +176,7 @@ def _crash_before_creation_step(patch: pytest.MonkeyPatch, step: int) -> None:
 def test_create_vault_fsyncs_files_before_rename_and_parent_after(
     ca_key_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This order makes the CA key directory survive a power failure (covers fault 11)."""
+    """A power failure is safe only with this order of fsync and rename calls (covers fault 11)."""
     order: list[str] = []
     fsync, rename = os.fsync, Path.rename
 

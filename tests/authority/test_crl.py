@@ -50,7 +50,7 @@ def revoke_member(mesh: InProcessMesh, host: str) -> None:
 
 @pytest.fixture
 def three_node_mesh(make_mesh: MakeMesh) -> InProcessMesh:
-    """A mesh with primary atlas and members birch and cedar, which have its bundle."""
+    """A mesh with primary atlas and members birch and cedar, which have its trust bundle."""
     mesh = make_mesh("birch", "cedar")
     mesh.run(2_000)
     return mesh

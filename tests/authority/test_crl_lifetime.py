@@ -41,7 +41,7 @@ def get_policy_leaf_lifetime_s(mesh: InProcessMesh) -> int:
 def test_crl_outlives_a_certificate_issued_just_before_the_crl_is_reissued(
     mesh: InProcessMesh,
 ) -> None:
-    """If the CA fails just before reissuing the CRL, the current CRL is the last one."""
+    """The CA may fail just before it reissues the CRL, so a half-expired CRL must suffice too."""
     first = get_ca_certificates_and_crls(mesh, "atlas")
     begins, ends = get_crl_validity_period(first)
     mesh.clock.advance((ends - begins) * 1000 // 2 - 120_000)

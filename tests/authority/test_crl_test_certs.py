@@ -25,7 +25,10 @@ def mesh(make_mesh: MakeMesh) -> InProcessMesh:
 def request_crl_test_certificates(
     mesh: InProcessMesh, host: str = "birch", at: str = "atlas", of: str = ""
 ) -> CRLTestCertificatesReply:
-    """Request the two CRL test certificates as `host`, from node `at`, with a CSR for `of`."""
+    """Request the two pre-revoked test certificates as member `host` from the node named `at`.
+
+    The CSR names the host `of`, which defaults to `host`.
+    """
     request = IssueCRLTestCertificates(mesh[host].peer, make_csr(of or host))
     return mesh[at].ask(Service.GATEWAY, request, CRLTestCertificatesReply)
 

@@ -196,7 +196,10 @@ def test_primary_restored_from_older_backup_gets_the_reissue_back(mesh: Rollover
 
 @pytest.mark.long
 def test_policy_wider_than_the_intermediate_is_reported_and_repaired(mesh: RolloverMesh) -> None:
-    """A merge can keep the policy of one primary and the intermediate of another."""
+    """A policy that allows names outside the intermediate's name constraints needs a reissue.
+
+    A split-brain merge can keep the policy of one primary and the intermediate of another.
+    """
     atlas = mesh["atlas"]
     policy = get_policy(atlas).policy
     batch = atlas.broker.dispatcher.start_request_batch()

@@ -339,7 +339,7 @@ def test_standby_promoted_after_ca_switch_signs_with_new_ca(
 def test_member_offline_during_rollover_catches_up(
     mesh: RolloverMesh,
 ) -> None:
-    """The last bundle signed by the old CA announces the new root."""
+    """A member that missed a rollover learns the new root from the old CA's last trust bundle."""
     mesh["pi"].down = True
     mesh.run(70_000)
     old = mesh.pin

@@ -262,7 +262,7 @@ def append_rollover_started(mesh: RolloverMesh, node: InProcessNode) -> str:
 
 @pytest.mark.parametrize("step", ["start", "finish", "abort"])
 def test_isolated_primary_rejects_every_rollover_step(mesh: RolloverMesh, step: str) -> None:
-    """Another primary may exist, and two new CAs cannot be merged."""
+    """An isolated primary may have been replaced, and two concurrent rollovers cannot be merged."""
     if step != "start":
         start_rollover(mesh)
     mesh.partition("atlas", "borea")
@@ -280,7 +280,7 @@ def test_isolated_primary_rejects_every_rollover_step(mesh: RolloverMesh, step: 
 
 
 def is_primary_without_caretaker_limits(mesh: RolloverMesh) -> bool:
-    """Return whether the node atlas is the primary and is not in caretaker mode."""
+    """Return whether the node atlas can rule out that another primary exists."""
     subsystems = mesh["atlas"].broker.subsystems
     try:
         subsystems.node.require_no_other_primary_possible(boottime_ms())
@@ -396,7 +396,10 @@ def test_retirement_of_old_ca_is_journaled_once(mesh: RolloverMesh) -> None:
 def test_offline_member_catches_up_even_if_no_bundle_was_requested_since_ca_switch(
     home: Path,
 ) -> None:
-    """The primary signs trust bundles only on demand."""
+    """An offline member learns the new root even if no node has fetched a trust bundle meanwhile.
+
+    This is a separate case because the primary signs trust bundles only on demand.
+    """
     with install_fake_clock() as clock:
         mesh = RolloverMesh.begin(home, clock, "pi")
         mesh["pi"].down = True

@@ -360,7 +360,10 @@ def test_rollover_abort_deletes_new_ca_key_on_standby(mesh: RolloverMesh) -> Non
 def test_standby_rejects_the_new_ca_key_until_it_has_replicated_the_switch(
     mesh: RolloverMesh,
 ) -> None:
-    """Otherwise older journal entries would revert the standby to a key it cannot unlock."""
+    """A standby installs the new CA key only after its journal records the switch to that CA.
+
+    Otherwise older journal entries would revert the standby to a key it cannot unlock.
+    """
     _, new = start_rollover(mesh)
     atlas, borea = mesh["atlas"], mesh["borea"]
     ca_dir = borea.broker.paths.authority

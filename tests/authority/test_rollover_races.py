@@ -85,7 +85,7 @@ def test_unlock_that_races_with_switch_to_new_ca_fails_and_leaves_ca_locked(
 
 
 def test_host_rename_and_new_root_in_one_transaction_are_both_saved(mesh: RolloverMesh) -> None:
-    """Each change rewrites the whole membership file."""
+    """A rename and a new root each rewrite membership.json, so one could overwrite the other."""
     old, pi, atlas = mesh.pin, mesh["pi"], mesh["atlas"]
     new = mesh.start().next_pin
     atlas.ask(Service.CONSOLE, RenameMember("pi", "oak", "ann"), MemberView)

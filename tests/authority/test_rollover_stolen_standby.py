@@ -353,7 +353,10 @@ def test_standby_with_changed_machine_key_must_be_nominated_again(mesh: Rollover
 def test_standby_running_older_version_blocks_rollover_start(
     mesh: RolloverMesh,
 ) -> None:
-    """A machine key that is first reported after the start could be an attacker's."""
+    """A rollover starts only after every standby has reported the machine key that identifies it.
+
+    Older versions report none, and a key first reported after the start could be an attacker's.
+    """
     mesh.outdated.add("pi")
     mesh.nominate_standby("pi")
     mesh.run(6_000)

@@ -1,4 +1,4 @@
-"""Trust bundles and heartbeats: which updates a member accepts and which it rejects."""
+"""Which signed updates of roots and revocations (trust bundles) and heartbeats a member accepts."""
 
 import hashlib
 import secrets
@@ -94,12 +94,12 @@ def member_broker(broker: InProcessBroker, home: Path) -> InProcessBroker:
 
 
 def fetch_trust_bundle(broker: InProcessBroker) -> bytes:
-    """Return the primary's newest bundle."""
+    """Return the primary's newest trust bundle, its signed list of roots and revocations."""
     return broker.ask(Service.GATEWAY, GetTrustBundle(), TrustBundleReply).bundle
 
 
 def install_trust_bundle(member: InProcessBroker, raw: bytes) -> TrustBundleInstalled:
-    """Install a bundle as the sync loop does."""
+    """Install an encoded trust bundle on a member, as its roster-sync worker does."""
     return member.ask(Service.ROSTER_SYNC, InstallTrustBundle(raw, "atlas"), TrustBundleInstalled)
 
 

@@ -59,7 +59,7 @@ def is_backup_running(broker: InProcessBroker) -> bool:
 
 
 def assert_automatic_backup(broker: InProcessBroker, pins: set[str]) -> None:
-    """Wait for an automatic backup and assert that its CA has one of these pins."""
+    """Wait for an automatic backup and assert that its root has one of these fingerprints."""
     backups = broker.subsystems.backups
     start_backup_if_due(backups, boottime_ms(), wall_clock_s())
     assert is_backup_running(broker)

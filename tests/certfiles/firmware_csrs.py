@@ -64,7 +64,7 @@ def with_extensions(*extensions: bytes) -> bytes:
 
 @functools.cache
 def build_firmware_infos() -> dict[str, bytes]:
-    """Return the part to be signed of each CSR, by its defect."""
+    """Return the DER CertificationRequestInfo of each malformed CSR, keyed by its defect."""
     password = sequence(oid("2a864886f70d010907"), tlv(0x31, tlv(19, b"word")))
     modulus = get_device_key().public_key().public_numbers().n.to_bytes(256)
     unsigned = tlv(3, b"\0", sequence(tlv(2, modulus), tlv(2, b"\1\0\1")))

@@ -1,4 +1,4 @@
-"""A file cannot make the loader derive a key for minutes."""
+"""An encrypted file with extreme KDF parameters cannot keep the file loader busy for minutes."""
 
 from pathlib import Path
 

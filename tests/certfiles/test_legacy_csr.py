@@ -1,4 +1,4 @@
-"""CSRs from devices, which an operator supplies as files."""
+"""Loading the nonconforming CSRs that devices generate and operators supply as files."""
 
 import ssl
 from pathlib import Path

@@ -172,7 +172,10 @@ class SimulatedActivity:
         primary.ask(Service.CONSOLE, RevokeToken(name, "ann"), Ack)
 
     def rekey(self) -> None:
-        """Ask a member to renew with a new key. On alternate calls, the worker never responds."""
+        """Ask a member to renew with a new key.
+
+        Every second renewal gets no response from the worker.
+        """
         mesh = self.members.mesh
         target, primary = mesh["cedar"], mesh.primary()
         gateway = target.broker.register_worker(Service.GATEWAY)

@@ -106,7 +106,7 @@ class ChurnSimulation:
 
     @property
     def _disruptive_actions(self) -> tuple[PeriodicAction, ...]:
-        """Restarts and failures.
+        """The schedule of simulated node restarts and primary failures.
 
         They reset memory and hide leaks, so they stop at the first snapshot.
         """

@@ -1,4 +1,4 @@
-"""Sample console replies for two guests: a printer and a phone."""
+"""Sample admin API replies for a printer and a phone, which have certificates but run no node."""
 
 from broker.units import UnixSeconds
 from broker.wire.guests import GuestCertificate, GuestListEntry, GuestView

@@ -189,7 +189,7 @@ def sample_standby_list(*lines: StandbyListEntry, **changed: object) -> StandbyL
 def sample_conflict_review(
     identity: str = "a1b2c3d4e5f6a7b8", subject: str = "pi"
 ) -> MergeConflictListEntry:
-    """Build a hostname conflict that is awaiting review."""
+    """Build a host name conflict from a split-brain merge that an operator has yet to review."""
     kept = MergeConflictSideView("atlas", UnixSeconds(NOW - 3_600), "a7", subject, ("192.0.2.7",))
     lost = MergeConflictSideView("nas", UnixSeconds(NOW - 3_000), "a8", subject, ("192.0.2.8",))
     description, todo = describe_conflict("hostname", subject, kept, lost)

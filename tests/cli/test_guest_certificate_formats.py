@@ -1,4 +1,4 @@
-"""Certificate output formats for guests: file contents and private key placement."""
+"""Certificate files written for devices that run no node (guests): formats and key placement."""
 
 import shlex
 from pathlib import Path
@@ -38,7 +38,7 @@ KEY = generate_key("p256")
 
 @pytest.fixture
 def issued_guest_certificate() -> IssuedCertificateChain:
-    """A certificate issued for `KEY`."""
+    """A certificate issued to a device without a node (a guest), for the private key `KEY`."""
     leaf = get_shared_ca_issuer().sign_member_certificate(
         parse_csr(build_csr(KEY, "tv")), make_leaf_profile()
     )

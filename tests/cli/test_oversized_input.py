@@ -1,4 +1,4 @@
-"""Input of absurd size, and other unusable settings, are refused with a cause."""
+"""The CLI rejects oversized input and unusable settings with an error that names the cause."""
 
 import os
 from pathlib import Path

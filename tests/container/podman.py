@@ -40,7 +40,10 @@ def translate_compose_options(service):
 
 
 class Lab(contextlib.ExitStack):
-    """Hosts on one private bridge. Each is a network namespace that its containers share."""
+    """A private network of simulated hosts for Podman containers, joined by one Linux bridge.
+
+    Each host is a network namespace that its containers share.
+    """
 
     def __init__(self):
         super().__init__()

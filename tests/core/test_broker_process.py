@@ -153,7 +153,7 @@ def test_key_derivation_does_not_block_other_requests(home: Path) -> None:
 
 
 def test_wrong_passphrase_is_rejected_and_sixth_attempt_is_throttled(home: Path) -> None:
-    """The CA stays locked (covers fault 51)."""
+    """The CA key stays locked after wrong passphrases and throttling (covers fault 51)."""
     broker = create_stopped_mesh(home)
     with run_broker_process(broker), make_console_broker_client(broker) as console:
         console.ask(LockAuthority("root"), CAInfoView, timeout_ms=10_000)
@@ -259,7 +259,10 @@ class BackgroundCall:
 
 
 def test_client_reports_that_broker_is_waiting_for_database(home: Path) -> None:
-    """The broker has no sockets yet, but a hint to start it would be wrong."""
+    """A broker waiting for PostgreSQL has no sockets yet, but must not be reported as stopped.
+
+    A hint to start the broker would be wrong.
+    """
     pytest.importorskip("psycopg", reason="the extra certmesh-lan[postgres] is not installed")
     broker = create_stopped_mesh(home)
     broker.paths.ledger.unlink()

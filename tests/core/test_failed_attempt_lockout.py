@@ -158,7 +158,7 @@ def test_failed_unlock_attempts_persist_across_restart() -> None:
 
 @pytest.mark.parametrize("back_s", [60, 86_400, 10**9])
 def test_setting_the_clock_back_keeps_the_lockout_for_at_most_one_window(back_s: int) -> None:
-    """After the clock is set back, the lockout period starts over but is no longer.
+    """Setting the clock back restarts the lockout period but does not lengthen it.
 
     It lasts at most one rate-limit window (covers fault 20).
     """

@@ -1,4 +1,4 @@
-"""`JournalWriteLimiter`: per-member write quotas, and reports held back by them."""
+"""`JournalWriteLimiter`: per-member quotas on journal writes, and the reports that they delay."""
 
 from broker.core.logic.write_limits import (
     PENDING_REPORTS_MAX,

@@ -63,7 +63,10 @@ def mesh(home: Path, fill_disk: Fill) -> Iterator[InProcessMesh]:
 def test_primary_on_full_disk_fails_health_check_before_any_write_request(
     mesh: InProcessMesh, fill_disk: Fill
 ) -> None:
-    """Otherwise a load balancer would keep sending joins to it (covers fault 14)."""
+    """A primary with a full disk fails its health check, so load balancers stop sending it joins.
+
+    (covers fault 14)
+    """
     atlas = mesh["atlas"]
     assert get_node_and_primary_readiness(atlas) == (READY, READY)
     with fill_disk():
@@ -131,7 +134,10 @@ def test_full_disk_notification_is_sent_while_disk_is_full(
 def test_notification_delivered_just_as_disk_space_returns_is_recorded_only_once(
     mesh: InProcessMesh, fill_disk: Fill
 ) -> None:
-    """Recording the notification again in the next loop iteration would crash the broker."""
+    """A notification sent while the disk was full is written to the ledger only once afterward.
+
+    Recording it again in the next loop iteration would crash the broker.
+    """
     atlas = mesh["atlas"]
     worker = atlas.broker.register_worker(Service.NOTIFY)
     with fill_disk():

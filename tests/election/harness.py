@@ -133,7 +133,7 @@ class ElectionHarness:
         self.apply_effects(self.election.observe(seen, self.time))
 
     def deliver_journal_head(self, term: int, sequence: int, sender: str = "m") -> None:
-        """Deliver a message that reports a journal head."""
+        """Deliver a peer message that reports the term and sequence of the newest journal entry."""
         seen = PeerObservation(sender, (), JournalTermAndSequence(term, sequence))
         self.apply_effects(self.election.observe(seen, self.time))
 

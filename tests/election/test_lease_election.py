@@ -98,7 +98,10 @@ def test_primary_steps_down_when_another_node_holds_the_leader_lease() -> None:
 
 
 def test_node_is_promoted_when_it_holds_the_leader_lease_in_a_term_it_did_not_record() -> None:
-    """The connection broke during commit: the database has term 2, but the node has 1."""
+    """A node that holds the PostgreSQL leader lease is promoted even if it did not record the term.
+
+    The connection broke during commit: the database has term 2, but the node has 1.
+    """
     election = primary()
     election.record_lease_query_result(
         LeaseStatus("atlas", 2, GRACE_MS, is_own=True), get_clock_reading_after_start(0)

@@ -15,7 +15,10 @@ from tests.election.harness import ElectionHarness, beat, claim
 
 
 def primary(host: str = "b", term: int = 3, **more: bool) -> ElectionHarness:
-    """Return a harness for a serving primary. `alone=True` puts it in restricted caretaker mode."""
+    """Return a harness for a serving primary.
+
+    With `alone=True` it is a caretaker: it took over in a two-node mesh and may not enroll hosts.
+    """
     phase = Phase.CARETAKING if more.get("alone") else Phase.SERVING
     state = PersistedElectionState(phase, term, term, host, term, alone=bool(more.get("alone")))
     node = ElectionHarness(host, phase, standing=state)
@@ -67,7 +70,10 @@ def test_higher_ranked_of_two_primaries_in_one_term_stays_primary_in_a_new_term(
 
 
 def test_primary_does_not_step_down_for_relayed_same_term_heartbeats() -> None:
-    """A relay may have held the heartbeats since before their sender died."""
+    """A rival primary's heartbeats relayed by a member do not prove that the rival is alive.
+
+    The member may have held them since before their sender died.
+    """
     node = primary("b")
     for number in (7, 7, 6, 8, 9):
         node.deliver_peer_message("m", beat("a", number, term=3))
@@ -98,7 +104,10 @@ def test_serving_primary_starts_a_new_term_when_a_rival_primary_is_not_yet_servi
 
 
 def test_pending_primary_yields_only_to_a_higher_ranked_rival_in_the_same_term() -> None:
-    """The winner needs a new term, since both may have used the same sequence numbers."""
+    """Of two primaries in one term, the higher-ranked one wins and starts a new term.
+
+    It needs the new term because both may have used the same journal sequence numbers.
+    """
     state = PersistedElectionState(Phase.PENDING, 3, 3, "b", 3)
     worse = ElectionHarness("b", Phase.PENDING, standing=state, away_ms=None)
     worse.deliver_peer_message("a", report=claim("a", "primary", term=3, serving=False))
@@ -162,7 +171,10 @@ def test_primary_restarted_within_half_the_grace_period_serves_immediately() -> 
 
 
 def test_pending_primary_serves_once_all_ca_key_holders_send_fresh_role_reports() -> None:
-    """Messages that may have been buffered since before the pause do not count."""
+    """A resumed primary serves again only after fresh role reports from all of its standbys.
+
+    Messages that may have been buffered while the primary was paused do not count.
+    """
     node = ElectionHarness("a", Phase.SERVING, away_ms=None)
     node.deliver_peer_message("b", report=claim("b"))
     node.deliver_peer_message("c", report=claim("c"))
@@ -351,7 +363,10 @@ def test_primary_does_not_fail_back_to_returning_former_primary() -> None:
 
 
 def test_election_inputs_contain_no_wall_clock_time() -> None:
-    """Wall clock jumps therefore cannot affect the election (covers fault 19)."""
+    """Election inputs have no wall clock fields, so clock jumps cannot affect an election.
+
+    (covers fault 19)
+    """
     fields = {*PeerObservation.__struct_fields__, *ElectionHarness().inputs.__struct_fields__}
     assert not {name for name in fields if "wall" in name or name.endswith("_at")}
     assert ElectionHarness().election.silent_ms(Millis(0)) == 0

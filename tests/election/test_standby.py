@@ -228,7 +228,10 @@ def test_silence_timer_resets_when_isolation_ends(first: str) -> None:
 
 
 def test_silence_timer_resets_after_isolation_shorter_than_grace() -> None:
-    """Otherwise a 29 s outage would leave the primary one second to be heard."""
+    """When a standby regains contact with any peer, it restarts its wait for the primary.
+
+    Otherwise a 29 s outage would leave the primary one second to be heard.
+    """
     node = ElectionHarness()
     node.deliver_peer_message("a", report=claim("a", "primary"))
     node.wait(16)
@@ -272,7 +275,10 @@ def test_any_reply_from_serving_primary_resets_silence_timer() -> None:
 
 
 def test_member_chooses_primary_by_heartbeats_only() -> None:
-    """Members get no role reports, so replies would keep them following a former primary."""
+    """A member follows the node whose signed heartbeats it receives, not one that merely replies.
+
+    Members get no role reports, so counting replies would keep them following a former primary.
+    """
     node = ElectionHarness("m", Phase.MEMBER)
     node.deliver_peer_message("a", beat("a", 1))
     for number in range(1, 6):
@@ -330,7 +336,10 @@ def test_age_of_a_delayed_role_report_is_taken_from_the_heartbeat_sent_with_it()
 
 
 def test_heartbeat_relayed_by_member_is_not_treated_as_delayed() -> None:
-    """Relaying adds up to two member heartbeat intervals."""
+    """A primary's heartbeat relayed by a member counts as fresh despite the relay's delay.
+
+    Relaying adds up to two member heartbeat intervals.
+    """
     node = ElectionHarness(rules=ElectionConfig(replace(TIMING, beat_ms=10_000)))
     node.deliver_peer_message("a", beat("a", 1, at_s=5))
     for number in range(2, 12):

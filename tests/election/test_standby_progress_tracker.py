@@ -30,7 +30,10 @@ def test_primary_publishes_its_own_head_once_the_standby_is_silent_for_the_grace
 
 
 def test_new_primary_waits_a_grace_period_for_a_standby_before_publishing_its_head() -> None:
-    """Otherwise a crash just after promotion would leave every standby behind its head."""
+    """A new primary does not announce its newest journal entry before a standby can replicate it.
+
+    Otherwise a crash just after promotion would leave every standby behind the announced entry.
+    """
     tracker = make_standby_progress_tracker()
     assert tracker.publishable_sequence(9, Millis(101_000), BOTH, expected=True) == 0
     assert tracker.publishable_sequence(9, Millis(130_001), BOTH, expected=True) == 9

@@ -293,7 +293,7 @@ class TestApproval:
         broker.ask(Service.CONSOLE, decision, ApprovalView)
 
     def poll(self, broker: InProcessBroker, ticket: str, secret: str = "ticket") -> JoinAnswer:
-        """Poll a ticket as the joining host."""
+        """Poll for the decision on a pending join, as the joining host does with its ticket."""
         return broker.ask(Service.GATEWAY, PollPendingJoinRequest(ticket, secret), JoinAnswer)
 
     def test_wrong_code_creates_no_approval_request(self, broker: InProcessBroker) -> None:
@@ -346,7 +346,10 @@ class TestApproval:
     def test_approval_left_undecided_by_a_worker_is_offered_only_to_other_workers(
         self, broker: InProcessBroker
     ) -> None:
-        """This lets an interactive prompt run alongside the supervised queue worker."""
+        """A join that one approval worker leaves undecided is passed on to a different worker.
+
+        This lets an interactive prompt run alongside the supervised queue worker.
+        """
         send_join_request(broker, "nas", totp_code=current_totp_code(broker))
         queue, prompt = (
             broker.register_worker(Service.APPROVAL, name) for name in ("approval", "tty")

@@ -107,12 +107,12 @@ def advance_clock_and_run_tasks(broker: InProcessBroker, clock: FakeClock, ms: i
 
 
 def lease_pending_approval_job(broker: InProcessBroker, worker: bytes) -> Lease | None:
-    """Ask the broker for a work lease on one pending approval request, as this worker."""
+    """As this worker, ask the broker to assign one pending approval request (a work lease)."""
     return broker.send(worker, LeaseWork(), LeaseWorkReply).lease
 
 
 def get_leased_approval_host(granted: Lease | None) -> str:
-    """Return the host named in a leased approval request."""
+    """Return the host named in the approval request that the broker assigned to a worker."""
     assert granted is not None
     assert isinstance(granted.item, RequestApproval)
     return granted.item.host

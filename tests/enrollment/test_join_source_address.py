@@ -1,4 +1,4 @@
-"""Which address a joining host's certificate gets."""
+"""Which IP address the CA puts in the certificate of a joining host."""
 
 import hashlib
 

@@ -170,7 +170,7 @@ def test_approved_join_is_rejected_when_name_was_taken_while_pending(home: Path)
 def test_revoking_a_renamed_member_blocks_joins_under_its_new_name(
     broker: InProcessBroker,
 ) -> None:
-    """The member that held the name last counts, not the member that joined last."""
+    """Whether a name is blocked depends on the member that held it last, not the last to join."""
     enroll_host_by_invite(broker, "elder")
     younger = enroll_host_by_invite(broker, "nas")
     broker.ask(

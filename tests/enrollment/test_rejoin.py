@@ -96,7 +96,7 @@ def approve_or_deny_join(broker: InProcessBroker, ticket: str, *, approve: bool 
 
 
 def poll_pending_join(broker: InProcessBroker, ticket: str) -> JoinAnswer:
-    """Poll a ticket as the joining host."""
+    """Poll for the decision on a pending join, as the joining host does with its ticket."""
     return broker.ask(Service.GATEWAY, PollPendingJoinRequest(ticket, "ticket"), JoinAnswer)
 
 

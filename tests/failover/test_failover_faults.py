@@ -155,7 +155,9 @@ def test_journal_head_of_a_rolled_back_commit_is_not_announced_to_members(
 def test_trust_bundle_change_event_lost_in_a_rollback_is_republished_on_next_reply(
     make_mesh: MakeMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the member would keep its old bundle for minutes.
+    """A `BundleChanged` event lost in a failed commit is published on the next heartbeat reply.
+
+    Otherwise the member would keep its old trust bundle for minutes.
 
     (covers fault 14, guarantee P12)
     """

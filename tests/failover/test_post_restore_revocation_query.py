@@ -41,7 +41,7 @@ def make_trust_bundle_contents(
 
 
 def get_query_verdict(poll: PostRestoreMemberPoll) -> str:
-    """Return the poll's current verdict.
+    """Return the poll's verdict on whether the restored node may resume as primary.
 
     This is a function so that mypy does not narrow the type between asserts.
     """
@@ -50,7 +50,10 @@ def get_query_verdict(poll: PostRestoreMemberPoll) -> str:
 
 @pytest.fixture
 def post_restore_query() -> PostRestoreMemberPoll:
-    """A poll by atlas, restored at journal entry 5 of term 1, with members birch and cedar."""
+    """The poll that atlas sends to members birch and cedar after its restore from a backup.
+
+    The backup ends at journal entry 5 of term 1.
+    """
     poll = PostRestoreMemberPoll("atlas", PrimaryJournalPosition(1, 5, "atlas"))
     poll.add_hosts(("atlas", "birch", "cedar"))
     return poll

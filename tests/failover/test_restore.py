@@ -343,7 +343,7 @@ def test_restore_warning_after_restart_names_only_members_that_never_answered(
 
 @pytest.mark.long
 def test_members_follow_restored_primary_into_new_term(make_mesh: MakeMesh) -> None:
-    """The new term outranks the lost journal heads that members remember.
+    """A restored primary starts a new term, which outranks the lost entries that members saw.
 
     (covers fault 53, guarantee P7)
     """
@@ -646,7 +646,7 @@ def test_restored_node_keeps_ca_key_although_removed_as_standby(mesh: InProcessM
 
 @pytest.mark.long
 def test_revocations_of_every_polled_member_survive_a_restore(make_mesh: MakeMesh) -> None:
-    """The newest bundle is not enough: its primary may have lost a revocation too."""
+    """All members are polled, since even the newest trust bundle may lack a revocation."""
     mesh = make_mesh("cedar", "dill", "elm")
     mesh.run(2_000)
     lost, file = mesh["atlas"], take_backup(mesh["atlas"].broker)

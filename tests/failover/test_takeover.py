@@ -102,7 +102,7 @@ def test_isolated_standby_does_not_take_over(mesh: InProcessMesh) -> None:
 def test_standby_counts_a_member_with_an_unreplicated_certificate_as_a_reachable_peer(
     mesh: InProcessMesh,
 ) -> None:
-    """The member's certificate is from this CA, so it counts as contact.
+    """A standby is not isolated if it hears a member with an unknown certificate from this CA.
 
     The member gets no other access, because the journal entry for its renewal is missing (covers
     fault 27, guarantee P9).
@@ -120,7 +120,9 @@ def test_standby_counts_a_member_with_an_unreplicated_certificate_as_a_reachable
 def test_standby_does_not_count_a_revoked_member_as_a_reachable_peer(
     mesh: InProcessMesh,
 ) -> None:
-    """The revocation may not list the serial of the member's latest certificate.
+    """A revoked member's messages do not enable a takeover, even if its serial is not listed.
+
+    The revocation may not list the serial of the member's latest certificate.
 
     (covers fault 27)
     """

@@ -112,7 +112,12 @@ def test_process_crashing_at_startup_is_reported_and_restarted_by_the_up_command
 
 
 def test_external_kill_does_not_trigger_restart_backoff(crashable_node: CrashableNode) -> None:
-    """The program is not at fault, and other processes depend on it (covers fault 5)."""
+    """A program killed from outside restarts without delay, since it is not in a crash loop.
+
+    Other processes depend on it.
+
+    (covers fault 5)
+    """
     for _ in range(EXITS_BEFORE_BACKOFF + 2):
         before = crashable_node.node.get_program_pids()["roster-sync"]
         os.kill(before, signal.SIGKILL)
@@ -148,7 +153,7 @@ def test_out_of_memory_restarts_only_the_affected_process(crashable_node: Crasha
 
 @pytest.mark.long
 def test_repeated_node_kills_leak_no_files_or_descriptors(crashable_node: CrashableNode) -> None:
-    """The node also starts successfully each time (covers fault 10)."""
+    """The node starts after each round of SIGKILLs, and nothing accumulates (covers fault 10)."""
     node = crashable_node.node
     files: list[set[str]] = []
     for iteration in range(int(os.environ.get("STORMS", "4"))):

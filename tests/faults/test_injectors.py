@@ -77,7 +77,7 @@ def test_signal_injector_terminates_a_process(proxied_node: ProxiedNode, name: s
 
 
 def test_injected_full_disk_affects_forked_broker(proxied_node: ProxiedNode) -> None:
-    """The shim is loaded by supervisord, before the fork."""
+    """The LD_PRELOAD disk fault library is loaded by supervisord and inherited by the broker."""
     with closing(DiskShim.attach_to_rules_file(Path(proxied_node.environment[RULES_FILE]))) as disk:
         disk.set(
             0,
@@ -91,7 +91,7 @@ def test_injected_full_disk_affects_forked_broker(proxied_node: ProxiedNode) -> 
 
 
 def test_armed_failpoint_kills_forked_broker(proxied_node: ProxiedNode) -> None:
-    """The broker's functions are imported before the failpoints wrap them."""
+    """Failpoints work even though the broker's functions are imported before they are wrapped."""
     control, before = (
         Path(proxied_node.environment[VARIABLE]),
         proxied_node.get_program_pids()["broker"],

@@ -105,7 +105,7 @@ def test_duplicate_serial_is_detected() -> None:
 
 
 def test_two_certificates_for_one_request_are_detected() -> None:
-    """Detected by the key in the ledger, or by differing replies to retries.
+    """Double issuance shows as two certificates for one key, or as differing replies to retries.
 
     (covers guarantee P2)
     """
@@ -150,7 +150,10 @@ def test_lost_revocation_is_detected() -> None:
 
 
 def test_stale_crl_on_standby_is_not_a_violation() -> None:
-    """A standby fetches the CRL periodically, so its rejections are tested directly instead."""
+    """A standby fetches the CRL only periodically, so the harness does not check its copy.
+
+    The harness tests directly that the standby rejects revoked members.
+    """
     assert (
         find_invariant_violations(*REVOKED_HISTORY, snapshot=replace(REVOKED_SNAPSHOT, listed=None))
         == []

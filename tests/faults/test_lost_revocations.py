@@ -41,7 +41,10 @@ def export_release(commit: str, directory: Path) -> Path:
 
 @pytest.fixture(params=["current", LAST_RELEASE])
 def runner(request: pytest.FixtureRequest) -> Iterator[RunbookRunner]:
-    """A primary without a standby, the running member cedar, a stopped member and a guest."""
+    """A mesh with a primary, no standby, the running member cedar and a stopped member.
+
+    It also has a guest, which is a certificate holder that runs no node.
+    """
     found = RunbookRunner(Path(tempfile.mkdtemp(prefix="cmr-", dir="/tmp")), first_port=19652)
     try:
         for name in ("usb", "safe"):
@@ -84,7 +87,7 @@ def read_crl(runner: RunbookRunner, machine: str) -> tuple[int, set[str]]:
 
 
 def revoke(runner: RunbookRunner, kind: str, name: str, certificate: Path) -> str:
-    """Revoke a member or a guest, and return its serial once cedar's CRL lists it."""
+    """Revoke a member or a non-member (guest), and return its serial once cedar's CRL lists it."""
     serial = read_serial(certificate)
     runner.run("atlas", "certmesh", kind, "revoke", name, "--yes")
     eventually(lambda: serial in read_crl(runner, "cedar")[1], within_s=60)
@@ -92,7 +95,10 @@ def revoke(runner: RunbookRunner, kind: str, name: str, certificate: Path) -> st
 
 
 def start_and_await_recovery(runner: RunbookRunner, primary: str, serials: set[str]) -> str:
-    """Start the primary, await a newer CRL that still lists `serials`, and return the reviews."""
+    """Start the primary and wait for a newer CRL that still lists `serials`.
+
+    Return the output of `certmesh review list`, which reports the recovered revocations.
+    """
     number, _ = read_crl(runner, "cedar")
     runner.run_command_unchecked(primary, "certmesh", "up")
 

@@ -140,7 +140,7 @@ def test_service_discovery_lists_members_in_prometheus_format(running_node: Real
 
 
 def test_every_log_line_uses_a_known_event_name(running_node: RealNode) -> None:
-    """Log collector rules depend on these names."""
+    """Log collectors match on event names, so every name must be a known one."""
     lines: list[dict[str, Any]] = []
     for program in running_node.get_program_pids():
         lines += [

@@ -119,7 +119,7 @@ def test_compromised_gateway_cannot_read_ca_keys_or_ledger(
 def test_compromised_gateway_cannot_modify_node_files(
     multi_user_scenario_results: dict[str, Any],
 ) -> None:
-    """Covers settings, membership, certificates and the broker's socket directory."""
+    """The gateway cannot modify settings, membership, certificates or the socket directory."""
     tried = multi_user_scenario_results["files"]["gateway_writes"]
     assert len(tried) >= 12
     assert set(tried.values()) == {"PermissionError"}, tried
@@ -194,7 +194,7 @@ def test_process_cannot_inspect_another_process_of_the_same_user(
 def test_process_cannot_register_as_service_of_another_user(
     multi_user_scenario_results: dict[str, Any], user: str, service: str
 ) -> None:
-    """The process's other requests are rejected too.
+    """A process that tries to register as another user's service has all its requests rejected.
 
     (covers faults 40 and 41, fault 40, fault 41)
     """

@@ -138,7 +138,7 @@ def each_renewed_exactly_once(node: RealNode, members: FakeMembers, hosts: list[
 def test_frozen_worker_loses_its_work_leases_and_is_rejected_after_resuming(
     primary_node: RealNode, fake_members: FakeMembers
 ) -> None:
-    """After SIGSTOP, the worker is still alive and believes that it holds its leases.
+    """A worker frozen by SIGSTOP is still alive and believes that its renewal jobs are its own.
 
     (covers fault 5)
     """
@@ -212,7 +212,7 @@ def test_worker_killed_during_renewal_causes_no_duplicate_certificates(
 def test_hung_members_do_not_delay_renewal_of_others(
     primary_node: RealNode, fake_members: FakeMembers
 ) -> None:
-    """A hung member holds one slot until it times out, and is renewed later.
+    """A hung member occupies one concurrent renewal slot until it times out, and is renewed later.
 
     (covers fault 33, guarantee P10)
     """
@@ -295,7 +295,7 @@ def test_unanswered_delivery_blocks_neither_other_renewals_nor_shutdown(
 def test_broker_killed_during_ca_initiated_renewal_signs_no_duplicates(
     primary_node: RealNode, fake_members: FakeMembers
 ) -> None:
-    """Leases are lost, but a retry with the same key returns the same certificate.
+    """The broker forgets its job assignments, but a retry with one key gets the same certificate.
 
     (covers guarantee P6)
     """

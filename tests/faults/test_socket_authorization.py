@@ -113,7 +113,10 @@ def test_reusing_identity_of_exited_console_grants_no_access(
 def test_requests_outside_service_allowlist_are_forbidden(
     running_broker_home: BrokerHome, service: Service
 ) -> None:
-    """Sends every such request type over a real socket (covers fault 41)."""
+    """Every request type that a service may not send is tried over a real socket.
+
+    (covers fault 41)
+    """
     client = RawBrokerClient(running_broker_home, f"{service}/table/{secrets.token_hex(4)}")
     try:
         client.register(service)

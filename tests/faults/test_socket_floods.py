@@ -93,7 +93,9 @@ def test_broker_low_on_descriptors_rejects_new_clients_and_survives(
 
 
 def test_clients_that_never_handshake_do_not_block_the_broker(fd_limited_node: RealNode) -> None:
-    """Such clients are dropped within seconds, so a restarted worker can connect.
+    """Clients that never finish the ZeroMQ handshake are dropped, so restarted workers can connect.
+
+    They are dropped within seconds.
 
     (covers fault 16)
     """

@@ -1,4 +1,4 @@
-"""A real member that runs from a timer, with a real primary and standby."""
+"""A member run periodically by a timer instead of as a daemon, with a real primary and standby."""
 
 import contextlib
 import json

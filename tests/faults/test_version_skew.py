@@ -148,7 +148,12 @@ def test_unknown_request_is_rejected_with_its_name(
 def test_worker_with_different_wire_version_logs_reason_and_exits(
     stopped_node_paths: Paths, release_source_dirs: dict[str, Path], module: str, release: str
 ) -> None:
-    """Waiting would never succeed, whereas a restart loads the new release (covers fault 54)."""
+    """A worker with another wire version exits, because only a restart loads the new release.
+
+    Waiting for a compatible broker would never succeed.
+
+    (covers fault 54)
+    """
     other = "present" if release == "next" else "next"
     with running(
         stopped_node_paths, release_source_dirs[other], "broker", "--foreground"

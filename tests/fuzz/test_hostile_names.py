@@ -160,7 +160,10 @@ def test_requests_with_hostile_host_name_are_rejected(
 def test_heartbeat_with_hostile_address_does_not_change_endpoint(
     broker_with_member: tuple[InProcessBroker, Any, Path], name: str
 ) -> None:
-    """The heartbeat is accepted, but the address would be distributed to every node."""
+    """The heartbeat is accepted, but its invalid address is not stored.
+
+    A stored address would be distributed to every node.
+    """
     broker, peer, _ = broker_with_member
     known = broker.ledger.member_by_host("nas")
     assert known is not None

@@ -117,7 +117,10 @@ def test_mutated_roots_never_cause_a_traceback_in_ca_install(make_mesh: MakeMesh
 
 
 def test_mutated_roots_never_cause_a_traceback_in_init(home: Path) -> None:
-    """With a path length of 0, the mesh's CAs also take over the root's subject."""
+    """`init` accepts or cleanly rejects mutations of an external root with a path length of 0.
+
+    Under such a root, the mesh's CAs also reuse the root's subject.
+    """
     accepted, count = 0, MUTANTS // 4
     for number, mutant in enumerate(generate_mutants(list_root_seeds(0), sign_root, count)):
         with contextlib.suppress(FileRejectedError):

@@ -283,7 +283,7 @@ def _limit_allowed_files_to_home(secret: TrackedSecret, home: Path) -> TrackedSe
 def test_leak_scanner_finds_secrets_in_their_allowed_locations(
     completed_leak_scenario: LeakScenario,
 ) -> None:
-    """Positive control for the tests that expect to find nothing."""
+    """Positive control: the leak scanner does find each secret where it is meant to be."""
     kinds = {path.name.partition("-")[0] for path in completed_leak_scenario.recordings.iterdir()}
     assert kinds == {"tls", "zmq"}
     recorded = {
@@ -309,7 +309,7 @@ def test_leak_scanner_finds_secrets_in_their_allowed_locations(
 
 
 def test_no_secret_leaks_into_files(completed_leak_scenario: LeakScenario) -> None:
-    """Covers ledgers, debug logs, delivery records, backups and encrypted keys.
+    """No secret leaks into ledgers, debug logs, deployment records, backups or encrypted keys.
 
     (covers guarantee P3)
     """
@@ -333,7 +333,7 @@ def test_no_secret_leaks_into_command_lines_or_environments(
 
 
 def test_no_secret_leaks_into_network_traffic(completed_leak_scenario: LeakScenario) -> None:
-    """This applies inside TLS too, because the peer must not learn the secret.
+    """Secrets must not leak even inside TLS, because the peer must not learn them.
 
     (covers guarantee P3)
     """

@@ -1,4 +1,4 @@
-"""Operator requests about guests and certificates, sent to an in-process broker."""
+"""Helpers that manage certificates of guests (holders without a node) on an in-process broker."""
 
 from typing import Any
 
@@ -37,7 +37,10 @@ def generate_key() -> ec.EllipticCurvePrivateKey:
 def sign(
     broker: InProcessBroker, label: str, *names: str, key: Any = None, token: str = ""
 ) -> IssuedCertificateChain:
-    """Sign a guest's CSR as an operator, or as the `token` that has only the invite scope."""
+    """Have the CA sign a CSR for the non-member `label`, and return the issued chain.
+
+    The caller is an operator or, if `token` is given, an API token with only the invite scope.
+    """
     csr = make_csr(label, key=key)
     request = IssueGuestCertificate(label, csr, names, None, 0, "csr", token or "ann", bool(token))
     return broker.ask(Service.CONSOLE, request, GuestCertificateIssued).issued

@@ -1,4 +1,7 @@
-"""Guest certificates contain only granted names, have one purpose, and never reuse a name."""
+"""Certificates for guests (holders that run no node): granted names only, one purpose, no reuse.
+
+A name that already has a holder is never granted again.
+"""
 
 from pathlib import Path
 
@@ -60,7 +63,7 @@ def make_console_caller() -> Caller:
 
 
 def create_and_commit_guest(broker: InProcessBroker, spec: GuestSpec) -> GuestRow:
-    """Create a guest as an operator would, and commit it."""
+    """Register a certificate holder that runs no node (a guest) as an operator, and commit it."""
     batch = broker.dispatcher.start_request_batch()
     try:
         guest = create_guest(broker.subsystems.guests, batch, make_console_caller(), spec, "ann")
@@ -100,7 +103,7 @@ def make_rsa_csr() -> bytes:
 def test_server_guest_certificate_is_not_valid_for_client_auth(
     two_node_mesh: InProcessMesh,
 ) -> None:
-    """Otherwise any proxy could authenticate to every service that trusts the CA."""
+    """With clientAuth, any proxy's server certificate could log in wherever the CA is trusted."""
     broker = two_node_mesh.primary().broker
     issued = issue_certificate(
         broker,

@@ -1,4 +1,4 @@
-"""The broker's console requests for issuing, changing, listing and revoking guests."""
+"""Admin requests that issue, change, list and revoke certificates of non-members (guests)."""
 
 import pytest
 
@@ -45,7 +45,7 @@ def issue_guest_certificate(
     use: GuestUse | None = None,
     lifetime_s: int = 0,
 ) -> GuestCertificateIssued:
-    """Request a guest certificate as the console."""
+    """Request a certificate for a non-member (guest), as the admin API process does."""
     request = IssueGuestCertificate(label, make_csr(label), names, use, lifetime_s, "csr", "ann")
     return broker.ask(Service.CONSOLE, request, GuestCertificateIssued)
 

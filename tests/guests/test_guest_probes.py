@@ -1,4 +1,7 @@
-"""The CA follows the certificates that guests serve. A simulated validator reads the devices."""
+"""The CA tracks which certificate each guest (a device without a node) serves over TLS.
+
+The tests simulate the validator, the worker that connects to the devices.
+"""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -60,7 +63,10 @@ OFF = b""
 
 
 class Device:
-    """The guest `tv`, with the operator's commands and a validator that sees `serving`."""
+    """A simulated device named `tv` whose certificate the CA monitors, and the commands for it.
+
+    The simulated validator worker reports the certificate in `serving` as the one being served.
+    """
 
     def __init__(self, mesh: InProcessMesh, lifetime_s: int = 0) -> None:
         self.mesh = mesh
@@ -80,7 +86,7 @@ class Device:
         return self.mesh.primary().ask(Service.CONSOLE, GetGuest("tv"), GuestView)
 
     def run_validator(self) -> int:
-        """Answer the checks that are due, and return their number."""
+        """Complete every due TLS probe as the validator worker would, and return the count."""
         broker, count = self.mesh.primary().broker, 0
         worker = broker.register_worker(Service.VALIDATOR)
         while lease := broker.send(worker, LeaseWork(), LeaseWorkReply).lease:
@@ -92,7 +98,7 @@ class Device:
         return count
 
     def check(self) -> str:
-        """Check on demand, and return the guest's state."""
+        """Probe the device now, and return the state of the certificate that it serves."""
         view = self.mesh.primary().ask(Service.CONSOLE, CheckGuestProbes("tv"), GuestView)
         assert all(probe.pending for probe in view.probes)
         self.run_validator()
@@ -101,7 +107,7 @@ class Device:
         return view.guest.served
 
     def wait(self, ms: int) -> int:
-        """Let time pass, and return the number of scheduled checks that then ran."""
+        """Advance the clock by `ms` and return the number of scheduled TLS probes that then ran."""
         advance_clock_and_check_alerts(self.mesh, ms)
         count = self.run_validator()
         run_notification_checks(self.mesh)

@@ -1,4 +1,4 @@
-"""Listing certificates of all holders, and revoking one whatever its holder."""
+"""Listing every certificate that the CA issued, and revoking one, for members and non-members."""
 
 import hashlib
 from typing import Any

@@ -1,4 +1,7 @@
-"""Who may be given which name, and which guests a token with the invite scope may touch."""
+"""Rules for granting names to certificate holders, and limits on invite-scoped API tokens.
+
+Such a token may manage only some guests (certificate holders that run no node).
+"""
 
 from typing import Any
 

@@ -87,7 +87,7 @@ def test_identical_grant_is_idempotent_and_conflicting_grant_is_rejected(
 def test_primary_service_certificate_cannot_be_requested_by_gateway(
     three_node_mesh: InProcessMesh,
 ) -> None:
-    """The gateway is exposed to the network, so it must not act for this host."""
+    """The network-facing gateway must not be able to obtain the primary's service certificates."""
     grant_service_certificate(three_node_mesh, "", WIKI)
     request, atlas = IssueServiceCertificate("wiki", make_csr("wiki")), three_node_mesh.primary()
     assert atlas.ask(Service.RENEWAL, request, RenewalAnswer).issued.serial
@@ -96,7 +96,7 @@ def test_primary_service_certificate_cannot_be_requested_by_gateway(
 
 
 def test_service_certificate_requests_are_rate_limited(three_node_mesh: InProcessMesh) -> None:
-    """Each certificate adds a journal entry."""
+    """Service certificate requests are rate limited because each one adds a journal entry."""
     grant_service_certificate(three_node_mesh, "birch", WIKI)
     for _ in range(ISSUANCE_QUOTA.burst):
         request_service_certificate(three_node_mesh, "birch")

@@ -1,4 +1,7 @@
-"""A withdrawal wins in a split-brain merge, whether or not its side stays the primary."""
+"""Access that either primary withdrew during a split brain stays withdrawn after the merge.
+
+It does not matter which of the two remains the primary.
+"""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,6 @@
-"""Act as a new user on a lab host: `python -m tests.lab.new_browser HOME TRUST_PAGE SITE...`.
+"""Visit sites in a new Chromium profile, before and after it trusts the mesh's root CA.
+
+Usage, on a lab host: `python -m tests.lab.new_browser HOME TRUST_PAGE SITE...`.
 
 Chromium starts with an empty profile, at phone width and without scripts. It visits the test link
 and the sites before and after the root from the trust page is imported. The result is JSON.

@@ -151,7 +151,7 @@ def test_certbot_completes_challenge_and_shows_validation_error(
 def test_step_obtains_a_name_under_the_mesh_domain_in_open_mode(
     acme_network: ACMETestNetwork,
 ) -> None:
-    """Step has no EAB options, and sends the year 1 as notAfter."""
+    """The `step` CLI has no external account binding options, and sends the year 1 as notAfter."""
     step, home = find_program_or_skip_test("step"), acme_network.client.home
     name = "photos.home.internal"
     acme_network.publish(name, CLIENT)

@@ -1,4 +1,4 @@
-"""Play the first half of docs/tutorial.md with real nginx, Caddy and Chromium.
+"""Run the first half of docs/tutorial.md with real nginx, Caddy and Chromium.
 
 Each lab host gets private copies of the directories that the tutorial writes to. `systemctl` and
 `sudo` are small stand-ins, since the hosts run no systemd.

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.mesh, pytest.mark.alone, pytest.mark.long, pytest.mark
 
 
 def test_standby_with_flapping_link_never_takes_over(mesh: LabMesh) -> None:
-    """The first message after reconnecting must not trigger a takeover.
+    """A standby must not take over on the first message that it receives after reconnecting.
 
     In every other outage a member is cut off too, so the first message has stale information
     (covers fault

@@ -80,7 +80,7 @@ def test_heartbeat_without_certificate_or_with_revoked_one_is_rejected(mesh: Lab
 
 
 def test_replayed_and_forged_bundles_are_rejected(mesh: LabMesh) -> None:
-    """The attacker even has the primary's certificate and address.
+    """Old and forged trust bundles are rejected even with the primary's certificate and address.
 
     (covers faults 36, 37, guarantee P7)
     """

@@ -53,7 +53,10 @@ def test_dead_first_standby_delays_failover_by_one_stagger_interval(mesh: LabMes
 
 
 def test_lagging_first_standby_yields_to_second(mesh: LabMesh) -> None:
-    """The first standby reports that it is behind a journal head it has seen (covers fault 32)."""
+    """The first standby knows of a journal entry that it lacks, so the second one takes over.
+
+    (covers fault 32)
+    """
     mesh.lab.cut("atlas", "birch")
     mesh.host("atlas").certmesh("invite", "create", "rowan")
     eventually(

@@ -141,7 +141,10 @@ def make_origin_timestamp(term: int, sequence: int) -> UnixSeconds:
 def make_guest_created_record(
     guest_id: str, label: str = "printer", *names: str, owner: str = ""
 ) -> facts.GuestCreated:
-    """Return the creation of a guest. Its names default to `LABEL.home.arpa`."""
+    """Return the journal record that registers a guest, a certificate holder without a node.
+
+    Its names default to `LABEL.home.arpa`.
+    """
     granted = names or (f"{label}.home.arpa",)
     return facts.GuestCreated(guest_id, label, granted, "server", 365 * DAY_S, owner)
 
@@ -149,7 +152,7 @@ def make_guest_created_record(
 def make_guest_certified_record(
     guest_id: str, serial: str, *names: str, not_before: int = NOW
 ) -> facts.GuestCertificateIssued:
-    """Return a guest certificate that is valid for one year."""
+    """Return the journal record of a one-year certificate issued to a non-member (guest)."""
     return facts.GuestCertificateIssued(
         guest_id=guest_id,
         label="printer",

@@ -290,7 +290,7 @@ def test_enrollment_and_role_conflicts_report_the_kept_and_the_discarded_value(
 def test_writes_made_after_the_other_primary_was_promoted_count_as_concurrent(
     ledger: Ledger,
 ) -> None:
-    """The other primary never saw such a write, so a split-brain merge treats it as a conflict."""
+    """Writes made after the other primary took over are unknown to it, so they can conflict."""
     write(ledger, make_merged_record(facts.EnrollmentOpened(), 1, 30))
     write(ledger, make_merged_record(facts.StandbyNominated("f2", "boreas"), 1, 31))
     unseen = (facts.EnrollmentClosed(), facts.StandbyReady("f2", "boreas"))

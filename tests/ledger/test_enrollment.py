@@ -61,7 +61,7 @@ def test_mesh_row_reads_back_and_enrollment_opens_and_closes(home: Path) -> None
 
 
 def test_used_invite_keeps_its_first_redeemer(home: Path) -> None:
-    """Neither a second redeemer nor a later revocation changes it.
+    """A used invite stays bound to its first member despite a second use or a later revocation.
 
     (covers fault 43, guarantee P6)
     """
@@ -92,7 +92,7 @@ def test_invites_are_listed_newest_first_and_revocation_is_recorded(home: Path) 
 
 @pytest.mark.long
 def test_invites_by_prefix_finds_old_invites_using_an_index(home: Path) -> None:
-    """Otherwise the oldest open invites could not be revoked."""
+    """Lookup by ID prefix covers all invites, or the oldest open ones could not be revoked."""
     ledger = open_test_ledger(home)
     write(
         ledger,

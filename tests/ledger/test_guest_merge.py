@@ -1,4 +1,4 @@
-"""Resolving conflicts over guest names when journals are merged after a split brain."""
+"""Resolving name conflicts between non-member certificate holders (guests) after a split brain."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Ledger queries for guests: names, certificates and cascading revocation."""
+"""Ledger queries for guests (holders without a node): names, certificates, cascading revocation."""
 
 from pathlib import Path
 

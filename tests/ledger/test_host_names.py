@@ -151,7 +151,10 @@ def test_revocation_blocks_the_name_even_if_the_member_left_on_the_other_primary
 def test_invite_counts_as_newer_than_a_member_only_after_the_members_last_change(
     ledger: Ledger,
 ) -> None:
-    """The invite must follow the join, rename and revocation, and not be from an older term."""
+    """An invite is newer than a member only if created after its join, rename and revocation.
+
+    An invite from an older term never counts as newer.
+    """
     write(ledger, make_invite_created_record("b1", "nas"))
     assert ledger.invite_is_newer_than_member("b1", "a1")
     write(ledger, make_member_renamed_record("a1", "nas", "files"))

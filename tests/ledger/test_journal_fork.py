@@ -290,7 +290,10 @@ def test_whole_journal_is_verified_when_a_fork_removed_the_last_verified_entry(
 def test_entries_shared_with_the_primary_are_not_archived_as_unreplicated(
     ledger_pair: Pair,
 ) -> None:
-    """Only sampled positions are compared, so truncation may start before the real divergence."""
+    """Entries that the primary also has are not treated as diverged, even if they are truncated.
+
+    Only sampled positions are compared, so truncation may start before the real divergence.
+    """
     primary, follower = ledger_pair
     write(primary, *[facts.EnrollmentOpened()] * 40)
     replicate_until_caught_up(primary, follower)
@@ -337,7 +340,7 @@ def test_unreplicated_entries_are_ordered_by_term_and_then_by_sequence(ledger_pa
 
 
 def test_archived_entry_that_is_replicated_back_no_longer_needs_merging(ledger_pair: Pair) -> None:
-    """This happens when another standby that had the entry becomes primary."""
+    """A diverged entry returns by replication if another standby that had it becomes primary."""
     follower, own = _make_diverged_follower(ledger_pair)
     _fork_and_commit(follower, follower.get_position_at_sequence(2))
     follower.mark_unreplicated_entries_merged([own[0].hash])

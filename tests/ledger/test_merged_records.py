@@ -203,7 +203,7 @@ def _make_long_lived_cert_record(member_id: str, serial: str) -> facts.Certifica
 
 
 def test_earlier_of_two_revocations_sets_revocation_time(ledger: Ledger) -> None:
-    """Both primaries of a split brain then report the same revocation time."""
+    """Keeping the earlier time makes both sides of a split brain agree on the revocation time."""
     write(ledger, member_joined("web1", "a1"), certificate_issued("a1", "01"))
     write(ledger, make_member_revoked_record("a1"), now=NOW + 900)
     write_merged_records(ledger, facts.MemberRevoked("a1", "web1", "older"))
@@ -233,7 +233,7 @@ def test_invite_used_twice_belongs_to_the_earliest_join_and_keeps_its_creation_t
 def test_totp_code_used_on_both_sides_of_a_split_brain_belongs_to_the_earlier_join(
     ledger: Ledger,
 ) -> None:
-    """The later join is recorded, so it is not admitted if it is still awaiting approval."""
+    """The later join with a reused TOTP code is marked, so it is not admitted if still pending."""
     write(ledger, facts.TOTPStepUsed(7, "e2"))
     assert not ledger.joined_with_already_spent_totp_code("e2")
     write_merged_records(ledger, facts.TOTPStepUsed(7, "e1"), facts.TOTPStepUsed(7, "e3"))
@@ -307,7 +307,7 @@ def _get_member_mesh_port(ledger: Ledger) -> int:
 def test_deployment_and_renewal_reports_from_a_former_primary_do_not_change_a_member(
     ledger: Ledger,
 ) -> None:
-    """The member reports again to the current primary."""
+    """A merge ignores old status reports, because the member repeats them to the new primary."""
     write(ledger, member_joined("web1", "a1"))
     write_merged_records(ledger, facts.CertificateDeploymentReported("a1", "01", "failed", "probe"))
     write_merged_records(ledger, facts.RenewalFailed("a1", "timeout"), first=60)

@@ -67,7 +67,7 @@ def test_pgbouncer_is_rejected_in_transaction_mode_and_works_in_session_mode(
 
 
 def test_sql_ascii_database_round_trips_non_ascii_names(cluster: PostgresCluster) -> None:
-    """`initdb` creates such databases under LANG=C, and the driver may return bytes for them."""
+    """Under LANG=C, `initdb` creates SQL_ASCII databases, whose text may be read back as bytes."""
     cluster.run_sql("CREATE DATABASE plain ENCODING 'SQL_ASCII' TEMPLATE template0")
     address = cluster.address("plain")
     ledger = open_postgres_ledger(address)
@@ -96,7 +96,7 @@ def test_latin1_database_is_rejected_with_working_createdb_hint(
 
 
 def test_unsupported_sslrootcert_system_is_not_reported_as_missing_database() -> None:
-    """The error from libpq 15 (Debian 12) also ends in `does not exist`."""
+    """In libpq 15 (Debian 12), this error ends in `does not exist`, as for a missing database."""
     message = 'connection failed: root certificate file "system" does not exist'
     hint = translate_connection_error(Exception(message)).hint
     assert "sslrootcert=/etc/ssl/certs/ca-certificates.crt" in hint

@@ -151,7 +151,10 @@ def test_invalid_page_installs_no_rows_and_transaction_stays_usable(
 def test_row_with_different_predecessor_raises_forked_error(
     ledger_pair: Pair,
 ) -> None:
-    """The caller searches for the common row after a fork, but discards malformed rows."""
+    """A diverged journal raises `ForkedError`, so callers can tell it from malformed rows.
+
+    The caller searches for the last common row after a fork, but discards malformed rows.
+    """
     primary, follower = ledger_pair
     rows = primary.read_rows_after_sequence(0, UNLIMITED_BYTES)
     write(follower, mesh_created())
@@ -294,7 +297,10 @@ def test_entry_that_followers_could_not_decode_is_not_written(
 
 @given(st.integers(0, 2**53))
 def test_fork_search_samples_recent_journal_positions_more_densely_than_old_ones(head: int) -> None:
-    """Locating a fork then refetches at most as many extra entries as the fork is long."""
+    """Dense sampling of recent entries limits what a follower refetches after its journal diverges.
+
+    The follower refetches at most as many extra entries as the fork is long.
+    """
     chosen = sample_sequences_for_fork_search(head)
     assert len(chosen) <= MARKS_MAX
     assert list(chosen) == sorted(set(chosen), reverse=True)

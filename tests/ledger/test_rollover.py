@@ -135,7 +135,7 @@ def test_out_of_order_rollover_step_is_rejected_locally_but_ignored_in_split_bra
 def test_rollover_completed_by_a_former_primary_takes_effect_after_split_brain_merge(
     ledger: Ledger,
 ) -> None:
-    """Members on the other side of the fork already pin the new root."""
+    """The merge keeps the rollover, since the former primary's members already pin the new root."""
     append_merged_records(ledger, make_rollover_started_record(), RolloverFinished(NEW, OLD))
     assert get_root_pin_and_rollover_phase(ledger) == (NEW, "switched")
 
@@ -147,7 +147,7 @@ def test_rollover_aborted_by_a_former_primary_ends_after_split_brain_merge(ledge
 
 
 def test_split_brain_merge_ignores_a_former_primary_retiring_the_old_ca(ledger: Ledger) -> None:
-    """The other primary did not know all the members that still use the old CA."""
+    """The former primary retired the old CA without knowing all the members that still use it."""
     append_local_records(ledger, make_rollover_started_record(), RolloverFinished(NEW, OLD))
     append_merged_records(ledger, RolloverOldRootRetired(OLD))
     assert get_root_pin_and_rollover_phase(ledger) == (NEW, "switched")

@@ -172,7 +172,7 @@ def test_later_journal_records_do_not_undo_a_revocation(home: Path) -> None:
 
 
 def test_revocation_written_before_join_still_applies(home: Path) -> None:
-    """Journal records from another node can arrive in any order."""
+    """A revocation can precede the join, because merged journal records arrive in any order."""
     ledger = open_test_ledger(home)
     write(
         ledger,

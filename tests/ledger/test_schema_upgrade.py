@@ -120,7 +120,10 @@ def test_upgrade_from_version_6_revokes_certificates_for_a_renamed_members_old_n
 
 
 def test_upgrade_from_version_8_prunes_expired_certificates_but_keeps_journal(home: Path) -> None:
-    """Member a2 still serves an old certificate, so it keeps those it could roll back to."""
+    """The upgrade prunes expired certificates, except those that a member could roll back to.
+
+    Member a2 still serves an old certificate, so it keeps all of them.
+    """
     path = create_ledger_with_old_schema(home, 8)
     before = read_table_rows(path, "journal", "certificates")
     assert len(before["certificates"]) == 12

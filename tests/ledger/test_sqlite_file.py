@@ -75,7 +75,7 @@ def test_leftover_file_from_interrupted_creation_is_replaced(home: Path) -> None
 def test_non_ledger_file_is_reported_as_damaged_and_left_unchanged(
     home: Path, content: bytes
 ) -> None:
-    """In particular, an empty file is a lost ledger and not a new one."""
+    """Even an empty file is reported as a damaged ledger instead of being initialized."""
     path = home / "ledger.db"
     path.write_bytes(content)
     with pytest.raises(LedgerDamagedError, match=r"ledger\.db"):

@@ -80,7 +80,7 @@ def test_full_disk_rolls_back_entire_transaction(home: Path) -> None:
 
 
 def test_failed_transaction_rejects_writes_until_rolled_back(home: Path) -> None:
-    """Otherwise its later writes would be committed without the earlier ones."""
+    """After a write fails, later writes must not be committed without the earlier ones."""
     ledger = _open_seeded_ledger(home)
     _forbid_database_growth(ledger)
     ledger.begin()

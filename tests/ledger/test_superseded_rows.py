@@ -209,7 +209,10 @@ def test_certificate_dropped_while_clock_was_ahead_does_not_reappear() -> None:
 
 
 def test_journal_trimming_keeps_a_former_primarys_certificate_that_replaced_older_ones() -> None:
-    """The certificate issued next starts one second earlier, so it would not replace them."""
+    """Trimming keeps a merged certificate entry if only that entry displaces older certificates.
+
+    The certificate issued next starts one second earlier, so it would not replace them.
+    """
     history = CertificateJournalBuilder()
     history.renew("a1", 1)
     history.at = UnixSeconds(NOW + DAY_S * 3 // 2 - 299)

@@ -359,7 +359,7 @@ def test_audit_show_requests_newest_page_and_escapes_control_characters(
 
 
 def make_certificate_view(serial: str = "4c11e0aa") -> CertificateView:
-    """Return this node's certificate."""
+    """Build a sample admin API reply that describes this node's certificate."""
     return CertificateView(
         host="atlas",
         present=True,

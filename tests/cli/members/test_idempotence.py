@@ -75,7 +75,7 @@ def test_conflict_exits_0_if_the_change_was_already_made_and_9_otherwise(
 def test_already_done_message_is_not_printed_on_stdout(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
-    """Scripts capture stdout as the invite or token."""
+    """Scripts read the new invite or token from stdout, and would mistake a notice for one."""
     for path, view in GET_REPLIES.items():
         console.answer("GET", path, view)
     for line in ("invite create nas", "token create grafana"):

@@ -112,7 +112,7 @@ def test_audit_export_does_not_replace_a_fifo(
 def test_interrupted_audit_export_leaves_no_file(
     console: FakeConsole, certmesh: Certmesh, home: Path
 ) -> None:
-    """A truncated export would still verify."""
+    """A partial export would still pass hash chain verification, so it must not be left on disk."""
     lines = make_hash_chained_audit_entries(4)
     path = "/v1/audit?after=0&limit=500&full=1"
     console.answer("GET", path, AuditView(rows=tuple(lines[:2]), head_sequence=4))

@@ -42,7 +42,7 @@ PROGRAMS = {
 
 
 def test_help_does_not_import_heavy_modules() -> None:
-    """Checking imports stands in for a 100 ms startup budget.
+    """`--help` must start within 100 ms. The test checks its imports instead of timing it.
 
     A shared machine cannot time that reliably.
     """

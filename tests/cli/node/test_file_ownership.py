@@ -97,7 +97,10 @@ def test_only_broker_user_can_read_ledger_and_ca_keys(home: Path) -> None:
 @AS_ROOT
 @pytest.mark.parametrize("host", ["cedar", "../cedar", "."])
 def test_certificate_directory_is_created_for_renewal_user(home: Path, host: str) -> None:
-    """The renewal user cannot create it. A host name that is a path creates nothing."""
+    """The host's certificate directory is created in advance, since the renewal user cannot do so.
+
+    If the host name is a path, no directory is created for it.
+    """
     paths, settings = create_node_directories(home, {**USERS, "renewal": WORKERS})
     membership = msgspec.structs.replace(make_sample_message(Membership), host=host)
     paths.membership.write_bytes(msgspec.json.encode(membership))
@@ -215,7 +218,10 @@ def _lowest_unprivileged_port() -> int:
 
 
 def test_supervisord_conf_sets_user_for_each_program() -> None:
-    """The watchdog keeps supervisord's user to reach its socket; others get their own HOME."""
+    """Each program runs as its configured user, and gets its own HOME if it has such a user.
+
+    The watchdog keeps supervisord's user so that it can reach supervisord's socket.
+    """
     table = render_supervisord_conf(parse_settings({"users": USERS, "notify": {}}, "table"))
     users = {}
     for section in table.split("\n["):

@@ -1,4 +1,4 @@
-"""The check that runs before `init --kit FILE` and other commands create a file."""
+"""Validation of an output path before `init --kit FILE` and other commands create the file."""
 
 import subprocess
 from pathlib import Path

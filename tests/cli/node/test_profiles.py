@@ -124,7 +124,10 @@ def test_init_options_override_every_profile_value(home: Path, certmesh: Certmes
 def test_init_with_just_me_profile_still_configures_the_approval_queue(
     args: tuple[str, ...], home: Path, certmesh: Certmesh
 ) -> None:
-    """Without a decider every request is denied, and a later policy may turn approval on."""
+    """`approval.decider` is set even if approval is off, because a later policy may turn it on.
+
+    Without that setting, every join that needs approval is denied.
+    """
     assert certmesh("init", "demo", "--profile", "just-me", *args, *LOCAL).status == Exit.OK
     settings = tomllib.loads((home / "certmesh.toml").read_text())
     assert settings["approval"] == {"decider": "queue"}

@@ -92,7 +92,10 @@ def test_readiness_accepts_registered_program_that_is_still_starting(
 def test_readiness_does_not_count_extra_renewal_workers_on_plain_member(
     role: str, count: int
 ) -> None:
-    """The extra workers stop a second later, so counting them gives an unstable total."""
+    """On a plain member the extra renewal workers stop after a second, so `up` does not count them.
+
+    Counting them would give an unstable total.
+    """
     table = FakeSupervisor(RENEWAL, replace(RENEWAL, name="renewal-1", group="renewal-more"))
     console = FakeConsoleClient(make_renewal_worker_view("renewal-0", "ready"), role=role)
     assert check_readiness(cast("Any", table), cast("Any", console), Settings()).programs == count

@@ -78,7 +78,7 @@ def find_programs_to_restart(paths: Paths, before: Settings, after: Settings) ->
 
 
 def test_reload_plan_lists_every_settings_section_each_worker_reads() -> None:
-    """A change to an unlisted section would have no effect until the node restarts."""
+    """A settings section missing from the reload plan would apply only after a node restart."""
     sections = set(Settings.__struct_fields__)
     assert {service.value for service in SECTIONS} == {service.value for service in Service}
     for service in Service:

@@ -110,7 +110,7 @@ def test_init_with_existing_recovery_kit_file_fails_before_creating_mesh(
 def test_init_prints_secret_and_passphrase_when_writing_recovery_kit_fails(
     home: Path, certmesh: Certmesh
 ) -> None:
-    """By then the mesh already exists, and its secrets are stored nowhere else."""
+    """The mesh exists before the recovery kit is written, and its secrets are kept nowhere else."""
     result = certmesh("init", "home", "--kit", "/proc/kit.txt", *LOCAL)
     assert result.status == Exit.ATTENTION, result.err
     assert "cannot write /proc/kit.txt" in result.err
@@ -122,7 +122,7 @@ def test_init_prints_secret_and_passphrase_when_writing_recovery_kit_fails(
 def test_backup_create_sends_absolute_path_and_prints_location(
     certmesh: Certmesh, console: FakeConsole, tmp_path: Path
 ) -> None:
-    """The broker has a different working directory."""
+    """The CLI makes the backup path absolute, because the broker has another working directory."""
     console.answer("POST", "/v1/backups", BackupView(LINE, ("old.cmbackup",)))
     result = certmesh("backup", "create", "-o", str(tmp_path / "x"))
     assert result.status == Exit.OK, result.err
@@ -316,7 +316,7 @@ def test_restored_settings_drop_old_directories_and_keep_hooks(home: Path) -> No
 
 
 def test_restore_with_unknown_settings_falls_back_to_queuing_approval_requests(home: Path) -> None:
-    """Without a decider, every join that needs approval would be denied."""
+    """The fallback settings include `approval.decider`, or joins that need approval are denied."""
     options = NodeOptions("", "", 0, 0, ())
     later = '[node]\nname = "old"\n[future]\nkey = 1\n'
     assert (
@@ -367,7 +367,10 @@ def test_ca_destroy_requires_mesh_name_and_yes_even_with_json(
 def test_node_is_started_again_after_ca_destroy_is_rejected(
     certmesh: Certmesh, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The error says that nothing changed, but a stopped primary would cause a failover."""
+    """A rejected `ca destroy` reports that nothing changed, so it restarts the node it stopped.
+
+    A primary that stayed stopped would cause a failover.
+    """
     assert certmesh("init", "home", *LOCAL).status == Exit.OK
     with closing(Ledger.open(home / "ledger.db", node="atlas")) as ledger:
         ledger.begin()

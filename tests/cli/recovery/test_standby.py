@@ -53,7 +53,7 @@ warning   standby pi is locked: the CA key is locked
 
 
 def make_timestamp_minutes_ago(count: int) -> UnixSeconds:
-    """Return a timestamp that displays as `count` minutes ago for the next 30 seconds."""
+    """Return a timestamp that the CLI displays as `count` minutes ago for the next 30 seconds."""
     return UnixSeconds(wall_clock_s() - count * 60 - 30)
 
 

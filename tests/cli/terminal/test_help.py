@@ -1,4 +1,4 @@
-"""The layout of `--help`, and the tables of examples and advanced entries behind it."""
+"""The layout of `--help`, and the tables that define its examples and advanced entries."""
 
 import shlex
 
