@@ -47,7 +47,7 @@ def detect_clone_and_get_original_address(
 
 
 def find_cloned_members(node: NodeState, now_ms: Millis) -> dict[str, tuple[str, ...]]:
-    """Return the cloned plain members with their addresses, the original's first.
+    """Map each cloned member that lacks the CA key to its addresses, the original's first.
 
     `broker.failover.clone_detection` covers key holders.
     """

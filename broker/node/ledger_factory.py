@@ -198,7 +198,10 @@ PROJECTION_CHECK_ROWS_MAX = 20_000
 
 
 class VerifiedHeadMarker(msgspec.Struct, frozen=True):
-    """The last verified journal head, valid for one ledger file and one boot."""
+    """A record of the last journal row whose hash chain was verified.
+
+    It is valid only for the same ledger file and until the machine reboots.
+    """
 
     boot: str
     inode: int
@@ -235,7 +238,10 @@ def open_and_verify_ledger_for_broker(settings: Settings, paths: Paths, *, node:
 
 
 def _verify_shared_journal(ledger: Ledger, known: JournalHead | None) -> None:
-    """Verify a shared journal's hash chain after `known`. A file is verified when it is opened."""
+    """Verify the hash chain of a journal in PostgreSQL, starting after the row `known`.
+
+    A SQLite ledger does not need this, because it is verified when it is opened.
+    """
     with ledger.open_read_snapshot() as rows:
         verdict = verify_hash_chain(rows, known)
     if verdict.first_bad is not None:

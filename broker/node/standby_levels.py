@@ -21,7 +21,9 @@ LOCAL_PRIMARY_LEVEL = "primary-level"
 
 
 class PrimaryLevel(Body, frozen=True):
-    """The fact level of the last primary that this node followed, and since when it is known.
+    """The journal format version (fact level) of the last primary that this node followed.
+
+    `since` is when this node learned it.
 
     A primary sends no heartbeats, so this is all that its successor knows about its release.
     """
@@ -34,7 +36,7 @@ class PrimaryLevel(Body, frozen=True):
 def record_primary_level(
     node: NodeState, batch: Batch, host: str, answer: HeartbeatAnswer, now: UnixSeconds
 ) -> None:
-    """Store the level that the primary's heartbeat reply shows, if it has changed."""
+    """Store the primary's journal format version from its heartbeat reply, if it has changed."""
     if answer.primary is None or answer.primary.host != host:
         return
     level = infer_node_level(answer.fact_level, has_guests_release_field=answer.tells is not None)
@@ -50,7 +52,10 @@ def load_primary_level(node: NodeState) -> PrimaryLevel | None:
 
 
 def get_member_level(node: NodeState, member: MemberRow) -> int:
-    """Return a member's fact level. One that was never heard from is assumed to be current."""
+    """Return the newest journal format version (fact level) that a member can read.
+
+    A member that was never heard from is assumed to run the current release.
+    """
     if member.host == node.host:
         return CURRENT_LEVEL
     presence, primary = node.presence.get(member.member_id), load_primary_level(node)
@@ -71,7 +76,7 @@ def can_read_journal(node: NodeState, member: MemberRow) -> bool:
 
 
 def list_standbys_below_level(node: NodeState, level: int = CURRENT_LEVEL) -> tuple[str, ...]:
-    """Return the standbys and nominees that cannot replicate a record of this level."""
+    """Return the standbys, including nominated ones, too old for journal format `level`."""
     if level <= BASE_LEVEL:
         return ()
     return tuple(
@@ -110,7 +115,10 @@ def require_can_read_journal(node: NodeState, member: MemberRow) -> None:
 
 
 def _get_journal_level(node: NodeState) -> int:
-    """Return the highest level in the journal, reading only the rows added since the last call."""
+    """Return the highest format version (fact level) of any record in the journal.
+
+    Only the rows added since the last call are read.
+    """
     ledger, (sequence, row_hash, level) = node.ledger, node.journal_level
     if ledger.get_row_hash_at_sequence(sequence) != row_hash:
         sequence = level = 0  # a rollback or a fork removed that row

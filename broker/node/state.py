@@ -81,7 +81,10 @@ class LearnedMeshState(msgspec.Struct):
 
 
 class PendingPrimaryHandover(msgspec.Struct, frozen=True):
-    """A handover in progress. Writes are stopped until the successor has replicated `sequence`."""
+    """A planned transfer of the primary role to a standby, while it is in progress.
+
+    Writes are stopped until the successor has replicated the journal up to `sequence`.
+    """
 
     successor: str
     sequence: int
@@ -271,7 +274,9 @@ class NodeState(Subsystem):
         return mesh
 
     def require_no_other_primary_possible(self, now_ms: Millis) -> None:
-        """Raise `WithheldError` if another primary may exist, as in caretaker mode.
+        """Raise `WithheldError` unless this node can be sure that it is the only primary.
+
+        It cannot be sure after taking over in a two-node mesh (caretaker mode), for example.
 
         This guards changes that cannot be reconciled after a split brain: enrollment, policy and
         roles.
@@ -288,7 +293,7 @@ class NodeState(Subsystem):
             )
 
     def get_election_inputs(self) -> ElectionInputs:
-        """Return this node's inputs to the election, cached per journal head."""
+        """Return the state that the primary election needs, cached until it changes."""
         unready, held = self._get_reason_cannot_become_primary(), self.hold_reason()
         timers = self.presence.timer_ids
         key = (self.ledger.head.hash, self.mesh_view.bundle_bytes, timers, unready, held)

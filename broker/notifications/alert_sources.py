@@ -155,7 +155,10 @@ PAGE_SIZE = 64
 def record_merge_conflict_alerts(
     notifications: NotificationState, batch: Batch, now: UnixSeconds
 ) -> None:
-    """Record an alert for each new review of the current term: a merge conflict or lost data."""
+    """Record an alert for each merge conflict or data loss newly listed for operator review.
+
+    Only reviews from the current election term count.
+    """
     ledger = notifications.ledger
     if not ledger.count_open_conflict_reviews():
         return

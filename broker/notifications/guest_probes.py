@@ -1,4 +1,4 @@
-"""Alerts for guests that serve the wrong certificate.
+"""Alerts for guests (devices that run no node) whose TLS port serves the wrong certificate.
 
 Only a target that has just answered raises one, because devices sleep. An alert ends when the
 ledger shows no problem, so a new primary neither repeats nor loses it.
@@ -28,7 +28,10 @@ FOREIGN_CHECKS_MIN = 2
 
 
 def raise_guest_probe_alerts(guests: GuestState, batch: Batch, now: UnixSeconds) -> None:
-    """Raise or escalate alerts for the targets that have answered since the last call."""
+    """Raise or escalate wrong-certificate alerts for devices probed since the last call.
+
+    Only the probe targets that answered are considered.
+    """
     ledger = guests.ledger
     answered, guests.probes.answered = guests.probes.answered, set()
     for guest_id, target in sorted(answered):
@@ -52,7 +55,10 @@ def raise_guest_probe_alerts(guests: GuestState, batch: Batch, now: UnixSeconds)
 def clear_guest_probe_alert_if_resolved(
     notifications: NotificationState, batch: Batch, alert: AlertRow, now: UnixSeconds
 ) -> None:
-    """Clear an alert whose guest has no problem left, and notify if the device was fixed."""
+    """Clear a device's wrong-certificate alert once no probe shows a problem.
+
+    If the device was fixed, also notify the operator of the recovery.
+    """
     ledger, guest_id = notifications.ledger, alert.about.removeprefix(GUEST_SUBJECT_PREFIX)
     guest = ledger.get_guest(guest_id)
     rows = ledger.list_probes_of_guest(guest_id) if guest is not None and guest.is_active else []

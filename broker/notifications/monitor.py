@@ -474,7 +474,10 @@ KEY_HOLDER_DETECTORS: Mapping[NoticeEvent, Callable[[NotificationState], dict[st
 def _record_key_holder_problem_alerts(
     notifications: NotificationState, batch: Batch, now: UnixSeconds
 ) -> None:
-    """Store a new alert for each problem that `KEY_HOLDER_DETECTORS` finds with a host."""
+    """Store new alerts for cloned hosts, unreachable standbys and SSH failures.
+
+    `KEY_HOLDER_DETECTORS` lists the checks.
+    """
     ledger = notifications.ledger
     for event, detect in KEY_HOLDER_DETECTORS.items():
         for host, reason in detect(notifications).items():

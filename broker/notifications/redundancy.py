@@ -28,7 +28,7 @@ SUBJECT = "redundancy"
 def update_redundancy_alert(
     notifications: NotificationState, batch: Batch, now: UnixSeconds
 ) -> None:
-    """Raise or resolve the alert. Call this on the active primary only.
+    """Raise or resolve the alert that no standby can take over. Call on the active primary only.
 
     The loss must last for a grace period, because every standby is briefly unready after a restart
     or a switchover.
@@ -61,7 +61,7 @@ def _raise_alert(
     unsent_recovery: AlertRow | None,
     now: UnixSeconds,
 ) -> None:
-    """Store the alert, marked as sent if the operator already knows of the problem."""
+    """Store the alert that no standby can take over, marked as sent if the operator knows."""
     if unsent_recovery is not None:
         batch.run_unreplicated_ledger_write(partial(Ledger.delete_alert, alert=unsent_recovery))
     is_known = unsent_recovery is not None or (

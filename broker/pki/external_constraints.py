@@ -49,7 +49,10 @@ class ExternalChain:
         return list(dict.fromkeys(filter(is_dns_name, domains)))
 
     def find_rejected(self, names: Iterable[str]) -> list[str]:
-        """Return the names, addresses, `*.domain` patterns and networks not wholly permitted."""
+        """Return the entries of `names` that this chain's name constraints do not fully permit.
+
+        An entry is a DNS name, an IP address, a `*.domain` pattern or a network.
+        """
         return [
             name
             for name in names
@@ -64,7 +67,10 @@ class ExternalChain:
         return next((n for n in names if is_dns_name(n) and not self.find_rejected([n])), "")
 
     def describe_rejected(self, names: Iterable[str], certificates: str) -> tuple[str, ...]:
-        """Return a warning if clients will reject `certificates` because of one of the names."""
+        """Return a warning if this chain's name constraints exclude any of `names`.
+
+        `certificates` is the warning's phrase for the certificates that clients will reject.
+        """
         rejected = self.find_rejected(names)
         if not rejected:
             return ()
@@ -106,7 +112,10 @@ class ExternalChain:
 
 
 def _certifies_mesh_intermediate(certificate: x509.Certificate) -> bool:
-    """Recognize a mesh's intermediate by its key identifier, which other CAs derive with SHA-1."""
+    """Return whether `certificate` is for a certmesh intermediate CA, by its key identifier.
+
+    certmesh derives key identifiers with SHA-256, whereas other CAs use SHA-1.
+    """
     key_id = compute_key_identifier(encode_public_key_info(certificate.public_key()))
     return key_id in certificate.tbs_certificate_bytes
 
@@ -119,7 +128,7 @@ def _read_constraints(cert: x509.Certificate) -> x509.Extension[x509.NameConstra
 
 
 def _parse(name: str) -> Subtree:
-    """Return a network for an address or network, and `.domain` for `*.domain`."""
+    """Convert a name to name constraint form: an IP network, or `.domain` for `*.domain`."""
     try:
         return ipaddress.ip_network(name)
     except ValueError:

@@ -44,7 +44,9 @@ SignerKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey
 
 
 class RequiredCASubjectNames(msgspec.Struct, frozen=True):
-    """The subjects that the mesh's CAs must use; None where any subject will do.
+    """The subject names that the mesh's CAs need to fit an external root's path length limit.
+
+    A field is None where any subject will do.
 
     A self-issued certificate does not count toward a path length constraint (RFC 5280 4.2.1.9).
     OpenSSL and browsers implement this; Go and GnuTLS count it anyway.

@@ -34,7 +34,10 @@ Extension = x509.Extension[x509.ExtensionType]
 
 
 class IntermediateProfile(msgspec.Struct, frozen=True):
-    """What a reissue can change. `names` use the policy's syntax (`*.home.arpa`)."""
+    """The name constraints and CRL URL to use when the intermediate CA is reissued.
+
+    `names` use the policy's syntax (`*.home.arpa`).
+    """
 
     names: tuple[str, ...]
     networks: tuple[str, ...]
@@ -115,7 +118,7 @@ def is_renewal_of_issuing_certificate(candidate: bytes, current: bytes, root: by
 
 
 def _list_fixed_extensions(certificate: x509.Certificate) -> list[Extension]:
-    """Return the extensions that a reissue keeps."""
+    """Return the extensions that stay the same when the intermediate CA is reissued."""
     return [
         extension
         for extension in certificate.extensions

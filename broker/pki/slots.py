@@ -74,7 +74,7 @@ GUARD_PURPOSE = "slot guard"
 
 
 class PeerUnlockKeyShares(RedactedRepr, msgspec.Struct, frozen=True):
-    """The two shares of the secret that unlocks a peer key slot: this node's and the peer's."""
+    """The two shares of a secret that unlocks the CA key: this node's and another node's."""
 
     local: bytes
     remote: bytes

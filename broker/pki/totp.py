@@ -67,7 +67,7 @@ ROTATED_SECRET_PURPOSE = "totp rotated"
 def encrypt_totp_secret(
     wrapping_key: bytes, mesh_id: str, secret: bytes, entropy: Entropy
 ) -> EncryptedBlob:
-    """Encrypt the enrollment secret under the wrapping key that all key holders share."""
+    """Encrypt the TOTP enrollment secret under the wrapping key that all CA nodes share."""
     return CASecretEncryptor(mesh_id, entropy, 0).encrypt(
         wrapping_key, ROTATED_SECRET_PURPOSE, secret
     )

@@ -1,4 +1,6 @@
-"""Compute how long the mesh keeps working without a CA, compared with the outage budget.
+"""Compute how long the mesh keeps working without a CA, and whether that meets the policy.
+
+The policy's required duration is called the outage budget.
 
 This is the only implementation of the formula; status, compliance and policy warnings all use it.
 
@@ -85,7 +87,7 @@ def assess_outage_tolerance(
     ca_not_after: int | None,
     timer_s: int = 0,
 ) -> OutageToleranceView:
-    """Compare the mesh's current outage tolerance with the policy's budget.
+    """Compare how long the mesh would survive a CA outage with what the policy requires.
 
     Args:
         policy: The active policy.

@@ -119,7 +119,7 @@ def record_leased_work_result(
 def finish_task_and_reply(
     processes: ProcessRegistry, batch: Batch, grant: WorkLease, reply: AnyReply
 ) -> None:
-    """After the commit, reply to the caller waiting for this task and remove the task."""
+    """After the commit, remove the task that a worker finished and reply to its requester."""
     request_id = next(
         (
             task.request_id

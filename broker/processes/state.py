@@ -49,7 +49,7 @@ def _ignore_lease_event(_state: object, _batch: Batch, _caller: Caller, _grant: 
 
 
 class LeasableWorkCallbacks(NamedTuple, Generic[R]):
-    """The callbacks through which a subsystem leases work to one service.
+    """The callbacks through which a broker subsystem hands out work to one kind of worker.
 
     Attributes:
         service: The service that does the work.
@@ -87,7 +87,7 @@ class BoundLeasableWorkCallbacks(NamedTuple):
 def bind_work_callbacks_to_state(
     state: R, work: LeasableWorkCallbacks[R]
 ) -> tuple[Service, BoundLeasableWorkCallbacks]:
-    """Bind a work source to its subsystem's state and return it with its service."""
+    """Bind a subsystem's work callbacks to its state; return the worker service and callbacks."""
     return work.service, BoundLeasableWorkCallbacks(
         work.kinds,
         partial(work.offers, state),

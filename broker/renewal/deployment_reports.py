@@ -139,7 +139,10 @@ def _is_old_cert_too_near_expiry(member: MemberRow, report: ServedCertificateRep
 def _try_consume_report_write_quota(
     renewal: RenewalState, batch: Batch, member: MemberRow, report: ServedCertificateReport
 ) -> bool:
-    """Return whether the quota allows journaling this report, and if so consume it."""
+    """Apply the per-member rate limit on journaling deployment reports.
+
+    Return whether this report may be journaled, and if so charge it to the quota.
+    """
     was_good, is_good = member.served in DEPLOYED_STATES, report.state in DEPLOYED_STATES
     newest = member.current_serial
     if is_good and report.serial == newest and not (was_good and member.served_serial == newest):

@@ -90,7 +90,9 @@ def renew_certificate_for_work_lease(
 def _require_retry_with_same_key(
     renewal: RenewalState, member: MemberRow, csr: CertificateRequest
 ) -> None:
-    """Allow only a retry with the same key once the member has a newer certificate.
+    """Reject a second renewal under one work lease, unless the CSR repeats a certified key.
+
+    This applies once the member has a newer certificate than when the lease was granted.
 
     Raises:
         LeaseLostError: The member was already renewed, under this lease or another.

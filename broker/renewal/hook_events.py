@@ -48,7 +48,7 @@ def detect_hook_events(renewal: RenewalState, batch: Batch) -> None:
     revocation_key, crl_stat = cache.revocation_key, cache.crl_stat
 
     def restore_change_markers() -> None:
-        """Undo the record of seen changes after a rollback, so the events are detected again."""
+        """After a ledger rollback, forget the changes just seen so they are detected again."""
         cache.revocation_key, cache.crl_stat = revocation_key, crl_stat
 
     batch.on_rollback.append(restore_change_markers)

@@ -101,6 +101,6 @@ class RenewalState(Subsystem):
         self.own_failure = ""
 
     def clear_queues_of_due_members(self) -> None:
-        """Clear the due queues, because another node is now the primary."""
+        """Empty the queues of members due for renewal, because another node is now the primary."""
         self.due.clear()
         self.due_offline.clear()

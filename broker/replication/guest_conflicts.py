@@ -26,7 +26,10 @@ Conflict = tuple[NameHolder, NameHolder]
 def resolve_guest_conflicts(
     ledger: Ledger, batch: Batch, mesh: MeshRow, merged: Iterable[facts.AnyFact], actor: str
 ) -> None:
-    """Revoke the losers of the conflicts that the merged records caused, and open reviews."""
+    """After a split-brain merge, revoke guests or certificates that lost a conflict over a name.
+
+    Each such conflict is also listed for operator review.
+    """
     conflicts = {
         tuple(sorted(pair, key=lambda claim: _rank_claim(ledger, claim)))
         for fact in merged
@@ -49,7 +52,7 @@ def open_review(
     identity: Iterable[str],
     actor: str,
 ) -> None:
-    """Ask the operator to review a conflict, unless one with the same `identity` was raised."""
+    """Journal a merge conflict for operator review, unless `identity` matches an earlier one."""
     review_id = hashlib.sha256("\0".join((rule, subject, *identity)).encode()).hexdigest()[:32]
     if not ledger.has_review(review_id):
         kept, lost = (f"{side.value}, by {side.by}"[:1024] for side in sides)
@@ -59,7 +62,7 @@ def open_review(
 def _find_conflicts(
     ledger: Ledger, mesh: MeshRow, fact: facts.AnyFact, now: int
 ) -> Iterator[Conflict]:
-    """Yield the conflicts of the holder that `fact` is about, as that holder is now."""
+    """Yield the current name conflicts of the member or guest that a journal record is about."""
     claims: list[NameHolder] = []
     if isinstance(fact, facts.MemberJoined | facts.MemberRenamed):
         member = ledger.member(fact.member_id)
@@ -100,7 +103,10 @@ def _find_label_conflicts(ledger: Ledger, label: str) -> Iterator[Conflict]:
 
 
 def _rank_claim(ledger: Ledger, claim: NameHolder) -> tuple[int, int, str, bool, str]:
-    """Return a sort key that puts the stronger claim first, and a label before other names."""
+    """Return a sort key that orders competing claims to a name, strongest first.
+
+    Members come before guests, and a holder's label before its other names.
+    """
     guest = ledger.get_guest(claim.holder_id) if claim.is_guest else None
     by_name = (claim.name != claim.label, claim.name)
     if guest is None:

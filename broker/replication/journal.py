@@ -245,7 +245,9 @@ def merge_unreplicated_entries(
 def _require_machine_key_signature(
     replication: ReplicationState, holder: NodeEndpoint, request: wire.MergeUnreplicatedEntries
 ) -> None:
-    """Require a machine key proof, since a key holder's certificate alone is not enough.
+    """Require that journal entries submitted for merging are signed with the sender's machine key.
+
+    A key holder's certificate alone is not enough.
 
     Rows determine membership, and an attacker with a stolen CA key can issue such a certificate. A
     standby with no recorded machine key runs an earlier release and is trusted until a rollover

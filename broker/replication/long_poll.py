@@ -26,7 +26,7 @@ POLLS_MAX = 64
 def record_follower_position(
     replication: ReplicationState, host: str, locator: Locator, now_ms: Millis
 ) -> JournalPosition:
-    """Record a follower's position, and return the newest row that both journals share.
+    """Record how far a standby has replicated; return the newest row that both journals share.
 
     Raises:
         ForkedError: The journals do not even share their first row.

@@ -40,7 +40,7 @@ LOCAL_DRILLS = "drills"
 
 
 class DrillHistory(Body, frozen=True):
-    """The stored result of the last drill of each kind, newest first."""
+    """The stored result of the last recovery drill of each kind, newest first."""
 
     lines: tuple[LatestDrillResult, ...] = ()
 

@@ -1,4 +1,4 @@
-"""Make withdrawals win in a split-brain merge, whichever side made them.
+"""After a split-brain merge, keep access that either primary removed from coming back.
 
 The projections already keep a revoked member, guest or serial revoked. This module covers what
 needs the history of both sides: a removed name or domain, and a deactivated ACME account, win
@@ -31,7 +31,7 @@ _GUEST_GRANTS = (facts.GuestCreated, facts.GuestNamesChanged)
 
 
 class _Grant(msgspec.Struct, frozen=True):
-    """The names and domains of a member or guest."""
+    """The names and domains that a member or guest may have in its certificates."""
 
     names: tuple[str, ...]
     below: tuple[str, ...] = ()
@@ -47,7 +47,10 @@ class _Grant(msgspec.Struct, frozen=True):
 
 
 class _Change(msgspec.Struct, frozen=True):
-    """A record that set a grant, and the grant that its writer saw before."""
+    """A journal record that set a holder's allowed names, with the names before and after.
+
+    `before` is what the primary that wrote the record had seen.
+    """
 
     record: HistoryRecord
     before: _Grant
@@ -55,7 +58,7 @@ class _Change(msgspec.Struct, frozen=True):
 
 
 class _History(msgspec.Struct, frozen=True):
-    """Tells which records the writer of another record had seen."""
+    """Queries for which journal records a primary had seen when it wrote another record."""
 
     ledger: Ledger
     terms: Sequence[LogicalTimestamp]
@@ -70,7 +73,10 @@ class _History(msgspec.Struct, frozen=True):
         return not self.had_seen(one, other) and not self.had_seen(other, one)
 
     def list_changes(self, holder_id: str) -> list[_Change]:
-        """Return a holder's grants by logical timestamp, so the one in effect is last."""
+        """Return the changes to a member's or guest's allowed names, the one in effect last.
+
+        They are ordered by logical timestamp.
+        """
         changes: list[_Change] = []
         for record in self.ledger.list_holder_history(holder_id):
             seen = (old.after for old in reversed(changes) if self.had_seen(record, old.record))
@@ -78,14 +84,14 @@ class _History(msgspec.Struct, frozen=True):
         return changes
 
     def list_overridden(self, changes: Sequence[_Change]) -> list[_Change]:
-        """Return the changes that the last writer overwrote without having seen them."""
+        """Return the name changes that the newest one overwrote without its primary seeing them."""
         return [old for old in changes[:-1] if not self.had_seen(changes[-1].record, old.record)]
 
 
 def enforce_withdrawals(
     ledger: Ledger, batch: Batch, mesh: MeshRow, merged: Sequence[facts.AnyFact], actor: str
 ) -> None:
-    """Journal the corrections that the merged records call for."""
+    """After a merge, journal the name removals and revocations that the other primary missed."""
     history = _History(ledger, ledger.list_term_starts())
     for guest_id in dict.fromkeys(_iter_affected_guest_ids(ledger, merged)):
         if (guest := ledger.get_guest(guest_id)) is not None and guest.is_active:
@@ -132,7 +138,10 @@ def _apply_removals(grant: _Grant, changes: Sequence[_Change]) -> _Grant:
 def _correct_guest_grant(
     history: _History, batch: Batch, guest: GuestRow, changes: Sequence[_Change], actor: str
 ) -> None:
-    """Repeat the removals that the last writer overwrote, and report the additions that it did."""
+    """Remove again the guest names that one primary removed and the other's write restored.
+
+    Added names that the last write overwrote are reported for operator review.
+    """
     current, overridden = _Grant(guest.names, guest.below), history.list_overridden(changes)
     grant = _apply_removals(current, overridden)
     if grant != current:
@@ -160,7 +169,11 @@ def _revoke_withdrawn_certificates(
 
 
 def _find_withdrawal(history: _History, row: InventoryRow, changes: Sequence[_Change]) -> str:
-    """Describe a withdrawal that covers the certificate and that its issuer had not seen."""
+    """Return why a guest's certificate must be revoked after a merge, or "" if it need not be.
+
+    The reason is a removed name or a deactivated ACME account that the issuing primary had not
+    seen.
+    """
     issuance, account_id = history.ledger.get_guest_certificate_history(row.serial)
     for change in changes:
         for name in row.names:
@@ -177,7 +190,7 @@ def _find_withdrawal(history: _History, row: InventoryRow, changes: Sequence[_Ch
 def _correct_member_sans(
     history: _History, batch: Batch, mesh: MeshRow, member_id: str, actor: str
 ) -> None:
-    """Remove the extra names of a member that the last writer restored without knowing it."""
+    """Remove again the member SANs that one primary removed and the other's write restored."""
     member = history.ledger.member(member_id)
     if member is None or member.state != "active":
         return
@@ -193,7 +206,10 @@ def _correct_member_sans(
 def _revoke_member_if_its_serial_is_revoked(
     ledger: Ledger, batch: Batch, serial: str, actor: str
 ) -> None:
-    """Revoke a member whose current certificate the other side revoked as an unknown serial."""
+    """Revoke a member if another primary revoked its current certificate by serial alone.
+
+    That primary did not know the serial, so it could not revoke the member itself.
+    """
     row = ledger.find_certificate(serial) if ledger.is_single_serial_revoked(serial) else None
     member = ledger.member(row.holder_id) if row is not None and row.is_current else None
     if member is not None and member.state == "active" and member.role != "primary":

@@ -127,7 +127,7 @@ def _reject_bundle_from_retired_ca(body: wire.TrustBundleContents, anchors: Trus
 
 
 def activate_trust_bundle(roster: RosterState, raw: bytes, body: wire.TrustBundleContents) -> None:
-    """Make a verified bundle this node's active bundle."""
+    """Make a verified trust bundle the active one, and take the term and primary from it."""
     node = roster.node
     newer_term = body.head.term >= node.term
     node.mesh_view.bundle, node.mesh_view.bundle_bytes = body, raw

@@ -165,7 +165,10 @@ def record_heartbeat(
 def _record_member_as_witness(
     roster: RosterState, batch: Batch, caller: Caller, member: MemberRow, request: RecordHeartbeat
 ) -> None:
-    """Pass on what a member has observed. A timer member has only just started to listen."""
+    """Pass what a member's heartbeat says about the CA nodes to the primary election.
+
+    Do not call this for a member that runs from a timer, since it has only just started to listen.
+    """
     observation = verify_gossip(roster.failover, caller.now_ms, member.host, request.gossip)
     feed_peer_message_to_election(
         roster.failover, batch, observation, request.gossip, caller.now_ms
@@ -183,7 +186,7 @@ def _get_serial_due_for_renewal(roster: RosterState, member: MemberRow, now: Uni
 def _check_for_lost_entries(
     roster: RosterState, batch: Batch, caller: Caller, member: MemberRow, request: RecordHeartbeat
 ) -> None:
-    """On the primary, start to recover if the member has seen entries that the journal lacks."""
+    """On the primary, start recovery if a member has seen journal entries that are now missing."""
     if compare_member_head_with_journal(
         roster.audit, member, request.witness, caller.now_ms, caller.now
     ):

@@ -1,4 +1,4 @@
-"""Handlers for revocations that a member knows and the primary has lost.
+"""Handlers that recover revocations which the primary has lost but a member still has.
 
 The primary adopts only what this CA has signed: a trust bundle or a CRL. A member's word alone
 revokes nothing.
@@ -29,7 +29,7 @@ REPORT_QUOTA = RateQuota(16, 5_000)
 def adopt_reported_revocations(
     roster: RosterState, batch: Batch, caller: Caller, request: wire.ReportRevocations
 ) -> wire.RevocationsAdopted:
-    """Apply the revocations in a bundle or CRL that a member has kept.
+    """On the primary, apply lost revocations from a signed trust bundle or CRL sent by a member.
 
     Raises:
         BundleRejectedError: The proof is not signed by this mesh's CA.
@@ -76,6 +76,6 @@ def _require_crl_signed_by_this_ca(roster: RosterState, crl: bytes) -> None:
 def record_revocations_reported(
     roster: RosterState, batch: Batch, _caller: Caller, request: wire.MarkRevocationsReported
 ) -> Ack:
-    """Record that the primary has accepted a proof that this node had kept."""
+    """Record that the primary has accepted this node's evidence of revocations it had lost."""
     release_reported_proof(roster.node, batch, request.proof, request.answer)
     return Ack()

@@ -29,7 +29,7 @@ PLACEHOLDER_EMAIL = "admin@example.org"
 
 
 class ACMEClientSetup(msgspec.Struct, frozen=True):
-    """The values needed to configure an ACME client, including its EAB credentials."""
+    """The CA address, names and external account binding key for an ACME client's configuration."""
 
     ca_address: CAAddress
     mesh: str
@@ -45,7 +45,10 @@ class ACMEClientSetup(msgspec.Struct, frozen=True):
 
 
 def build_client_setup(invitation: GuestEABCredentials) -> ACMEClientSetup:
-    """Return the setup for an invitation. With only a domain, its name is a placeholder."""
+    """Return the ACME client setup for a guest's external account binding credentials.
+
+    If the guest has only a domain and no names, a placeholder name in that domain is used.
+    """
     placeholders = tuple(
         domain if looks_like_ip_address(domain) else f"{PLACEHOLDER_LABEL}.{domain}"
         for domain in invitation.below[:1]
@@ -86,7 +89,10 @@ def render_client_config(client: str, setup: ACMEClientSetup) -> str:
 
 
 def render_client_file(client: str, setup: ACMEClientSetup) -> str:
-    """Return the snippet as a file. A script is run as root, so that sudo does not log the key."""
+    """Return an ACME client's configuration as the contents of a file or shell script.
+
+    A script is run as root, so that sudo does not log the key.
+    """
     text = render_client_config(client, setup)
     if client in NON_SHELL_CLIENTS:
         return text
@@ -306,7 +312,10 @@ def _render_trust_store_commands(setup: ACMEClientSetup, client: str) -> list[st
 
 
 def _render_nginx_config(setup: ACMEClientSetup) -> list[str]:
-    """Address the CA by name. Given an IP address, the module would not check the server's name."""
+    """Return the commands that configure nginx's ACME module.
+
+    They address the CA by name. Given an IP address, the module would not check the server's name.
+    """
     names = " ".join(setup.names)
     challenge_server = [
         "server {",

@@ -1,4 +1,4 @@
-"""Detect that certmesh runs in an application container, and how that is connected."""
+"""Detect whether certmesh runs in a Docker or Podman container, and on what kind of network."""
 
 import os
 import re
@@ -28,7 +28,7 @@ def has_generated_hostname() -> bool:
 
 
 def is_on_bridge_network() -> bool:
-    """Return whether this is a container whose only interfaces lead to another namespace."""
+    """Return whether this is a container on a bridge network, with only veth interfaces."""
     try:
         interfaces = [path for path in INTERFACES.iterdir() if _is_ethernet_and_up(path)]
         return is_in_container() and bool(interfaces) and all(map(_is_veth, interfaces))

@@ -46,7 +46,7 @@ class MetricsRecorder:
         histogram.sum_s += duration_s
 
     def merge_samples(self, samples: Iterable[MetricSample]) -> None:
-        """Merge samples from another meter, skipping unknown metrics and mismatched buckets.
+        """Add another recorder's samples, skipping unknown metrics and mismatched buckets.
 
         A process from another release may use different metrics or buckets.
         """
@@ -62,7 +62,7 @@ class MetricsRecorder:
                 histogram.sum_s += sample.value
 
     def read(self) -> tuple[MetricSample, ...]:
-        """Return a sample for every counter and histogram series in this meter."""
+        """Return a sample for every counter and histogram series."""
         counts = (MetricSample(m.name, labels, n) for (m, labels), n in self._counts.items())
         histogram = (
             MetricSample(m.name, labels, histogram.sum_s, tuple(histogram.buckets))
@@ -71,7 +71,7 @@ class MetricsRecorder:
         return (*counts, *histogram)
 
     def read_and_reset_samples(self) -> tuple[MetricSample, ...]:
-        """Return every series and reset the meter."""
+        """Return a sample for every series, and clear all counters and histograms."""
         samples = self.read()
         self._counts.clear()
         self._histograms.clear()

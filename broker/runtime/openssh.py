@@ -56,7 +56,7 @@ class SSHServer(Body, frozen=True):
 
 
 class SSHSetup(Body, frozen=True):
-    """What `certmesh ssh enable` installed, in `SETUP_FILE`.
+    """The SSH configuration that `certmesh ssh enable` installed, stored in `SETUP_FILE`.
 
     Attributes:
         home: The node that maintains the files.
@@ -73,7 +73,10 @@ class SSHSetup(Body, frozen=True):
 
 
 class SSHStatus(Body, frozen=True):
-    """The node's latest result for the setup `run_id`, in `STATUS_FILE`."""
+    """The result of the node's latest SSH certificate check, stored in `STATUS_FILE`.
+
+    `run_id` identifies the `SSHSetup` that was checked.
+    """
 
     run_id: str
     report: SSHHostReport
@@ -100,13 +103,13 @@ def write_if_changed(path: Path, content: bytes) -> bool:
 
 
 def write_krls(trust: SSHTrust) -> None:
-    """Write both KRLs unless they are already right. This also repairs damaged ones."""
+    """Write the user and host key revocation lists (KRLs) if they are outdated or damaged."""
     write_if_changed(USER_KRL, encode_krl(trust.users))
     write_if_changed(HOST_KRL, encode_krl(trust.hosts))
 
 
 def load_setup() -> SSHSetup | None:
-    """Return the installed setup, or None if it is missing or damaged."""
+    """Return what `certmesh ssh enable` recorded, or None if the file is missing or damaged."""
     try:
         return decode_json(read_file(SETUP_FILE), SSHSetup)
     except MalformedMessageError:
@@ -176,7 +179,10 @@ def is_certificate_served(server: SSHServer, certificate: str) -> bool:
 
 
 def wait_until_served(server: SSHServer, certificate: str, wait: Callable[[int], object]) -> bool:
-    """Probe a few times after a reload. `wait` sleeps for some milliseconds."""
+    """Poll sshd a few times after a reload, and return whether it presents `certificate`.
+
+    `wait` sleeps for the given number of milliseconds.
+    """
     for delay_ms in PROBE_DELAYS_MS:
         wait(delay_ms)
         if is_certificate_served(server, certificate):

@@ -68,7 +68,7 @@ class Paths(msgspec.Struct, frozen=True):
 
     @property
     def timer(self) -> Path:
-        """The interval of a timer member in seconds. It exists only in timer mode."""
+        """The file with the seconds between runs. It exists only if the node runs from a timer."""
         return self.data / "timer"
 
     @property

@@ -26,7 +26,9 @@ def find_services_directory(paths: Paths, host: str) -> Path:
 
 
 def move_services_out_of_host_directory(paths: Paths, host: str) -> None:
-    """Move what an earlier release stored in `certs/HOST/services`, and leave the symlink.
+    """Migrate service certificates from their old location, `certs/HOST/services`.
+
+    A symlink to the new directory takes its place.
 
     An interrupted move resumes. With `[users]`, this process may write to the new directory but not
     to its parent, so the entries are moved one by one.

@@ -1,4 +1,4 @@
-"""The address of the public trust page."""
+"""Build the URL of the trust page, from which devices download the root certificate."""
 
 from broker.runtime.addresses import detect_addresses, fallback_addresses
 from broker.runtime.endpoints import (
@@ -13,7 +13,7 @@ DEFAULT_TRUST_PAGE_PORT = 7647
 
 
 def get_trust_page_url(settings: Settings) -> str:
-    """Return the URL of this node's trust page, or "" if the page is off.
+    """Return the URL of this node's root certificate download page, or "" if it is disabled.
 
     The URL has an IP address, because a new device may not resolve the mesh's names yet.
     """

@@ -35,7 +35,10 @@ class RestartCount(msgspec.Struct, frozen=True):
 
 
 class WatchdogState(msgspec.Struct, frozen=True):
-    """The contents of the file. `supervisord` identifies the supervisord run that it describes."""
+    """The watchdog's saved restart counts, by program.
+
+    `supervisord` identifies the supervisord run in which they were counted.
+    """
 
     supervisord: str
     programs: dict[str, RestartCount] = {}

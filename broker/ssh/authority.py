@@ -40,7 +40,10 @@ def get_ssh_trust_view(
 
 
 def prepare_to_sign(roster: RosterState, batch: Batch, caller: Caller) -> tuple[Issuer, str]:
-    """Check that signing is possible, publish the SSH CA keys, and return the issuer and pin."""
+    """Check that the CA can sign SSH certificates; return its issuer and root fingerprint.
+
+    This also publishes the SSH CA keys.
+    """
     issuer = roster.authority.get_unlocked_issuer_or_raise()
     check_clock_accurate_enough_to_sign(roster.authority, caller)
     publish_ssh_keys(roster, batch)
@@ -66,7 +69,7 @@ def publish_ssh_keys(roster: RosterState, batch: Batch) -> None:
 
 
 def record_ssh_revocation(roster: RosterState, batch: Batch, fact: SSHRevoked, actor: str) -> None:
-    """Journal a revocation, and have this node's renewal worker report it as enforced."""
+    """Journal an SSH revocation, and wake the renewal worker to report it as enforced here."""
     publish_ssh_keys(roster, batch)
     record_revocation(roster.ledger, batch, fact, actor)
     batch.publish(WorkAvailable(Service.RENEWAL))
@@ -75,7 +78,7 @@ def record_ssh_revocation(roster: RosterState, batch: Batch, fact: SSHRevoked, a
 def revoke_outdated_certificates(
     roster: RosterState, batch: Batch, rows: list[SSHCertificateRow], reason: str, actor: str
 ) -> None:
-    """Revoke these certificates of one holder, but not their keys."""
+    """Revoke SSH certificates of one host or user by serial, without revoking their keys."""
     if rows:
         serials = tuple(RevokedSSHSerial(row.serial, row.not_after) for row in rows)
         fact = SSHRevoked(rows[0].usage, rows[0].label, reason, serials=serials)

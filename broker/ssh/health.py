@@ -41,7 +41,7 @@ def _describe_problem(report: SSHHostReport | None) -> str:
 
 
 def list_active_ssh_certificates(node: NodeState, usage: str, now: int) -> list[InventoryRow]:
-    """Return the host or user certificates that expire first."""
+    """Return the active SSH host or user certificates, earliest expiry first, up to a limit."""
     selection = CertificateFilter(kinds=(f"ssh-{usage}",), state="active", valid_at=now)
     return node.ledger.list_certificates(selection, LISTED_MAX) if is_ssh_in_use(node) else []
 

@@ -112,7 +112,11 @@ def _check_key_is_available(
 
 
 def _is_renewal_due(mesh: MeshRow, row: SSHCertificateRow, now: int) -> bool:
-    """Renew no later than a TLS certificate would, so that the outage budget covers SSH too."""
+    """Return whether an SSH host certificate is due for renewal.
+
+    It is due no later than a TLS certificate would be, so that SSH survives an equally long CA
+    outage.
+    """
     fraction = min(RENEW_AT_FRACTION, mesh.policy.renew_at)
     age_s, lifetime_s = now - row.not_before, row.not_after - row.not_before
     return age_s < 0 or age_s >= lifetime_s * fraction or lifetime_s < mesh.policy.leaf_lifetime_s

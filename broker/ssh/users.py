@@ -162,7 +162,9 @@ def _check_room_in_bundle(count: int, what: str) -> None:
 def _summarize_krl_enforcement(
     roster: RosterState, version: tuple[int, int], caller: Caller
 ) -> tuple[int, tuple[str, ...], tuple[str, ...]]:
-    """Compare the KRL of each host that accepts user certificates with `version` (term, sequence).
+    """Report which SSH hosts have a key revocation list (KRL) at least as new as `version`.
+
+    `version` is (term, sequence). Only hosts that accept user certificates count.
 
     Returns:
         The number of hosts that are up to date, then the outdated hosts that are online, then those

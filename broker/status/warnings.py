@@ -323,7 +323,10 @@ def find_silent_key_holders(status: StatusState, caller: Caller) -> dict[str, in
 
 
 def _collect_silent_standby_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
-    """Warn about silent standbys while the primary answers, so this node is online."""
+    """Warn about standbys that have stopped answering this node's heartbeats.
+
+    This applies only while the primary answers, which shows that this node is online.
+    """
     silent = find_silent_key_holders(status, caller)
     primary = status.node.get_remote_primary_endpoint()
     if primary is None or primary.host in silent:
@@ -394,7 +397,10 @@ def _collect_member_warnings(member: MemberListEntry, caller: Caller) -> Iterabl
 
 
 def _collect_expired_hosts_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
-    """If several hosts have expired, suggest a grace period, which applies retroactively."""
+    """If several hosts' certificates have expired, suggest a grace period for renewing them.
+
+    The grace period applies retroactively.
+    """
     mesh, expired = (
         status.node.get_mesh_row(),
         status.ledger.list_members_expiring_before(caller.now, PROBLEMS_PER_KIND_MAX),

@@ -38,7 +38,7 @@ class RedactedRepr:
         return f"{type(self).__name__}(...)"
 
     def __rich_repr__(self) -> list[tuple[str, Any]]:
-        """Hide the fields from `rich` as well."""
+        """Return no fields, so that `rich` does not print the secrets that `repr` hides."""
         return []
 
 

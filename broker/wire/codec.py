@@ -50,7 +50,7 @@ def encode(message: RequestEnvelope | ReplyEnvelope | AnyEvent) -> list[bytes]:
 
 
 def decode_request_envelope(frames: Sequence[bytes]) -> RequestEnvelope:
-    """Decode a call.
+    """Decode a request envelope from its two ZeroMQ frames.
 
     Raises:
         MalformedMessageError: There are not two frames, or the body is not a valid message.
@@ -98,7 +98,7 @@ def decode_body(raw: bytes, kind: type[B], bytes_max: int = MESSAGE_BYTES_MAX) -
 
 
 def extract_request_id(frames: Sequence[bytes]) -> bytes | None:
-    """Extract the request ID, if any, from a call or answer that failed to decode.
+    """Extract the request ID, if any, from a request or reply that failed to decode.
 
     This lets an error reach the waiting caller even if the kind or the version is unknown.
     """

@@ -1,4 +1,4 @@
-"""Fact levels: which releases can read which journal records.
+"""Journal format versions ("fact levels"), which say which releases can read which records.
 
 A node stops replicating at the first record whose tag it does not know, and ignores fields that it
 does not know. It therefore reports its level in heartbeats, and the primary writes nothing above
@@ -49,12 +49,12 @@ A field counts only in records where it is set, so its default must be empty, ze
 
 
 def get_tag_level(tag: str) -> int:
-    """Return the level that a node needs in order to replicate records with this tag."""
+    """Return the journal format version that a node needs to replicate records with this tag."""
     return _TAG_LEVELS.get(tag, CURRENT_LEVEL)
 
 
 def get_fact_level(fact: AnyFact) -> int:
-    """Return the level that a node needs in order to apply all of this record."""
+    """Return the journal format version that a node needs to apply every field of this record."""
     if isinstance(fact, RecordMergedFromFormerPrimary):
         return get_fact_level(decode_journal_record(fact.payload))
     tag = str(fact.__struct_config__.tag)
@@ -66,5 +66,8 @@ def get_fact_level(fact: AnyFact) -> int:
 
 
 def infer_node_level(reported: int, *, has_guests_release_field: bool) -> int:
-    """Return a node's level. Releases that report none are told apart by the fields they send."""
+    """Return the journal format version that a node reported, or infer it for an old release.
+
+    Releases that report none are told apart by the fields that they send.
+    """
     return reported or (GUESTS_LEVEL if has_guests_release_field else BASE_LEVEL)

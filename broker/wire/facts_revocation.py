@@ -1,4 +1,4 @@
-"""The journal record that revokes a single serial number, and the reason that blocks a key."""
+"""The journal record that revokes one certificate, and the check for a key compromise reason."""
 
 from broker.wire.base import JournalRecord
 from broker.wire.ids import Hex, Text, UnixSeconds

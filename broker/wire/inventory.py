@@ -11,7 +11,7 @@ CertificateStateFilter = Literal["", "active", "superseded", "revoked", "expired
 
 
 def get_renewal_method(way: str) -> str:
-    """Return `node`, `acme` or `manual` for the way a certificate was requested; "" if unknown."""
+    """Map the way a certificate was requested to `node`, `acme` or `manual`; "" if unknown."""
     if way in MANUAL_ISSUE_METHODS:
         return "manual"
     return "node" if way == "member" else way

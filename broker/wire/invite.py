@@ -32,7 +32,7 @@ _FRAGMENT_PATTERN = re.compile(r"[^A-Za-z0-9_-]*([A-Za-z0-9_-]*)[^A-Za-z0-9_-]*"
 
 
 def encode_invite(ticket: InviteTicket) -> str:
-    """Encode a ticket as the invite string that is given to the new host."""
+    """Encode an invite as the `cm1:` string that is given to the joining host."""
     return PREFIX + base64.urlsafe_b64encode(msgspec.json.encode(ticket)).decode().rstrip("=")
 
 

@@ -1,4 +1,4 @@
-"""Messages with which a node proves revocations that its primary has lost."""
+"""Messages with which a member sends the primary signed evidence of revocations it has lost."""
 
 from typing import Annotated
 

@@ -46,7 +46,7 @@ def format_ca_key(key: str) -> str:
 
 
 def hash_public_key(line: str) -> str:
-    """Return the key hash of a well-formed public key."""
+    """Return the hex SHA-256 hash of the key in a well-formed OpenSSH public key line."""
     return hashlib.sha256(base64.b64decode(line.split()[1])).hexdigest()
 
 
@@ -56,7 +56,7 @@ def format_fingerprint(key_hash: str) -> str:
 
 
 def list_host_patterns(anchors: SSHAnchors) -> list[str]:
-    """Return the pattern lists for the hosts that the CA is trusted for.
+    """Return the `known_hosts` pattern lists for the hosts that the SSH CA is trusted for.
 
     SSH CAs have no name constraints, so these patterns are the only limit. Root writes them into
     configuration files, so anything but a plain domain or network is left out.

@@ -1,4 +1,4 @@
-"""What `certmesh sync` and the process that runs one cycle of a timer member exchange."""
+"""JSON input and output of `certmesh sync`'s subprocess, for nodes that run from a timer."""
 
 import msgspec
 

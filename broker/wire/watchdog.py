@@ -12,7 +12,7 @@ KEY_HOLDER_GROUPS = ("approval", f"renewal{EXTRA_GROUP_SUFFIX}", "acme", "valida
 
 
 def is_dormant(process_info: Mapping[str, object]) -> bool:
-    """Return whether an entry of supervisord's table is a validator that was never started.
+    """Return whether a supervisord process is the ACME validator and was never started.
 
     Without ACME it has `autostart=false`. The watchdog starts it when guests are probed, and
     otherwise removes it, so it does not count as one of the node's programs.

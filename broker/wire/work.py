@@ -1,4 +1,4 @@
-"""Leased work: tasks that exactly one worker must perform.
+"""Work items that the broker assigns to exactly one worker at a time, and their results.
 
 A lease lasts for `ttl_ms` and has a fencing number. A result with a stale number is rejected at the
 write.

@@ -250,7 +250,10 @@ class ACMEServer:
 
 
 def _build_tls_context(material: TLSMaterial) -> ssl.SSLContext:
-    """Send the cross-certificates too: a client may trust only a previous or an imported root."""
+    """Build the ACME server's TLS context, with the cross-certificates in its chain.
+
+    A client may trust only a previous or an imported root.
+    """
     return build_server_tls_context(material, ssl.TLSVersion.TLSv1_2, cross_signed=True)
 
 

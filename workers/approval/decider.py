@@ -23,7 +23,7 @@ class ApprovalDecider(Protocol):
     """
 
     def decide(self, item: RequestApproval, waiter: "Waiter") -> ApprovalResult | None:
-        """Return the decision, or None to release the request."""
+        """Return the decision on a join request, or None to hand it back undecided."""
         ...
 
 

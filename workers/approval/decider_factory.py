@@ -32,7 +32,7 @@ def extract_decider_option(argv: Sequence[str]) -> tuple[str, list[str]]:
 
 
 def make_approval_decider(name: str, settings: ApprovalSettings, home: Path) -> ApprovalDecider:
-    """Create the decider called `name`. An unknown name gives a decider that denies everything.
+    """Create the approval backend called `name`. An unknown name denies every request.
 
     Relative file names in `settings` are resolved against `home`.
 

@@ -67,7 +67,7 @@ def make_leave_pending_result() -> ApprovalResult:
 
 
 def make_crash_denial(error: Exception) -> ApprovalResult:
-    """Return the denial that is reported when a decider raises an exception."""
+    """Return the denial of a join request whose approval backend raised an exception."""
     return make_denial(f"the decider failed: {type(error).__name__}")
 
 

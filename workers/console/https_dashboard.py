@@ -32,7 +32,7 @@ from workers.shared.httpserver.tls import (
 
 
 class HTTPSDashboard:
-    """Opens, refreshes and closes a dashboard server whose sessions are in `sessions`."""
+    """Serves the dashboard over HTTPS for as long as `sessions` has a login link or session."""
 
     def __init__(
         self, settings: Settings, paths: Paths, dashboard: DashboardServer, sessions: SessionStore
@@ -92,7 +92,10 @@ class HTTPSDashboard:
         return context, leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
 
     def _choose_host(self, names: x509.SubjectAlternativeName) -> str:
-        """Return a certified name of this node, preferring addresses, which need no DNS record."""
+        """Choose the host for the dashboard's URL from this node's certificate SANs.
+
+        An IP address is preferred, because it needs no DNS record.
+        """
         listen = self._settings.listen
         current = choose_advertised_addresses(
             self._settings.node.addresses, (listen.enroll or listen.mesh,), detect_addresses()

@@ -100,7 +100,7 @@ class KeyHolderVerifier:
         return [get_certificate_owner_name(self._bundle_server)]
 
     def _fetch_newest_trust_bundle(self, body: TrustBundleContents) -> TrustBundleContents:
-        """Return the newest bundle that any key holder has.
+        """Ask the other CA nodes for a newer trust bundle than `body`, and return the newest.
 
         Failed or invalid replies are ignored.
         """

@@ -1,4 +1,4 @@
-"""Verify a signed bundle and identify the key holders, the only nodes that may receive secrets.
+"""Verify a trust bundle and find the nodes with the CA key, which alone may receive secrets.
 
 A joining host has only the pin. That authenticates a bundle but does not show that it is current,
 so the client asks every listed key holder for a newer one. A former key holder that replays an old

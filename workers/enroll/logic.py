@@ -136,7 +136,7 @@ class JoinTarget(msgspec.Struct, frozen=True):
 
     @property
     def invite_secret_hash(self) -> str:
-        """The hash of the invite secret that is stored in the ticket; empty for TOTP."""
+        """The invite secret's SHA-256 hash, as saved in `ticket.json`; empty for TOTP."""
         return hashlib.sha256(self.secret.encode()).hexdigest() if self.method == "invite" else ""
 
 
@@ -276,7 +276,7 @@ def is_transient_error(error: MeshError) -> bool:
 
 
 def does_error_invalidate_join_ticket(error: MeshError) -> bool:
-    """Return whether a poll error means that the ticket can no longer be used."""
+    """Return whether an error from polling means that the saved join request cannot be resumed."""
     return error.code in {
         ErrorCode.APPROVAL_DENIED,
         ErrorCode.APPROVAL_EXPIRED,
@@ -285,7 +285,7 @@ def does_error_invalidate_join_ticket(error: MeshError) -> bool:
 
 
 def is_permanent_rejection(error: MeshError) -> bool:
-    """Return whether the CA rejected the request permanently, so the ticket can be deleted."""
+    """Return whether the CA rejected the join permanently, so its saved state can be deleted."""
     return error.code in REJECTION_CODES - {ErrorCode.PIN_MISMATCH}
 
 

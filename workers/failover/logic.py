@@ -104,7 +104,7 @@ def list_endpoints_to_probe(
 
 
 def list_other_ca_key_holders(plan: FailoverPlan) -> tuple[NodeEndpoint, ...]:
-    """Return the key holders in the plan, without duplicates and without this node."""
+    """Return the CA nodes that the broker asked to probe, without duplicates or this node."""
     unique: dict[str, NodeEndpoint] = {}
     for target in plan.targets:
         unique.setdefault(target.host.lower(), target)

@@ -70,7 +70,7 @@ class FailoverLoop:
         self._reported: tuple[str, ReportProbeResults] | None = None
 
     def run_iteration(self, ctx: WorkerContext) -> IterationResult:
-        """Fetch the plan, update the announcement, probe the peers and report to the broker."""
+        """Update the mDNS announcement, probe the other CA nodes, and report to the broker."""
         started_ms = boottime_ms()
         if not ctx.is_in_mesh():
             self._update_mdns_announcement(None)

@@ -51,7 +51,10 @@ def require_either_invite_or_totp(body: JoinBody) -> JoinBody:
 
 
 def require_join_ticket_bearer_secret(request: HTTPRequest) -> str:
-    """Return the bearer secret of a ticket poll, or raise BadCredentialError if it is missing."""
+    """Return the bearer secret with which a host polls its pending join request.
+
+    Raises `BadCredentialError` if it is missing.
+    """
     if not request.bearer:
         raise BadCredentialError(
             "the ticket secret is missing", hint="send it as `Authorization: Bearer ...`"
@@ -72,7 +75,7 @@ def build_join_response(answer: JoinAnswer, _request: HTTPRequest) -> HTTPRespon
 
 
 def parse_client_trust_bundle_version(request: HTTPRequest) -> tuple[int, int]:
-    """Return the (term, sequence) of the bundle that the caller already has.
+    """Return the version (term, sequence) of the trust bundle that the client already has.
 
     They come from `?term=` and `?after=`, or from `If-None-Match`. A sequence without a term counts
     as older than every bundle, because another primary may have used the same number.
@@ -86,7 +89,7 @@ def parse_client_trust_bundle_version(request: HTTPRequest) -> tuple[int, int]:
 
 
 def build_trust_bundle_response(answer: TrustBundleReply, _request: HTTPRequest) -> HTTPResponse:
-    """Return the signed bundle, or 304 if the caller's is current."""
+    """Return the signed trust bundle, or 304 if the client already has the current one."""
     headers = {"ETag": f'"{answer.term}.{answer.bundle_sequence}"'}
     if not answer.bundle:
         return HTTPResponse(b"", NOT_MODIFIED, OCTET_STREAM, headers)

@@ -203,7 +203,7 @@ class CertificateDeployer(msgspec.Struct):
     def conclude_deployment(
         self, live: LiveCertificate, probes: Sequence[ProbeResult]
     ) -> DeploymentRecord:
-        """Record the result of probes that the caller ran some time after the hooks.
+        """Finish a deployment by recording the TLS probes that the caller ran after its hooks.
 
         Rolls back only if a port still serves the previous certificate.
         """

@@ -27,7 +27,10 @@ class CertificateMonitorLock:
         self._certificate_was_missing = False
 
     def should_check_certificate(self, ctx: WorkerContext) -> bool:
-        """Return whether this process should check the certificate in this iteration."""
+        """Return whether this worker should check the node's certificate in this iteration.
+
+        It should if it holds the lock, or if the broker has known of no certificate twice in a row.
+        """
         if self.try_hold():
             return True
         was_missing, self._certificate_was_missing = (

@@ -22,7 +22,10 @@ RECORDS_MAX = 64
 
 
 class HookAttempt(msgspec.Struct, frozen=True):
-    """The state of one hook for one trigger. `tries` counts its starts since it last finished."""
+    """Whether a hook has started and finished for one occurrence of an event (`occasion`).
+
+    `tries` counts its starts since it last finished.
+    """
 
     occasion: str
     hook: str
@@ -46,7 +49,7 @@ class HookAttemptStore:
         self._path = paths.hook_log_file.with_name("hooks-begun.json")
 
     def get(self, occasion: str, hook: str) -> HookAttempt:
-        """Return a hook's attempt record for the trigger `occasion`, or an empty record."""
+        """Return a hook's attempt record for one occurrence of an event, or an empty record."""
         same = (
             entry
             for entry in self._read_all_attempts()

@@ -119,7 +119,7 @@ class LocalRenewalRunner(msgspec.Struct):
         self.ctx.ask(report, Ack)
 
     def maintain_ssh(self) -> None:
-        """Repair the KRLs, renew the SSH host certificate if it is due, and report any change."""
+        """Repair the SSH revocation lists, renew the SSH certificate if due, and report changes."""
         if self._ssh is None:
             from workers.renewal.ssh_host import SSHHostMaintainer  # noqa: PLC0415 (SSH is off by default)
 

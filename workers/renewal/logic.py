@@ -1,4 +1,4 @@
-"""Sans-IO logic for certificate renewal and deployment.
+"""Decide whether a renewed certificate was deployed or must be rolled back. No I/O.
 
 A renewal succeeds when its hooks succeed and all probed ports serve the new certificate. Otherwise
 the previous certificate and key are restored, if they exist and the settings allow it. The failure

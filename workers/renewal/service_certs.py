@@ -61,7 +61,7 @@ IssueCertificate = Callable[[str, RenewServiceBody], IssuedCertificateChain]
 
 
 class _Retry(msgspec.Struct):
-    """When to run a step next, and its last error."""
+    """Backoff state for a service's renewal or CRL delivery: next attempt and last error."""
 
     due_ms: int = 0
     failures: int = 0
@@ -74,7 +74,7 @@ class _Retry(msgspec.Struct):
 
 
 class _Service(msgspec.Struct):
-    """A service, until its configuration file changes.
+    """The renewal state of one service certificate, kept until its configuration file changes.
 
     Attributes:
         is_requested: `certmesh cert add` was run, and its configuration is not applied yet.
@@ -187,7 +187,7 @@ class ServiceCertManager:
             self._write_error_file(label, service.renewal.error or service.trust.error)
 
     def _renew_and_confirm(self, service: _Service, issue: IssueCertificate) -> str | None:
-        """Repair, renew or redeploy a certificate.
+        """Repair, renew or redeploy a service's certificate as needed, and check that it is served.
 
         Return an error message or "", or None while its probes may still succeed.
         """
@@ -272,7 +272,7 @@ def _load_leaf(certificate: LiveCertificate) -> x509.Certificate:
 
 
 def _has_wanted_form(certificate: LiveCertificate, config: ServiceCertificateConfig) -> bool:
-    """Return whether a certificate has the configured kind of key and of common name."""
+    """Return whether a certificate's key type and common name match the service's settings."""
     leaf = _load_leaf(certificate)
     names = [name.value for name in leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
     allowed = certificate.sans if config.dns_common_name else (config.label,)
@@ -280,7 +280,9 @@ def _has_wanted_form(certificate: LiveCertificate, config: ServiceCertificateCon
 
 
 def _confirm_deployment(service: _Service) -> str | None:
-    """Probe an unconfirmed deployment once. Return its error or "", or None to keep waiting.
+    """Probe once whether a service serves its newly installed certificate.
+
+    Return an error message, "" on success, or None to keep waiting.
 
     A device that does not answer keeps the new certificate, because it may only be switched off.
     """
@@ -308,7 +310,7 @@ def _confirm_deployment(service: _Service) -> str | None:
 
 
 def _deliver_trust(service: _Service) -> str:
-    """Deliver a changed CRL or CA certificate, and return an error message or ""."""
+    """Give a service the changed CRL or CA certificate; return an error message or ""."""
     event = service.hooks.find_pending_trust_event()
     if not event or service.deployer.store.load_live_certificate() is None:
         return ""

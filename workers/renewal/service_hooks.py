@@ -36,7 +36,7 @@ _PEM_FOOTER = b"-----END CERTIFICATE-----"
 
 
 class ServiceHooks(HookSet):
-    """Delivers the files of one service."""
+    """Copies a service's certificate, CA and CRL files into place, and runs its command."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class ServiceHooks(HookSet):
         self._record = paths.certificates / SERVICES_DIR / config.label / "trust-delivered"
 
     def find_pending_trust_event(self) -> str:
-        """Return `ca_changed` or `crl_changed` if the service lacks the current file, else ""."""
+        """Return `ca_changed` or `crl_changed` if the service has an outdated file, else ""."""
         if not (self._config.place or self._reloads_for_crl()):
             return ""
         delivered, current = self._read_record(), _digest(self._read_trust_files())
@@ -93,7 +93,10 @@ class ServiceHooks(HookSet):
 
     @override
     def _build_event_occurrence_key(self, event: str, environment: Mapping[str, str]) -> str:
-        """Keep these attempts apart from those of a `[[hook]]` that has the service's name."""
+        """Return the key under which this service's hook attempts are counted for an event.
+
+        It keeps them apart from those of a `[[hook]]` that has the service's name.
+        """
         if event in DIRECTORY_EVENTS:
             return super()._build_event_occurrence_key(event, environment)
         return " ".join((event, self._config.label, *_digest(self._read_trust_files())))
@@ -111,7 +114,10 @@ class ServiceHooks(HookSet):
             return []
 
     def _read_trust_files(self) -> dict[str, bytes]:
-        """Return those that exist. A node that has just joined has no CRL yet."""
+        """Return the node's CA and CRL files by name, omitting any that do not exist.
+
+        A node that has just joined has no CRL yet.
+        """
         files = {}
         for name in TRUST_FILES:
             with contextlib.suppress(FileNotFoundError):
@@ -130,7 +136,7 @@ class ServiceHooks(HookSet):
         return bool(existing) and ours.isdisjoint(_split_certificates(existing))
 
     def _copy_files(self, files: Mapping[str, bytes]) -> None:
-        """Replace files in the service's directory.
+        """Write `files` to the service's configured directory, with its owner and permissions.
 
         The service's user may control the directory and its parents, so that user's symlinks are
         never followed and existing files are never written to.

@@ -39,7 +39,7 @@ RequestCertificate = Callable[[SSHHostKeyBody], SSHHostCertificate]
 
 
 class SSHHostMaintainer:
-    """Maintains the files in `openssh.LIVE_DIR`.
+    """Keeps this host's SSH certificate and key revocation lists in `openssh.LIVE_DIR` current.
 
     Attributes:
         report: The latest result, for the heartbeat.
@@ -82,7 +82,7 @@ class SSHHostMaintainer:
         self._set_report(setup, report)
 
     def _get_inputs(self, setup: SSHSetup, view: SSHTrustView, serial: str) -> tuple[object, ...]:
-        """Return the values whose change calls for a check."""
+        """Return a snapshot of the state whose change triggers an SSH certificate check."""
         key = setup.server and openssh.read_file(Path(setup.server.host_key))
         is_revoked = any(s.serial == self._result.serial for s in view.trust.hosts.serials)
         authority = (view.pin, bool(view.trust.anchors.authorities))
@@ -175,13 +175,19 @@ class SSHHostMaintainer:
 
 
 def _is_configured(setup: SSHSetup, anchors: SSHAnchors) -> bool:
-    """Return whether running `certmesh ssh enable` again would change nothing."""
+    """Return whether the SSH drop-in files exist and were written for the current `anchors`.
+
+    If so, running `certmesh ssh enable` again would change nothing.
+    """
     has_drop_in = setup.server is None or openssh.SERVER_DROP_IN.exists()
     return has_drop_in and openssh.CLIENT_DROP_IN.exists() and anchors == setup.anchors
 
 
 def _is_fresh(certificate: str, key: SSHPublicKey, view: SSHTrustView) -> bool:
-    """Return whether the installed certificate is good enough while the CA is unavailable."""
+    """Return whether the SSH certificate matches `key`, is not revoked and is not overdue.
+
+    Such a certificate is good enough while the CA is unavailable.
+    """
     info = parse_certificate(certificate)
     if info is None or info.key_hash != key.key_hash:
         return False

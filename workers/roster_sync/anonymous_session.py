@@ -1,4 +1,4 @@
-"""A session without a client certificate, used by a restored node to query its members.
+"""HTTPS without a client certificate, for querying members after a restore from backup.
 
 It is separate from `post_restore` because importing HTTP and TLS costs an idle process 12 MB.
 """

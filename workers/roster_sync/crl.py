@@ -165,7 +165,10 @@ class CRLSyncTask:
     def _fetch_crls_from_any_source(
         self, ctx: WorkerContext, node: NodeView, current: wire.CACertificatesAndCRLsReply
     ) -> wire.CACertificatesAndCRLsReply:
-        """Fetch CRLs from the primary or another key holder; return the updated trust data."""
+        """Fetch CRLs from the first CA node that answers; return the CA certificates and CRLs.
+
+        The primary is tried first.
+        """
         primary = node.mesh.primary if node.mesh else None
         use_mesh_port = self._port == "mesh"
         candidates = [
@@ -198,7 +201,7 @@ class CRLSyncTask:
 
 
 def _fetch_ca_certs_and_crls_from_broker(ctx: WorkerContext) -> wire.CACertificatesAndCRLsReply:
-    """Get the trust data from the broker, fetching large CRLs in chunks."""
+    """Get the CA certificates and CRLs from the broker, fetching large CRLs in chunks."""
     assembler = CRLAssembler(
         ctx.ask(wire.GetCACertificatesAndCRLs(), wire.CACertificatesAndCRLsReply)
     )

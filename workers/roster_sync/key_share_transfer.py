@@ -22,7 +22,7 @@ PROBLEM_LENGTH_MAX = 512
 
 
 class KeyShareTransferTask:
-    """Transfers key shares between this node's broker and the peers of its unlock slots."""
+    """Stores shares of this node's CA unlock secret on other nodes, and fetches them back."""
 
     def __init__(self, peers: PeerCaller) -> None:
         self._peers = peers

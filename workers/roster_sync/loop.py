@@ -1,4 +1,6 @@
-"""Roster sync loop: get a plan from the broker and run the sync task that it names.
+"""The roster sync loop, which fetches trust bundles, journal entries and CRLs from peers.
+
+Each iteration gets a plan from the broker and runs the sync task that it names.
 
 The broker verifies all data against the pinned root and never accepts an older version. This worker
 trusts nothing that it fetches. Failures are logged and the loop continues.

@@ -31,7 +31,10 @@ POLL_INTERVAL_MS = 1_000
 
 
 class PostRestoreBundleFetchTask:
-    """Polls the members that the broker names, in parallel and with a shared deadline."""
+    """After a restore from backup, asks members for their trust bundles.
+
+    The broker names the members. They are polled in parallel, with a shared deadline.
+    """
 
     def __init__(self) -> None:
         self._fanout: ParallelPeerCaller[str] = ParallelPeerCaller(

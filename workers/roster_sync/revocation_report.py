@@ -1,4 +1,4 @@
-"""Sends the primary the proof of revocations that its trust bundle or CRL no longer lists."""
+"""Sends the primary an older trust bundle or CRL that proves revocations it has lost."""
 
 from functools import partial
 
@@ -19,7 +19,9 @@ LOG_TOPIC = "revocation report"
 def report_revocations(
     peers: PeerCaller, ctx: WorkerContext, primary: NodeEndpoint, proof: RevocationProof
 ) -> None:
-    """Send one proof. A failure is only logged, because the broker offers the proof again.
+    """Send the primary one signed trust bundle or CRL that lists revocations it has lost.
+
+    A failure is only logged, because the broker offers the proof again.
 
     Raises:
         CallInterruptedError: The process is shutting down.

@@ -55,7 +55,9 @@ class StandbySyncTasks:
     def run(
         self, ctx: WorkerContext, node: NodeView, plan: RosterSyncPlan, source: NodeEndpoint
     ) -> IterationResult:
-        """Run the planned task, contacting only `source`.
+        """Fetch the CA key or journal from `source`, or submit entries to it, as `plan` says.
+
+        No other node is contacted.
 
         Raises:
             PeerCallError: The source did not respond, returned an error, or sent data that the

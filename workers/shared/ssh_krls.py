@@ -15,7 +15,7 @@ from workers.shared.loop import WorkerContext
 
 
 def update_krls(ctx: WorkerContext) -> SSHTrustView:
-    """Write the KRLs, and return the data that they were written from.
+    """Write the SSH key revocation lists, and return the broker's data that they came from.
 
     Raises:
         StorageError: A file cannot be written. It keeps its previous contents.
@@ -38,7 +38,10 @@ def update_krls(ctx: WorkerContext) -> SSHTrustView:
 
 
 def update_krls_if_permitted(ctx: WorkerContext) -> None:
-    """Write the KRLs if this process may. The renewal worker, which always may, reports errors."""
+    """Write the SSH key revocation lists, unless SSH is not set up or they are not writable.
+
+    Errors are left to the renewal worker to report, since it always has permission to write them.
+    """
     with contextlib.suppress(NotFoundError, StorageError):
         openssh.require_setup_for(ctx.paths.home)
         update_krls(ctx)

@@ -1,4 +1,4 @@
-"""Read the certificate that a guest's port presents.
+"""Probe the TLS port of a guest (a device that runs no node) to see its certificate.
 
 The name is resolved once, and only addresses that a challenge could use are contacted.
 """
@@ -23,7 +23,10 @@ LEAF_BYTES_MAX = 65_536
 
 
 def probe_guest(resolver: NameResolver, sockets: OpenSockets, item: ProbeGuest) -> GuestProbeResult:
-    """Return the certificate at the first address that answers, or why there is none."""
+    """Connect to a guest device's TLS port and return its certificate, or why there is none.
+
+    The certificate comes from the first address that answers.
+    """
     target = parse_tls_probe_target(item.target)
     try:
         addresses = resolver.addresses(target.host)

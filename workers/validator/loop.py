@@ -1,4 +1,7 @@
-"""The validator's loop, which runs challenges and guest probes in threads with a deadline."""
+"""The validator's loop, which validates ACME challenges and probes devices' TLS ports.
+
+Each runs in a thread with a deadline.
+"""
 
 from contextlib import closing, suppress
 from functools import partial

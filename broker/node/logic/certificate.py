@@ -102,7 +102,7 @@ DELIVERY_S_MAX = 600
 
 
 class DeploymentStatusInputs(msgspec.Struct, frozen=True):
-    """The inputs that determine one host's delivery state.
+    """The inputs that determine whether a host has deployed its newest certificate.
 
     Attributes:
         serial: Serial of the newest certificate, or "" before the first.

@@ -1,4 +1,4 @@
-"""The revocations that a node remembers beyond its trust bundle. This module does no I/O.
+"""Track revocations that a node has seen but its current trust bundle omits. No I/O.
 
 A revocation is identified by a key: a certificate's serial, or `KIND:ID` for anything else, such as
 `guest:1f3a...`. A `Revocations` mapping gives each key the expiry of its certificate, or
@@ -34,7 +34,10 @@ MEMBER_KIND = "member"
 
 
 class KeptProof(Body, frozen=True):
-    """A bundle or CRL that is kept to prove `keys`. `pin` identifies the CA that signed it."""
+    """A signed trust bundle or CRL, kept as evidence of the revocations in `keys`.
+
+    `pin` is the root fingerprint of the CA that signed it.
+    """
 
     proof: RevocationProof
     keys: tuple[str, ...]
@@ -42,7 +45,7 @@ class KeptProof(Body, frozen=True):
 
 
 class RevocationMemory(Body, frozen=True):
-    """What a node knows about revocations that its bundle, or a primary's journal, does not list.
+    """The revocations that a node has seen but its trust bundle or the primary's journal omits.
 
     Attributes:
         serials: What earlier releases stored instead of `omitted`.
@@ -58,7 +61,7 @@ class RevocationMemory(Body, frozen=True):
 
 
 class RevocationEvidence(msgspec.Struct):
-    """Revocations collected from verified bundles and CRLs.
+    """Revocations collected from verified trust bundles and CRLs.
 
     `bare` are the serials whose source does not say whether their holder was revoked too: a CRL, or
     a bundle of an earlier release.
@@ -98,7 +101,10 @@ def has_expired(expiry: int, now: int) -> bool:
 
 
 def select_expired(revocations: Revocations, now: int) -> dict[str, int]:
-    """Return the revocations whose expiry was stated and has passed. `EXPIRED` is only a guess."""
+    """Return the revocations of certificates that are known to have expired.
+
+    Entries marked `EXPIRED` are left out, because that value is only a guess.
+    """
     return {key: at for key, at in revocations.items() if EXPIRED < at < now}
 
 
@@ -131,7 +137,7 @@ def remember_after_new_bundle(
     trusted_pins: Iterable[str],
     now: int,
 ) -> RevocationMemory:
-    """Return the memory of a node that replaces the bundle `installed` with `offered`.
+    """Update the remembered revocations when trust bundle `offered` replaces `installed`.
 
     A revocation that the new bundle drops is remembered, with the old bundle as proof, unless it
     has expired. Within a term, a bundle that is full or from an earlier release drops revocations
@@ -162,7 +168,7 @@ def remember_after_new_bundle(
 def add_proof(
     memory: RevocationMemory, revocations: Revocations, proof: RevocationProof, pin: str
 ) -> RevocationMemory:
-    """Remember `revocations` with their proof, and drop the proofs that are no longer needed."""
+    """Remember `revocations` with the trust bundle or CRL that proves them; drop unused proofs."""
     omitted = keep_newest({**memory.omitted, **revocations})
     proofs = [kept for kept in memory.proofs if any(key in omitted for key in kept.keys)]
     if revocations:
@@ -173,7 +179,10 @@ def add_proof(
 def release_proof(
     memory: RevocationMemory, proof: RevocationProof, *, expire: bool = False
 ) -> RevocationMemory:
-    """Forget a proof and its revocations. CRLs must still list a serial with a known expiry."""
+    """Forget a kept trust bundle or CRL, and the revocations that it proves.
+
+    The serials move to `departed`, because CRLs must still list a serial with a known expiry.
+    """
     keys = {key for kept in memory.proofs if kept.proof == proof for key in kept.keys}
     departed = {
         key: EXPIRED if expire else at or EXPIRED

@@ -55,7 +55,7 @@ def format_remote_worker_name(grant: RemoteWorkerGrant, instance: str) -> str:
 def require_grant_allows_request(
     grant: RemoteWorkerGrant | None, request: Request
 ) -> RemoteWorkerGrant:
-    """Return the grant after checking that it allows this request.
+    """Check that a remote worker's authorization (`grant`) allows this request, and return it.
 
     Raises:
         RevokedError: The key has no active grant.
@@ -130,7 +130,10 @@ _REQUEST_ID_BYTES_MAX = 255
 
 
 class ZAPRequest(msgspec.Struct, frozen=True):
-    """A ZAP request. `public_key` is 64 hex digits and `address` is the peer's IP address."""
+    """A ZeroMQ authentication (ZAP) request, asking whether a remote worker may connect.
+
+    `public_key` is the peer's CURVE key as 64 hex digits, and `address` is its IP address.
+    """
 
     request_id: bytes
     address: str
@@ -138,7 +141,10 @@ class ZAPRequest(msgspec.Struct, frozen=True):
 
 
 class ZAPMalformedError(ValueError):
-    """The frames are not a valid ZAP request for our CURVE socket. `request_id` may be empty."""
+    """A ZeroMQ authentication (ZAP) request is not valid for the broker's CURVE socket.
+
+    `request_id` may be empty.
+    """
 
     def __init__(self, reason: str, request_id: bytes = b"") -> None:
         super().__init__(reason)

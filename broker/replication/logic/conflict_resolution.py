@@ -50,7 +50,7 @@ class ConflictingRecord(msgspec.Struct, frozen=True):
 
 
 class ConflictResolution(msgspec.Struct, frozen=True):
-    """A resolved conflict.
+    """The winner and loser of a conflict between records that two primaries wrote.
 
     The losing member, if any, is revoked, and a review is opened. `rule` is `hostname`, `restored`,
     `invite`, `withdrawn`, `totp`, `enrollment`, `policy`, `totp-secret`, `role` or `name`.
@@ -83,7 +83,7 @@ class ConflictResolution(msgspec.Struct, frozen=True):
 
 
 def resolve_conflicts(fact_set: MergeEntrySet) -> tuple[ConflictResolution, ...]:
-    """Return the resolutions that have not been applied yet, in a deterministic order."""
+    """Resolve the split-brain conflicts that are still open, in a deterministic order."""
     credentials = [
         resolution
         for resolution in chain(
@@ -137,7 +137,7 @@ def _resolve_totp_reuse_conflicts(fact_set: MergeEntrySet) -> Iterator[ConflictR
 def _resolve_for_first(
     rule: str, subject: str, sides: Sequence[ConflictingRecord]
 ) -> Iterator[ConflictResolution]:
-    """Yield resolutions in which the first of `sides` wins against each other member."""
+    """Yield conflict resolutions in which the first record beats each other member's record."""
     kept, *others = sides
     seen = {kept.member_id, ""}
     for lost in others:
@@ -147,7 +147,7 @@ def _resolve_for_first(
 
 
 def _find_revoked_invite_conflicts(fact_set: MergeEntrySet) -> Iterator[ConflictResolution]:
-    """Yield a review for each member that joined with an invite revoked by another primary."""
+    """Yield a conflict for each member that joined with an invite that another primary revoked."""
     for invite_id, withdrawal in sorted(fact_set.revoked_invites.items()):
         for use in fact_set.invites.get(invite_id, ()):
             if use.member_id not in fact_set.revoked:

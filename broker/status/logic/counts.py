@@ -113,7 +113,7 @@ def iter_counters_for_request(request: Request, reply: AnyReply | None) -> Itera
 
 
 def make_zeroed_metrics_recorder() -> MetricsRecorder:
-    """Return a meter with the series in `INITIAL_SERIES` set to zero."""
+    """Return a metrics recorder with the series in `INITIAL_SERIES` set to zero."""
     meter = MetricsRecorder()
     for metric, labels in INITIAL_SERIES:
         meter.count(metric, *labels, by=0)

@@ -18,7 +18,7 @@ class BaseURL(msgspec.Struct, frozen=True):
     origin: str
 
     def url(self, *parts: str) -> str:
-        """Return the absolute URL of an ACME resource."""
+        """Join path segments into an absolute URL below this server's ACME base path."""
         return "/".join((f"{self.origin}{BASE}", *parts))
 
     def build_request_url(self, target: str) -> str:

@@ -104,7 +104,7 @@ async def search_certificates(
     page: ListCertificates,
     matches: Callable[[CertificateListEntry], bool],
 ) -> CertificatesView:
-    """Read pages of the inventory, starting with `page`, until about a page of them match."""
+    """Fetch pages of certificates, starting with `page`, until about a page of them match."""
     view = await broker.ask(page, CertificatesView)
     found = list(filter(matches, view.certificates))
     for _ in range(SEARCHED_PAGES_MAX - 1):
@@ -116,7 +116,7 @@ async def search_certificates(
 
 
 async def _preview_revocation(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    """Show what a revocation would cover, without making it."""
+    """Return the page context for a dry run of revoking a certificate."""
     preview = RevokeCertificate(
         request.parameters["serial"], "", request.caller.operator, dry_run=True
     )

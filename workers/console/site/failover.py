@@ -49,7 +49,7 @@ async def _build_failover_page_context(request: HTTPRequest, broker: BrokerReque
 
 
 async def _fetch_admin_context(broker: BrokerRequester) -> Content:
-    """Return the members that could become a standby, and the backups or why they are missing."""
+    """Return the template variables for standby candidates and backups, or the backup error."""
     members = (await broker.ask(ListMembers(limit=CANDIDATES_MAX), MembersView)).members
     candidates = [m.host for m in members if m.role == "member" and m.state != "revoked"]
     try:
@@ -80,7 +80,7 @@ FAILOVER_PAGE = DashboardPageSpec(
 
 
 class AddStandbyForm(RedactedRepr, Body, frozen=True):
-    """The form that nominates a standby. A script fills in `browser_key`."""
+    """The form that nominates a member as a standby. JavaScript fills in `browser_key`."""
 
     host: Host
     browser_key: Text = ""

@@ -1,4 +1,4 @@
-"""The answer to "is everything fine now?" at the top of the overview. No I/O.
+"""Build the one-line health summary at the top of the dashboard's overview page. No I/O.
 
 It is good only if `certmesh status` has no warning. The most serious problem picks the words.
 """
@@ -79,7 +79,7 @@ def _find_outage(status: StatusView, tick_ms: int) -> StatusHeadline | None:
 
 
 def _describe_takeover(status: StatusView, recent: Sequence[AuditLogEntry]) -> str:
-    """Say when the primary took over, if that is among the recent entries."""
+    """Return a sentence on when the primary took over, or "" if `recent` has no such entry."""
     for row in reversed(recent):
         if row.event == "failover.promoted" and row.term == status.node.term:
             return f"{row.fields.get('host')} took over {format_age(row.at, status.now)}."

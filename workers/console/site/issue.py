@@ -1,4 +1,4 @@
-"""The page that issues a guest's certificate or ACME credentials, and its result.
+"""The dashboard page that issues a certificate or ACME credentials for a device or service.
 
 For PEM files, the browser generates the key and sends only a CSR. For PKCS #12, the console
 generates it, and the result page holds both the file and its password. The password protects only
@@ -42,7 +42,10 @@ KEY_MARKER = "PRIVATE KEY"
 
 
 class IssueForm(RedactedRepr, Body, frozen=True):
-    """The form in each of its `WAYS`. Empty `names` or `days` keep a guest's current values."""
+    """The form that requests a guest's key and certificate, a signed CSR, or ACME credentials.
+
+    `way` selects one of `WAYS`. Empty `names` or `days` keep a guest's current values.
+    """
 
     way: Literal["key", "csr", "acme"] = "key"
     label: Text = ""
@@ -107,7 +110,10 @@ def _read_csr(form: IssueForm) -> bytes:
 
 
 async def _require_names(broker: BrokerRequester, form: IssueForm) -> None:
-    """Make the operator enter a new server's names. Those in its CSR are only a suggestion."""
+    """Raise `ConflictError` if the form lists no names for a new server certificate.
+
+    The operator must enter them. The names in the CSR are only a suggestion.
+    """
     if form.names or form.below or form.use == "client":
         return
     try:

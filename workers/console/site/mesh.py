@@ -45,7 +45,7 @@ class EventFeedEntry(msgspec.Struct, frozen=True):
 
 
 def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
-    """Return the first page. `tick_ms` is the `failover.tick` setting."""
+    """Return the dashboard's overview page. `tick_ms` is the `failover.tick` setting."""
 
     async def build_page_context(_request: HTTPRequest, broker: BrokerRequester) -> Content:
         status = await broker.ask(GetStatus(limit=MEMBERS_SHOWN), StatusView)

@@ -76,7 +76,7 @@ async def _build_policy_page_context(request: HTTPRequest, broker: BrokerRequest
 async def _preview_policy_change(
     request: HTTPRequest, broker: BrokerRequester, edits: Mapping[str, str]
 ) -> PolicyView:
-    """Return the result of a dry run of the change.
+    """Have the broker dry-run the policy edits, and return the resulting policy.
 
     Raises:
         MeshError: The change would be rejected.

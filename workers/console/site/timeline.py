@@ -65,7 +65,7 @@ class CertificateTimelineBar(msgspec.Struct, frozen=True):
 def build_time_axis_to_fit_certificates(
     certificates: Sequence[CertificateListEntry], now: UnixSeconds, outage_s: int
 ) -> TimeAxis:
-    """Return an axis that fits the simulated outage and the certificates that end soon.
+    """Return a time axis that spans `outage_s` from now and the certificates that expire soon.
 
     A device's certificate can last a year, and would shrink all other bars to a sliver.
     """

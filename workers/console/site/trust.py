@@ -48,7 +48,10 @@ async def _serve_root_certificate_download(
 
 
 def build_trust_page_spec(settings: Settings) -> DashboardPageSpec:
-    """Return the page. Its statement about name constraints is read from the certificates."""
+    """Return the dashboard page that explains how to trust the root certificate.
+
+    Its statement about name constraints is read from the certificates.
+    """
 
     async def build_page_context(_request: HTTPRequest, broker: BrokerRequester) -> Content:
         trust = await broker.ask(GetCACertificatesAndCRLs(), CACertificatesAndCRLsReply)

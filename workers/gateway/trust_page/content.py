@@ -41,7 +41,7 @@ _PLATFORM_BY_AGENT = {
 
 
 class TrustPageSource(msgspec.Struct, frozen=True):
-    """What the page is built from.
+    """The certificates, CRLs and settings from which the root download page is built.
 
     Attributes:
         other_roots: The roots that the node trusts besides `trust.root`, during a rollover.
@@ -67,7 +67,7 @@ class OfferedRoot(msgspec.Struct, frozen=True):
 
 
 class TrustPageContent:
-    """The responses for one state of the CA."""
+    """The root download page and its files, built for one set of CA certificates and CRLs."""
 
     def __init__(self, source: TrustPageSource) -> None:
         self.source = source
@@ -84,7 +84,10 @@ class TrustPageContent:
         self._pages: dict[tuple[str, str], HTTPResponse] = {}
 
     def get_page(self, user_agent: str, host_header: str) -> HTTPResponse:
-        """Return the page. The headers only choose among fixed values and are never echoed."""
+        """Return the root download page for the client's platform and the host name it used.
+
+        The headers only choose among fixed values and are never echoed.
+        """
         matches = (name for word, name in _PLATFORM_BY_AGENT.items() if word in user_agent)
         variant = (next(matches, ""), self._choose_test_url(host_header))
         if variant not in self._pages:

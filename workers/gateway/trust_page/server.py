@@ -47,7 +47,7 @@ FILE_ROUTES = {
 
 
 class TrustPage:
-    """Answers the requests of the trust page from a cache."""
+    """Serves the public root download page, the root certificates and the CRLs from a cache."""
 
     def __init__(self, settings: Settings, paths: Paths) -> None:
         self._settings = settings
@@ -120,7 +120,10 @@ class TrustPage:
 def build_trust_page_server(
     page: TrustPage, broker: BrokerRequester, identify: IdentifyCaller, limits: HTTPServerLimits
 ) -> HTTPServer:
-    """Return the server, with a smaller budget than the `limits` of the gateway's other ports."""
+    """Return the HTTP server for the root download page, with tighter limits than `limits`.
+
+    `limits` are those of the gateway's other ports.
+    """
     limits = replace(
         limits,
         connections=min(limits.connections, CONNECTIONS_MAX),

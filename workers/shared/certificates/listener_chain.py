@@ -7,6 +7,6 @@ LISTENER_CHAIN_FILE = "door.pem"
 
 
 def get_tls_listener_chain_path(directory: Path) -> Path:
-    """Return the version's file that contains only the leaf and the issuing certificate."""
+    """Return the PEM file in `directory` that has only the leaf and the issuing certificate."""
     listener_chain = directory / LISTENER_CHAIN_FILE
     return listener_chain if listener_chain.exists() else directory / "fullchain.pem"

@@ -142,7 +142,10 @@ class CertificateStore:
         return self.version(_read_symlink(self.live_symlink_path))
 
     def version(self, name: str) -> LiveCertificate | None:
-        """Return a version, or None if it is missing or unreadable or its key does not match."""
+        """Load a stored certificate version, such as `v0007`.
+
+        Return None if it is missing or unreadable or its key does not match.
+        """
         if _VERSION.fullmatch(name) is None:
             return None
         return self._cache.read(self.directory / name)

@@ -80,7 +80,7 @@ def normalize_address(text: str) -> str:
 
 
 def get_rate_limit_group(origin: ConnectionOrigin) -> str:
-    """Return the source group that limits are counted against.
+    """Return the key under which a client's connections and requests are rate limited.
 
     This is a local user, an IPv4 address, an on-link IPv6 address, or a remote IPv6 /64.
     """

@@ -17,7 +17,7 @@ class TrustDataCache:
         self._large: CACertificatesAndCRLsReply | None = None
 
     async def read(self, broker: BrokerRequester) -> CACertificatesAndCRLsReply:
-        """Return the trust data with all CRLs. Raises the same errors as `BrokerRequester.ask`."""
+        """Return the CA certificates and all CRLs. Raises like `BrokerRequester.ask`."""
         trust = await broker.ask(GetCACertificatesAndCRLs(), CACertificatesAndCRLsReply)
         if not trust.left_out:
             self._large = None

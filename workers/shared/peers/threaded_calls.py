@@ -41,7 +41,7 @@ class NoClientCertificateError(NotAMemberError):
 
 
 class StoppedError(Exception):
-    """The process is shutting down, so the work was not completed."""
+    """A blocking call was abandoned because the worker process is shutting down."""
 
 
 class Waiter(Protocol):

@@ -14,7 +14,10 @@ _AFTER_NAME = 3
 
 
 def set_process_title(argv: Sequence[str]) -> None:
-    """Overwrite the command line, truncating it to fit. Does nothing if its address is hidden."""
+    """Overwrite the command line that `ps` shows for this process, truncating it to fit.
+
+    Does nothing if /proc hides the address of the arguments.
+    """
     fields = Path("/proc/self/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
     start, end = (int(fields[number - _AFTER_NAME]) for number in (_ARG_START, _ARG_END))
     if not 0 < start < end:

@@ -1,4 +1,6 @@
-"""`python -m workers.shared.supervisord.timer_run SETTINGS`: one cycle of a timer member.
+"""Run the broker and each worker once, for a member that runs from a timer.
+
+Usage: `python -m workers.shared.supervisord.timer_run SETTINGS`.
 
 This takes supervisord's place. It forks the broker, then runs each worker with `--once`, one after
 the other, and stops the broker. It reads `SyncParameters` from stdin and prints a `SyncResult`.
@@ -67,7 +69,10 @@ class LogLine(msgspec.Struct, frozen=True):
 
 
 class TimerRun:
-    """The processes of one run. Leaving the context stops them in reverse order of their start."""
+    """A context manager for the broker and worker processes of one `certmesh sync` run.
+
+    Leaving the context stops them in reverse order of their start.
+    """
 
     def __init__(self, settings: Settings, paths: Paths, parameters: SyncParameters) -> None:
         self._settings, self._paths = settings, paths
@@ -90,7 +95,9 @@ class TimerRun:
             self._stop(pid)
 
     def run_cycle(self, *, patient: bool) -> SyncResult:
-        """Run the workers in turn, and again while that changes what a heartbeat reports.
+        """Run the heartbeat, sync and renewal workers in turn, until the node's state is stable.
+
+        They run again while a pass changes what a heartbeat reports.
 
         If `patient`, look for the CA by mDNS if it does not answer, and wait for a primary that
         answers but withholds its trust bundle, as it does while it recovers from a rollback.
@@ -140,7 +147,10 @@ class TimerRun:
             self._check_broker_and_deadline(CONSOLE)
 
     def _read_reported_state(self) -> HeartbeatPlan:
-        """Return the next heartbeat, without the fields that a heartbeat's reply changes."""
+        """Return the node state that the next heartbeat would report, to compare between passes.
+
+        The fields that a heartbeat's reply changes are cleared.
+        """
         plan = self._ask_broker(Service.HEARTBEAT, GetHeartbeatPlan(), HeartbeatPlan)
         return replace(plan, gossip=SignedStatementGossip(), witness=None, missed=())
 
@@ -153,7 +163,10 @@ class TimerRun:
         return reply
 
     def _search_for_ca(self) -> str:
-        """Repeat the heartbeat until the broker has tried the addresses that mDNS finds."""
+        """Look for the CA by mDNS, retrying the heartbeat; return its last error or "".
+
+        The retries last until the broker has tried the addresses that mDNS finds.
+        """
         until_ms = boottime_ms() + self._settings.failover.grace.ms + 2 * SEARCH_INTERVAL_MS
         failover = self._start(FAILOVER)
         while True:
