@@ -44,7 +44,7 @@ PAUSE_S = 0.01
 def measure_acme_issuance() -> list[BenchmarkResult]:
     """Measure order latency, throughput relative to step-ca, and memory use."""
     with running_single_node_mesh(f'listen.acme="127.0.0.2:{ACME_PORT}"') as node:
-        clients = [_create_guest_client(node, number) for number in range(CLIENTS)]
+        clients = [_create_invited_acme_client(node, number) for number in range(CLIENTS)]
         order_times_ms = [
             clients[0].time_certificate_order() * 1000 for _ in range(2 * ORDERS_PER_CLIENT)
         ]
@@ -185,7 +185,7 @@ class AcmeClient:
         return content, answer.headers
 
 
-def _create_guest_client(node: BenchNode, number: int) -> AcmeClient:
+def _create_invited_acme_client(node: BenchNode, number: int) -> AcmeClient:
     """Invite a guest (a non-member ACME client) and return it with its account registered."""
     own = f"127.0.9.{number + 1}"
     invited = node.certmesh("guest", "invite", f"client-{number}", "--name", own)

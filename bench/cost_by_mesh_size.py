@@ -4,7 +4,7 @@ import contextlib
 import statistics
 from collections.abc import Callable
 
-from bench.large_ledger import list_journaled_members_as_peers, temporary_large_mesh_home
+from bench.large_ledger import list_journaled_member_identities, temporary_large_mesh_home
 from bench.report import OUT, BenchmarkResult, summarize_samples
 from bench.standalone_broker import make_csr
 from bench.svg_line_chart import draw_line_chart
@@ -44,7 +44,7 @@ def measure_cost_by_mesh_size() -> list[BenchmarkResult]:
             paths = stack.enter_context(temporary_large_mesh_home(size, JOURNALED_MEMBERS))
             brokers[size] = stack.enter_context(open_timed_broker(paths))
         peers = {
-            size: list_journaled_members_as_peers(
+            size: list_journaled_member_identities(
                 broker.in_process_broker.ledger, JOURNALED_MEMBERS
             )
             for size, broker in brokers.items()

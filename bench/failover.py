@@ -13,7 +13,7 @@ from bench.loopback_nodes import (
     GRACE_MS,
     TICK_MS,
     BenchNode,
-    get_node_view,
+    fetch_node_status,
     require_reply_type,
     running_three_node_mesh,
     wait_until,
@@ -23,7 +23,7 @@ from bench.standalone_broker import RawBrokerClient, append_members_to_ledger, m
 from broker.ledger.journal_pages import convert_row_to_replicated_entry
 from broker.ledger.ledger import Ledger
 from broker.units import UnixSeconds
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 from broker.wire.enrollment import (
     CreateInvite,
     EnrollmentView,
@@ -50,10 +50,10 @@ MEMBERS = 100_000
 def measure_replication_and_failover() -> list[BenchmarkResult]:
     with running_three_node_mesh() as (atlas, birch, _cedar):
         lags = [_measure_replication_lag_ms(atlas, birch, number) for number in range(CHANGES)]
-        handovers = _measure_handovers_s(atlas, birch)
-        crashes = _measure_crash_failover_ticks(atlas, birch)
+        handovers = _measure_handover_downtime_s(atlas, birch)
+        crashes = _measure_failover_delay_in_probe_intervals(atlas, birch)
         copied_s, seconds, megabytes = _measure_standby_catch_up(
-            *_order_as_primary_and_standby(atlas, birch)
+            *_identify_primary_and_standby(atlas, birch)
         )
     note = f"{MEMBERS} members"
     return [
@@ -80,14 +80,16 @@ def _measure_replication_lag_ms(primary: BenchNode, standby: BenchNode, number: 
     writer, reader = primary.client(), standby.client()
     began = time.perf_counter()
     require_reply_type(writer.ask(SetTOTPEnrollmentOpen(number % 2 == 0, "bench")), EnrollmentView)
-    wanted = get_node_view(writer).sequence
-    done = wait_until(lambda: get_node_view(reader).sequence >= wanted, "the change on the standby")
+    wanted = fetch_node_status(writer).sequence
+    done = wait_until(
+        lambda: fetch_node_status(reader).sequence >= wanted, "the change on the standby"
+    )
     writer.close()
     reader.close()
     return (done - began) * 1000
 
 
-def _measure_handovers_s(atlas: BenchNode, birch: BenchNode) -> list[float]:
+def _measure_handover_downtime_s(atlas: BenchNode, birch: BenchNode) -> list[float]:
     """Return seconds from the old primary's last reply to the new primary's first certificate."""
     took = []
     for number in range(HANDOVERS):
@@ -103,7 +105,7 @@ def _measure_handovers_s(atlas: BenchNode, birch: BenchNode) -> list[float]:
     return took
 
 
-def _measure_crash_failover_ticks(atlas: BenchNode, birch: BenchNode) -> list[float]:
+def _measure_failover_delay_in_probe_intervals(atlas: BenchNode, birch: BenchNode) -> list[float]:
     """Return the failover delay after a crash, in probe intervals.
 
     It is measured from the end of the grace period until the new primary issues its first
@@ -111,7 +113,7 @@ def _measure_crash_failover_ticks(atlas: BenchNode, birch: BenchNode) -> list[fl
     """
     took = []
     for _ in range(CRASHES):
-        old, new = _order_as_primary_and_standby(atlas, birch)
+        old, new = _identify_primary_and_standby(atlas, birch)
         _wait_for_standby_ready(old, new)
         client = new.client()
         began = time.perf_counter()
@@ -139,7 +141,7 @@ def _measure_standby_catch_up(
     for number in range(CATCH_UPS):
         worker = _get_worker_pid(reader, "roster-sync")
         os.kill(worker, signal.SIGSTOP)
-        before = get_node_view(writer).sequence
+        before = fetch_node_status(writer).sequence
         for peer in peers[number * MISSED : (number + 1) * MISSED]:
             require_reply_type(
                 gateway.ask(RenewCallerCertificate(peer, make_csr(peer.host))), RenewalAnswer
@@ -181,7 +183,7 @@ def _enroll_members_offline(primary: BenchNode, standby: BenchNode) -> list[Auth
 
 
 def _is_broker_serving(client: RawBrokerClient) -> bool:
-    return get_node_view(client).phase == "serving"
+    return fetch_node_status(client).phase == "serving"
 
 
 def _is_node_running(node: BenchNode) -> bool:
@@ -199,7 +201,7 @@ def _broker_holds_lock(node: BenchNode) -> bool:
 
 
 def _is_standby_caught_up(writer: RawBrokerClient, reader: RawBrokerClient) -> bool:
-    return get_node_view(reader).sequence >= get_node_view(writer).sequence
+    return fetch_node_status(reader).sequence >= fetch_node_status(writer).sequence
 
 
 def _compressed_journal_size_mb(primary: BenchNode, after: int) -> float:
@@ -210,7 +212,10 @@ def _compressed_journal_size_mb(primary: BenchNode, after: int) -> float:
         while rows:
             packed += len(
                 zlib.compress(
-                    b"".join(encode_body(convert_row_to_replicated_entry(row)) for row in rows), 1
+                    b"".join(
+                        encode_untagged_struct(convert_row_to_replicated_entry(row)) for row in rows
+                    ),
+                    1,
                 )
             )
             rows = ledger.read_rows_after_sequence(rows[-1].sequence, PAGE_BYTES_MAX)
@@ -245,11 +250,11 @@ def _enroll_new_host(node: BenchNode) -> float:
     return done
 
 
-def _order_as_primary_and_standby(one: BenchNode, other: BenchNode) -> tuple[BenchNode, BenchNode]:
+def _identify_primary_and_standby(one: BenchNode, other: BenchNode) -> tuple[BenchNode, BenchNode]:
     """Return the two nodes as (primary, standby)."""
     client = one.client()
-    wait_until(lambda: get_node_view(client).role in ("primary", "standby"), "a role")
-    leads = get_node_view(client).phase == "serving"
+    wait_until(lambda: fetch_node_status(client).role in ("primary", "standby"), "a role")
+    leads = fetch_node_status(client).phase == "serving"
     client.close()
     return (one, other) if leads else (other, one)
 

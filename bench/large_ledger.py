@@ -64,7 +64,7 @@ def insert_filler_members(file: Path, count: int) -> None:
         connection.execute("COMMIT")
 
 
-def list_journaled_members_as_peers(ledger: Ledger, count: int) -> list[AuthenticatedPeer]:
+def list_journaled_member_identities(ledger: Ledger, count: int) -> list[AuthenticatedPeer]:
     """Return the client identities of the first `count` members that have journal entries."""
     return [
         AuthenticatedPeer(row.serial, member.host, row.fingerprint, UnixSeconds(row.not_after))

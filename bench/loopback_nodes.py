@@ -89,7 +89,7 @@ def wait_until(probe: Callable[[], object], what: str) -> float:
     return time.perf_counter()
 
 
-def get_node_view(client: RawBrokerClient) -> NodeView:
+def fetch_node_status(client: RawBrokerClient) -> NodeView:
     """Return the node's current state."""
     return require_reply_type(client.ask(GetNode()), NodeView)
 
@@ -131,13 +131,13 @@ def primary_with_one_member_at_a_time() -> Iterator[tuple[BenchNode, Iterator[Be
     with _create_temporary_nodes("atlas", "birch", "cedar") as (atlas, *members):
         _create_mesh_and_start_node(atlas, options)
 
-        def run_each_member() -> Iterator[BenchNode]:
+        def start_members_one_at_a_time() -> Iterator[BenchNode]:
             for node in members:
                 _join_and_start_node(atlas, node, options)
                 yield node
                 node.certmesh("down")
 
-        yield atlas, run_each_member()
+        yield atlas, start_members_one_at_a_time()
 
 
 @contextlib.contextmanager

@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from bench.report import BenchmarkReport, BenchmarkResult, is_target_met, read
+from bench.report import BenchmarkReport, BenchmarkResult, is_benchmark_target_met, read
 from bench.scale import format_sizing_table, get_operation_costs_us
 
 PAGE = Path("docs/reference/benchmarks.md")
@@ -47,7 +47,7 @@ def _format_table_row(row: BenchmarkResult) -> str:
     unit = "" if row.unit == "ratio" else f" {row.unit}"
     value = f"{row.value:.4g}{unit}"
     return (
-        f"| `{row.name}` | {value} | {bound} | {MARKS[is_target_met(row)]} | {spread} | "
+        f"| `{row.name}` | {value} | {bound} | {MARKS[is_benchmark_target_met(row)]} | {spread} | "
         f"{row.note} |"
     )
 

@@ -36,13 +36,13 @@ def total_cpu_time_s(pid: int) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-def running_cpu_time_s(pid: int) -> float:
+def live_processes_cpu_time_s(pid: int) -> float:
     """Return the CPU time of the running processes, with nanosecond resolution."""
     # This is the clock ID that clock_getcpuclockid(3) returns. It includes exited threads.
     return sum(time.clock_gettime((~member << 3) | 2) for member in list_process_tree_pids(pid))
 
 
-def count_wakeups(pid: int) -> float:
+def count_thread_wakeups(pid: int) -> float:
     """Return how often the running threads have gone to sleep."""
     count = 0
     for member in list_process_tree_pids(pid):

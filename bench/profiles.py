@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.large_ledger import list_journaled_members_as_peers
+from bench.large_ledger import list_journaled_member_identities
 from bench.standalone_broker import make_csr, temporary_mesh_home
 from bench.timed_broker import TimedBroker, open_timed_broker
 from broker.wire.base import Request
@@ -30,7 +30,7 @@ def main() -> int:
     """Write one profile each for renewals, heartbeats and reads."""
     OUTPUT_DIR.mkdir(exist_ok=True)
     with temporary_mesh_home(MEMBERS) as paths, open_timed_broker(paths) as broker:
-        peers = list_journaled_members_as_peers(broker.in_process_broker.ledger, MEMBERS)
+        peers = list_journaled_member_identities(broker.in_process_broker.ledger, MEMBERS)
         renewals = [RenewCallerCertificate(peer, make_csr(peer.host)) for peer in peers]
         beats = [make_heartbeat_request(peer, broker.pin) for peer in peers]
         _write_cpu_profile(broker, "renewal", Service.GATEWAY, renewals)

@@ -68,7 +68,7 @@ class PushRenewalBenchmark:
     ) -> list[float]:
         """Return renewals per second in each window, using the given number of workers."""
         self._write_concurrency_limit_setting(in_flight)
-        self._make_all_members_due()
+        self._make_all_members_due_for_renewal()
         with run_broker_process(self.paths), _run_renewal_workers(self.paths, workers):
             began, before = time.perf_counter(), self._count_renewals()
             while self._count_renewals() < before + SETTLED * workers:
@@ -81,7 +81,7 @@ class PushRenewalBenchmark:
     def time_renewing_all_members_s(self, workers: int) -> float:
         """Return the time to renew every member, including process startup."""
         self._write_concurrency_limit_setting(IN_FLIGHT)
-        self._make_all_members_due()
+        self._make_all_members_due_for_renewal()
         wanted = self._count_renewals() + len(self.members.members)
         began = time.perf_counter()
         with run_broker_process(self.paths), _run_renewal_workers(self.paths, workers):
@@ -104,7 +104,7 @@ class PushRenewalBenchmark:
         wanted = f'{SECTION}check_every = "1s"\nin_flight = {in_flight}\n'
         self.paths.settings.write_text(self.base_settings.replace(SECTION, wanted))
 
-    def _make_all_members_due(self) -> None:
+    def _make_all_members_due_for_renewal(self) -> None:
         """Make every member due by editing the tables, without changing the journal."""
         with contextlib.closing(sqlite3.connect(self.paths.ledger)) as ledger:
             members = "SELECT current_serial FROM members WHERE host GLOB 'm[0-9]*'"
@@ -135,14 +135,14 @@ def measure_push_renewal() -> list[BenchmarkResult]:
                 members.join(paths, [f"m{number:05d}" for number in range(MEMBERS)])
             mesh = PushRenewalBenchmark(paths, base_settings, members, behaviors)
             return [
-                *_measure_worker_scaling(mesh),
-                *_measure_with_slow_members(mesh),
-                *_measure_with_hung_members(mesh),
+                *_measure_renewal_rate_by_worker_count(mesh),
+                *_measure_renewal_rate_with_slow_members(mesh),
+                *_measure_renewal_rate_with_hung_members(mesh),
                 _measure_renewing_all_members(mesh),
             ]
 
 
-def _measure_worker_scaling(mesh: PushRenewalBenchmark) -> list[BenchmarkResult]:
+def _measure_renewal_rate_by_worker_count(mesh: PushRenewalBenchmark) -> list[BenchmarkResult]:
     rates = {count: mesh.measure_renewal_rates(count) for count in (1, 2, 4)}
     return [
         summarize_samples(
@@ -156,7 +156,7 @@ def _measure_worker_scaling(mesh: PushRenewalBenchmark) -> list[BenchmarkResult]
     ]
 
 
-def _measure_with_slow_members(mesh: PushRenewalBenchmark) -> list[BenchmarkResult]:
+def _measure_renewal_rate_with_slow_members(mesh: PushRenewalBenchmark) -> list[BenchmarkResult]:
     """Measure how the renewal rate scales with workers and concurrent calls for slow members."""
     mesh.behaviors.usual = LATENCY
     one, four = (
@@ -186,7 +186,7 @@ def _measure_with_slow_members(mesh: PushRenewalBenchmark) -> list[BenchmarkResu
     ]
 
 
-def _measure_with_hung_members(mesh: PushRenewalBenchmark) -> list[BenchmarkResult]:
+def _measure_renewal_rate_with_hung_members(mesh: PushRenewalBenchmark) -> list[BenchmarkResult]:
     healthy = mesh.measure_renewal_rates(4, settle_s=HUNG_SETTLED_S)
     mesh.behaviors.hung_every = 100
     hung = mesh.measure_renewal_rates(4, settle_s=HUNG_SETTLED_S)

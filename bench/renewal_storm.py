@@ -4,7 +4,7 @@ import multiprocessing
 import time
 from typing import Any
 
-from bench.large_ledger import list_journaled_members_as_peers
+from bench.large_ledger import list_journaled_member_identities
 from bench.report import BenchmarkResult, summarize_samples
 from bench.standalone_broker import (
     RawBrokerClient,
@@ -41,7 +41,7 @@ def measure_renewal_storm() -> list[BenchmarkResult]:
     """Measure the storm's duration and the latency of heartbeats during it."""
     with temporary_mesh_home(MEMBERS, due=True) as paths:
         ledger = Ledger.open(paths.ledger, node="atlas")
-        mesh, (peer,) = ledger.mesh(), list_journaled_members_as_peers(ledger, 1)
+        mesh, (peer,) = ledger.mesh(), list_journaled_member_identities(ledger, 1)
         ledger.close()
         assert mesh is not None
         with run_broker_process(paths):

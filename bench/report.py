@@ -64,7 +64,7 @@ def summarize_samples(
     )
 
 
-def is_target_met(row: BenchmarkResult) -> bool | None:
+def is_benchmark_target_met(row: BenchmarkResult) -> bool | None:
     """Return whether the target is met, or None if there is no target."""
     if row.target is None:
         return None
@@ -78,7 +78,7 @@ def format_results_table(rows: Sequence[BenchmarkResult]) -> str:
         bound = (
             "-" if row.target is None else f"{'<=' if row.better == 'lower' else '>='}{row.target}"
         )
-        met = {None: "-", True: "yes", False: "NO"}[is_target_met(row)]
+        met = {None: "-", True: "yes", False: "NO"}[is_benchmark_target_met(row)]
         spread = f"{row.spread[0]:g} .. {row.spread[1]:g} ({row.runs})"
         lines.append(
             f"{row.name:34} {row.value:12g} {row.unit:6} {bound:>9}  {met:4} {spread}"

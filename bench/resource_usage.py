@@ -4,11 +4,11 @@ import threading
 
 from bench.loopback_nodes import BenchNode, running_primary_and_member
 from bench.process_usage import (
-    count_wakeups,
+    count_thread_wakeups,
+    live_processes_cpu_time_s,
     private_memory_by_process_mb,
     read_disk_writes_mb,
     read_process_tree_pss_mb,
-    running_cpu_time_s,
     total_cpu_time_s,
 )
 from bench.report import BenchmarkResult, summarize_samples
@@ -19,10 +19,10 @@ SAMPLE_S = 60.0
 SAMPLES = 3
 DAY_S = 86_400
 IDLE_FIGURES = (
-    ("rest_cpu_percent", running_cpu_time_s, 100, "%", "share of one core"),
+    ("rest_cpu_percent", live_processes_cpu_time_s, 100, "%", "share of one core"),
     (
         "rest_wakeups_per_s",
-        count_wakeups,
+        count_thread_wakeups,
         1,
         "1/s",
         "voluntary context switches",

@@ -91,7 +91,7 @@ def estimate_required_meshes(
         meshes += 1
 
 
-def _format_sizing_cells(site: MeshCapacityEstimate) -> tuple[str, ...]:
+def _format_cells(site: MeshCapacityEstimate) -> tuple[str, ...]:
     return (
         f"{site.certificates:,}",
         f"{site.beat_s} s",
@@ -121,9 +121,7 @@ def format_sizing_table(costs: Mapping[str, float]) -> str:
     ]
     for beat_s in HEARTBEAT_INTERVALS_S:
         lines += [
-            "| "
-            f"{' | '.join(_format_sizing_cells(estimate_required_meshes(count, beat_s, costs)))} "
-            "|"
+            f"| {' | '.join(_format_cells(estimate_required_meshes(count, beat_s, costs)))} |"
             for count in SITES
         ]
     return "\n".join(lines)

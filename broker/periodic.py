@@ -12,13 +12,13 @@ from broker.backup.schedule import start_backup_if_due
 from broker.clock import boottime_ms
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.core.lockout_store import save_failed_auth_attempt_counts
-from broker.core.storage_health import check_storage
+from broker.core.storage_health import check_disk_full_or_recovered
 from broker.enrollment.approvals import expire_undecided_join_requests
 from broker.errors import DeadlineError, MeshError
 from broker.failover.post_restore import resume_as_primary_if_poll_allows
 from broker.failover.role import (
     can_be_replaced_as_primary,
-    is_primary_suspected,
+    is_primary_suspected_down,
     restore_election_from_saved_state,
     save_election_state_with_heartbeat,
     sync_role_with_roster,
@@ -114,7 +114,7 @@ class PeriodicTasks:
         if now_ms >= self._next_storage_check_ms:
             self._next_storage_check_ms = Millis(now_ms + SLOW_INTERVAL_MS)
             # Run these first: if the ledger is not writable, a later task aborts the batch.
-            check_storage(subsystems.core, now_ms)
+            check_disk_full_or_recovered(subsystems.core, now_ms)
             update_storage_alert(subsystems.notifications, batch, now_ms)
         run_periodic_failover_tasks(subsystems.failover, batch, now_ms)
         release_expired_or_dead_worker_leases(subsystems.processes, batch, now_ms)
@@ -137,7 +137,7 @@ class PeriodicTasks:
             save_changed_member_presence(subsystems.node, batch, with_timestamps=is_resave_due)
             save_failed_auth_attempt_counts(subsystems.core, batch, now)
             flush_turns(subsystems.renewal, batch, now)
-            if is_resave_due or is_primary_suspected(subsystems.failover):
+            if is_resave_due or is_primary_suspected_down(subsystems.failover):
                 save_election_state_with_heartbeat(subsystems.failover, batch)
             if now_ms >= self._next_address_check_ms:
                 self._next_address_check_ms = Millis(now_ms + ADDRESS_CHECK_INTERVAL_MS)

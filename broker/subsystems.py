@@ -16,7 +16,7 @@ from broker.audit.journal_head_witness import load_saved_journal_head
 from broker.audit.state import AuditState
 from broker.authority.bundle import reload_saved_bundle
 from broker.authority.chain_repair import repair_damaged_ca_certificate_files
-from broker.authority.revocation_memory import load_revocation_memory
+from broker.authority.revocation_memory import load_remembered_revocations
 from broker.authority.state import AuthorityState
 from broker.authority.trust import sync_trusted_roots_and_ca
 from broker.authority.unlock import try_unlock_ca_without_operator
@@ -40,7 +40,7 @@ from broker.node.addresses import load_saved_advertised_addresses, refresh_adver
 from broker.node.logic.presence import PresenceTable
 from broker.node.membership import get_local_node_name, reconcile_membership_with_ledger
 from broker.node.presence import load_saved_member_presence
-from broker.node.state import LearnedMeshState, NodeState
+from broker.node.state import MeshStateLearnedFromPeers, NodeState
 from broker.notifications.deduplication import list_alerts_sent_by_this_node
 from broker.notifications.state import NotificationState
 from broker.processes.logic.lease import LeaseTable
@@ -55,7 +55,7 @@ from broker.replication.state import ReplicationState
 from broker.roster.state import RosterState
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
-from broker.status.logic.counts import make_zeroed_metrics_recorder
+from broker.status.logic.counts import make_recorder_with_counters_at_zero
 from broker.status.state import StatusState
 from broker.work_sources import map_worker_services_to_work_sources
 
@@ -106,7 +106,7 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
         limiter=FailedAttemptLimiter(attempts.attempts, attempts.attempts_wait.ms),
         random_bytes=os.urandom,
         random_fraction=random.random,
-        meter=make_zeroed_metrics_recorder(),
+        meter=make_recorder_with_counters_at_zero(),
     )
     membership = reconcile_membership_with_ledger(paths, ledger)
     node = NodeState(
@@ -115,7 +115,7 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
         host=membership.host if membership else get_local_node_name(settings),
         presence=PresenceTable(load_saved_member_presence(ledger)),
         membership=membership,
-        mesh_view=LearnedMeshState(term=membership.term if membership else 1),
+        mesh_view=MeshStateLearnedFromPeers(term=membership.term if membership else 1),
     )
     workers = WorkerTable(settings.broker.worker_dead_after.ms)
     processes = ProcessRegistry(*common, core, node, workers=workers, leases=LeaseTable(boot))
@@ -176,7 +176,7 @@ def _connect_callbacks(subsystems: Subsystems) -> None:
     authority.before_lock = lambda batch, now_ms: resign_as_primary(failover, batch, "", now_ms)
     failover.on_step_down = (
         partial(reject_long_polls_as_not_primary, subsystems.replication),
-        subsystems.renewal.clear_queues_of_due_members,
+        subsystems.renewal.clear_member_renewal_queues,
     )
     failover.known_alerts = partial(list_alerts_sent_by_this_node, subsystems.notifications)
     subsystems.processes.grant_of = partial(find_active_remote_worker_grant, subsystems.renewal)
@@ -193,7 +193,7 @@ def _load_state_from_previous_run(subsystems: Subsystems) -> None:
     repair_damaged_ca_certificate_files(subsystems.authority.paths, subsystems.node.membership)
     subsystems.authority.keys.vault = load_ca_key_directory(subsystems.authority.paths.authority)
     reload_saved_bundle(subsystems.authority)
-    load_revocation_memory(subsystems.authority)
+    load_remembered_revocations(subsystems.authority)
     load_saved_journal_head(subsystems.audit)
     load_saved_advertised_addresses(subsystems.node)
     load_serial_marked_for_renewal(subsystems.renewal)

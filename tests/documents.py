@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import get_args
 
 from broker.cli.cached_help import GENERATED_DIR, WIDTHS
-from broker.election.inputs import ElectionTiming, LeaderSilence
+from broker.election.inputs import ElectionTiming, LastPrimaryContact
 from broker.election.phases import ROLES, TRANSITIONS, Phase, TransitionReason
 from broker.runtime.settings import FailoverSettings
 from broker.units import Millis
@@ -148,7 +148,7 @@ def _render_failover_timeline() -> str:
     """Return the failover timeline, computed with the election's own timeouts."""
     failover = FailoverSettings()
     timing = ElectionTiming(failover.tick.ms, failover.grace.ms, failover.stagger.ms)
-    silence = LeaderSilence(Millis(0))
+    silence = LastPrimaryContact(Millis(0))
     takeovers_ms = [silence.compute_takeover_timeout_ms("x", timing, ahead) for ahead in range(3)]
     moments = [
         (0, "last heartbeat from the primary"),

@@ -18,11 +18,16 @@ from broker.core.caller import Caller
 from broker.enrollment.approvals import TTL_S_MAX
 from broker.enrollment.logic import check_approval_queue_has_room
 from broker.errors import ApprovalDeniedError
-from broker.guests.grants import ID_BYTES, GuestSpec, create_guest, update_guest_names_and_lifetime
+from broker.guests.grants import (
+    ID_BYTES,
+    NewGuestParams,
+    create_guest,
+    update_guest_names_and_lifetime,
+)
 from broker.guests.names import check_names_allowed_and_unused
 from broker.ledger.rows import ACMEAccountRow, ApprovalRow, GuestRow
 from broker.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
-from broker.policy.rules import describe_enrollment_policy_concerns
+from broker.policy.rules import describe_policy_warnings_for_approver
 from broker.runtime.wordlist import load_wordlist as wordlist
 from broker.units import UnixSeconds
 from broker.wire.events import WorkAvailable
@@ -63,7 +68,7 @@ def grant_names_if_operator_approved(
         return None
     guest = guest or _find_guest_granted_all_names(acme, names)
     if guest is None:
-        params = GuestSpec(
+        params = NewGuestParams(
             label=choose_guest_label(acme, names), names=names, lifetime_s=GUEST_ACME_LIFETIME_S
         )
         guest = create_guest(acme.guests, batch, caller, params, row.operator)
@@ -104,7 +109,7 @@ def request_operator_approval_of_names(
         label = list_guest_label_candidates(acme, names)[0]
         check_names_allowed_and_unused(acme.guests, existing_guest, names, caller.now)
     check_approval_queue_has_room(
-        acme.ledger.list_pending_sources_and_hosts(), account.source, label
+        acme.ledger.list_pending_approval_sources_and_hosts(), account.source, label
     )
     mesh = acme.node.require_active_primary_role()
     ttl_s = min(acme.settings.enrollment.approval_ttl.s, TTL_S_MAX)
@@ -114,7 +119,7 @@ def request_operator_approval_of_names(
     guest_suffix = f" for the guest {existing_guest.label}" if existing_guest is not None else ""
     note = (
         f"{APPROVAL_NOTE.format(guest_suffix)}; "
-        f"{describe_enrollment_policy_concerns(mesh.policy, account.source, names)}"
+        f"{describe_policy_warnings_for_approver(mesh.policy, account.source, names)}"
     )
     fact = ApprovalRequested(
         approval_id=acme.core.random_bytes(8).hex(),

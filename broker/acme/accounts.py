@@ -22,7 +22,7 @@ from broker.errors import (
 )
 from broker.ledger.rows import ACMEAccountRow, GuestRow
 from broker.node.logic.revocations import make_key
-from broker.node.standby_levels import list_standbys_below_level
+from broker.node.standby_levels import list_standbys_below_format_level
 from broker.units import UnixSeconds
 from broker.wire import acme as wire
 from broker.wire.facts import (
@@ -48,7 +48,7 @@ def is_eab_required_for_new_accounts(acme: ACMEState) -> bool:
 
 
 @handler(by=Service.ACME)
-def get_account_requirements(
+def get_acme_eab_requirement(
     acme: ACMEState, _batch: Batch, _caller: Caller, _request: wire.GetACMERequirements
 ) -> wire.ACMEAccountRequirements:
     """Tell the ACME server whether new accounts require external account binding."""
@@ -127,8 +127,8 @@ def change_account_contact(
     row = authenticate_account(acme, request.signer)
     if row.account_id in acme.unapproved_accounts:
         acme.unapproved_accounts[row.account_id] = replace(row, contact=request.contact)
-    elif request.contact != row.contact and not list_standbys_below_level(acme.node):
-        _check_update_quota(acme, caller, row)
+    elif request.contact != row.contact and not list_standbys_below_format_level(acme.node):
+        _enforce_account_update_rate_limit(acme, caller, row)
         batch.append(AccountContactChanged(row.account_id, request.contact), ACTOR)
     return _build_account_reply(acme, _get_account_or_raise(acme, row.account_id))
 
@@ -149,7 +149,7 @@ def change_account_key(
         )
     if row.account_id in acme.unapproved_accounts:
         raise ForbiddenError("this account has not been approved yet", hint="place an order first")
-    _check_update_quota(acme, caller, row)
+    _enforce_account_update_rate_limit(acme, caller, row)
     batch.append(AccountKeyChanged(row.account_id, request.key, request.jwk), ACTOR)
     return _build_account_reply(acme, _get_account_or_raise(acme, row.account_id))
 
@@ -192,7 +192,9 @@ def build_eab_required_error() -> EnrollmentClosedError:
     )
 
 
-def _check_update_quota(acme: ACMEState, caller: Caller, account: ACMEAccountRow) -> None:
+def _enforce_account_update_rate_limit(
+    acme: ACMEState, caller: Caller, account: ACMEAccountRow
+) -> None:
     key = ("acme-account", account.account_id)
     if not acme.core.write_limiter.try_acquire(key, caller.now_ms, UPDATE_QUOTA):
         raise ThrottledError(

@@ -11,7 +11,7 @@ from broker.policy.names import canonicalize_sans
 from broker.units import UnixSeconds
 from broker.wire.acme import ACMEOrder, ACMEOrderView, OrderState
 from broker.wire.challenges import WILDCARD_PREFIX, ACMEAuthorizationState
-from broker.wire.guests import is_under_domains
+from broker.wire.guests import is_name_within_domains
 
 GRANTED = ACMEAuthorizationState("granted")
 
@@ -27,7 +27,7 @@ def name_needs_acme_challenge(acme: ACMEState, guest: GuestRow | None, name: str
         return is_acme_open_to_any_client(acme)
     if name in guest.names:
         return False
-    return is_acme_open_to_any_client(acme) or is_under_domains(
+    return is_acme_open_to_any_client(acme) or is_name_within_domains(
         name.removeprefix(WILDCARD_PREFIX), guest.below
     )
 

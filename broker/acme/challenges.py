@@ -142,7 +142,7 @@ def _iter_due_challenge_validations(acme: ACMEState, caller: Caller) -> Iterator
             yield key, attempt.item
 
 
-def _get_ms_until_next_validation(acme: ACMEState, caller: Caller) -> int:
+def _get_next_validation_delay_ms(acme: ACMEState, caller: Caller) -> int:
     soonest = min((attempt.next_ms for attempt in acme.attempts.values()), default=None)
     if soonest is None:
         return POLL_DELAY_MS_MAX
@@ -199,5 +199,5 @@ WORK = LeasableWorkCallbacks(
     kinds=(ValidateChallenge,),
     offers=_iter_due_challenge_validations,
     on_result=_record_challenge_result,
-    next_poll_ms=_get_ms_until_next_validation,
+    next_poll_ms=_get_next_validation_delay_ms,
 )

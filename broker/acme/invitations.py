@@ -13,8 +13,8 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError
-from broker.guests.grants import GuestSpec, create_guest
-from broker.guests.names import require_own_guest
+from broker.guests.grants import NewGuestParams, create_guest
+from broker.guests.names import require_guest_created_by_caller
 from broker.node.peer_auth import build_local_endpoint
 from broker.policy.names import canonicalize_sans
 from broker.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
@@ -42,12 +42,16 @@ def create_guest_eab_credentials(
     acme.authority.get_unlocked_issuer_or_raise()
     names, below = canonicalize_sans(request.names), canonicalize_sans(request.below)
     if request.own_guests_only:
-        require_own_guest(acme.guests, request.label, names, request.operator, caller.now)
+        require_guest_created_by_caller(
+            acme.guests, request.label, names, request.operator, caller.now
+        )
     guest = acme.ledger.find_active_guest_by_label(request.label)
     created = guest is None
     if guest is None:
         lifetime_s = GUEST_ACME_LIFETIME_S
-        params = GuestSpec(label=request.label, names=names, lifetime_s=lifetime_s, below=below)
+        params = NewGuestParams(
+            label=request.label, names=names, lifetime_s=lifetime_s, below=below
+        )
         guest = create_guest(acme.guests, batch, caller, params, request.operator)
     elif guest.owner or guest.use != "server":
         raise ConflictError(

@@ -17,7 +17,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.logic.write_limits import RateQuota
 from broker.errors import ThrottledError
-from broker.guests.grants import GuestSpec, create_guest
+from broker.guests.grants import NewGuestParams, create_guest
 from broker.guests.names import (
     check_names_allowed_and_unused,
     find_ungranted_names,
@@ -31,7 +31,7 @@ NEW_CLIENT_ORDER_QUOTA = RateQuota(20, 60_000)
 """Orders per source address from clients without a certificate. Each writes a journal row."""
 
 
-def check_open_mode_order(
+def check_names_allowed_in_acme_open_mode(
     acme: ACMEState,
     batch: Batch,
     caller: Caller,
@@ -88,7 +88,7 @@ def get_or_create_guest_in_open_mode(
     guest = _find_guest_that_validated_names(acme, names)
     if guest is None:
         lifetime_s = GUEST_ACME_LIFETIME_S
-        params = GuestSpec(
+        params = NewGuestParams(
             label=choose_guest_label(acme, names), lifetime_s=lifetime_s, below=names
         )
         guest = create_guest(acme.guests, batch, caller, params, OPERATOR)

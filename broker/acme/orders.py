@@ -22,7 +22,10 @@ from broker.acme.authorizations import (
     get_order_authorizations,
     is_acme_open_to_any_client,
 )
-from broker.acme.open_mode import check_open_mode_order, get_or_create_guest_in_open_mode
+from broker.acme.open_mode import (
+    check_names_allowed_in_acme_open_mode,
+    get_or_create_guest_in_open_mode,
+)
 from broker.acme.state import ACMEState
 from broker.authority.issue import cap_not_after_at_cross_cert_expiry, get_issuer_chain_for_leaf
 from broker.core.batch import Batch
@@ -73,7 +76,7 @@ def place_order(
     guest = find_active_guest_for_account(acme, account)
 
     if is_acme_open_to_any_client(acme):
-        check_open_mode_order(acme, batch, caller, account, guest, names)
+        check_names_allowed_in_acme_open_mode(acme, batch, caller, account, guest, names)
     elif guest is None or not _may_guest_order_names(acme, guest, names, caller.now):
         if guest is None and is_eab_required_for_new_accounts(acme):
             raise build_eab_required_error()
@@ -86,7 +89,7 @@ def place_order(
             )
         guest = approved_guest
     _check_not_after_within_limits(acme, guest, request.not_after, caller.now)
-    _check_replaced_certificate(acme, guest, request.replaced_serial, names)
+    _require_guest_owns_replaced_cert(acme, guest, request.replaced_serial, names)
     order = _get_or_create_order(acme, batch, caller, account, request)
     return build_order_view(acme, guest, order, caller.now)
 
@@ -237,7 +240,7 @@ def _check_not_after_within_limits(
         )
 
 
-def _check_replaced_certificate(
+def _require_guest_owns_replaced_cert(
     acme: ACMEState, guest: GuestRow | None, serial: str, names: tuple[str, ...]
 ) -> None:
     """Check that the certificate an order replaces is the guest's own (RFC 9773, section 5).
@@ -263,7 +266,7 @@ def _get_or_create_order(
 ) -> ACMEOrderRow:
     """Create an order, unless the request repeats one that is still open."""
     open_orders = acme.ledger.list_open_acme_orders(account.account_id, caller.now)
-    repeated = _find_repeated_order(acme, request, open_orders, caller.now)
+    repeated = _find_reusable_open_order(acme, request, open_orders, caller.now)
     if repeated is not None:
         return repeated
     _check_order_limits(acme, request, open_orders, caller.now)
@@ -280,7 +283,7 @@ def _get_or_create_order(
     return get_account_order_or_raise(acme, account, fact.order_id)
 
 
-def _find_repeated_order(
+def _find_reusable_open_order(
     acme: ACMEState, request: PlaceACMEOrder, open_orders: list[ACMEOrderRow], now: UnixSeconds
 ) -> ACMEOrderRow | None:
     """Return an identical open order to reuse for a new-order request, or None to create one.
@@ -300,7 +303,7 @@ def _find_repeated_order(
     if not request.replaces:
         is_full = len(same) >= PARALLEL_ORDERS_MAX and same[0].expires_at > now + HOUR_S
         return same[0] if is_full else None
-    replacing = acme.ledger.find_replacing_acme_order(
+    replacing = acme.ledger.find_acme_order_replacing_certificate(
         request.signer.account_id, request.replaces, now
     )
     if replacing is not None and replacing not in same:

@@ -18,7 +18,7 @@ from broker.ledger.rows import MemberRow
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import JournalHeadMismatchDetected
 from broker.wire.signed_statements import JournalHeadPosition, SignedJournalHead
 
@@ -47,7 +47,7 @@ def save_newest_seen_journal_head(audit: AuditState, batch: Batch, now_ms: Milli
         return
     if not audit.core.write_limiter.allow(LOCAL_WITNESS, now_ms, PERSIST_INTERVAL_MS):
         return
-    batch.set_local(LOCAL_WITNESS, encode_body(signed))
+    batch.set_node_local_value(LOCAL_WITNESS, encode_untagged_struct(signed))
     batch.after_commit.append(lambda: setattr(audit.failover.gossip, "kept_hash", head.hash))
     batch.on_rollback.append(lambda: audit.core.write_limiter.reset(LOCAL_WITNESS))
 
@@ -59,7 +59,7 @@ def load_saved_journal_head(audit: AuditState) -> None:
     if raw is None:
         return
     try:
-        signed = decode_body(raw, SignedJournalHead)
+        signed = decode_untagged_struct(raw, SignedJournalHead)
         head = verify_journal_head(failover, signed)
     except MeshError as error:
         log(
@@ -131,7 +131,7 @@ def record_persistent_head_mismatches(audit: AuditState, batch: Batch, now_ms: M
 def _journal_contains_head(audit: AuditState, head: JournalHeadPosition) -> bool | None:
     """Return whether the journal has the entry `head` names, or None if its archive is damaged."""
     try:
-        return audit.ledger.has_own_or_merged_row(head.sequence, head.hash)
+        return audit.ledger.has_journal_entry_including_merged(head.sequence, head.hash)
     except LedgerDamagedError as error:
         audit.damage = error.detail
         return None

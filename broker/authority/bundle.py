@@ -1,14 +1,17 @@
 """Sign a new trust bundle when its content changes; serve the last one while the CA is locked."""
 
-from broker.authority.revocation_kinds import list_other_revocations
-from broker.authority.revocation_memory import list_inherited_serials, remember_expired_serials
-from broker.authority.ssh_trust import build_ssh_anchors
+from broker.authority.revocation_kinds import list_non_serial_revocation_ids
+from broker.authority.revocation_memory import (
+    list_revoked_serials_missing_from_journal,
+    remember_expired_serials,
+)
+from broker.authority.ssh_trust import build_ssh_trust_anchors_for_bundle
 from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
 from broker.errors import MeshError, StorageError
 from broker.ledger.rows import RolloverRow
 from broker.node.clock import is_clock_too_skewed_to_issue
-from broker.node.logic.revocations import BUNDLE_REVOKED_MAX, keep_newest
+from broker.node.logic.revocations import BUNDLE_REVOKED_MAX, keep_newest_revocations
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.bundle import sign_bundle
 from broker.pki.cross_sign import find_earliest_not_after
@@ -16,7 +19,7 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import UnixSeconds
 from broker.wire.base import Body
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import BundleChanged
 from broker.wire.ids import Hex, Term
 from broker.wire.node import NodeEndpoint
@@ -56,9 +59,9 @@ def get_or_sign_trust_bundle(
     if compute_sha256_fingerprint(authority.keys.issuer.root_der) != body.pin:
         # The journal has already switched to another CA; the keys switch after the commit.
         return mesh_view.bundle_bytes, previous
-    raw = encode_body(sign_bundle(authority.keys.issuer, body))
+    raw = encode_untagged_struct(sign_bundle(authority.keys.issuer, body))
     batch.bundle, batch.bundle_sequence = (raw, body), sequence
-    batch.set_local(LOCAL_BUNDLE, raw)
+    batch.set_node_local_value(LOCAL_BUNDLE, raw)
     store_retiring_ca_last_bundle(authority, batch, body)
     if previous is not None:
         remember_expired_serials(node, batch, previous, now)
@@ -107,9 +110,9 @@ def store_retiring_ca_last_bundle(
         and previous.pin != body.pin
         and body.pin in map(compute_sha256_fingerprint, previous.roots)
     ):
-        batch.set_local(LOCAL_HANDOVER, raw)
+        batch.set_node_local_value(LOCAL_HANDOVER, raw)
     elif not body.roots and authority.ledger.get_local_value(LOCAL_HANDOVER):
-        batch.set_local(LOCAL_HANDOVER, b"")
+        batch.set_node_local_value(LOCAL_HANDOVER, b"")
 
 
 def load_retiring_ca_last_bundle(
@@ -119,7 +122,9 @@ def load_retiring_ca_last_bundle(
     raw = authority.ledger.get_local_value(LOCAL_HANDOVER)
     if not raw:
         return None
-    return raw, decode_body(decode_body(raw, SignedTrustBundle).body, TrustBundleContents)
+    return raw, decode_untagged_struct(
+        decode_untagged_struct(raw, SignedTrustBundle).body, TrustBundleContents
+    )
 
 
 def reload_saved_bundle(authority: AuthorityState) -> None:
@@ -131,7 +136,9 @@ def reload_saved_bundle(authority: AuthorityState) -> None:
     raw = authority.ledger.get_local_value(LOCAL_BUNDLE)
     if raw is not None:
         try:
-            body = decode_body(decode_body(raw, SignedTrustBundle).body, TrustBundleContents)
+            body = decode_untagged_struct(
+                decode_untagged_struct(raw, SignedTrustBundle).body, TrustBundleContents
+            )
         except MeshError as error:
             log(
                 EventName.ROSTER_REJECTED, detail=f"cannot decode the stored bundle: {error.detail}"
@@ -143,7 +150,7 @@ def reload_saved_bundle(authority: AuthorityState) -> None:
     stored_primary = authority.ledger.get_local_value(LOCAL_PRIMARY)
     if stored_primary is not None:
         try:
-            known = decode_body(stored_primary, KnownPrimary)
+            known = decode_untagged_struct(stored_primary, KnownPrimary)
         except MeshError as error:
             log(
                 EventName.ROSTER_REJECTED,
@@ -175,7 +182,7 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
     other_chain = tuple(der for der in other_chain if find_earliest_not_after(der) > now)
     # A grossly wrong clock can make every certificate look expired, so include expired ones too.
     valid_at = 0 if is_clock_too_skewed_to_issue(node, now) else now
-    revoked, outgrown = _list_revoked_and_outgrown_serials(authority, valid_at)
+    revoked, outgrown = _list_revoked_and_pre_rename_serials(authority, valid_at)
     return TrustBundleContents(
         mesh_id=mesh.mesh_id,
         pin=mesh.pin,
@@ -188,14 +195,14 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
         issuers=other_chain[1:],
         outgrown_serials=tuple(outgrown),
         serial_expiries=(*revoked.values(), *outgrown.values()),
-        other_revocations=list_other_revocations(
+        other_revocations=list_non_serial_revocation_ids(
             authority.ledger, node.mesh_view.revocations.omitted, valid_at
         ),
-        ssh=build_ssh_anchors(node),
+        ssh=build_ssh_trust_anchors_for_bundle(node),
     )
 
 
-def _list_revoked_and_outgrown_serials(
+def _list_revoked_and_pre_rename_serials(
     authority: AuthorityState, valid_at: int
 ) -> tuple[dict[Hex, int], dict[Hex, int]]:
     """Return the revoked serials and those that a member's rename invalidated ("outgrown").
@@ -204,11 +211,16 @@ def _list_revoked_and_outgrown_serials(
     that this node knows of but the journal lacks.
     """
     by_kind = authority.ledger.get_revoked_expiries_by_kind(valid_at)
-    renamed, revoked = by_kind.pop("outgrown"), list_inherited_serials(authority.node, valid_at)
+    renamed, revoked = (
+        by_kind.pop("outgrown"),
+        list_revoked_serials_missing_from_journal(authority.node, valid_at),
+    )
     for expiries in by_kind.values():
         revoked.update(expiries)
     outgrown = {serial: at for serial, at in renamed.items() if serial not in by_kind["serial"]}
-    return keep_newest(revoked, BUNDLE_REVOKED_MAX), keep_newest(outgrown, BUNDLE_REVOKED_MAX)
+    return keep_newest_revocations(revoked, BUNDLE_REVOKED_MAX), keep_newest_revocations(
+        outgrown, BUNDLE_REVOKED_MAX
+    )
 
 
 def get_chain_of_other_rollover_ca(row: RolloverRow, pin: Hex) -> tuple[bytes, ...]:

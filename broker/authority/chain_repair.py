@@ -13,7 +13,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.authority.vault import CERTIFICATE_MODE, ISSUING_FILE, KEYS_FILE, ROOT_FILE
-from broker.certfiles.ca_certificate import get_revision
+from broker.certfiles.ca_certificate import get_ca_reissue_number
 from broker.errors import MalformedMessageError
 from broker.pki.authority import der_to_pem, pem_to_der
 from broker.pki.chain import check_is_ca, check_issued_by, parse_der_certificate
@@ -55,7 +55,7 @@ def repair_damaged_ca_certificate_files(paths: Paths, membership: Membership | N
             directory / ISSUING_FILE,
             max(
                 issuers,
-                key=lambda issuer: (get_revision(issuer), issuer.not_valid_after_utc),
+                key=lambda issuer: (get_ca_reissue_number(issuer), issuer.not_valid_after_utc),
                 default=None,
             ),
         )

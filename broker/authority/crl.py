@@ -10,7 +10,10 @@ certificate it covers: during a CA outage, the certificates always expire before
 import hashlib
 
 from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
-from broker.authority.revocation_memory import list_inherited_serials, require_crl_keeps_revocations
+from broker.authority.revocation_memory import (
+    list_revoked_serials_missing_from_journal,
+    require_crl_keeps_revocations,
+)
 from broker.authority.state import AuthorityState
 from broker.authority.trust import (
     list_trusted_issuing_certs,
@@ -28,7 +31,7 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import UnixSeconds
 from broker.wire.base import Body
-from broker.wire.codec import decode_body, decode_journal_record, encode_body
+from broker.wire.codec import decode_journal_record, decode_untagged_struct, encode_untagged_struct
 from broker.wire.enrollment import CRLInstalled, InstallCRL
 from broker.wire.facts import MeshCreated
 from broker.wire.ids import Hex
@@ -85,7 +88,7 @@ class StoredCRL(Body, frozen=True):
 def load_crls(ledger: Ledger) -> StoredCRL | None:
     """Return this node's stored CRLs, or None if it has none yet."""
     raw = ledger.get_local_value(LOCAL_CRL)
-    return decode_body(raw, StoredCRL, STORED_BYTES_MAX) if raw else None
+    return decode_untagged_struct(raw, StoredCRL, STORED_BYTES_MAX) if raw else None
 
 
 def get_or_sign_crls(authority: AuthorityState, batch: Batch, now: UnixSeconds) -> StoredCRL | None:
@@ -99,7 +102,7 @@ def get_or_sign_crls(authority: AuthorityState, batch: Batch, now: UnixSeconds) 
     if (
         stored is not None
         and (stored.term, stored.bundle_sequence, stored.signer) == (term, sequence, signer)
-        and _is_crl_fresh(stored, now)
+        and _is_crl_in_first_half_of_validity(stored, now)
         and stored.next_update >= max(now + lifetime_s, latest_expiry)
     ):
         return stored
@@ -139,7 +142,7 @@ def get_or_sign_crls(authority: AuthorityState, batch: Batch, now: UnixSeconds) 
         others=_build_inactive_rollover_ca_crls(authority, number, validity, revoked),
         replaced=replaced,
     )
-    batch.set_local(LOCAL_CRL, encode_body(updated))
+    batch.set_node_local_value(LOCAL_CRL, encode_untagged_struct(updated))
     return updated
 
 
@@ -182,7 +185,7 @@ def _leaf_lifetime_and_latest_expiry(authority: AuthorityState) -> tuple[int, in
     )
 
 
-def _is_crl_fresh(stored: StoredCRL, now: UnixSeconds) -> bool:
+def _is_crl_in_first_half_of_validity(stored: StoredCRL, now: UnixSeconds) -> bool:
     """Return whether the CRL is in the first half of its validity. A future-dated CRL is not."""
     return 0 <= now - stored.this_update < (stored.next_update - stored.this_update) // 2
 
@@ -236,7 +239,7 @@ def install_fetched_crls(
         root_crl=root_crl,
         others=others,
     )
-    batch.set_local(LOCAL_CRL, encode_body(updated))
+    batch.set_node_local_value(LOCAL_CRL, encode_untagged_struct(updated))
     authority.crls_installed += 1
     log(EventName.CRL_PUBLISHED, level="debug", number=crl.number, source=request.source)
     return CRLInstalled(crl.number, changed=True)
@@ -250,7 +253,9 @@ def get_issuing_certificate_der(authority: AuthorityState) -> bytes:
     if authority.keys.vault is not None:
         return authority.keys.vault.issuing
     if authority.node.mesh_view.bundle_bytes:
-        return decode_body(authority.node.mesh_view.bundle_bytes, SignedTrustBundle).issuing
+        return decode_untagged_struct(
+            authority.node.mesh_view.bundle_bytes, SignedTrustBundle
+        ).issuing
     return b""
 
 
@@ -382,5 +387,5 @@ def _list_crl_entries(authority: AuthorityState, now: UnixSeconds) -> list[tuple
     revoked_at = node.restored_at() or now
     return [
         *((entry.serial, entry.at) for entry in authority.ledger.list_revocations(now)),
-        *((serial, revoked_at) for serial in list_inherited_serials(node, now)),
+        *((serial, revoked_at) for serial in list_revoked_serials_missing_from_journal(node, now)),
     ]

@@ -57,7 +57,7 @@ def get_cross_signer_name_and_expiry(
     return ("" if external is None else _format_root_subject(external.root)), None
 
 
-def list_chain_warnings(
+def list_chain_compatibility_warnings(
     authority: AuthorityState, mesh: MeshRow, vault: StoredCA
 ) -> tuple[str, ...]:
     """Return a warning for each kind of client that will reject the mesh's certificates."""
@@ -75,12 +75,16 @@ def list_chain_warnings(
     return tuple(warnings)
 
 
-def list_warnings_about_names(authority: AuthorityState, names: Iterable[str]) -> tuple[str, ...]:
+def list_external_name_constraint_warnings(
+    authority: AuthorityState, names: Iterable[str]
+) -> tuple[str, ...]:
     """Return a warning if an external root's name constraints exclude one of these names."""
     chain = find_last_expiring_external_chain(authority)
     if chain is None:
         return ()
-    return ExternalChain(chain.cross, chain.root).describe_rejected(names, "this certificate")
+    return ExternalChain(chain.cross, chain.root).describe_name_constraint_violations(
+        names, "this certificate"
+    )
 
 
 def find_domain_that_all_cas_permit(authority: AuthorityState) -> str:
@@ -90,7 +94,7 @@ def find_domain_that_all_cas_permit(authority: AuthorityState) -> str:
     domains = [own] if any(f".{own}".endswith(f".{name}") for name in permitted) else []
     domains += permitted
     chain = find_last_expiring_external_chain(authority)
-    name = ExternalChain(chain.cross, chain.root).find_test_name(domains) if chain else ""
+    name = ExternalChain(chain.cross, chain.root).find_permitted_dns_name(domains) if chain else ""
     return name.partition(".")[2] or next(iter(domains), "")
 
 

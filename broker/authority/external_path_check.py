@@ -53,7 +53,7 @@ def require_external_chain_usable(
             "certificate would",
             hint=f"use certificates that are valid for longer, or {NEW_ROOT_HINT}",
         )
-    name = external.find_test_name(policy.names)
+    name = external.find_permitted_dns_name(policy.names)
     if not name:
         domains = external.list_permitted_domains()
         raise FileRejectedError(
@@ -62,7 +62,7 @@ def require_external_chain_usable(
             if domains
             else NEW_ROOT_HINT,
         )
-    if cross and (reason := _find_handshake_error(issuer, name, chain, scratch)):
+    if cross and (reason := _try_handshake_trusting_external_root(issuer, name, chain, scratch)):
         raise FileRejectedError(
             f"clients that trust only {external.name} would reject this mesh's certificates: "
             f"{reason}",
@@ -70,7 +70,7 @@ def require_external_chain_usable(
         )
 
 
-def _find_handshake_error(
+def _try_handshake_trusting_external_root(
     issuer: Issuer, name: str, chain: tuple[bytes, bytes], scratch: Path
 ) -> str:
     import ssl  # noqa: PLC0415 (the broker needs it for nothing else)

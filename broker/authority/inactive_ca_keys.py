@@ -133,7 +133,7 @@ def destroy_inactive_cas_without_root_key(directory: Path) -> None:
             delete_inactive_ca_and_keys(directory, pin)
 
 
-def check_no_inactive_root_key_needs_slot(directory: Path, slot_id: str) -> None:
+def require_slot_not_needed_by_inactive_ca(directory: Path, slot_id: str) -> None:
     """Reject the removal of the only passphrase slot that unlocks an inactive CA's root key.
 
     Raises:

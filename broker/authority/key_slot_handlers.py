@@ -20,8 +20,8 @@ from collections.abc import Callable
 from functools import partial
 
 from broker.authority.inactive_ca_keys import (
-    check_no_inactive_root_key_needs_slot,
     remove_slot_from_inactive_cas,
+    require_slot_not_needed_by_inactive_ca,
 )
 from broker.authority.key_slot_secret_files import delete_slot_secret_file, write_slot_secret
 from broker.authority.state import AuthorityState, KeySlotChange, NewKeySlot
@@ -111,7 +111,7 @@ def add_key_slot(
         caller,
         request.operator,
         job,
-        partial(_commit_slot_or_await_peer_share, authority),
+        partial(_commit_key_slot_or_wait_for_peer, authority),
     )
 
 
@@ -136,7 +136,7 @@ def handle_remove_key_slot(
         raise NotFoundError(
             f"slot {request.slot_id[:64]!r} does not exist", hint="certmesh ca slot list"
         )
-    check_no_inactive_root_key_needs_slot(authority.paths.authority, slot.slot_id)
+    require_slot_not_needed_by_inactive_ca(authority.paths.authority, slot.slot_id)
     job = partial(remove_slot, vault.sealed, request.passphrase, request.slot_id)
     return _start_slot_change_in_background(
         authority, caller, request.operator, job, partial(_apply_slot_removal, authority, slot)
@@ -156,7 +156,7 @@ def journal_and_install_new_key_slot(
     )
     if authority.node.is_active_primary:
         batch.append(KeySlotAdded(authority.node.host, slot.slot_id, slot.kind), change.operator)
-    batch.set_local(LOCAL_ADDED, change.caller.request_id + slot.slot_id.encode())
+    batch.set_node_local_value(LOCAL_ADDED, change.caller.request_id + slot.slot_id.encode())
 
     def install_slot_and_reply() -> None:
         authority.keys.change = None
@@ -358,7 +358,7 @@ def _generate_key_slot(
     return NewKeySlot(updated, slot, secret, peer_share, totp_secret)
 
 
-def _commit_slot_or_await_peer_share(
+def _commit_key_slot_or_wait_for_peer(
     authority: AuthorityState, batch: Batch, change: KeySlotChange, outcome: object
 ) -> None:
     assert isinstance(outcome, NewKeySlot)

@@ -282,7 +282,7 @@ def compute_updated_trust_anchors(
     return announced
 
 
-def is_chain_outdated(
+def is_chain_outdated_for_trusted_roots(
     chain: tuple[str, ...], trusted: tuple[str, ...], retiring: frozenset[str]
 ) -> bool:
     """Return whether an installed certificate must be renewed to match the trusted roots.

@@ -102,7 +102,7 @@ def verify_machine_key_signature(
         )
 
 
-def register_key_on_first_use(
+def register_machine_key_on_first_use(
     authority: AuthorityState, batch: Batch, member: MemberRow, public_key: str
 ) -> None:
     """Register a standby's machine key if it is eligible for trust on first use."""
@@ -153,7 +153,7 @@ def reject_possibly_impersonated_member(
     Raises:
         NotAMemberError: One of its certificates came from a key holder that has since been revoked.
     """
-    suspect = authority.ledger.find_certificate_merged_by_revoked(
+    suspect = authority.ledger.find_cert_merged_from_revoked_node(
         member.member_id, now - THEFT_DETECTION_WINDOW_S
     )
     if suspect is not None:
@@ -172,17 +172,19 @@ def find_standbys_with_unverified_key(
     return tuple(
         member.host
         for member in others
-        if not member.holder_key or _may_be_nominated_clone(authority, member, now)
+        if not member.holder_key or _may_standby_be_impostor(authority, member, now)
     )
 
 
-def _may_be_nominated_clone(authority: AuthorityState, member: MemberRow, now: UnixSeconds) -> bool:
+def _may_standby_be_impostor(
+    authority: AuthorityState, member: MemberRow, now: UnixSeconds
+) -> bool:
     """Return whether an impostor may have been made a standby under this member's name.
 
     That is possible if, before the nomination, a since-revoked CA node submitted a certificate for
     the member in a split-brain merge.
     """
-    suspect = authority.ledger.find_certificate_merged_by_revoked(
+    suspect = authority.ledger.find_cert_merged_from_revoked_node(
         member.member_id, now - THEFT_DETECTION_WINDOW_S
     )
     return (

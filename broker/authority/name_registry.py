@@ -22,7 +22,7 @@ from broker.wire.mdns_name import INSTANCE_PREFIX, MESH_DIGITS, build_mdns_servi
 SHARED_CA_LABEL = "ca"
 
 
-class NameHolder(msgspec.Struct, frozen=True):
+class NameClaim(msgspec.Struct, frozen=True):
     """A record that the CA, a member or a guest holds the DNS name or IP address `name`.
 
     `basis` is `reserved` for the CA's own names, `host` for a name derived from a member's host
@@ -39,7 +39,9 @@ class NameHolder(msgspec.Struct, frozen=True):
         return self.basis in {"granted", "validated"}
 
 
-def find_name_holders(ledger: Ledger, mesh: MeshRow, name: str, now: int) -> Iterator[NameHolder]:
+def find_overlapping_name_claims(
+    ledger: Ledger, mesh: MeshRow, name: str, now: int
+) -> Iterator[NameClaim]:
     """Yield the holders of `name` or of a name that overlaps it through a wildcard.
 
     The CA comes first, then members, then guests.
@@ -50,20 +52,22 @@ def find_name_holders(ledger: Ledger, mesh: MeshRow, name: str, now: int) -> Ite
     # A wildcard needs a scan, but wildcards are rare.
     suffix = name[1:] if name == wildcard else ""
     for member in ledger.list_members_with_name(sorted(hosts), (name, wildcard), suffix):
-        claims = list_member_claims(mesh, member.host, member.sans, member.member_id)
+        claims = list_member_name_claims(mesh, member.host, member.sans, member.member_id)
         if member.host == name:
-            claims = [NameHolder("host", member.member_id, member.host, name)]
+            claims = [NameClaim("host", member.member_id, member.host, name)]
         yield from (claim for claim in claims if _names_overlap(claim.name, name))
-    for is_granted, guest_id, label, held in ledger.list_guest_names_like(name, wildcard, now):
+    for is_granted, guest_id, label, held in ledger.list_possibly_overlapping_guest_names(
+        name, wildcard, now
+    ):
         if _names_overlap(held, name):
-            yield NameHolder("granted" if is_granted else "validated", guest_id, label, held)
+            yield NameClaim("granted" if is_granted else "validated", guest_id, label, held)
 
 
-def find_conflicting_holders(
-    ledger: Ledger, mesh: MeshRow, claim: NameHolder, now: int
-) -> Iterator[NameHolder]:
+def find_conflicting_name_claims(
+    ledger: Ledger, mesh: MeshRow, claim: NameClaim, now: int
+) -> Iterator[NameClaim]:
     """Yield the other holders whose names prevent `claim.name` from going to its claimant."""
-    for other in find_name_holders(ledger, mesh, claim.name, now):
+    for other in find_overlapping_name_claims(ledger, mesh, claim.name, now):
         if other.basis == "reserved":
             conflicts = claim.is_guest or other.label not in {claim.label, SHARED_CA_LABEL}
         elif claim.is_guest and other.is_guest:
@@ -77,13 +81,13 @@ def find_conflicting_holders(
             yield other
 
 
-def list_member_claims(
+def list_member_name_claims(
     mesh: MeshRow, host: str, sans: Iterable[str], member_id: str = ""
-) -> list[NameHolder]:
-    """Return a `NameHolder` for each SAN of a member and each name derived from its host name."""
+) -> list[NameClaim]:
+    """Return a `NameClaim` for each SAN of a member and each name derived from its host name."""
     derived = list_names_derived_from_host(mesh, host)
     return [
-        NameHolder("host" if name in derived else "san", member_id, host, name)
+        NameClaim("host" if name in derived else "san", member_id, host, name)
         for name in dict.fromkeys((*sans, *derived))
     ]
 
@@ -100,13 +104,13 @@ def require_member_names_unused(
             f"{host!r} belongs to the guest {host}",
             hint=f"to free the name: certmesh guest revoke {host}",
         )
-    for claim in list_member_claims(mesh, host, sans):
-        for other in find_conflicting_holders(ledger, mesh, claim, now):
+    for claim in list_member_name_claims(mesh, host, sans):
+        for other in find_conflicting_name_claims(ledger, mesh, claim, now):
             if other.is_guest or other.label != before:
                 raise build_name_taken_error(claim.name, other)
 
 
-def build_name_taken_error(name: str, other: NameHolder) -> NameNotAllowedError:
+def build_name_taken_error(name: str, other: NameClaim) -> NameNotAllowedError:
     """Return the error for a request for `name`, which conflicts with the claim `other`."""
     subject = repr(name) if other.name == name else f"{name!r} overlaps {other.name!r}, which"
     held = f"'{other.name}'" if "*" in other.name else other.name
@@ -149,17 +153,17 @@ def _get_covering_wildcard(name: str) -> str:
     return WILDCARD_PREFIX + name.partition(".")[2]
 
 
-def _find_reserved_names(ledger: Ledger, mesh: MeshRow, name: str) -> Iterator[NameHolder]:
+def _find_reserved_names(ledger: Ledger, mesh: MeshRow, name: str) -> Iterator[NameClaim]:
     """Yield the name shared by all key holders, and the mDNS names of possible primaries."""
     shared = make_tls_server_name(SHARED_CA_LABEL, mesh.domain)
     if _names_overlap(shared, name):
-        yield NameHolder("reserved", "", SHARED_CA_LABEL, shared)
+        yield NameClaim("reserved", "", SHARED_CA_LABEL, shared)
     if not name.startswith(INSTANCE_PREFIX) or not name.endswith(f".{MDNS_DOMAIN}"):
         return
     for holder in ledger.list_ca_key_holders():
         if name == f"{build_mdns_service_label(holder.host, mesh.mesh_id)}.{MDNS_DOMAIN}":
-            yield NameHolder("reserved", "", holder.host, name)
+            yield NameClaim("reserved", "", holder.host, name)
             return
     # Any member can become a key holder later.
     if name.endswith(f"-{mesh.mesh_id[:MESH_DIGITS]}.{MDNS_DOMAIN}"):
-        yield NameHolder("reserved", "", "a future primary", name)
+        yield NameClaim("reserved", "", "a future primary", name)

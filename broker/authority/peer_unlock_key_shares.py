@@ -33,7 +33,7 @@ from broker.pki.slots import PeerUnlockKeyShares
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.wire.base import Ack, Body
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import AuthorityUnlockFailed, UnlockKeyShareSentToPeer
 from broker.wire.ids import Hex, Host, Service, Text, UnixSeconds
 from broker.wire.key_slots import (
@@ -91,7 +91,7 @@ def plan_key_share_transfer(
     change = get_pending_key_slot_change(authority, caller.now_ms)
     if change is not None and change.new_slot is not None and change.new_slot.peer_share:
         slot = change.new_slot.slot
-        endpoint = _find_slot_peer_endpoint(authority, slot)
+        endpoint = _find_key_share_holder_endpoint(authority, slot)
         if endpoint is not None:
             return KeyShareTransferPlan("give", slot.slot_id, endpoint, change.new_slot.peer_share)
         abort_key_slot_change_with_error(
@@ -109,7 +109,7 @@ def plan_key_share_transfer(
     wait_ms = keys.peer_backoff.get_next_attempt_time_ms(slot.slot_id) - caller.now_ms
     if wait_ms > 0:
         return KeyShareTransferPlan("none", retry_in_ms=wait_ms)
-    endpoint = _find_slot_peer_endpoint(authority, slot)
+    endpoint = _find_key_share_holder_endpoint(authority, slot)
     if endpoint is None or not _has_local_key_share(authority, slot):
         keys.peer_backoff.record_failure(slot.slot_id, caller.now_ms)
         return KeyShareTransferPlan("none", retry_in_ms=1)
@@ -124,7 +124,7 @@ def handle_key_share_transfer_result(
     change = get_pending_key_slot_change(authority, caller.now_ms)
     if _is_pending_share_delivery(authority, change, request):
         assert change is not None
-        _handle_share_delivered(authority, batch, change, request)
+        _handle_key_share_delivery_result(authority, batch, change, request)
         return Ack()
     vault = authority.keys.vault
     slot = vault.sealed.find_slot(request.slot_id) if vault is not None else None
@@ -135,7 +135,7 @@ def handle_key_share_transfer_result(
     ):
         return Ack()
     if authority.keys.issuer is None and not authority.keys.locks:
-        _handle_share_fetched(authority, batch, caller, slot, request)
+        _handle_key_share_fetch_result(authority, batch, caller, slot, request)
     return Ack()
 
 
@@ -167,7 +167,9 @@ def store_key_share(
             f"{authority.node.host} already stores {len(others)} key shares and cannot accept more"
         )
     share = StoredPeerKeyShare(request.slot_id, member_id, holder.host, request.half)
-    batch.set_local(LOCAL_HALVES, encode_body(StoredPeerKeyShares((*others, share))))
+    batch.set_node_local_value(
+        LOCAL_HALVES, encode_untagged_struct(StoredPeerKeyShares((*others, share)))
+    )
     log(EventName.CA_HALF_KEPT, host=holder.host, slot=request.slot_id)
     return Ack()
 
@@ -205,7 +207,9 @@ def send_key_share_to_its_owner(
     new_shares = tuple(
         updated if stored_share is stored else stored_share for stored_share in shares
     )
-    batch.set_local(LOCAL_HALVES, encode_body(StoredPeerKeyShares(new_shares)))
+    batch.set_node_local_value(
+        LOCAL_HALVES, encode_untagged_struct(StoredPeerKeyShares(new_shares))
+    )
     if authority.node.is_active_primary:
         batch.append(UnlockKeyShareSentToPeer(holder.host, stored.slot_id), holder.host)
     log(EventName.CA_HALF_GIVEN, host=holder.host, slot=stored.slot_id)
@@ -235,7 +239,7 @@ def _enforce_share_release_rate_limit(
     return (*recent, now)
 
 
-def _handle_share_delivered(
+def _handle_key_share_delivery_result(
     authority: AuthorityState, batch: Batch, change: KeySlotChange, request: ReportKeyShareTransfer
 ) -> None:
     if request.problem:
@@ -250,7 +254,7 @@ def _handle_share_delivered(
         journal_and_install_new_key_slot(authority, batch, change, change.new_slot)
 
 
-def _handle_share_fetched(
+def _handle_key_share_fetch_result(
     authority: AuthorityState,
     batch: Batch,
     caller: Caller,
@@ -298,7 +302,9 @@ def _has_local_key_share(authority: AuthorityState, slot: KeySlot) -> bool:
     return True
 
 
-def _find_slot_peer_endpoint(authority: AuthorityState, slot: KeySlot) -> NodeEndpoint | None:
+def _find_key_share_holder_endpoint(
+    authority: AuthorityState, slot: KeySlot
+) -> NodeEndpoint | None:
     member = (
         authority.ledger.member(slot.peer_id) if authority.node.get_mesh_row() is not None else None
     )
@@ -329,4 +335,4 @@ def _get_ca_node_member_id(authority: AuthorityState, host: str) -> str:
 
 def _load_stored_key_shares(authority: AuthorityState) -> tuple[StoredPeerKeyShare, ...]:
     raw = authority.ledger.get_local_value(LOCAL_HALVES)
-    return decode_body(raw, StoredPeerKeyShares).halves if raw else ()
+    return decode_untagged_struct(raw, StoredPeerKeyShares).halves if raw else ()

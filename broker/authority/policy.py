@@ -169,10 +169,10 @@ def get_issuing_ca_constraints(authority: AuthorityState) -> rules.IssuerPolicyL
             f"{authority.node.host} does not have the CA key yet",
             hint="certmesh standby sync, then try again",
         )
-    return read_policy_limits(vault.issuing)
+    return read_ca_name_constraints_as_policy(vault.issuing)
 
 
-def read_policy_limits(der: bytes) -> rules.IssuerPolicyLimits:
+def read_ca_name_constraints_as_policy(der: bytes) -> rules.IssuerPolicyLimits:
     """Return the limits that a name-constrained CA certificate places on a policy."""
     certificate = parse_der_certificate(der)
     constraints = read_issuer_constraints(certificate)
@@ -182,16 +182,18 @@ def read_policy_limits(der: bytes) -> rules.IssuerPolicyLimits:
     )
 
 
-def derive_policy_from_reissue(policy: Policy, old: bytes, new: bytes) -> Policy:
+def update_policy_from_reissued_ca_cert(policy: Policy, old: bytes, new: bytes) -> Policy:
     """Return `policy` updated with the name constraints and CRL URL of a reissued CA certificate.
 
     Only what the issuing certificate `new` adds to or changes in `old` is applied.
 
     This is how a reissue on a standby, which cannot write to the journal, reaches the policy.
     """
-    before, after = read_policy_limits(old), read_policy_limits(new)
+    before, after = read_ca_name_constraints_as_policy(old), read_ca_name_constraints_as_policy(new)
     permitted = Policy(names=format_permitted_domains(after), networks=after.networks)
-    widened = rules.widen_policy(policy, *rules.find_policy_excess(permitted, before))
+    widened = rules.add_domains_and_networks_to_policy(
+        policy, *rules.find_policy_names_outside_constraints(permitted, before)
+    )
     crl_url = after.crl_url if after.crl_url != before.crl_url else policy.crl_url
     return msgspec.structs.replace(widened, crl_url=crl_url)
 
@@ -304,7 +306,7 @@ def _build_policy_view(
         *rules.list_risky_policy_warnings(scan.policy, bounds, now),
         *([attempts] if attempts else []),
         *_node_warnings(authority, mesh, scan.policy),
-        *describe_use_of_old_crl_url(authority, mesh.policy, scan.policy, now),
+        *build_crl_url_change_warning(authority, mesh.policy, scan.policy, now),
     )
     return PolicyView(
         policy=scan.policy,
@@ -318,14 +320,14 @@ def _build_policy_view(
     )
 
 
-def describe_use_of_old_crl_url(
+def build_crl_url_change_warning(
     authority: AuthorityState, old: Policy, new: Policy, now: UnixSeconds
 ) -> tuple[str, ...]:
     """If the CRL URL changes, return a warning that says how long the old one is needed."""
     if old.crl_url in {"", new.crl_url}:
         return ()
     prefix = f"{old.crl_url}{CRL_PATH}".encode()
-    until = authority.ledger.find_last_expiry_of_certificates_containing(prefix, now)
+    until = authority.ledger.find_last_expiry_of_certs_containing_bytes(prefix, now)
     text = f"keep serving {old.crl_url}: certificates that name it are valid until "
     return (text + format_date(until),) if until else ()
 

@@ -14,9 +14,12 @@ from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
 from broker.authority.policy import (
     format_permitted_domains,
     journal_policy_change,
-    read_policy_limits,
+    read_ca_name_constraints_as_policy,
 )
-from broker.authority.renew import defer_reply_if_signing, sign_with_root_key_in_background
+from broker.authority.renew import (
+    defer_reply_if_retry_of_running_job,
+    sign_with_root_key_in_background,
+)
 from broker.authority.state import AuthorityState
 from broker.authority.unlock import build_ca_info_view, get_stored_ca_or_raise
 from broker.authority.vault import StoredCA
@@ -28,7 +31,10 @@ from broker.certfiles.ca_certificate import (
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
-from broker.node.standby_levels import load_primary_level, require_standbys_at_level
+from broker.node.standby_levels import (
+    load_primary_journal_format_level,
+    require_standbys_support_format_level,
+)
 from broker.node.state import NodeState
 from broker.pki.chain import parse_der_certificate
 from broker.pki.renew_issuer import IntermediateProfile, reissue_issuing_certificate
@@ -51,21 +57,21 @@ def reissue_intermediate(
         ConflictError: A rollover is in progress, or a standby runs an older release.
         BadPassphraseError: The passphrase does not unlock the root key; nothing was changed.
     """
-    if defer_reply_if_signing(authority, caller):
+    if defer_reply_if_retry_of_running_job(authority, caller):
         return DEFERRED
     node, vault = authority.node, get_stored_ca_or_raise(authority)
     current = node.require_key_holder_role().policy
-    policy = _apply_request_to_policy(current, request)
+    policy = _apply_reissue_request_to_policy(current, request)
     if policy != current and node.role == "primary":
         node.require_active_primary_role()
         node.require_no_other_primary_possible(caller.now_ms)
     elif policy != current:
-        _require_certificate_carries_policy_change(vault, current, policy)
-    present = _read_profile(vault)
+        _require_policy_change_derivable_from_cert(vault, current, policy)
+    present = _read_intermediate_ca_profile(vault)
     permitted = policy
     if not request.narrow:
         kept = Policy(names=present.names, networks=present.networks)
-        permitted = rules.widen_policy(kept, policy.names, policy.networks)
+        permitted = rules.add_domains_and_networks_to_policy(kept, policy.names, policy.networks)
     profile = IntermediateProfile(
         names=permitted.names,
         networks=permitted.networks,
@@ -76,14 +82,14 @@ def reissue_intermediate(
     def update_policy(final_batch: Batch) -> None:
         # The policy may have changed while the root key was being decrypted.
         latest = node.require_active_primary_role().policy
-        widened = _apply_request_to_policy(latest, request)
+        widened = _apply_reissue_request_to_policy(latest, request)
         journal_policy_change(final_batch, latest, widened, request.operator)
 
     if profile == present:
         if policy != current:
             update_policy(batch)
         return build_ca_info_view(authority)
-    _require_root_permits(vault, permitted)
+    _require_root_constraints_allow_policy(vault, permitted)
     _require_key_holders_accept_reissue(node)
     sign = partial(
         reissue_issuing_certificate,
@@ -96,13 +102,16 @@ def reissue_intermediate(
     return sign_with_root_key_in_background(authority, caller, request, sign, update_policy)
 
 
-def _apply_request_to_policy(policy: Policy, request: ReissueIssuingCertificate) -> Policy:
-    widened = rules.widen_policy(policy, request.domains, request.networks)
+def _apply_reissue_request_to_policy(policy: Policy, request: ReissueIssuingCertificate) -> Policy:
+    widened = rules.add_domains_and_networks_to_policy(policy, request.domains, request.networks)
     return rules.apply_policy_patch(widened, PolicyPatch(crl_url=request.crl_url))
 
 
-def _read_profile(vault: StoredCA) -> IntermediateProfile:
-    certificate, limits = parse_der_certificate(vault.issuing), read_policy_limits(vault.issuing)
+def _read_intermediate_ca_profile(vault: StoredCA) -> IntermediateProfile:
+    certificate, limits = (
+        parse_der_certificate(vault.issuing),
+        read_ca_name_constraints_as_policy(vault.issuing),
+    )
     return IntermediateProfile(
         names=format_permitted_domains(limits),
         networks=limits.networks,
@@ -111,12 +120,14 @@ def _read_profile(vault: StoredCA) -> IntermediateProfile:
     )
 
 
-def _require_root_permits(vault: StoredCA, permitted: Policy) -> None:
+def _require_root_constraints_allow_policy(vault: StoredCA, permitted: Policy) -> None:
     if get_name_constraints(parse_der_certificate(vault.root)) is None:
         return
-    names, networks = rules.find_policy_excess(permitted, read_policy_limits(vault.root))
+    names, networks = rules.find_policy_names_outside_constraints(
+        permitted, read_ca_name_constraints_as_policy(vault.root)
+    )
     if names or networks:
-        options = rules.format_widening_options(names, networks)
+        options = rules.format_domain_and_network_options(names, networks)
         raise errors.PolicyRefusedError(
             f"the name constraints of this mesh's root exclude {', '.join((names + networks)[:8])}",
             hint="replace the root, then install the new one on every device: certmesh ca "
@@ -127,8 +138,10 @@ def _require_root_permits(vault: StoredCA, permitted: Policy) -> None:
 def _require_key_holders_accept_reissue(node: NodeState) -> None:
     """Refuse if a key holder runs an older release, which would keep the old certificate."""
     if node.role == "primary":
-        require_standbys_at_level(node, "a reissued intermediate")
-    elif (primary := load_primary_level(node)) is not None and primary.level < CURRENT_LEVEL:
+        require_standbys_support_format_level(node, "a reissued intermediate")
+    elif (
+        primary := load_primary_journal_format_level(node)
+    ) is not None and primary.level < CURRENT_LEVEL:
         raise errors.ConflictError(
             f"the primary {primary.host} runs an older release that cannot use a reissued "
             "intermediate",
@@ -136,19 +149,19 @@ def _require_key_holders_accept_reissue(node: NodeState) -> None:
         )
 
 
-def _require_certificate_carries_policy_change(
+def _require_policy_change_derivable_from_cert(
     vault: StoredCA, current: Policy, policy: Policy
 ) -> None:
     """On a standby, refuse a policy change that the reissued CA certificate would not reflect.
 
     The primary learns of the change only by reading that certificate.
     """
-    limits = read_policy_limits(vault.issuing)
-    new_names, new_networks = rules.find_policy_excess(policy, limits)
+    limits = read_ca_name_constraints_as_policy(vault.issuing)
+    new_names, new_networks = rules.find_policy_names_outside_constraints(policy, limits)
     names = [name for name in policy.names if name not in (*current.names, *new_names)]
     networks = [net for net in policy.networks if net not in (*current.networks, *new_networks)]
     if names or networks:
-        options = rules.format_widening_options(names, networks)
+        options = rules.format_domain_and_network_options(names, networks)
         command = f"certmesh ca reissue {options}"
     elif current.crl_url != policy.crl_url == limits.crl_url:
         command = f"certmesh ca policy set crl_url={policy.crl_url}"

@@ -14,7 +14,7 @@ from functools import partial
 from broker import errors
 from broker.authority.ca_expiry import find_root_key_host
 from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
-from broker.authority.policy import derive_policy_from_reissue, journal_policy_change
+from broker.authority.policy import journal_policy_change, update_policy_from_reissued_ca_cert
 from broker.authority.state import AuthorityState
 from broker.authority.trust import (
     adopt_issuing_certificate_if_newer,
@@ -31,7 +31,10 @@ from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
 from broker.ledger.rows import MemberRow
 from broker.pki.cross_sign import find_earliest_not_after
-from broker.pki.renew_issuer import is_renewal_of_issuing_certificate, resign_issuing_certificate
+from broker.pki.renew_issuer import (
+    extend_issuing_certificate_validity,
+    is_renewal_of_issuing_certificate,
+)
 from broker.pki.seal import SealedKeys, decrypt_root_key
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
@@ -58,7 +61,7 @@ def renew_issuing_certificate(
         ConflictError: A rollover is in progress.
         BadPassphraseError: The passphrase does not unlock the root key; nothing was signed.
     """
-    if defer_reply_if_signing(authority, caller):
+    if defer_reply_if_retry_of_running_job(authority, caller):
         return DEFERRED
     vault = get_stored_ca_or_raise(authority)
     _get_sealed_root_key_or_raise(authority, vault, "renew")
@@ -69,12 +72,16 @@ def renew_issuing_certificate(
         return build_ca_info_view(authority)
     serial = make_serial_from_random_bytes(authority.core.random_bytes(SERIAL_BYTES))
     sign = partial(
-        resign_issuing_certificate, vault.issuing, vault.root, serial=serial, not_after=not_after
+        extend_issuing_certificate_validity,
+        vault.issuing,
+        vault.root,
+        serial=serial,
+        not_after=not_after,
     )
     return sign_with_root_key_in_background(authority, caller, request, sign)
 
 
-def defer_reply_if_signing(authority: AuthorityState, caller: Caller) -> bool:
+def defer_reply_if_retry_of_running_job(authority: AuthorityState, caller: Caller) -> bool:
     """Return whether this is a retry of a request whose background job is still running."""
     is_retry = caller.request_id in authority.core.waiting
     if is_retry:
@@ -175,7 +182,7 @@ def adopt_standby_issuing_cert_if_newer(
         policy = authority.node.require_active_primary_role().policy
         # If the policy cannot take the change, the certificate is still adopted.
         with contextlib.suppress(errors.PolicyRefusedError, StandbyTooOldError):
-            widened = derive_policy_from_reissue(policy, vault.issuing, issuing)
+            widened = update_policy_from_reissued_ca_cert(policy, vault.issuing, issuing)
             journal_policy_change(batch, policy, widened, member.host)
         batch.after_commit.append(
             partial(_install_issuing_certificate_from_standby, authority, issuing, member.host)

@@ -3,8 +3,8 @@
 Every revocation ends in `record_revocation`. The batch then signs a new trust bundle before it
 commits, and the next CRL lists the serials.
 
-`plan_revocation` prefers the records that every release can replicate, so that an outdated standby
-gets in the way of as few revocations as possible.
+`build_certificate_revocation_record` prefers the records that every release can replicate, so that
+an outdated standby gets in the way of as few revocations as possible.
 """
 
 from collections.abc import Iterable, Mapping
@@ -31,7 +31,7 @@ RECOVERY_ACTOR = "recovery"
 SAME_KEY_REASON = "its key was revoked as compromised"
 
 
-class OwnCertificateError(ConflictError):
+class CannotRevokeOwnCertificateError(ConflictError):
     """The primary cannot revoke the certificate that it uses itself."""
 
 
@@ -54,19 +54,19 @@ def _revoke_ssh_host_keys(ledger: Ledger, batch: Batch, member: MemberRevoked, a
     A member that leaves or rejoins keeps its keys. A recovery cannot tell those cases apart, and
     finds the revoked keys in the bundle instead.
     """
-    keys = {row.key_hash: None for row in ledger.list_ssh_certificates_of(member.member_id)}
+    keys = {row.key_hash: None for row in ledger.list_ssh_certificates_of_holder(member.member_id)}
     if keys:
         fact = SSHRevoked("host", member.host, member.reason, tuple(keys))
         batch.append(fact, actor, any_level=True)
 
 
-def plan_revocation(ledger: Ledger, row: InventoryRow, reason: str) -> AnyFact:
+def build_certificate_revocation_record(ledger: Ledger, row: InventoryRow, reason: str) -> AnyFact:
     """Return the journal record that revokes a certificate.
 
     A member authenticates with its certificate, so revoking the one in use revokes the member.
 
     Raises:
-        OwnCertificateError: The primary uses this certificate.
+        CannotRevokeOwnCertificateError: The primary uses this certificate.
     """
     if row.kind in GUEST_KINDS:
         return GuestRevoked(row.holder_id, row.holder, reason, row.serial)
@@ -80,7 +80,7 @@ def plan_revocation(ledger: Ledger, row: InventoryRow, reason: str) -> AnyFact:
     if member is not None and member.state == "active":
         is_in_use = row.serial in {member.current_serial, member.served_serial}
         if is_in_use and member.role == "primary":
-            raise OwnCertificateError(
+            raise CannotRevokeOwnCertificateError(
                 f"the primary {member.host} uses this certificate",
                 hint=f"replace it first; on {member.host}: certmesh cert renew",
             )
@@ -91,13 +91,15 @@ def plan_revocation(ledger: Ledger, row: InventoryRow, reason: str) -> AnyFact:
     )
 
 
-def describe_unknown_serial(serial: str, not_after: int, now: UnixSeconds) -> InventoryRow:
+def build_inventory_row_for_unknown_serial(
+    serial: str, not_after: int, now: UnixSeconds
+) -> InventoryRow:
     """Return an inventory row for an unrecorded certificate. A `not_after` of 0 means unknown."""
     expiry = UnixSeconds(not_after or now + GUEST_LIFETIME_S_MAX)
     return InventoryRow(serial, "unknown", "", "", "", (), UnixSeconds(0), expiry)
 
 
-def revoke_holder(
+def revoke_certificate_holder(
     node: NodeState, batch: Batch, row: InventoryRow, reason: str, actor: str
 ) -> None:
     """Revoke the member, guest or service that holds a certificate, unless it already is revoked.
@@ -124,13 +126,14 @@ def revoke_serials(
     Return those that could not be journaled, because a standby is too old or this node uses them.
     """
     rows = (
-        node.ledger.find_certificate(serial) or describe_unknown_serial(serial, not_after, now)
+        node.ledger.find_certificate(serial)
+        or build_inventory_row_for_unknown_serial(serial, not_after, now)
         for serial, not_after in expiries.items()
     )
-    return revoke_where_possible(node.ledger, batch, rows, reason, actor)
+    return revoke_certificates_best_effort(node.ledger, batch, rows, reason, actor)
 
 
-def revoke_where_possible(
+def revoke_certificates_best_effort(
     ledger: Ledger, batch: Batch, rows: Iterable[InventoryRow], reason: str, actor: str
 ) -> tuple[str, ...]:
     """Revoke those of the certificates that are not revoked yet; return the serials that failed."""
@@ -139,8 +142,10 @@ def revoke_where_possible(
         # An earlier record may have covered this certificate too.
         if (ledger.find_certificate(row.serial) or row).revoked_at is None:
             try:
-                record_revocation(ledger, batch, plan_revocation(ledger, row, reason), actor)
-            except (OwnCertificateError, StandbyTooOldError):
+                record_revocation(
+                    ledger, batch, build_certificate_revocation_record(ledger, row, reason), actor
+                )
+            except (CannotRevokeOwnCertificateError, StandbyTooOldError):
                 failed.append(row.serial)
     return tuple(failed)
 
@@ -151,7 +156,7 @@ def revoke_certificates_of_compromised_keys(ledger: Ledger, batch: Batch, actor:
         return
     selection = CertificateFilter(state="unrevoked", valid_at=batch.now, has_compromised_key=True)
     rows = ledger.list_certificates(selection, NO_LIMIT)
-    revoke_where_possible(ledger, batch, rows, SAME_KEY_REASON, actor)
+    revoke_certificates_best_effort(ledger, batch, rows, SAME_KEY_REASON, actor)
 
 
 def format_revocation_reason(reason: str, *, compromised: bool) -> str:

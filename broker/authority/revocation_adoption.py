@@ -2,21 +2,21 @@
 
 A takeover, a restore, a rollback and a member's report all end here. What can be journaled goes
 through `broker.authority.revocation`. The rest, such as a guest that this ledger never knew, is
-kept in the node's `RevocationMemory`, so that every later bundle and CRL still lists it.
+kept in the node's `RememberedRevocations`, so that every later bundle and CRL still lists it.
 """
 
 from contextlib import suppress
 
 import msgspec
 
-from broker.authority.revocation import revoke_holder, revoke_serials
+from broker.authority.revocation import revoke_certificate_holder, revoke_serials
 from broker.authority.revocation_kinds import (
     ACTOR,
     KINDS,
-    find_repeated_name_removals,
+    find_name_removals_already_in_journal,
     reapply_revocation,
 )
-from broker.authority.revocation_memory import save_revocation_memory
+from broker.authority.revocation_memory import save_remembered_revocations
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.ledger.inventory import CertificateFilter, InventoryRow
 from broker.ledger.ledger import Ledger
@@ -28,7 +28,7 @@ from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
 from broker.units import UnixSeconds
 
 
-class AdoptionResult(msgspec.Struct, frozen=True):
+class ReappliedRevocationsSummary(msgspec.Struct, frozen=True):
     """The revocations that were applied again because the journal had lost them.
 
     `members` is the number of members that they revoked.
@@ -38,7 +38,7 @@ class AdoptionResult(msgspec.Struct, frozen=True):
     members: int = 0
 
 
-def add_own_evidence(
+def add_local_revocations_to_evidence(
     node: NodeState, evidence: RevocationEvidence, crl: bytes, now: UnixSeconds
 ) -> None:
     """Add every revocation that this node knows of outside its journal to `evidence`.
@@ -50,13 +50,15 @@ def add_own_evidence(
         evidence.add_bundle(view.bundle)
     evidence.add(view.revocations.omitted)
     serials = sorted(list_crl_serials(crl, skip_tests=True))
-    required = revocations.find_serials_still_required(view.revocations, view.bundle, serials, now)
+    required = revocations.find_serials_next_crl_must_list(
+        view.revocations, view.bundle, serials, now
+    )
     evidence.add(required, is_bare=True)
 
 
-def adopt_revocations(
+def apply_revocations_from_evidence(
     node: NodeState, batch: Batch, evidence: RevocationEvidence, reason: str, now: UnixSeconds
-) -> AdoptionResult:
+) -> ReappliedRevocationsSummary:
     """Apply the revocations that the journal lacks from verified trust bundles and CRLs.
 
     The caller must have verified everything in `evidence`.
@@ -67,33 +69,37 @@ def adopt_revocations(
     ledger, memory = node.ledger, node.mesh_view.revocations
     assert node.membership is not None
     members_before = ledger.member_count()
-    missing = _find_missing_from_journal(ledger, evidence.revocations, now)
+    missing = _find_revocations_missing_from_journal(ledger, evidence.revocations, now)
     own_key = make_key(MEMBER_KIND, node.membership.member_id)
     missing.pop(own_key, None)
     descriptions = []
     for key in missing:
         with suppress(StandbyTooOldError):
             descriptions.append(reapply_revocation(ledger, batch, key, reason))
-    serials = {key: at for key, at in missing.items() if revocations.is_serial(key)}
+    serials = {key: at for key, at in missing.items() if revocations.is_serial_revocation_key(key)}
     descriptions += _revoke_serials_and_holders(node, batch, serials, evidence.bare, reason, now)
     # An expiry that nobody stated must be bounded, or members would require the serial forever.
     latest = now + GUEST_LIFETIME_S_MAX
     bounded = {s: at or memory.omitted.get(s) or latest for s, at in serials.items()}
-    omitted = _find_missing_from_journal(ledger, memory.omitted | missing | bounded, now)
+    omitted = _find_revocations_missing_from_journal(
+        ledger, memory.omitted | missing | bounded, now
+    )
     omitted.pop(own_key, None)
     added = omitted.keys() - memory.omitted.keys()
-    repeated = find_repeated_name_removals(ledger, added, revocations.REMEMBERED_MAX)
+    repeated = find_name_removals_already_in_journal(ledger, added, revocations.REMEMBERED_MAX)
     if unrecorded := len(added - repeated):
         descriptions.append(f"{unrecorded} other item(s) that this ledger cannot record")
-    updated = revocations.RevocationMemory(
-        omitted=revocations.keep_newest(omitted),
-        departed=revocations.select_expired(memory.departed, now),
+    updated = revocations.RememberedRevocations(
+        omitted=revocations.keep_newest_revocations(omitted),
+        departed=revocations.select_expired_revocations(memory.departed, now),
     )
-    save_revocation_memory(node, batch, updated)
-    return AdoptionResult(tuple(filter(None, descriptions)), members_before - ledger.member_count())
+    save_remembered_revocations(node, batch, updated)
+    return ReappliedRevocationsSummary(
+        tuple(filter(None, descriptions)), members_before - ledger.member_count()
+    )
 
 
-def _find_missing_from_journal(
+def _find_revocations_missing_from_journal(
     ledger: Ledger, candidates: revocations.Revocations, now: UnixSeconds
 ) -> dict[str, int]:
     """Return the unexpired revocations that the journal does not have."""
@@ -106,7 +112,9 @@ def _find_missing_from_journal(
     missing = {}
     for key, expiry in candidates.items():
         if key not in journaled:
-            row = ledger.find_certificate(key) if revocations.is_serial(key) else None
+            row = (
+                ledger.find_certificate(key) if revocations.is_serial_revocation_key(key) else None
+            )
             missing[key] = expiry if row is None else row.not_after
     return {key: at for key, at in missing.items() if at == NO_EXPIRY or at >= now}
 
@@ -134,9 +142,9 @@ def _revoke_serials_and_holders(
             unknown[serial] = expiry
         elif row.revoked_at is not None or (row.kind == "member" and row.holder == node.host):
             continue
-        elif serial in bare and not _has_certificate_outside(ledger, row, serials, now):
+        elif serial in bare and not _holder_has_other_valid_certificate(ledger, row, serials, now):
             with suppress(StandbyTooOldError):
-                revoke_holder(node, batch, row, reason, ACTOR)
+                revoke_certificate_holder(node, batch, row, reason, ACTOR)
                 descriptions.append(f"{row.kind} {row.holder}")
         elif row.kind != "member" and not revoke_serials(
             node, batch, {serial: expiry}, reason, ACTOR, now
@@ -147,7 +155,7 @@ def _revoke_serials_and_holders(
     return descriptions
 
 
-def _has_certificate_outside(
+def _holder_has_other_valid_certificate(
     ledger: Ledger, row: InventoryRow, serials: dict[str, int], now: UnixSeconds
 ) -> bool:
     """Return whether the holder has a valid certificate that is not among the revoked `serials`."""

@@ -16,7 +16,12 @@ from broker.authority.revocation import RECOVERY_ACTOR, record_revocation
 from broker.core.batch import Batch
 from broker.ledger.inventory import GUEST_KINDS, CertificateFilter
 from broker.ledger.ledger import Ledger
-from broker.node.logic.revocations import BUNDLE_OTHERS_MAX, MEMBER_KIND, make_key, read_expiry
+from broker.node.logic.revocations import (
+    BUNDLE_OTHERS_MAX,
+    MEMBER_KIND,
+    make_key,
+    parse_revocation_key_expiry,
+)
 from broker.runtime.formatting import short_id
 from broker.units import UnixSeconds
 from broker.wire import facts
@@ -49,7 +54,9 @@ class RevocationKind(NamedTuple):
     plan: Callable[[Ledger, str, str], Reapplication | None]
 
 
-def _plan_member(ledger: Ledger, member_id: str, reason: str) -> Reapplication | None:
+def _plan_reapplying_member_revocation(
+    ledger: Ledger, member_id: str, reason: str
+) -> Reapplication | None:
     member = ledger.member(member_id)
     if member is None or member.state != "active":
         return None
@@ -57,19 +64,23 @@ def _plan_member(ledger: Ledger, member_id: str, reason: str) -> Reapplication |
     return Reapplication(fact, f"member {member.host}")
 
 
-def _plan_guest(ledger: Ledger, guest_id: str, reason: str) -> Reapplication | None:
+def _plan_reapplying_guest_revocation(
+    ledger: Ledger, guest_id: str, reason: str
+) -> Reapplication | None:
     guest = ledger.get_guest(guest_id)
     if guest is None or not guest.is_active:
         return None
     return Reapplication(facts.GuestRevoked(guest_id, guest.label, reason), f"guest {guest.label}")
 
 
-def _list_removed_names(ledger: Ledger, limit: int) -> list[str]:
+def _list_guest_name_removal_ids(ledger: Ledger, limit: int) -> list[str]:
     rows = ledger.list_removed_guest_names(limit)
     return [f"{guest_id}:{_hash_name(name)}:{at}" for guest_id, name, at in rows]
 
 
-def find_repeated_name_removals(ledger: Ledger, keys: Iterable[str], limit: int) -> set[str]:
+def find_name_removals_already_in_journal(
+    ledger: Ledger, keys: Iterable[str], limit: int
+) -> set[str]:
     """Return the `keys` of guest name removals that the journal already has, as new or newer.
 
     Each key identifies a guest, a name that was taken from it, and the time of the removal.
@@ -91,7 +102,9 @@ def _hash_name(name: str) -> str:
     return hashlib.sha256(name.encode()).hexdigest()[:16]
 
 
-def _plan_name(ledger: Ledger, identifier: str, _reason: str) -> Reapplication | None:
+def _plan_reapplying_guest_name_removal(
+    ledger: Ledger, identifier: str, _reason: str
+) -> Reapplication | None:
     """Return the record that repeats a lost removal of a guest's name or domain.
 
     Return None if the guest no longer has the name, or an operator has granted it since.
@@ -110,7 +123,9 @@ def _plan_name(ledger: Ledger, identifier: str, _reason: str) -> Reapplication |
     return Reapplication(fact, f"the name {name} of guest {guest.label}")
 
 
-def _plan_account(ledger: Ledger, account_id: str, _reason: str) -> Reapplication | None:
+def _plan_reapplying_account_deactivation(
+    ledger: Ledger, account_id: str, _reason: str
+) -> Reapplication | None:
     account = ledger.get_acme_account(account_id)
     if account is None or account.ended:
         return None
@@ -118,7 +133,9 @@ def _plan_account(ledger: Ledger, account_id: str, _reason: str) -> Reapplicatio
     return Reapplication(facts.AccountDeactivated(account_id), description)
 
 
-def _plan_key(ledger: Ledger, key_hash: str, reason: str) -> Reapplication | None:
+def _plan_reapplying_key_compromise(
+    ledger: Ledger, key_hash: str, reason: str
+) -> Reapplication | None:
     if ledger.is_key_compromised(key_hash):
         return None
     reason = f"{KEY_COMPROMISE_REASON}: {reason}"
@@ -131,15 +148,19 @@ def _plan_key(ledger: Ledger, key_hash: str, reason: str) -> Reapplication | Non
     return Reapplication(fact, f"compromised key {short_id(key_hash)}")
 
 
-def _plan_token(ledger: Ledger, token_id: str, _reason: str) -> Reapplication | None:
+def _plan_reapplying_token_revocation(
+    ledger: Ledger, token_id: str, _reason: str
+) -> Reapplication | None:
     token = ledger.token(token_id)
     if token is None or token.revoked:
         return None
     return Reapplication(facts.TokenRevoked(token_id, token.name), f"API token {token.name}")
 
 
-def _plan_ssh(usage: SSHUsage, ledger: Ledger, item: str, reason: str) -> Reapplication | None:
-    fact = ssh_trust.plan_ssh_revocation(usage, ledger, item, reason)
+def _plan_reapplying_ssh_revocation(
+    usage: SSHUsage, ledger: Ledger, item: str, reason: str
+) -> Reapplication | None:
+    fact = ssh_trust.build_ssh_revocation_record_if_missing(usage, ledger, item, reason)
     if fact is None:
         return None
     if fact.keys:
@@ -148,14 +169,18 @@ def _plan_ssh(usage: SSHUsage, ledger: Ledger, item: str, reason: str) -> Reappl
 
 
 KINDS: Mapping[str, RevocationKind] = {
-    MEMBER_KIND: RevocationKind(Ledger.list_revoked_member_ids, _plan_member),
-    "guest": RevocationKind(Ledger.list_revoked_guest_ids, _plan_guest),
-    "name": RevocationKind(_list_removed_names, _plan_name),
-    ACCOUNT_KIND: RevocationKind(Ledger.list_ended_acme_account_ids, _plan_account),
-    "key": RevocationKind(Ledger.list_compromised_key_hashes, _plan_key),
-    "token": RevocationKind(Ledger.list_revoked_token_ids, _plan_token),
+    MEMBER_KIND: RevocationKind(Ledger.list_revoked_member_ids, _plan_reapplying_member_revocation),
+    "guest": RevocationKind(Ledger.list_revoked_guest_ids, _plan_reapplying_guest_revocation),
+    "name": RevocationKind(_list_guest_name_removal_ids, _plan_reapplying_guest_name_removal),
+    ACCOUNT_KIND: RevocationKind(
+        Ledger.list_deactivated_acme_account_ids, _plan_reapplying_account_deactivation
+    ),
+    "key": RevocationKind(Ledger.list_compromised_key_hashes, _plan_reapplying_key_compromise),
+    "token": RevocationKind(Ledger.list_revoked_token_ids, _plan_reapplying_token_revocation),
     **{
-        f"ssh-{usage}-{what}": RevocationKind(partial(list_ids, usage), partial(_plan_ssh, usage))
+        f"ssh-{usage}-{what}": RevocationKind(
+            partial(list_ids, usage), partial(_plan_reapplying_ssh_revocation, usage)
+        )
         for usage in get_args(SSHUsage)
         for what, list_ids in (
             ("key", ssh_trust.list_revoked_key_ids),
@@ -166,7 +191,7 @@ KINDS: Mapping[str, RevocationKind] = {
 """By name, in the order in which they are reapplied."""
 
 
-def list_other_revocations(
+def list_non_serial_revocation_ids(
     ledger: Ledger, inherited: Iterable[str], valid_at: int
 ) -> tuple[str, ...]:
     """Return the `kind:ID` strings for a trust bundle's revocations other than X.509 serials.
@@ -184,7 +209,9 @@ def list_other_revocations(
         prefix = make_key(name, "")
         newest_first = [prefix + one for one in ids] + inherited_by_kind.get(name, [])
         keys += newest_first[:BUNDLE_OTHERS_MAX]
-    expired = {key for key in keys if "@" in key and 0 < read_expiry(key) < valid_at}
+    expired = {
+        key for key in keys if "@" in key and 0 < parse_revocation_key_expiry(key) < valid_at
+    }
     return tuple(filterfalse(expired.__contains__, dict.fromkeys(keys)))
 
 

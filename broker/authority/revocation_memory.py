@@ -11,12 +11,12 @@ from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
 from broker.errors import BundleRejectedError
 from broker.node.logic import revocations
-from broker.node.logic.revocations import BUNDLE_REVOKED_MAX, NO_EXPIRY, RevocationMemory
+from broker.node.logic.revocations import BUNDLE_REVOKED_MAX, NO_EXPIRY, RememberedRevocations
 from broker.node.state import NodeState
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.crl import list_crl_serials, read_crl_next_update
 from broker.units import Millis, UnixSeconds
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import RosterSyncRequested
 from broker.wire.revocation_reports import PROOF_BYTES_MAX, RevocationProof, RevocationsAdopted
 from broker.wire.roster import TrustBundleContents
@@ -28,27 +28,29 @@ CRL_LAST_DAY_S = 86_400
 """On its last day a CRL gives way to any newer one: an expired CRL rejects every certificate."""
 
 
-def load_revocation_memory(authority: AuthorityState) -> None:
+def load_remembered_revocations(authority: AuthorityState) -> None:
     """Load the remembered revocations at broker start."""
     raw = authority.ledger.get_local_value(LOCAL_STILL_REVOKED)
     if raw is not None:
-        stored = decode_body(raw, RevocationMemory, STORED_BYTES_MAX)
+        stored = decode_untagged_struct(raw, RememberedRevocations, STORED_BYTES_MAX)
         omitted = dict.fromkeys(stored.serials, NO_EXPIRY) | stored.omitted
         authority.node.mesh_view.revocations = replace(stored, serials=(), omitted=omitted)
 
 
-def save_revocation_memory(node: NodeState, batch: Batch, memory: RevocationMemory) -> None:
+def save_remembered_revocations(
+    node: NodeState, batch: Batch, memory: RememberedRevocations
+) -> None:
     """Store the revocations remembered from earlier trust bundles, in the batch's transaction."""
     view = node.mesh_view
     before = view.revocations
     if memory == before:
         return
-    batch.set_local(LOCAL_STILL_REVOKED, encode_body(memory))
+    batch.set_node_local_value(LOCAL_STILL_REVOKED, encode_untagged_struct(memory))
     view.revocations = memory
     batch.on_rollback.append(lambda: setattr(view, "revocations", before))
 
 
-def list_inherited_serials(node: NodeState, valid_at: int) -> dict[str, int]:
+def list_revoked_serials_missing_from_journal(node: NodeState, valid_at: int) -> dict[str, int]:
     """Return the unexpired revoked serials that this node remembers but its journal lacks.
 
     A primary must still list them.
@@ -56,7 +58,7 @@ def list_inherited_serials(node: NodeState, valid_at: int) -> dict[str, int]:
     return {
         key: expiry
         for key, expiry in node.mesh_view.revocations.omitted.items()
-        if revocations.is_serial(key) and (expiry == NO_EXPIRY or expiry >= valid_at)
+        if revocations.is_serial_revocation_key(key) and (expiry == NO_EXPIRY or expiry >= valid_at)
     }
 
 
@@ -70,10 +72,10 @@ def remember_revocations_dropped_by_bundle(
     """Remember the unexpired revocations of the installed bundle that `offered` does not list."""
     raw, body = installed
     pins = (offered.pin, *map(compute_sha256_fingerprint, offered.roots))
-    memory = revocations.remember_after_new_bundle(
+    memory = revocations.remember_revocations_missing_from_bundle(
         node.mesh_view.revocations, body, raw, offered, pins, now
     )
-    save_revocation_memory(node, batch, memory)
+    save_remembered_revocations(node, batch, memory)
 
 
 def remember_expired_serials(
@@ -86,10 +88,12 @@ def remember_expired_serials(
     """
     serials = (*replaced.revoked_serials, *replaced.outgrown_serials)
     expiries = dict(zip(serials, replaced.serial_expiries or (), strict=False))
-    if expired := revocations.select_expired(expiries, now):
+    if expired := revocations.select_expired_revocations(expiries, now):
         memory = node.mesh_view.revocations
-        departed = revocations.keep_newest(memory.departed | expired, BUNDLE_REVOKED_MAX)
-        save_revocation_memory(node, batch, replace(memory, departed=departed))
+        departed = revocations.keep_newest_revocations(
+            memory.departed | expired, BUNDLE_REVOKED_MAX
+        )
+        save_remembered_revocations(node, batch, replace(memory, departed=departed))
 
 
 def require_crl_keeps_revocations(
@@ -103,18 +107,18 @@ def require_crl_keeps_revocations(
     view = node.mesh_view
     memory, listed = view.revocations, list_crl_serials(offered)
     dropped = sorted(list_crl_serials(stored, skip_tests=True) - listed)
-    missing = revocations.find_serials_still_required(memory, view.bundle, dropped, now)
+    missing = revocations.find_serials_next_crl_must_list(memory, view.bundle, dropped, now)
     if not missing or (read_crl_next_update(stored) or 0) < now + CRL_LAST_DAY_S:
         departed = {serial: at for serial, at in memory.departed.items() if serial in listed}
-        save_revocation_memory(node, batch, replace(memory, departed=departed))
+        save_remembered_revocations(node, batch, replace(memory, departed=departed))
         return
     proven = {key for kept in memory.proofs for key in kept.keys}
     unproven = {serial: at for serial, at in missing.items() if serial not in proven}
     if unproven and len(stored) <= PROOF_BYTES_MAX and view.bundle is not None:
-        memory = revocations.add_proof(
+        memory = revocations.remember_revocations_with_proof(
             memory, unproven, RevocationProof(crl=stored), view.bundle.pin
         )
-        save_revocation_memory(node, batch, memory)
+        save_remembered_revocations(node, batch, memory)
         batch.publish(RosterSyncRequested())
     raise BundleRejectedError(
         f"the CRL from {source} omits {len(missing)} revoked and unexpired certificate(s), such as "
@@ -123,7 +127,9 @@ def require_crl_keeps_revocations(
     )
 
 
-def pick_proof_to_report(node: NodeState, now_ms: Millis) -> RevocationProof | None:
+def pick_revocation_proof_to_send_to_primary(
+    node: NodeState, now_ms: Millis
+) -> RevocationProof | None:
     """Return the next signed bundle or CRL to send to the primary as proof of lost revocations.
 
     Return None if no report is due.
@@ -140,7 +146,7 @@ def pick_proof_to_report(node: NodeState, now_ms: Millis) -> RevocationProof | N
     return proofs[view.proofs_reported % len(proofs)]
 
 
-def release_reported_proof(
+def discard_acknowledged_revocation_proof(
     node: NodeState, batch: Batch, proof: RevocationProof, answer: RevocationsAdopted
 ) -> None:
     """Discard an old trust bundle or CRL that was kept to prove revocations the primary had lost.
@@ -153,5 +159,5 @@ def release_reported_proof(
     bundle = node.mesh_view.bundle
     adopted_in = (answer.term, answer.bundle_sequence)
     if bundle is not None and (bundle.head.term, bundle.bundle_sequence) == adopted_in:
-        memory = revocations.release_proof(node.mesh_view.revocations, proof)
-        save_revocation_memory(node, batch, memory)
+        memory = revocations.forget_revocation_proof(node.mesh_view.revocations, proof)
+        save_remembered_revocations(node, batch, memory)

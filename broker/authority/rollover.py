@@ -26,14 +26,17 @@ from broker.authority.rollover_keys import has_ca_key, require_next_ca_wrapping_
 from broker.authority.rollover_new_ca import NextCAParams, NextCAResult, create_next_ca
 from broker.authority.rollover_readiness import (
     advise_on_standbys_lacking_next_key,
-    advise_on_timer_members,
     compute_rollover_readiness,
     explain_why_old_ca_is_not_retired,
     find_member_on_old_ca,
     format_guests_on_old_ca,
+    format_rollover_advice_for_timer_members,
     list_standbys_without_next_ca_key,
 )
-from broker.authority.ssh_rollover import advise_on_ssh_hosts, list_ssh_holders_on_old_ca
+from broker.authority.ssh_rollover import (
+    format_rollover_advice_for_ssh_hosts,
+    list_ssh_users_and_hosts_on_old_ca,
+)
 from broker.authority.state import AuthorityState
 from broker.authority.trust import sync_trusted_roots_and_notify_workers
 from broker.authority.unlock import get_stored_ca_or_raise
@@ -174,9 +177,11 @@ def finish_rollover(
     lacking = list_standbys_without_next_ca_key(authority, row)
     readiness = compute_rollover_readiness(authority, row, caller.now)
     advice = advise_on_standbys_lacking_next_key(authority, row, lacking)
-    advice = advice or advise_on_timer_members(authority, readiness)
+    advice = advice or format_rollover_advice_for_timer_members(authority, readiness)
     check_rollover_can_finish(
-        readiness, lacking, advice or advise_on_ssh_hosts(authority, row, readiness)
+        readiness,
+        lacking,
+        advice or format_rollover_advice_for_ssh_hosts(authority, row, readiness),
     )
     rows = authority.ledger.invites(INVITES_MAX)
     invites = tuple(
@@ -244,7 +249,7 @@ def retire_old_ca_if_unused(
     if not trust.scan_cursor and (
         authority.ledger.find_host_with_cert_issued_before(row.switched_sequence, now)
         or format_guests_on_old_ca(authority, row, now)
-        or list_ssh_holders_on_old_ca(authority, row, now)
+        or list_ssh_users_and_hosts_on_old_ca(authority, row, now)
     ):
         return
     has_old_certificates, trust.scan_cursor = find_member_on_old_ca(
@@ -321,7 +326,7 @@ def _complete_rollover_start(
     """Announce the new CA if the rollover is still allowed, and reply after the commit."""
     core = authority.core
     try:
-        reply = _announce_next_ca(authority, batch, caller, operator, outcome)
+        reply = _journal_rollover_start_or_return_error(authority, batch, caller, operator, outcome)
     except StorageError as failure:
         core.resolve_deferred_reply(caller.request_id, convert_error_to_reply(failure))
         raise
@@ -333,7 +338,7 @@ def _complete_rollover_start(
     batch.on_rollback.append(lambda: core.resolve_deferred_reply(caller.request_id, rollback_error))
 
 
-def _announce_next_ca(
+def _journal_rollover_start_or_return_error(
     authority: AuthorityState, batch: Batch, caller: Caller, operator: str, outcome: object
 ) -> RolloverView | ErrorReply:
     if isinstance(outcome, BadPassphraseError):
@@ -439,7 +444,7 @@ def _describe_rollover_progress(
         return prerequisite
     if lacking:
         return "standbys fetch the next CA key automatically as soon as they reach the primary"
-    if advice := advise_on_ssh_hosts(authority, row, readiness):
+    if advice := format_rollover_advice_for_ssh_hosts(authority, row, readiness):
         return advice
     if readiness.online_not_ready:
         return (

@@ -26,7 +26,7 @@ from broker.pki.seal_format import (
     decrypt_blob,
 )
 from broker.pki.wrapping_keys import (
-    UnattendedSlotSecrets,
+    UnattendedUnlockSecrets,
     decrypt_inactive_ca_wrapping_key,
     encrypt_rollover_ca_keys,
     update_slots_to_current_wrapping_key,
@@ -171,7 +171,7 @@ def store_next_ca(
     Raises:
         StorageError: The write failed; the standby requests the key again later.
     """
-    sealer = create_data_only_secret_encryptor(authority, active.sealed)
+    sealer = create_encryptor_for_data_not_key_slots(authority, active.sealed)
     sealed = encrypt_rollover_ca_keys(material, active.sealed, sealer)
     sealed = update_slots_to_current_wrapping_key(
         sealed,
@@ -182,7 +182,7 @@ def store_next_ca(
     store_inactive_ca(authority.paths.authority, StoredCA(material.root, material.issuing, sealed))
 
 
-def create_data_only_secret_encryptor(
+def create_encryptor_for_data_not_key_slots(
     authority: AuthorityState, sealed: SealedKeys
 ) -> CASecretEncryptor:
     """Return a `CASecretEncryptor` that may encrypt data but must not create key slots.
@@ -194,8 +194,8 @@ def create_data_only_secret_encryptor(
 
 def collect_unattended_slot_secrets(
     authority: AuthorityState, sealed: SealedKeys
-) -> UnattendedSlotSecrets:
+) -> UnattendedUnlockSecrets:
     """Return the secrets that can wrap a new key on this node without operator input."""
     mesh = authority.node.get_mesh_row()
     secrets = read_local_key_slot_secrets(authority.paths, sealed, os.environ)
-    return UnattendedSlotSecrets(secrets, mesh.recovery_key if mesh is not None else "")
+    return UnattendedUnlockSecrets(secrets, mesh.recovery_key if mesh is not None else "")

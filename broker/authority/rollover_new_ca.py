@@ -23,7 +23,7 @@ from broker.pki.authority import (
 from broker.pki.chain import is_newer_certificate
 from broker.pki.cross_sign import (
     cross_sign_root,
-    get_subject_next_root_must_reuse,
+    get_required_subject_for_next_root,
     get_subject_shared_by_root_and_issuer,
 )
 from broker.pki.seal import PlaintextCAKeyMaterial, decrypt_root_key, unlock_ca_keys_with_passphrase
@@ -37,10 +37,10 @@ from broker.pki.seal_format import (
     SealedKeys,
 )
 from broker.pki.wrapping_keys import (
-    UnattendedSlotSecrets,
+    UnattendedUnlockSecrets,
     encrypt_blob_to_recovery_key,
     encrypt_rollover_ca_keys,
-    encrypt_wrapping_key_under_another,
+    encrypt_wrapping_key_with_wrapping_key,
     update_slots_to_current_wrapping_key,
 )
 from broker.runtime.paths import Paths
@@ -98,7 +98,9 @@ def create_next_ca(
     )
     old_key = _unlock_current_root_key(params, paths)
     subject_name = (
-        get_subject_next_root_must_reuse(vault.root, bounded=params.keeps_name) if old_key else None
+        get_required_subject_for_next_root(vault.root, bounded=params.keeps_name)
+        if old_key
+        else None
     )
     created = create_authority(
         params.profile,
@@ -127,11 +129,13 @@ def create_next_ca(
         totp_secret=unlocked.totp_secret,
         wrapping_key=key,
         slots=(),
-        link=encrypt_wrapping_key_under_another(sealer, unlocked.wrapping_key, key),
-        back=encrypt_wrapping_key_under_another(sealer, key, unlocked.wrapping_key),
+        link=encrypt_wrapping_key_with_wrapping_key(sealer, unlocked.wrapping_key, key),
+        back=encrypt_wrapping_key_with_wrapping_key(sealer, key, unlocked.wrapping_key),
     )
     secrets = read_local_key_slot_secrets(paths, vault.sealed, os.environ)
-    available = UnattendedSlotSecrets({**secrets, unlocked.slot_id: params.passphrase}, params.kit)
+    available = UnattendedUnlockSecrets(
+        {**secrets, unlocked.slot_id: params.passphrase}, params.kit
+    )
     sealed = encrypt_rollover_ca_keys(material, vault.sealed, sealer)
     sealed = update_slots_to_current_wrapping_key(sealed, key, available, sealer)
     sealed = _add_root_key_to_sealed_keys(sealed, created, params, sealer, unlocked.slot_id)

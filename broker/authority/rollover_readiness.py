@@ -6,7 +6,10 @@ from msgspec.structs import replace
 
 from broker.authority import logic
 from broker.authority.machine_key import find_standbys_with_unverified_key
-from broker.authority.ssh_rollover import is_ssh_ready_for_ca, list_ssh_holders_on_old_ca
+from broker.authority.ssh_rollover import (
+    does_member_ssh_config_trust_ca,
+    list_ssh_users_and_hosts_on_old_ca,
+)
 from broker.authority.state import AuthorityState
 from broker.authority.trust import get_locally_trusted_root_fingerprints
 from broker.clock import boottime_ms
@@ -65,7 +68,7 @@ def advise_on_standbys_lacking_next_key(
     authority: AuthorityState, row: RolloverRow, lacking: tuple[Host, ...]
 ) -> str:
     """Return what the operator must do before the standbys in `lacking` can get the next CA key."""
-    if outdated := find_standbys_too_old_for_key(authority, row, lacking):
+    if outdated := find_standbys_needing_upgrade_for_rollover(authority, row, lacking):
         return logic.format_standby_upgrade_advice(outdated)
     unverified = (
         () if row.ciphertext else find_standbys_with_unverified_key(authority, row.started_at)
@@ -75,7 +78,9 @@ def advise_on_standbys_lacking_next_key(
     )
 
 
-def advise_on_timer_members(authority: AuthorityState, readiness: logic.RolloverReadiness) -> str:
+def format_rollover_advice_for_timer_members(
+    authority: AuthorityState, readiness: logic.RolloverReadiness
+) -> str:
     """Return advice if the CA rollover waits for a member that runs only periodically, or ""."""
     members = filter(None, map(authority.ledger.member_by_host, readiness.online_not_ready))
     if any(member.member_id in authority.node.presence.timer_ids for member in members):
@@ -83,7 +88,7 @@ def advise_on_timer_members(authority: AuthorityState, readiness: logic.Rollover
     return ""
 
 
-def find_standbys_too_old_for_key(
+def find_standbys_needing_upgrade_for_rollover(
     authority: AuthorityState, row: RolloverRow, lacking: tuple[Host, ...]
 ) -> tuple[Host, ...]:
     """Return the standbys in `lacking` that run a version too old to fetch the next CA key."""
@@ -125,7 +130,7 @@ def find_member_on_old_ca(
         A host that presents one (or ""), and the cursor of the next page ("" after the last).
     """
     key_id = get_subject_key_identifier(row.retiring_issuing)
-    page = authority.ledger.list_members_with_issuer_status(key_id, now, after, PAGE_SIZE)
+    page = authority.ledger.list_members_flagging_certs_from_ca(key_id, now, after, PAGE_SIZE)
     for member in page:
         if _may_member_still_use_old_ca(authority, member, key_id, now):
             return member.host, ""
@@ -140,7 +145,9 @@ def format_guests_on_old_ca(authority: AuthorityState, row: RolloverRow, now: Un
     key_id = get_subject_key_identifier(row.retiring_issuing)
     old = CertificateFilter(kinds=GUEST_KINDS, state="active", valid_at=now, issuer_key_id=key_id)
     certificates = authority.ledger.list_certificates(old, GUESTS_LISTED_MAX + 1)
-    serving = authority.ledger.list_guests_serving_issuer(key_id, now, GUESTS_LISTED_MAX + 1)
+    serving = authority.ledger.list_guests_serving_cert_from_issuer(
+        key_id, now, GUESTS_LISTED_MAX + 1
+    )
     names = tuple(dict.fromkeys((*(certificate.holder for certificate in certificates), *serving)))
     more = " and more" if len(names) > GUESTS_LISTED_MAX else ""
     return ", ".join(names[:GUESTS_LISTED_MAX]) + more
@@ -155,7 +162,7 @@ def explain_why_old_ca_is_not_retired(
             f"the old CA stays trusted while these guests use its certificates: {guests}; renew "
             "them: certmesh guest list"
         )
-    if labels := list_ssh_holders_on_old_ca(authority, row, now):
+    if labels := list_ssh_users_and_hosts_on_old_ca(authority, row, now):
         return (
             "the old CA stays trusted while its SSH certificates are in use "
             f"({', '.join(labels[:GUESTS_LISTED_MAX])}); sign users' keys again: certmesh ssh sign"
@@ -167,14 +174,16 @@ def _iter_member_rollover_statuses(
     authority: AuthorityState, row: RolloverRow, now: UnixSeconds
 ) -> Iterator[logic.MemberRolloverStatus]:
     key_id = get_subject_key_identifier(row.retiring_issuing)
-    for member in authority.ledger.list_members_with_issuer_status(key_id, now, "", NO_LIMIT):
+    for member in authority.ledger.list_members_flagging_certs_from_ca(key_id, now, "", NO_LIMIT):
         presence = authority.node.presence.get(member.member_id)
         heard_at = presence.seen_at if presence is not None else None
         if member.host == authority.node.host:
             heard_at = now
         if row.phase == "trusting":
             ready = row.pin in _get_root_fingerprints_member_trusts(authority, member)
-            ready = ready and is_ssh_ready_for_ca(authority.node, member.member_id, row.pin)
+            ready = ready and does_member_ssh_config_trust_ca(
+                authority.node, member.member_id, row.pin
+            )
         else:
             ready = not _may_member_still_use_old_ca(authority, member, key_id, now)
         absence_s = authority.node.presence.get_timeout_s(member.member_id, 0)

@@ -18,7 +18,7 @@ _KEY = re.compile(r"[0-9a-f]{64}")
 _CERTIFICATE = re.compile(r"([0-9a-f]{16})@([0-9]{1,12})")
 
 
-def build_ssh_anchors(node: NodeState) -> SSHAnchors | None:
+def build_ssh_trust_anchors_for_bundle(node: NodeState) -> SSHAnchors | None:
     """Return the SSH CA keys and permitted names for a trust bundle; None if SSH was never used."""
     if not (published := node.ledger.list_ssh_authorities()):
         return None
@@ -38,27 +38,31 @@ def list_revoked_certificate_ids(usage: SSHUsage, ledger: Ledger, limit: int) ->
     return [f"{entry.serial}@{entry.not_after}" for entry in serials[:limit]]
 
 
-def plan_ssh_revocation(
+def build_ssh_revocation_record_if_missing(
     usage: SSHUsage, ledger: Ledger, identifier: str, reason: str
 ) -> SSHRevoked | None:
     """Return the record that repeats a lost SSH revocation, or None if the ledger has it."""
-    parsed, listed = _parse_ids([identifier]), ledger.list_ssh_revocations(usage, 0)
+    parsed, listed = _parse_ssh_revocation_ids([identifier]), ledger.list_ssh_revocations(usage, 0)
     if set(parsed.keys) <= set(listed.keys) and set(parsed.serials) <= set(listed.serials):
         return None
     return SSHRevoked(usage, "", reason, parsed.keys, parsed.serials)
 
 
-def get_ssh_trust(node: NodeState, bundle: TrustBundleContents | None) -> SSHTrust:
+def get_ssh_ca_keys_and_revocations(
+    node: NodeState, bundle: TrustBundleContents | None
+) -> SSHTrust:
     """Return a trust bundle's SSH CA keys and revocations, plus remembered ones that it omits."""
     keys = (*node.mesh_view.revocations.omitted, *(bundle.other_revocations if bundle else ()))
     hosts, users = (
-        _parse_ids(key.partition(":")[2] for key in keys if key.startswith(f"ssh-{usage}-"))
+        _parse_ssh_revocation_ids(
+            key.partition(":")[2] for key in keys if key.startswith(f"ssh-{usage}-")
+        )
         for usage in ("host", "user")
     )
     return SSHTrust(bundle.ssh if bundle and bundle.ssh else SSHAnchors(), hosts, users)
 
 
-def _parse_ids(identifiers: Iterable[str]) -> SSHRevocations:
+def _parse_ssh_revocation_ids(identifiers: Iterable[str]) -> SSHRevocations:
     ids = sorted(set(identifiers))
     matches = filter(None, map(_CERTIFICATE.fullmatch, ids))
     serials = (RevokedSSHSerial(match[1], UnixSeconds(int(match[2]))) for match in matches)

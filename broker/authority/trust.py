@@ -14,10 +14,14 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.authority.inactive_ca_keys import activate_stored_ca, delete_inactive_ca_and_keys
-from broker.authority.logic import TrustAnchors, compute_updated_trust_anchors, is_chain_outdated
+from broker.authority.logic import (
+    TrustAnchors,
+    compute_updated_trust_anchors,
+    is_chain_outdated_for_trusted_roots,
+)
 from broker.authority.rollover_keys import (
     collect_unattended_slot_secrets,
-    create_data_only_secret_encryptor,
+    create_encryptor_for_data_not_key_slots,
     find_inactive_rollover_ca,
 )
 from broker.authority.state import AuthorityState
@@ -27,7 +31,7 @@ from broker.authority.unlock import (
     try_unlock_ca_without_operator,
 )
 from broker.authority.vault import StoredCA, install_ca_key_directory
-from broker.certfiles.ca_certificate import is_later_revision
+from broker.certfiles.ca_certificate import is_later_reissue_of_same_ca_key
 from broker.core.batch import Batch
 from broker.errors import MeshError, NoMeshError, StorageError
 from broker.node.membership import write_membership
@@ -40,13 +44,13 @@ from broker.pki.renew_issuer import is_renewal_of_issuing_certificate
 from broker.pki.seal_format import ISSUING_KEY_PURPOSE, decrypt_blob
 from broker.pki.wrapping_keys import (
     decrypt_inactive_ca_wrapping_key,
-    encrypt_wrapping_key_under_another,
+    encrypt_wrapping_key_with_wrapping_key,
     update_slots_to_current_wrapping_key,
 )
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
-from broker.wire.codec import decode_body
+from broker.wire.codec import decode_untagged_struct
 from broker.wire.events import CALockStateChanged, RoleChanged, WorkAvailable
 from broker.wire.ids import DER, Service
 from broker.wire.node import Membership
@@ -107,7 +111,7 @@ def sync_trusted_roots_and_ca(authority: AuthorityState, now_ms: Millis) -> bool
     state = authority.trust
     if authority.node.membership is None or now_ms < state.retry_at_ms:
         return False
-    if state.synced_inputs == _get_trust_change_detection_key(authority) and not state.retry_at_ms:
+    if state.synced_inputs == _get_trusted_roots_cache_key(authority) and not state.retry_at_ms:
         return False
     before = (authority.node.membership, authority.keys.vault)
     state.retry_at_ms = 0
@@ -118,11 +122,11 @@ def sync_trusted_roots_and_ca(authority: AuthorityState, now_ms: Millis) -> bool
         _destroy_obsolete_cas,
     ):
         _run_trust_sync_step(authority, step, now_ms)
-    state.synced_inputs = _get_trust_change_detection_key(authority)
+    state.synced_inputs = _get_trusted_roots_cache_key(authority)
     return before != (authority.node.membership, authority.keys.vault)
 
 
-def _get_trust_change_detection_key(authority: AuthorityState) -> tuple[object, ...]:
+def _get_trusted_roots_cache_key(authority: AuthorityState) -> tuple[object, ...]:
     """Return the values whose change means that the trusted roots must be synchronized."""
     keys, bundle = id(authority.keys.vault), authority.node.mesh_view.bundle_bytes
     return (authority.ledger.committed_head.hash, bundle, authority.node.role, keys)
@@ -157,10 +161,12 @@ def schedule_renewal_if_chain_outdated(authority: AuthorityState, now: UnixSecon
         for r in anchors.others
         if is_newer_certificate(anchors.pinned, r)
     )
-    is_reissued = is_later_revision(
+    is_reissued = is_later_reissue_of_same_ca_key(
         get_issuing_certificate_from_bundle(authority), certificate.issuing
     )
-    if not is_reissued and not is_chain_outdated(certificate.roots, trusted, retiring):
+    if not is_reissued and not is_chain_outdated_for_trusted_roots(
+        certificate.roots, trusted, retiring
+    ):
         state.due_at = None
         return False
     if state.due_at is not None and (state.target_pins, state.serial) == (
@@ -294,9 +300,11 @@ def _switch_active_ca(authority: AuthorityState, active: StoredCA, target: Store
         if opened is not None:
             _lock_ca_then_try_unattended_unlock(authority)
         return
-    sealer = create_data_only_secret_encryptor(authority, active.sealed)
+    sealer = create_encryptor_for_data_not_key_slots(authority, active.sealed)
     link = (
-        encrypt_wrapping_key_under_another(sealer, new_key, old_key) if new_key != old_key else None
+        encrypt_wrapping_key_with_wrapping_key(sealer, new_key, old_key)
+        if new_key != old_key
+        else None
     )
     available = collect_unattended_slot_secrets(authority, active.sealed)
     rewrap = partial(
@@ -394,7 +402,7 @@ def _destroy_obsolete_cas(authority: AuthorityState) -> None:
             delete_inactive_ca_and_keys(authority.paths.authority, obsolete_pin)
 
 
-def verify_foreign_bundle(
+def verify_trust_bundle_from_peer(
     authority: AuthorityState, raw: bytes, now: UnixSeconds
 ) -> TrustBundleContents:
     """Verify a bundle from another node against the trusted roots, and return its contents.
@@ -407,7 +415,7 @@ def verify_foreign_bundle(
         raise NoMeshError("this node belongs to no mesh")
     anchors = read_trust_anchors_from_membership(membership)
     return verify_bundle(
-        decode_body(raw, SignedTrustBundle),
+        decode_untagged_struct(raw, SignedTrustBundle),
         root=anchors.pinned,
         pin=membership.pin,
         mesh_id=membership.mesh_id,
@@ -443,7 +451,7 @@ def _list_issuing_certificates_in_bundle(authority: AuthorityState) -> list[byte
         return []
     if state.bundle is not raw:
         try:
-            state.signer = decode_body(raw, SignedTrustBundle).issuing
+            state.signer = decode_untagged_struct(raw, SignedTrustBundle).issuing
         except MeshError:
             state.signer = b""
         state.bundle = raw

@@ -17,7 +17,7 @@ from broker import errors
 from broker.authority.ca_expiry import find_root_key_host
 from broker.authority.cross_certificate_status import (
     get_cross_signer_name_and_expiry,
-    list_chain_warnings,
+    list_chain_compatibility_warnings,
 )
 from broker.authority.issue import read_certificate_not_after
 from broker.authority.key_slot_secret_files import read_slot_secret, read_systemd_secret
@@ -51,7 +51,7 @@ from broker.wire.authority import (
     UnlockAuthority,
 )
 from broker.wire.base import Body, ErrorReply
-from broker.wire.codec import convert_error_to_reply, decode_body, encode_body
+from broker.wire.codec import convert_error_to_reply, decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import CALockStateChanged, WorkAvailable
 from broker.wire.facts import AuthorityLocked, AuthorityUnlocked, AuthorityUnlockFailed
 from broker.wire.ids import Count, Service, Text
@@ -271,7 +271,7 @@ def build_ca_info_view(authority: AuthorityState) -> CAInfoView:
         outside_until=outside_until,
         critical_constraints=has_critical_name_constraints(parse_der_certificate(vault.issuing)),
         crl_url=bounds.crl_url,
-        warnings=list_chain_warnings(authority, mesh, vault),
+        warnings=list_chain_compatibility_warnings(authority, mesh, vault),
         root_constraints=list_permitted_subtrees(parse_der_certificate(vault.root)),
     )
 
@@ -405,15 +405,18 @@ def unlock_ca_with_totp_code(
         step = verify_totp_code(vault.sealed, slot, secret, attempt)
     except errors.BadCredentialError:
         failures = (*recent, caller.now)
-        batch.set_local(
-            LOCAL_CODES, encode_body(TOTPUnlockHistory(slot.slot_id, history.last_step, failures))
+        batch.set_node_local_value(
+            LOCAL_CODES,
+            encode_untagged_struct(TOTPUnlockHistory(slot.slot_id, history.last_step, failures)),
         )
         log(EventName.CA_UNLOCK_FAILED, slot=slot.slot_id, operator=request.operator)
         if authority.node.is_active_primary:
             batch.append(AuthorityUnlockFailed("totp"), request.operator)
         raise
     opened = unlock_ca_keys_with_slot_secret(vault.sealed, "totp", secret, slot.slot_id)
-    batch.set_local(LOCAL_CODES, encode_body(TOTPUnlockHistory(slot.slot_id, step, ())))
+    batch.set_node_local_value(
+        LOCAL_CODES, encode_untagged_struct(TOTPUnlockHistory(slot.slot_id, step, ()))
+    )
     if authority.keys.issuer is None:
         activate_unlocked_keys(authority, batch, opened, by=slot.slot_id, operator=request.operator)
     return build_ca_info_view(authority)
@@ -421,7 +424,7 @@ def unlock_ca_with_totp_code(
 
 def _load_totp_history(authority: AuthorityState, slot_id: str) -> TOTPUnlockHistory:
     raw = authority.ledger.get_local_value(LOCAL_CODES)
-    history = decode_body(raw, TOTPUnlockHistory) if raw else TOTPUnlockHistory()
+    history = decode_untagged_struct(raw, TOTPUnlockHistory) if raw else TOTPUnlockHistory()
     # Failures carry over, so that adding a new slot does not reset the limit.
     return history if history.slot_id == slot_id else TOTPUnlockHistory(slot_id, 0, history.wrong)
 

@@ -33,10 +33,15 @@ from broker.pki.authority import (
 )
 from broker.pki.chain import check_is_ca, check_issued_by, parse_der_certificate
 from broker.pki.seal import CREDENTIAL_BYTES, SEAL_VERSION, SealedKeys
-from broker.runtime.files import ensure_private_directory, fsync_directory, write_atomic, write_new
+from broker.runtime.files import (
+    create_and_fsync_file,
+    ensure_private_directory,
+    fsync_directory,
+    write_atomic,
+)
 from broker.runtime.secret_file import read_private_file
 from broker.wire.base import Body
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 
 ROOT_FILE = "root.pem"
 ISSUING_FILE = "issuing.pem"
@@ -97,14 +102,14 @@ def install_ca_key_directory(
             sealed = _carry_over_existing_root_key(directory, root_der, sealed)
         elif _is_nonempty_directory(directory):
             raise _build_ca_already_exists_error(directory)
-        staged = _make_sibling_path(directory, STAGED_SUFFIX)
+        staged = _make_suffixed_directory_path(directory, STAGED_SUFFIX)
         _write_staging_directory(staged, root_der, issuing_der, sealed)
         if replace and _is_nonempty_directory(directory):
-            old_path = _make_sibling_path(directory, OLD_SUFFIX)
+            old_path = _make_suffixed_directory_path(directory, OLD_SUFFIX)
             _remove_durably(old_path)
             directory.rename(old_path)
         _rename_into_place(staged, directory)
-        _remove_durably(_make_sibling_path(directory, OLD_SUFFIX))
+        _remove_durably(_make_suffixed_directory_path(directory, OLD_SUFFIX))
 
 
 def remove_ca_key_directory(directory: Path) -> Path | None:
@@ -120,11 +125,15 @@ def remove_ca_key_directory(directory: Path) -> Path | None:
     with _convert_os_errors_to_storage_errors(directory):
         _recover_interrupted_replace(directory)
         for suffix in (STAGED_SUFFIX, OLD_SUFFIX, REMOVED_SUFFIX):
-            _remove_durably(_make_sibling_path(directory, suffix))
+            _remove_durably(_make_suffixed_directory_path(directory, suffix))
         if not _is_nonempty_directory(directory):
             return None
-        kept = _make_sibling_path(directory, KEPT_SUFFIX) if _may_hold_root_key(directory) else None
-        removed = _make_sibling_path(directory, REMOVED_SUFFIX)
+        kept = (
+            _make_suffixed_directory_path(directory, KEPT_SUFFIX)
+            if _directory_may_contain_root_key(directory)
+            else None
+        )
+        removed = _make_suffixed_directory_path(directory, REMOVED_SUFFIX)
         directory.rename(kept or removed)
         fsync_directory(directory.parent)
         _remove_durably(removed)
@@ -160,7 +169,7 @@ def find_sealed_root_key(directory: Path, vault: StoredCA) -> SealedKeys | None:
     if vault.sealed.root_key_copies:
         return vault.sealed
     try:
-        preserved = load_ca_key_directory(_make_sibling_path(directory, KEPT_SUFFIX))
+        preserved = load_ca_key_directory(_make_suffixed_directory_path(directory, KEPT_SUFFIX))
     except errors.LedgerDamagedError:
         return None
     has_root_key = (
@@ -215,16 +224,16 @@ def _convert_os_errors_to_storage_errors(directory: Path) -> Iterator[None]:
 
 def get_inactive_ca_directory(directory: Path, pin: str) -> Path:
     """Return the directory of an inactive CA; see `broker.authority.inactive_ca_keys`."""
-    return _make_sibling_path(directory, f"{INACTIVE_PREFIX}{pin[:INACTIVE_PIN_DIGITS]}")
+    return _make_suffixed_directory_path(directory, f"{INACTIVE_PREFIX}{pin[:INACTIVE_PIN_DIGITS]}")
 
 
-def _make_sibling_path(directory: Path, suffix: str) -> Path:
+def _make_suffixed_directory_path(directory: Path, suffix: str) -> Path:
     return directory.with_name(f"{directory.name}.{suffix}")
 
 
 def _locate_ca_key_directory(directory: Path) -> Path:
     """Return the CA key directory, which is `<directory>.old` after an interrupted replacement."""
-    old_path = _make_sibling_path(directory, OLD_SUFFIX)
+    old_path = _make_suffixed_directory_path(directory, OLD_SUFFIX)
     return (
         old_path
         if not _is_nonempty_directory(directory) and _is_nonempty_directory(old_path)
@@ -279,7 +288,7 @@ def _carry_over_existing_root_key(
     return msgspec.structs.replace(sealed, root=old.sealed.root, more_roots=old.sealed.more_roots)
 
 
-def _may_hold_root_key(directory: Path) -> bool:
+def _directory_may_contain_root_key(directory: Path) -> bool:
     try:
         vault = load_ca_key_directory(directory)
     except errors.LedgerDamagedError:
@@ -308,11 +317,13 @@ def _write_staging_directory(staged: Path, root: bytes, issuing: bytes, sealed: 
     with contextlib.suppress(FileNotFoundError):
         shutil.rmtree(staged)
     ensure_private_directory(staged)
-    write_new(staged / ROOT_FILE, der_to_pem(root).encode(), CERTIFICATE_MODE)
-    write_new(staged / ISSUING_FILE, der_to_pem(issuing).encode(), CERTIFICATE_MODE)
-    body = encode_body(sealed)
-    content = encode_body(SealedKeysFile(digest=hashlib.sha256(body).digest(), body=body))
-    write_new(staged / KEYS_FILE, content)
+    create_and_fsync_file(staged / ROOT_FILE, der_to_pem(root).encode(), CERTIFICATE_MODE)
+    create_and_fsync_file(staged / ISSUING_FILE, der_to_pem(issuing).encode(), CERTIFICATE_MODE)
+    body = encode_untagged_struct(sealed)
+    content = encode_untagged_struct(
+        SealedKeysFile(digest=hashlib.sha256(body).digest(), body=body)
+    )
+    create_and_fsync_file(staged / KEYS_FILE, content)
     fsync_directory(staged)
 
 
@@ -338,8 +349,8 @@ def _check_is_ca_issued_by_root(
 def _load_sealed_keys(path: Path) -> SealedKeys:
     content = _read_private_file(path)
     try:
-        envelope = decode_body(content, SealedKeysFile)
-        sealed = decode_body(envelope.body, SealedKeys)
+        envelope = decode_untagged_struct(content, SealedKeysFile)
+        sealed = decode_untagged_struct(envelope.body, SealedKeys)
     except errors.MeshError:
         raise _build_damaged_file_error(path, "its content cannot be decoded") from None
     if hashlib.sha256(envelope.body).digest() != envelope.digest:

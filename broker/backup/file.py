@@ -25,7 +25,7 @@ from broker.runtime.files import (
 )
 from broker.units import UnixSeconds
 from broker.wire.base import Body
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 
 LENGTH_BYTES = 4
 ENTRY_HEADER_BYTES_MAX = 4096
@@ -113,7 +113,9 @@ class DecryptingReader(msgspec.Struct):
 def write_files_to_backup_stream(stream: EncryptingWriter, files: Mapping[str, Path]) -> None:
     """Write files to the stream. `files` maps entry names to source paths."""
     for name, path in files.items():
-        entry = encode_body(BackupEntryHeader(name, path.stat().st_size, compute_file_sha256(path)))
+        entry = encode_untagged_struct(
+            BackupEntryHeader(name, path.stat().st_size, compute_file_sha256(path))
+        )
         stream.write(len(entry).to_bytes(LENGTH_BYTES) + entry)
         with path.open("rb") as file:
             while chunk := file.read(backup_format.CHUNK_BYTES):
@@ -262,7 +264,7 @@ def _read_entry_header(stream: DecryptingReader) -> BackupEntryHeader:
     if not 0 < size <= ENTRY_HEADER_BYTES_MAX:
         raise BackupRejectedError("the backup contains an unreadable file header")
     try:
-        entry = decode_body(stream.read(size), BackupEntryHeader)
+        entry = decode_untagged_struct(stream.read(size), BackupEntryHeader)
     except MeshError as error:
         if isinstance(error, BackupRejectedError):
             raise

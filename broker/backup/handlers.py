@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from broker.authority.trust import verify_foreign_bundle
+from broker.authority.trust import verify_trust_bundle_from_peer
 from broker.backup.schedule import (
     CompletedBackup,
     describe_backups,
@@ -23,8 +23,11 @@ from broker.errors import (
     NotFoundError,
     StorageError,
 )
-from broker.failover.lost_revocations import adopt_bundle_of_member
-from broker.failover.member_queries import pick_members_due_for_query, record_bundle_query_result
+from broker.failover.lost_revocations import recover_revocations_from_member_bundle
+from broker.failover.member_queries import (
+    pick_members_due_for_bundle_fetch,
+    record_member_bundle_fetch_result,
+)
 from broker.failover.post_restore import (
     pick_endpoints_due_for_restore_poll,
     record_post_restore_poll_answer,
@@ -113,7 +116,7 @@ def list_members_to_poll_after_restore(
                 endpoint.host, endpoint.addresses, endpoint.enroll_port, endpoint.server_name
             )
             for endpoint in pick_endpoints_due_for_restore_poll(backups.failover, caller.now_ms)
-            or pick_members_due_for_query(backups.failover, caller.now_ms)
+            or pick_members_due_for_bundle_fetch(backups.failover, caller.now_ms)
         )
     )
 
@@ -135,17 +138,17 @@ def record_member_bundle_after_restore(
     failover, host, body = backups.failover, request.host, None
     try:
         if request.bundle:
-            body = verify_foreign_bundle(backups.authority, request.bundle, caller.now)
+            body = verify_trust_bundle_from_peer(backups.authority, request.bundle, caller.now)
     finally:
         if body is None:
             record_post_restore_poll_failure(failover, host)
-            record_bundle_query_result(failover, batch, host, answered=False)
+            record_member_bundle_fetch_result(failover, batch, host, answered=False)
     if body is None:
         return Ack()
     if backups.node.hold_reason():
         record_post_restore_poll_answer(failover, host, body, request.bundle)
     else:
-        adopt_bundle_of_member(failover, batch, caller, host, body)
+        recover_revocations_from_member_bundle(failover, batch, caller, host, body)
     return Ack()
 
 

@@ -35,7 +35,7 @@ from broker.runtime.paths import Paths
 from broker.units import Millis, UnixSeconds
 from broker.wire.backup import BackupListEntry, describe_rollover_effect_on_backup
 from broker.wire.base import Body
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import BackupCreated
 from broker.wire.hostname import truncate_name_with_hash_suffix
 from broker.wire.ids import Hex, Text
@@ -98,7 +98,7 @@ BackupCallback = Callable[[Batch, CompletedBackup | MeshError], None]
 def get_last_backup_time(backups: BackupState) -> UnixSeconds | None:
     """Return when the newest backup of the active CA was created, or None if there is none."""
     last = _load_last_backup(backups)
-    return last.at if last is not None and not _backup_has_previous_ca(backups, last) else None
+    return last.at if last is not None and not _backup_contains_inactive_ca(backups, last) else None
 
 
 def get_next_backup_time(backups: BackupState, now: UnixSeconds) -> UnixSeconds | None:
@@ -127,7 +127,7 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> str:
     every_s, last = backups.settings.backup.every.s, _load_last_backup(backups)
     if not _can_back_up(backups):
         return ""
-    if last is not None and _backup_has_previous_ca(backups, last):
+    if last is not None and _backup_contains_inactive_ca(backups, last):
         failure = f" ({backups.progress.failure})" if backups.progress.failure else ""
         return f"no backup of this node contains the active CA{failure}: certmesh backup create"
     if every_s and backups.progress.failure:
@@ -245,7 +245,7 @@ def _record_completed_backup(
             else LastScheduledBackup(UnixSeconds(0), job.trusted)
         )
         last = msgspec.structs.replace(last, scheduled=scheduled)
-    batch.set_local(LOCAL_BACKUP, encode_body(last))
+    batch.set_node_local_value(LOCAL_BACKUP, encode_untagged_struct(last))
     if backups.node.is_active_primary:
         batch.append(BackupCreated(backups.node.host, line.name, line.digest), job.actor)
     job.done(batch, outcome)
@@ -285,7 +285,7 @@ def _get_trusted_ca_fingerprints(backups: BackupState) -> tuple[Hex, ...]:
     return (mesh.pin, row.retiring_pin) if row is not None and is_retiring else (mesh.pin,)
 
 
-def _backup_has_previous_ca(backups: BackupState, last: LastBackup) -> bool:
+def _backup_contains_inactive_ca(backups: BackupState, last: LastBackup) -> bool:
     """Return whether the backup contains a CA other than the active one."""
     return bool(last.trusted) and last.trusted[:1] != _get_trusted_ca_fingerprints(backups)[:1]
 
@@ -390,7 +390,7 @@ def _make_backup_filename(backups: BackupState, now: UnixSeconds) -> str:
 
 def _load_last_backup(backups: BackupState) -> LastBackup | None:
     raw = backups.ledger.get_local_value(LOCAL_BACKUP)
-    return decode_body(raw, LastBackup) if raw else None
+    return decode_untagged_struct(raw, LastBackup) if raw else None
 
 
 def _run_backup_subprocess(paths: Paths, params: file.BackupParams) -> file.StagedBackup:

@@ -17,7 +17,7 @@ SERIAL_REVISION_FLAG = 1 << 152
 """Marks a serial with a revision: this bit, 40 bits of revision and 112 random bits (20 octets)."""
 
 
-def make_serial_with_revision(revision: int, random_serial: int) -> int:
+def make_ca_serial_with_reissue_number(revision: int, random_serial: int) -> int:
     """Return the serial for an intermediate certificate. Revision 0 is a plain random serial."""
     if not revision:
         return random_serial
@@ -25,20 +25,23 @@ def make_serial_with_revision(revision: int, random_serial: int) -> int:
     return SERIAL_REVISION_FLAG | revision << SERIAL_RANDOM_BITS | random_part
 
 
-def get_revision(certificate: x509.Certificate) -> int:
+def get_ca_reissue_number(certificate: x509.Certificate) -> int:
     """Return an intermediate certificate's revision, which is 0 until its first reissue."""
     return max(0, certificate.serial_number - SERIAL_REVISION_FLAG) >> SERIAL_RANDOM_BITS
 
 
 @functools.lru_cache(maxsize=8)
-def is_later_revision(candidate: bytes, current: bytes) -> bool:
+def is_later_reissue_of_same_ca_key(candidate: bytes, current: bytes) -> bool:
     """Return whether `candidate` is a later reissue for the key of `current`.
 
     Both are DER and may be empty. Signatures are not verified.
     """
     try:
         new, old = map(x509.load_der_x509_certificate, (candidate, current))
-        return get_revision(new) > get_revision(old) and new.public_key() == old.public_key()
+        return (
+            get_ca_reissue_number(new) > get_ca_reissue_number(old)
+            and new.public_key() == old.public_key()
+        )
     except PARSE_ERRORS:
         return False
 
@@ -65,7 +68,7 @@ def list_permitted_subtrees(certificate: x509.Certificate) -> tuple[str, ...]:
     return tuple(str(subtree.value) for subtree in subtrees or ())
 
 
-def build_crl_location(crl_url: str, issuer_key_id: bytes) -> str:
+def build_crl_url_for_issuer(crl_url: str, issuer_key_id: bytes) -> str:
     """Return the URL of the CRL that the CA with this subject key identifier signs."""
     return f"{crl_url}{CRL_PATH}{issuer_key_id.hex()}.crl"
 
@@ -75,7 +78,7 @@ def build_crl_distribution_point(crl_url: str, issuer_key_id: bytes) -> x509.CRL
 
     It has one URL, because OpenSSL and Java do not try a second one if the first is down.
     """
-    url = x509.UniformResourceIdentifier(build_crl_location(crl_url, issuer_key_id))
+    url = x509.UniformResourceIdentifier(build_crl_url_for_issuer(crl_url, issuer_key_id))
     return x509.CRLDistributionPoints([x509.DistributionPoint([url], None, None, None)])
 
 

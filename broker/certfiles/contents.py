@@ -47,7 +47,7 @@ class PKIFileContents(RedactedRepr, msgspec.Struct, frozen=True):
         Raises:
             FileRejectedError: The file does not contain exactly one CSR.
         """
-        return self._require_exactly_one(self.requests, "certificate signing request")
+        return self._require_exactly_one_object(self.requests, "certificate signing request")
 
     def key(self) -> bytes:
         """Return the file's private key.
@@ -56,7 +56,7 @@ class PKIFileContents(RedactedRepr, msgspec.Struct, frozen=True):
             PasswordNeededError: The key is encrypted.
             FileRejectedError: The file does not contain exactly one private key.
         """
-        return self._require_exactly_one(
+        return self._require_exactly_one_object(
             tuple(dict.fromkeys(self.keys)), "private key", locked=self.has_encrypted_key
         )
 
@@ -67,7 +67,7 @@ class PKIFileContents(RedactedRepr, msgspec.Struct, frozen=True):
             PasswordNeededError: The file is encrypted.
             FileRejectedError: The file contains no certificate.
         """
-        return self.certificates or (self._require_exactly_one((), "certificate"),)
+        return self.certificates or (self._require_exactly_one_object((), "certificate"),)
 
     def get_leaf_certificate(self) -> bytes:
         """Return the end-entity certificate, which is the first in the chain.
@@ -104,7 +104,7 @@ class PKIFileContents(RedactedRepr, msgspec.Struct, frozen=True):
             )
         return key
 
-    def _require_exactly_one(
+    def _require_exactly_one_object(
         self, objects: tuple[bytes, ...], description: str, *, locked: bool = False
     ) -> bytes:
         if len(objects) == 1:

@@ -47,7 +47,7 @@ class CSRFields(msgspec.Struct, frozen=True):
         """All requested names, starting with the common name."""
         return tuple(dict.fromkeys((*self.common_names, *self.sans)))
 
-    def list_ignored(self, granted: Collection[str]) -> tuple[str, ...]:
+    def list_ignored_csr_fields(self, granted: Collection[str]) -> tuple[str, ...]:
         """Return what the CSR requests that a certificate for the `granted` names lacks."""
         names = (name for name in self.names if name.lower() not in granted)
         return tuple(dict.fromkeys((*names, *self.unsupported)))[:IGNORED_MAX]

@@ -61,18 +61,25 @@ def describe_file(
     if contents.is_encrypted:
         contents.chain()
     try:
-        return [_check_dates(item, now) for item in _describe_objects(contents, mesh_files)]
+        return [
+            _flag_if_expired_or_not_yet_valid(item, now)
+            for item in _describe_pki_objects(contents, mesh_files)
+        ]
     except PARSE_ERRORS as error:
         raise FileRejectedError(f"{contents.name} is malformed: {error}") from None
 
 
-def _describe_objects(
+def _describe_pki_objects(
     contents: PKIFileContents, mesh_files: tuple[bytes, bytes] | None
 ) -> Iterator[Description]:
     certificates = [x509.load_der_x509_certificate(der) for der in contents.certificates]
     for certificate in certificates:
         item = describe_certificate(certificate)
-        yield _compare_with_mesh(item, certificate, *mesh_files) if mesh_files else item
+        yield (
+            _annotate_with_mesh_issuer_and_revocation(item, certificate, *mesh_files)
+            if mesh_files
+            else item
+        )
     for der in contents.keys:
         key = load_der_private_key(der, password=None).public_key()
         owner = next((each for each in certificates if each.public_key() == key), None)
@@ -87,7 +94,7 @@ def _describe_objects(
     yield from (describe_crl(x509.load_der_x509_crl(der)) for der in contents.crls)
 
 
-def _check_dates(item: Description, now: int) -> Description:
+def _flag_if_expired_or_not_yet_valid(item: Description, now: int) -> Description:
     if item.not_after is not None and item.not_after < now:
         return replace(item, problem=item.problem or "expired")
     if item.not_before is not None and now < item.not_before:
@@ -95,7 +102,7 @@ def _check_dates(item: Description, now: int) -> Description:
     return item
 
 
-def _compare_with_mesh(
+def _annotate_with_mesh_issuer_and_revocation(
     item: Description, certificate: x509.Certificate, ca_pem: bytes, crl_pem: bytes
 ) -> Description:
     for issuer in x509.load_pem_x509_certificates(ca_pem):
@@ -143,7 +150,7 @@ def describe_certificate(certificate: x509.Certificate) -> Description:
         names=get_sans(certificate),
         permitted=tuple(list_permitted_names(certificate)),
         usage=tuple(_USAGES.get(usage, usage.dotted_string) for usage in usages),
-        key=_describe_key_of(certificate),
+        key=_describe_subject_public_key(certificate),
         serial=f"{certificate.serial_number:x}",
         not_before=UnixSeconds(int(certificate.not_valid_before_utc.timestamp())),
         not_after=UnixSeconds(int(certificate.not_valid_after_utc.timestamp())),
@@ -157,7 +164,7 @@ def describe_csr(der: bytes) -> Description:
     try:
         with warnings.catch_warnings(action="ignore"):  # about the length of an attribute
             request = x509.load_der_x509_csr(der)
-            subject, key = request.subject.rfc4514_string(), _describe_key_of(request)
+            subject, key = request.subject.rfc4514_string(), _describe_subject_public_key(request)
     except PARSE_ERRORS:
         names, note = read_csr_fields(der).names, "not valid DER; only `guest sign` can read it"
         return Description(kind="CSR", names=names, note=note)
@@ -185,7 +192,7 @@ def describe_public_key(key: object) -> str:
     return type(key).__name__.removesuffix("PublicKey")
 
 
-def _describe_key_of(holder: x509.Certificate | x509.CertificateSigningRequest) -> str:
+def _describe_subject_public_key(holder: x509.Certificate | x509.CertificateSigningRequest) -> str:
     try:
         return describe_public_key(holder.public_key())
     except PARSE_ERRORS:

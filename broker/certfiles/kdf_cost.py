@@ -30,7 +30,7 @@ def count_kdf_iterations(der: bytes) -> int:
     Accepts BER. Whatever cannot be parsed counts as nothing, since OpenSSL rejects it too.
     """
     top, _ = _parse(der, 0, len(der), 0)
-    total = sum(_iter_costs(top, 0))
+    total = sum(_iter_kdf_iteration_counts(top, 0))
     match top:
         case [_Element(children=[version, _, _Element(children=[_, _, count])]), *_]:
             if version.tag == count.tag == _INTEGER:  # the MacData of a PFX
@@ -40,7 +40,7 @@ def count_kdf_iterations(der: bytes) -> int:
     return total
 
 
-def _iter_costs(elements: list[_Element], depth: int) -> Iterator[int]:
+def _iter_kdf_iteration_counts(elements: list[_Element], depth: int) -> Iterator[int]:
     match elements:
         case [oid, parameters] if oid.tag == _OID:
             numbers = [int.from_bytes(e.content) for e in parameters.children if e.tag == _INTEGER]
@@ -53,7 +53,7 @@ def _iter_costs(elements: list[_Element], depth: int) -> Iterator[int]:
         children = element.children
         if element.tag & ~_CONSTRUCTED == _OCTET_STRING:  # PKCS #12 nests structures in these
             children, _ = _parse(element.content, 0, len(element.content), depth + 1)
-        yield from _iter_costs(children, depth + 1)
+        yield from _iter_kdf_iteration_counts(children, depth + 1)
 
 
 def _parse(data: bytes, at: int, end: int, depth: int) -> tuple[list[_Element], int]:

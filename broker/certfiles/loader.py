@@ -143,10 +143,10 @@ class _ContentsBuilder:
         )
 
     def _add_der_key(self, der: bytes) -> None:
-        self._limit_key_derivation(der)  # also covers PKCS #12, which is tried afterwards
+        self._enforce_kdf_iteration_limit(der)  # also covers PKCS #12, which is tried afterwards
         self._load_and_add_private_key(lambda password: load_der_private_key(der, password))
 
-    def _limit_key_derivation(self, der: bytes) -> None:
+    def _enforce_kdf_iteration_limit(self, der: bytes) -> None:
         self.iterations += count_kdf_iterations(der)
         if self.iterations > ITERATIONS_MAX:
             raise FileRejectedError(

@@ -35,7 +35,7 @@ def compute_root_fingerprints(root: bytes) -> RootFingerprints:
     return RootFingerprints(hashlib.sha256(root).hexdigest(), sha1.hexdigest())
 
 
-def encode_root(root: bytes, form: RootFormat, mesh_name: str) -> bytes:
+def encode_root_certificate(root: bytes, form: RootFormat, mesh_name: str) -> bytes:
     """Return a DER root certificate in the given format."""
     if form == "mobileconfig":
         return _build_apple_profile(root, mesh_name)

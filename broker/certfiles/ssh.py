@@ -47,7 +47,7 @@ def parse_public_key(text: str, name: str) -> SSHPublicKey:
     Raises:
         FileRejectedError: The key is malformed, weak or of an unsupported type.
     """
-    key_type, blob = _split_line(text, name)
+    key_type, blob = _parse_openssh_key_line(text, name)
     if key_type.endswith(CERTIFICATE_SUFFIX):
         raise FileRejectedError(
             f"{name} is a certificate, not a public key", hint="use the .pub file without -cert"
@@ -63,7 +63,7 @@ def parse_public_key(text: str, name: str) -> SSHPublicKey:
     try:
         key = serialization.load_ssh_public_key(key_type.encode() + b" " + base64.b64encode(blob))
     except _PARSE_ERRORS:
-        raise _make_damaged_error(name) from None
+        raise _make_malformed_ssh_key_error(name) from None
     if isinstance(key, rsa.RSAPublicKey) and not RSA_BITS_MIN <= key.key_size <= RSA_BITS_MAX:
         raise FileRejectedError(
             f"{name} is a {key.key_size}-bit RSA key; the size must be {RSA_BITS_MIN} to "
@@ -75,18 +75,18 @@ def parse_public_key(text: str, name: str) -> SSHPublicKey:
     return SSHPublicKey(key, line, hash_public_key(line))
 
 
-def hash_key_to_revoke(text: str, name: str) -> str:
+def compute_ssh_key_hash_for_revocation(text: str, name: str) -> str:
     """Return the key hash of a public key or certificate. Weak and FIDO keys can be revoked too.
 
     Raises:
         FileRejectedError: The input is malformed.
     """
-    key_type, blob = _split_line(text, name)
+    key_type, blob = _parse_openssh_key_line(text, name)
     if key_type in SUPPORTED_TYPES:
         try:  # a truncated key has another hash, so revoking it would achieve nothing
             serialization.load_ssh_public_key(key_type.encode() + b" " + base64.b64encode(blob))
         except _PARSE_ERRORS:
-            raise _make_damaged_error(name) from None
+            raise _make_malformed_ssh_key_error(name) from None
     if not key_type.endswith(CERTIFICATE_SUFFIX):
         return hashlib.sha256(blob).hexdigest()
     if key_type.startswith("sk-") or (certificate := parse_certificate(text)) is None:
@@ -117,7 +117,7 @@ def encode_public_key(key: serialization.SSHCertPublicKeyTypes) -> str:
     return key.public_bytes(encoding, key_format).decode()
 
 
-def _split_line(text: str, name: str) -> tuple[str, bytes]:
+def _parse_openssh_key_line(text: str, name: str) -> tuple[str, bytes]:
     """Return the key type and the decoded key from the only line of `text`."""
     if "PRIVATE KEY" in text or text.startswith("PuTTY-User-Key-File"):
         raise FileRejectedError(
@@ -138,13 +138,13 @@ def _split_line(text: str, name: str) -> tuple[str, bytes]:
     try:
         blob = base64.b64decode(match[2])
     except ValueError:
-        raise _make_damaged_error(name) from None
+        raise _make_malformed_ssh_key_error(name) from None
     if not blob.startswith(len(match[1]).to_bytes(4) + match[1].encode()):
-        raise _make_damaged_error(name)
+        raise _make_malformed_ssh_key_error(name)
     return match[1], blob
 
 
-def _make_damaged_error(name: str) -> FileRejectedError:
+def _make_malformed_ssh_key_error(name: str) -> FileRejectedError:
     return FileRejectedError(
         f"{name} is damaged or incomplete",
         hint="copy it again, or print it with: ssh-keygen -y -f PRIVATE_KEY",

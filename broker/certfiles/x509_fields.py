@@ -18,7 +18,7 @@ PARSE_ERRORS: tuple[type[Exception], ...] = (
 """The exceptions that cryptography raises for malformed DER. They have no common base class."""
 
 
-def load_foreign_certificate(der: bytes) -> x509.Certificate:
+def load_third_party_certificate(der: bytes) -> x509.Certificate:
     """Load another CA's certificate without warning about its serial number, which is often 0."""
     with warnings.catch_warnings(action="ignore"):
         return x509.load_der_x509_certificate(der)

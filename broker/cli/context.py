@@ -103,17 +103,17 @@ class CLIContext:
         except SettingsError as error:
             if not self.tolerates_invalid_settings:
                 raise
-            return self._salvage_settings(error)
+            return self._fall_back_to_valid_settings(error)
 
-    def _salvage_settings(self, error: SettingsError) -> "Settings":
+    def _fall_back_to_valid_settings(self, error: SettingsError) -> "Settings":
         """Warn that the settings file is invalid, and return the settings that are still usable.
 
         Raise `error` if those settings do not point to an enrolled node.
         """
         from broker.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
-        from broker.runtime.settings_backup import salvage_settings  # noqa: PLC0415 (help needs no msgspec)
+        from broker.runtime.settings_backup import load_valid_part_of_settings  # noqa: PLC0415 (help needs no msgspec)
 
-        settings = salvage_settings(self.settings_file)
+        settings = load_valid_part_of_settings(self.settings_file)
         if not resolve_node_paths(self.settings_file, settings).membership.exists():
             raise error
         if self.settings_error is None:
@@ -130,7 +130,7 @@ class CLIContext:
         try:
             return self.paths
         except SettingsError as error:
-            return resolve_node_paths(self.settings_file, self._salvage_settings(error))
+            return resolve_node_paths(self.settings_file, self._fall_back_to_valid_settings(error))
 
     def require_settings_file(self) -> Path:
         """Return the path of the settings file, or raise `NoMeshError` if there is none."""
@@ -168,12 +168,12 @@ class CLIContext:
             api = create_client_for_node(self.node_option, timeout_ms, self.operator)
         else:
             socket = self._get_paths_of_running_node().api_socket
-            self.start_timer_member()
+            self.start_node_if_in_timer_mode()
             api = APIClient(socket, timeout_ms, self.build_api_unreachable_error(), self.operator)
         api.primary_wait_ms = self.get_timeout_ms_or_default(PRIMARY_WAIT_MS)
         return PrintRequestClient(api) if self.print_request else api
 
-    def start_timer_member(self) -> None:
+    def start_node_if_in_timer_mode(self) -> None:
         """If this node runs only from a systemd timer or cron, start it for the current command."""
         if self.run_timer_member and self.settings_error is None and self.paths.timer.exists():
             self.run_timer_member(self.paths)

@@ -21,7 +21,10 @@ def _validate(
     ctx: click.Context, _param: click.Parameter, values: tuple[str, ...]
 ) -> tuple[str, ...]:
     try:
-        urls = (_expand_shorthand(value, is_local=ctx.command.name == "add") for value in values)
+        urls = (
+            _expand_host_port_to_probe_url(value, is_local=ctx.command.name == "add")
+            for value in values
+        )
         targets = tuple(dict.fromkeys(map(normalize_probe_target, urls)))
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
@@ -30,7 +33,7 @@ def _validate(
     return targets
 
 
-def _expand_shorthand(text: str, *, is_local: bool) -> str:
+def _expand_host_port_to_probe_url(text: str, *, is_local: bool) -> str:
     """Accept HOST:PORT, and for `cert add`, which probes from this host, a bare port."""
     if is_local and text.isdecimal():
         return f"tcp://127.0.0.1:{text}"

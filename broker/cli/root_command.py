@@ -18,7 +18,7 @@ from broker.cli.terminal.exit_status import (
     print_error,
     print_error_and_get_exit_status,
 )
-from broker.cli.terminal.file_errors import explain_file_error
+from broker.cli.terminal.file_errors import convert_file_error_to_user_error
 from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import escape_for_terminal
 
@@ -170,7 +170,7 @@ def _report_usage_error(error: click.ClickException, *, as_json: bool) -> int:
 def _report_crash(error: Exception, argv: list[str]) -> int:
     if {"-v", "--verbose"} & set(argv):
         sys.excepthook(type(error), error, error.__traceback__)
-    if isinstance(error, OSError) and (explained := explain_file_error(error)):
+    if isinstance(error, OSError) and (explained := convert_file_error_to_user_error(error)):
         return print_error_and_get_exit_status("certmesh", explained, as_json="--json" in argv)
     detail = f"{type(error).__name__}: {error}"
     print_error("certmesh", CRASH_CODE, detail, CRASH_HINT, as_json="--json" in argv)

@@ -56,21 +56,21 @@ def open_file_as_invoking_user(path: Path) -> BinaryIO:
 
 
 @contextmanager
-def as_user_who_can_write(path: Path) -> Iterator[None]:
+def switch_to_user_who_can_create_file(path: Path) -> Iterator[None]:
     """Run the block as a user who can create files in the parent directory of `path`."""
     with _switch_to_user_with_file_access(path, path.absolute().parent, os.W_OK | os.X_OK):
         yield
 
 
 @contextmanager
-def as_user_who_can_replace(path: Path) -> Iterator[None]:
-    """Like `as_user_who_can_write`, for a block that renames a new file to `path`.
+def switch_to_user_who_can_replace_file(path: Path) -> Iterator[None]:
+    """Like `switch_to_user_who_can_create_file`, for a block that renames a new file to `path`.
 
     Raises:
         FileExistsError: `path` leads to a device, FIFO, socket or open descriptor such as
             /dev/stdout. The rename would destroy it instead of writing to it.
     """
-    with as_user_who_can_write(path):
+    with switch_to_user_who_can_create_file(path):
         with suppress(FileNotFoundError):
             is_descriptor = path.is_symlink() and path.readlink().is_relative_to("/proc")
             if is_descriptor or not stat.S_ISREG(path.stat().st_mode):
@@ -116,7 +116,7 @@ def stage_output_in_data_dir(path: Path, data: Path, *, separate_users: bool) ->
     if not needs_staging or data in path.parents:
         yield path
         return
-    with as_user_who_can_write(path):
+    with switch_to_user_who_can_create_file(path):
         if os.path.lexists(path):
             raise ConflictError(f"{path} already exists", hint="specify a different file")
     staging_dir = Path(tempfile.mkdtemp(prefix="brought-", dir=data))
@@ -135,7 +135,7 @@ def _copy_file_from_staging_dir(dir_fd: int, path: Path) -> None:
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
     try:
         source_fd = os.open(path.name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=dir_fd)
-        with os.fdopen(source_fd, "rb") as source, as_user_who_can_write(path):
+        with os.fdopen(source_fd, "rb") as source, switch_to_user_who_can_create_file(path):
             with os.fdopen(os.open(path, flags, FILE_MODE), "wb") as target:
                 shutil.copyfileobj(source, target)
                 target.flush()
@@ -154,7 +154,7 @@ def _switch_to_user_with_file_access(path: Path, target: Path, mode: int) -> Ite
     original = OSUser(os.geteuid(), os.getegid(), tuple(os.getgroups()))
     os.seteuid(ROOT)  # finding the candidates requires access to every parent directory
     try:
-        for user in tuple(_iter_users_to_open_file_as(path, original)):
+        for user in tuple(_iter_candidate_users_for_file_access(path, original)):
             _switch_effective_user(user)
             if os.access(target, mode, effective_ids=True):
                 break
@@ -163,7 +163,7 @@ def _switch_to_user_with_file_access(path: Path, target: Path, mode: int) -> Ite
         _switch_effective_user(original)
 
 
-def _iter_users_to_open_file_as(path: Path, node_user: OSUser) -> Iterator[OSUser]:
+def _iter_candidate_users_for_file_access(path: Path, node_user: OSUser) -> Iterator[OSUser]:
     user = get_sudo_user()
     if user is not None:
         yield user
@@ -208,7 +208,7 @@ def check_new_file_can_be_created(file: str, description: str) -> Path:
         ConflictError: The path exists, or its directory is missing or not writable.
     """
     path = expand_user_path(file)
-    with as_user_who_can_write(path):
+    with switch_to_user_who_can_create_file(path):
         parent = path.absolute().parent
         if os.path.lexists(path):
             problem, hint = "it already exists", "specify a new file"

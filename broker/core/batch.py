@@ -91,7 +91,7 @@ class Batch:
         self._begin_transaction_if_needed()
         self._ledger.store_reply(request_id, reply, self.now)
 
-    def set_local(self, key: str, value: bytes) -> None:
+    def set_node_local_value(self, key: str, value: bytes) -> None:
         """Store a durable node-local value that is not part of the journal."""
         self._begin_transaction_if_needed()
         self._ledger.set_local_value(key, value)
@@ -106,7 +106,7 @@ class Batch:
         self._begin_transaction_if_needed()
         self._ledger.append_replicated_rows(rows)
 
-    def truncate_journal_keeping_entries(self, mark: JournalPosition) -> int:
+    def truncate_journal_and_set_aside_entries(self, mark: JournalPosition) -> int:
         """Truncate the journal after position `mark`; return the number of entries removed.
 
         The removed entries are kept as unreplicated entries, for the primary to merge after a split

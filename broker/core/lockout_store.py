@@ -33,4 +33,4 @@ def save_failed_auth_attempt_counts(core: CoreState, batch: Batch, now: UnixSeco
     raw = core.limiter.serialize_if_dirty_and_mark_clean(boottime_ms(), now)
     if raw:
         batch.on_rollback.append(core.limiter.mark_dirty)
-        batch.set_local(LOCAL_ATTEMPTS, raw)
+        batch.set_node_local_value(LOCAL_ATTEMPTS, raw)

@@ -28,14 +28,14 @@ def record_storage_failure(core: CoreState, failure: StorageError) -> None:
     if core.storage is None:
         detail = failure.detail.removesuffix(NOTHING_WRITTEN)
         core.storage = StorageFailure(now_ms, wall_clock_s(), detail, failure.hint)
-    count = core.error_throttle.try_acquire_and_count_occurrences(
+    count = core.error_throttle.count_occurrences_unless_throttled(
         ("storage", failure.detail), now_ms, LOG_INTERVAL_MS
     )
     if count:
         log(EventName.STORAGE_FAILED, detail=failure.detail, count=count)
 
 
-def check_storage(core: CoreState, now_ms: Millis) -> None:
+def check_disk_full_or_recovered(core: CoreState, now_ms: Millis) -> None:
     """Detect recovery from a storage failure, or a full disk that no request has hit yet."""
     if core.storage is None and not _is_low_on_space(core):
         return

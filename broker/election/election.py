@@ -20,8 +20,8 @@ from broker.election.inputs import (
     ElectionConfig,
     ElectionInputs,
     JournalTermAndSequence,
+    LastPrimaryContact,
     Leader,
-    LeaderSilence,
     PeerObservation,
     PersistedElectionState,
 )
@@ -30,14 +30,14 @@ from broker.election.leader_heartbeats import (
     NewLeaderHeartbeat,
     NodeContactTracker,
     find_rival_primaries,
-    merge_beats,
-    restore_beats,
+    restore_newest_leader_heartbeat,
+    store_newer_leader_heartbeats,
 )
 from broker.election.pause_detection import (
     PauseDetector,
-    describe_lag,
+    describe_journal_lag,
     describe_takeover_evidence,
-    witness_blocker,
+    explain_why_takeover_is_unjustified,
 )
 from broker.election.phases import (
     ROLES,
@@ -87,14 +87,14 @@ class Election:
         self.highest_term = max(persisted.highest_term, persisted.term)
         self.leader = Leader(persisted.leader, persisted.leader_term) if persisted.leader else None
         self.highest_head = JournalTermAndSequence(persisted.head_term, persisted.head_sequence)
-        self.beats = restore_beats(persisted)
+        self.beats = restore_newest_leader_heartbeat(persisted)
         self.withheld = ""
         self.contacts = NodeContactTracker(config.timing.grace_ms, now_ms)
         self._beat_ages = HeartbeatAgeEstimator(config.timing)
         self._is_caretaker, self._operator_confirmed = persisted.alone, persisted.vouched
         self._contested = persisted.contested
         self.pause_detector = PauseDetector(config.timing, now_ms, restored=persisted.contested)
-        self._silence = LeaderSilence(now_ms)
+        self._silence = LastPrimaryContact(now_ms)
         self._leader_seen_ms = self._caught_up_ms = now_ms
         self._promotion_requested_ms, self._forced = Millis(-config.timing.grace_ms), False
         was_paused = (
@@ -177,7 +177,7 @@ class Election:
         )
         self._contested = False
         self.pause_detector.clear_restored_from_backup_flag()
-        self._silence, self._caught_up_ms = LeaderSilence(now_ms), now_ms
+        self._silence, self._caught_up_ms = LastPrimaryContact(now_ms), now_ms
         self._promotion_requested_ms, self.withheld = Millis(-self.config.timing.grace_ms), ""
         cause = (
             TransitionReason.PROMOTED_ALONE if promotion.caretaker else TransitionReason.PROMOTED
@@ -190,7 +190,7 @@ class Election:
         """Stop being the primary immediately."""
         self._is_caretaker = self._contested = self._operator_confirmed = False
         self.pause_detector.clear_restored_from_backup_flag()
-        self._silence = LeaderSilence(now_ms)
+        self._silence = LastPrimaryContact(now_ms)
         return self._change_phase(cause, detail)
 
     def step_down_voluntarily(self, beat: PrimaryHeartbeat, now_ms: Millis) -> PhaseChangedEffect:
@@ -201,10 +201,10 @@ class Election:
             now_ms,
             f"handed over to {beat.successor or 'the next available standby'}",
         )
-        self._silence = LeaderSilence(now_ms, left=True, successor=beat.successor)
+        self._silence = LastPrimaryContact(now_ms, left=True, successor=beat.successor)
         return change
 
-    def contest_term(self, detail: str) -> tuple[Effect, ...]:
+    def start_new_term(self, detail: str) -> tuple[Effect, ...]:
         """Start a new term because another node has current-term journal entries missing here."""
         if self.phase is Phase.PENDING:
             self._contested = True
@@ -223,7 +223,7 @@ class Election:
 
     def become_standby(self, now_ms: Millis) -> PhaseChangedEffect:
         """Become a standby, once the roster lists this node as one and it has the CA key."""
-        self._silence = LeaderSilence(now_ms)
+        self._silence = LastPrimaryContact(now_ms)
         return self._change_phase(TransitionReason.ADMITTED)
 
     def demote_to_plain_member(self) -> PhaseChangedEffect:
@@ -249,7 +249,9 @@ class Election:
         effects: list[Effect] = []
         if self.phase in PRIMARY_PHASES and self.pause_detector.was_paused(now_ms):
             self._start_checking_if_still_primary(now_ms, effects)
-        newer = merge_beats(self.beats, observation.beats, self.host, self.highest_term)
+        newer = store_newer_leader_heartbeats(
+            self.beats, observation.beats, self.host, self.highest_term
+        )
         self._observe_term(max([observation.term, *(beat.term for beat in observation.beats)]))
         if observation.head is not None:
             self._observe_term(observation.head.term)
@@ -264,9 +266,9 @@ class Election:
                 effects,
             )
         if self.phase not in PRIMARY_PHASES:
-            self._track_leader(newer, observation, now_ms, effects)
+            self._reset_timer_if_primary_is_alive(newer, observation, now_ms, effects)
         elif observation.claim is not None and not effects and self._is_message_fresh(observation):
-            self._handle_standby_report(observation.claim, effects)
+            self._handle_standby_role_report(observation.claim, effects)
         return tuple(effects)
 
     def record_contact(self, host: str, now_ms: Millis) -> None:
@@ -278,7 +280,7 @@ class Election:
         """
         was_isolated = self.contacts.silent_ms(now_ms) > self.config.timing.isolation_threshold_ms
         if was_isolated and self.phase in STANDBY_PHASES:
-            self._silence = LeaderSilence(now_ms)
+            self._silence = LastPrimaryContact(now_ms)
         self.contacts.record_contact(host, now_ms)
 
     def _resolve_rivals(
@@ -299,9 +301,9 @@ class Election:
             detail = f"{min(better)} has higher priority in term {self.term}"
             effects.append(self.step_down(TransitionReason.OUTRANKED, now_ms, detail))
         elif rivals:
-            effects.extend(self.contest_term(f"{min(rivals)} is also primary in this term"))
+            effects.extend(self.start_new_term(f"{min(rivals)} is also primary in this term"))
 
-    def _track_leader(
+    def _reset_timer_if_primary_is_alive(
         self,
         newer: list[NewLeaderHeartbeat],
         observation: PeerObservation,
@@ -364,7 +366,9 @@ class Election:
             for beat in observation.beats
         )
 
-    def _handle_standby_report(self, claim: KeyHolderRoleReport, effects: list[Effect]) -> None:
+    def _handle_standby_role_report(
+        self, claim: KeyHolderRoleReport, effects: list[Effect]
+    ) -> None:
         """On a standby's report, lift this primary's caretaker limits or hand over if asked."""
         if claim.role == "primary" or not self.is_serving_as_primary:
             return
@@ -383,14 +387,14 @@ class Election:
         if term > self.highest_term:
             self.highest_term = term
             # A final heartbeat applies only to its own term. The new leader has not stepped down.
-            self._silence = LeaderSilence(self._silence.last_alive_ms)
+            self._silence = LastPrimaryContact(self._silence.last_alive_ms)
 
     def _record_leader_alive(
         self, leader: Leader, alive_ms: Millis, now_ms: Millis, effects: list[Effect]
     ) -> None:
         """Record that `leader` was alive as primary of the highest term at `alive_ms`."""
         self._set_leader(leader, now_ms, effects)
-        self._silence = LeaderSilence(max(alive_ms, self._silence.last_alive_ms))
+        self._silence = LastPrimaryContact(max(alive_ms, self._silence.last_alive_ms))
         if self.silent_ms(now_ms) >= self.config.timing.suspect_primary_after_ms:
             return
         self.withheld = ""
@@ -440,7 +444,7 @@ class Election:
     ) -> None:
         """After a pause, restart the silence timer and make a primary recheck its role."""
         if self.pause_detector.was_paused(now_ms):
-            self._silence = LeaderSilence(now_ms)
+            self._silence = LastPrimaryContact(now_ms)
             if self.phase in PRIMARY_PHASES and inputs.get_key_holders_except(self.host):
                 self._start_checking_if_still_primary(now_ms, effects)
         self.pause_detector.tick(now_ms)
@@ -482,7 +486,7 @@ class Election:
         elif now_ms - self._caught_up_ms >= self.config.timing.grace_ms:
             # Wait a grace period: changing terms while heartbeats resolve a conflict would prolong
             # it.
-            effects.extend(self.contest_term(CAUSE_MISSING_ROWS))
+            effects.extend(self.start_new_term(CAUSE_MISSING_ROWS))
 
     def _tick_standby(self, inputs: ElectionInputs, now_ms: Millis, effects: list[Effect]) -> None:
         silent_ms = self.silent_ms(now_ms)
@@ -507,7 +511,7 @@ class Election:
         """Return how long the primary must be silent before this node tries to take over."""
         timing = self.config.timing
         old_primary = {self.leader.host} if self.leader else set()
-        ahead = self.contacts.count_ahead(
+        ahead = self.contacts.count_higher_priority_candidates(
             self.host, inputs.get_key_holders_except(self.host) - old_primary, now_ms
         )
         timeout_ms = self._silence.compute_takeover_timeout_ms(self.host, timing, ahead)
@@ -521,13 +525,13 @@ class Election:
         blocker = inputs.held or inputs.unready
         if blocker or ((requested := self.is_promotion_requested(now_ms)) and self._forced):
             return blocker
-        if behind := describe_lag(self.highest_head, inputs):
+        if behind := describe_journal_lag(self.highest_head, inputs):
             return behind
         if requested or (self._silence.left and self._silence.successor == self.host):
             return ""
         if self.config.mode == "manual":
             return "failover.mode is manual"
-        return witness_blocker(
+        return explain_why_takeover_is_unjustified(
             self.config, inputs, self._silence, self._find_nodes_heard_since_outage(now_ms)
         )
 
@@ -587,7 +591,7 @@ class Election:
         """Return why this standby is unable to take over, or "" if it is able to."""
         if self.phase not in STANDBY_PHASES:
             return f"its phase is {self.phase}"
-        return inputs.held or inputs.unready or describe_lag(self.highest_head, inputs)
+        return inputs.held or inputs.unready or describe_journal_lag(self.highest_head, inputs)
 
     def _change_phase(self, cause: TransitionReason, detail: str = "") -> PhaseChangedEffect:
         change = build_phase_change_effect(self.phase, cause, detail)

@@ -130,7 +130,7 @@ class Leader(msgspec.Struct, frozen=True):
     term: int
 
 
-class LeaderSilence(msgspec.Struct, frozen=True):
+class LastPrimaryContact(msgspec.Struct, frozen=True):
     """When the primary was last known to be alive, and whether it stepped down.
 
     `left` is set by a signed final heartbeat, which means that standbys need not wait out the grace

@@ -22,7 +22,9 @@ class NewLeaderHeartbeat(NamedTuple):
     proves_liveness: bool
 
 
-def restore_beats(persisted: PersistedElectionState) -> dict[str, PrimaryHeartbeat]:
+def restore_newest_leader_heartbeat(
+    persisted: PersistedElectionState,
+) -> dict[str, PrimaryHeartbeat]:
     """Rebuild the newest known leader heartbeat from the persisted election state."""
     if not persisted.leader or not persisted.beat_number:
         return {}
@@ -30,7 +32,7 @@ def restore_beats(persisted: PersistedElectionState) -> dict[str, PrimaryHeartbe
     return {persisted.leader: newest}
 
 
-def merge_beats(
+def store_newer_leader_heartbeats(
     beats: dict[str, PrimaryHeartbeat],
     received: tuple[PrimaryHeartbeat, ...],
     host: str,
@@ -206,7 +208,9 @@ class NodeContactTracker:
         reported_ms = self._ineligible.get(host)
         return reported_ms is not None and now_ms - reported_ms < self._grace_ms
 
-    def count_ahead(self, host: str, others: AbstractSet[str], now_ms: Millis) -> int:
+    def count_higher_priority_candidates(
+        self, host: str, others: AbstractSet[str], now_ms: Millis
+    ) -> int:
         """Count the hosts in `others` that outrank `host` and might still take over."""
         return sum(
             1

@@ -11,7 +11,7 @@ from broker.election.inputs import (
     ElectionInputs,
     ElectionTiming,
     JournalTermAndSequence,
-    LeaderSilence,
+    LastPrimaryContact,
 )
 from broker.election.leader_heartbeats import NodeContactTracker
 from broker.units import Millis
@@ -83,7 +83,7 @@ class PauseDetector:
 WITNESSES_LISTED_MAX = 8
 
 
-def describe_lag(published: JournalTermAndSequence, inputs: ElectionInputs) -> str:
+def describe_journal_lag(published: JournalTermAndSequence, inputs: ElectionInputs) -> str:
     """Describe how far this journal lags behind the highest published head, or return ""."""
     if published <= inputs.version:
         return ""
@@ -96,10 +96,10 @@ def describe_lag(published: JournalTermAndSequence, inputs: ElectionInputs) -> s
     )
 
 
-def witness_blocker(
+def explain_why_takeover_is_unjustified(
     config: ElectionConfig,
     inputs: ElectionInputs,
-    silence: LeaderSilence,
+    silence: LastPrimaryContact,
     witnesses: Collection[str],
 ) -> str:
     """Return why the primary's silence does not justify a takeover, or "" if it does.

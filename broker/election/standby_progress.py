@@ -58,7 +58,7 @@ class StandbyProgressTracker:
             and now_ms - follower.advanced_ms > self._grace_ms
         )
 
-    def publishable_sequence(
+    def get_highest_publishable_sequence(
         self, local_sequence: int, now_ms: Millis, standbys: Collection[str], *, expected: bool
     ) -> int:
         """Return the newest journal sequence number that the primary may announce to other nodes.

@@ -19,7 +19,7 @@ from broker.errors import ApprovalExpiredError, ConflictError, NotFoundError, Th
 from broker.ledger.rows import ApprovalRow, InviteRow
 from broker.pki.csr import CertificateRequest
 from broker.policy.operators import can_operator_approve_requests, make_operator_name_required_error
-from broker.policy.rules import describe_enrollment_policy_concerns
+from broker.policy.rules import describe_policy_warnings_for_approver
 from broker.processes.leases import make_wrong_result_type_error
 from broker.processes.logic.lease import WorkLease
 from broker.processes.state import Candidate, LeasableWorkCallbacks
@@ -251,7 +251,7 @@ def queue_join_for_approval(
     """
     request, csr, subject = join_approval.request, join_approval.csr, join_approval.subject
     check_approval_queue_has_room(
-        enrollment.ledger.list_pending_sources_and_hosts(), request.source, request.host
+        enrollment.ledger.list_pending_approval_sources_and_hosts(), request.source, request.host
     )
     invite = join_approval.credential.invite
     if invite is None:
@@ -311,7 +311,7 @@ def _rate_limit_approvals_per_invite(
 
 def _build_approval_note_for_operator(policy: Policy, join_approval: JoinAwaitingApproval) -> str:
     """Build the note for the operator: the name conflict, if any, then the policy check."""
-    policy_text = describe_enrollment_policy_concerns(
+    policy_text = describe_policy_warnings_for_approver(
         policy, join_approval.request.source, join_approval.subject.sans
     )
     return "; ".join(part for part in (join_approval.note, policy_text) if part)[:NOTE_LENGTH_MAX]

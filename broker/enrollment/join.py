@@ -234,7 +234,7 @@ def _issue_certificate_for_approved_join(
 ) -> JoinAnswer:
     mesh = enrollment.node.require_active_primary_role()
     if row.state == "issued":
-        return _build_reply_for_issued_approval(enrollment, mesh, row)
+        return _build_reply_with_already_issued_cert(enrollment, mesh, row)
     conflict = find_host_name_conflict(enrollment, row.host)
     require_name_reuse_was_approved(conflict, row)
     validate_joining_host_name(row.host, mesh.domain)
@@ -263,7 +263,7 @@ def _issue_certificate_for_approved_join(
     return _build_join_reply(enrollment, mesh, row.host, issued=issued, member_id=subject.member_id)
 
 
-def _build_reply_for_issued_approval(
+def _build_reply_with_already_issued_cert(
     enrollment: EnrollmentState, mesh: MeshRow, row: ApprovalRow
 ) -> JoinAnswer:
     """Return the certificate already issued for this approval, if the host is still active."""

@@ -20,7 +20,7 @@ from broker.wire import signed_statements as wire
 REJECTION_LOG_INTERVAL_MS = 60_000
 
 
-def verify_gossip(
+def verify_peer_heartbeats_and_journal_head(
     failover: FailoverState,
     now_ms: Millis,
     sender: str,
@@ -208,7 +208,9 @@ def get_newest_replicated_sequence(failover: FailoverState, now_ms: Millis) -> i
     expected = any(contacts.has_contact_since(host, since_ms) for host in standbys)
     return min(
         local_sequence,
-        followers.publishable_sequence(local_sequence, now_ms, standbys, expected=expected),
+        followers.get_highest_publishable_sequence(
+            local_sequence, now_ms, standbys, expected=expected
+        ),
     )
 
 
@@ -226,11 +228,11 @@ def _get_ca_statement_verifier(failover: FailoverState) -> StatementVerifier | N
     if state.verifier is None or issuing != state.issuing:
         statements = StatementVerifier(issuing[0], membership.mesh_id, *issuing[1:])
         state.verifier, state.issuing = statements, issuing
-        _forget_statements_of_retired_keys(state, statements)
+        _drop_gossip_signed_by_retired_ca_keys(state, statements)
     return state.verifier
 
 
-def _forget_statements_of_retired_keys(state: GossipState, verifier: StatementVerifier) -> None:
+def _drop_gossip_signed_by_retired_ca_keys(state: GossipState, verifier: StatementVerifier) -> None:
     """Stop relaying statements that no longer verify, which every other node would reject."""
     for host, signed in list(state.signed.items()):
         try:

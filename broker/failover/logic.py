@@ -81,7 +81,7 @@ class PostRestoreMemberPoll(msgspec.Struct):
         )
 
     @property
-    def resume_as_primary_verdict(self) -> Verdict:
+    def decision_on_resuming_as_primary(self) -> Verdict:
         """The outcome of the poll so far."""
         if any(not self._has_answered_or_run_out_of_tries(host) for host in self.others):
             return "asking"
@@ -100,7 +100,7 @@ class PostRestoreMemberPoll(msgspec.Struct):
     def status_text(self) -> str:
         """The poll's status as a clause for an operator-facing message."""
         leader, term = self.newest.primary or "another node", self.newest.term
-        match self.resume_as_primary_verdict:
+        match self.decision_on_resuming_as_primary:
             case "asking":
                 done = sum(
                     1 for host in self.others if self._has_answered_or_run_out_of_tries(host)
@@ -121,7 +121,7 @@ class PostRestoreMemberPoll(msgspec.Struct):
 
     def pick_due_hosts_and_mark_polled(self, now_ms: Millis) -> tuple[str, ...]:
         """Return the hosts to poll now, and record the time of the attempt."""
-        asking = self.resume_as_primary_verdict == "asking"
+        asking = self.decision_on_resuming_as_primary == "asking"
         candidates = (
             [h for h in self.others if not self._has_answered_or_run_out_of_tries(h)]
             if asking

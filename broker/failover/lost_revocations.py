@@ -1,11 +1,11 @@
 """On the primary, restore revocations that its journal has lost but a member can prove."""
 
-from broker.authority.revocation_adoption import adopt_revocations
+from broker.authority.revocation_adoption import apply_revocations_from_evidence
 from broker.core.batch import Batch
 from broker.core.caller import Caller
-from broker.failover.member_queries import record_bundle_query_result
-from broker.failover.recovery_reviews import open_recovery_review
-from broker.failover.rollback import start_recovery_if_rolled_back
+from broker.failover.member_queries import record_member_bundle_fetch_result
+from broker.failover.recovery_reviews import open_review_of_recovered_revocations
+from broker.failover.rollback import start_recovery_if_journal_rolled_back
 from broker.failover.state import FailoverState
 from broker.node.logic.revocations import RevocationEvidence
 from broker.units import UnixSeconds
@@ -14,14 +14,14 @@ from broker.wire.facts_failover import RECOVERED_RULE
 from broker.wire.roster import TrustBundleContents
 
 
-def adopt_bundle_of_member(
+def recover_revocations_from_member_bundle(
     failover: FailoverState, batch: Batch, caller: Caller, host: str, body: TrustBundleContents
 ) -> None:
     """Apply the revocations in a member's verified trust bundle that the journal lacks.
 
     If the bundle shows that this primary's data was rolled back, start that recovery instead.
     """
-    start_recovery_if_rolled_back(failover, batch, body.head, caller.now_ms, caller.now)
+    start_recovery_if_journal_rolled_back(failover, batch, body.head, caller.now_ms, caller.now)
     if failover.node.hold_reason() and failover.restored is not None:
         failover.restored.poll.record_trust_bundle_reply(host, body)
         return
@@ -29,11 +29,13 @@ def adopt_bundle_of_member(
     evidence = RevocationEvidence()
     evidence.add_bundle(body)
     will_merge = body.head.primary in failover.node.get_other_key_holder_endpoints()
-    adopt_evidence_of_member(failover, batch, caller.now, host, evidence, will_merge=will_merge)
-    record_bundle_query_result(failover, batch, host, answered=True)
+    apply_member_revocations_missing_here(
+        failover, batch, caller.now, host, evidence, will_merge=will_merge
+    )
+    record_member_bundle_fetch_result(failover, batch, host, answered=True)
 
 
-def adopt_evidence_of_member(
+def apply_member_revocations_missing_here(
     failover: FailoverState,
     batch: Batch,
     now: UnixSeconds,
@@ -51,8 +53,10 @@ def adopt_evidence_of_member(
     node = failover.node
     before = node.get_last_bundle_change_sequence()
     reason = f"revoked earlier, as proven by {host}"
-    recovered = adopt_revocations(node, batch, evidence, reason, now).descriptions
+    recovered = apply_revocations_from_evidence(node, batch, evidence, reason, now).descriptions
     if recovered and not (will_merge and node.get_last_bundle_change_sequence() > before):
         lost = f"reported by {host}"
-        open_recovery_review(failover.ledger, batch, RECOVERED_RULE, node.host, recovered, lost)
+        open_review_of_recovered_revocations(
+            failover.ledger, batch, RECOVERED_RULE, node.host, recovered, lost
+        )
         batch.publish(BundleChanged(node.get_last_bundle_change_sequence()))

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from broker.core.batch import Batch
 from broker.errors import BusyError
 from broker.failover.logic import POLL_ATTEMPTS, POLL_BATCH_SIZE, POLL_RETRY_MS
-from broker.failover.state import BundleQuery, FailoverState
+from broker.failover.state import FailoverState, MemberBundleFetchProgress
 from broker.ledger.rows import MemberRow
 from broker.node.presence import compute_heartbeat_timeout_s
 from broker.units import Millis, UnixSeconds
@@ -22,7 +22,7 @@ QUERIES_MAX = 10_000
 BundleVersion = tuple[int, int]
 
 
-def query_member_bundle(
+def schedule_member_bundle_fetch(
     failover: FailoverState, batch: Batch, member: MemberRow, version: BundleVersion
 ) -> None:
     """Schedule a fetch of a member's trust bundle, unless this version was already requested.
@@ -35,11 +35,11 @@ def query_member_bundle(
         return
     if len(queries) >= QUERIES_MAX:
         del queries[next(iter(queries))]
-    queries[member.host] = BundleQuery(version)
+    queries[member.host] = MemberBundleFetchProgress(version)
     batch.publish(RosterSyncRequested())
 
 
-def require_member_bundle_checked(
+def raise_busy_until_member_bundle_fetched(
     failover: FailoverState,
     batch: Batch,
     member: MemberRow,
@@ -62,7 +62,7 @@ def require_member_bundle_checked(
         and now - presence.seen_at > compute_heartbeat_timeout_s(failover.node)
     )
     if is_unseen or (restore is not None and member.host in restore.mark.silent):
-        query_member_bundle(failover, batch, member, version)
+        schedule_member_bundle_fetch(failover, batch, member, version)
     query = failover.bundle_queries.get(member.host)
     if query is not None and query.is_pending:
         raise BusyError(
@@ -71,13 +71,15 @@ def require_member_bundle_checked(
         )
 
 
-def has_pending_bundle_queries(failover: FailoverState) -> bool:
+def has_pending_member_bundle_fetches(failover: FailoverState) -> bool:
     return failover.node.is_active_primary and any(
         query.is_pending for query in failover.bundle_queries.values()
     )
 
 
-def pick_members_due_for_query(failover: FailoverState, now_ms: Millis) -> tuple[NodeEndpoint, ...]:
+def pick_members_due_for_bundle_fetch(
+    failover: FailoverState, now_ms: Millis
+) -> tuple[NodeEndpoint, ...]:
     """Return the members to fetch a bundle from now, and count the attempt."""
     endpoints: list[NodeEndpoint] = []
     for host, query in failover.bundle_queries.items():
@@ -93,7 +95,7 @@ def pick_members_due_for_query(failover: FailoverState, now_ms: Millis) -> tuple
     return tuple(endpoints)
 
 
-def record_bundle_query_result(
+def record_member_bundle_fetch_result(
     failover: FailoverState, batch: Batch, host: str, *, answered: bool
 ) -> None:
     """Record an attempt to fetch a member's trust bundle; stop on success or repeated failure."""
@@ -108,7 +110,9 @@ def record_bundle_query_result(
     batch.on_rollback.append(lambda: failover.bundle_queries.update({host: query}))
 
 
-def is_member_bundle_wanted(failover: FailoverState, host: str, version: BundleVersion) -> bool:
+def is_member_bundle_version_unseen(
+    failover: FailoverState, host: str, version: BundleVersion
+) -> bool:
     """Return whether this primary is still waiting for this version of a member's trust bundle."""
     query = failover.bundle_queries.get(host)
     return query is not None and query.version == version and not query.is_answered

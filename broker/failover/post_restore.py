@@ -14,7 +14,7 @@ from broker.core.batch import Batch
 from broker.election.phases import PromoteEffect
 from broker.errors import LedgerDamagedError, MeshError
 from broker.failover.logic import PostRestoreMemberPoll, PrimaryJournalPosition
-from broker.failover.recovery_reviews import open_recovery_review
+from broker.failover.recovery_reviews import open_review_of_recovered_revocations
 from broker.failover.restored_identity import (
     ACTOR,
     reenroll_self_with_new_member_id,
@@ -26,7 +26,7 @@ from broker.runtime.formatting import format_count
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import BackupRestored
 from broker.wire.facts_failover import RECOVERED_RULE, RESTORE_CAUSE, ROLLBACK_CAUSE, ROLLBACK_RULE
 from broker.wire.ids import Host
@@ -47,7 +47,7 @@ def load_post_restore_state(failover: FailoverState) -> None:
     if not raw:
         return
     try:
-        mark = decode_body(raw, RestoreMarker)
+        mark = decode_untagged_struct(raw, RestoreMarker)
     except MeshError as error:
         raise LedgerDamagedError(f"the restore marker cannot be read: {error.detail}") from None
     start_post_restore_poll(failover, mark)
@@ -119,7 +119,7 @@ def mark_member_reconnected_after_restore(
         return False
     before = restore.mark
     restore.mark = replace(before, silent=tuple(other for other in before.silent if other != host))
-    batch.set_local(LOCAL_RESTORED, encode_body(restore.mark))
+    batch.set_node_local_value(LOCAL_RESTORED, encode_untagged_struct(restore.mark))
     batch.on_rollback.append(lambda: setattr(restore, "mark", before))
     return True
 
@@ -127,7 +127,11 @@ def mark_member_reconnected_after_restore(
 def resume_as_primary_if_poll_allows(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
     """Resume as primary once all members are polled, if no other node led since the backup."""
     restore = failover.restored
-    if restore is None or restore.mark.settled or restore.poll.resume_as_primary_verdict != "go":
+    if (
+        restore is None
+        or restore.mark.settled
+        or restore.poll.decision_on_resuming_as_primary != "go"
+    ):
         return
     unheard = failover.node.get_other_key_holder_endpoints().keys() - failover.role_reports.keys()
     is_early = now_ms - restore.started_ms < failover.settings.failover.grace.ms
@@ -154,7 +158,9 @@ def resume_as_primary_after_restore(
     # The record of a restore already counts the members.
     if rolled_back or len(adopted.descriptions) > adopted.members:
         rule = ROLLBACK_RULE if rolled_back else RECOVERED_RULE
-        open_recovery_review(failover.ledger, batch, rule, node.host, adopted.descriptions, gap)
+        open_review_of_recovered_revocations(
+            failover.ledger, batch, rule, node.host, adopted.descriptions, gap
+        )
     if rolled_back:
         return
     reenroll_self_with_new_member_id(failover, batch, restore.mark.member_id)
@@ -182,7 +188,7 @@ def format_restore_warning_if_blocked(failover: FailoverState) -> str:
     if (
         restore is None
         or restore.mark.settled
-        or restore.poll.resume_as_primary_verdict not in {"led", "silent"}
+        or restore.poll.decision_on_resuming_as_primary not in {"led", "silent"}
     ):
         return ""
     return format_post_restore_warning(failover)
@@ -206,7 +212,7 @@ def format_post_restore_warning(failover: FailoverState) -> str:
             f"{restore.cause} with no answer from {hosts}: changes that only they know of are "
             "missing"
         )
-    match "asking" if restore.mark.rolled_back else poll.resume_as_primary_verdict:
+    match "asking" if restore.mark.rolled_back else poll.decision_on_resuming_as_primary:
         case "led":
             return (
                 f"{leader} is the primary in term {poll.newest.term}, so this restored "
@@ -238,10 +244,10 @@ def _mark_restore_complete(
         member_id="" if before.rolled_back else failover.core.random_bytes(16).hex(),
         previous=b"",
     )
-    batch.set_local(LOCAL_RESTORED, encode_body(restore.mark))
+    batch.set_node_local_value(LOCAL_RESTORED, encode_untagged_struct(restore.mark))
     batch.on_rollback.append(lambda: setattr(restore, "mark", before))
     if failover.node.mesh_view.bundle is not None:
-        batch.set_local(LOCAL_BUNDLE, failover.node.mesh_view.bundle_bytes)
+        batch.set_node_local_value(LOCAL_BUNDLE, failover.node.mesh_view.bundle_bytes)
 
 
 def _describe_member_poll_result(restore: RestoreProgress) -> str:

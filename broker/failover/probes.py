@@ -14,7 +14,7 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError, ErrorCode, NotAMemberError
 from broker.failover.clone_detection import record_instance_id_and_log_clones
-from broker.failover.gossip import build_outgoing_gossip, verify_gossip
+from broker.failover.gossip import build_outgoing_gossip, verify_peer_heartbeats_and_journal_head
 from broker.failover.handover import has_prolonged_write_failure
 from broker.failover.reachability import (
     build_last_member_contact_report,
@@ -98,7 +98,7 @@ def handle_key_holder_probe(
         record_instance_id_and_log_clones(
             failover, request.claim, request.peer.address, caller.now_ms
         )
-        observation = verify_gossip(
+        observation = verify_peer_heartbeats_and_journal_head(
             failover, caller.now_ms, holder.host, request.gossip, request.claim
         )
         feed_peer_message_to_election(failover, batch, observation, request.gossip, caller.now_ms)
@@ -149,7 +149,9 @@ def record_probe_results(
         if claim is None or claim.host != probe.host or probe.host not in holders:
             continue
         record_instance_id_and_log_clones(failover, claim, probe.address, caller.now_ms)
-        observation = verify_gossip(failover, caller.now_ms, probe.host, probe.gossip, claim)
+        observation = verify_peer_heartbeats_and_journal_head(
+            failover, caller.now_ms, probe.host, probe.gossip, claim
+        )
         answer = msgspec.structs.replace(observation, is_reply=True)
         feed_peer_message_to_election(failover, batch, answer, probe.gossip, caller.now_ms)
     return Ack()

@@ -9,7 +9,7 @@ from broker.failover.handover import choose_standby_for_handover, resign_as_prim
 from broker.failover.post_restore import resume_as_primary_after_restore
 from broker.failover.role import apply_election_phase_change, save_election_state_if_changed
 from broker.failover.state import FailoverState
-from broker.failover.takeover import apply_election_effects, journal_provisional_primary_confirmed
+from broker.failover.takeover import apply_election_effects, journal_end_of_caretaker_mode
 from broker.wire.events import RoleChanged
 from broker.wire.failover import PromoteNode, PromotionAnswer, StepDown, StepDownAnswer
 from broker.wire.ids import Service
@@ -96,7 +96,7 @@ def _promote_restored_node(
     restore, election = failover.restored, failover.node.election
     assert restore is not None
     assert election is not None
-    verdict, detail = restore.poll.resume_as_primary_verdict, restore.poll.status_text
+    verdict, detail = restore.poll.decision_on_resuming_as_primary, restore.poll.status_text
     if verdict in {"asking", "led"} or not request.force:
         hint = (
             ("wait until all members have been polled")
@@ -125,6 +125,6 @@ def _end_restricted_primary_mode(
         return PromotionAnswer("would", election.term, "the caretaker restrictions are lifted")
     change = election.end_restricted_primary_mode(f"confirmed by {request.operator}")
     apply_election_phase_change(failover, batch, change)
-    journal_provisional_primary_confirmed(failover, batch, change.detail, request.operator)
+    journal_end_of_caretaker_mode(failover, batch, change.detail, request.operator)
     save_election_state_if_changed(failover, batch)
     return PromotionAnswer("confirmed", election.term)

@@ -211,7 +211,7 @@ def find_unreachable_standbys(failover: FailoverState, now_ms: Millis) -> dict[s
     return reasons
 
 
-def has_uptime_to_judge_reachability(failover: FailoverState, now_ms: Millis) -> bool:
+def has_run_long_enough_to_judge_reachability(failover: FailoverState, now_ms: Millis) -> bool:
     """Return whether this broker has run long enough to detect unreachable standbys."""
     grace_ms = failover.settings.failover.grace.ms
     return (

@@ -31,7 +31,7 @@ from broker.runtime.boot_id import boot_id
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import CALockStateChanged, RoleChanged, RosterSyncRequested
 from broker.wire.work import RenewMember, RequestApproval
 
@@ -54,7 +54,7 @@ def can_be_replaced_as_primary(failover: FailoverState) -> bool:
     return node.role == "primary" and bool(node.get_other_key_holder_endpoints())
 
 
-def is_primary_suspected(failover: FailoverState) -> bool:
+def is_primary_suspected_down(failover: FailoverState) -> bool:
     """Return whether this node is a standby that no longer hears from the primary."""
     election = failover.node.election
     return election is not None and election.phase is Phase.SUSPECTING
@@ -130,7 +130,7 @@ def save_election_state_if_changed(failover: FailoverState, batch: Batch) -> Non
         return
     previous, failover.stored_election = failover.stored_election, current
     batch.on_rollback.append(lambda: setattr(failover, "stored_election", previous))
-    batch.set_local(LOCAL_ELECTION, encode_body(election.persisted_state))
+    batch.set_node_local_value(LOCAL_ELECTION, encode_untagged_struct(election.persisted_state))
 
 
 def save_election_state_with_heartbeat(failover: FailoverState, batch: Batch) -> None:
@@ -142,9 +142,9 @@ def save_election_state_with_heartbeat(failover: FailoverState, batch: Batch) ->
     election = failover.node.election
     if election is None:
         return
-    raw = encode_body(election.persisted_state)
+    raw = encode_untagged_struct(election.persisted_state)
     if failover.ledger.get_local_value(LOCAL_ELECTION) != raw:
-        batch.set_local(LOCAL_ELECTION, raw)
+        batch.set_node_local_value(LOCAL_ELECTION, raw)
 
 
 def apply_election_phase_change(
@@ -188,7 +188,9 @@ def apply_leader_change(failover: FailoverState, batch: Batch, host: str, term: 
     node = failover.node
     endpoint = node.get_other_key_holder_endpoints().get(host)
     if endpoint is not None and host != node.host:
-        batch.set_local(LOCAL_PRIMARY, encode_body(KnownPrimary(term, endpoint)))
+        batch.set_node_local_value(
+            LOCAL_PRIMARY, encode_untagged_struct(KnownPrimary(term, endpoint))
+        )
         batch.after_commit.append(lambda: setattr(node.mesh_view, "primary", endpoint))
     node.mesh_view.term = max(node.mesh_view.term, term)
     batch.publish(RoleChanged(node.role, node.term))
@@ -199,7 +201,7 @@ def _load_election_state(failover: FailoverState) -> PersistedElectionState:
     raw = failover.ledger.get_local_value(LOCAL_ELECTION)
     if raw is not None:
         try:
-            return decode_body(raw, PersistedElectionState)
+            return decode_untagged_struct(raw, PersistedElectionState)
         except MeshError as error:
             raise LedgerDamagedError(f"the stored role cannot be read: {error.detail}") from None
     term = failover.ledger.term

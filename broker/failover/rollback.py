@@ -20,12 +20,12 @@ from broker.node.logic.revocations import MEMBER_KIND, make_key
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import RosterSyncRequested
 from broker.wire.signed_statements import JournalHeadPosition, SignedStatementGossip
 
 
-def check_gossip_for_rollback(
+def recover_if_peer_saw_lost_journal_head(
     failover: FailoverState,
     batch: Batch,
     gossip: SignedStatementGossip,
@@ -42,10 +42,10 @@ def check_gossip_for_rollback(
         head = verify_journal_head(failover, gossip.head)
     except MeshError:
         return
-    start_recovery_if_rolled_back(failover, batch, head, now_ms, now)
+    start_recovery_if_journal_rolled_back(failover, batch, head, now_ms, now)
 
 
-def start_recovery_if_rolled_back(
+def start_recovery_if_journal_rolled_back(
     failover: FailoverState,
     batch: Batch,
     head: JournalHeadPosition,
@@ -58,9 +58,9 @@ def start_recovery_if_rolled_back(
         return
     if head.primary != node.host or head.term < ledger.term:
         return
-    if ledger.has_own_or_merged_row(head.sequence, head.hash):
+    if ledger.has_journal_entry_including_merged(head.sequence, head.hash):
         return
-    if _has_other_key_holder_kept_entries(failover, head.term, head.sequence):
+    if _other_key_holder_has_lost_entries(failover, head.term, head.sequence):
         return
     mark = RestoreMarker(
         at=now,
@@ -70,9 +70,9 @@ def start_recovery_if_rolled_back(
         term=head.term,
         sequence=head.sequence,
         rolled_back=True,
-        previous=b"" if before is None else encode_body(before.mark),
+        previous=b"" if before is None else encode_untagged_struct(before.mark),
     )
-    batch.set_local(LOCAL_RESTORED, encode_body(mark))
+    batch.set_node_local_value(LOCAL_RESTORED, encode_untagged_struct(mark))
     batch.on_rollback.append(lambda: setattr(failover, "restored", before))
     start_post_restore_poll(failover, mark)
     assert node.election is not None
@@ -100,26 +100,26 @@ def cancel_rollback_recovery_if_superseded(
         or failover.node.get_remote_primary_endpoint() is not None
         or make_key(MEMBER_KIND, membership.member_id) in restore.poll.evidence.revocations
     )
-    if not (was_replaced or _has_other_key_holder_kept_entries(failover, mark.term, mark.sequence)):
+    if not (was_replaced or _other_key_holder_has_lost_entries(failover, mark.term, mark.sequence)):
         return
-    batch.set_local(LOCAL_RESTORED, mark.previous)
+    batch.set_node_local_value(LOCAL_RESTORED, mark.previous)
     batch.on_rollback.append(lambda: setattr(failover, "restored", restore))
     failover.restored = None
     if mark.previous:
-        start_post_restore_poll(failover, decode_body(mark.previous, RestoreMarker))
+        start_post_restore_poll(failover, decode_untagged_struct(mark.previous, RestoreMarker))
     observation = PeerObservation(failover.node.host, term=newest.term)
     if was_replaced:
         feed_peer_message_to_election(failover, batch, observation, SignedStatementGossip(), now_ms)
     batch.publish(RosterSyncRequested())
 
 
-def _has_other_key_holder_kept_entries(failover: FailoverState, term: int, sequence: int) -> bool:
+def _other_key_holder_has_lost_entries(failover: FailoverState, term: int, sequence: int) -> bool:
     """Return whether another CA node's journal ends at or after (`term`, `sequence`).
 
     Its last entry must also be missing from this journal.
     """
     return any(
         (report.version_term, report.sequence) >= (term, sequence)
-        and not failover.ledger.has_own_or_merged_row(report.sequence, report.hash)
+        and not failover.ledger.has_journal_entry_including_merged(report.sequence, report.hash)
         for report in failover.role_reports.values()
     )

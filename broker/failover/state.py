@@ -106,7 +106,7 @@ class RestoreProgress(msgspec.Struct):
         return f"{self.cause}; {self.poll.status_text}"
 
 
-class BundleQuery(msgspec.Struct):
+class MemberBundleFetchProgress(msgspec.Struct):
     """Progress of fetching a member's trust bundle to look for revocations this primary lost.
 
     `version` is the bundle's (term, sequence).
@@ -188,7 +188,7 @@ class FailoverState(Subsystem):
     role_reports: dict[str, KeyHolderRoleReport] = msgspec.field(default_factory=dict)
     stored_election: PersistedElectionState | None = None
     restored: RestoreProgress | None = None
-    bundle_queries: dict[str, BundleQuery] = msgspec.field(default_factory=dict)
+    bundle_queries: dict[str, MemberBundleFetchProgress] = msgspec.field(default_factory=dict)
     probe_history: dict[str, ProbeHistory] = msgspec.field(default_factory=dict)
     member_contacts: InboundMemberHeartbeats = msgspec.field(
         default_factory=lambda: InboundMemberHeartbeats(boottime_ms())

@@ -7,7 +7,11 @@ A step-down takes effect before it is written, so that a failing disk cannot kee
 from collections.abc import Iterable
 
 from broker.authority.crl import load_crls
-from broker.authority.revocation_adoption import AdoptionResult, add_own_evidence, adopt_revocations
+from broker.authority.revocation_adoption import (
+    ReappliedRevocationsSummary,
+    add_local_revocations_to_evidence,
+    apply_revocations_from_evidence,
+)
 from broker.core.batch import Batch
 from broker.core.storage_health import record_storage_failure
 from broker.election.election import Election
@@ -98,7 +102,7 @@ def feed_peer_message_to_election(
         and observation.claim is not None
         and _peer_has_entries_missing_here(failover, election, observation.claim)
     ):
-        effects += election.contest_term(
+        effects += election.start_new_term(
             f"{observation.sender} has rows of this term that this journal lacks"
         )
     store_signed_heartbeats(failover, gossip)
@@ -168,7 +172,7 @@ def apply_election_effects(
             case PhaseChangedEffect():
                 apply_election_phase_change(failover, batch, effect)
                 if effect.cause is TransitionReason.CONFIRMED and failover.node.is_active_primary:
-                    journal_provisional_primary_confirmed(failover, batch, effect.detail, ACTOR)
+                    journal_end_of_caretaker_mode(failover, batch, effect.detail, ACTOR)
             case PromoteEffect():
                 promote_to_primary(failover, batch, effect, now_ms)
             case TakeoverBlockedEffect(reason=reason):
@@ -191,7 +195,7 @@ def promote_to_primary(
     promotion: PromoteEffect,
     now_ms: Millis,
     reported: RevocationEvidence | None = None,
-) -> AdoptionResult:
+) -> ReappliedRevocationsSummary:
     """Become primary, committing the new term, its first journal entry and the election state.
 
     The three are committed together. Nothing is signed in the new term until it is durable, so that
@@ -215,7 +219,9 @@ def promote_to_primary(
     batch.after_commit.append(lambda: setattr(failover, "takeover_ms", silent_ms))
     apply_election_phase_change(failover, batch, election.complete_promotion(promotion, now_ms))
     save_election_state_if_changed(failover, batch)
-    adopted = _adopt_missing_revocations(failover, batch, reported or RevocationEvidence())
+    adopted = _apply_revocations_missing_from_journal(
+        failover, batch, reported or RevocationEvidence()
+    )
     batch.after_commit.append(lambda: setattr(failover.gossip, "next_beat_ms", 0))
     batch.publish(CALockStateChanged("unlocked"))
     batch.publish(BundleChanged(failover.ledger.get_last_bundle_change_sequence()))
@@ -246,20 +252,20 @@ def _undo_promotion_on_rollback(
     batch.on_rollback.append(undo_promotion)
 
 
-def _adopt_missing_revocations(
+def _apply_revocations_missing_from_journal(
     failover: FailoverState, batch: Batch, evidence: RevocationEvidence
-) -> AdoptionResult:
+) -> ReappliedRevocationsSummary:
     """On promotion, journal the revocations known only from trust bundles, CRLs or `evidence`."""
     node, crls = failover.node, load_crls(failover.ledger)
     if not node.is_active_primary:
-        return AdoptionResult()  # it was the primary already and is handing over
-    add_own_evidence(node, evidence, b"" if crls is None else crls.crl, batch.now)
+        return ReappliedRevocationsSummary()  # it was the primary already and is handing over
+    add_local_revocations_to_evidence(node, evidence, b"" if crls is None else crls.crl, batch.now)
     head = None if node.mesh_view.bundle is None else node.mesh_view.bundle.head
     reason = "revoked earlier" if head is None else f"revoked by {head.primary} in term {head.term}"
-    return adopt_revocations(node, batch, evidence, reason, batch.now)
+    return apply_revocations_from_evidence(node, batch, evidence, reason, batch.now)
 
 
-def journal_provisional_primary_confirmed(
+def journal_end_of_caretaker_mode(
     failover: FailoverState, batch: Batch, reason: str, actor: str
 ) -> None:
     """Journal that this primary's takeover is confirmed, which lifts its caretaker limits."""

@@ -24,7 +24,7 @@ from broker.wire.guests import GuestUse
 ID_BYTES = 16
 
 
-class GuestSpec(msgspec.Struct, frozen=True):
+class NewGuestParams(msgspec.Struct, frozen=True):
     """The label, names and certificate options for a new certificate holder without a node.
 
     A `lifetime_s` of 0 means one year. `owner` is the member that stores the guest's key.
@@ -40,7 +40,7 @@ class GuestSpec(msgspec.Struct, frozen=True):
 
 
 def create_guest(
-    guests: GuestState, batch: Batch, caller: Caller, params: GuestSpec, operator: str
+    guests: GuestState, batch: Batch, caller: Caller, params: NewGuestParams, operator: str
 ) -> GuestRow:
     """Register a certificate holder that runs no node (a guest), and return its row.
 

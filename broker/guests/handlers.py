@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from broker.authority.cross_certificate_status import list_warnings_about_names
+from broker.authority.cross_certificate_status import list_external_name_constraint_warnings
 from broker.authority.revocation import (
     format_revocation_reason,
     record_revocation,
@@ -13,14 +13,14 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError
 from broker.guests.grants import (
-    GuestSpec,
+    NewGuestParams,
     create_guest,
     require_active_guest,
     update_guest_names_and_lifetime,
 )
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
-from broker.guests.names import require_own_guest
-from broker.guests.served import describe_probes, summarize_probes
+from broker.guests.names import require_guest_created_by_caller
+from broker.guests.served import describe_guest_probe_statuses, get_worst_guest_probe_state
 from broker.guests.state import GuestState
 from broker.ledger.inventory import InventoryRow
 from broker.ledger.rows import ACMEAccountRow, GuestRow
@@ -85,8 +85,8 @@ def get_guest(
             wire.GuestACMEClient(row.source, row.client, row.created_at, row.ended, row.account_id)
             for row in guests.ledger.list_acme_accounts_of_guest(guest.guest_id, CLIENTS_MAX)
         ),
-        probes=describe_probes(guests, guest, caller.now),
-        restored_at=_find_restore_that_may_hide_certificates(guests, guest, caller.now),
+        probes=describe_guest_probe_statuses(guests, guest, caller.now),
+        restored_at=_find_restore_that_may_have_lost_certs(guests, guest, caller.now),
     )
 
 
@@ -97,7 +97,7 @@ def _build_guest_not_found_error(guests: GuestState, label: str) -> NotFoundErro
     return NotFoundError(f"guest {label[:80]!r} not found", hint=hint)
 
 
-def _find_restore_that_may_hide_certificates(
+def _find_restore_that_may_have_lost_certs(
     guests: GuestState, guest: GuestRow, now: UnixSeconds
 ) -> UnixSeconds | None:
     """Return the time of a restore that may have lost a still valid certificate of this guest."""
@@ -118,7 +118,9 @@ def sign_guest_csr(
     """
     guests.node.require_active_primary_role()
     if request.own_guests_only:
-        require_own_guest(guests, request.label, request.names, request.operator, caller.now)
+        require_guest_created_by_caller(
+            guests, request.label, request.names, request.operator, caller.now
+        )
     csr = parse_operator_csr(request.csr)
     reject_compromised_key(guests.ledger, csr.key_hash)  # before the guest is created
     existing = guests.ledger.find_active_guest_by_label(request.label)
@@ -129,7 +131,7 @@ def sign_guest_csr(
             existing = update_guest_names_and_lifetime(
                 guests, batch, caller, changed, request.operator
             )
-    spec = GuestSpec(request.label, request.names, request.use or "server", request.lifetime_s)
+    spec = NewGuestParams(request.label, request.names, request.use or "server", request.lifetime_s)
     guest = existing or create_guest(guests, batch, caller, spec, request.operator)
     order = GuestCertificateParams(
         csr, guest.names, request.way, operator=request.operator, is_new_guest=existing is None
@@ -139,8 +141,10 @@ def sign_guest_csr(
         build_guest_list_entry(guests, guest, caller.now),
         issued,
         is_new=existing is None,
-        ignored=csr.fields.list_ignored(guest.names) if csr.fields and request.way == "csr" else (),
-        warnings=list_warnings_about_names(guests.authority, guest.names)
+        ignored=csr.fields.list_ignored_csr_fields(guest.names)
+        if csr.fields and request.way == "csr"
+        else (),
+        warnings=list_external_name_constraint_warnings(guests.authority, guest.names)
         if guest.use == "server"
         else (),
     )
@@ -277,6 +281,6 @@ def build_guest_list_entry(
         below=guest.below,
         reason=guest.reason,
         renewed_by=get_renewal_method(way),
-        served=summarize_probes(guests, guest, now),
+        served=get_worst_guest_probe_state(guests, guest, now),
         revoked_at=guest.revoked_at,
     )

@@ -96,7 +96,7 @@ def issue_guest_certificate(
     profile = GuestProfile(
         serial=make_serial_from_random_bytes(guests.core.random_bytes(SERIAL_BYTES)),
         common_name=common_name,
-        sans=_add_dns_name_if_none(guests, guest, names) if common_name else names,
+        sans=_add_placeholder_dns_name_if_only_ips(guests, guest, names) if common_name else names,
         not_before=caller.now - BACKDATE_S,
         not_after=not_after,
         mesh_id=mesh.mesh_id,
@@ -133,7 +133,7 @@ def issue_guest_certificate(
     )
 
 
-def _add_dns_name_if_none(
+def _add_placeholder_dns_name_if_only_ips(
     guests: GuestState, guest: GuestRow, names: tuple[str, ...]
 ) -> tuple[str, ...]:
     """Add a unique placeholder DNS name if `names` has only IP addresses.

@@ -3,10 +3,10 @@
 from collections.abc import Collection, Iterable
 
 from broker.authority.name_registry import (
-    NameHolder,
+    NameClaim,
     build_name_taken_error,
-    find_conflicting_holders,
-    find_name_holders,
+    find_conflicting_name_claims,
+    find_overlapping_name_claims,
 )
 from broker.enrollment.name_conflicts import check_addresses_unused
 from broker.errors import ConflictError, ForbiddenError, NameNotAllowedError
@@ -15,7 +15,7 @@ from broker.ledger.rows import GuestRow
 from broker.policy.names import canonicalize_sans, validate_joining_host_name
 from broker.policy.rules import WILDCARD_PREFIX, require_sans_allowed
 from broker.units import UnixSeconds
-from broker.wire.guests import is_under_domains
+from broker.wire.guests import is_name_within_domains
 
 
 def require_available_guest_label(guests: GuestState, label: str) -> str:
@@ -57,15 +57,15 @@ def check_names_allowed_and_unused(
     mesh, requested = guests.node.require_key_holder_role(), tuple(names)
     require_sans_allowed(mesh.policy, mesh.domain, requested)
     for name in requested:
-        claim = NameHolder("granted", guest.guest_id, guest.label, name)
+        claim = NameClaim("granted", guest.guest_id, guest.label, name)
         is_existing_wildcard = name in already_granted and name.startswith(WILDCARD_PREFIX)
-        for other in find_conflicting_holders(guests.ledger, mesh, claim, now):
+        for other in find_conflicting_name_claims(guests.ledger, mesh, claim, now):
             if not (is_existing_wildcard and other.basis == "san" and other.name != name):
                 raise build_name_taken_error(name, other)
     check_addresses_unused(guests.enrollment, guest.label, requested, now)
 
 
-def require_own_guest(
+def require_guest_created_by_caller(
     guests: GuestState, label: str, names: Iterable[str], operator: str, now: UnixSeconds
 ) -> None:
     """Restrict a token without the admin scope to the guests that it created.
@@ -82,7 +82,7 @@ def require_own_guest(
     for name in canonicalize_sans(names):
         if latest is not None and latest.is_active and name in latest.names:
             continue
-        for other in find_name_holders(ledger, mesh, name, now):
+        for other in find_overlapping_name_claims(ledger, mesh, name, now):
             # The same exact name is refused later, for every caller.
             if other.is_guest and (other.name != name or name.startswith(WILDCARD_PREFIX)):
                 affected[other.holder_id] = other.label
@@ -130,7 +130,7 @@ def find_ungranted_names(guest: GuestRow, names: Iterable[str]) -> tuple[str, ..
         name
         for name in names
         if name not in guest.names
-        and not is_under_domains(name.removeprefix(WILDCARD_PREFIX), guest.below)
+        and not is_name_within_domains(name.removeprefix(WILDCARD_PREFIX), guest.below)
     )
 
 

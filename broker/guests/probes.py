@@ -16,9 +16,13 @@ from broker.core.logic.write_limits import RateQuota
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError
 from broker.guests.grants import require_active_guest
 from broker.guests.handlers import get_guest
-from broker.guests.served import get_latest_issuance, get_observed_state, identify_certificate
-from broker.guests.state import GuestState, ProbeCheck, ProbeKey
-from broker.node.standby_levels import require_standbys_at_level
+from broker.guests.served import (
+    build_observed_certificate_record,
+    get_last_observed_certificate_state,
+    get_latest_cert_issue_time_and_method,
+)
+from broker.guests.state import GuestState, ProbeKey, ProbeTargetScheduleEntry
+from broker.node.standby_levels import require_standbys_support_format_level
 from broker.policy.renewal_schedule import BACKDATE_S
 from broker.processes.leases import make_wrong_result_type_error
 from broker.processes.logic.lease import WorkLease
@@ -75,7 +79,7 @@ def change_guest_probes(
             hint=f"certmesh guest probe {guest.label} --remove TARGET",
         )
     if targets != before:
-        require_standbys_at_level(guests.node, "guest probes")
+        require_standbys_support_format_level(guests.node, "guest probes")
         fact = GuestProbesChanged(guest.guest_id, guest.label, tuple(sorted(targets)))
         batch.append(fact, request.operator)
         update_probe_schedule(guests, batch, caller.now_ms)
@@ -83,7 +87,7 @@ def change_guest_probes(
 
 
 @handler(by=Service.CONSOLE)
-def check_guest_probes(
+def start_guest_probe_checks(
     guests: GuestState, batch: Batch, caller: Caller, request: CheckGuestProbes
 ) -> GuestView:
     """Request an immediate TLS probe of each address at which a guest serves its certificate.
@@ -113,7 +117,9 @@ def update_probe_schedule(guests: GuestState, batch: Batch, now_ms: Millis) -> N
     spread_ms = 0 if schedule.ledger_key else FIRST_CHECK_SPREAD_MS
     before, schedule.checks, schedule.ledger_key = schedule.checks, {}, ledger.mesh_state_cache_key
     for guest_id, target, revision in ledger.list_probe_targets():
-        check = schedule.checks[guest_id, target] = before.get((guest_id, target), ProbeCheck())
+        check = schedule.checks[guest_id, target] = before.get(
+            (guest_id, target), ProbeTargetScheduleEntry()
+        )
         if check.revision != revision:
             check.revision = revision
             check.due_ms = now_ms + int(spread_ms * guests.core.random_fraction())
@@ -135,34 +141,36 @@ def _iter_due_probes(guests: GuestState, caller: Caller) -> Iterator[Candidate]:
             yield key, ProbeGuest(guests.node.host, guest_id, target, server_name, networks)
 
 
-def _get_ms_until_next_probe(guests: GuestState, caller: Caller) -> int:
+def _get_next_guest_probe_delay_ms(guests: GuestState, caller: Caller) -> int:
     waits_ms = (check.due_ms - caller.now_ms for check in guests.probes.checks.values())
     return max(POLL_DELAY_MS_MIN, min((*waits_ms, POLL_DELAY_MS_MAX)))
 
 
-def _get_key(grant: WorkLease) -> ProbeKey:
+def _get_probe_key_from_lease(grant: WorkLease) -> ProbeKey:
     assert isinstance(grant.item, ProbeGuest)
     return grant.item.guest_id, grant.item.target
 
 
-def _record_start(guests: GuestState, _batch: Batch, caller: Caller, grant: WorkLease) -> None:
+def _mark_guest_probe_running(
+    guests: GuestState, _batch: Batch, caller: Caller, grant: WorkLease
+) -> None:
     """Record that the validator worker has taken a TLS probe to run.
 
     The probe stays due, so that it is repeated if the worker loses its lease.
     """
-    key = _get_key(grant)
+    key = _get_probe_key_from_lease(grant)
     guests.probes.leased.add(key)
     check = guests.probes.checks[key]
     check.due_ms = min(check.due_ms, caller.now_ms)
     check.is_running, check.is_requested = check.is_running or check.is_requested, False
 
 
-def _record_result(
+def _record_guest_probe_result(
     guests: GuestState, batch: Batch, caller: Caller, grant: WorkLease, result: WorkResult
 ) -> None:
     if not isinstance(result, GuestProbeResult):
         raise make_wrong_result_type_error(result)
-    guest_id, target = key = _get_key(grant)
+    guest_id, target = key = _get_probe_key_from_lease(grant)
     ledger, check = guests.ledger, guests.probes.checks.get(key)
     guest = ledger.get_guest(guest_id)
     row = next((r for r in ledger.list_probes_of_guest(guest_id) if r.target == target), None)
@@ -172,14 +180,16 @@ def _record_result(
     if result.leaf and fingerprint != row.fingerprint:
         limiter, quota_key = guests.core.write_limiter, ("probe", *key)
         if check.is_running or limiter.try_acquire(quota_key, caller.now_ms, OBSERVATION_QUOTA):
-            batch.append(identify_certificate(guests, guest, row, result.leaf), guests.node.host)
+            batch.append(
+                build_observed_certificate_record(guests, guest, row, result.leaf), guests.node.host
+            )
             row = next(r for r in ledger.list_probes_of_guest(guest_id) if r.target == target)
-    state = get_observed_state(ledger, guest_id, row, caller.now)
-    age_s = caller.now - get_latest_issuance(ledger, guest_id)[0] - BACKDATE_S
+    state = get_last_observed_certificate_state(ledger, guest_id, row, caller.now)
+    age_s = caller.now - get_latest_cert_issue_time_and_method(ledger, guest_id)[0] - BACKDATE_S
     awaits_new_certificate = state != "served" and age_s < FAST_PERIOD_S
     jitter = 1 - JITTER * guests.core.random_fraction()
 
-    def update_check() -> None:
+    def update_probe_status_and_schedule() -> None:
         check.checked_at, check.is_running = caller.now, False
         check.error = "" if result.leaf else result.error or "no answer"
         check.lacks_intermediate = result.chain_length == 1
@@ -191,14 +201,14 @@ def _record_result(
             FAST_INTERVAL_MS if recheck_soon else int(INTERVAL_MS * jitter)
         )
 
-    batch.after_commit.append(update_check)
+    batch.after_commit.append(update_probe_status_and_schedule)
 
 
 WORK = LeasableWorkCallbacks(
     service=Service.VALIDATOR,
     kinds=(ProbeGuest,),
     offers=_iter_due_probes,
-    on_result=_record_result,
-    next_poll_ms=_get_ms_until_next_probe,
-    on_leased=_record_start,
+    on_result=_record_guest_probe_result,
+    next_poll_ms=_get_next_guest_probe_delay_ms,
+    on_leased=_mark_guest_probe_running,
 )

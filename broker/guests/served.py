@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from cryptography import x509
 
 from broker.certfiles.x509_fields import PARSE_ERRORS
-from broker.guests.state import GuestState, ProbeCheck
+from broker.guests.state import GuestState, ProbeTargetScheduleEntry
 from broker.ledger.guest_probes import GuestProbeRow
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import GuestRow
@@ -29,7 +29,7 @@ SUBJECT_LENGTH_MAX = 120
 MISSING_INTERMEDIATE = "it sends no intermediate certificate, so clients may reject it"
 
 
-def identify_certificate(
+def build_observed_certificate_record(
     guests: GuestState, guest: GuestRow, last: GuestProbeRow, der: bytes
 ) -> GuestCertificateObserved:
     """Build the journal record for the untrusted certificate that a target presented.
@@ -75,7 +75,9 @@ def _find_issuer_key_id(guests: GuestState, leaf: x509.Certificate, der: bytes) 
     return b""
 
 
-def get_observed_state(ledger: Ledger, guest_id: str, row: GuestProbeRow, now: UnixSeconds) -> str:
+def get_last_observed_certificate_state(
+    ledger: Ledger, guest_id: str, row: GuestProbeRow, now: UnixSeconds
+) -> str:
     """Return the state of the certificate last seen at a target, even if it is down now."""
     if not row.serial:
         return "foreign" if row.fingerprint else "unverified"
@@ -86,22 +88,26 @@ def get_observed_state(ledger: Ledger, guest_id: str, row: GuestProbeRow, now: U
         return "expired"
     if known is not None:
         return "served" if known.state == "active" else "stale"
-    return "stale" if row.not_before < get_latest_issuance(ledger, guest_id)[0] else "served"
+    return (
+        "stale"
+        if row.not_before < get_latest_cert_issue_time_and_method(ledger, guest_id)[0]
+        else "served"
+    )
 
 
-def get_latest_issuance(ledger: Ledger, guest_id: str) -> tuple[int, str]:
+def get_latest_cert_issue_time_and_method(ledger: Ledger, guest_id: str) -> tuple[int, str]:
     """Return the `not_before` and request method (e.g. `acme`) of a guest's newest certificate."""
     newest = ledger.guest_certificates(guest_id, 1)
     return (newest[0].not_before, newest[0].way) if newest else (0, "")
 
 
-def find_overdue_problem(
+def get_probe_state_if_alert_is_due(
     ledger: Ledger, guest_id: str, row: GuestProbeRow, now: UnixSeconds
 ) -> str:
     """Return what is wrong with the certificate at a probed address, or "" if no alert is due."""
-    state = get_observed_state(ledger, guest_id, row, now)
+    state = get_last_observed_certificate_state(ledger, guest_id, row, now)
     if state == "stale":
-        issued_at, way = get_latest_issuance(ledger, guest_id)
+        issued_at, way = get_latest_cert_issue_time_and_method(ledger, guest_id)
         grace_s = ACME_STALE_GRACE_S if way == "acme" else STALE_GRACE_S
         return state if now - issued_at - BACKDATE_S >= grace_s else ""
     # A device that still has its factory certificate is only waiting for its first one.
@@ -113,16 +119,19 @@ def iter_probe_warnings(ledger: Ledger, now: UnixSeconds) -> Iterator[str]:
 
     An expired one is left to the expiry warnings.
     """
-    for label, guest_id in ledger.list_guests_not_serving_current(WARNINGS_SCANNED_MAX):
+    for label, guest_id in ledger.list_guests_not_serving_active_cert(WARNINGS_SCANNED_MAX):
         for row in ledger.list_probes_of_guest(guest_id):
-            if (state := find_overdue_problem(ledger, guest_id, row, now)) not in {"", "expired"}:
+            if (state := get_probe_state_if_alert_is_due(ledger, guest_id, row, now)) not in {
+                "",
+                "expired",
+            }:
                 yield (
                     f"guest {label} serves {PROBE_PROBLEMS[state]} at {row.target}: install its "
                     f"newest certificate, then run certmesh guest probe {label}"
                 )
 
 
-def describe_probes(
+def describe_guest_probe_statuses(
     guests: GuestState, guest: GuestRow, now: UnixSeconds
 ) -> tuple[GuestProbe, ...]:
     """Return the TLS probe status of each address at which a guest serves its certificate.
@@ -131,8 +140,8 @@ def describe_probes(
     """
     probes = []
     for row in guests.ledger.list_probes_of_guest(guest.guest_id) if guest.is_active else ():
-        check = guests.probes.checks.get((guest.guest_id, row.target), ProbeCheck())
-        state = get_observed_state(guests.ledger, guest.guest_id, row, now)
+        check = guests.probes.checks.get((guest.guest_id, row.target), ProbeTargetScheduleEntry())
+        state = get_last_observed_certificate_state(guests.ledger, guest.guest_id, row, now)
         detail = f"subject {row.subject}" if state == "foreign" else ""
         if check.error:
             last_seen = f"; last seen: {state}" if row.fingerprint else ""
@@ -154,9 +163,9 @@ def describe_probes(
     return tuple(probes)
 
 
-def summarize_probes(guests: GuestState, guest: GuestRow, now: UnixSeconds) -> str:
+def get_worst_guest_probe_state(guests: GuestState, guest: GuestRow, now: UnixSeconds) -> str:
     """Return the worst state of a guest's targets; see `GuestListEntry.served`."""
-    states = [probe.state for probe in describe_probes(guests, guest, now)]
+    states = [probe.state for probe in describe_guest_probe_statuses(guests, guest, now)]
     if states:
         return max(states, key=PROBE_STATES.index)
     return "unverified" if guest.is_active and guest.use == "server" and not guest.owner else ""

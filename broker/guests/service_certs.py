@@ -16,7 +16,7 @@ from broker.errors import (
     RenewalNotDueError,
     ThrottledError,
 )
-from broker.guests.grants import GuestSpec, create_guest, update_guest_names_and_lifetime
+from broker.guests.grants import NewGuestParams, create_guest, update_guest_names_and_lifetime
 from broker.guests.handlers import get_guest
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.guests.state import GuestState
@@ -54,7 +54,7 @@ def authorize_member_for_service_certs(
     existing = guests.ledger.find_active_guest_by_label(request.label)
     if existing is None:
         use, lifetime_s = request.use or "server", request.lifetime_s or mesh.policy.leaf_lifetime_s
-        spec = GuestSpec(request.label, request.names, use, lifetime_s, owner=member.member_id)
+        spec = NewGuestParams(request.label, request.names, use, lifetime_s, owner=member.member_id)
         create_guest(guests, batch, caller, spec, request.operator)
     elif existing.owner != member.member_id:
         raise ConflictError(

@@ -13,7 +13,7 @@ ProbeKey = tuple[str, str]
 """A guest ID and a target."""
 
 
-class ProbeCheck(msgspec.Struct):
+class ProbeTargetScheduleEntry(msgspec.Struct):
     """The schedule and the latest result of one probe target.
 
     Attributes:
@@ -43,7 +43,7 @@ class ProbeSchedule(msgspec.Struct):
         answered: Targets that have answered and are not yet evaluated for alerts.
     """
 
-    checks: dict[ProbeKey, ProbeCheck] = msgspec.field(default_factory=dict)
+    checks: dict[ProbeKey, ProbeTargetScheduleEntry] = msgspec.field(default_factory=dict)
     ledger_key: str = ""
     leased: set[ProbeKey] = msgspec.field(default_factory=set)
     answered: set[ProbeKey] = msgspec.field(default_factory=set)

@@ -8,12 +8,12 @@ from msgspec.structs import replace
 
 from broker.authority.revocation import (
     SAME_KEY_REASON,
-    describe_unknown_serial,
+    build_certificate_revocation_record,
+    build_inventory_row_for_unknown_serial,
     format_revocation_reason,
-    plan_revocation,
     record_revocation,
 )
-from broker.authority.ssh_rollover import get_ssh_report
+from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.authority.state import AuthorityState
 from broker.authority.trust import list_trusted_issuing_certs
 from broker.core.batch import Batch
@@ -49,15 +49,15 @@ def list_certificates(
         MalformedMessageError: The cursor or the holder kind is invalid.
     """
     authority.node.require_key_holder_role()
-    ledger, selection = authority.ledger, _build_filter(request, caller.now)
+    ledger, selection = authority.ledger, _build_certificate_filter(request, caller.now)
     limit = max(1, min(request.limit, PAGE_MAX))
     rows = ledger.list_certificates(selection, limit + 1, _parse_cursor(request.after))
     entries: list[wire.CertificateListEntry] = []
     name_bytes = 0
     for row in rows[:limit]:
-        entry = _build_list_entry(ledger, row, caller.now)
+        entry = _build_certificate_list_entry(ledger, row, caller.now)
         if (entry.kind, entry.state) == ("ssh-host", "active"):
-            entry = replace(entry, served=_get_sshd_state(authority, row))
+            entry = replace(entry, served=_get_sshd_served_certificate_state(authority, row))
         entries.append(entry)
         name_bytes += sum(map(len, entries[-1].names))
         if name_bytes > PAGE_NAME_BYTES_MAX:
@@ -66,7 +66,9 @@ def list_certificates(
     return wire.CertificatesView(tuple(entries), ledger.count_certificates(selection), cursor)
 
 
-def _build_filter(request: wire.ListCertificates, now: UnixSeconds) -> CertificateFilter:
+def _build_certificate_filter(
+    request: wire.ListCertificates, now: UnixSeconds
+) -> CertificateFilter:
     known = [kind for kinds in SOURCES for kind in kinds]
     if request.holder_kind not in {"", *known}:
         raise MalformedMessageError(
@@ -90,19 +92,19 @@ def _parse_cursor(after: str) -> tuple[int, str] | None:
     return None
 
 
-def _get_sshd_state(authority: AuthorityState, row: InventoryRow) -> str:
-    report = get_ssh_report(authority.node, row.holder_id.removeprefix("ssh:"))
+def _get_sshd_served_certificate_state(authority: AuthorityState, row: InventoryRow) -> str:
+    report = get_member_ssh_status_report(authority.node, row.holder_id.removeprefix("ssh:"))
     if report is None or report.state not in {"served", "stale"}:
         return "unverified"
     return report.state if report.serial == row.serial else "stale"
 
 
-def _build_list_entry(
+def _build_certificate_list_entry(
     ledger: Ledger, row: InventoryRow, now: UnixSeconds
 ) -> wire.CertificateListEntry:
     names = row.names
     if row.kind == "member" and (record := ledger.certificate(row.serial)) is not None:
-        names = _read_names(parse_der_certificate(record[1].certificate))
+        names = _read_subject_alt_names(parse_der_certificate(record[1].certificate))
     return wire.CertificateListEntry(
         serial=row.serial,
         kind=row.kind,
@@ -131,7 +133,7 @@ def revoke_certificate(
     authority.node.require_active_primary_role()
     ledger = authority.ledger
     reason = format_revocation_reason(request.reason, compromised=request.compromised)
-    row = _identify_certificate(authority, request, caller.now)
+    row = _find_or_build_inventory_row(authority, request, caller.now)
     if row.kind == "ssh-user" and request.operator.startswith("token:"):
         raise ForbiddenError(
             "an API token cannot revoke SSH access", hint=f"certmesh ssh revoke {row.holder}"
@@ -143,8 +145,13 @@ def revoke_certificate(
         raise ConflictError(f"certificate {row.serial} is already revoked", already=True)
     elif row.not_after < caller.now:
         raise ConflictError(f"certificate {row.serial} has already expired", already=True)
-    facts = [plan_revocation(ledger, row, reason), *_plan_member_revocation(ledger, row, reason)]
-    implied = [plan_revocation(ledger, other, SAME_KEY_REASON) for other in same_key]
+    facts = [
+        build_certificate_revocation_record(ledger, row, reason),
+        *_plan_member_revocation(ledger, row, reason),
+    ]
+    implied = [
+        build_certificate_revocation_record(ledger, other, SAME_KEY_REASON) for other in same_key
+    ]
     for fact in (*facts, *implied):
         require_replicable(authority.node, fact)
     if not request.dry_run:
@@ -153,7 +160,9 @@ def revoke_certificate(
     members = (fact.host for fact in (*facts, *implied) if isinstance(fact, MemberRevoked))
     shown = (row, *same_key[:SAME_KEY_LISTED_MAX])
     entry, *others = (
-        _build_list_entry(ledger, ledger.find_certificate(old.serial) or old, caller.now)
+        _build_certificate_list_entry(
+            ledger, ledger.find_certificate(old.serial) or old, caller.now
+        )
         for old in shown
     )
     return wire.CertificateRevocation(entry, tuple(dict.fromkeys(members)), tuple(others))
@@ -181,17 +190,17 @@ def _plan_member_revocation(ledger: Ledger, row: InventoryRow, reason: str) -> l
     current = ledger.find_certificate(member.current_serial) if member is not None else None
     if current is None or current.revoked_at is not None or current.not_before > row.not_before:
         return []
-    return [plan_revocation(ledger, current, reason)]
+    return [build_certificate_revocation_record(ledger, current, reason)]
 
 
-def _identify_certificate(
+def _find_or_build_inventory_row(
     authority: AuthorityState, request: wire.RevokeCertificate, now: UnixSeconds
 ) -> InventoryRow:
     """Return the inventory row of the certificate, or describe one that was never recorded."""
     serial = request.serial.lower()
     row = authority.ledger.find_certificate(serial)
     if request.certificate:
-        presented = _describe_presented_certificate(authority, request.certificate)
+        presented = _verify_cert_and_build_inventory_row(authority, request.certificate)
         if presented.serial != serial:
             raise MalformedMessageError(
                 f"the certificate has serial number {presented.serial}, not {serial[:80]!r}"
@@ -205,10 +214,10 @@ def _identify_certificate(
             f"this CA has issued no certificate with serial number {serial[:80]!r}",
             hint="give all 32 hex digits, as shown by: certmesh cert list --all",
         )
-    return describe_unknown_serial(serial, 0, now)
+    return build_inventory_row_for_unknown_serial(serial, 0, now)
 
 
-def _describe_presented_certificate(authority: AuthorityState, der: bytes) -> InventoryRow:
+def _verify_cert_and_build_inventory_row(authority: AuthorityState, der: bytes) -> InventoryRow:
     """Verify that a currently trusted issuing CA signed the certificate, and describe it."""
     try:
         leaf = parse_der_certificate(der)
@@ -229,7 +238,7 @@ def _describe_presented_certificate(authority: AuthorityState, der: bytes) -> In
         holder_id=holder_id,
         holder=member.host if member else guest.label if guest else "",
         key_hash=hashlib.sha256(encode_public_key_info(leaf.public_key())).hexdigest(),
-        names=_read_names(leaf),
+        names=_read_subject_alt_names(leaf),
         not_before=UnixSeconds(int(leaf.not_valid_before_utc.timestamp())),
         not_after=UnixSeconds(int(leaf.not_valid_after_utc.timestamp())),
     )
@@ -243,7 +252,7 @@ def _is_signed_by(leaf: x509.Certificate, issuing: bytes) -> bool:
     return True
 
 
-def _read_names(leaf: x509.Certificate) -> tuple[str, ...]:
+def _read_subject_alt_names(leaf: x509.Certificate) -> tuple[str, ...]:
     return tuple(
         str(name.value)
         for extension in leaf.extensions

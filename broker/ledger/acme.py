@@ -15,8 +15,8 @@ from broker.ledger.sql_common import (
     add_on_conflict_clause_if_merged,
     decode_string_list_column,
     encode_json_column,
+    index_journal_row_by_holder,
     mark_trust_bundle_changed,
-    record_holder_change,
 )
 from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
@@ -76,7 +76,7 @@ def apply_account_deactivated(
     db: Connection, fact: facts.AccountDeactivated, ctx: JournalRowContext
 ) -> None:
     db.execute(_DEACTIVATE_ACCOUNT, (fact.account_id,))
-    record_holder_change(db, fact.account_id, ctx.sequence)
+    index_journal_row_by_holder(db, fact.account_id, ctx.sequence)
     mark_trust_bundle_changed(db, ctx.sequence)
 
 
@@ -167,7 +167,7 @@ class ACMEQueries(Store):
         """Return the IDs of an account's orders that are not invalid, newest first."""
         return [row[0] for row in self._fetch_all(_ORDER_IDS, (account_id, now, limit))]
 
-    def find_replacing_acme_order(
+    def find_acme_order_replacing_certificate(
         self, account_id: str, replaces: str, now: int
     ) -> ACMEOrderRow | None:
         """Return the account's order that replaces this certificate and is not invalid."""

@@ -336,7 +336,7 @@ class EnrollmentQueries(Store):
     def count_pending_approvals(self) -> int:
         return self._fetch_int(_PENDING_COUNT)
 
-    def list_pending_sources_and_hosts(self) -> list[tuple[str, str]]:
+    def list_pending_approval_sources_and_hosts(self) -> list[tuple[str, str]]:
         """Return the source and host of every pending approval."""
         return [(row[0], row[1]) for row in self._fetch_all(_PENDING_SOURCES)]
 

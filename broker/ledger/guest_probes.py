@@ -97,14 +97,16 @@ class GuestProbeQueries(InventoryQueries):
         """
         return [(row[0], row[1], int(row[2])) for row in self._fetch_all(_TARGETS)]
 
-    def list_guests_not_serving_current(self, limit: int) -> list[tuple[str, str]]:
+    def list_guests_not_serving_active_cert(self, limit: int) -> list[tuple[str, str]]:
         """Return (label, ID) of guests that no longer serve a current, unrevoked certificate.
 
         One probe target that has stopped doing so is enough.
         """
         return [(row[0], row[1]) for row in self._fetch_all(_SUSPECT, (limit,))]
 
-    def list_guests_serving_issuer(self, key_id: bytes, now: int, limit: int) -> list[str]:
+    def list_guests_serving_cert_from_issuer(
+        self, key_id: bytes, now: int, limit: int
+    ) -> list[str]:
         """Return the labels of guests last seen with a valid certificate from this CA."""
         return [row[0] for row in self._fetch_all(_BY_ISSUER, (key_id.hex(), now, limit))]
 
@@ -140,10 +142,14 @@ class GuestProbeQueries(InventoryQueries):
         if not seen:
             return issued
         holders = {row.holder_id for row in seen.values()}
-        issued = [r for r in issued if r.holder_id not in holders or not self._is_replaced(r)]
+        issued = [
+            r
+            for r in issued
+            if r.holder_id not in holders or not self._all_targets_serve_newer_unknown_cert(r)
+        ]
         return sorted((*issued, *seen.values()), key=lambda row: row.not_after)[:limit]
 
-    def _is_replaced(self, issued: InventoryRow) -> bool:
+    def _all_targets_serve_newer_unknown_cert(self, issued: InventoryRow) -> bool:
         """Return whether all of a guest's probed addresses serve a certificate newer than `issued`.
 
         Only certificates that the ledger lacks, as after a restore, count.

@@ -16,11 +16,11 @@ from broker.ledger.sql_common import (
     add_on_conflict_clause_if_merged,
     decode_string_list_column,
     encode_json_column,
+    index_journal_row_by_holder,
     mark_trust_bundle_changed,
-    record_holder_change,
 )
 from broker.wire import facts
-from broker.wire.guests import is_under_domains
+from broker.wire.guests import is_name_within_domains
 
 _INSERT_GUEST = """INSERT INTO guests (guest_id, sequence, label, names, use, lifetime_s, owner,
     below,
@@ -76,7 +76,7 @@ def apply_guest_names_changed(
     db: Connection, fact: facts.GuestNamesChanged, ctx: JournalRowContext
 ) -> None:
     """Update a guest's granted names, and revoke its certificates that have a removed name."""
-    record_holder_change(db, fact.guest_id, ctx.sequence)
+    index_journal_row_by_holder(db, fact.guest_id, ctx.sequence)
     stamp = ctx.stamp.sort_key
     granted, below = encode_json_column(fact.names), encode_json_column(fact.below)
     values = (granted, fact.lifetime_s, below, stamp, fact.guest_id, stamp)
@@ -99,7 +99,9 @@ def _revoke_certificates_with_ungranted_names(
 ) -> None:
     for serial, *columns in db.execute(_CERTIFICATES_AND_GRANT, (guest_id,)).fetchall():
         names, granted, below = map(decode_string_list_column, columns)
-        if removed := [n for n in names if n not in granted and not is_under_domains(n, below)]:
+        if removed := [
+            n for n in names if n not in granted and not is_name_within_domains(n, below)
+        ]:
             reason = f"{removed[0]} is no longer granted"
             db.execute(_REVOKE_CERTIFICATE, (ctx.at, reason, guest_id, serial))
             mark_trust_bundle_changed(db, ctx.sequence)

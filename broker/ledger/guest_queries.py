@@ -94,7 +94,7 @@ class GuestQueries(Store):
     def list_guests_granted_domain(self, domain: str) -> list[GuestRow]:
         return [_to_guest_row(row) for row in self._fetch_all(_BY_DOMAIN, (f'"{domain}"',))]
 
-    def list_guest_names_like(
+    def list_possibly_overlapping_guest_names(
         self, name: str, wildcard: str, now: int
     ) -> Iterator[tuple[bool, str, str, str]]:
         """Yield (is granted, guest ID, label, name) for at least the names that overlap `name`.

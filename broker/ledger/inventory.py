@@ -173,7 +173,7 @@ class InventoryQueries(Store):
         position = " AND (not_after, serial) > (?, ?)" if after else ""
         rows = [
             _to_inventory_row(row)
-            for source, values in _select_from_sources(selection)
+            for source, values in _build_inventory_from_and_where_clauses(selection)
             for row in self._fetch_all(
                 f"SELECT {_COLUMNS} {source}{position} ORDER BY not_after, serial LIMIT ?",
                 (*values, *(after or ()), limit),
@@ -184,15 +184,15 @@ class InventoryQueries(Store):
     def count_certificates(self, selection: CertificateFilter) -> int:
         return sum(
             self._fetch_int(f"SELECT count(*) {source}", values)
-            for source, values in _select_from_sources(selection)
+            for source, values in _build_inventory_from_and_where_clauses(selection)
         )
 
-    def find_last_expiry_of_certificates_containing(self, content: bytes, now: int) -> int:
+    def find_last_expiry_of_certs_containing_bytes(self, content: bytes, now: int) -> int:
         """Return when the last unrevoked certificate with these bytes in it expires, or 0."""
         selection = CertificateFilter(state="unrevoked", valid_at=now, issuer_key_id=content)
         return max(
             self._fetch_int(f"SELECT coalesce(max(not_after), 0) {source}", values)
-            for source, values in _select_from_sources(selection)
+            for source, values in _build_inventory_from_and_where_clauses(selection)
         )
 
     def find_certificate(self, serial: str) -> InventoryRow | None:
@@ -222,7 +222,7 @@ class InventoryQueries(Store):
             for kind, query in REVOCATION_QUERIES.items()
         }
 
-    def is_single_serial_revoked(self, serial: str) -> bool:
+    def is_serial_individually_revoked(self, serial: str) -> bool:
         """Return whether a `CertificateRevoked` record names this serial number."""
         statement = "SELECT 1 FROM revoked_serials WHERE serial = ?"
         return self._fetch_one(statement, (serial,)) is not None
@@ -241,7 +241,9 @@ def _to_inventory_row(row: tuple[Any, ...]) -> InventoryRow:
     return InventoryRow(*values)
 
 
-def _select_from_sources(selection: CertificateFilter) -> list[tuple[str, tuple[Any, ...]]]:
+def _build_inventory_from_and_where_clauses(
+    selection: CertificateFilter,
+) -> list[tuple[str, tuple[Any, ...]]]:
     """Return SQL FROM and WHERE clauses, with parameters, for the certificates in `selection`.
 
     There is one for each query in `SOURCES` that may match.

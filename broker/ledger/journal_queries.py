@@ -8,7 +8,12 @@ from broker.ledger.rows import JournalRow
 from broker.ledger.transactions import Store
 from broker.ledger.trim_watermark import SELECT_WATERMARK, TrimWatermark, decode_watermark
 from broker.wire.codec import decode_journal_record
-from broker.wire.fact_levels import BASE_LEVEL, FIELD_LEVELS, get_fact_level, get_tag_level
+from broker.wire.fact_levels import (
+    BASE_LEVEL,
+    FIELD_LEVELS,
+    get_format_level_for_record,
+    get_format_level_for_record_tag,
+)
 
 _ROW = journal.SELECT + " WHERE sequence = ?"
 _ROWS = journal.SELECT + " WHERE sequence > ? ORDER BY sequence LIMIT ?"
@@ -56,7 +61,7 @@ class JournalQueries(Store):
             yield from (JournalRow(*row) for row in rows)
             after = rows[-1][0]
 
-    def find_highest_fact_level(self, after: int) -> int:
+    def find_highest_record_format_level(self, after: int) -> int:
         """Return the record format version (fact level) needed to read the rows after `after`.
 
         The archive is not needed: a row above the base level leaves the ledger only if a later row
@@ -64,10 +69,12 @@ class JournalQueries(Store):
         """
         level = BASE_LEVEL
         for (event,) in self._fetch_all(_EVENTS, (after,)):
-            level = max(level, get_tag_level(event))
+            level = max(level, get_format_level_for_record_tag(event))
             if event == "merge.adopted" or event in FIELD_LEVELS:
                 for (payload,) in self._fetch_all(_PAYLOADS, (after, event)):
-                    level = max(level, get_fact_level(decode_journal_record(bytes(payload))))
+                    level = max(
+                        level, get_format_level_for_record(decode_journal_record(bytes(payload)))
+                    )
         return level
 
     def get_archived_rows_watermark(self) -> TrimWatermark:

@@ -125,7 +125,7 @@ class Ledger(
         connection = self._connection
         try:
             self._backend.prepare_for_journal_write(row.term)
-            projection.apply_and_insert(connection, row, fact)
+            projection.apply_record_and_append_to_journal(connection, row, fact)
         except connection.IntegrityError as error:
             self._backend.undo_journal_write()
             raise ValueError(f"{row.event} conflicts with the ledger: {error}") from error

@@ -134,7 +134,7 @@ class NotificationStore(Store):
         """Return (id, host, source, requested_at, method) of approvals pending since `cutoff`."""
         return self._fetch_all(_WAITING_APPROVALS, (cutoff, limit))
 
-    def list_alerts_for_subjects(self, subjects: Iterable[str]) -> list[AlertRow]:
+    def list_alerts_by_subject_ids(self, subjects: Iterable[str]) -> list[AlertRow]:
         """Return the stored alerts about these members, approvals or terms."""
         ids_json = msgspec.json.encode(list(subjects)).decode()
         return [_to_alert_row(row) for row in self._fetch_all(_ALERTS_BY_SUBJECT, (ids_json,))]
@@ -172,12 +172,12 @@ class NotificationStore(Store):
                 "DELETE FROM troubles WHERE event = ? AND about = ?", (alert.event, alert.about)
             )
 
-    def count_unsent_alerts_about_others(self, own_id: str) -> int:
+    def count_unsent_alerts_not_about_this_node(self, own_id: str) -> int:
         """Count the unsent alerts about anything but this node, whose member ID is `own_id`."""
         statement = "SELECT count(*) FROM troubles WHERE told = 0 AND about <> ?"
         return self._fetch_int(statement, (own_id,))
 
-    def delete_unsent_alerts_about_others(self, own_id: str) -> None:
+    def delete_unsent_alerts_not_about_this_node(self, own_id: str) -> None:
         """Delete the unsent alerts about anything but this node, whose member ID is `own_id`."""
         with self._join_or_begin_transaction() as connection:
             connection.execute("DELETE FROM troubles WHERE told = 0 AND about <> ?", (own_id,))

@@ -181,8 +181,8 @@ PROJECTORS: dict[type, Projector] = {
     facts.RemoteWorkerKeyRegistered: remote_workers.apply_worker_key_registered,
     facts.RemoteWorkerGrantRevoked: remote_workers.apply_worker_grant_revoked,
     facts.SSHAuthorityPublished: ssh.apply_ssh_authority_published,
-    facts.SSHHostCertified: ssh.apply_ssh_certified,
-    facts.SSHUserCertified: ssh.apply_ssh_certified,
+    facts.SSHHostCertified: ssh.apply_ssh_certificate_issued,
+    facts.SSHUserCertified: ssh.apply_ssh_certificate_issued,
     facts.SSHRevoked: ssh.apply_ssh_revoked,
     facts.GuestCreated: guest_projection.apply_guest_created,
     facts.GuestNamesChanged: guest_projection.apply_guest_names_changed,
@@ -211,7 +211,9 @@ def get_audit_event_name(fact: AnyFact) -> str:
     return tag
 
 
-def apply_and_insert(connection: Connection, row: JournalRow, fact: AnyFact) -> None:
+def apply_record_and_append_to_journal(
+    connection: Connection, row: JournalRow, fact: AnyFact
+) -> None:
     """Apply a record to the derived tables and add it to the journal, in the open transaction.
 
     Raises:

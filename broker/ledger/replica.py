@@ -63,7 +63,7 @@ _HAS_ORPHANS = "SELECT EXISTS (SELECT 1 FROM archive)"
 _DELETE_ORPHAN = "DELETE FROM archive WHERE hash = ?"
 
 
-def sample_sequences_for_fork_search(head_sequence: int) -> tuple[int, ...]:
+def sample_sequences_to_find_divergence(head_sequence: int) -> tuple[int, ...]:
     """Return the sequence numbers to sample when looking for a common journal entry.
 
     These are, newest first and at most 62: the last `LOCATOR_DENSE_ROWS` entries, then entries at
@@ -95,7 +95,7 @@ class JournalReplicationStore(LocalState, JournalQueries):
         trimmed = self.get_archived_rows_watermark().sequence
         sequences = (
             self._fetch_int(_NEAREST, (sequence,)) if 0 < sequence <= trimmed else sequence
-            for sequence in sample_sequences_for_fork_search(self._head.sequence)
+            for sequence in sample_sequences_to_find_divergence(self._head.sequence)
         )
         return tuple(map(self.get_position_at_sequence, dict.fromkeys(sequences)))
 
@@ -182,7 +182,7 @@ class JournalReplicationStore(LocalState, JournalQueries):
             "the replicated rows conflict with earlier rows"
         ) as connection:
             for row, fact in zip(rows, facts, strict=True):
-                projection.apply_and_insert(connection, row, fact)
+                projection.apply_record_and_append_to_journal(connection, row, fact)
             if self._fetch_int(_HAS_ORPHANS):
                 connection.executemany(_DELETE_ORPHAN, ((row.hash,) for row in rows))
         self._head = journal.make_journal_head_from_row(rows[-1])

@@ -21,7 +21,7 @@ class RevocationQueries(Store):
     def list_revoked_guest_ids(self, limit: int) -> list[str]:
         return self._fetch_ids(_GUESTS, limit)
 
-    def list_ended_acme_account_ids(self, limit: int) -> list[str]:
+    def list_deactivated_acme_account_ids(self, limit: int) -> list[str]:
         return self._fetch_ids(_ACCOUNTS, limit)
 
     def list_revoked_member_ids(self, limit: int) -> list[str]:
@@ -40,7 +40,7 @@ class RevocationQueries(Store):
     def list_revoked_token_ids(self, limit: int) -> list[str]:
         return self._fetch_ids(_TOKENS, limit)
 
-    def get_last_recovery_time(self) -> int:
+    def get_last_restore_or_rollback_time(self) -> int:
         """Return when a primary last resumed after a restore or a rollback, or 0 if none has."""
         return self._fetch_int("SELECT coalesce(max(recovered_at), 0) FROM promotions")
 

@@ -48,7 +48,7 @@ def apply_rollover_started(
         fact.root_crl,
         ctx.at,
     )
-    _mark_bundle_changed_or_reject_step(db, ctx, db.execute(_START, row).rowcount)
+    _require_rollover_update_and_flag_bundle(db, ctx, db.execute(_START, row).rowcount)
 
 
 def apply_rollover_finished(
@@ -59,7 +59,7 @@ def apply_rollover_finished(
     changed = db.execute(_SWITCH, row).rowcount
     if changed:
         db.execute("UPDATE mesh SET pin = ? WHERE id = 1", (fact.pin,))
-    _mark_bundle_changed_or_reject_step(db, ctx, changed)
+    _require_rollover_update_and_flag_bundle(db, ctx, changed)
 
 
 def apply_rollover_aborted(
@@ -67,7 +67,7 @@ def apply_rollover_aborted(
 ) -> None:
     """Abort a rollover whose new CA has not signed anything."""
     statement = "UPDATE rollovers SET phase = 'aborted' WHERE pin = ? AND phase = 'trusting'"
-    _mark_bundle_changed_or_reject_step(db, ctx, db.execute(statement, (fact.pin,)).rowcount)
+    _require_rollover_update_and_flag_bundle(db, ctx, db.execute(statement, (fact.pin,)).rowcount)
 
 
 def apply_rollover_old_root_retired(
@@ -76,10 +76,10 @@ def apply_rollover_old_root_retired(
     """Stop trusting the old CA, identified by `fact.pin`."""
     if ctx.adopted:
         return
-    _mark_bundle_changed_or_reject_step(db, ctx, db.execute(_RETIRE, (fact.pin,)).rowcount)
+    _require_rollover_update_and_flag_bundle(db, ctx, db.execute(_RETIRE, (fact.pin,)).rowcount)
 
 
-def _mark_bundle_changed_or_reject_step(
+def _require_rollover_update_and_flag_bundle(
     db: Connection, ctx: JournalRowContext, changed: int
 ) -> None:
     """Mark the trust bundle as changed, or reject a rollover step that changed no row.
@@ -145,7 +145,7 @@ class RolloverQueries(Store):
         """Return all rollovers, oldest first."""
         return [RolloverRow(*row) for row in self._fetch_all(f"{_ROLLOVER} ORDER BY sequence", ())]
 
-    def list_members_with_issuer_status(
+    def list_members_flagging_certs_from_ca(
         self, key_id: bytes, now: int, after: str, limit: int
     ) -> list[MemberIssuerRow]:
         """Return active members in host order, flagging valid certificates from one CA.

@@ -19,8 +19,8 @@ from broker.ledger.sql_common import (
     add_on_conflict_clause_if_merged,
     decode_endpoint,
     encode_json_column,
+    index_journal_row_by_holder,
     mark_trust_bundle_changed,
-    record_holder_change,
 )
 from broker.wire import facts
 
@@ -61,7 +61,7 @@ _LIFT = """INSERT INTO bars (member_id, lifted) VALUES (?, ?)
 
 def apply_member_renamed(db: Connection, fact: facts.MemberRenamed, ctx: JournalRowContext) -> None:
     """Change a member's host name and SANs. The last writer wins."""
-    record_holder_change(db, fact.member_id, ctx.sequence)
+    index_journal_row_by_holder(db, fact.member_id, ctx.sequence)
     row = db.execute(_ENDPOINT_BEFORE_RENAME, (fact.member_id, ctx.stamp.sort_key)).fetchone()
     if row is None:
         return

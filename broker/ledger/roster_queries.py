@@ -230,7 +230,7 @@ class RosterQueries(HostNameHistoryQueries):
         row = self._fetch_one(_ROLE_ASSIGNMENT, (member_id,))
         return (0, True) if row is None else (int(row[0]), bool(row[1]))
 
-    def find_certificate_merged_by_revoked(
+    def find_cert_merged_from_revoked_node(
         self, member_id: str, since: int
     ) -> tuple[str, int] | None:
         """Find a member's certificate that a now-revoked node supplied in a split-brain merge.

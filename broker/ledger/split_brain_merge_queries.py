@@ -70,9 +70,9 @@ class MergeQueries(JournalQueries):
 
     def contains_original_entry(self, origin: RecordOrigin) -> bool:
         """Return whether the journal has this entry, directly or from a split-brain merge."""
-        return self.has_own_or_merged_row(origin.sequence, origin.hash)
+        return self.has_journal_entry_including_merged(origin.sequence, origin.hash)
 
-    def has_own_or_merged_row(self, sequence: int, row_hash: str) -> bool:
+    def has_journal_entry_including_merged(self, sequence: int, row_hash: str) -> bool:
         """Return whether the journal has the entry with this hex hash.
 
         Entries from a split-brain merge count too.
@@ -100,11 +100,11 @@ class MergeQueries(JournalQueries):
         rows = self._fetch_all(_OPEN_REVIEWS, (after, term, match, match, limit))
         return [_to_conflict_review_row(row) for row in rows]
 
-    def list_term_starts(self) -> list[LogicalTimestamp]:
+    def list_promotion_timestamps(self) -> list[LogicalTimestamp]:
         """Return the logical timestamps of all promotions."""
         return [stamp for stamp, _ in self._iter_records_for_query(_PROMOTIONS)]
 
-    def list_holder_history(self, holder_id: str) -> list[HistoryRecord]:
+    def list_name_and_account_change_records(self, holder_id: str) -> list[HistoryRecord]:
         """Return the records that set a certificate holder's names or ended an ACME account.
 
         They are sorted by logical timestamp.

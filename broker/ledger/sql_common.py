@@ -102,6 +102,6 @@ def add_on_conflict_clause_if_merged(insert: str, ctx: JournalRowContext) -> str
     return f"{insert} ON CONFLICT DO NOTHING" if ctx.adopted else insert
 
 
-def record_holder_change(connection: Connection, holder_id: str, sequence: int) -> None:
+def index_journal_row_by_holder(connection: Connection, holder_id: str, sequence: int) -> None:
     """Add row `sequence` to the history of a member, guest or ACME account."""
     connection.execute("INSERT INTO holder_changes VALUES (?, ?)", (holder_id, sequence))

@@ -83,7 +83,7 @@ def apply_ssh_authority_published(
         mark_trust_bundle_changed(db, ctx.sequence)
 
 
-def apply_ssh_certified(
+def apply_ssh_certificate_issued(
     db: Connection, fact: SSHHostCertified | SSHUserCertified, ctx: JournalRowContext
 ) -> None:
     """Insert an SSH certificate and make it its holder's current one.
@@ -147,7 +147,7 @@ class SSHQueries(Store):
         statement = "SELECT count(*) FROM ssh_revocations WHERE usage = ? AND item = ?"
         return bool(self._fetch_int(statement, (usage, key_hash)))
 
-    def list_ssh_certificates_of(self, holder_id: str) -> list[SSHCertificateRow]:
+    def list_ssh_certificates_of_holder(self, holder_id: str) -> list[SSHCertificateRow]:
         """Return the certificates of a member, or of a user's key."""
         return self._list_ssh_certificates("c.holder_id = ?", holder_id)
 

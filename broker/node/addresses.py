@@ -12,7 +12,7 @@ from broker.node.peer_auth import build_local_endpoint, get_mesh_domain
 from broker.node.state import NodeState
 from broker.runtime.addresses import (
     detect_addresses,
-    fallback_addresses,
+    get_bridge_or_loopback_addresses,
     is_local_address,
     routed_addresses,
 )
@@ -31,19 +31,19 @@ def load_saved_advertised_addresses(node: NodeState) -> None:
 
 def refresh_advertised_addresses(node: NodeState, batch: Batch) -> None:
     """Detect a change of this machine's addresses, and persist and advertise the new ones."""
-    before, routed = node.known_addresses, routed_addresses(_get_addresses_of_primary_node(node))
+    before, routed = node.known_addresses, routed_addresses(_get_followed_primary_addresses(node))
     current = choose_advertised_addresses(before, routed, detect_addresses(), is_local_address)
     if current != before:
         node.known_addresses = current
         batch.on_rollback.append(lambda: setattr(node, "known_addresses", before))
-        batch.set_local(LOCAL_ADDRESSES, msgspec.msgpack.encode(current))
+        batch.set_node_local_value(LOCAL_ADDRESSES, msgspec.msgpack.encode(current))
     # An address that belongs to no interface is a guess. It is advertised but never persisted.
-    node.addresses = current or fallback_addresses()
+    node.addresses = current or get_bridge_or_loopback_addresses()
     if current and node.is_active_primary and node.role == "primary":
         journal_own_endpoint_if_changed(node, batch, ACTOR)
 
 
-def _get_addresses_of_primary_node(node: NodeState) -> tuple[str, ...]:
+def _get_followed_primary_addresses(node: NodeState) -> tuple[str, ...]:
     """Return the addresses of the primary that this node follows, or () on the primary."""
     leader = node.get_remote_primary_endpoint()
     if leader is None and node.membership is not None:

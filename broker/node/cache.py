@@ -127,7 +127,7 @@ def _read_roster_summary(ledger: Ledger) -> RosterSummary:
     return RosterSummary(key_holders, ledger.member_count())
 
 
-def exclude_own_node(
+def list_other_key_holders(
     holders: tuple[KeyHolder, ...], membership: Membership | None, host: str
 ) -> tuple[KeyHolder, ...]:
     """Return the key holders other than this node.

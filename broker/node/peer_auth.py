@@ -76,7 +76,7 @@ def authorize_requesting_member(
     return member
 
 
-def find_member_named_in_unknown_cert(
+def find_member_for_cert_not_in_roster(
     node: NodeState, caller: Caller, peer: AuthenticatedPeer
 ) -> MemberRow | None:
     """Return the active member named in a valid certificate that the roster does not have.
@@ -233,7 +233,7 @@ def _verify_peer_against_roster(
 ) -> MemberRow:
     record = node.ledger.certificate(peer.serial)
     if record is None:
-        if node.ledger.is_single_serial_revoked(peer.serial):
+        if node.ledger.is_serial_individually_revoked(peer.serial):
             raise _make_certificate_revoked_error(peer.host)
         guest = node.ledger.get_guest(peer.member_id) if node.get_mesh_row() is not None else None
         if guest is not None:
@@ -254,7 +254,7 @@ def _verify_peer_against_roster(
             "this certificate is not in the roster", hint="join again: certmesh join INVITE"
         )
     member, certificate = record
-    _check_member_and_certificate(node, member, certificate)
+    _reject_revoked_member_or_certificate(node, member, certificate)
     if certificate.not_after < caller.now:
         raise NotAMemberError(
             f"the certificate of {member.host} has expired", hint="join again: certmesh join INVITE"
@@ -353,7 +353,7 @@ def _check_not_revoked_in_roster(node: NodeState, peer: AuthenticatedPeer) -> No
     member, certificate = record
     if certificate.fingerprint != peer.fingerprint:
         raise NotAMemberError("the roster has a different certificate with this serial")
-    _check_member_and_certificate(node, member, certificate)
+    _reject_revoked_member_or_certificate(node, member, certificate)
 
 
 def _reject_revoked_member(node: NodeState, member: MemberRow | None) -> None:
@@ -369,7 +369,7 @@ def _reject_revoked_member(node: NodeState, member: MemberRow | None) -> None:
         )
 
 
-def _check_member_and_certificate(
+def _reject_revoked_member_or_certificate(
     node: NodeState, member: MemberRow, certificate: CertificateRow
 ) -> None:
     _reject_revoked_member(node, member)

@@ -23,8 +23,8 @@ def load_saved_member_presence(ledger: Ledger) -> dict[str, MemberPresence]:
 
 
 def save_changed_member_presence(node: NodeState, batch: Batch, *, with_timestamps: bool) -> None:
-    """Write all changed presence rows in one batch. See `PresenceTable.take_unsaved_rows`."""
-    rows = node.presence.take_unsaved_rows(with_timestamps=with_timestamps)
+    """Write all changed presence rows in one batch."""
+    rows = node.presence.get_unsaved_rows_and_mark_clean(with_timestamps=with_timestamps)
     if rows:
         batch.on_rollback.append(lambda: node.presence.mark_dirty(rows))
         batch.save_last_member_heartbeats({key: _encoder.encode(row) for key, row in rows.items()})

@@ -19,12 +19,12 @@ from broker.node.cache import (
     MeshCache,
     RosterSummary,
     SingleValueCache,
-    exclude_own_node,
+    list_other_key_holders,
 )
 from broker.node.logic.certificate import LocalCertificateState
 from broker.node.logic.clock import ClockJumpDetector
 from broker.node.logic.presence import PresenceTable
-from broker.node.logic.revocations import RevocationMemory
+from broker.node.logic.revocations import RememberedRevocations
 from broker.units import Millis
 from broker.wire.base import with_schema_name
 from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult
@@ -44,7 +44,7 @@ class AlertDelegationToPrimary(NamedTuple):
 
 
 @with_schema_name("MeshView")
-class LearnedMeshState(msgspec.Struct):
+class MeshStateLearnedFromPeers(msgspec.Struct):
     """What this node has learned about the mesh from other nodes, as opposed to its own journal.
 
     The durable parts are stored in the ledger's `local` table.
@@ -66,7 +66,7 @@ class LearnedMeshState(msgspec.Struct):
     nominated: bool = False
     renew_at: float | None = None
     key_taken: bool = False
-    revocations: RevocationMemory = msgspec.field(default_factory=RevocationMemory)
+    revocations: RememberedRevocations = msgspec.field(default_factory=RememberedRevocations)
     proofs_reported: int = 0
     is_bundle_requested: bool = False
     bundle: TrustBundleContents | None = None
@@ -117,7 +117,7 @@ class NodeState(Subsystem):
     host: str
     presence: PresenceTable
     membership: Membership | None = None
-    mesh_view: LearnedMeshState = msgspec.field(default_factory=LearnedMeshState)
+    mesh_view: MeshStateLearnedFromPeers = msgspec.field(default_factory=MeshStateLearnedFromPeers)
     election: Election | None = None
     own_certificate: LocalCertificateState = msgspec.field(default_factory=LocalCertificateState)
     addresses: tuple[str, ...] = ()
@@ -189,7 +189,7 @@ class NodeState(Subsystem):
 
         The ledger may lack certificates that were issued before then.
         """
-        return UnixSeconds(self.ledger.get_last_recovery_time()) or None
+        return UnixSeconds(self.ledger.get_last_restore_or_rollback_time()) or None
 
     def rollover(self) -> RolloverRow | None:
         return self._cache.rollover(self.ledger)
@@ -374,7 +374,7 @@ class NodeState(Subsystem):
         if self.membership is not None and not holders:
             # Fall back to the primary that enrolled this node, whose member ID is not known yet.
             holders = (KeyHolder("", "primary", self.membership.primary),)
-        return exclude_own_node(holders, self.membership, self.host)
+        return list_other_key_holders(holders, self.membership, self.host)
 
     def _require_membership(self) -> Membership:
         if self.membership is None:

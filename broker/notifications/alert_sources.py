@@ -84,7 +84,7 @@ def _update_expiry_alert(
     now: UnixSeconds,
     expiry: CAExpiryWarning | None,
 ) -> None:
-    stored = next(iter(notifications.ledger.list_alerts_for_subjects([about])), None)
+    stored = next(iter(notifications.ledger.list_alerts_by_subject_ids([about])), None)
     if expiry is None:
         if stored is not None:
             batch.run_unreplicated_ledger_write(partial(Ledger.delete_alert, alert=stored))
@@ -110,7 +110,7 @@ def update_guest_cert_expiry_alerts(
         return
     stored = {
         row.about: row
-        for row in notifications.ledger.list_alerts_for_subjects(g.guest_id for g in expiring)
+        for row in notifications.ledger.list_alerts_by_subject_ids(g.guest_id for g in expiring)
     }
     for guest in expiring:
         previous, mark = stored.get(guest.guest_id), str(guest.not_after)
@@ -135,7 +135,7 @@ def update_ssh_expiry_alerts(
 ) -> None:
     """Raise one alert for each SSH user certificate that expires soon."""
     for row in find_expiring_user_certificates(notifications.node, now):
-        if not notifications.ledger.list_alerts_for_subjects([row.serial]):
+        if not notifications.ledger.list_alerts_by_subject_ids([row.serial]):
             fields = (
                 row.serial,
                 row.holder,
@@ -182,4 +182,4 @@ def record_merge_conflict_alerts(
         batch.run_unreplicated_ledger_write(
             partial(Ledger.save_alert, alert=AlertRow(*alert.database_column_values))
         )
-    batch.set_local(LOCAL_REVIEWED_TO, f"{ledger.term} {rows[-1].sequence}".encode())
+    batch.set_node_local_value(LOCAL_REVIEWED_TO, f"{ledger.term} {rows[-1].sequence}".encode())

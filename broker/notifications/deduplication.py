@@ -47,9 +47,7 @@ def list_alerts_sent_by_primary(
     return None
 
 
-def does_primary_alert_for_this_node(
-    notifications: NotificationState, now_ms: Millis
-) -> bool | None:
+def are_own_alerts_sent_by_primary(notifications: NotificationState, now_ms: Millis) -> bool | None:
     """Return whether the primary sends notifications about this node.
 
     Returns None while that is still unknown: this node has just started or resumed, or has only

@@ -7,7 +7,10 @@ ledger shows no problem, so a new primary neither repeats nor loses it.
 from functools import partial
 
 from broker.core.batch import Batch
-from broker.guests.served import find_overdue_problem, get_observed_state
+from broker.guests.served import (
+    get_last_observed_certificate_state,
+    get_probe_state_if_alert_is_due,
+)
 from broker.guests.state import GuestState
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
@@ -39,12 +42,12 @@ def raise_guest_probe_alerts(guests: GuestState, batch: Batch, now: UnixSeconds)
         row = next((r for r in ledger.list_probes_of_guest(guest_id) if r.target == target), None)
         if guest is None or check is None or row is None:
             continue
-        state = find_overdue_problem(ledger, guest_id, row, check.checked_at or now)
+        state = get_probe_state_if_alert_is_due(ledger, guest_id, row, check.checked_at or now)
         if not state or (state == "foreign" and check.foreign_count < FOREIGN_CHECKS_MIN):
             continue
         about, step = GUEST_SUBJECT_PREFIX + guest_id, 1 if state == "stale" else 2
         stored = [
-            alert for alert in ledger.list_alerts_for_subjects([about]) if alert.event == EVENT
+            alert for alert in ledger.list_alerts_by_subject_ids([about]) if alert.event == EVENT
         ]
         if all(alert.step < step for alert in stored):
             detail = sanitize_line(f"{target} serves {PROBE_PROBLEMS[state]}", DETAIL_LENGTH_MAX)
@@ -62,7 +65,11 @@ def clear_guest_probe_alert_if_resolved(
     ledger, guest_id = notifications.ledger, alert.about.removeprefix(GUEST_SUBJECT_PREFIX)
     guest = ledger.get_guest(guest_id)
     rows = ledger.list_probes_of_guest(guest_id) if guest is not None and guest.is_active else []
-    states = {get_observed_state(ledger, guest_id, row, now) for row in rows if row.was_own}
+    states = {
+        get_last_observed_certificate_state(ledger, guest_id, row, now)
+        for row in rows
+        if row.was_own
+    }
     if alert.event != EVENT or not states.isdisjoint(PROBE_PROBLEMS):
         return
     batch.run_unreplicated_ledger_write(partial(Ledger.delete_alert, alert=alert))

@@ -23,7 +23,10 @@ from broker.authority.expiry_dates import (
 from broker.clock import boottime_ms
 from broker.core.batch import Batch
 from broker.failover.clone_detection import find_cloned_key_holders
-from broker.failover.reachability import find_unreachable_standbys, has_uptime_to_judge_reachability
+from broker.failover.reachability import (
+    find_unreachable_standbys,
+    has_run_long_enough_to_judge_reachability,
+)
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow, CertificateStateRow
 from broker.ledger.sql_common import decode_and_unwrap_record
@@ -37,8 +40,8 @@ from broker.notifications.alert_sources import (
     update_ssh_expiry_alerts,
 )
 from broker.notifications.deduplication import (
+    are_own_alerts_sent_by_primary,
     copy_sent_alerts_from_primary,
-    does_primary_alert_for_this_node,
     list_alerts_sent_by_primary,
 )
 from broker.notifications.guest_probes import clear_guest_probe_alert_if_resolved
@@ -95,7 +98,7 @@ def scan_for_alerts(notifications: NotificationState, batch: Batch, now: UnixSec
     """
     if notifications.node.membership is None:
         return
-    _track_uninterrupted_scanning_start(notifications.cursor, boottime_ms())
+    _record_alert_scan_start_after_gap(notifications.cursor, boottime_ms())
     if not notifications.node.is_active_primary:
         notifications.cursor.read_to = None
         notifications.cursor.no_standby_since_ms = None
@@ -139,7 +142,7 @@ def scan_for_alerts(notifications: NotificationState, batch: Batch, now: UnixSec
     update_ssh_expiry_alerts(notifications, batch, now)
 
 
-def _track_uninterrupted_scanning_start(cursor: AlertScanAndRetryState, now_ms: Millis) -> None:
+def _record_alert_scan_start_after_gap(cursor: AlertScanAndRetryState, now_ms: Millis) -> None:
     """Record when uninterrupted alert scanning began, after a broker start or a suspend."""
     if now_ms - cursor.scanned_ms > SCAN_GAP_MS:
         cursor.awake_ms = now_ms
@@ -165,7 +168,7 @@ def _load_scan_context(
 ) -> AlertScanContext:
     ledger = notifications.ledger
     stored: dict[str, dict[NoticeEvent, alerts.Alert]] = {}
-    for row in ledger.list_alerts_for_subjects(member_ids):
+    for row in ledger.list_alerts_by_subject_ids(member_ids):
         if row.event in alerts.RECOVERABLE_EVENTS:
             stored.setdefault(row.about, {})[row.event] = alerts.Alert(*row)
     capacity = {
@@ -183,12 +186,12 @@ def _drop_unsent_alerts_of_other_members(batch: Batch, ledger: Ledger, own_membe
 
     The next primary detects those alerts again.
     """
-    if ledger.count_unsent_alerts_about_others(own_member_id):
+    if ledger.count_unsent_alerts_not_about_this_node(own_member_id):
         batch.run_unreplicated_ledger_write(
-            lambda ledger: ledger.delete_unsent_alerts_about_others(own_member_id)
+            lambda ledger: ledger.delete_unsent_alerts_not_about_this_node(own_member_id)
         )
         # If the handover fails, this node stays primary in the same term and must rescan.
-        batch.set_local(LOCAL_READ_TO, b"")
+        batch.set_node_local_value(LOCAL_READ_TO, b"")
 
 
 def _update_alerts_for_own_certificate(
@@ -196,7 +199,7 @@ def _update_alerts_for_own_certificate(
 ) -> None:
     """Update the stored alerts about this node's own certificate."""
     own, membership = notifications.node.own_certificate, notifications.node.membership
-    delegated = does_primary_alert_for_this_node(notifications, boottime_ms())
+    delegated = are_own_alerts_sent_by_primary(notifications, boottime_ms())
     if membership is None or not own.known or delegated is None:
         return
     crl_expiry = get_local_ca_and_crl_expiry_dates(notifications.renewal.authority).crl
@@ -244,7 +247,7 @@ def _scan_new_journal_rows_for_alerts(
             recorded |= _record_alert_for_journal_event(notifications, batch, row, sequence, now)
     if failures or recorded or len(rows) == SCAN_ROWS_MAX:
         text = f"{ledger.term} {reached}".encode()
-        batch.set_local(LOCAL_READ_TO, text)
+        batch.set_node_local_value(LOCAL_READ_TO, text)
     previous = cursor.read_to
     # The scan includes this batch's rows, whose sequence numbers are reused after a rollback.
     batch.on_rollback.append(lambda: setattr(cursor, "read_to", previous))
@@ -335,7 +338,7 @@ def _recheck_next_page_of_stored_alerts(
     # again.
     detectors = (
         KEY_HOLDER_DETECTORS
-        if has_uptime_to_judge_reachability(notifications.failover, boottime_ms())
+        if has_run_long_enough_to_judge_reachability(notifications.failover, boottime_ms())
         else {}
     )
     of_guests = [row for row in rows if row.about.startswith(alerts.GUEST_SUBJECT_PREFIX)]
@@ -394,7 +397,7 @@ def _clear_member_alerts(
     notifications: NotificationState, batch: Batch, member_ids: set[str]
 ) -> None:
     """Clear the alerts of members whose journal rows were set aside after a split brain."""
-    for row in notifications.ledger.list_alerts_for_subjects(member_ids) if member_ids else ():
+    for row in notifications.ledger.list_alerts_by_subject_ids(member_ids) if member_ids else ():
         _clear_alert(batch, row)
 
 
@@ -436,7 +439,7 @@ def _record_pending_approval_alerts(
     rows = ledger.list_approvals_pending_since(now - APPROVAL_ALERT_DELAY_S, PAGE_SIZE)
     if not rows:
         return
-    known = {row.about for row in ledger.list_alerts_for_subjects(row[0] for row in rows)}
+    known = {row.about for row in ledger.list_alerts_by_subject_ids(row[0] for row in rows)}
     capacity = ALERTS_PER_EVENT_MAX - ledger.count_alerts("approval.pending")
     new_rows = [row for row in rows if row[0] not in known]
     for approval_id, host, source, at, method in new_rows[:capacity]:
@@ -484,7 +487,7 @@ def _record_key_holder_problem_alerts(
             member = ledger.member_by_host(host)
             if member is None:
                 continue
-            known = {row.event for row in ledger.list_alerts_for_subjects([member.member_id])}
+            known = {row.event for row in ledger.list_alerts_by_subject_ids([member.member_id])}
             if event not in known:
                 detail = alerts.sanitize_line(reason, alerts.DETAIL_LENGTH_MAX)
                 _save_alert(batch, alerts.Alert(event, member.member_id, host, now, detail=detail))

@@ -8,7 +8,7 @@ from functools import partial
 
 from broker.clock import boottime_ms
 from broker.core.batch import Batch
-from broker.failover.reachability import UNREACHABLE, has_uptime_to_judge_reachability
+from broker.failover.reachability import UNREACHABLE, has_run_long_enough_to_judge_reachability
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
 from broker.notifications.logic.alerts import DETAIL_LENGTH_MAX, sanitize_line
@@ -39,22 +39,22 @@ def update_redundancy_alert(
     holders = describe_standbys(notifications.replication, now_ms, now)
     standbys = [holder for holder in holders if holder.role == "standby"]
     ready = next((standby for standby in standbys if standby.state == "ready"), None)
-    stored = {row.event: row for row in notifications.ledger.list_alerts_for_subjects([SUBJECT])}
+    stored = {row.event: row for row in notifications.ledger.list_alerts_by_subject_ids([SUBJECT])}
     if ready is not None or not standbys:
         cursor.no_standby_since_ms = None
         # Right after a restart, an unreachable standby still looks ready.
-        can_judge = has_uptime_to_judge_reachability(notifications.failover, now_ms)
+        can_judge = has_run_long_enough_to_judge_reachability(notifications.failover, now_ms)
         if ready is not None and LOST in stored and can_judge:
-            _resolve_alert(notifications, batch, stored[LOST], ready.host, now)
+            _resolve_redundancy_alert(notifications, batch, stored[LOST], ready.host, now)
         return
     if cursor.no_standby_since_ms is None or cursor.no_standby_since_ms < cursor.awake_ms:
         cursor.no_standby_since_ms = now_ms
     has_lasted = now_ms - cursor.no_standby_since_ms >= notifications.settings.failover.grace.ms
     if has_lasted and LOST not in stored:
-        _raise_alert(notifications, batch, standbys, stored.get(RESTORED), now)
+        _raise_redundancy_alert(notifications, batch, standbys, stored.get(RESTORED), now)
 
 
-def _raise_alert(
+def _raise_redundancy_alert(
     notifications: NotificationState,
     batch: Batch,
     standbys: Sequence[StandbyListEntry],
@@ -74,7 +74,7 @@ def _raise_alert(
     batch.run_unreplicated_ledger_write(partial(Ledger.save_alert, alert=row))
 
 
-def _resolve_alert(
+def _resolve_redundancy_alert(
     notifications: NotificationState, batch: Batch, lost: AlertRow, standby: str, now: UnixSeconds
 ) -> None:
     batch.run_unreplicated_ledger_write(partial(Ledger.delete_alert, alert=lost))

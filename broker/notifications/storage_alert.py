@@ -37,7 +37,7 @@ def update_storage_alert(notifications: NotificationState, batch: Batch, now_ms:
     failure, cursor = notifications.core.storage, notifications.cursor
     if failure is None:
         if cursor.unwritten:
-            _queue_unwritten_alerts_and_report_recovery(notifications, batch)
+            _flush_alerts_after_storage_recovery(notifications, batch)
         return
     due = now_ms - failure.since_ms >= ALERT_DELAY_MS and not cursor.unwritten
     if (
@@ -77,9 +77,7 @@ def _build_storage_failure_notice(
     return replace(notice, hint=failure.hint)
 
 
-def _queue_unwritten_alerts_and_report_recovery(
-    notifications: NotificationState, batch: Batch
-) -> None:
+def _flush_alerts_after_storage_recovery(notifications: NotificationState, batch: Batch) -> None:
     """Move in-memory notifications to the outbox, and report that storage works again."""
     cursor, host = notifications.cursor, notifications.node.host
     entries, cursor.unwritten = cursor.unwritten, ()

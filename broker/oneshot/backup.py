@@ -49,7 +49,7 @@ from broker.pki.backup_format import (
     KEY_BYTES,
     VERSION,
     BackupHeader,
-    BackupKeyBindingContext,
+    BackupKeyHPKEContext,
     SignedHeader,
     encrypt_backup_content_key,
 )
@@ -57,7 +57,7 @@ from broker.runtime.files import ensure_private_directory
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.units import UnixSeconds
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 from broker.wire.node import Membership
 
 NICE_INCREMENT = 10
@@ -135,7 +135,7 @@ def _write_backup(settings: Settings, paths: Paths, workdir: Path, staged: Path)
             hint="stop the node and copy its home directory instead",
         )
     key = os.urandom(KEY_BYTES)
-    identity = BackupKeyBindingContext(
+    identity = BackupKeyHPKEContext(
         mesh.mesh_id, membership.host, head.term, head.sequence, head.hash
     )
     size, digest = write_encrypted_backup_body(staged, key, files)
@@ -157,7 +157,7 @@ def _write_backup(settings: Settings, paths: Paths, workdir: Path, staged: Path)
         issuing=vault.issuing,
         next_pin=rollover.pin if rollover is not None and rollover.phase == "trusting" else "",
     )
-    raw = encode_body(header)
+    raw = encode_untagged_struct(header)
     write_signed_trailer(staged, header, SignedHeader(raw))
     _verify_backup(staged, header, key, workdir)
     return StagedBackup(str(staged), raw)
@@ -211,7 +211,7 @@ def _verify_ledger_copy(copy: Path, host: str) -> tuple[MeshRow, RolloverRow | N
 def _verify_backup(staged: Path, header: BackupHeader, key: bytes, workdir: Path) -> None:
     """Decrypt the finished file as a restore would, and compare it with the original files."""
     signed, size = read_signed_trailer(staged)
-    if signed.header != encode_body(header):
+    if signed.header != encode_untagged_struct(header):
         raise errors.BackupRejectedError(
             "backup verification failed: the header read back differs from the one written"
         )

@@ -55,8 +55,12 @@ from broker.policy.names import (
     validate_joining_host_name,
 )
 from broker.policy.renewal_schedule import suggest_fix_for_few_renewal_attempts
-from broker.policy.rules import build_policy_allowed_host_sans, require_sans_allowed, widen_policy
-from broker.runtime.addresses import detect_addresses, fallback_addresses
+from broker.policy.rules import (
+    add_domains_and_networks_to_policy,
+    build_policy_allowed_host_sans,
+    require_sans_allowed,
+)
+from broker.runtime.addresses import detect_addresses, get_bridge_or_loopback_addresses
 from broker.runtime.files import ensure_private_directory
 from broker.runtime.formatting import format_datetime
 from broker.runtime.paths import Paths
@@ -109,7 +113,7 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         settings,
         host,
         make_mesh_internal_domain(request.name),
-        detect_addresses() or fallback_addresses(),
+        detect_addresses() or get_bridge_or_loopback_addresses(),
     )
     sans = _build_first_node_sans(
         settings, request.policy, endpoint, make_mesh_internal_domain(request.name)
@@ -211,7 +215,7 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
 
 
 def _build_initial_policy(request: CreateMeshParams) -> Policy:
-    policy = widen_policy(request.policy, request.domains, request.networks)
+    policy = add_domains_and_networks_to_policy(request.policy, request.domains, request.networks)
     return replace(policy, crl_url=normalize_crl_url(request.crl_url))
 
 

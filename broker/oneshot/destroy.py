@@ -39,7 +39,7 @@ from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.runtime.zmq_curve_keys import get_curve_key_directory
 from broker.wire.backup import AUDIT_EXPORT_FILE, DestroyParams, DestroyResult
-from broker.wire.codec import decode_body, decode_journal_record
+from broker.wire.codec import decode_journal_record, decode_untagged_struct
 from broker.wire.facts import MeshDestroyed
 from broker.wire.node import Membership
 
@@ -120,7 +120,7 @@ def _record_destruction_and_move_ledger(
         if not _is_restored_but_never_served(ledger) and (
             not last or last[0].event != MESH_DESTROYED
         ):
-            _require_only_ca_key_holder_is_self(ledger, membership)
+            _require_primary_is_sole_key_holder(ledger, membership)
             ledger.begin()
             ledger.append(MeshDestroyed(membership.host), actor=params.operator, now=wall_clock_s())
             ledger.commit()
@@ -148,13 +148,15 @@ def _is_restored_but_never_served(ledger: Ledger) -> bool:
     In that case the mesh still exists on other nodes.
     """
     raw = ledger.get_local_value(LOCAL_RESTORED)
-    return raw is not None and not decode_body(raw, RestoreMarker).settled
+    return raw is not None and not decode_untagged_struct(raw, RestoreMarker).settled
 
 
-def _require_only_ca_key_holder_is_self(ledger: Ledger, membership: Membership) -> None:
+def _require_primary_is_sole_key_holder(ledger: Ledger, membership: Membership) -> None:
     """Require that this node is the primary and that no other node holds the CA key."""
     raw = ledger.get_local_value(LOCAL_ELECTION)
-    phase = Phase(decode_body(raw, PersistedElectionState).phase) if raw else Phase.SERVING
+    phase = (
+        Phase(decode_untagged_struct(raw, PersistedElectionState).phase) if raw else Phase.SERVING
+    )
     if ledger.mesh() is None or phase not in PRIMARY_PHASES:
         raise errors.NotPrimaryError(
             f"{membership.host} is not the primary of {membership.mesh_name}; nothing was changed",

@@ -31,10 +31,10 @@ FAILURES_LISTED_MAX = 5
 
 def run_expiry_drill(settings: Settings, paths: Paths) -> int:
     """Run the expiry drill and print a `DrillReport` as JSON; exit with 1 if a step failed."""
-    return run_drill(ExpiryDrill, settings, paths)
+    return run_drill(RenewalAtExpiryDrill, settings, paths)
 
 
-class ExpiryDrill(FailoverDrill):
+class RenewalAtExpiryDrill(FailoverDrill):
     """A drill that checks whether each certificate can be renewed on its last day."""
 
     def run(self) -> DrillReport:  # type: ignore[explicit-override]  # typing.override is 3.12

@@ -227,10 +227,10 @@ class FailoverDrill:
             others=max(0, ledger.member_count() - 1),
             term=ledger.term,
             sequence=ledger.head.sequence,
-            survives_until=self._compute_first_failure_time_without_ca(),
+            survives_until=self._compute_first_member_expiry_in_ca_outage(),
         )
 
-    def _compute_first_failure_time_without_ca(self) -> UnixSeconds | None:
+    def _compute_first_member_expiry_in_ca_outage(self) -> UnixSeconds | None:
         """Return the time at which the first member would stop working if the CA went offline now.
 
         Members are assumed to have the same CRLs as this node.

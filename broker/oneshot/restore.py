@@ -83,7 +83,7 @@ from broker.runtime.settings import Settings
 from broker.text import EncodingError, decode_text
 from broker.wire.backup import RestoreParams, RestoreResult
 from broker.wire.base import RedactedRepr
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 
@@ -249,9 +249,10 @@ def _mark_ledger_as_restored(backup: ExtractedBackup) -> None:
             sequence=header.sequence,
         )
         ledger.begin()
-        ledger.set_local_value(LOCAL_RESTORED, encode_body(marker))
+        ledger.set_local_value(LOCAL_RESTORED, encode_untagged_struct(marker))
         ledger.set_local_value(
-            LOCAL_ELECTION, encode_body(_build_election_state_after_restore(ledger, header.host))
+            LOCAL_ELECTION,
+            encode_untagged_struct(_build_election_state_after_restore(ledger, header.host)),
         )
         ledger.commit()
 
@@ -260,7 +261,7 @@ def _build_election_state_after_restore(ledger: Ledger, host: str) -> PersistedE
     """Return the restored node's election state. A former primary does not resume serving."""
     raw, term = ledger.get_local_value(LOCAL_ELECTION), ledger.term
     stored = (
-        decode_body(raw, PersistedElectionState)
+        decode_untagged_struct(raw, PersistedElectionState)
         if raw
         else PersistedElectionState(Phase.SERVING, term, term, host, term)
     )

@@ -33,7 +33,7 @@ from broker.pki.chain import (
 )
 from broker.pki.recovery_kit import derive_recovery_private_key, derive_recovery_public_key
 from broker.wire.base import Body, RedactedRepr
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.ids import DER, Count, Hex, Host, Sequence, Term, Text, UnixSeconds
 
 MAGIC = b"certmesh backup\x00"
@@ -86,7 +86,7 @@ class SignedHeader(Body, frozen=True):
     signature: Annotated[bytes, Meta(max_length=SIGNATURE_BYTES_MAX)] = b""
 
 
-class BackupKeyBindingContext(msgspec.Struct, frozen=True):
+class BackupKeyHPKEContext(msgspec.Struct, frozen=True):
     """The mesh, node and journal head that a backup's encrypted content key is bound to."""
 
     mesh_id: str
@@ -106,15 +106,13 @@ class BackupKeyBindingContext(msgspec.Struct, frozen=True):
         return KEY_LABEL + b"".join(framed)
 
 
-def make_backup_key_binding_context(header: BackupHeader) -> BackupKeyBindingContext:
-    return BackupKeyBindingContext(
+def make_backup_key_hpke_context(header: BackupHeader) -> BackupKeyHPKEContext:
+    return BackupKeyHPKEContext(
         header.mesh_id, header.host, header.term, header.sequence, header.head_hash
     )
 
 
-def encrypt_backup_content_key(
-    key: bytes, recipient: str, subject: BackupKeyBindingContext
-) -> bytes:
+def encrypt_backup_content_key(key: bytes, recipient: str, subject: BackupKeyHPKEContext) -> bytes:
     """Encrypt the content key to the public recovery key `recipient`.
 
     Raises:
@@ -140,7 +138,7 @@ def decrypt_backup_content_key(header: BackupHeader, secret: bytes) -> bytes:
         return _make_hpke_suite().decrypt(
             header.sealed_key,
             derive_recovery_private_key(secret),
-            info=make_backup_key_binding_context(header).hpke_info,
+            info=make_backup_key_hpke_context(header).hpke_info,
         )
     except (InvalidTag, ValueError):
         raise BackupRejectedError(
@@ -184,7 +182,7 @@ def build_header_bytes_to_sign(header: bytes) -> bytes:
 
 def encode_trailer(signed: SignedHeader) -> bytes:
     """Encode the trailer that follows the last chunk."""
-    raw = encode_body(signed)
+    raw = encode_untagged_struct(signed)
     return raw + len(raw).to_bytes(LENGTH_BYTES) + MAGIC
 
 
@@ -204,7 +202,7 @@ def parse_trailer(end: bytes) -> tuple[SignedHeader, int]:
             "this file is not a certmesh backup, or it is truncated", hint="use a different file"
         )
     try:
-        signed = decode_body(end[-tail - size : -tail], SignedHeader)
+        signed = decode_untagged_struct(end[-tail - size : -tail], SignedHeader)
     except MeshError:
         raise BackupRejectedError("the header of this backup cannot be read") from None
     return signed, size + tail
@@ -217,7 +215,7 @@ def decode_header(raw: bytes) -> BackupHeader:
         BackupRejectedError: The header is malformed or has an unsupported version.
     """
     try:
-        header = decode_body(raw, BackupHeader)
+        header = decode_untagged_struct(raw, BackupHeader)
     except MeshError:
         raise BackupRejectedError("the header of this backup cannot be read") from None
     if header.version != VERSION:

@@ -24,7 +24,7 @@ from broker.pki.chain import (
     parse_der_certificate,
 )
 from broker.pki.issuer import Issuer
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.roster import BUNDLE_LABEL, SignedTrustBundle, TrustBundleContents
 
 CONTEXT = BUNDLE_LABEL
@@ -32,7 +32,7 @@ CONTEXT = BUNDLE_LABEL
 
 def sign_bundle(issuer: Issuer, body: TrustBundleContents) -> SignedTrustBundle:
     """Sign `body` with the issuing key and attach the issuing certificate."""
-    raw = encode_body(body)
+    raw = encode_untagged_struct(body)
     return SignedTrustBundle(
         body=raw, issuing=issuer.issuing_der, signature=issuer.sign(CONTEXT + raw)
     )
@@ -73,7 +73,7 @@ def verify_bundle(
     except InvalidSignature:
         raise BundleRejectedError("the bundle's signature is invalid") from None
     try:
-        body = decode_body(signed.body, TrustBundleContents)
+        body = decode_untagged_struct(signed.body, TrustBundleContents)
     except MeshError as error:
         raise BundleRejectedError(f"cannot decode the bundle's body: {error.detail}") from None
     if body.mesh_id != mesh_id:

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_der_private_key
 
 from broker.certfiles.pem import split_concatenated_der
-from broker.certfiles.x509_fields import load_foreign_certificate
+from broker.certfiles.x509_fields import load_third_party_certificate
 from broker.pki.authority import build_ca_key_usage
 from broker.pki.chain import get_subject_key_identifier, parse_der_certificate
 
@@ -21,7 +21,7 @@ PATH_LENGTH_MIN = 2
 """Two CAs lie between the old root and a leaf: the next root and its issuing CA."""
 
 
-def get_subject_next_root_must_reuse(root: bytes, *, bounded: bool = False) -> x509.Name | None:
+def get_required_subject_for_next_root(root: bytes, *, bounded: bool = False) -> x509.Name | None:
     """Return the subject that the next root must reuse, or None if it can have a new one.
 
     Roots from older releases have a path length of 1. A self-issued certificate (same subject as
@@ -57,7 +57,7 @@ def does_root_allow_two_intermediates(root: bytes) -> bool:
 @functools.lru_cache(maxsize=8)
 def find_earliest_not_after(der: bytes) -> int:
     """Return the earliest notAfter of one or more concatenated DER certificates."""
-    certificates = map(load_foreign_certificate, split_concatenated_der(der))
+    certificates = map(load_third_party_certificate, split_concatenated_der(der))
     return int(min(cert.not_valid_after_utc for cert in certificates).timestamp())
 
 

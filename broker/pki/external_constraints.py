@@ -12,7 +12,7 @@ from cryptography import x509
 from broker.certfiles.ca_certificate import get_name_constraints
 from broker.certfiles.contents import format_subject
 from broker.certfiles.pem import split_concatenated_der
-from broker.certfiles.x509_fields import PARSE_ERRORS, load_foreign_certificate
+from broker.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
 from broker.pki.chain import compute_key_identifier, encode_public_key_info, parse_der_certificate
 from broker.pki.profile import Network
 from broker.wire.hostname import is_dns_name
@@ -34,21 +34,27 @@ class ExternalChain:
     """
 
     def __init__(self, cross: bytes, root: bytes) -> None:
-        served = [load_foreign_certificate(der) for der in split_concatenated_der(cross)]
+        served = [load_third_party_certificate(der) for der in split_concatenated_der(cross)]
         roots = split_concatenated_der(root)
         self.name = format_subject(roots[-1])[:SUBJECT_LENGTH_MAX]
         # See `cross_sign_mesh_root`: these form a second, shorter path.
         self._shortcuts = [cert for cert in served if _certifies_mesh_intermediate(cert)]
         self._served = [cert for cert in served if cert not in self._shortcuts]
-        path = (*self._served, *map(load_foreign_certificate, roots))
-        self._constraints = [ext.value for ext in map(_read_constraints, path) if ext is not None]
+        path = (*self._served, *map(load_third_party_certificate, roots))
+        self._constraints = [
+            ext.value for ext in map(_read_name_constraints, path) if ext is not None
+        ]
 
     def list_permitted_domains(self) -> list[str]:
-        subtrees = (s for c in self._constraints for s in _list_subtrees(c.permitted_subtrees))
+        subtrees = (
+            s
+            for c in self._constraints
+            for s in _list_name_constraint_subtrees(c.permitted_subtrees)
+        )
         domains = (subtree.lstrip(".") for subtree in subtrees if isinstance(subtree, str))
         return list(dict.fromkeys(filter(is_dns_name, domains)))
 
-    def find_rejected(self, names: Iterable[str]) -> list[str]:
+    def find_names_violating_constraints(self, names: Iterable[str]) -> list[str]:
         """Return the entries of `names` that this chain's name constraints do not fully permit.
 
         An entry is a DNS name, an IP address, a `*.domain` pattern or a network.
@@ -59,19 +65,24 @@ class ExternalChain:
             if not all(_permits(constraints, _parse(name)) for constraints in self._constraints)
         ]
 
-    def find_test_name(self, patterns: Iterable[str]) -> str:
+    def find_permitted_dns_name(self, patterns: Iterable[str]) -> str:
         """Return a DNS name that both the policy's patterns and this chain permit, or ""."""
         ours = [pattern.removeprefix("*.") for pattern in patterns]
         theirs = (d for d in self.list_permitted_domains() if any(_is_within(d, o) for o in ours))
         names = (f"{TEST_LABEL}.{domain}" for domain in (*ours, *theirs))
-        return next((n for n in names if is_dns_name(n) and not self.find_rejected([n])), "")
+        return next(
+            (n for n in names if is_dns_name(n) and not self.find_names_violating_constraints([n])),
+            "",
+        )
 
-    def describe_rejected(self, names: Iterable[str], certificates: str) -> tuple[str, ...]:
+    def describe_name_constraint_violations(
+        self, names: Iterable[str], certificates: str
+    ) -> tuple[str, ...]:
         """Return a warning if this chain's name constraints exclude any of `names`.
 
         `certificates` is the warning's phrase for the certificates that clients will reject.
         """
-        rejected = self.find_rejected(names)
+        rejected = self.find_names_violating_constraints(names)
         if not rejected:
             return ()
         listed = ", ".join(rejected[:NAMES_LISTED_MAX])
@@ -90,9 +101,9 @@ class ExternalChain:
             domain: The mesh's own domain, which is in every member's certificate.
             issuing: The current intermediate certificate.
         """
-        affects_members = bool(self.find_rejected([f"*.{domain}"]))
+        affects_members = bool(self.find_names_violating_constraints([f"*.{domain}"]))
         affected = "some certificates" + ", including every member's own" * affects_members
-        yield from self.describe_rejected(allowed, affected)
+        yield from self.describe_name_constraint_violations(allowed, affected)
         if len(self._served) > 1:
             yield (
                 "GnuTLS clients that trust only this mesh's own root reject the cross-signed "
@@ -120,7 +131,7 @@ def _certifies_mesh_intermediate(certificate: x509.Certificate) -> bool:
     return key_id in certificate.tbs_certificate_bytes
 
 
-def _read_constraints(cert: x509.Certificate) -> x509.Extension[x509.NameConstraints] | None:
+def _read_name_constraints(cert: x509.Certificate) -> x509.Extension[x509.NameConstraints] | None:
     try:
         return get_name_constraints(cert)
     except PARSE_ERRORS:
@@ -135,7 +146,7 @@ def _parse(name: str) -> Subtree:
         return name.removeprefix("*")
 
 
-def _list_subtrees(names: Iterable[x509.GeneralName] | None) -> list[Subtree]:
+def _list_name_constraint_subtrees(names: Iterable[x509.GeneralName] | None) -> list[Subtree]:
     return [
         name.value.lower() if isinstance(name, x509.DNSName) else ipaddress.ip_network(name.value)
         for name in names or ()
@@ -146,13 +157,13 @@ def _list_subtrees(names: Iterable[x509.GeneralName] | None) -> list[Subtree]:
 def _permits(constraints: x509.NameConstraints, subject: Subtree) -> bool:
     permitted = [
         subtree
-        for subtree in _list_subtrees(constraints.permitted_subtrees)
+        for subtree in _list_name_constraint_subtrees(constraints.permitted_subtrees)
         if isinstance(subtree, str) == isinstance(subject, str)
     ]
     is_single_name = isinstance(subject, str) and not subject.startswith(".")
     is_excluded = any(
         _is_within(subject, subtree) or (not is_single_name and _is_within(subtree, subject))
-        for subtree in _list_subtrees(constraints.excluded_subtrees)
+        for subtree in _list_name_constraint_subtrees(constraints.excluded_subtrees)
     )
     return not is_excluded and (not permitted or any(_is_within(subject, s) for s in permitted))
 

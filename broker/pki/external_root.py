@@ -23,7 +23,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, PublicKeyAlgorithmOID
 
 from broker.certfiles.contents import format_subject
 from broker.certfiles.pem import split_concatenated_der
-from broker.certfiles.x509_fields import PARSE_ERRORS, load_foreign_certificate
+from broker.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
 from broker.errors import FileRejectedError
 from broker.pki.chain import STRICT_ERRORS, convert_to_utc_datetime
 from broker.pki.csr import RSA_BITS_MIN
@@ -259,7 +259,7 @@ def _find_cross_certificate_problems(
     )
     if key_id is not None and key_id != expected:
         yield "has a different subject key identifier than the CSR"
-    if weak_hash := _get_weak_hash(cross):
+    if weak_hash := _get_weak_signature_hash_name(cross):
         yield f"is signed with {weak_hash}, which clients reject: use SHA-256"
     begin, end = cross.not_valid_before_utc, cross.not_valid_after_utc
     if not begin <= convert_to_utc_datetime(now) <= end:
@@ -311,8 +311,8 @@ def _is_signed_by(child: x509.Certificate, parent: x509.Certificate) -> bool:
         # The library cannot verify old algorithms, but clients do not verify a root's
         # self-signature either. A key type that does not match the signature also ends up here.
         if child == parent:
-            return bool(_get_weak_hash(child)) or _has_rsa_pss_key(child)
-        if weak_hash := _get_weak_hash(child):
+            return bool(_get_weak_signature_hash_name(child)) or _has_rsa_pss_key(child)
+        if weak_hash := _get_weak_signature_hash_name(child):
             raise FileRejectedError(
                 f"{_format_subject(child)} is signed with {weak_hash}, which clients reject",
                 hint="sign it again with SHA-256, or use the root certificate and its key",
@@ -321,7 +321,7 @@ def _is_signed_by(child: x509.Certificate, parent: x509.Certificate) -> bool:
     return True
 
 
-def _get_weak_hash(cert: x509.Certificate) -> str:
+def _get_weak_signature_hash_name(cert: x509.Certificate) -> str:
     try:
         algorithm = cert.signature_hash_algorithm
     except PARSE_ERRORS:
@@ -426,7 +426,7 @@ def _get_extension(cert: x509.Certificate, kind: type[ExtensionT]) -> ExtensionT
 
 def _parse_certificate(der: bytes) -> x509.Certificate:
     try:
-        certificate = load_foreign_certificate(der)
+        certificate = load_third_party_certificate(der)
     except PARSE_ERRORS:
         raise FileRejectedError("one of the certificates cannot be read") from None
     return certificate

@@ -32,7 +32,7 @@ from broker.pki.chain import (
 from broker.pki.profile import read_issuer_constraints
 from broker.pki.seal import SHARED_SLOT_KINDS, DecryptedCAKeys, PlaintextCAKeyMaterial, SealedKeys
 from broker.wire.base import RedactedRepr
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 
 __all__ = [
     "EphemeralTransferKeyPair",
@@ -129,7 +129,7 @@ def encrypt_key_material(
     try:
         recipient = X25519PublicKey.from_public_bytes(public_key)
         return _make_hpke_suite().encrypt(
-            encode_body(material), recipient, info=binding.encode_hpke_info()
+            encode_untagged_struct(material), recipient, info=binding.encode_hpke_info()
         )
     except ValueError:
         raise KeyRejectedError("the transfer key is not a valid X25519 public key") from None
@@ -152,7 +152,7 @@ def decrypt_key_material(
             hint=RETRY_HINT,
         ) from None
     try:
-        return decode_body(raw, PlaintextCAKeyMaterial)
+        return decode_untagged_struct(raw, PlaintextCAKeyMaterial)
     except MeshError:
         # Omit the decoder's message, which could reveal secret content.
         raise KeyRejectedError(

@@ -67,7 +67,7 @@ def parse_operator_csr(der: bytes) -> CertificateRequest:
             hint=NEW_KEY_HINT,
         ) from None
     try:
-        key, is_rsa_pss = _load_strong_key(fields.spki)
+        key, is_rsa_pss = _load_public_key_and_check_strength(fields.spki)
     except PARSE_ERRORS:
         raise CSRRejectedError(
             "the CSR's public key is malformed or of an unsupported type", hint=NEW_KEY_HINT
@@ -91,7 +91,7 @@ def parse_operator_csr(der: bytes) -> CertificateRequest:
     )
 
 
-def _load_strong_key(spki: Element) -> tuple[LeafKey, bool]:
+def _load_public_key_and_check_strength(spki: Element) -> tuple[LeafKey, bool]:
     """Return the key, and whether it is an RSA key restricted to PSS (RFC 4055 1.2)."""
     algorithm, bits = spki.list_children()
     oid, *_parameters = algorithm.list_children()
@@ -100,19 +100,21 @@ def _load_strong_key(spki: Element) -> tuple[LeafKey, bool]:
         numbers = read_element(bits.content[1:]).list_children()
         modulus, exponent = (int.from_bytes(number.content) for number in numbers)
         if not RSA_BITS_MIN <= modulus.bit_length() <= RSA_BITS_MAX:
-            raise _reject_key(f"an RSA key of {modulus.bit_length()} bits")
+            raise _make_key_rejected_error(f"an RSA key of {modulus.bit_length()} bits")
         if not RSA_EXPONENT_MIN <= exponent <= RSA_EXPONENT_MAX:
-            raise _reject_key("an RSA key with an unusual public exponent")
+            raise _make_key_rejected_error("an RSA key with an unusual public exponent")
         return rsa.RSAPublicNumbers(exponent, modulus).public_key(), oid.read_oid() == _RSA_PSS
     key = load_der_public_key(spki.raw)
     if isinstance(key, ec.EllipticCurvePublicKey) and key.key_size < CURVE_BITS_MIN:
-        raise _reject_key(f"an elliptic-curve key on {key.curve.name}")
+        raise _make_key_rejected_error(f"an elliptic-curve key on {key.curve.name}")
     if not isinstance(key, LeafKey):
-        raise _reject_key(f"a key of type {type(key).__name__.removesuffix('PublicKey')}")
+        raise _make_key_rejected_error(
+            f"a key of type {type(key).__name__.removesuffix('PublicKey')}"
+        )
     return key, False
 
 
-def _reject_key(description: str) -> CSRRejectedError:
+def _make_key_rejected_error(description: str) -> CSRRejectedError:
     return CSRRejectedError(
         f"{description} is not accepted; use RSA with at least {RSA_BITS_MIN} bits, or an "
         f"elliptic curve with at least {CURVE_BITS_MIN}",
@@ -125,11 +127,18 @@ def _verify_signature(fields: CSRFields, key: LeafKey) -> None:
     if isinstance(key, ed25519.Ed25519PublicKey | ed448.Ed448PublicKey):
         key.verify(fields.signature, fields.signed)
     elif isinstance(key, ec.EllipticCurvePublicKey):
-        key.verify(fields.signature, fields.signed, ec.ECDSA(_get_hash(fields.algorithm)))
+        key.verify(
+            fields.signature, fields.signed, ec.ECDSA(_parse_hash_algorithm(fields.algorithm))
+        )
     elif oid.read_oid() == _RSA_PSS:
         key.verify(fields.signature, fields.signed, *_read_pss_parameters(*parameters))
     else:
-        key.verify(fields.signature, fields.signed, padding.PKCS1v15(), _get_hash(fields.algorithm))
+        key.verify(
+            fields.signature,
+            fields.signed,
+            padding.PKCS1v15(),
+            _parse_hash_algorithm(fields.algorithm),
+        )
 
 
 def _read_pss_parameters(parameters: Element) -> tuple[padding.PSS, hashes.HashAlgorithm]:
@@ -138,14 +147,14 @@ def _read_pss_parameters(parameters: Element) -> tuple[padding.PSS, hashes.HashA
     mask_hash = message_hash
     for field in parameters.list_children():
         if field.tag == CONTEXT_0:
-            message_hash = _get_hash(read_element(field.content))
+            message_hash = _parse_hash_algorithm(read_element(field.content))
         elif field.tag == CONTEXT_0 + 1:
             _mgf1, mask_algorithm = read_element(field.content).list_children()
-            mask_hash = _get_hash(mask_algorithm)
+            mask_hash = _parse_hash_algorithm(mask_algorithm)
     return padding.PSS(padding.MGF1(mask_hash), padding.PSS.AUTO), message_hash
 
 
-def _get_hash(algorithm: Element) -> hashes.HashAlgorithm:
+def _parse_hash_algorithm(algorithm: Element) -> hashes.HashAlgorithm:
     oid = read_element(algorithm.content).read_oid()
     if oid not in _HASHES:
         raise CSRRejectedError(

@@ -16,9 +16,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.certfiles.ca_certificate import (
     build_crl_distribution_point,
+    get_ca_reissue_number,
     get_name_constraints,
-    get_revision,
-    make_serial_with_revision,
+    make_ca_serial_with_reissue_number,
 )
 from broker.pki.authority import build_name_constraints
 from broker.pki.chain import (
@@ -45,7 +45,7 @@ class IntermediateProfile(msgspec.Struct, frozen=True):
     crl_url: str
 
 
-def resign_issuing_certificate(
+def extend_issuing_certificate_validity(
     issuing: bytes, root: bytes, root_key: bytes, *, serial: int, not_after: int
 ) -> bytes:
     """Re-sign the issuing certificate with a new serial and expiry, and return it as DER.
@@ -58,7 +58,7 @@ def resign_issuing_certificate(
     """
     current, issuer = parse_der_certificate(issuing), parse_der_certificate(root)
     end = min(convert_to_utc_datetime(not_after), issuer.not_valid_after_utc)
-    serial = make_serial_with_revision(get_revision(current), serial)
+    serial = make_ca_serial_with_reissue_number(get_ca_reissue_number(current), serial)
     return _sign(current, issuer, root_key, serial, end, current.extensions)
 
 
@@ -81,12 +81,14 @@ def reissue_issuing_certificate(
     """
     current, issuer = parse_der_certificate(issuing), parse_der_certificate(root)
     constraints = build_name_constraints(profile.names, profile.networks)
-    extensions = _list_fixed_extensions(current)
+    extensions = _list_extensions_kept_on_reissue(current)
     extensions.append(x509.Extension(constraints.oid, profile.critical, constraints))
     if profile.crl_url:
         point = build_crl_distribution_point(profile.crl_url, get_subject_key_identifier(root))
         extensions.append(x509.Extension(point.oid, critical=False, value=point))
-    serial = make_serial_with_revision(max(now, get_revision(current) + 1), serial)
+    serial = make_ca_serial_with_reissue_number(
+        max(now, get_ca_reissue_number(current) + 1), serial
+    )
     return _sign(current, issuer, root_key, serial, current.not_valid_after_utc, extensions)
 
 
@@ -106,18 +108,18 @@ def is_renewal_of_issuing_certificate(candidate: bytes, current: bytes, root: by
         return False
     if new.subject != old.subject or new.public_key() != old.public_key():
         return False
-    if get_revision(new) != get_revision(old):
+    if get_ca_reissue_number(new) != get_ca_reissue_number(old):
         return (
-            get_revision(new) > get_revision(old)
+            get_ca_reissue_number(new) > get_ca_reissue_number(old)
             and get_name_constraints(new) is not None
-            and _list_fixed_extensions(new) == _list_fixed_extensions(old)
+            and _list_extensions_kept_on_reissue(new) == _list_extensions_kept_on_reissue(old)
         )
     return new.not_valid_after_utc > old.not_valid_after_utc and list(new.extensions) == list(
         old.extensions
     )
 
 
-def _list_fixed_extensions(certificate: x509.Certificate) -> list[Extension]:
+def _list_extensions_kept_on_reissue(certificate: x509.Certificate) -> list[Extension]:
     """Return the extensions that stay the same when the intermediate CA is reissued."""
     return [
         extension

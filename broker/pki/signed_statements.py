@@ -21,7 +21,7 @@ from broker.errors import ClaimRejectedError, MeshError
 from broker.pki.chain import get_p256_public_key, parse_der_certificate
 from broker.pki.issuer import Issuer
 from broker.wire import signed_statements as wire
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 
 BEAT = "beat"
 HEAD = "head"
@@ -45,7 +45,7 @@ T = TypeVar("T")
 def sign_leader_heartbeat(
     issuer: Issuer, beat: wire.PrimaryHeartbeat
 ) -> wire.SignedPrimaryHeartbeat:
-    raw = encode_body(beat)
+    raw = encode_untagged_struct(beat)
     return wire.SignedPrimaryHeartbeat(
         body=raw, signature=issuer.sign(_make_domain_separation_prefix(BEAT) + raw)
     )
@@ -54,7 +54,7 @@ def sign_leader_heartbeat(
 def sign_journal_head(
     issuer: Issuer, statement: wire.JournalHeadStatement
 ) -> wire.SignedJournalHead:
-    raw = encode_body(statement)
+    raw = encode_untagged_struct(statement)
     return wire.SignedJournalHead(
         body=raw, signature=issuer.sign(_make_domain_separation_prefix(HEAD) + raw)
     )
@@ -63,7 +63,7 @@ def sign_journal_head(
 def sign_host_name_statement(
     issuer: Issuer, statement: wire.MemberNameStatement
 ) -> wire.SignedMemberName:
-    raw = encode_body(statement)
+    raw = encode_untagged_struct(statement)
     return wire.SignedMemberName(
         body=raw, signature=issuer.sign(_make_domain_separation_prefix(NAME) + raw)
     )
@@ -73,7 +73,7 @@ def sign_renewal_authorization(
     issuer: Issuer, statement: wire.RenewalAuthorization
 ) -> wire.SignedRenewalAuthorization:
     """Sign a statement that allows another machine to renew one member's certificate."""
-    raw = encode_body(statement)
+    raw = encode_untagged_struct(statement)
     return wire.SignedRenewalAuthorization(
         body=raw, signature=issuer.sign(_make_domain_separation_prefix(MANDATE) + raw)
     )
@@ -158,7 +158,7 @@ def _make_statement_signature_verifier(
         except InvalidSignature:
             raise ClaimRejectedError(f"the signed {label} has an invalid signature") from None
         try:
-            statement = decode_body(body, statement_type)
+            statement = decode_untagged_struct(body, statement_type)
         except MeshError as error:
             raise ClaimRejectedError(f"cannot decode the signed {label}: {error.detail}") from None
         if statement.mesh_id != mesh_id:

@@ -39,7 +39,7 @@ UNUSED_NONCE = bytes(NONCE_BYTES)
 """Placeholder nonce for blobs encrypted to the public recovery key; HPKE derives its own."""
 
 
-class UnattendedSlotSecrets(RedactedRepr, msgspec.Struct, frozen=True):
+class UnattendedUnlockSecrets(RedactedRepr, msgspec.Struct, frozen=True):
     """The key slot secrets that are available without asking an operator.
 
     `secrets` maps slot IDs to secrets, such as the content of a slot's file. `kit` is the recovery
@@ -50,7 +50,7 @@ class UnattendedSlotSecrets(RedactedRepr, msgspec.Struct, frozen=True):
     kit: str = ""
 
 
-def encrypt_wrapping_key_under_another(
+def encrypt_wrapping_key_with_wrapping_key(
     sealer: CASecretEncryptor, key: bytes, target: bytes
 ) -> EncryptedBlob:
     """Encrypt the wrapping key `target` under the wrapping key `key`."""
@@ -113,7 +113,7 @@ def sync_key_slots_from_active_ca(sealed: SealedKeys, active: SealedKeys) -> Sea
 def update_slots_to_current_wrapping_key(
     sealed: SealedKeys,
     wrapping_key: bytes,
-    available: UnattendedSlotSecrets,
+    available: UnattendedUnlockSecrets,
     sealer: CASecretEncryptor,
 ) -> SealedKeys:
     """Re-encrypt the current wrapping key into key slots that still hold an older one.
@@ -129,7 +129,10 @@ def update_slots_to_current_wrapping_key(
 
 
 def _rewrap_slot(
-    slot: KeySlot, wrapping_key: bytes, available: UnattendedSlotSecrets, sealer: CASecretEncryptor
+    slot: KeySlot,
+    wrapping_key: bytes,
+    available: UnattendedUnlockSecrets,
+    sealer: CASecretEncryptor,
 ) -> KeySlot | None:
     purpose = make_key_slot_binding_label(slot.kind, slot.slot_id)
     if slot.kind == "recovery" and available.kit:

@@ -115,7 +115,7 @@ def assess_outage_tolerance(
     if not advice and not met and ca_not_after is not None and ca_not_after < now + budget_s:
         advice = "the issuing certificate expires within the outage budget: certmesh ca renew"
     elif not advice and not met:
-        advice = _advice_for_first_expiring_member(policy, weakest, now)
+        advice = _suggest_fix_for_first_expiring_member(policy, weakest, now)
     return OutageToleranceView(
         budget_s=budget_s,
         planned_s=plan_s,
@@ -128,7 +128,7 @@ def assess_outage_tolerance(
     )
 
 
-def _advice_for_first_expiring_member(
+def _suggest_fix_for_first_expiring_member(
     policy: Policy, member: MemberListEntry, now: UnixSeconds
 ) -> str:
     """Explain why the member that expires first misses the outage budget, and how to fix that."""

@@ -272,7 +272,7 @@ class RenewalRateLimiter:
         began_ms = self._started.get(key)
         return None if began_ms is None else began_ms + every_ms
 
-    def reserve_attempt_for_host_request(self, key: str, turn_ms: int, every_ms: int) -> None:
+    def reserve_attempt_for_pull_renewal(self, key: str, turn_ms: int, every_ms: int) -> None:
         """Reserve the renewal attempt at `turn_ms` for the host's own request.
 
         The reservation lasts one interval and keeps the CA from initiating a renewal. It is never

@@ -29,7 +29,12 @@ from broker.policy.names import (
 from broker.runtime.duration import format_duration_floor
 from broker.units import UnixSeconds
 from broker.wire.approval import WITHIN_POLICY_NOTE
-from broker.wire.hostname import SANS_MAX, is_dns_name, is_forbidden_in_label, normalize_dns_name
+from broker.wire.hostname import (
+    SANS_MAX,
+    is_char_forbidden_in_dns_label,
+    is_dns_name,
+    normalize_dns_name,
+)
 from broker.wire.policy import PATTERNS_MAX, Policy, PolicyPatch, normalize_crl_url
 from broker.wire.profiles import PROFILES
 
@@ -49,7 +54,7 @@ PRIVATE_DOMAINS = (
 PRIVATE_NETWORKS = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")
 
 
-def describe_enrollment_policy_concerns(policy: Policy, source: str, sans: Iterable[str]) -> str:
+def describe_policy_warnings_for_approver(policy: Policy, source: str, sans: Iterable[str]) -> str:
     """Summarize the policy's concerns about an enrollment request, for the approver.
 
     `source` is the client address seen by the gateway, and `sans` are the certificate's names.
@@ -113,7 +118,7 @@ def require_sans_allowed(policy: Policy, domain: str, sans: Iterable[str]) -> No
 
 def _describe_forbidden_character(san: str) -> str:
     letters = san.removeprefix(WILDCARD_PREFIX).lower().replace(".", "")
-    forbidden = next(filter(is_forbidden_in_label, letters), "")
+    forbidden = next(filter(is_char_forbidden_in_dns_label, letters), "")
     return f" (a host name cannot contain {forbidden!r})" if forbidden else ""
 
 
@@ -127,13 +132,13 @@ def _advise_on_disallowed_sans(policy: Policy, domain: str, sans: Sequence[str])
         if is_permitted_san(base, names=policy.names, networks=policy.networks):
             continue
         if _is_dotted_name(base):
-            domains.append(_suggest_domain(base))
+            domains.append(_suggest_domain_to_allow(base))
         elif base == san and is_dns_name(san):
             advice.append(f"a name needs a domain, such as {san}.{domain}")
         elif base == san:
-            networks.append(_suggest_network(san))
+            networks.append(_suggest_network_to_allow(san))
     if domains or networks:
-        options = format_widening_options(domains, networks)
+        options = format_domain_and_network_options(domains, networks)
         advice.append(
             f"see certmesh ca policy show; "
             f"to permit it, run on the CA: certmesh ca reissue {options}"
@@ -145,7 +150,7 @@ def _is_dotted_name(text: str) -> bool:
     return "." in text and is_dns_name(text)
 
 
-def _suggest_domain(name: str) -> str:
+def _suggest_domain_to_allow(name: str) -> str:
     """Return the private domain that `name` is in, or else `name` itself.
 
     The parent of any other name may belong to strangers, as `com` and `duckdns.org` do.
@@ -153,12 +158,12 @@ def _suggest_domain(name: str) -> str:
     return next((domain for domain in PRIVATE_DOMAINS if name.endswith(f".{domain}")), name)
 
 
-def _suggest_network(address: str) -> str:
+def _suggest_network_to_allow(address: str) -> str:
     private = (net for net in PRIVATE_NETWORKS if filter_addresses_in_networks([address], [net]))
     return next(private, address.partition("%")[0])
 
 
-def format_widening_options(names: Iterable[str], networks: Iterable[str]) -> str:
+def format_domain_and_network_options(names: Iterable[str], networks: Iterable[str]) -> str:
     """Return the `--domain` and `--network` options for validated domains and networks."""
     options = [f"--domain {name.removeprefix(WILDCARD_PREFIX)}" for name in names]
     options += [f"--network {network}" for network in networks]
@@ -261,7 +266,9 @@ def apply_policy_patch(policy: Policy, patch: PolicyPatch) -> Policy:
     return replace(policy, **changes)
 
 
-def widen_policy(policy: Policy, domains: Sequence[str], networks: Sequence[str]) -> Policy:
+def add_domains_and_networks_to_policy(
+    policy: Policy, domains: Sequence[str], networks: Sequence[str]
+) -> Policy:
     """Add the domains and networks that the policy does not cover yet.
 
     Raises:
@@ -273,7 +280,9 @@ def widen_policy(policy: Policy, domains: Sequence[str], networks: Sequence[str]
     )
     covered = tuple(name.removeprefix(WILDCARD_PREFIX) for name in policy.names)
     valid_networks = _canonicalize_networks(policy.networks)
-    names, added = find_policy_excess(requested, IssuerPolicyLimits(covered, valid_networks, 0))
+    names, added = find_policy_names_outside_constraints(
+        requested, IssuerPolicyLimits(covered, valid_networks, 0)
+    )
     widened = replace(policy, names=policy.names + names, networks=policy.networks + added)
     is_too_long = bool(names) and sum(map(len, widened.names)) > DOMAINS_LENGTH_MAX
     if is_too_long or max(len(widened.names), len(widened.networks)) > PATTERNS_MAX:
@@ -285,7 +294,7 @@ def widen_policy(policy: Policy, domains: Sequence[str], networks: Sequence[str]
     return widened
 
 
-def find_policy_excess(
+def find_policy_names_outside_constraints(
     policy: Policy, bounds: IssuerPolicyLimits
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the policy's names and networks that a CA certificate does not permit."""
@@ -302,12 +311,13 @@ def check_policy_within_issuer_constraints(policy: Policy, bounds: IssuerPolicyL
     Raises:
         PolicyRefusedError: The detail lists the offending names and networks.
     """
-    names, networks = find_policy_excess(policy, bounds)
+    names, networks = find_policy_names_outside_constraints(policy, bounds)
     if names or networks:
         raise PolicyRefusedError(
             "not permitted by the issuing certificate's name constraints: "
             + _format_names(names + networks),
-            hint=f"to permit it: certmesh ca reissue {format_widening_options(names, networks)}",
+            hint="to permit it: certmesh ca reissue "
+            + format_domain_and_network_options(names, networks),
         )
 
 
@@ -316,7 +326,7 @@ def list_risky_policy_warnings(
 ) -> tuple[str, ...]:
     """Return warnings for the operator about a policy that is valid but risky."""
     warnings = []
-    names, networks = find_policy_excess(policy, bounds)
+    names, networks = find_policy_names_outside_constraints(policy, bounds)
     if names or networks:
         warnings.append(
             f"the issuing certificate does not permit {_format_names(names + networks)}, which "

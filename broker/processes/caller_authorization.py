@@ -72,7 +72,7 @@ def authorize_request(
         request, RegisterWorker | WorkerHeartbeat | Goodbye
     ):
         raise UnregisteredError(
-            "this process is not registered with the broker", hint="send a ready message first"
+            "this process is not registered with the broker", hint="register with the broker first"
         )
     _check_service_may_send_request(processes, caller, request, handler)
     if handler.decision:

@@ -50,7 +50,7 @@ def lease_next_work_item_to_caller(
             key, item, caller.identity, now_ms=caller.now_ms, ttl_ms=LEASE_MS
         )
         batch.on_rollback.append(partial(processes.leases.remove_lease_if_present, grant))
-        _find_service_and_callbacks_for_item(processes, item)[1].on_leased(batch, caller, grant)
+        _find_work_source_for_item(processes, item)[1].on_leased(batch, caller, grant)
         return wire.LeaseWorkReply(wire.Lease(grant.lease_id, LEASE_MS, item), next_in_ms=0)
     return wire.LeaseWorkReply(None, next_in_ms=source.next_poll_ms(caller))
 
@@ -79,7 +79,7 @@ def release_lease(
 ) -> Ack:
     """End a lease without a result and make the item available again."""
     grant = processes.leases.pop_active_lease(request.lease_id, caller.identity, caller.now_ms)
-    _find_service_and_callbacks_for_item(processes, grant.item)[1].on_released(batch, caller, grant)
+    _find_work_source_for_item(processes, grant.item)[1].on_released(batch, caller, grant)
     publish_work_available(processes, batch, (grant,))
     return Ack()
 
@@ -90,12 +90,12 @@ def publish_work_available(
     """Notify workers that the items of these ended work leases can be leased again."""
     for grant in grants:
         batch.publish(
-            WorkAvailable(_find_service_and_callbacks_for_item(processes, grant.item)[0]),
+            WorkAvailable(_find_work_source_for_item(processes, grant.item)[0]),
             even_on_rollback=True,
         )
 
 
-def _find_service_and_callbacks_for_item(
+def _find_work_source_for_item(
     processes: ProcessRegistry, item: wire.WorkItem
 ) -> tuple[Service, BoundLeasableWorkCallbacks]:
     return next(entry for entry in processes.work.items() if isinstance(item, entry[1].kinds))
@@ -109,8 +109,8 @@ def record_leased_work_result(
     grant = processes.leases.close(request.lease_id, caller.identity, caller.now_ms)
     # Keep the item reserved until the result is committed, so that it is not leased again.
     batch.after_commit.append(lambda: processes.leases.remove_lease_if_present(grant))
-    batch.on_rollback.append(lambda: processes.leases.reactivate_closing_lease(grant.lease_id))
-    _find_service_and_callbacks_for_item(processes, grant.item)[1].on_result(
+    batch.on_rollback.append(lambda: processes.leases.restore_lease_after_rollback(grant.lease_id))
+    _find_work_source_for_item(processes, grant.item)[1].on_result(
         batch, caller, grant, request.result
     )
     return Ack()

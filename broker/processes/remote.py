@@ -91,7 +91,7 @@ def authorize_remote_request(
         raise
     if isinstance(request, RegisterWorker):
         check_workers_per_host_limit(
-            processes.workers.count_workers_with_key(caller.key, excluding=caller.identity)
+            processes.workers.count_workers_using_curve_key(caller.key, excluding=caller.identity)
         )
         return replace(
             request,
@@ -302,7 +302,7 @@ def _build_remote_worker_view(
         public_key=row.public_key,
         enrolled_at=row.enrolled_at,
         enrolled_by=row.enrolled_by,
-        connected=processes.workers.count_workers_with_key(row.public_key)
+        connected=processes.workers.count_workers_using_curve_key(row.public_key)
         if active and row.public_key
         else 0,
         renewals=processes.remote_renewals[row.grant_id],

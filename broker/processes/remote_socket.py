@@ -189,7 +189,7 @@ class RemoteWorkerListener:
     def _handle_zap_request(self, frames: list[bytes]) -> list[bytes]:
         try:
             request = remote.parse_zap_request(frames)
-        except remote.ZAPMalformedError as error:
+        except remote.MalformedZAPRequestError as error:
             return remote.build_zap_malformed_request_reply(error)
         try:
             grant = self._processes.grant_of(request.public_key)

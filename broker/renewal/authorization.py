@@ -228,7 +228,7 @@ def _verify_member_created_csr(
         raise ValueError("not in the roster")
     if record[0].member_id != member.member_id or record[
         1
-    ].serial not in get_serials_member_may_hold(renewal, member):
+    ].serial not in get_member_newest_and_served_serials(renewal, member):
         raise ValueError("not a certificate that this member holds")
 
     statement = build_rekey_proof_statement(mesh_id, proof.leaf, csr)
@@ -240,7 +240,7 @@ def format_serial(leaf: x509.Certificate) -> str:
     return format(leaf.serial_number, "x")
 
 
-def get_serials_member_may_hold(renewal: RenewalState, member: MemberRow) -> set[str]:
+def get_member_newest_and_served_serials(renewal: RenewalState, member: MemberRow) -> set[str]:
     """Return the serials that a member may hold: its newest ones and those it reported serving."""
     presence = renewal.node.presence.get(member.member_id)
     newest = renewal.ledger.list_member_certificates(member.member_id, HELD_CERTIFICATES_MAX)

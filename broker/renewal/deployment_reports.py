@@ -60,7 +60,9 @@ def record_deployment_report(
         not_after=UnixSeconds(certificate.not_after),
         at=wall_clock_s(),
     )
-    renewed = latest.state in DEPLOYED_STATES and _is_newest_and_not_due(member, certificate)
+    renewed = latest.state in DEPLOYED_STATES and _is_newest_cert_and_not_due_for_renewal(
+        member, certificate
+    )
     clears_error = renewed and bool(member.last_error)
     recorded = (
         member.served_serial,
@@ -77,7 +79,7 @@ def record_deployment_report(
     if (
         source != "work"
         and not clears_error
-        and not _try_consume_report_write_quota(renewal, batch, member, latest)
+        and not _try_consume_report_journal_quota(renewal, batch, member, latest)
     ):
         core.write_limiter.defer_served_cert_report(member_id, latest)
         return
@@ -136,7 +138,7 @@ def _is_old_cert_too_near_expiry(member: MemberRow, report: ServedCertificateRep
     return is_newest and member.serving_until <= report.at + ROLLBACK_MIN_VALIDITY_S
 
 
-def _try_consume_report_write_quota(
+def _try_consume_report_journal_quota(
     renewal: RenewalState, batch: Batch, member: MemberRow, report: ServedCertificateReport
 ) -> bool:
     """Apply the per-member rate limit on journaling deployment reports.
@@ -160,7 +162,7 @@ def _strip_change_count_suffix(detail: str) -> str:
     return detail.partition(CHANGE_COUNT_MARKER)[0]
 
 
-def _is_newest_and_not_due(member: MemberRow, certificate: CertificateRow) -> bool:
+def _is_newest_cert_and_not_due_for_renewal(member: MemberRow, certificate: CertificateRow) -> bool:
     """Return whether this is the member's newest certificate and is not due for renewal.
 
     A host that the CA cannot reach to renew keeps reporting its old certificate. Such a report must

@@ -22,7 +22,7 @@ from broker.renewal.local_retry import (
     adjust_due_time_for_local_failures,
     build_expired_cert_renewal_work,
     is_own_certificate_not_yet_valid,
-    must_renew_with_old_key,
+    must_sign_renewal_request_with_old_key,
 )
 from broker.renewal.rate_limit import (
     OWN_CERTIFICATE_KEY,
@@ -71,11 +71,13 @@ def iter_members_due_for_renewal(renewal: RenewalState, caller: Caller) -> Itera
         if not renewal.due and not _queue_next_page_of_due_members(renewal, caller):
             break
         while renewal.due:
-            yield from _yield_member_if_still_due(renewal, renewal.due.popleft(), caller)
+            yield from _yield_member_if_renewal_still_due(renewal, renewal.due.popleft(), caller)
     for _ in range(OFFLINE_CHECKS_PER_REQUEST):
         if renewal.due_after != SCAN_START or not renewal.due_offline:
             break
-        yield from _yield_member_if_still_due(renewal, renewal.due_offline.popleft(), caller)
+        yield from _yield_member_if_renewal_still_due(
+            renewal, renewal.due_offline.popleft(), caller
+        )
 
 
 def get_next_due_member_scan_delay_ms(renewal: RenewalState, caller: Caller) -> int | None:
@@ -149,7 +151,7 @@ def _can_attempt_member_renewal_now(renewal: RenewalState, row: DueRow, caller: 
     return True
 
 
-def _yield_member_if_still_due(
+def _yield_member_if_renewal_still_due(
     renewal: RenewalState, row: DueRow, caller: Caller
 ) -> Iterator[DueRow]:
     """Reload a queued member from the ledger and yield it if it is still ready for renewal."""
@@ -318,7 +320,7 @@ def _iter_own_cert_renewal_work(renewal: RenewalState, caller: Caller) -> Iterat
         return
     is_primary = node.role == "primary"
     sans: tuple[str, ...] = (node.membership.server_name,)
-    if must_renew_with_old_key(renewal, caller.now):
+    if must_sign_renewal_request_with_old_key(renewal, caller.now):
         work = build_expired_cert_renewal_work(renewal, caller, sans)
         yield (
             OWN_CERTIFICATE_KEY,
@@ -343,7 +345,9 @@ def _is_issuer_unavailable(renewal: RenewalState, now: UnixSeconds) -> bool:
     node = renewal.node
     if node.role == "primary":
         return renewal.authority.keys.issuer is None or not node.is_active_primary
-    return get_primary_endpoint(node) is None and not must_renew_with_old_key(renewal, now)
+    return get_primary_endpoint(node) is None and not must_sign_renewal_request_with_old_key(
+        renewal, now
+    )
 
 
 def _build_member_renewal_work_item(

@@ -41,7 +41,7 @@ from broker.pki.chain import (
     was_leaf_issued_by_key_id,
 )
 from broker.pki.csr import parse_csr
-from broker.renewal.authorization import format_serial, get_serials_member_may_hold
+from broker.renewal.authorization import format_serial, get_member_newest_and_served_serials
 from broker.renewal.handlers import renew_on_member_request
 from broker.renewal.state import RenewalState
 from broker.runtime.log_events import EventName
@@ -147,7 +147,7 @@ def _reject_revoked_or_superseded_cert(
         raise NotAMemberError(
             f"the certificate of {member.host} was issued by a CA that has been replaced", hint=hint
         )
-    if certificate.serial not in get_serials_member_may_hold(renewal, member):
+    if certificate.serial not in get_member_newest_and_served_serials(renewal, member):
         raise NotAMemberError(
             f"this certificate of {member.host} has been superseded by newer ones",
             hint=f"if its disk was restored, rejoin; {hint}",

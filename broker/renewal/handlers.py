@@ -81,13 +81,13 @@ def renew_certificate_for_work_lease(
     require_proof_member_created_csr(renewal, caller, member, request)
     csr = parse_csr(request.csr)
     if serial and member.current_serial != serial:
-        _require_retry_with_same_key(renewal, member, csr)
+        _require_same_key_if_already_renewed(renewal, member, csr)
     issued = _issue_or_reuse_certificate(renewal, batch, caller, member, csr)
     record_renewal_attempt_success(renewal, batch, member, pulled=False)
     return wire.RenewalAnswer(issued)
 
 
-def _require_retry_with_same_key(
+def _require_same_key_if_already_renewed(
     renewal: RenewalState, member: MemberRow, csr: CertificateRequest
 ) -> None:
     """Reject a second renewal under one work lease, unless the CSR repeats a certified key.

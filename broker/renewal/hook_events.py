@@ -26,7 +26,7 @@ from broker.renewal.state import HookEventCache, RenewalState, StoredHookEventSt
 from broker.runtime.hooks import HookEvent
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.work import RunHooks, RunHooksResult, WorkFailed
@@ -47,16 +47,16 @@ def detect_hook_events(renewal: RenewalState, batch: Batch) -> None:
     cache, events = renewal.hook_events, _load_hook_events(renewal)
     revocation_key, crl_stat = cache.revocation_key, cache.crl_stat
 
-    def restore_change_markers() -> None:
+    def reset_change_detection_after_rollback() -> None:
         """After a ledger rollback, forget the changes just seen so they are detected again."""
         cache.revocation_key, cache.crl_stat = revocation_key, crl_stat
 
-    batch.on_rollback.append(restore_change_markers)
+    batch.on_rollback.append(reset_change_detection_after_rollback)
     updated = _detect_local_node_revocation(renewal, cache, _detect_ca_change(renewal, events))
     updated = _detect_crl_change(renewal, cache, updated)
     if updated == events:
         return
-    batch.set_local(LOCAL_HOOK_EVENTS, encode_body(updated))
+    batch.set_node_local_value(LOCAL_HOOK_EVENTS, encode_untagged_struct(updated))
     batch.after_commit.append(lambda: setattr(cache, "events", updated))
     if set(updated.waiting) - set(events.waiting):
         batch.publish(WorkAvailable(Service.RENEWAL))
@@ -100,13 +100,13 @@ def record_hook_result(
     remaining = msgspec.structs.replace(
         events, waiting=tuple(event for event in events.waiting if event != item.event)
     )
-    batch.set_local(LOCAL_HOOK_EVENTS, encode_body(remaining))
+    batch.set_node_local_value(LOCAL_HOOK_EVENTS, encode_untagged_struct(remaining))
 
-    def clear_event_and_backoff() -> None:
+    def remove_hook_event_and_backoff() -> None:
         renewal.hook_events.events = remaining
         renewal.backoff.pop(key, None)
 
-    batch.after_commit.append(clear_event_and_backoff)
+    batch.after_commit.append(remove_hook_event_and_backoff)
 
 
 def _load_hook_events(renewal: RenewalState) -> StoredHookEventState:
@@ -114,7 +114,9 @@ def _load_hook_events(renewal: RenewalState) -> StoredHookEventState:
     if cache.events is None:
         raw = renewal.ledger.get_local_value(LOCAL_HOOK_EVENTS)
         try:
-            cache.events = decode_body(raw, StoredHookEventState) if raw else StoredHookEventState()
+            cache.events = (
+                decode_untagged_struct(raw, StoredHookEventState) if raw else StoredHookEventState()
+            )
         except MeshError as error:
             log(
                 EventName.STORAGE_FAILED,

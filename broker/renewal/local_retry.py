@@ -96,7 +96,7 @@ ENDPOINTS_MAX = 8
 """Endpoints tried per attempt. Each can take a full request timeout."""
 
 
-def must_renew_with_old_key(renewal: RenewalState, now: UnixSeconds) -> bool:
+def must_sign_renewal_request_with_old_key(renewal: RenewalState, now: UnixSeconds) -> bool:
     """Return whether this node must authenticate its renewal by signing with its old key.
 
     That is needed when peers reject its certificate for mutual TLS. It never applies to the
@@ -184,7 +184,7 @@ def mark_own_certificate_for_renewal(renewal: RenewalState, batch: Batch, serial
 
     The mark survives a restart. For other members, the roster triggers a push renewal instead.
     """
-    batch.set_local(LOCAL_OUTDATED, serial.encode())
+    batch.set_node_local_value(LOCAL_OUTDATED, serial.encode())
     batch.after_commit.append(lambda: setattr(renewal, "outdated", serial))
 
 

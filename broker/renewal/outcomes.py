@@ -21,9 +21,9 @@ from broker.renewal.hook_events import record_hook_result
 from broker.renewal.local_retry import extend_own_cert_renewal_backoff
 from broker.renewal.rate_limit import (
     OWN_CERTIFICATE_KEY,
-    cancel_attempt_of_released_lease,
-    let_forced_renewal_retry_early,
+    allow_early_retry_of_forced_renewal,
     record_renewal_attempt_start,
+    undo_renewal_attempt_on_lease_release,
 )
 from broker.renewal.state import RenewalState
 from broker.runtime.log_events import EventName
@@ -150,7 +150,7 @@ def _handle_renewal_failure(
             renewal.complete_forced_renewal(grant.lease_id)
             renewal.own_failure = failed.detail
         elif grant.key == OWN_CERTIFICATE_KEY and renewal.force_renewal:
-            let_forced_renewal_retry_early(renewal, caller.now_ms)
+            allow_early_retry_of_forced_renewal(renewal, caller.now_ms)
 
     batch.after_commit.append(store_backoff_and_failure)
 
@@ -217,7 +217,7 @@ WORK = LeasableWorkCallbacks(
     next_poll_ms=get_local_worker_poll_delay_ms,
     has_local_work=has_unclaimed_work_for_this_node,
     on_leased=record_renewal_attempt_start,
-    on_released=cancel_attempt_of_released_lease,
+    on_released=undo_renewal_attempt_on_lease_release,
 )
 REMOTE_WORK = LeasableWorkCallbacks(
     service=Service.REMOTE_RENEWAL,

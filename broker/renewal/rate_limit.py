@@ -184,7 +184,7 @@ def reserve_next_renewal_slot_for_member(
         allowed_at_ms,
         renewal.rate_limiter.get_next_allowed_attempt_ms(member.member_id, interval_ms) or 0,
     )
-    renewal.rate_limiter.reserve_attempt_for_host_request(member.member_id, opens_ms, interval_ms)
+    renewal.rate_limiter.reserve_attempt_for_pull_renewal(member.member_id, opens_ms, interval_ms)
 
 
 def record_renewal_attempt_start(
@@ -198,7 +198,7 @@ def record_renewal_attempt_start(
         save_renewal_rate_limit_state(renewal, batch, caller.now)
 
 
-def cancel_attempt_of_released_lease(
+def undo_renewal_attempt_on_lease_release(
     renewal: RenewalState, _batch: Batch, _caller: Caller, grant: WorkLease
 ) -> None:
     """Undo the recorded renewal attempt when a worker gives up its work lease.
@@ -210,7 +210,7 @@ def cancel_attempt_of_released_lease(
         renewal.rate_limiter.cancel_attempt(key, None)
 
 
-def let_forced_renewal_retry_early(renewal: RenewalState, now_ms: Millis) -> None:
+def allow_early_retry_of_forced_renewal(renewal: RenewalState, now_ms: Millis) -> None:
     """Let a forced renewal retry before the rate limit ends, after the CA deferred it."""
     renewal.rate_limiter.cancel_attempt(
         _OWN_RATE_LIMIT_KEY,
@@ -243,7 +243,7 @@ def save_renewal_rate_limit_state(renewal: RenewalState, batch: Batch, now: Unix
     raw = renewal.rate_limiter.serialize_state_if_changed(boottime_ms(), now)
     if raw:
         batch.on_rollback.append(renewal.rate_limiter.mark_dirty)
-        batch.set_local(LOCAL_RATE_LIMIT, raw)
+        batch.set_node_local_value(LOCAL_RATE_LIMIT, raw)
 
 
 def _record_attempt_in_rate_limiter(

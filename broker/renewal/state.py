@@ -100,7 +100,7 @@ class RenewalState(Subsystem):
         self.request_forced_renewal()
         self.own_failure = ""
 
-    def clear_queues_of_due_members(self) -> None:
+    def clear_member_renewal_queues(self) -> None:
         """Empty the queues of members due for renewal, because another node is now the primary."""
         self.due.clear()
         self.due_offline.clear()

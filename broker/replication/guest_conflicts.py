@@ -9,18 +9,18 @@ import hashlib
 from collections.abc import Iterable, Iterator
 
 from broker.authority.name_registry import (
-    NameHolder,
-    find_conflicting_holders,
-    list_member_claims,
+    NameClaim,
+    find_conflicting_name_claims,
+    list_member_name_claims,
 )
-from broker.authority.revocation import record_revocation, revoke_where_possible
+from broker.authority.revocation import record_revocation, revoke_certificates_best_effort
 from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import GuestRow, MeshRow
 from broker.units import UnixSeconds
 from broker.wire import facts
 
-Conflict = tuple[NameHolder, NameHolder]
+Conflict = tuple[NameClaim, NameClaim]
 
 
 def resolve_guest_conflicts(
@@ -31,19 +31,21 @@ def resolve_guest_conflicts(
     Each such conflict is also listed for operator review.
     """
     conflicts = {
-        tuple(sorted(pair, key=lambda claim: _rank_claim(ledger, claim)))
+        tuple(sorted(pair, key=lambda claim: _name_claim_precedence_key(ledger, claim)))
         for fact in merged
-        for pair in _find_conflicts(ledger, mesh, fact, batch.now)
+        for pair in _find_name_conflicts_for_record(ledger, mesh, fact, batch.now)
     }
     # Winners are visited strongest first, so a guest that has lost cannot displace another.
-    for kept, lost in sorted(conflicts, key=lambda pair: [_rank_claim(ledger, c) for c in pair]):
+    for kept, lost in sorted(
+        conflicts, key=lambda pair: [_name_claim_precedence_key(ledger, c) for c in pair]
+    ):
         if not ledger.is_guest_revoked(kept.holder_id) and not ledger.is_guest_revoked(
             lost.holder_id
         ):
-            _revoke_losing_claim(ledger, batch, kept, lost, actor)
+            _revoke_name_conflict_loser(ledger, batch, kept, lost, actor)
 
 
-def open_review(
+def open_merge_conflict_review(
     ledger: Ledger,
     batch: Batch,
     rule: str,
@@ -59,22 +61,22 @@ def open_review(
         batch.append(facts.MergeConflict(review_id, rule, subject, kept, lost, *sides), actor)
 
 
-def _find_conflicts(
+def _find_name_conflicts_for_record(
     ledger: Ledger, mesh: MeshRow, fact: facts.AnyFact, now: int
 ) -> Iterator[Conflict]:
     """Yield the current name conflicts of the member or guest that a journal record is about."""
-    claims: list[NameHolder] = []
+    claims: list[NameClaim] = []
     if isinstance(fact, facts.MemberJoined | facts.MemberRenamed):
         member = ledger.member(fact.member_id)
         if member is not None and member.state == "active":
             # As in a join, a member's own addresses reserve nothing.
             sans = [name for name in member.sans if name not in member.endpoint.addresses]
-            claims = list_member_claims(mesh, member.host, sans, member.member_id)
-            yield from _find_label_conflicts(ledger, member.host)
+            claims = list_member_name_claims(mesh, member.host, sans, member.member_id)
+            yield from _find_guest_label_conflicts(ledger, member.host)
     elif isinstance(fact, facts.GuestCreated | facts.GuestNamesChanged):
         if (guest := ledger.get_guest(fact.guest_id)) is not None and guest.is_active:
-            claims = [NameHolder("granted", guest.guest_id, guest.label, n) for n in guest.names]
-            yield from _find_label_conflicts(ledger, guest.label)
+            claims = [NameClaim("granted", guest.guest_id, guest.label, n) for n in guest.names]
+            yield from _find_guest_label_conflicts(ledger, guest.label)
     elif isinstance(fact, facts.GuestCertificateIssued):
         guest, row = ledger.get_guest(fact.guest_id), ledger.find_certificate(fact.serial)
         if (
@@ -84,25 +86,25 @@ def _find_conflicts(
             and row.not_after >= now
         ):
             validated = (name for name in fact.names if name not in guest.names)
-            claims = [NameHolder("validated", guest.guest_id, guest.label, n) for n in validated]
+            claims = [NameClaim("validated", guest.guest_id, guest.label, n) for n in validated]
     for claim in claims:
-        for other in find_conflicting_holders(ledger, mesh, claim, now):
+        for other in find_conflicting_name_claims(ledger, mesh, claim, now):
             if claim.is_guest or other.is_guest:
                 yield claim, other
 
 
-def _find_label_conflicts(ledger: Ledger, label: str) -> Iterator[Conflict]:
+def _find_guest_label_conflicts(ledger: Ledger, label: str) -> Iterator[Conflict]:
     claims = [
-        NameHolder("granted", guest.guest_id, label, label)
+        NameClaim("granted", guest.guest_id, label, label)
         for guest in ledger.list_active_guests_by_label(label)
     ]
     if (member := ledger.member_by_host(label)) is not None:
-        claims.append(NameHolder("host", member.member_id, label, label))
+        claims.append(NameClaim("host", member.member_id, label, label))
     for index, claim in enumerate(claims):
         yield from ((claim, other) for other in claims[:index])
 
 
-def _rank_claim(ledger: Ledger, claim: NameHolder) -> tuple[int, int, str, bool, str]:
+def _name_claim_precedence_key(ledger: Ledger, claim: NameClaim) -> tuple[int, int, str, bool, str]:
     """Return a sort key that orders competing claims to a name, strongest first.
 
     Members come before guests, and a holder's label before its other names.
@@ -114,8 +116,8 @@ def _rank_claim(ledger: Ledger, claim: NameHolder) -> tuple[int, int, str, bool,
     return (1 if claim.basis == "granted" else 2, guest.created_at, guest.stamp, *by_name)
 
 
-def _revoke_losing_claim(
-    ledger: Ledger, batch: Batch, kept: NameHolder, lost: NameHolder, actor: str
+def _revoke_name_conflict_loser(
+    ledger: Ledger, batch: Batch, kept: NameClaim, lost: NameClaim, actor: str
 ) -> None:
     reason = f"{facts.MERGE_REASON_PREFIX}{lost.name} belongs to {kept.label}, which had it first"
     if lost.basis == "granted":
@@ -123,21 +125,26 @@ def _revoke_losing_claim(
         record_revocation(ledger, batch, fact, actor)
     else:
         rule, held = "validated", ledger.list_unrevoked_certificates_of_guest(lost.holder_id)
-        revoke_where_possible(
+        revoke_certificates_best_effort(
             ledger, batch, (row for row in held if lost.name in row.names), reason, actor
         )
-    sides = (_describe_claimant(ledger, kept), _describe_claimant(ledger, lost))
-    open_review(ledger, batch, rule, lost.name, sides, (kept.holder_id, lost.holder_id), actor)
+    sides = (
+        _build_conflict_side_for_name_holder(ledger, kept),
+        _build_conflict_side_for_name_holder(ledger, lost),
+    )
+    open_merge_conflict_review(
+        ledger, batch, rule, lost.name, sides, (kept.holder_id, lost.holder_id), actor
+    )
 
 
-def _describe_claimant(ledger: Ledger, claim: NameHolder) -> facts.ConflictSide:
+def _build_conflict_side_for_name_holder(ledger: Ledger, claim: NameClaim) -> facts.ConflictSide:
     if (guest := ledger.get_guest(claim.holder_id)) is not None:
-        return _describe_guest(guest)
+        return _build_conflict_side_for_guest(guest)
     member = ledger.member(claim.holder_id)
     at = member.joined_at if member is not None else UnixSeconds(0)
     return facts.ConflictSide(claim.label, at, claim.holder_id, value=claim.label)
 
 
-def _describe_guest(guest: GuestRow) -> facts.ConflictSide:
+def _build_conflict_side_for_guest(guest: GuestRow) -> facts.ConflictSide:
     _, _, node, _ = guest.stamp.split(" ")
     return facts.ConflictSide(node, guest.created_at, value=guest.label)

@@ -7,7 +7,7 @@ from broker.authority.machine_key import (
     sign_with_machine_key,
     verify_machine_key_signature,
 )
-from broker.authority.revocation_memory import pick_proof_to_report
+from broker.authority.revocation_memory import pick_revocation_proof_to_send_to_primary
 from broker.authority.rollover_keys import get_fingerprint_of_ca_to_fetch
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
@@ -22,7 +22,7 @@ from broker.errors import (
 )
 from broker.failover.gossip import verify_journal_head
 from broker.failover.handover import finish_handover
-from broker.failover.member_queries import has_pending_bundle_queries
+from broker.failover.member_queries import has_pending_member_bundle_fetches
 from broker.failover.role import sync_role_with_roster
 from broker.failover.takeover import promote_to_primary
 from broker.ledger.journal_pages import build_rows_from_replicated_entries, get_journal_position
@@ -103,7 +103,7 @@ def get_next_replication_task(
     sync_role_with_roster(failover, batch, caller.now_ms)
     if failover.restored is not None and failover.restored.promotion_blocked_reason:
         return wire.RosterSyncPlan("collect", reason=failover.restored.promotion_blocked_reason)
-    if has_pending_bundle_queries(failover):
+    if has_pending_member_bundle_fetches(failover):
         return wire.RosterSyncPlan("collect", reason="a member may know of lost revocations")
     if node.membership is None or node.role == "primary":
         return wire.RosterSyncPlan(
@@ -123,7 +123,11 @@ def get_next_replication_task(
     has_report = node.mesh_view.revocations.proofs or node.mesh_view.is_bundle_requested
     if not has_report or replication.ledger.count_unreplicated_entries():
         return plan  # a former primary returns its journal entries instead of a proof
-    return replace(plan, report=pick_proof_to_report(node, caller.now_ms), retry_report=True)
+    return replace(
+        plan,
+        report=pick_revocation_proof_to_send_to_primary(node, caller.now_ms),
+        retry_report=True,
+    )
 
 
 def _plan_standby_sync(
@@ -328,6 +332,6 @@ def _set_aside_divergent_entries(
             f"the journals differ at row {after.sequence + 1} within term {own_term}",
             hint="two nodes wrote in the same term; run this on both: certmesh audit verify",
         )
-    orphaned = batch.truncate_journal_keeping_entries(after)
+    orphaned = batch.truncate_journal_and_set_aside_entries(after)
     log(EventName.ROSTER_FORKED, after=after.sequence, orphaned=orphaned, term=own_term)
     return orphaned

@@ -14,10 +14,10 @@ from broker.replication.logic.conflict_resolution import (
     UnreplicatedEntry,
     find_ca_rollover_conflicts,
     plan_merge_of_unreplicated_entries,
-    select_host_renames_to_send_with_page,
+    select_renames_for_unreplicated_page,
 )
 from broker.replication.state import ReplicationState
-from broker.replication.withdrawals import enforce_withdrawals
+from broker.replication.withdrawals import reapply_withdrawals_after_merge
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
@@ -59,7 +59,7 @@ def _find_renames_missing_from_batch(
     """Return the later host renames that must be added to a page of unreplicated entries."""
     joins = [line for line in page if line.line.event == "member.joined"]
     try:
-        later = select_host_renames_to_send_with_page(
+        later = select_renames_for_unreplicated_page(
             map(UnreplicatedEntry.from_submitted_entry, joins),
             map(UnreplicatedEntry.from_submitted_entry, renames),
             lambda member_id: replication.ledger.member(member_id) is not None,
@@ -94,7 +94,7 @@ def mark_entries_merged_by_new_primary(replication: ReplicationState, batch: Bat
     ]
     batch.mark_unreplicated_entries_merged([bytes.fromhex(row_hash) for row_hash in adopted])
     if len(adopted) == len(submitted):
-        batch.after_commit.append(lambda: _forget_entries_submitted_for_merge(replication))
+        batch.after_commit.append(lambda: _clear_submitted_merge_entries(replication))
 
 
 def merge_own_unreplicated_entries(
@@ -141,7 +141,7 @@ def merge_entries(
         batch.append(fact, actor, any_level=True)
     # This includes entries merged before, in case a failover cut off their corrections.
     merged = [orphan.fact for orphan in orphans]
-    enforce_withdrawals(ledger, batch, mesh, merged, actor)
+    reapply_withdrawals_after_merge(ledger, batch, mesh, merged, actor)
     resolve_guest_conflicts(ledger, batch, mesh, merged, actor)
     return batch.facts[start:]
 
@@ -165,5 +165,5 @@ def _make_rollover_conflict_reviews(
     return tuple(review for review in reviews if not ledger.has_review(review.review_id))
 
 
-def _forget_entries_submitted_for_merge(replication: ReplicationState) -> None:
+def _clear_submitted_merge_entries(replication: ReplicationState) -> None:
     replication.submitted_orphans, replication.resubmit_at_ms = (), 0

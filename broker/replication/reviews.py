@@ -6,7 +6,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import NotFoundError
-from broker.failover.recovery_reviews import describe_recovery_review
+from broker.failover.recovery_reviews import describe_recovered_revocations_review
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import ConflictReviewRow
 from broker.replication.logic.conflict_messages import describe_conflict, parse_legacy_conflict_side
@@ -45,7 +45,7 @@ def describe_merge_conflict_review(
     kept = _build_conflict_side_view(ledger, row.kept_side or parse_legacy_conflict_side(row.kept))
     lost = _build_conflict_side_view(ledger, row.lost_side or parse_legacy_conflict_side(row.lost))
     summary, actions = (
-        describe_recovery_review(row.rule, row.subject, row.kept, row.lost)
+        describe_recovered_revocations_review(row.rule, row.subject, row.kept, row.lost)
         if row.rule in RECOVERY_RULES
         else describe_conflict(row.rule, row.subject, kept, lost)
     )

@@ -15,11 +15,14 @@ from broker.failover.reachability import (
 )
 from broker.ledger.rows import MemberRow
 from broker.node.peer_auth import authorize_member, build_local_endpoint, get_mesh_domain
-from broker.node.standby_levels import can_read_journal, require_can_read_journal
+from broker.node.standby_levels import (
+    member_supports_journal_format,
+    require_member_supports_journal_format,
+)
 from broker.replication.state import ReplicationState
 from broker.units import Millis, UnixSeconds
 from broker.wire.base import Ack, Body
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import BundleChanged, RoleChanged, RosterSyncRequested
 from broker.wire.facts import StandbyNominated, StandbyReady, StandbyRemoved
 from broker.wire.failover import (
@@ -56,7 +59,7 @@ def record_recovery_drill_result(
     others = (
         drill for drill in load_latest_drill_results(replication) if drill.drill != request.drill
     )
-    batch.set_local(LOCAL_DRILLS, encode_body(DrillHistory((line, *others))))
+    batch.set_node_local_value(LOCAL_DRILLS, encode_untagged_struct(DrillHistory((line, *others))))
     return Ack()
 
 
@@ -64,7 +67,7 @@ def load_latest_drill_results(replication: ReplicationState) -> tuple[LatestDril
     """Return the last drill of each kind, newest first, or none if they cannot be decoded."""
     raw = replication.ledger.get_local_value(LOCAL_DRILLS)
     try:
-        return decode_body(raw, DrillHistory).lines if raw else ()
+        return decode_untagged_struct(raw, DrillHistory).lines if raw else ()
     except MeshError:
         return ()  # unreadable drill results must not break the standby list
 
@@ -97,8 +100,8 @@ def nominate_standby(
             hint=f"run certmesh up on {member.host}, then try again",
         )
     reject_possibly_impersonated_member(replication.authority, member, caller.now)
-    require_can_read_journal(replication.node, member)
-    if not member.nominated or is_role_adopted(replication, member):
+    require_member_supports_journal_format(replication.node, member)
+    if not member.nominated or is_role_from_merged_journal_entry(replication, member):
         batch.append(StandbyNominated(member.member_id, member.host), request.operator)
     return Ack()
 
@@ -160,13 +163,13 @@ def require_standby_nomination(
     hint = f"on the primary: certmesh standby nominate {member.host}"
     if not member.nominated:
         raise ConflictError(f"{member.host} was not nominated", hint=hint)
-    if is_role_adopted(replication, member):
+    if is_role_from_merged_journal_entry(replication, member):
         raise ConflictError(f"{member.host} was nominated only by a former primary", hint=hint)
     reject_possibly_impersonated_member(replication.authority, member, now)
-    require_can_read_journal(replication.node, member)
+    require_member_supports_journal_format(replication.node, member)
 
 
-def is_role_adopted(replication: ReplicationState, member: MemberRow) -> bool:
+def is_role_from_merged_journal_entry(replication: ReplicationState, member: MemberRow) -> bool:
     """Return whether the member's role was set by an entry merged from a former primary."""
     return replication.ledger.get_role_assignment_sequence(member.member_id)[1]
 
@@ -256,7 +259,7 @@ def _build_key_holder_list_entry(
         else ""
     )
     if line_state in {"ready", "lagging"} and (
-        stall := _explain_stall(replication, member, now_ms)
+        stall := _explain_replication_stall(replication, member, now_ms)
     ):
         line_state, (reason, hint) = "lagging", stall
     lag = _get_replication_lag_in_entries(replication, host, report)
@@ -279,12 +282,12 @@ def _build_key_holder_list_entry(
     )
 
 
-def _explain_stall(
+def _explain_replication_stall(
     replication: ReplicationState, member: MemberRow, now_ms: Millis
 ) -> tuple[str, str] | None:
     """Return the reason and a hint if a standby has stopped advancing, however small its lag."""
     node, host = replication.node, member.host
-    if not can_read_journal(node, member):
+    if not member_supports_journal_format(node, member):
         reason = "lagging: its certmesh release is too old to replicate this mesh"
         return reason, f"upgrade certmesh on {host} and restart it"
     head = replication.ledger.head.sequence

@@ -13,18 +13,18 @@ import msgspec
 from broker.authority.name_registry import list_names_derived_from_host
 from broker.authority.revocation import (
     record_revocation,
+    revoke_certificates_best_effort,
     revoke_certificates_of_compromised_keys,
-    revoke_where_possible,
 )
 from broker.core.batch import Batch
 from broker.ledger.inventory import InventoryRow
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import GuestRow, MeshRow
 from broker.ledger.split_brain_merge_queries import HistoryRecord
-from broker.replication.guest_conflicts import open_review
+from broker.replication.guest_conflicts import open_merge_conflict_review
 from broker.replication.logic.merge import was_in_journal_when_written
 from broker.wire import facts
-from broker.wire.guests import is_under_domains
+from broker.wire.guests import is_name_within_domains
 from broker.wire.stamp import LogicalTimestamp
 
 _GUEST_GRANTS = (facts.GuestCreated, facts.GuestNamesChanged)
@@ -43,7 +43,7 @@ class _Grant(msgspec.Struct, frozen=True):
         )
 
     def allows(self, name: str) -> bool:
-        return name in self.names or is_under_domains(name, self.below)
+        return name in self.names or is_name_within_domains(name, self.below)
 
 
 class _Change(msgspec.Struct, frozen=True):
@@ -72,38 +72,42 @@ class _History(msgspec.Struct, frozen=True):
     def are_concurrent(self, one: HistoryRecord, other: HistoryRecord) -> bool:
         return not self.had_seen(one, other) and not self.had_seen(other, one)
 
-    def list_changes(self, holder_id: str) -> list[_Change]:
+    def list_grant_changes(self, holder_id: str) -> list[_Change]:
         """Return the changes to a member's or guest's allowed names, the one in effect last.
 
         They are ordered by logical timestamp.
         """
         changes: list[_Change] = []
-        for record in self.ledger.list_holder_history(holder_id):
+        for record in self.ledger.list_name_and_account_change_records(holder_id):
             seen = (old.after for old in reversed(changes) if self.had_seen(record, old.record))
-            changes.append(_Change(record, next(seen, _Grant(())), _read_grant(record.fact)))
+            changes.append(
+                _Change(record, next(seen, _Grant(())), _get_granted_names_from_record(record.fact))
+            )
         return changes
 
-    def list_overridden(self, changes: Sequence[_Change]) -> list[_Change]:
+    def list_overwritten_grant_changes(self, changes: Sequence[_Change]) -> list[_Change]:
         """Return the name changes that the newest one overwrote without its primary seeing them."""
         return [old for old in changes[:-1] if not self.had_seen(changes[-1].record, old.record)]
 
 
-def enforce_withdrawals(
+def reapply_withdrawals_after_merge(
     ledger: Ledger, batch: Batch, mesh: MeshRow, merged: Sequence[facts.AnyFact], actor: str
 ) -> None:
     """After a merge, journal the name removals and revocations that the other primary missed."""
-    history = _History(ledger, ledger.list_term_starts())
+    history = _History(ledger, ledger.list_promotion_timestamps())
     for guest_id in dict.fromkeys(_iter_affected_guest_ids(ledger, merged)):
         if (guest := ledger.get_guest(guest_id)) is not None and guest.is_active:
-            changes = history.list_changes(guest_id)
-            _correct_guest_grant(history, batch, guest, changes, actor)
+            changes = history.list_grant_changes(guest_id)
+            _reapply_overwritten_guest_name_removals(history, batch, guest, changes, actor)
             _revoke_withdrawn_certificates(history, batch, guest, changes, actor)
     for fact in merged:
         match fact:
             case facts.GuestCreated() | facts.GuestNamesChanged() if fact.below:
-                _review_shared_domains(history, batch, fact.guest_id, actor)
+                _open_reviews_for_domains_granted_twice(history, batch, fact.guest_id, actor)
             case facts.MemberRenamed():
-                _correct_member_sans(history, batch, mesh, fact.member_id, actor)
+                _reapply_overwritten_member_san_removals(
+                    history, batch, mesh, fact.member_id, actor
+                )
             case (
                 facts.CertificateIssued() | facts.CertificateRenewed() | facts.CertificateRevoked()
             ):
@@ -122,41 +126,51 @@ def _iter_affected_guest_ids(ledger: Ledger, merged: Sequence[facts.AnyFact]) ->
             yield account.guest_id if account is not None else ""
 
 
-def _read_grant(fact: facts.AnyFact) -> _Grant:
+def _get_granted_names_from_record(fact: facts.AnyFact) -> _Grant:
     if isinstance(fact, _GUEST_GRANTS):
         return _Grant(fact.names, fact.below)
     assert isinstance(fact, facts.MemberJoined | facts.MemberRenamed)
     return _Grant(fact.sans)
 
 
-def _apply_removals(grant: _Grant, changes: Sequence[_Change]) -> _Grant:
+def _apply_name_removals_to_grant(grant: _Grant, changes: Sequence[_Change]) -> _Grant:
     for change in changes:
         grant -= change.before - change.after
     return grant
 
 
-def _correct_guest_grant(
+def _reapply_overwritten_guest_name_removals(
     history: _History, batch: Batch, guest: GuestRow, changes: Sequence[_Change], actor: str
 ) -> None:
     """Remove again the guest names that one primary removed and the other's write restored.
 
     Added names that the last write overwrote are reported for operator review.
     """
-    current, overridden = _Grant(guest.names, guest.below), history.list_overridden(changes)
-    grant = _apply_removals(current, overridden)
+    current, overridden = (
+        _Grant(guest.names, guest.below),
+        history.list_overwritten_grant_changes(changes),
+    )
+    grant = _apply_name_removals_to_grant(current, overridden)
     if grant != current:
         fact = facts.GuestNamesChanged(
             guest.guest_id, guest.label, grant.names, guest.lifetime_s, grant.below
         )
         record_revocation(history.ledger, batch, fact, actor)
     for index, change in enumerate(overridden):
-        lost = _apply_removals(change.after - change.before - grant, overridden[index + 1 :])
+        lost = _apply_name_removals_to_grant(
+            change.after - change.before - grant, overridden[index + 1 :]
+        )
         if lost.names or lost.below:
             options = (*(f"--add {n}" for n in lost.names), *(f"--below {d}" for d in lost.below))
             value = " ".join(options)[:1024]
-            sides = (_make_side(changes[-1].record, guest.label), _make_side(change.record, value))
+            sides = (
+                _make_conflict_side(changes[-1].record, guest.label),
+                _make_conflict_side(change.record, value),
+            )
             identity = (change.record.stamp.sort_key,)
-            open_review(history.ledger, batch, "grant", guest.label, sides, identity, actor)
+            open_merge_conflict_review(
+                history.ledger, batch, "grant", guest.label, sides, identity, actor
+            )
 
 
 def _revoke_withdrawn_certificates(
@@ -164,11 +178,17 @@ def _revoke_withdrawn_certificates(
 ) -> None:
     ledger = history.ledger
     for row in ledger.list_unrevoked_certificates_of_guest(guest.guest_id):
-        if row.not_after >= batch.now and (why := _find_withdrawal(history, row, changes)):
-            revoke_where_possible(ledger, batch, (row,), facts.MERGE_REASON_PREFIX + why, actor)
+        if row.not_after >= batch.now and (
+            why := _find_withdrawal_unseen_by_issuer(history, row, changes)
+        ):
+            revoke_certificates_best_effort(
+                ledger, batch, (row,), facts.MERGE_REASON_PREFIX + why, actor
+            )
 
 
-def _find_withdrawal(history: _History, row: InventoryRow, changes: Sequence[_Change]) -> str:
+def _find_withdrawal_unseen_by_issuer(
+    history: _History, row: InventoryRow, changes: Sequence[_Change]
+) -> str:
     """Return why a guest's certificate must be revoked after a merge, or "" if it need not be.
 
     The reason is a removed name or a deactivated ACME account that the issuing primary had not
@@ -181,21 +201,21 @@ def _find_withdrawal(history: _History, row: InventoryRow, changes: Sequence[_Ch
             if is_removed and not history.had_seen(issuance, change.record):
                 return f"{name} was removed"
     # Certificates from before a deactivation stay valid (RFC 8555 7.3.6).
-    endings = history.ledger.list_holder_history(account_id) if account_id else ()
+    endings = history.ledger.list_name_and_account_change_records(account_id) if account_id else ()
     if any(history.are_concurrent(issuance, ending) for ending in endings):
         return "the ACME account that ordered it was deactivated"
     return ""
 
 
-def _correct_member_sans(
+def _reapply_overwritten_member_san_removals(
     history: _History, batch: Batch, mesh: MeshRow, member_id: str, actor: str
 ) -> None:
     """Remove again the member SANs that one primary removed and the other's write restored."""
     member = history.ledger.member(member_id)
     if member is None or member.state != "active":
         return
-    overridden = history.list_overridden(history.list_changes(member_id))
-    remaining = _apply_removals(_Grant(member.sans), overridden).names
+    overridden = history.list_overwritten_grant_changes(history.list_grant_changes(member_id))
+    remaining = _apply_name_removals_to_grant(_Grant(member.sans), overridden).names
     own = {member.host, *list_names_derived_from_host(mesh, member.host)}
     sans = tuple(name for name in member.sans if name in remaining or name in own)
     if sans != member.sans:
@@ -210,7 +230,7 @@ def _revoke_member_if_its_serial_is_revoked(
 
     That primary did not know the serial, so it could not revoke the member itself.
     """
-    row = ledger.find_certificate(serial) if ledger.is_single_serial_revoked(serial) else None
+    row = ledger.find_certificate(serial) if ledger.is_serial_individually_revoked(serial) else None
     member = ledger.member(row.holder_id) if row is not None and row.is_current else None
     if member is not None and member.state == "active" and member.role != "primary":
         reason = f"{facts.MERGE_REASON_PREFIX}its certificate {serial} was revoked"
@@ -218,7 +238,9 @@ def _revoke_member_if_its_serial_is_revoked(
         record_revocation(ledger, batch, fact, actor)
 
 
-def _review_shared_domains(history: _History, batch: Batch, guest_id: str, actor: str) -> None:
+def _open_reviews_for_domains_granted_twice(
+    history: _History, batch: Batch, guest_id: str, actor: str
+) -> None:
     """Report a domain that two primaries gave to different guests. Guests may share a domain."""
     ledger, guest = history.ledger, history.ledger.get_guest(guest_id)
     if guest is None or not guest.is_active:
@@ -228,18 +250,21 @@ def _review_shared_domains(history: _History, batch: Batch, guest_id: str, actor
             pair = sorted((guest, other), key=lambda row: row.stamp)
             first, second = (_find_domain_grant(history, row, domain) for row in pair)
             if other.guest_id != guest_id and history.are_concurrent(first, second):
-                sides = (_make_side(first, pair[0].label), _make_side(second, pair[1].label))
+                sides = (
+                    _make_conflict_side(first, pair[0].label),
+                    _make_conflict_side(second, pair[1].label),
+                )
                 identity = (row.guest_id for row in pair)
-                open_review(ledger, batch, "domain", domain, sides, identity, actor)
+                open_merge_conflict_review(ledger, batch, "domain", domain, sides, identity, actor)
 
 
 def _find_domain_grant(history: _History, guest: GuestRow, domain: str) -> HistoryRecord:
     """Return the last record that added the domain to the guest."""
-    changes = history.list_changes(guest.guest_id)
+    changes = history.list_grant_changes(guest.guest_id)
     return [change.record for change in changes if domain in (change.after - change.before).below][
         -1
     ]
 
 
-def _make_side(record: HistoryRecord, value: str) -> facts.ConflictSide:
+def _make_conflict_side(record: HistoryRecord, value: str) -> facts.ConflictSide:
     return facts.ConflictSide(record.stamp.node, record.stamp.at, value=value)

@@ -6,7 +6,7 @@ from broker.authority.revocation_memory import remember_revocations_dropped_by_b
 from broker.authority.trust import (
     read_trust_anchors_from_membership,
     sync_trusted_roots_and_notify_workers,
-    verify_foreign_bundle,
+    verify_trust_bundle_from_peer,
 )
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -14,7 +14,7 @@ from broker.core.handler import handler
 from broker.election.inputs import PeerObservation
 from broker.errors import BundleRejectedError, BusyError, NoMeshError
 from broker.failover.logic import POLL_RETRY_MS
-from broker.failover.member_queries import require_member_bundle_checked
+from broker.failover.member_queries import raise_busy_until_member_bundle_fetched
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.node.peer_auth import authorize_member, get_primary_endpoint, reject_revoked_peer
 from broker.pki.authority import compute_sha256_fingerprint, pem_to_der
@@ -52,7 +52,7 @@ def get_trust_bundle_if_newer(
     if request.peer is not None and node.is_active_primary:
         member = authorize_member(node, batch, caller, request.peer)
         version = (request.after_term, request.after)
-        require_member_bundle_checked(roster.failover, batch, member, version, caller.now)
+        raise_busy_until_member_bundle_fetched(roster.failover, batch, member, version, caller.now)
     elif request.peer is not None:
         reject_revoked_peer(node, batch, caller, request.peer)
         if reason := node.hold_reason():
@@ -78,7 +78,7 @@ def verify_and_install_trust_bundle(
     membership = node.membership
     if membership is None:
         raise NoMeshError("this node belongs to no mesh")
-    body = verify_foreign_bundle(roster.authority, request.bundle, caller.now)
+    body = verify_trust_bundle_from_peer(roster.authority, request.bundle, caller.now)
     if node.role == "member":
         _reject_bundle_from_retired_ca(body, read_trust_anchors_from_membership(membership))
     installed = batch.installing or node.mesh_view.bundle
@@ -97,7 +97,7 @@ def verify_and_install_trust_bundle(
     if installed is not None:
         replaced = (roster.ledger.get_local_value(bundle.LOCAL_BUNDLE) or b"", installed)
         remember_revocations_dropped_by_bundle(node, batch, replaced, body, caller.now)
-    batch.set_local(bundle.LOCAL_BUNDLE, request.bundle)
+    batch.set_node_local_value(bundle.LOCAL_BUNDLE, request.bundle)
     bundle.store_retiring_ca_last_bundle(roster.authority, batch, body)
     batch.after_commit.append(lambda: activate_trust_bundle(roster, request.bundle, body))
     batch.after_commit.append(

@@ -18,7 +18,7 @@ from broker.authority.bundle import LOCAL_PRIMARY, KnownPrimary, get_or_sign_tru
 from broker.authority.expiry_dates import get_local_ca_and_crl_expiry_dates
 from broker.authority.machine_key import (
     get_public_machine_key_for_heartbeat,
-    register_key_on_first_use,
+    register_machine_key_on_first_use,
 )
 from broker.authority.renew import (
     adopt_standby_issuing_cert_if_newer,
@@ -34,22 +34,25 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.write_limits import RateQuota
 from broker.errors import MeshError, NameNotAllowedError, NotAMemberError, NotFoundError
-from broker.failover.gossip import build_outgoing_gossip, verify_gossip
-from broker.failover.member_queries import is_member_bundle_wanted, query_member_bundle
+from broker.failover.gossip import build_outgoing_gossip, verify_peer_heartbeats_and_journal_head
+from broker.failover.member_queries import (
+    is_member_bundle_version_unseen,
+    schedule_member_bundle_fetch,
+)
 from broker.failover.post_restore import mark_member_reconnected_after_restore
 from broker.failover.probes import add_fallback_addresses_to_endpoint, list_unknown_mdns_primaries
 from broker.failover.reachability import (
     record_hosts_caller_cannot_reach,
     record_inbound_member_heartbeat,
 )
-from broker.failover.rollback import check_gossip_for_rollback
+from broker.failover.rollback import recover_if_peer_saw_lost_journal_head
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.ledger.rows import MemberRow
 from broker.node import peer_auth
 from broker.node.clone_detection import detect_clone_and_get_original_address
 from broker.node.logic.presence import MemberPresence
 from broker.node.presence import compute_heartbeat_interval_ms
-from broker.node.standby_levels import record_primary_level
+from broker.node.standby_levels import record_primary_journal_format_level
 from broker.node.state import AlertDelegationToPrimary, NodeState
 from broker.policy.names import make_tls_server_name
 from broker.policy.rules import validate_endpoint
@@ -63,7 +66,7 @@ from broker.roster.state import RosterState
 from broker.runtime.endpoints import choose_addresses_to_record_for_peer
 from broker.units import Millis, UnixSeconds
 from broker.wire.base import Ack
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 from broker.wire.events import BundleChanged, RoleChanged, RosterSyncRequested
 from broker.wire.fact_levels import CURRENT_LEVEL
 from broker.wire.facts import MemberEndpointOrKeyChanged
@@ -122,14 +125,16 @@ def record_heartbeat(
     )
     if not original_address:
         node.presence.store_latest_heartbeat(member.member_id, presence)
-        _check_for_lost_entries(roster, batch, caller, member, request)
+        _start_recovery_if_journal_lacks_entries(roster, batch, caller, member, request)
     if not presence.timer_s:
-        _record_member_as_witness(roster, batch, caller, member, request)
+        _pass_member_observations_to_election(roster, batch, caller, member, request)
     if node.is_active_primary and not original_address:
         _update_member_endpoint(roster, batch, caller, member, request)
         if mark_member_reconnected_after_restore(roster.failover, batch, member.host):
-            query_member_bundle(roster.failover, batch, member, _get_bundle_version(request))
-        register_key_on_first_use(roster.authority, batch, member, request.holder_key)
+            schedule_member_bundle_fetch(
+                roster.failover, batch, member, _get_bundle_version(request)
+            )
+        register_machine_key_on_first_use(roster.authority, batch, member, request.holder_key)
         adopt_standby_issuing_cert_if_newer(roster.authority, batch, member, request.issuing)
         if request.served_serial:
             _record_served_cert_from_heartbeat(roster, batch, member, request)
@@ -152,7 +157,7 @@ def record_heartbeat(
         named=sign_new_name_for_renamed_member(roster, member, request),
         renew_at=mesh.policy.renew_at,
         twin=original_address,
-        wants_bundle=is_member_bundle_wanted(
+        wants_bundle=is_member_bundle_version_unseen(
             roster.failover, member.host, _get_bundle_version(request)
         ),
         tells=request.audience == roster.settings.notify.recipients_checksum != ""
@@ -162,14 +167,16 @@ def record_heartbeat(
     )
 
 
-def _record_member_as_witness(
+def _pass_member_observations_to_election(
     roster: RosterState, batch: Batch, caller: Caller, member: MemberRow, request: RecordHeartbeat
 ) -> None:
     """Pass what a member's heartbeat says about the CA nodes to the primary election.
 
     Do not call this for a member that runs from a timer, since it has only just started to listen.
     """
-    observation = verify_gossip(roster.failover, caller.now_ms, member.host, request.gossip)
+    observation = verify_peer_heartbeats_and_journal_head(
+        roster.failover, caller.now_ms, member.host, request.gossip
+    )
     feed_peer_message_to_election(
         roster.failover, batch, observation, request.gossip, caller.now_ms
     )
@@ -183,15 +190,17 @@ def _get_serial_due_for_renewal(roster: RosterState, member: MemberRow, now: Uni
     return member.current_serial if found is not None and found[1].renew_at <= now else ""
 
 
-def _check_for_lost_entries(
+def _start_recovery_if_journal_lacks_entries(
     roster: RosterState, batch: Batch, caller: Caller, member: MemberRow, request: RecordHeartbeat
 ) -> None:
     """On the primary, start recovery if a member has seen journal entries that are now missing."""
     if compare_member_head_with_journal(
         roster.audit, member, request.witness, caller.now_ms, caller.now
     ):
-        query_member_bundle(roster.failover, batch, member, _get_bundle_version(request))
-        check_gossip_for_rollback(roster.failover, batch, request.gossip, caller.now_ms, caller.now)
+        schedule_member_bundle_fetch(roster.failover, batch, member, _get_bundle_version(request))
+        recover_if_peer_saw_lost_journal_head(
+            roster.failover, batch, request.gossip, caller.now_ms, caller.now
+        )
 
 
 def _get_bundle_version(request: RecordHeartbeat) -> tuple[int, int]:
@@ -208,13 +217,13 @@ def _record_contact_from_unknown_certificate(
     member's addresses, and not while the CA is being replaced.
     """
     node = roster.node
-    member = peer_auth.find_member_named_in_unknown_cert(node, caller, request.peer)
+    member = peer_auth.find_member_for_cert_not_in_roster(node, caller, request.peer)
     if member is None or node.election is None:
         return
     if not request.timer_s:
         node.election.record_contact(member.host, caller.now_ms)
     if request.peer.address in member.endpoint.addresses and node.rollover() is None:
-        _check_for_lost_entries(roster, batch, caller, member, request)
+        _start_recovery_if_journal_lacks_entries(roster, batch, caller, member, request)
 
 
 def _record_served_cert_from_heartbeat(
@@ -337,7 +346,9 @@ def handle_heartbeat_reply(
     """
     node = roster.node
     answer, view = request.answer, node.mesh_view
-    observation = verify_gossip(roster.failover, caller.now_ms, request.host, answer.gossip)
+    observation = verify_peer_heartbeats_and_journal_head(
+        roster.failover, caller.now_ms, request.host, answer.gossip
+    )
     has_signed_beat = any(beat.primary == request.host for beat in observation.beats)
     if request.host not in node.get_other_key_holder_endpoints() and not has_signed_beat:
         raise NotAMemberError(f"{request.host} is not a key holder of this mesh")
@@ -358,7 +369,7 @@ def handle_heartbeat_reply(
         view.is_bundle_requested = answer.wants_bundle
         if answer.wants_bundle:
             batch.publish(RosterSyncRequested())
-        record_primary_level(node, batch, leader.host, answer, caller.now)
+        record_primary_journal_format_level(node, batch, leader.host, answer, caller.now)
         if answer.tells is not None:
             view.notify_delegation = AlertDelegationToPrimary(caller.now_ms, answer.tells)
     if request.host in {leader.host if leader is not None else "", node.host}:
@@ -421,7 +432,9 @@ def _update_primary_endpoint(roster: RosterState, batch: Batch, answer: Heartbea
     name = make_tls_server_name(expected, peer_auth.get_mesh_domain(membership))
     endpoint = msgspec.structs.replace(endpoint, server_name=name)
     if view.primary != endpoint:
-        batch.set_local(LOCAL_PRIMARY, encode_body(KnownPrimary(node.term, endpoint)))
+        batch.set_node_local_value(
+            LOCAL_PRIMARY, encode_untagged_struct(KnownPrimary(node.term, endpoint))
+        )
         batch.after_commit.append(lambda: setattr(view, "primary", endpoint))
         batch.publish(RoleChanged(node.role, node.term))
 
@@ -463,7 +476,7 @@ def prune_departed_members(roster: RosterState, batch: Batch, now: UnixSeconds) 
     if node.get_mesh_row() is None or node.role not in {"primary", "standby"}:
         return  # only a node with the roster can tell which members have departed
     if not roster.prune_queue:
-        roster.prune_queue.extend(_list_member_ids_with_memory_state(roster))
+        roster.prune_queue.extend(_list_member_ids_with_presence_or_backoff(roster))
     checked = [
         roster.prune_queue.popleft()
         for _ in range(min(PRUNE_IDS_PER_TICK, len(roster.prune_queue)))
@@ -494,7 +507,7 @@ def _get_member_revocation_time(roster: RosterState, member_id: str) -> int | No
     return None if member.state == "active" else member.revoked_at or 0
 
 
-def _list_member_ids_with_memory_state(roster: RosterState) -> list[str]:
+def _list_member_ids_with_presence_or_backoff(roster: RosterState) -> list[str]:
     """Return the IDs of members with in-memory presence or renewal backoff state."""
     backing_off = (
         member_id

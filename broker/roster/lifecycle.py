@@ -59,7 +59,7 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.wire import roster as wire
 from broker.wire.base import Ack
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import RoleChanged, WorkAvailable
 from broker.wire.facts import MemberRenamed, MemberRevoked, RevokedHostNameUnblocked
 from broker.wire.hostname import truncate_name_with_hash_suffix
@@ -121,7 +121,7 @@ def apply_primary_signed_host_rename(
     version, host = (statement.term, statement.sequence), statement.host
     if host != membership.host:
         if version > _get_journal_position_of_last_rename(roster):
-            batch.set_local(LOCAL_NAME, encode_body(statement))
+            batch.set_node_local_value(LOCAL_NAME, encode_untagged_struct(statement))
             _rename_local_node_after_commit(roster, batch, membership, host)
     elif (
         roster.node.own_certificate.present
@@ -136,7 +136,7 @@ def _get_journal_position_of_last_rename(roster: RosterState) -> tuple[int, int]
     raw = roster.ledger.get_local_value(LOCAL_NAME)
     if raw is None:
         return (0, 0)
-    statement = decode_body(raw, MemberNameStatement)
+    statement = decode_untagged_struct(raw, MemberNameStatement)
     return (statement.term, statement.sequence)
 
 

@@ -42,7 +42,10 @@ class MemberSummaryBuilder:
         presence = self._roster.node.presence.get(row.member_id)
         timer_s = presence.timer_s if presence else 0
         state = compute_member_liveness_state(
-            seen_at, self._now, self._get_timeout_s(row), expired=delivery == "expired"
+            seen_at,
+            self._now,
+            self._get_member_heartbeat_timeout_s(row),
+            expired=delivery == "expired",
         )
         if timer_s and state == "up":
             state = "timer"
@@ -70,7 +73,7 @@ class MemberSummaryBuilder:
             timer_s=timer_s,
         )
 
-    def _get_timeout_s(self, row: MemberRow) -> int:
+    def _get_member_heartbeat_timeout_s(self, row: MemberRow) -> int:
         return self._roster.node.presence.get_timeout_s(row.member_id, self._silent_s)
 
     def _get_planned_renewal_time(self, certificate: CertificateRow) -> UnixSeconds:
@@ -120,7 +123,7 @@ class MemberSummaryBuilder:
             served_serial=row.served_serial,
             serving_until=row.serving_until,
             seen_at=seen_at,
-            silent_s=self._get_timeout_s(row),
+            silent_s=self._get_member_heartbeat_timeout_s(row),
         )
 
     def _get_member_last_seen_time(self, row: MemberRow) -> UnixSeconds | None:

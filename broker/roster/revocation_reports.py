@@ -5,15 +5,18 @@ revokes nothing.
 """
 
 from broker.authority.bundle import get_or_sign_trust_bundle
-from broker.authority.revocation_memory import release_reported_proof
-from broker.authority.trust import list_trusted_issuing_certs, verify_foreign_bundle
+from broker.authority.revocation_memory import discard_acknowledged_revocation_proof
+from broker.authority.trust import list_trusted_issuing_certs, verify_trust_bundle_from_peer
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.write_limits import RateQuota
 from broker.errors import BundleRejectedError, ThrottledError
-from broker.failover.lost_revocations import adopt_bundle_of_member, adopt_evidence_of_member
-from broker.node.logic.revocations import NO_EXPIRY, RevocationEvidence, select_expired
+from broker.failover.lost_revocations import (
+    apply_member_revocations_missing_here,
+    recover_revocations_from_member_bundle,
+)
+from broker.node.logic.revocations import NO_EXPIRY, RevocationEvidence, select_expired_revocations
 from broker.node.peer_auth import authorize_member
 from broker.pki.crl import list_crl_serials, verify_crl
 from broker.roster.state import RosterState
@@ -26,7 +29,7 @@ REPORT_QUOTA = RateQuota(16, 5_000)
 
 
 @handler(by=Service.GATEWAY)
-def adopt_reported_revocations(
+def apply_revocations_reported_by_member(
     roster: RosterState, batch: Batch, caller: Caller, request: wire.ReportRevocations
 ) -> wire.RevocationsAdopted:
     """On the primary, apply lost revocations from a signed trust bundle or CRL sent by a member.
@@ -43,8 +46,8 @@ def adopt_reported_revocations(
     ):
         raise ThrottledError("too many reports", retry_after_ms=REPORT_QUOTA.every_ms)
     if request.proof.bundle:
-        body = verify_foreign_bundle(roster.authority, request.proof.bundle, caller.now)
-        adopt_bundle_of_member(roster.failover, batch, caller, member.host, body)
+        body = verify_trust_bundle_from_peer(roster.authority, request.proof.bundle, caller.now)
+        recover_revocations_from_member_bundle(roster.failover, batch, caller, member.host, body)
         roster.node.require_active_primary_role()  # the bundle may have revealed a rollback
     else:
         _require_crl_signed_by_this_ca(roster, request.proof.crl)
@@ -52,10 +55,12 @@ def adopt_reported_revocations(
         # What this node already lists is no news about a holder, who may only have been renamed.
         memory = roster.node.mesh_view.revocations
         evidence.add(memory.omitted)
-        expired = select_expired(memory.departed, caller.now)
+        expired = select_expired_revocations(memory.departed, caller.now)
         serials = sorted(list_crl_serials(request.proof.crl, skip_tests=True) - expired.keys())
         evidence.add(dict.fromkeys(serials, NO_EXPIRY), is_bare=True)
-        adopt_evidence_of_member(roster.failover, batch, caller.now, member.host, evidence)
+        apply_member_revocations_missing_here(
+            roster.failover, batch, caller.now, member.host, evidence
+        )
     get_or_sign_trust_bundle(roster.authority, batch, caller.now)
     return wire.RevocationsAdopted(
         roster.ledger.term, roster.node.get_last_bundle_change_sequence()
@@ -73,9 +78,9 @@ def _require_crl_signed_by_this_ca(roster: RosterState, crl: bytes) -> None:
 
 
 @handler(by=Service.ROSTER_SYNC)
-def record_revocations_reported(
+def record_revocation_proof_accepted(
     roster: RosterState, batch: Batch, _caller: Caller, request: wire.MarkRevocationsReported
 ) -> Ack:
     """Record that the primary has accepted this node's evidence of revocations it had lost."""
-    release_reported_proof(roster.node, batch, request.proof, request.answer)
+    discard_acknowledged_revocation_proof(roster.node, batch, request.proof, request.answer)
     return Ack()

@@ -26,7 +26,7 @@ from broker.pki.chain import is_newer_certificate
 from broker.roster.state import RosterState
 from broker.units import UnixSeconds
 from broker.wire import enrollment as wire
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 from broker.wire.ids import Service
 
 PART_BYTES = 900_000
@@ -85,7 +85,7 @@ def get_crl_chunk(
 
 
 def _encode_crls(crls: StoredCRL) -> bytes:
-    return encode_body(wire.CRLSet(crls.crl, crls.others))
+    return encode_untagged_struct(wire.CRLSet(crls.crl, crls.others))
 
 
 @handler(by=Service.ROSTER_SYNC)

@@ -28,7 +28,7 @@ PLACEHOLDER_EMAIL = "admin@example.org"
 """Placeholder for forms that require a full email address. No mail is sent to it."""
 
 
-class ACMEClientSetup(msgspec.Struct, frozen=True):
+class ACMEClientConfigParams(msgspec.Struct, frozen=True):
     """The CA address, names and external account binding key for an ACME client's configuration."""
 
     ca_address: CAAddress
@@ -44,7 +44,7 @@ class ACMEClientSetup(msgspec.Struct, frozen=True):
         return f"/etc/ssl/certmesh-{self.mesh}.pem"
 
 
-def build_client_setup(invitation: GuestEABCredentials) -> ACMEClientSetup:
+def build_acme_client_config_params(invitation: GuestEABCredentials) -> ACMEClientConfigParams:
     """Return the ACME client setup for a guest's external account binding credentials.
 
     If the guest has only a domain and no names, a placeholder name in that domain is used.
@@ -53,7 +53,7 @@ def build_client_setup(invitation: GuestEABCredentials) -> ACMEClientSetup:
         domain if looks_like_ip_address(domain) else f"{PLACEHOLDER_LABEL}.{domain}"
         for domain in invitation.below[:1]
     )
-    return ACMEClientSetup(
+    return ACMEClientConfigParams(
         get_ca_address(invitation.door),
         invitation.door.mesh,
         invitation.names or placeholders,
@@ -63,7 +63,7 @@ def build_client_setup(invitation: GuestEABCredentials) -> ACMEClientSetup:
     )
 
 
-def list_unsupported_names(client: str, names: tuple[str, ...]) -> tuple[str, ...]:
+def list_names_acme_client_cannot_order(client: str, names: tuple[str, ...]) -> tuple[str, ...]:
     """Return the wildcards and IP addresses among `names` that `client` cannot order."""
     return tuple(
         name
@@ -73,9 +73,9 @@ def list_unsupported_names(client: str, names: tuple[str, ...]) -> tuple[str, ..
     )
 
 
-def render_client_config(client: str, setup: ACMEClientSetup) -> str:
+def render_client_config(client: str, setup: ACMEClientConfigParams) -> str:
     """Return the configuration snippet for `client`, which must be a key of `CLIENTS`."""
-    unsupported = list_unsupported_names(client, setup.names)
+    unsupported = list_names_acme_client_cannot_order(client, setup.names)
     lines = [f"# {client} cannot order {', '.join(unsupported)}"] if unsupported else []
     setup = replace(setup, names=tuple(name for name in setup.names if name not in unsupported))
     if setup.names:
@@ -88,7 +88,7 @@ def render_client_config(client: str, setup: ACMEClientSetup) -> str:
     return text.replace("sudo ", "") if client in ROOT_SHELL_CLIENTS else text
 
 
-def render_client_file(client: str, setup: ACMEClientSetup) -> str:
+def render_client_file(client: str, setup: ACMEClientConfigParams) -> str:
     """Return an ACME client's configuration as the contents of a file or shell script.
 
     A script is run as root, so that sudo does not log the key.
@@ -101,7 +101,7 @@ def render_client_file(client: str, setup: ACMEClientSetup) -> str:
     return f"#!/bin/sh\nset -e\n{text}"
 
 
-def _render_root_install_commands(setup: ACMEClientSetup) -> list[str]:
+def _render_root_install_commands(setup: ACMEClientConfigParams) -> list[str]:
     return [
         "# install the root certificate of the mesh",
         f"sudo tee {setup.root_certificate_path} >/dev/null <<'END'",
@@ -120,7 +120,7 @@ def _render_hosts_file_commands(ca: CAAddress) -> list[str]:
     ]
 
 
-def _render_caddy_config(setup: ACMEClientSetup) -> list[str]:
+def _render_caddy_config(setup: ACMEClientConfigParams) -> list[str]:
     return [
         "# for an existing site, just add the line: import certmesh",
         "sudo tee -a /etc/caddy/Caddyfile >/dev/null <<'END'",
@@ -142,7 +142,7 @@ def _render_caddy_config(setup: ACMEClientSetup) -> list[str]:
     ]
 
 
-def _render_certbot_config(setup: ACMEClientSetup) -> list[str]:
+def _render_certbot_config(setup: ACMEClientConfigParams) -> list[str]:
     """Configure certbot and its renewal timer to trust both this CA and the public CAs."""
     environment = f"REQUESTS_CA_BUNDLE={CA_BUNDLE_PATH}"
     return [
@@ -164,7 +164,7 @@ def _render_certbot_config(setup: ACMEClientSetup) -> list[str]:
     ]
 
 
-def _render_lego_config(setup: ACMEClientSetup) -> list[str]:
+def _render_lego_config(setup: ACMEClientConfigParams) -> list[str]:
     command = (
         f"sudo LEGO_CA_CERTIFICATES={setup.root_certificate_path} lego --path /etc/lego "
         "--accept-tos "
@@ -180,7 +180,7 @@ def _render_lego_config(setup: ACMEClientSetup) -> list[str]:
     ]
 
 
-def _render_dehydrated_config(setup: ACMEClientSetup) -> list[str]:
+def _render_dehydrated_config(setup: ACMEClientConfigParams) -> list[str]:
     return [
         "sudo install -d /etc/dehydrated /var/lib/dehydrated",
         "sudo tee /etc/dehydrated/config >/dev/null <<'END'",
@@ -201,7 +201,7 @@ def _render_dehydrated_config(setup: ACMEClientSetup) -> list[str]:
     ]
 
 
-def _render_acme_sh_config(setup: ACMEClientSetup) -> list[str]:
+def _render_acme_sh_config(setup: ACMEClientConfigParams) -> list[str]:
     """Use a separate configuration, because acme.sh applies `--ca-bundle` to all CAs in one."""
     home = f'--config-home "$HOME/.acme.sh-certmesh-{setup.mesh}"'
     server = f"--server {setup.ca_address.directory_url} --ca-bundle {setup.root_certificate_path}"
@@ -219,7 +219,7 @@ def _render_acme_sh_config(setup: ACMEClientSetup) -> list[str]:
     ]
 
 
-def _render_traefik_config(setup: ACMEClientSetup) -> list[str]:
+def _render_traefik_config(setup: ACMEClientConfigParams) -> list[str]:
     return [
         "# if traefik.yml already has resolvers, add the `certmesh:` block to them instead",
         "sudo install -d /etc/traefik",
@@ -241,7 +241,7 @@ def _render_traefik_config(setup: ACMEClientSetup) -> list[str]:
     ]
 
 
-def _render_apache_config(setup: ACMEClientSetup) -> list[str]:
+def _render_apache_config(setup: ACMEClientConfigParams) -> list[str]:
     first, *others = setup.names
     return [
         "sudo tee /etc/apache2/conf-available/certmesh.conf >/dev/null <<'END'",
@@ -268,7 +268,7 @@ def _render_apache_config(setup: ACMEClientSetup) -> list[str]:
     ]
 
 
-def _render_uacme_config(setup: ACMEClientSetup) -> list[str]:
+def _render_uacme_config(setup: ACMEClientConfigParams) -> list[str]:
     command = f"sudo uacme -y -a {setup.ca_address.directory_url}"
     return [
         *_render_trust_store_commands(setup, "uacme"),
@@ -278,7 +278,7 @@ def _render_uacme_config(setup: ACMEClientSetup) -> list[str]:
     ]
 
 
-def _render_home_assistant_config(setup: ACMEClientSetup) -> list[str]:
+def _render_home_assistant_config(setup: ACMEClientConfigParams) -> list[str]:
     return [
         "# Paste into Let's Encrypt app (add-on) > Configuration > Edit in YAML. Start the app,",
         "# and add an automation that starts it monthly; it renews the certificate when due.",
@@ -299,7 +299,7 @@ def _render_home_assistant_config(setup: ACMEClientSetup) -> list[str]:
     ]
 
 
-def _render_trust_store_commands(setup: ACMEClientSetup, client: str) -> list[str]:
+def _render_trust_store_commands(setup: ACMEClientConfigParams, client: str) -> list[str]:
     """Return commands that add the root to the system trust store, which some clients require."""
     return [
         f"# {client} uses the system trust store",
@@ -311,7 +311,7 @@ def _render_trust_store_commands(setup: ACMEClientSetup, client: str) -> list[st
     ]
 
 
-def _render_nginx_config(setup: ACMEClientSetup) -> list[str]:
+def _render_nginx_config(setup: ACMEClientConfigParams) -> list[str]:
     """Return the commands that configure nginx's ACME module.
 
     They address the CA by name. Given an IP address, the module would not check the server's name.
@@ -354,7 +354,7 @@ def _render_nginx_config(setup: ACMEClientSetup) -> list[str]:
     ]
 
 
-def _render_proxmox_config(setup: ACMEClientSetup) -> list[str]:
+def _render_proxmox_config(setup: ACMEClientConfigParams) -> list[str]:
     """Register through the API, because `pvenode` has no EAB options.
 
     The key is in standard base64, which both of Perl's decoders read. Only one reads base64url.
@@ -371,7 +371,7 @@ def _render_proxmox_config(setup: ACMEClientSetup) -> list[str]:
     ]
 
 
-def _render_cert_manager_config(setup: ACMEClientSetup) -> list[str]:
+def _render_cert_manager_config(setup: ACMEClientConfigParams) -> list[str]:
     addresses = [name for name in setup.names if looks_like_ip_address(name)]
     dns_names = [name for name in setup.names if name not in addresses]
     return [
@@ -407,7 +407,7 @@ def _render_cert_manager_config(setup: ACMEClientSetup) -> list[str]:
     ]
 
 
-def _render_simple_acme_config(setup: ACMEClientSetup) -> list[str]:
+def _render_simple_acme_config(setup: ACMEClientConfigParams) -> list[str]:
     key = f'"\\"{setup.key}\\""' if setup.key.startswith("-") else setup.key
     validation = "selfhosting" if setup.needs_challenge else "none"
     return [
@@ -425,11 +425,11 @@ def _render_simple_acme_config(setup: ACMEClientSetup) -> list[str]:
     ]
 
 
-def _format_domain_options(setup: ACMEClientSetup) -> str:
+def _format_domain_options(setup: ACMEClientConfigParams) -> str:
     return " ".join(f"-d {shlex.quote(name)}" for name in setup.names)
 
 
-CLIENTS: Mapping[str, Callable[[ACMEClientSetup], list[str]]] = MappingProxyType(
+CLIENTS: Mapping[str, Callable[[ACMEClientConfigParams], list[str]]] = MappingProxyType(
     {
         "caddy": _render_caddy_config,
         "certbot": _render_certbot_config,

@@ -54,7 +54,7 @@ def detect_addresses() -> tuple[str, ...]:
     return tuple(sorted(stable or candidates, key=tunnels.__contains__))[:ADVERTISED_MAX]
 
 
-def fallback_addresses() -> tuple[str, ...]:
+def get_bridge_or_loopback_addresses() -> tuple[str, ...]:
     """Return a last-resort address: that of any bridge, or loopback if there is none."""
     return (
         tuple(interface.address for interface in _list_stable_interface_addresses())[:1] or LOOPBACK

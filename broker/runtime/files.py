@@ -34,7 +34,7 @@ _match_temp_name = re.compile(r"\..+\.([0-9a-f]{1,7})\.[0-9a-f]{8}").fullmatch
 def write_atomic(path: Path, content: bytes, mode: int = FILE_MODE) -> None:
     """Atomically replace `path` with `content`. The file is durable on return."""
     with _atomic_replace(path) as temp_path:
-        write_new(temp_path, content, mode)
+        create_and_fsync_file(temp_path, content, mode)
     fsync_directory(path.parent)
 
 
@@ -47,7 +47,7 @@ def replace_file_without_fsync(path: Path, content: bytes) -> None:
         _create_file(temp_path, content, FILE_MODE).close()
 
 
-def write_new(path: Path, content: bytes, mode: int = FILE_MODE) -> None:
+def create_and_fsync_file(path: Path, content: bytes, mode: int = FILE_MODE) -> None:
     """Create `path` with `content` and fsync it. The caller must fsync the directory.
 
     Raises:

@@ -7,14 +7,14 @@ from broker.runtime.standby_text import (
     UNRESTRICTED_POWERS,
     explain_why_primary_refuses_requests,
     format_unready_standby_warnings,
-    get_notable_primary_silence_s,
+    get_primary_silence_if_over_threshold_s,
 )
 from broker.wire.node import StatusView
 
 FormatCommand = Callable[[str], str]
 
 
-def collect_concerns(
+def collect_health_problems(
     view: StatusView, tick_ms: int, format_command: FormatCommand = "certmesh {}".format
 ) -> tuple[str, ...]:
     """Return everything that needs attention. The node is healthy if this is empty.
@@ -30,7 +30,7 @@ def collect_concerns(
         concerns.append(
             f"the CA is locked and cannot issue certificates: {format_command('ca unlock')}"
         )
-    failover = _collect_failover_concerns(view, tick_ms, format_command)
+    failover = _collect_failover_health_problems(view, tick_ms, format_command)
     concerns += [text for text in failover if text not in broker_text]
     if view.approvals_pending:
         waiting = f"{view.approvals_pending} waiting for approval"
@@ -43,17 +43,17 @@ def collect_concerns(
     return tuple(concerns)
 
 
-def get_primary_silence_s(view: StatusView, tick_ms: int) -> int:
+def get_primary_unresponsive_duration_s(view: StatusView, tick_ms: int) -> int:
     """Return how long the primary has not been heard from, or 0 if too short to warn about."""
-    return get_notable_primary_silence_s(view.standbys, view.node.host, tick_ms, view.now)
+    return get_primary_silence_if_over_threshold_s(view.standbys, view.node.host, tick_ms, view.now)
 
 
-def _collect_failover_concerns(
+def _collect_failover_health_problems(
     view: StatusView, tick_ms: int, format_command: FormatCommand
 ) -> list[str]:
     """Describe an unresponsive or restricted primary, and standbys that cannot take over."""
     concerns = []
-    silent_s = get_primary_silence_s(view, tick_ms)
+    silent_s = get_primary_unresponsive_duration_s(view, tick_ms)
     if silent_s and not any("silent" in text for text in view.warnings):
         concerns.append(
             f"the primary has been silent for {format_duration(silent_s)}: "

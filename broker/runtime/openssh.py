@@ -108,7 +108,7 @@ def write_krls(trust: SSHTrust) -> None:
     write_if_changed(HOST_KRL, encode_krl(trust.hosts))
 
 
-def load_setup() -> SSHSetup | None:
+def load_ssh_setup() -> SSHSetup | None:
     """Return what `certmesh ssh enable` recorded, or None if the file is missing or damaged."""
     try:
         return decode_json(read_file(SETUP_FILE), SSHSetup)
@@ -116,32 +116,32 @@ def load_setup() -> SSHSetup | None:
         return None
 
 
-def require_setup_for(home: Path) -> SSHSetup:
+def require_ssh_setup_for_node(home: Path) -> SSHSetup:
     """Return the installed setup, or raise `NotFoundError` unless it belongs to this node."""
-    setup = load_setup()
+    setup = load_ssh_setup()
     if setup is None or setup.home != os.path.realpath(home):
         raise NotFoundError(f"{SETUP_FILE} is missing or belongs to another node", hint=ENABLE_HINT)
     return setup
 
 
-def load_status() -> SSHStatus | None:
+def load_ssh_status() -> SSHStatus | None:
     try:
         return decode_json(read_file(STATUS_FILE), SSHStatus)
     except MalformedMessageError:
         return None
 
 
-def save_status(status: SSHStatus) -> None:
+def save_ssh_status(status: SSHStatus) -> None:
     write_if_changed(STATUS_FILE, msgspec.json.encode(status))
 
 
-def get_tool_path() -> str:
+def build_openssh_search_path() -> str:
     """Return the absolute entries of PATH, followed by the system directories."""
     entries = (*os.environ.get("PATH", "").split(os.pathsep), "/usr/sbin", "/usr/bin", "/sbin")
     return os.pathsep.join(entry for entry in entries if entry.startswith(os.sep))
 
 
-def run_tool(command: Sequence[str]) -> str:
+def run_openssh_or_systemctl(command: Sequence[str]) -> str:
     """Run an OpenSSH program or systemctl, and return its output.
 
     Raises:
@@ -157,7 +157,7 @@ def run_tool(command: Sequence[str]) -> str:
             errors="replace",
             timeout=TOOL_TIMEOUT_S,
             check=False,
-            env={"PATH": get_tool_path(), "LC_ALL": "C"},
+            env={"PATH": build_openssh_search_path(), "LC_ALL": "C"},
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise UnavailableError(f"cannot run {command[0]}: {error}") from None
@@ -173,7 +173,7 @@ def is_certificate_served(server: SSHServer, certificate: str) -> bool:
     family = next((name for name in ("ed25519", "ecdsa") if name in key_type), "rsa")
     options = ("-c", "-T", str(PROBE_TIMEOUT_S), "-t", family, "-p", str(server.port))
     try:
-        return blob in run_tool(("ssh-keyscan", *options, server.address)).split()
+        return blob in run_openssh_or_systemctl(("ssh-keyscan", *options, server.address)).split()
     except InternalError:
         return False
 
@@ -190,16 +190,20 @@ def wait_until_served(server: SSHServer, certificate: str, wait: Callable[[int],
     return False
 
 
-def reload_server(server: SSHServer) -> None:
+def reload_sshd(server: SSHServer) -> None:
     """Have a running sshd reread its configuration. Open sessions are not affected.
 
     Raises:
         MeshError: The configuration is invalid, or this user may not reload sshd.
     """
     if os.geteuid() == 0:
-        run_tool(("sshd", "-t"))  # sshd exits if it rereads an invalid configuration
+        run_openssh_or_systemctl(
+            ("sshd", "-t")
+        )  # sshd exits if it rereads an invalid configuration
     if server.unit:
-        run_tool(("systemctl", "--no-ask-password", "try-reload-or-restart", server.unit))
+        run_openssh_or_systemctl(
+            ("systemctl", "--no-ask-password", "try-reload-or-restart", server.unit)
+        )
         return
     for delay_ms in (0, *PROBE_DELAYS_MS):  # sshd deletes the file while it reloads
         select.poll().poll(delay_ms)

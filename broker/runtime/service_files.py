@@ -19,13 +19,13 @@ UNCHANGED_ID = -1
 _ID_MAX = 2**32 - 2
 
 
-def find_services_directory(paths: Paths, host: str) -> Path:
+def find_service_certificates_directory(paths: Paths, host: str) -> Path:
     """Return the directory of the service certificates, wherever they are at the moment."""
-    link = _get_link(paths, host)
+    link = _get_services_symlink_path(paths, host)
     return link if link.is_dir() and not link.is_symlink() else paths.certificates / SERVICES_DIR
 
 
-def move_services_out_of_host_directory(paths: Paths, host: str) -> None:
+def migrate_legacy_service_certs_directory(paths: Paths, host: str) -> None:
     """Migrate service certificates from their old location, `certs/HOST/services`.
 
     A symlink to the new directory takes its place.
@@ -33,7 +33,7 @@ def move_services_out_of_host_directory(paths: Paths, host: str) -> None:
     An interrupted move resumes. With `[users]`, this process may write to the new directory but not
     to its parent, so the entries are moved one by one.
     """
-    link, directory = _get_link(paths, host), paths.certificates / SERVICES_DIR
+    link, directory = _get_services_symlink_path(paths, host), paths.certificates / SERVICES_DIR
     if link.is_symlink():
         return
     if link.is_dir():
@@ -47,11 +47,11 @@ def move_services_out_of_host_directory(paths: Paths, host: str) -> None:
         link.symlink_to(Path("..", SERVICES_DIR))
 
 
-def _get_link(paths: Paths, host: str) -> Path:
+def _get_services_symlink_path(paths: Paths, host: str) -> Path:
     return paths.certificates / host / "services"
 
 
-def resolve_owner(owner: str) -> tuple[int, int]:
+def resolve_owner_to_uid_and_gid(owner: str) -> tuple[int, int]:
     """Return the UID and GID for `USER[:GROUP]`, where each is a name, a number or empty.
 
     The group defaults to the user's own, if the user has an account.
@@ -63,19 +63,21 @@ def resolve_owner(owner: str) -> tuple[int, int]:
     uid = gid = UNCHANGED_ID
     if user:
         try:
-            account = pwd.getpwuid(int(user)) if _is_id(user) else pwd.getpwnam(user)
+            account = (
+                pwd.getpwuid(int(user)) if _is_numeric_uid_or_gid(user) else pwd.getpwnam(user)
+            )
             uid, gid = account.pw_uid, account.pw_gid
         except (KeyError, ValueError):
-            if not _is_id(user):
+            if not _is_numeric_uid_or_gid(user):
                 raise LookupError(f"there is no user {user!r} on this host") from None
             uid = int(user)
     if group:
         try:
-            gid = int(group) if _is_id(group) else grp.getgrnam(group).gr_gid
+            gid = int(group) if _is_numeric_uid_or_gid(group) else grp.getgrnam(group).gr_gid
         except (KeyError, ValueError):
             raise LookupError(f"there is no group {group!r} on this host") from None
     return uid, gid
 
 
-def _is_id(text: str) -> bool:
+def _is_numeric_uid_or_gid(text: str) -> bool:
     return text.isdecimal() and len(text) <= len(str(_ID_MAX)) and int(text) <= _ID_MAX

@@ -40,7 +40,7 @@ def restore_empty_settings_from_backup(file: Path) -> bool:
     return True
 
 
-def salvage_settings(file: Path) -> Settings:
+def load_valid_part_of_settings(file: Path) -> Settings:
     """Return the valid part of an invalid settings file, with defaults for the rest.
 
     If the file is not even TOML, the copy from the last start is used.

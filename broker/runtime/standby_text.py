@@ -70,7 +70,7 @@ def list_unready_standbys(holders: Iterable[StandbyListEntry]) -> list[StandbyLi
     return [holder for holder in list_standbys(holders) if holder.state in UNREADY_STATES]
 
 
-def describe_members_that_cannot_reach(holder: StandbyListEntry) -> str:
+def describe_members_unable_to_reach_standby(holder: StandbyListEntry) -> str:
     """Describe the members that cannot reach this standby; empty if all can."""
     if not holder.missed_by:
         return ""
@@ -124,7 +124,7 @@ def describe_primary_restrictions(view: StandbyListView, confirm_command: str) -
     )
 
 
-def get_notable_primary_silence_s(
+def get_primary_silence_if_over_threshold_s(
     holders: Iterable[StandbyListEntry], local_host: str, tick_ms: int, now: UnixSeconds
 ) -> int:
     """Return the seconds since the primary was last seen, or 0 if too few to warn about.
@@ -164,7 +164,7 @@ def collect_failover_warnings(
     restrictions = describe_primary_restrictions(view, confirm_command)
     warnings += [restrictions] if restrictions else []
     warnings += format_unready_standby_warnings(view.lines)
-    warnings += filter(None, map(describe_members_that_cannot_reach, view.lines))
+    warnings += filter(None, map(describe_members_unable_to_reach_standby, view.lines))
     return tuple(warnings)
 
 

@@ -9,7 +9,9 @@ SSL_REQUEST: Final = (8).to_bytes(4) + (80_877_103).to_bytes(4)
 """The SSLRequest message of the PostgreSQL protocol. A server that supports TLS replies `S`."""
 
 
-def connect_for_tls(target: TLSProbeTarget, timeout_s: float) -> socket.socket:
+def connect_and_prepare_for_tls_handshake(
+    target: TLSProbeTarget, timeout_s: float
+) -> socket.socket:
     """Connect to a target and return a socket that is ready for the TLS handshake.
 
     Raises:

@@ -28,9 +28,9 @@ class PerKeyIntervalThrottle:
 
     def allow(self, key: Hashable, now_ms: int, every_ms: int) -> bool:
         """Return whether `key` is allowed now, and if so start its next interval."""
-        return self.try_acquire_and_count_occurrences(key, now_ms, every_ms) > 0
+        return self.count_occurrences_unless_throttled(key, now_ms, every_ms) > 0
 
-    def try_acquire_and_count_occurrences(self, key: Hashable, now_ms: int, every_ms: int) -> int:
+    def count_occurrences_unless_throttled(self, key: Hashable, now_ms: int, every_ms: int) -> int:
         """Return the occurrences of `key` since it was last allowed, or 0 if it is suppressed.
 
         The count includes this occurrence.

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import cache
 
 from broker.runtime.probe_target import TLSProbeTarget
-from broker.runtime.starttls import connect_for_tls
+from broker.runtime.starttls import connect_and_prepare_for_tls_handshake
 
 _OP_LEGACY_SERVER_CONNECT = 0x4
 """Accept servers that predate RFC 5746. `ssl` names this option only from Python 3.12."""
@@ -31,8 +31,8 @@ def fetch_certificate_chain(
         OSError: The connection failed, or the server presented no certificate.
     """
     with (
-        connect_for_tls(target, timeout_s) as connection,
-        _create_permissive_context().wrap_socket(
+        connect_and_prepare_for_tls_handshake(target, timeout_s) as connection,
+        _create_permissive_tls_context().wrap_socket(
             connection, server_hostname=server_name or None, do_handshake_on_connect=False
         ) as tls_socket,
     ):
@@ -49,7 +49,7 @@ def fetch_certificate_chain(
 
 
 @cache
-def _create_permissive_context() -> ssl.SSLContext:
+def _create_permissive_tls_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

@@ -1,6 +1,6 @@
 """Build the URL of the trust page, from which devices download the root certificate."""
 
-from broker.runtime.addresses import detect_addresses, fallback_addresses
+from broker.runtime.addresses import detect_addresses, get_bridge_or_loopback_addresses
 from broker.runtime.endpoints import (
     WILDCARD_ADDRESSES,
     choose_advertised_addresses,
@@ -24,5 +24,5 @@ def get_trust_page_url(settings: Settings) -> str:
         addresses = choose_advertised_addresses(
             settings.node.addresses, (settings.listen.http,), detect_addresses()
         )
-        host = (addresses or fallback_addresses())[0]
+        host = (addresses or get_bridge_or_loopback_addresses())[0]
     return f"http://{join_host_port(host, port)}/"

@@ -14,7 +14,7 @@ READ_BYTES = 65_536
 OK = b"200"
 
 
-class FaultError(Exception):
+class XMLRPCFaultError(Exception):
     """An XML-RPC fault. `number` is one of supervisord's fault codes."""
 
     def __init__(self, number: int, text: str) -> None:
@@ -30,7 +30,7 @@ def call_xmlrpc_method(
     Only string and boolean arguments are supported. `timeout_s` applies to each socket operation.
 
     Raises:
-        FaultError: The server returned a fault.
+        XMLRPCFaultError: The server returned a fault.
         OSError: The server is not responding.
         ValueError: The response is not valid XML-RPC.
     """
@@ -79,7 +79,7 @@ def _parse_response(response: ET.Element) -> Any:
     fault = response.find("fault/value")
     if fault is not None:
         details = _parse_value(fault)
-        raise FaultError(int(details["faultCode"]), str(details["faultString"]))
+        raise XMLRPCFaultError(int(details["faultCode"]), str(details["faultString"]))
     result = response.find("params/param/value")
     if result is None:
         raise ValueError("the response has neither a result nor a fault")

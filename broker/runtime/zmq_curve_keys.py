@@ -18,7 +18,7 @@ import zmq
 from zmq.utils import z85
 
 from broker.errors import KeyRejectedError
-from broker.runtime.files import ensure_private_directory, fsync_directory, write_new
+from broker.runtime.files import create_and_fsync_file, ensure_private_directory, fsync_directory
 from broker.runtime.paths import Paths
 from broker.wire.base import RedactedRepr
 
@@ -123,7 +123,7 @@ def _create_key_file(path: Path) -> None:
     """
     staged = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
     try:
-        write_new(staged, generate_key_pair().secret.hex().encode() + b"\n", 0o600)
+        create_and_fsync_file(staged, generate_key_pair().secret.hex().encode() + b"\n", 0o600)
         with contextlib.suppress(FileExistsError):
             os.link(staged, path)
     finally:

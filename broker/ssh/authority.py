@@ -6,13 +6,16 @@ from broker.authority.issue import (
     make_serial_from_random_bytes,
 )
 from broker.authority.revocation import record_revocation
-from broker.authority.ssh_trust import get_ssh_trust
+from broker.authority.ssh_trust import get_ssh_ca_keys_and_revocations
 from broker.authority.trust import unlock_inactive_ca_issuer
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.ledger.ssh import SSHCertificateRow
-from broker.node.standby_levels import list_standbys_below_level, require_standbys_at_level
+from broker.node.standby_levels import (
+    list_standbys_below_format_level,
+    require_standbys_support_format_level,
+)
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.issuer import Issuer
 from broker.pki.ssh import get_ssh_ca_public_key
@@ -33,30 +36,32 @@ def get_ssh_trust_view(
 ) -> SSHTrustView:
     """Return the SSH CA keys and revocations. Any node can answer, from its verified bundle."""
     _, bundle = get_or_sign_trust_bundle(roster.authority, batch, caller.now)
-    trust = get_ssh_trust(roster.node, bundle)
+    trust = get_ssh_ca_keys_and_revocations(roster.node, bundle)
     if bundle is None:
         return SSHTrustView(trust, "", 0, 0)
     return SSHTrustView(trust, bundle.pin, bundle.head.term, bundle.bundle_sequence)
 
 
-def prepare_to_sign(roster: RosterState, batch: Batch, caller: Caller) -> tuple[Issuer, str]:
+def prepare_ssh_ca_for_signing(
+    roster: RosterState, batch: Batch, caller: Caller
+) -> tuple[Issuer, str]:
     """Check that the CA can sign SSH certificates; return its issuer and root fingerprint.
 
     This also publishes the SSH CA keys.
     """
     issuer = roster.authority.get_unlocked_issuer_or_raise()
     check_clock_accurate_enough_to_sign(roster.authority, caller)
-    publish_ssh_keys(roster, batch)
+    publish_ssh_ca_keys_in_bundle(roster, batch)
     return issuer, compute_sha256_fingerprint(issuer.root_der)
 
 
-def make_serial(roster: RosterState) -> str:
+def generate_ssh_certificate_serial(roster: RosterState) -> str:
     return f"{make_serial_from_random_bytes(roster.core.random_bytes(SERIAL_BYTES)):016x}"
 
 
-def publish_ssh_keys(roster: RosterState, batch: Batch) -> None:
+def publish_ssh_ca_keys_in_bundle(roster: RosterState, batch: Batch) -> None:
     """Add any missing SSH CA keys to the trust bundle. A rollover has keys for both CAs."""
-    require_standbys_at_level(roster.node, "SSH certificates")
+    require_standbys_support_format_level(roster.node, "SSH certificates")
     published, rollover = roster.ledger.list_ssh_authorities(), roster.node.rollover()
     issuers = [roster.authority.keys.issuer]
     if rollover is not None and not {rollover.pin, rollover.retiring_pin} <= published.keys():
@@ -70,12 +75,12 @@ def publish_ssh_keys(roster: RosterState, batch: Batch) -> None:
 
 def record_ssh_revocation(roster: RosterState, batch: Batch, fact: SSHRevoked, actor: str) -> None:
     """Journal an SSH revocation, and wake the renewal worker to report it as enforced here."""
-    publish_ssh_keys(roster, batch)
+    publish_ssh_ca_keys_in_bundle(roster, batch)
     record_revocation(roster.ledger, batch, fact, actor)
     batch.publish(WorkAvailable(Service.RENEWAL))
 
 
-def revoke_outdated_certificates(
+def revoke_outdated_ssh_certificates(
     roster: RosterState, batch: Batch, rows: list[SSHCertificateRow], reason: str, actor: str
 ) -> None:
     """Revoke SSH certificates of one host or user by serial, without revoking their keys."""
@@ -90,5 +95,5 @@ def publish_ssh_keys_of_next_ca(roster: RosterState, batch: Batch) -> None:
     node = roster.node
     if not node.is_active_primary or node.rollover() is None:
         return
-    if roster.ledger.list_ssh_authorities() and not list_standbys_below_level(node):
-        publish_ssh_keys(roster, batch)
+    if roster.ledger.list_ssh_authorities() and not list_standbys_below_format_level(node):
+        publish_ssh_ca_keys_in_bundle(roster, batch)

@@ -6,7 +6,7 @@ Status warnings, alerts and metrics all come from here. Nothing is scanned unles
 from collections.abc import Iterator
 from itertools import islice
 
-from broker.authority.ssh_rollover import get_ssh_report
+from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.ledger.inventory import CertificateFilter, InventoryRow
 from broker.node.state import NodeState
 from broker.runtime.duration import format_duration_floor
@@ -25,16 +25,22 @@ def is_ssh_in_use(node: NodeState) -> bool:
 
 def find_failing_ssh_hosts(node: NodeState) -> dict[str, str]:
     """Return each host's SSH problem. A primary reports all members, others only themselves."""
-    problems = {node.host: _describe_problem(node.own_certificate.ssh)}
+    problems = {node.host: _describe_ssh_host_problem(node.own_certificate.ssh)}
     if node.role == "primary" and is_ssh_in_use(node):
-        failing = (i for i in node.presence.ids() if _describe_problem(get_ssh_report(node, i)))
+        failing = (
+            i
+            for i in node.presence.ids()
+            if _describe_ssh_host_problem(get_member_ssh_status_report(node, i))
+        )
         members = (m for m in map(node.ledger.member, failing) if m and m.state == "active")
         for member in islice(members, LISTED_MAX):
-            problems[member.host] = _describe_problem(get_ssh_report(node, member.member_id))
+            problems[member.host] = _describe_ssh_host_problem(
+                get_member_ssh_status_report(node, member.member_id)
+            )
     return {host: problem for host, problem in problems.items() if problem}
 
 
-def _describe_problem(report: SSHHostReport | None) -> str:
+def _describe_ssh_host_problem(report: SSHHostReport | None) -> str:
     if report is None:
         return ""
     return report.detail or (OUTDATED if report.outdated else "")

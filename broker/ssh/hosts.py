@@ -14,7 +14,11 @@ from broker.pki.ssh import SSHProfile, sign_ssh_certificate
 from broker.policy.renewal_schedule import BACKDATE_S
 from broker.policy.rules import find_disallowed_sans
 from broker.roster.state import RosterState
-from broker.ssh.authority import make_serial, prepare_to_sign, revoke_outdated_certificates
+from broker.ssh.authority import (
+    generate_ssh_certificate_serial,
+    prepare_ssh_ca_for_signing,
+    revoke_outdated_ssh_certificates,
+)
 from broker.units import UnixSeconds
 from broker.wire.facts_ssh import SSHHostCertified
 from broker.wire.ids import Service
@@ -41,13 +45,13 @@ def certify_ssh_host(
     """
     mesh = roster.node.require_active_primary_role()
     member = authorize_requesting_member(roster.node, batch, caller, request.peer)
-    issuer, pin = prepare_to_sign(roster, batch, caller)
+    issuer, pin = prepare_ssh_ca_for_signing(roster, batch, caller)
     if not request.public_key:
         return SSHHostCertificate("")
     key = parse_public_key(request.public_key, "the host key")
     principals = _choose_principals(roster, mesh, member)
-    _check_key_is_available(roster, member, key, caller.now)
-    rows = roster.ledger.list_ssh_certificates_of(member.member_id)
+    _reject_revoked_or_duplicate_host_key(roster, member, key, caller.now)
+    rows = roster.ledger.list_ssh_certificates_of_holder(member.member_id)
     valid = [row for row in rows if row.is_valid(caller.now)]
     outdated = [
         row
@@ -61,7 +65,7 @@ def certify_ssh_host(
             if request.served_serial != row.serial:
                 return SSHHostCertificate(certificate, needs_confirmation=bool(outdated))
             reason = "replaced by a certificate with another key or other names"
-            revoke_outdated_certificates(roster, batch, outdated, reason, member.host)
+            revoke_outdated_ssh_certificates(roster, batch, outdated, reason, member.host)
             return SSHHostCertificate(certificate)
     if sum(row.not_after >= caller.now for row in rows) >= UNEXPIRED_MAX:
         raise ConflictError(
@@ -70,7 +74,7 @@ def certify_ssh_host(
         )
     not_before = UnixSeconds(caller.now - BACKDATE_S)
     not_after = UnixSeconds(caller.now + max(mesh.policy.leaf_lifetime_s, LIFETIME_S_MIN))
-    fields = (make_serial(roster), principals, not_before, not_after)
+    fields = (generate_ssh_certificate_serial(roster), principals, not_before, not_after)
     certificate = sign_ssh_certificate(issuer, key, SSHProfile("host", member.host, *fields))
     fact = SSHHostCertified(member.member_id, member.host, key.key_hash, *fields, pin, certificate)
     batch.append(fact, member.host)
@@ -98,7 +102,7 @@ def _is_loopback(name: str) -> bool:
     return address is not None and address.is_loopback
 
 
-def _check_key_is_available(
+def _reject_revoked_or_duplicate_host_key(
     roster: RosterState, member: MemberRow, key: SSHPublicKey, now: int
 ) -> None:
     if roster.ledger.is_ssh_key_revoked("host", key.key_hash):

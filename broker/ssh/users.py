@@ -2,7 +2,7 @@
 
 import re
 
-from broker.authority.ssh_rollover import get_ssh_report
+from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.certfiles.ssh import NEW_KEY_HINT, parse_public_key
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -16,10 +16,10 @@ from broker.policy.renewal_schedule import BACKDATE_S
 from broker.roster.members import HOSTS_MAX
 from broker.roster.state import RosterState
 from broker.ssh.authority import (
-    make_serial,
-    prepare_to_sign,
+    generate_ssh_certificate_serial,
+    prepare_ssh_ca_for_signing,
     record_ssh_revocation,
-    revoke_outdated_certificates,
+    revoke_outdated_ssh_certificates,
 )
 from broker.units import UnixSeconds
 from broker.wire import ssh as wire
@@ -55,7 +55,7 @@ def sign_ssh_user_key(
     key = parse_public_key(request.public_key, "the key")
     if roster.ledger.is_ssh_key_revoked("user", key.key_hash):
         raise ConflictError("this key is permanently revoked", hint=NEW_KEY_HINT)
-    earlier = roster.ledger.list_ssh_certificates_of(key.key_hash)
+    earlier = roster.ledger.list_ssh_certificates_of_holder(key.key_hash)
     if earlier and all(row.label != label for row in earlier):
         raise ConflictError(
             f"this key already has the label {earlier[-1].label}",
@@ -64,15 +64,19 @@ def sign_ssh_user_key(
     outdated = [r for r in earlier if r.is_valid(caller.now) and not set(r.principals) <= {*roles}]
     if outdated:
         listed = roster.ledger.list_ssh_revocations("user", caller.now).serials
-        _check_room_in_bundle(len(listed) + len(outdated), "certificates")
-    issuer, pin = prepare_to_sign(roster, batch, caller)
+        _check_bundle_ssh_revocation_limit(len(listed) + len(outdated), "certificates")
+    issuer, pin = prepare_ssh_ca_for_signing(roster, batch, caller)
     period = (UnixSeconds(caller.now - BACKDATE_S), UnixSeconds(caller.now + request.lifetime_s))
-    fields = (make_serial(roster), roles, *period)
+    fields = (generate_ssh_certificate_serial(roster), roles, *period)
     certificate = sign_ssh_certificate(issuer, key, SSHProfile("user", label, *fields))
     batch.append(SSHUserCertified(label, key.key_hash, *fields, pin), request.operator)
-    revoke_outdated_certificates(roster, batch, outdated, "a role was removed", request.operator)
-    row = roster.ledger.list_ssh_certificates_of(key.key_hash)[-1]
-    return wire.SSHUserCertificate(certificate, _build_entry(roster, row, caller), len(outdated))
+    revoke_outdated_ssh_certificates(
+        roster, batch, outdated, "a role was removed", request.operator
+    )
+    row = roster.ledger.list_ssh_certificates_of_holder(key.key_hash)[-1]
+    return wire.SSHUserCertificate(
+        certificate, _build_ssh_certificate_entry(roster, row, caller), len(outdated)
+    )
 
 
 @handler(by=Service.CONSOLE, reads=True)
@@ -82,11 +86,11 @@ def list_ssh_certificates(
     """Return a page of the newest certificates of hosts and user keys."""
     roster.node.require_key_holder_role()
     rows = roster.ledger.list_current_ssh_certificates(request.after, PAGE_MAX)
-    entries = tuple(_build_entry(roster, row, caller) for row in rows)
+    entries = tuple(_build_ssh_certificate_entry(roster, row, caller) for row in rows)
     return wire.SSHCertificatesView(entries, rows[-1].sequence if len(rows) == PAGE_MAX else 0)
 
 
-def _build_entry(
+def _build_ssh_certificate_entry(
     roster: RosterState, row: SSHCertificateRow, caller: Caller
 ) -> wire.SSHCertificateEntry:
     return wire.SSHCertificateEntry(
@@ -97,7 +101,7 @@ def _build_entry(
         principals=row.principals,
         not_after=row.not_after,
         state="revoked" if row.is_revoked else "active" if row.is_valid(caller.now) else "expired",
-        report=None if row.is_revoked else get_ssh_report(roster.node, row.holder_id),
+        report=None if row.is_revoked else get_member_ssh_status_report(roster.node, row.holder_id),
     )
 
 
@@ -116,9 +120,9 @@ def revoke_ssh_user(
     new = tuple(key for key in keys if not ledger.is_ssh_key_revoked("user", key))
     if new:
         listed = ledger.list_ssh_revocations("user", caller.now).keys
-        _check_room_in_bundle(len(listed) + len(new), "keys")
+        _check_bundle_ssh_revocation_limit(len(listed) + len(new), "keys")
     if new and not request.dry_run:
-        known = ledger.list_ssh_certificates_of(new[0])
+        known = ledger.list_ssh_certificates_of_holder(new[0])
         label = request.label or (known[-1].label if known else format_fingerprint(new[0]))
         fact = SSHRevoked("user", label, request.reason, new)
         record_ssh_revocation(roster, batch, fact, request.operator)
@@ -150,7 +154,7 @@ def _find_keys_to_revoke(roster: RosterState, request: wire.RevokeSSHUser) -> tu
     return tuple(dict.fromkeys(row.key_hash for row in rows))
 
 
-def _check_room_in_bundle(count: int, what: str) -> None:
+def _check_bundle_ssh_revocation_limit(count: int, what: str) -> None:
     if count > BUNDLE_OTHERS_MAX:
         raise ConflictError(
             f"the trust bundle cannot list more than {BUNDLE_OTHERS_MAX} revoked SSH user {what}",
@@ -174,9 +178,12 @@ def _summarize_krl_enforcement(
     node, enforcing, online, offline = roster.node, 0, list[str](), list[str]()
     online_since = caller.now - compute_possibly_online_timeout_s(node)
     for member_id, host in roster.ledger.list_active_member_ids_and_hosts():
-        report, presence = get_ssh_report(node, member_id), node.presence.get(member_id)
+        report, presence = (
+            get_member_ssh_status_report(node, member_id),
+            node.presence.get(member_id),
+        )
         if report is None:
-            rows = roster.ledger.list_ssh_certificates_of(member_id)
+            rows = roster.ledger.list_ssh_certificates_of_holder(member_id)
             if any(row.is_valid(caller.now) for row in rows):
                 offline.append(host)
             continue

@@ -18,7 +18,7 @@ from broker.status.unreadable_ledger_status import build_status_without_ledger
 from broker.status.warnings import (
     TEXT_LENGTH_MAX,
     collect_warnings,
-    find_silent_key_holders,
+    find_key_holders_not_answering,
     get_replication_lag_if_over_limit,
 )
 from broker.units import Millis, UnixSeconds
@@ -139,7 +139,7 @@ def _build_status_view(
         else (),
         outage=outage,
         guests=_build_guests_summary(status, caller) if mesh is not None else None,
-        unreachable=tuple(find_silent_key_holders(status, caller)),
+        unreachable=tuple(find_key_holders_not_answering(status, caller)),
     )
 
 

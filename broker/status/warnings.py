@@ -96,7 +96,7 @@ def collect_warnings(
     status: StatusState, outage: OutageToleranceView | None, caller: Caller
 ) -> tuple[str, ...]:
     """Return the warnings of this node and, on a CA node, of its mesh."""
-    warnings = [*_node_warnings(status, caller), *_process_warnings(status, caller)]
+    warnings = [*_node_warnings(status, caller), *_iter_process_warnings(status, caller)]
     if status.node.role == "primary":
         for member in iter_members_with_cert_problems(status, caller.now):
             warnings.extend(_collect_member_warnings(member, caller))
@@ -129,7 +129,7 @@ def collect_warnings_without_ledger(
 
 def _iter_process_and_own_cert_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
     """Yield the warnings that need no ledger: processes and this node's own certificate."""
-    yield from _process_warnings(status, caller)
+    yield from _iter_process_warnings(status, caller)
     if status.node.membership is not None and status.node.own_certificate.known:
         yield from _collect_own_certificate_warnings(status, caller)
 
@@ -183,7 +183,7 @@ def _node_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
     )
     yield from _collect_unknown_host_warnings(status, caller)
     yield from _collect_failover_warnings(status, caller)
-    yield from _collect_silent_standby_warnings(status, caller)
+    yield from _collect_unresponsive_standby_warnings(status, caller)
     if node.membership is not None and node.own_certificate.known:
         yield from _collect_own_certificate_warnings(status, caller)
     if crl_warning := format_crl_expiry_warning(
@@ -309,7 +309,7 @@ def _collect_failover_warnings(status: StatusState, caller: Caller) -> Iterable[
         yield from iter_review_warnings(status.ledger)
 
 
-def find_silent_key_holders(status: StatusState, caller: Caller) -> dict[str, int]:
+def find_key_holders_not_answering(status: StatusState, caller: Caller) -> dict[str, int]:
     """On a plain member, map each key holder that stopped answering to its silence in seconds."""
     node = status.node
     if node.role != "member":
@@ -322,12 +322,12 @@ def find_silent_key_holders(status: StatusState, caller: Caller) -> dict[str, in
     return {host: silent_s for host, silent_s in silences_s.items() if silent_s > limit_s}
 
 
-def _collect_silent_standby_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
+def _collect_unresponsive_standby_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
     """Warn about standbys that have stopped answering this node's heartbeats.
 
     This applies only while the primary answers, which shows that this node is online.
     """
-    silent = find_silent_key_holders(status, caller)
+    silent = find_key_holders_not_answering(status, caller)
     primary = status.node.get_remote_primary_endpoint()
     if primary is None or primary.host in silent:
         return
@@ -338,7 +338,7 @@ def _collect_silent_standby_warnings(status: StatusState, caller: Caller) -> Ite
         )
 
 
-def _process_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
+def _iter_process_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
     processes = status.processes
     for instance in processes.workers.list_workers_with_version_mismatch(caller.now_ms):
         yield (

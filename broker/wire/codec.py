@@ -84,12 +84,12 @@ def decode_journal_record(body: bytes) -> AnyFact:
     return _decode_untrusted(body, _facts)
 
 
-def encode_body(body: Body) -> bytes:
+def encode_untagged_struct(body: Body) -> bytes:
     """Encode an untagged struct, such as a signed bundle, as msgpack."""
     return _encoder.encode(body)
 
 
-def decode_body(raw: bytes, kind: type[B], bytes_max: int = MESSAGE_BYTES_MAX) -> B:
+def decode_untagged_struct(raw: bytes, kind: type[B], bytes_max: int = MESSAGE_BYTES_MAX) -> B:
     """Decode an untagged struct. Raises the same errors as `decode_request_envelope`."""
     if len(raw) > bytes_max:
         raise OversizedMessageError(f"message too large: {len(raw)} bytes (limit {bytes_max})")

@@ -27,7 +27,7 @@ PROBE_PROBLEMS = {
 """The states that need attention, with what the target serves."""
 
 
-def is_under_domains(name: str, domains: Iterable[str]) -> bool:
+def is_name_within_domains(name: str, domains: Iterable[str]) -> bool:
     """Return whether a DNS name or wildcard is one of `domains` or a subdomain of one."""
     return any(name == domain or name.endswith(f".{domain}") for domain in domains)
 

@@ -52,12 +52,12 @@ def _encode_label(label: str) -> str:
     is_international = (
         not label.isascii()
         and label == label.strip("-")
-        and not any(map(is_forbidden_in_label, label))
+        and not any(map(is_char_forbidden_in_dns_label, label))
     )
     return f"xn--{label.encode('punycode').decode()}" if is_international else label
 
 
-def is_forbidden_in_label(character: str) -> bool:
+def is_char_forbidden_in_dns_label(character: str) -> bool:
     """Return whether a character is impossible even in an international label."""
     return character != "-" and (
         unicodedata.category(character) not in {"Ll", "Lo", "Lm", "Mn", "Mc", "Nd"}

@@ -39,7 +39,7 @@ def _string(data: bytes) -> bytes:
     return struct.pack(">I", len(data)) + data
 
 
-def format_ca_key(key: str) -> str:
+def format_ssh_ca_public_key(key: str) -> str:
     """Format a `CAPublicKey` as in a `.pub` file."""
     blob = _string(b"ssh-ed25519") + _string(bytes.fromhex(key))
     return f"ssh-ed25519 {base64.b64encode(blob).decode()}"
@@ -55,7 +55,7 @@ def format_fingerprint(key_hash: str) -> str:
     return "SHA256:" + base64.b64encode(bytes.fromhex(key_hash)).decode().rstrip("=")
 
 
-def list_host_patterns(anchors: SSHAnchors) -> list[str]:
+def list_known_hosts_patterns(anchors: SSHAnchors) -> list[str]:
     """Return the `known_hosts` pattern lists for the hosts that the SSH CA is trusted for.
 
     SSH CAs have no name constraints, so these patterns are the only limit. Root writes them into
@@ -86,14 +86,16 @@ def _iter_address_patterns(networks: Iterable[str]) -> Iterator[str]:
 def format_known_hosts(anchors: SSHAnchors) -> str:
     """Return the `known_hosts` lines that trust the host CAs."""
     return "".join(
-        f"@cert-authority {patterns} {format_ca_key(ca.host_ca)} certmesh-{ca.pin[:16]}\n"
+        f"@cert-authority {patterns} {format_ssh_ca_public_key(ca.host_ca)} "
+        f"certmesh-{ca.pin[:16]}\n"
         for ca in anchors.authorities
-        for patterns in list_host_patterns(anchors)
+        for patterns in list_known_hosts_patterns(anchors)
     )
 
 
-def format_user_cas(anchors: SSHAnchors) -> str:
+def format_trusted_user_ca_keys(anchors: SSHAnchors) -> str:
     """Return the contents of a `TrustedUserCAKeys` file."""
     return "".join(
-        f"{format_ca_key(ca.user_ca)} certmesh-{ca.pin[:16]}\n" for ca in anchors.authorities
+        f"{format_ssh_ca_public_key(ca.user_ca)} certmesh-{ca.pin[:16]}\n"
+        for ca in anchors.authorities
     )

@@ -176,7 +176,7 @@ def test_name_directly_under_the_mesh_domain_can_be_approved(
 
 
 @pytest.mark.parametrize("taken_before_order", [True, False])
-def test_client_gets_another_label_if_a_guest_has_its_short_name(
+def test_new_acme_guest_gets_a_suffixed_label_if_its_default_label_is_taken(
     broker: InProcessBroker, *, taken_before_order: bool
 ) -> None:
     key, name = create_uninvited_account(broker), "photos.home.internal"

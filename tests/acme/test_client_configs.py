@@ -19,7 +19,7 @@ from broker.runtime.acme_address import CAAddress
 from broker.runtime.acme_client_configs import (
     CLIENTS,
     NON_SHELL_CLIENTS,
-    ACMEClientSetup,
+    ACMEClientConfigParams,
     render_client_config,
     render_client_file,
 )
@@ -29,7 +29,9 @@ WEB = "web.home.arpa"
 SECRET = b"\xfb\xff\xbf" + bytes(29)
 KEY = base64.urlsafe_b64encode(SECRET).decode().rstrip("=")
 ADDRESS = CAAddress("ca.home.internal", 7646, ("10.0.0.1",), "-----BEGIN\nAA\n-----END\n")
-SETUP = ACMEClientSetup(ADDRESS, "home", (WEB, "*.apps.home.arpa", "10.0.0.5"), "12" * 16, KEY)
+SETUP = ACMEClientConfigParams(
+    ADDRESS, "home", (WEB, "*.apps.home.arpa", "10.0.0.5"), "12" * 16, KEY
+)
 
 
 def run_with_stubs(tmp_path: Path, client: str, *programs: str) -> list[list[str]]:
@@ -45,7 +47,7 @@ def run_with_stubs(tmp_path: Path, client: str, *programs: str) -> list[list[str
     return [line.split() for line in (tmp_path / "calls").read_text().splitlines()]
 
 
-def test_proxmox_registers_through_its_api_with_names_and_a_key_that_it_can_read(
+def test_proxmox_script_registers_account_with_base64_eab_key_and_orders_certificate(
     tmp_path: Path,
 ) -> None:
     register, configure, order = run_with_stubs(tmp_path, "proxmox", "pvesh", "pvenode")
@@ -64,7 +66,7 @@ def test_proxmox_registers_through_its_api_with_names_and_a_key_that_it_can_read
         ("nameserver fe80::1%eth0\nnameserver fd00::53\n", "[fd00::53]"),
     ],
 )
-def test_nginx_uses_the_dns_server_of_the_machine(
+def test_nginx_script_takes_its_resolver_from_resolv_conf(
     tmp_path: Path, resolv_conf: str, resolver: str
 ) -> None:
     (tmp_path / "etc").mkdir()
@@ -84,7 +86,9 @@ def test_nginx_uses_the_dns_server_of_the_machine(
         ("simple-acme", "selfhosting"),
     ],
 )
-def test_client_answers_challenges_only_for_a_granted_domain(client: str, solver: str) -> None:
+def test_client_config_includes_a_challenge_solver_only_if_a_challenge_is_needed(
+    client: str, solver: str
+) -> None:
     assert solver not in render_client_config(client, SETUP)
     assert solver in render_client_config(client, replace(SETUP, needs_challenge=True))
 
@@ -99,7 +103,7 @@ def test_key_that_starts_with_a_hyphen_is_not_taken_for_an_option() -> None:
     assert (key[0], base64.urlsafe_b64decode(f"{key}=")) == ("+", SECRET)
 
 
-def test_cert_manager_lists_addresses_apart_from_dns_names() -> None:
+def test_cert_manager_config_lists_ip_addresses_separately_from_dns_names() -> None:
     text = render_client_config("cert-manager", SETUP)
     assert f'dnsNames: {json.dumps(SETUP.names[:2])}\n  ipAddresses: ["10.0.0.5"]' in text
 
@@ -113,7 +117,7 @@ def test_script_is_valid_shell_and_never_passes_the_key_to_sudo(client: str) -> 
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_public_url_replaces_the_name_of_the_ca(client: str) -> None:
+def test_client_config_uses_the_public_url_as_acme_directory_if_one_is_set(client: str) -> None:
     address = replace(ADDRESS, name="", public_url="https://proxy.home.arpa/pki")
     text = render_client_config(client, replace(SETUP, ca_address=address))
     assert "https://proxy.home.arpa/pki/acme/directory" in text

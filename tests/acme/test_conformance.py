@@ -100,7 +100,7 @@ def test_invalid_order_gets_the_prescribed_problem_type(client: ACMEClient) -> N
     assert fetch(client, "new-order", identifiers(f"xn--bro-hoa.{APPS}"))["status"] == "pending"
 
 
-def test_zero_time_of_go_clients_means_no_time(client: ACMEClient) -> None:
+def test_go_zero_time_in_not_before_and_not_after_is_treated_as_unset(client: ACMEClient) -> None:
     zero = "0001-01-01T00:00:00Z"
     order = fetch(client, "new-order", identifiers(WEB, notBefore=zero, notAfter=zero))
     assert (order["status"], "notAfter" in order) == ("ready", False)
@@ -122,7 +122,9 @@ def test_order_expires_with_its_requested_not_after(mesh: InProcessMesh, paths: 
         assert fetch(client, order["authorizations"][0])["status"] == "expired"
 
 
-def test_account_keeps_its_contact_and_reflects_its_binding(server: InProcessACMEServer) -> None:
+def test_account_stores_its_contact_and_echoes_its_external_account_binding(
+    server: InProcessACMEServer,
+) -> None:
     invited, client = create_guest_eab_credentials(server.broker, WEB), server.create_client()
     binding = make_external_account_binding(
         client.key, invited.kid, invited.key, client.url("new-account")
@@ -159,7 +161,7 @@ def test_account_changes_are_rate_limited(client: ACMEClient) -> None:
     assert reject(client, "key-change", change) == (429, "rateLimited")
 
 
-def test_contact_change_is_ignored_while_a_standby_is_too_old_and_replicates_afterward(
+def test_contact_change_is_ignored_until_the_standby_is_upgraded_and_then_replicates(
     mesh: InProcessMesh, paths: Paths
 ) -> None:
     with serve_acme(mesh["atlas"].broker, paths) as server:
@@ -225,7 +227,9 @@ def test_every_request_of_a_deactivated_account_is_unauthorized(
         assert reject(client, "new-account", payload) == (401, "unauthorized")
 
 
-def test_deactivated_authorization_ends_the_order_but_not_the_grant(client: ACMEClient) -> None:
+def test_deactivating_authorization_invalidates_its_order_but_allows_new_orders(
+    client: ACMEClient,
+) -> None:
     order = client.place_order(WEB)
     assert fetch(client, f"authz/{order}-0", {"status": "deactivated"})["status"] == "deactivated"
     assert fetch(client, f"order/{order}")["status"] == "invalid"
@@ -255,7 +259,9 @@ def encode_der(leaf: x509.Certificate) -> str:
     return encode_base64url(leaf.public_bytes(Encoding.DER))
 
 
-def test_revocation_checks_the_reason_and_reports_a_repetition(client: ACMEClient) -> None:
+def test_revoke_cert_rejects_an_invalid_reason_and_an_already_revoked_certificate(
+    client: ACMEClient,
+) -> None:
     payload = {"certificate": encode_der(issue(client, WEB))}
     for reason in ([1], True, 1.0, "1", 2):
         status = reject(client, "revoke-cert", payload | {"reason": reason})
@@ -264,7 +270,7 @@ def test_revocation_checks_the_reason_and_reports_a_repetition(client: ACMEClien
     assert reject(client, "revoke-cert", payload) == (400, "alreadyRevoked")
 
 
-def test_replaces_is_reflected_and_accepted_once(
+def test_order_echoes_replaces_field_and_a_certificate_can_be_replaced_only_once(
     server: InProcessACMEServer, client: ACMEClient
 ) -> None:
     old = encode_certificate_id(issue(client, WEB))
@@ -291,7 +297,7 @@ def test_renewal_info_requires_the_issuer_of_the_certificate(client: ACMEClient)
     assert client.send("GET", f"renewal-info/AAAA.{certificate_id.split('.')[1]}").status == 404
 
 
-def test_client_that_sends_its_binding_at_every_start_renews_after_a_rollover(
+def test_existing_account_can_resend_its_old_eab_and_renew_after_ca_rollover(
     tmp_path: Path, paths: Paths
 ) -> None:
     with install_fake_clock() as clock:

@@ -120,7 +120,7 @@ def test_archive_subcommand_works_while_broker_has_ledger_open(home: Path) -> No
     assert json.loads(done.stdout)["code"] == "ledger_damaged"
 
 
-def test_missing_archive_is_reported_and_member_reports_of_its_entries_are_ignored(
+def test_missing_journal_archive_is_reported_and_causes_no_journal_head_mismatch(
     broker: InProcessBroker,
 ) -> None:
     """A deleted archive is reported as damage, and members' reports of its entries are ignored.

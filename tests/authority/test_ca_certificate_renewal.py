@@ -16,12 +16,12 @@ from broker.ledger.sql_common import decode_and_unwrap_record
 from broker.pki.authority import pem_to_der
 from broker.pki.bundle import verify_bundle
 from broker.pki.cross_sign import find_earliest_not_after
-from broker.pki.renew_issuer import resign_issuing_certificate
+from broker.pki.renew_issuer import extend_issuing_certificate_validity
 from broker.pki.seal import decrypt_root_key
 from broker.units import UnixSeconds
 from broker.wire.authority import CAInfoView, GetCAInfo, RenewIssuingCertificate
 from broker.wire.base import Ack
-from broker.wire.codec import decode_body
+from broker.wire.codec import decode_untagged_struct
 from broker.wire.facts import MemberEndpointOrKeyChanged
 from broker.wire.failover import RemoveStandby, StepDown, StepDownAnswer
 from broker.wire.ids import Service
@@ -165,7 +165,7 @@ def test_removed_and_readded_standby_still_has_root_key(mesh: RolloverMesh) -> N
 
 
 @pytest.mark.long
-def test_root_key_is_on_node_that_started_rollover(mesh: RolloverMesh) -> None:
+def test_new_root_key_is_held_by_the_node_that_started_the_rollover(mesh: RolloverMesh) -> None:
     mesh.run(5_000)
     mesh["atlas"].ask(Service.CONSOLE, StepDown("ann"), StepDownAnswer)
     mesh.run(30_000, until=lambda: mesh.is_active_primary(mesh["borea"]))
@@ -247,7 +247,7 @@ def test_bundle_stays_valid_if_old_ca_certificate_expires_during_rollover(
     assert body is not None
     assert membership is not None
     assert (len(body.roots), body.issuers) == (1, ())
-    signed, root = decode_body(raw, SignedTrustBundle), pem_to_der(membership.root_pem)
+    signed, root = decode_untagged_struct(raw, SignedTrustBundle), pem_to_der(membership.root_pem)
     verify_bundle(signed, root=root, pin=body.pin, mesh_id=body.mesh_id, now=later)
 
 
@@ -295,7 +295,7 @@ def resign_ca_until_root_expiry(node: InProcessNode) -> bytes:
     """Return the CA certificate re-signed to expire with the root, as `ca renew` does."""
     vault = get_stored_ca(node)
     key = decrypt_root_key(vault.sealed, PASSPHRASE.encode())
-    return resign_issuing_certificate(
+    return extend_issuing_certificate_validity(
         vault.issuing, vault.root, key, serial=9, not_after=find_earliest_not_after(vault.root)
     )
 

@@ -133,7 +133,7 @@ class SimulatedCrash(BaseException):
     """Simulates the process dying at this point."""
 
 
-STEPS = ["write_new", "fsync_directory", "ensure_private_directory"]
+STEPS = ["create_and_fsync_file", "fsync_directory", "ensure_private_directory"]
 
 
 @pytest.mark.parametrize("step", range(6))
@@ -219,7 +219,7 @@ def test_full_disk_raises_storage_error_and_leaves_no_vault(
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(vault_module, "write_new", raise_disk_full)
+        patch.setattr(vault_module, "create_and_fsync_file", raise_disk_full)
         with pytest.raises(StorageError, match="No space left"):
             _create_test_ca_keys(ca_key_directory)
     assert load_ca_key_directory(ca_key_directory) is None

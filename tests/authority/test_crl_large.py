@@ -24,7 +24,7 @@ from tests.mesh.in_process_mesh import InProcessMesh
 from workers.roster_sync.crl import PART_BYTES
 from workers.shared.certificates.crl_assembly import CRLAssembler
 from workers.shared.certificates.pem import encode_crl_pem
-from workers.shared.httpserver.trust_cache import TrustDataCache
+from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
 
 SERIALS = 60_000
 R = TypeVar("R", bound=Reply)
@@ -87,7 +87,7 @@ def test_trust_reader_fetches_chunks_of_unchanged_crl_only_once(
             asked.append(type(request))
             return large_crl_mesh["atlas"].ask(Service.GATEWAY, request, kind)
 
-    reader = TrustDataCache()
+    reader = CACertificateAndCRLCache()
     first, second = (asyncio.run(reader.read(RecordingBrokerClient())) for _ in range(2))  # type: ignore[arg-type]  # no meter
     assert first == second == fetch_trust_with_chunked_crl(large_crl_mesh, "atlas")
     assert (asked.count(GetCACertificatesAndCRLs), asked.count(GetCRLChunk)) == (2, 3)

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from broker.authority.crl import CRL_MARGIN_S, LOCAL_CRL, StoredCRL
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from broker.wire.policy import PolicyPatch
@@ -85,10 +85,10 @@ def test_seven_day_crl_issued_by_older_certmesh_version_is_replaced_immediately(
 ) -> None:
     get_ca_certificates_and_crls(mesh, "atlas")
     ledger = mesh["atlas"].broker.ledger
-    held = decode_body(ledger.get_local_value(LOCAL_CRL) or b"", StoredCRL)
+    held = decode_untagged_struct(ledger.get_local_value(LOCAL_CRL) or b"", StoredCRL)
     short = msgspec.structs.replace(held, next_update=held.this_update + 7 * DAY_S)
     ledger.begin()
-    ledger.set_local_value(LOCAL_CRL, encode_body(short))
+    ledger.set_local_value(LOCAL_CRL, encode_untagged_struct(short))
     ledger.commit()
     after = get_ca_certificates_and_crls(mesh, "atlas")
     assert after.crl_number > held.number

@@ -43,7 +43,9 @@ def is_on_crl(crl: bytes, leaf: bytes) -> bool:
     return is_serial_listed_in_crl(crl, x509.load_der_x509_certificate(leaf).serial_number)
 
 
-def test_newest_crl_test_certificate_is_listed_only_on_the_current_crl(mesh: InProcessMesh) -> None:
+def test_certificate_for_testing_crl_freshness_is_revoked_only_on_the_current_crl(
+    mesh: InProcessMesh,
+) -> None:
     before = get_ca_certificates_and_crls(mesh, "atlas").crl
     revoke_member(mesh, "pi")
     answer, shown = request_crl_test_certificates(mesh), get_ca_certificates_and_crls(mesh, "atlas")

@@ -15,7 +15,7 @@ from broker.errors import (
     NotFoundError,
     PolicyRefusedError,
 )
-from broker.policy.rules import widen_policy
+from broker.policy.rules import add_domains_and_networks_to_policy
 from broker.runtime.formatting import format_date
 from broker.wire.authority import CAInfoView, GetCAInfo
 from broker.wire.fact_levels import GUESTS_LEVEL
@@ -95,7 +95,9 @@ def test_reissue_reaches_every_node_and_survives_failover(
 
 
 @pytest.mark.long
-def test_reissue_signs_only_if_the_certificate_would_change(mesh: RolloverMesh) -> None:
+def test_reissue_keeps_the_intermediate_if_its_constraints_already_cover_the_names(
+    mesh: RolloverMesh,
+) -> None:
     atlas, vault = mesh["atlas"], get_stored_ca(mesh["atlas"])
     atlas.ask(
         Service.CONSOLE, SetPolicy(PolicyPatch(names=("*.internal", "*.local")), "ann"), PolicyView
@@ -108,7 +110,9 @@ def test_reissue_signs_only_if_the_certificate_would_change(mesh: RolloverMesh) 
 
 
 @pytest.mark.long
-def test_narrow_drops_what_the_policy_does_not_allow(mesh: RolloverMesh) -> None:
+def test_reissue_with_narrow_option_drops_name_constraints_outside_the_policy(
+    mesh: RolloverMesh,
+) -> None:
     atlas = mesh["atlas"]
     patch = PolicyPatch(names=("*.home.internal", "*.local"))
     atlas.ask(Service.CONSOLE, SetPolicy(patch, "ann"), PolicyView)
@@ -142,7 +146,9 @@ def test_refused_reissue_changes_nothing(mesh: RolloverMesh) -> None:
 
 
 @pytest.mark.long
-def test_reissue_on_standby_with_root_key_also_changes_the_policy(mesh: RolloverMesh) -> None:
+def test_reissue_on_standby_holding_the_root_key_also_adds_the_domain_to_the_policy(
+    mesh: RolloverMesh,
+) -> None:
     atlas, borea = mesh["atlas"], mesh["borea"]
     switch_over_to_borea(mesh)
     with pytest.raises(NotFoundError) as elsewhere:
@@ -163,7 +169,9 @@ def test_reissue_on_standby_with_root_key_also_changes_the_policy(mesh: Rollover
 
 
 @pytest.mark.long
-def test_reissue_that_missed_the_standby_is_merged_after_failover(mesh: RolloverMesh) -> None:
+def test_intermediate_reissued_during_a_partition_reaches_the_new_primary(
+    mesh: RolloverMesh,
+) -> None:
     atlas, borea = mesh["atlas"], mesh["borea"]
     mesh.partition("atlas", "borea")
     reissue_intermediate(atlas, domains=("lan",))
@@ -178,7 +186,9 @@ def test_reissue_that_missed_the_standby_is_merged_after_failover(mesh: Rollover
 
 
 @pytest.mark.long
-def test_primary_restored_from_older_backup_gets_the_reissue_back(mesh: RolloverMesh) -> None:
+def test_primary_restored_from_older_backup_recovers_the_reissued_intermediate(
+    mesh: RolloverMesh,
+) -> None:
     broker = mesh["atlas"].broker
     backup = take_backup(broker)
     reissue_intermediate(mesh["atlas"], domains=("lan",))
@@ -195,7 +205,9 @@ def test_primary_restored_from_older_backup_gets_the_reissue_back(mesh: Rollover
 
 
 @pytest.mark.long
-def test_policy_wider_than_the_intermediate_is_reported_and_repaired(mesh: RolloverMesh) -> None:
+def test_policy_exceeding_intermediate_name_constraints_warns_until_reissue(
+    mesh: RolloverMesh,
+) -> None:
     """A policy that allows names outside the intermediate's name constraints needs a reissue.
 
     A split-brain merge can keep the policy of one primary and the intermediate of another.
@@ -203,7 +215,9 @@ def test_policy_wider_than_the_intermediate_is_reported_and_repaired(mesh: Rollo
     atlas = mesh["atlas"]
     policy = get_policy(atlas).policy
     batch = atlas.broker.dispatcher.start_request_batch()
-    journal_policy_change(batch, policy, widen_policy(policy, ["lan"], []), "ann")
+    journal_policy_change(
+        batch, policy, add_domains_and_networks_to_policy(policy, ["lan"], []), "ann"
+    )
     atlas.broker.dispatcher.finish(batch, [])
 
     assert get_policy(atlas).warnings[0].endswith("certmesh ca reissue")
@@ -215,7 +229,9 @@ def test_policy_wider_than_the_intermediate_is_reported_and_repaired(mesh: Rollo
 
 
 @pytest.mark.long
-def test_renewal_keeps_the_reissue_and_the_reissue_keeps_the_expiry(home: Path) -> None:
+def test_reissue_keeps_the_ca_expiry_and_ca_renewal_keeps_the_reissued_constraints(
+    home: Path,
+) -> None:
     with install_fake_clock() as clock:
         mesh = create_mesh_with_two_year_ca(home, clock)
         atlas = mesh["atlas"]
@@ -229,7 +245,9 @@ def test_renewal_keeps_the_reissue_and_the_reissue_keeps_the_expiry(home: Path) 
 
 
 @pytest.mark.long
-def test_next_ca_of_a_rollover_inherits_the_reissue(mesh: RolloverMesh) -> None:
+def test_new_ca_after_rollover_inherits_reissued_name_constraints_and_crl_url(
+    mesh: RolloverMesh,
+) -> None:
     before = reissue_intermediate(mesh["atlas"], domains=("lan",), critical=True, crl_url=CRL_URL)
     run_full_rollover(mesh)
     after = mesh["borea"].ask(Service.CONSOLE, GetCAInfo(), CAInfoView)
@@ -243,7 +261,9 @@ def test_next_ca_of_a_rollover_inherits_the_reissue(mesh: RolloverMesh) -> None:
 
 
 @pytest.mark.long
-def test_constrained_root_limits_a_reissue_until_the_next_rollover(mesh: RolloverMesh) -> None:
+def test_reissue_cannot_exceed_root_name_constraints_until_a_rollover_widens_them(
+    mesh: RolloverMesh,
+) -> None:
     atlas = mesh["atlas"]
 
     def roll_over(request: StartRollover) -> None:
@@ -275,7 +295,9 @@ def test_standby_on_older_release_blocks_reissue_and_crl_url(mesh: RolloverMesh)
 
 
 @pytest.mark.long
-def test_crl_url_in_the_policy_warns_until_the_intermediate_has_it(mesh: RolloverMesh) -> None:
+def test_policy_crl_url_causes_a_warning_until_the_intermediate_is_reissued_with_it(
+    mesh: RolloverMesh,
+) -> None:
     atlas = mesh["atlas"]
     patch = PolicyPatch(crl_url=f"{CRL_URL}/")
     view = atlas.ask(Service.CONSOLE, SetPolicy(patch, "ann"), PolicyView)

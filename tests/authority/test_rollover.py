@@ -24,7 +24,7 @@ from broker.errors import (
 from broker.ledger.ledger import Ledger
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.bundle import sign_bundle
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.enrollment import CreateInvite, InviteListView, InviteView, ListInvites
 from broker.wire.facts import RolloverFinished
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
@@ -370,7 +370,7 @@ def test_old_ca_is_not_retired_until_offline_member_certificate_expires(
     mesh.run(5_000, until=lambda: mesh.status().phase == "none")
 
 
-def test_old_ca_stays_trusted_until_guests_have_new_certificates(
+def test_old_ca_is_not_retired_until_guest_certificates_are_reissued_by_the_new_ca(
     mesh: RolloverMesh,
 ) -> None:
 
@@ -401,7 +401,7 @@ def test_trust_bundle_signed_by_old_ca_is_rejected_after_switch_to_new_ca(
     mesh.run(90_000, until=lambda: mesh.get_trusted_root_fingerprints(pi) == (new, old))
     bundle = pi.broker.subsystems.node.mesh_view.bundle
     assert bundle is not None
-    known = decode_body(encode_body(bundle), TrustBundleContents)
+    known = decode_untagged_struct(encode_untagged_struct(bundle), TrustBundleContents)
     forged = TrustBundleContents(
         mesh_id=known.mesh_id,
         pin=old,
@@ -411,7 +411,7 @@ def test_trust_bundle_signed_by_old_ca_is_rejected_after_switch_to_new_ca(
         revoked_serials=(),
         revoked_members=(),
     )
-    raw = encode_body(sign_bundle(old_issuer, forged))
+    raw = encode_untagged_struct(sign_bundle(old_issuer, forged))
     with pytest.raises(BundleRejectedError, match="already replaced"):
         pi.ask(Service.ROSTER_SYNC, InstallTrustBundle(raw, "thief"), TrustBundleInstalled)
     assert mesh.get_trusted_root_fingerprints(pi) == (new, old)
@@ -426,12 +426,12 @@ def test_old_ca_is_not_trusted_after_retirement(mesh: RolloverMesh) -> None:
     pi = mesh["pi"]
     bundle = pi.broker.subsystems.node.mesh_view.bundle
     assert bundle is not None
-    forged = SignedTrustBundle(encode_body(bundle), old_issuer.issuing_der, b"")
-    forged = sign_bundle(old_issuer, decode_body(forged.body, TrustBundleContents))
+    forged = SignedTrustBundle(encode_untagged_struct(bundle), old_issuer.issuing_der, b"")
+    forged = sign_bundle(old_issuer, decode_untagged_struct(forged.body, TrustBundleContents))
     with pytest.raises(BundleRejectedError):
         pi.ask(
             Service.ROSTER_SYNC,
-            InstallTrustBundle(encode_body(forged), "thief"),
+            InstallTrustBundle(encode_untagged_struct(forged), "thief"),
             TrustBundleInstalled,
         )
     assert old not in mesh.get_trusted_root_fingerprints(pi)

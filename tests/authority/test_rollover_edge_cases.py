@@ -147,6 +147,7 @@ def test_rollover_start_deletes_the_key_directory_left_by_a_crashed_start(
     made = create_authority(make_ca_profile(), now=wall_clock_s(), serials=(5, 6))
     present = load_node_ca_keys(atlas)
     stray = StoredCA(made.root, made.issuing, present.sealed)
+    mesh.run(1_000)  # records that the primary is running, so that it resumes at once
     store_inactive_ca(atlas.broker.paths.authority, stray)
     mesh.restart_node(atlas)
     mesh.run(1_000)
@@ -393,7 +394,7 @@ def test_retirement_of_old_ca_is_journaled_once(mesh: RolloverMesh) -> None:
     assert tags.count(str(RolloverOldRootRetired.__struct_config__.tag)) == 1
 
 
-def test_offline_member_catches_up_even_if_no_bundle_was_requested_since_ca_switch(
+def test_member_offline_during_ca_switch_catches_up_although_bundles_are_signed_lazily(
     home: Path,
 ) -> None:
     """An offline member learns the new root even if no node has fetched a trust bundle meanwhile.

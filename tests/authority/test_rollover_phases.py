@@ -13,7 +13,7 @@ from broker.authority.logic import (
     compute_member_offline_timeout_s,
     compute_updated_trust_anchors,
     get_next_rollover_phase,
-    is_chain_outdated,
+    is_chain_outdated_for_trusted_roots,
     summarize_rollover_readiness,
 )
 from broker.errors import ConflictError
@@ -162,7 +162,7 @@ def test_offered_trust_anchors_are_accepted_if_pinned_root_is_unchanged() -> Non
 def test_chain_is_outdated_if_roots_differ_or_issuer_was_replaced(
     chain: tuple[str, ...], trusted: tuple[str, ...], left: tuple[str, ...], *, behind: bool
 ) -> None:
-    assert is_chain_outdated(chain, trusted, frozenset(left)) is behind
+    assert is_chain_outdated_for_trusted_roots(chain, trusted, frozenset(left)) is behind
 
 
 def make_unreplicated_entry(fact: AnyFact, row: int = 7) -> UnreplicatedEntry:

@@ -16,7 +16,7 @@ from broker.pki.bundle import sign_bundle
 from broker.pki.seal import decrypt_root_key, unlock_ca_keys_with_passphrase
 from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
 from broker.wire.base import Ack, ErrorReply
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.failover_probes import DiscoveredMDNSService, ReportProbeResults
 from broker.wire.ids import Service
 from broker.wire.key_slots import AddKeySlot, KeySlotChangeReply, RemoveKeySlot
@@ -211,10 +211,10 @@ def test_old_ca_cannot_block_its_retirement_by_signing_bundle_with_high_election
     mesh.run(90_000, until=lambda: mesh.get_trusted_root_fingerprints(pi) == (new, old))
     known = pi.broker.subsystems.node.mesh_view.bundle
     assert known is not None
-    body = decode_body(encode_body(known), TrustBundleContents)
+    body = decode_untagged_struct(encode_untagged_struct(known), TrustBundleContents)
     head = msgspec.structs.replace(body.head, term=body.head.term + 1_000_000)
     forged = msgspec.structs.replace(body, pin=old, head=head, roots=(), issuers=())
-    raw = encode_body(sign_bundle(old_issuer, forged))
+    raw = encode_untagged_struct(sign_bundle(old_issuer, forged))
     with pytest.raises(BundleRejectedError):
         pi.ask(Service.ROSTER_SYNC, InstallTrustBundle(raw, "thief"), TrustBundleInstalled)
     wait_until_old_ca_is_retired(mesh)

@@ -18,7 +18,7 @@ from broker.subsystems import build_subsystems
 from broker.units import UnixSeconds
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.base import Ack
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,
     CreateInvite,
@@ -132,10 +132,12 @@ def test_different_bundle_with_same_sequence_is_rejected(
     install_trust_bundle(member_broker, raw)
     issuer = broker.subsystems.authority.keys.issuer
     assert issuer is not None
-    body = decode_body(decode_body(raw, SignedTrustBundle).body, TrustBundleContents)
+    body = decode_untagged_struct(
+        decode_untagged_struct(raw, SignedTrustBundle).body, TrustBundleContents
+    )
     other = msgspec.structs.replace(body, revoked_serials=("ab",))
     with pytest.raises(BundleRejectedError, match="different content"):
-        install_trust_bundle(member_broker, encode_body(sign_bundle(issuer, other)))
+        install_trust_bundle(member_broker, encode_untagged_struct(sign_bundle(issuer, other)))
 
 
 def test_bundle_signed_by_foreign_ca_is_rejected(
@@ -149,11 +151,12 @@ def test_bundle_signed_by_foreign_ca_is_rejected(
     foreign = InProcessBroker.create_with_new_mesh(home / "c")
     issuer = foreign.subsystems.authority.keys.issuer
     assert issuer is not None
-    body = decode_body(
-        decode_body(fetch_trust_bundle(broker), SignedTrustBundle).body, TrustBundleContents
+    body = decode_untagged_struct(
+        decode_untagged_struct(fetch_trust_bundle(broker), SignedTrustBundle).body,
+        TrustBundleContents,
     )
     with pytest.raises(BundleRejectedError):
-        install_trust_bundle(member_broker, encode_body(sign_bundle(issuer, body)))
+        install_trust_bundle(member_broker, encode_untagged_struct(sign_bundle(issuer, body)))
 
 
 def test_locked_primary_serves_its_last_bundle(broker: InProcessBroker) -> None:

@@ -25,7 +25,7 @@ from broker.ledger.rows import JournalRow
 from broker.pki.seal import unlock_ca_keys_with_slot_secret
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.base import Ack
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import MemberRenamed
 from broker.wire.ids import Service
 from broker.wire.key_slots import (
@@ -81,7 +81,7 @@ def restart_without_credential(mesh: InProcessMesh, host: str) -> InProcessNode:
 def read_stored_key_shares(node: InProcessNode) -> StoredPeerKeyShares:
     """Return the key shares that a node stores for other nodes."""
     raw = node.broker.ledger.get_local_value(LOCAL_HALVES)
-    return decode_body(raw, StoredPeerKeyShares) if raw else StoredPeerKeyShares()
+    return decode_untagged_struct(raw, StoredPeerKeyShares) if raw else StoredPeerKeyShares()
 
 
 def fetch_key_share_from_peer(
@@ -176,7 +176,9 @@ def test_key_share_is_bound_to_the_member_id_and_not_the_host_name(mesh: InProce
     cedar = mesh["cedar"]
     (half,) = read_stored_key_shares(cedar).halves
     earlier = replace(half, member_id="ee" * 16)
-    cedar.broker.ledger.set_local_value(LOCAL_HALVES, encode_body(StoredPeerKeyShares((earlier,))))
+    cedar.broker.ledger.set_local_value(
+        LOCAL_HALVES, encode_untagged_struct(StoredPeerKeyShares((earlier,)))
+    )
     with pytest.raises(NotAMemberError, match="different member"):
         fetch_key_share_from_peer(mesh, "atlas", "cedar", slot_id)
     with pytest.raises(ConflictError, match="belongs to another member"):

@@ -22,7 +22,7 @@ from broker.wire.backup import (
     BackupListView,
     ListBackups,
 )
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from tests.mesh.backup_helpers import (
@@ -165,7 +165,9 @@ def test_last_backup_made_by_older_version_is_obsolete_only_after_rollover(
 
     def write_legacy_backup_record() -> None:
         batch = broker.dispatcher.start_request_batch()
-        batch.set_local(LOCAL_BACKUP, encode_body(LastBackup(wall_clock_s(), "/b", "ab")))
+        batch.set_node_local_value(
+            LOCAL_BACKUP, encode_untagged_struct(LastBackup(wall_clock_s(), "/b", "ab"))
+        )
         broker.dispatcher.finish(batch, [])
         start_backup_if_due(broker.subsystems.backups, boottime_ms(), wall_clock_s())
 

@@ -33,7 +33,7 @@ from broker.units import Millis
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.backup import BackupListView, ListBackups, TakeBackup
 from broker.wire.base import ErrorReply
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from tests.mesh.backup_helpers import (
@@ -163,7 +163,7 @@ def test_backup_header_signed_by_another_ca_is_rejected(home: Path) -> None:
     forged = msgspec.structs.replace(
         header, digest=decode_header(read_signed_header(foreign).header).digest
     )
-    mixed = SignedHeader(encode_body(forged), read_signed_header(foreign).signature)
+    mixed = SignedHeader(encode_untagged_struct(forged), read_signed_header(foreign).signature)
     with pytest.raises(BackupRejectedError, match="signature"):
         verify_header(mixed)
     with pytest.raises(BackupRejectedError, match="another mesh"):

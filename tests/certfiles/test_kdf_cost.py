@@ -55,5 +55,5 @@ def test_excessive_scrypt_cost_is_refused(directory: Path) -> None:
         load_pki_file(slow, "slow", "pw")
 
 
-def test_deep_nesting_is_not_followed() -> None:
+def test_kdf_iteration_count_of_deeply_nested_asn1_is_zero() -> None:
     assert count_kdf_iterations(b"\x30\x80" * 5_000) == 0

@@ -42,7 +42,9 @@ def list_common_names(reply: GuestCertificateIssued) -> list[str | bytes]:
     return [name.value for name in subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
 
 
-def test_firmware_encodings_are_signed_only_for_an_operator(atlas: InProcessNode) -> None:
+def test_nonstandard_device_firmware_csr_is_accepted_only_from_an_operator(
+    atlas: InProcessNode,
+) -> None:
     for defect, info in build_firmware_infos().items():
         csr = load_pki_file(sign_info(info), defect).request()
         leaf = x509.load_der_x509_certificate(sign(atlas, csr).issued.leaf)
@@ -70,7 +72,7 @@ def test_firmware_encodings_are_signed_only_for_an_operator(atlas: InProcessNode
         "-newkey ed448",
     ],
 )
-def test_certificate_matches_any_strong_key(
+def test_certificate_issued_for_any_strong_key_type_loads_with_its_private_key(
     atlas: InProcessNode, tmp_path: Path, options: str
 ) -> None:
     csr = create_csr_with_openssl(tmp_path, options)
@@ -100,7 +102,7 @@ def test_weak_key_is_rejected_even_from_operator(
         parse_operator_csr(create_csr_with_openssl(tmp_path, options))
 
 
-def test_unsupported_requests_are_left_out_and_reported(
+def test_unsupported_csr_names_and_extensions_are_omitted_and_reported(
     atlas: InProcessNode, tmp_path: Path
 ) -> None:
     names = f"email:a@home.arpa,DNS:{NAME},URI:urn:x,otherName:1.2.3;UTF8:a,IP:10.0.0.9"

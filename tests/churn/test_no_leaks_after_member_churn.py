@@ -73,7 +73,7 @@ def test_resource_usage_does_not_grow_with_member_churn(
     assert find_leaks(first, last) == {}
 
 
-def test_state_of_departed_members_expires_after_idle_day(
+def test_in_memory_state_of_former_members_expires_after_one_idle_day(
     completed_simulation: ChurnSimulation,
 ) -> None:
     assert (
@@ -114,7 +114,7 @@ def test_ledgers_are_consistent_after_churn(completed_simulation: ChurnSimulatio
         assert node.broker.ledger.find_corrupt_derived_tables() == ()
 
 
-def test_census_discovers_nested_containers_automatically(
+def test_container_size_census_finds_nested_collections_automatically(
     completed_simulation: ChurnSimulation,
 ) -> None:
     subsystems, name = (

@@ -4,7 +4,7 @@ import errno
 import os
 from types import SimpleNamespace
 
-from broker.cli.terminal.file_errors import explain_file_error
+from broker.cli.terminal.file_errors import convert_file_error_to_user_error
 
 
 def test_up_on_a_read_only_disk_names_the_cause(member_home, certmesh, monkeypatch):
@@ -16,20 +16,24 @@ def test_up_on_a_read_only_disk_names_the_cause(member_home, certmesh, monkeypat
     assert not member_home.supervisord.exists()
 
 
-def test_directory_of_another_user_gets_a_chown_command(tmp_path, monkeypatch):
+def test_permission_error_on_another_users_directory_suggests_chown(tmp_path, monkeypatch):
     other = os.geteuid() + 1
     monkeypatch.setattr(os, "geteuid", lambda: other)
     monkeypatch.setattr(os, "access", lambda *_: False)
-    error = explain_file_error(PermissionError(errno.EACCES, "denied", tmp_path / "new" / "file"))
+    error = convert_file_error_to_user_error(
+        PermissionError(errno.EACCES, "denied", tmp_path / "new" / "file")
+    )
     assert f"chown {other} {tmp_path};" in error.hint
 
 
-def test_volume_that_is_writable_through_its_group_gets_a_subdirectory(tmp_path, monkeypatch):
+def test_chmod_error_on_a_group_writable_volume_suggests_using_a_subdirectory(
+    tmp_path, monkeypatch
+):
     other = os.geteuid() + 1
     monkeypatch.setattr(os, "geteuid", lambda: other)
-    error = explain_file_error(PermissionError(errno.EPERM, "chmod", tmp_path))
+    error = convert_file_error_to_user_error(PermissionError(errno.EPERM, "chmod", tmp_path))
     assert error.hint.endswith(f"--home {tmp_path}/node")
 
 
-def test_unexpected_os_error_is_not_explained():
-    assert explain_file_error(OSError(errno.EBADF, "bad descriptor")) is None
+def test_explain_file_error_returns_none_for_an_unrecognized_errno():
+    assert convert_file_error_to_user_error(OSError(errno.EBADF, "bad descriptor")) is None

@@ -20,7 +20,7 @@ def test_huge_settings_file_is_refused(certmesh: Certmesh, home: Path, command: 
     assert "at most 1 MiB" in result.err
 
 
-def test_endless_file_is_not_a_backup() -> None:
+def test_reading_dev_zero_as_a_backup_is_rejected() -> None:
     with pytest.raises(BackupRejectedError):
         read_signed_trailer(Path("/dev/zero"))
 
@@ -30,7 +30,9 @@ def test_endless_file_is_not_a_backup() -> None:
     [(b"1\n" * 100_000, "no invite in the first 500 lines"), (b"a" * (5 << 20), "than 4 MiB")],
     ids=["lines", "bytes"],
 )
-def test_join_stops_reading_standard_input(certmesh: Certmesh, typed: bytes, cause: str) -> None:
+def test_join_rejects_oversized_standard_input(
+    certmesh: Certmesh, typed: bytes, cause: str
+) -> None:
     result = certmesh("join", "-", typed=typed)
     assert result.status == Exit.USAGE
     assert cause in " ".join(result.err.split())

@@ -68,7 +68,7 @@ def test_empty_volume_waits_and_starts_after_init_without_logging_secrets(lab, t
     assert atlas.wait() == 0
 
 
-def test_three_containers_keep_their_identity_take_over_and_hand_over(lab, tmp_path):
+def test_containers_keep_member_id_when_recreated_and_support_failover_and_handover(lab, tmp_path):
     atlas, _ = start_primary(lab)
     options = {host: write_invite(atlas, host, tmp_path)[0] for host in ("birch", "cedar")}
     birch, cedar = (lab.start_node(host, *options[host]) for host in options)
@@ -91,7 +91,7 @@ def test_three_containers_keep_their_identity_take_over_and_hand_over(lab, tmp_p
     assert "handover" in "".join(line for line in atlas.logs().splitlines() if "failover." in line)
 
 
-def test_following_the_advice_fixes_mount_host_name_and_address(lab, tmp_path):
+def test_error_hints_fix_volume_ownership_node_name_and_bridge_network_address(lab, tmp_path):
     volume = create_directory(tmp_path / "data", uid=0)
     volume.chmod(0o755)
     node = lab.start_node("atlas", volume=str(volume), named=False)
@@ -168,7 +168,7 @@ def test_nginx_as_another_user_serves_renewals_and_rejects_a_revoked_client(lab,
     assert found.split() == ["/tls/key.pem"]
 
 
-def test_backup_restores_into_a_new_volume_and_the_member_follows(lab, tmp_path):
+def test_member_can_renew_after_the_primary_is_restored_into_a_new_volume(lab, tmp_path):
     safe = create_directory(tmp_path / "safe")
     atlas = lab.start_node("atlas", f"--volume={safe}:/safe")
     atlas.certmesh("init", "home", "--kit", "/safe/kit.txt")
@@ -185,7 +185,7 @@ def test_backup_restores_into_a_new_volume_and_the_member_follows(lab, tmp_path)
     eventually(lambda: birch.try_certmesh("cert", "renew").returncode == 0, within_s=120)
 
 
-def test_volume_of_the_released_version_opens(lab, tmp_path):
+def test_container_starts_on_a_volume_created_by_an_earlier_release(lab, tmp_path):
     release, volume = tmp_path / "release", tmp_path / "data"
     release.mkdir()
     archive = run("git", "-C", CONTRIB.parents[1], "archive", "-o", release / "tar", "ebe1fb4")

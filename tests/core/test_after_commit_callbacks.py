@@ -68,7 +68,7 @@ def test_finished_batch_is_freed_without_garbage_collection(
     """Collecting old batches would pause the loop for longer than a batch takes."""
     broker = InProcessBroker.create_with_new_mesh(home)
     batch = broker.dispatcher.start_request_batch()
-    batch.set_local("some", b"value")
+    batch.set_node_local_value("some", b"value")
     batch.after_commit.append(batch.commit)
     batch.on_rollback.append(batch.commit)
     if is_committed:

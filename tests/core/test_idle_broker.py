@@ -34,7 +34,7 @@ def read_write_ahead_log(node: InProcessNode) -> bytes:
     return (node.broker.paths.data / "ledger.db-wal").read_bytes()
 
 
-def test_change_wakes_an_idle_broker_but_a_read_does_not(home: Path) -> None:
+def test_write_request_ends_the_brokers_idle_tick_interval_but_a_read_does_not(home: Path) -> None:
     with install_fake_clock() as clock:
         broker = InProcessBroker.create_with_new_mesh(home)
         loop, _, requests = make_broker_loop_with_fake_sockets(broker)
@@ -50,7 +50,7 @@ def test_change_wakes_an_idle_broker_but_a_read_does_not(home: Path) -> None:
         assert sleep_until_next_tick(loop, clock) == TICK_MS
 
 
-def test_idle_broker_wakes_the_watchdog_at_a_workers_deadline(home: Path) -> None:
+def test_idle_broker_notifies_the_watchdog_when_a_worker_heartbeat_is_overdue(home: Path) -> None:
     with install_fake_clock() as clock:
         broker = InProcessBroker.create_with_new_mesh(home)
         loop, _, _ = make_broker_loop_with_fake_sockets(broker)
@@ -116,7 +116,9 @@ def test_revocation_waits_for_members_whose_last_seen_time_was_lost(make_mesh: M
     assert "birch" not in list_hosts_to_wait_for()
 
 
-def test_only_a_primary_with_a_standby_records_its_last_tick(make_mesh: MakeMesh) -> None:
+def test_last_tick_file_is_written_only_by_a_primary_that_has_a_standby(
+    make_mesh: MakeMesh,
+) -> None:
     mesh = make_mesh("birch", "cedar")
 
     def list_recording_hosts() -> list[str]:

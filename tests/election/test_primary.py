@@ -80,7 +80,7 @@ def test_primary_does_not_step_down_for_relayed_same_term_heartbeats() -> None:
     assert node.phase_and_term() == (Phase.SERVING, 3)
 
 
-def test_higher_ranked_primary_wins_when_a_rival_in_its_term_is_seen_through_a_relay() -> None:
+def test_higher_ranked_primary_wins_on_relayed_heartbeats_from_a_same_term_rival() -> None:
     better, worse = primary("a"), primary("b")
     better.deliver_peer_message("m", beat("b", 7, term=3))
     better.deliver_peer_message("m", beat("b", 8, term=3))
@@ -245,7 +245,7 @@ def test_only_ca_key_holder_serves_without_waiting_to_hear_from_peers() -> None:
     assert node.get_election_phase() is Phase.SERVING
 
 
-def test_pending_primary_missing_published_journal_entries_serves_in_a_new_term() -> None:
+def test_restarted_primary_behind_the_announced_journal_head_starts_a_new_term() -> None:
     """Members must never see a rollback or a reused sequence number."""
     node = ElectionHarness("a", Phase.SERVING, away_ms=None)
     node.deliver_journal_head(1, 15)
@@ -254,7 +254,7 @@ def test_pending_primary_missing_published_journal_entries_serves_in_a_new_term(
     assert node.inputs.version > JournalTermAndSequence(1, 15)
 
 
-def test_primary_missing_published_journal_entries_blocks_writes_until_a_new_term() -> None:
+def test_primary_behind_the_announced_journal_head_blocks_writes_until_a_new_term() -> None:
     node = primary()
     node.deliver_journal_head(3, 15)
     assert "rows that this node lacks" in node.election.write_blocker(node.inputs, node.time)
@@ -281,10 +281,10 @@ def test_primary_restored_from_backup_waits_a_grace_period_then_starts_a_new_ter
 
 def test_journal_conflict_starts_a_new_term_on_a_primary_but_not_on_a_standby() -> None:
     node = primary()
-    node.apply_effects(node.election.contest_term("c has row 12 of this term"))
+    node.apply_effects(node.election.start_new_term("c has row 12 of this term"))
     assert node.election.term == 4
     standby = ElectionHarness("b")
-    assert standby.election.contest_term("anything") == ()
+    assert standby.election.start_new_term("anything") == ()
 
 
 def test_isolated_primary_enters_caretaker_mode_but_can_still_write() -> None:

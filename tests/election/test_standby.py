@@ -274,7 +274,7 @@ def test_any_reply_from_serving_primary_resets_silence_timer() -> None:
     assert node.election.silent_ms(node.time) == 20_000
 
 
-def test_member_chooses_primary_by_heartbeats_only() -> None:
+def test_member_identifies_the_primary_from_leader_heartbeats_and_not_from_replies() -> None:
     """A member follows the node whose signed heartbeats it receives, not one that merely replies.
 
     Members get no role reports, so counting replies would keep them following a former primary.
@@ -348,7 +348,7 @@ def test_heartbeat_relayed_by_member_is_not_treated_as_delayed() -> None:
         assert node.election.silent_ms(node.time) == 0
 
 
-def test_standby_does_not_take_over_when_the_primary_uptime_clock_has_fallen_behind() -> None:
+def test_heartbeats_with_lagging_uptime_timestamps_do_not_trigger_takeover() -> None:
     node = ElectionHarness()
     node.deliver_peer_message("a", beat("a", 1, at_s=100))
     for number in range(2, 60):

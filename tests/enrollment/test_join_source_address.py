@@ -18,7 +18,7 @@ from tests.mesh.in_process_broker import make_csr, make_join_request
         pytest.param("127.0.0.1", ["172.17.0.1"], id="older-release-on-an-unknown-network"),
     ],
 )
-def test_source_address_is_certified_only_if_it_can_be_the_hosts_own(
+def test_join_source_address_becomes_an_ip_san_only_if_it_can_belong_to_the_host(
     make_mesh, advertised, certified
 ):
     atlas = make_mesh()["atlas"]

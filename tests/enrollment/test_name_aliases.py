@@ -213,7 +213,7 @@ def test_lookup_by_host_name_returns_the_member_that_had_the_name_most_recently(
 
 
 @pytest.mark.parametrize("way", ["leave", "rejoin"])
-def test_member_that_leaves_or_is_replaced_stops_counting_as_an_audit_witness(
+def test_member_that_leaves_or_is_replaced_no_longer_counts_as_confirming_the_journal(
     broker: InProcessBroker, way: str
 ) -> None:
     gone = enroll_host_by_invite(broker, "nas")

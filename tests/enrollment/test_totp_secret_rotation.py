@@ -335,7 +335,9 @@ def test_standby_uses_rotated_totp_secret_after_takeover(mesh: InProcessMesh) ->
 
 
 @pytest.mark.long
-def test_later_rotation_wins_on_both_sides_after_partition(mesh: InProcessMesh) -> None:
+def test_later_totp_secret_rotation_wins_on_both_nodes_after_a_partition_heals(
+    mesh: InProcessMesh,
+) -> None:
     atlas, birch = mesh["atlas"], mesh["birch"]
     mesh.run(5_000, until=lambda: mesh.lag("birch") == 0)
     lost = start_totp_rotation(atlas)

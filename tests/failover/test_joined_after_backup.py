@@ -54,7 +54,7 @@ def test_restored_primary_and_host_that_joined_after_the_backup_both_show_a_warn
     assert not any("invite create dune" in text for text in get_node_status(atlas).warnings)
 
 
-def test_no_invite_is_suggested_for_a_host_revoked_after_its_join_was_recovered(
+def test_status_stops_suggesting_an_invite_once_host_missing_from_backup_is_revoked(
     mesh: InProcessMesh,
 ) -> None:
     mesh.join("birch", 8)

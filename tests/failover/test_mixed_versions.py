@@ -34,7 +34,9 @@ def _append_raw_journal_entry(mesh: InProcessMesh, fields: dict[str, Any], *, kn
     row = journal.build_next_row(ledger.head, metadata, str(fields["kind"]), payload)
     ledger.begin()
     if known:
-        projection.apply_and_insert(ledger._connection, row, decode_journal_record(payload))
+        projection.apply_record_and_append_to_journal(
+            ledger._connection, row, decode_journal_record(payload)
+        )
     else:
         journal.insert(ledger._connection, row)
     ledger._head = journal.make_journal_head_from_row(row)

@@ -45,7 +45,7 @@ def get_query_verdict(poll: PostRestoreMemberPoll) -> str:
 
     This is a function so that mypy does not narrow the type between asserts.
     """
-    return poll.resume_as_primary_verdict
+    return poll.decision_on_resuming_as_primary
 
 
 @pytest.fixture
@@ -59,13 +59,15 @@ def post_restore_query() -> PostRestoreMemberPoll:
     return poll
 
 
-def test_restore_poll_of_single_node_mesh_finishes_immediately() -> None:
+def test_post_restore_poll_of_single_node_mesh_finishes_immediately() -> None:
     alone = PostRestoreMemberPoll("atlas", PrimaryJournalPosition(1, 5, "atlas"))
     alone.add_hosts(("atlas",))
     assert get_query_verdict(alone) == "go"
 
 
-def test_restore_poll_waits_for_every_member(post_restore_query: PostRestoreMemberPoll) -> None:
+def test_post_restore_poll_waits_for_a_trust_bundle_from_every_member(
+    post_restore_query: PostRestoreMemberPoll,
+) -> None:
     post_restore_query.record_trust_bundle_reply("birch", make_trust_bundle_contents())
     assert get_query_verdict(post_restore_query) == "asking"
     post_restore_query.record_trust_bundle_reply("cedar", make_trust_bundle_contents())
@@ -146,7 +148,7 @@ def test_restore_proceeds_when_the_newer_primary_was_the_restored_node_itself(
     assert post_restore_query.newest == PrimaryJournalPosition(4, 80, "atlas")
 
 
-def test_evidence_is_union_of_all_polled_bundles(
+def test_post_restore_poll_collects_revocations_from_all_trust_bundles(
     post_restore_query: PostRestoreMemberPoll,
 ) -> None:
     post_restore_query.record_trust_bundle_reply("birch", make_trust_bundle_contents(out=("m1",)))

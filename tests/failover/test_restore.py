@@ -31,7 +31,7 @@ from broker.units import UnixSeconds
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.backup import SubmitBundleFetchedAfterRestore
 from broker.wire.base import Ack
-from broker.wire.codec import decode_journal_record, encode_body
+from broker.wire.codec import decode_journal_record, encode_untagged_struct
 from broker.wire.enrollment import CreateInvite, InviteView
 from broker.wire.facts import BackupRestored, FailoverPromoted
 from broker.wire.failover import (
@@ -165,7 +165,7 @@ def test_restored_primary_gets_new_identity_when_backed_up_one_was_revoked(
         revoked_members=(lost.peer.member_id,),
         revoked_serials=(lost.peer.serial,),
     )
-    raw = encode_body(sign_bundle(issuer, newer))
+    raw = encode_untagged_struct(sign_bundle(issuer, newer))
     cedar.ask(Service.ROSTER_SYNC, InstallTrustBundle(raw, "atlas"), TrustBundleInstalled)
     atlas = restore_node_from_backup(mesh, file, get_recovery_secret(lost))
     run_until_restored_node_is_primary(mesh, atlas)
@@ -240,7 +240,7 @@ def test_member_that_joined_and_was_revoked_after_backup_stays_revoked(make_mesh
     assert signed is not None
     assert (signed.head.term, unknown_peer.serial in signed.revoked_serials) == (2, True)
     atlas.broker.crash()
-    assert atlas.broker.ledger.is_single_serial_revoked(unknown_peer.serial)
+    assert atlas.broker.ledger.is_serial_individually_revoked(unknown_peer.serial)
 
 
 def test_restore_into_existing_mesh_fails_and_changes_nothing(make_mesh: MakeMesh) -> None:
@@ -443,7 +443,7 @@ def test_new_passphrase_set_at_restore_unlocks_issuing_and_root_keys(make_mesh: 
     )
 
 
-def test_restore_replaces_the_key_slot_that_the_lost_machines_credential_unlocks(
+def test_restore_replaces_the_unlock_credential_of_the_lost_machine(
     make_mesh: MakeMesh,
 ) -> None:
     """An attacker who stole the old machine has its credential file."""
@@ -513,7 +513,7 @@ def test_backup_with_forged_header_is_rejected(make_mesh: MakeMesh) -> None:
     file = take_backup(broker)
     signed, size = read_signed_trailer(file)
     header = decode_header(signed.header)
-    forged = encode_body(msgspec.structs.replace(header, sequence=header.sequence + 1))
+    forged = encode_untagged_struct(msgspec.structs.replace(header, sequence=header.sequence + 1))
     raw = file.read_bytes()
     file.write_bytes(raw[: 16 + size] + encode_trailer(SignedHeader(forged)))
     home = RestoreTarget.create_empty(mesh.home / "new", broker.settings)
@@ -573,7 +573,7 @@ def test_each_restored_copy_of_a_ledger_gets_its_own_incarnation_id(make_mesh: M
 
 
 @pytest.mark.long
-def test_journal_heads_of_entries_lost_in_a_restore_raise_no_tampering_alert(
+def test_member_reporting_a_journal_entry_lost_in_a_restore_raises_no_tampering_alert(
     make_mesh: MakeMesh,
 ) -> None:
     mesh = make_mesh("cedar")
@@ -614,7 +614,7 @@ def test_post_restore_poll_rejects_bundle_from_another_ca(make_mesh: MakeMesh, h
     for _ in range(3):
         with pytest.raises(BundleRejectedError):
             atlas.ask(Service.ROSTER_SYNC, SubmitBundleFetchedAfterRestore("cedar", foreign), Ack)
-    assert (restored.poll.unresponsive_hosts, restored.poll.resume_as_primary_verdict) == (
+    assert (restored.poll.unresponsive_hosts, restored.poll.decision_on_resuming_as_primary) == (
         ("cedar",),
         "go",
     )
@@ -656,7 +656,7 @@ def test_revocations_of_every_polled_member_survive_a_restore(make_mesh: MakeMes
     assert known is not None
     for host, term, revoked in (("cedar", 2, (mesh["elm"].peer.member_id,)), ("dill", 3, ())):
         body = replace(known, head=replace(known.head, term=term), revoked_members=revoked)
-        install = InstallTrustBundle(encode_body(sign_bundle(issuer, body)), "atlas")
+        install = InstallTrustBundle(encode_untagged_struct(sign_bundle(issuer, body)), "atlas")
         mesh[host].ask(Service.ROSTER_SYNC, install, TrustBundleInstalled)
     atlas = restore_node_from_backup(mesh, file, get_recovery_secret(lost))
     run_until_restored_node_is_primary(mesh, atlas)

@@ -137,7 +137,7 @@ def test_returning_standby_is_not_reported_unreachable_before_next_probe(home: P
         assert ("standby.unreachable", "birch") not in list_notified_events(mesh["atlas"])
 
 
-def test_primary_probe_alone_decides_reachability_of_a_standby_on_an_older_version(
+def test_reachability_of_standby_on_older_release_depends_only_on_the_primarys_probe(
     mesh: InProcessMesh,
 ) -> None:
     """Older releases do not report which members connect to them."""

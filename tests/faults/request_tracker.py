@@ -138,7 +138,7 @@ class RequestTracker:
             self.violations.append(f"the chain breaks at row {first_bad} of {rows}: {detail}")
         if tables := ledger.find_corrupt_derived_tables():
             self.violations.append(f"tables do not match a replay of the journal: {tables}")
-        if self._head is not None and not ledger.has_own_or_merged_row(
+        if self._head is not None and not ledger.has_journal_entry_including_merged(
             self._head.sequence, self._head.hash
         ):
             self.violations.append(f"the journal lost row {self._head.sequence}, seen before")

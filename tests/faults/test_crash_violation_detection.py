@@ -35,7 +35,7 @@ CONTROL = make_retry_outcome(Ack(), *DONE, first=make_reply_envelope(Ack()))
 REFUSED = convert_error_to_reply(ConflictError("oak is already revoked"))
 
 
-def test_check_accepts_a_successful_retry_and_a_rejection_that_had_no_effect() -> None:
+def test_retry_check_accepts_successful_retry_and_rejection_without_side_effects() -> None:
     assert find_retry_violation(CASE, CONTROL, CONTROL) == ""
     assert find_retry_violation(CASE, CONTROL, make_retry_outcome(Ack(), *DONE)) == ""
     assert find_retry_violation(CASE, CONTROL, make_retry_outcome(REFUSED)) == ""

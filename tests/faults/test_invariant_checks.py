@@ -230,7 +230,7 @@ def test_rate_limited_retry_of_completed_renewal_is_detected() -> None:
     assert find_invariant_violations(*HISTORY, another) == []
 
 
-def test_rejection_is_a_violation_even_if_an_earlier_seed_had_a_failover() -> None:
+def test_rejected_retry_check_ignores_requests_made_under_earlier_seeds() -> None:
     rejection = copy_attempt_with_error(JOIN, ErrorCode.INVITE_USED)
     before = InvariantCheckInput((*HISTORY, rejection), [SNAPSHOT], single_term=True, seed_start=4)
     assert violations(before) == []

@@ -114,7 +114,9 @@ def start_and_await_recovery(runner: RunbookRunner, primary: str, serials: set[s
     return runner.run(primary, "certmesh", "review", "list")
 
 
-def test_snapshot_rollback_and_restore_undo_no_revocation(runner: RunbookRunner) -> None:
+def test_revocations_survive_snapshot_rollback_and_restore_from_an_older_backup(
+    runner: RunbookRunner,
+) -> None:
     """The primary is first rolled back, then lost and restored from an even older backup.
 
     (covers fault 53, guarantee P5, guarantee P16)

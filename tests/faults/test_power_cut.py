@@ -28,7 +28,7 @@ def test_power_cut_loses_no_acknowledged_write() -> None:
     assert result.kept > CUTS
 
 
-def test_power_cut_loses_writes_when_sqlite_synchronous_is_normal() -> None:
+def test_simulated_power_cut_loses_writes_if_sqlite_synchronous_is_lowered_to_normal() -> None:
     """Negative control: the simulated power cut really discards unsynced writes.
 
     (covers fault 11)

@@ -206,7 +206,7 @@ def test_process_cannot_register_as_service_of_another_user(
     )
 
 
-def test_process_registers_as_own_service_with_limited_permissions(
+def test_gateway_and_worker_users_can_register_but_cannot_lock_the_ca(
     multi_user_scenario_results: dict[str, Any],
 ) -> None:
     """The gateway user can register as a gateway but cannot lock the CA.

@@ -275,7 +275,7 @@ def test_ca_renewal_and_rollover_keep_all_members_healthy(runbook_runner: Runboo
     )
 
 
-def test_every_console_block_belongs_to_a_tested_scenario() -> None:
+def test_every_console_code_block_in_the_runbook_is_part_of_a_tested_scenario() -> None:
     text = PAGE.read_text(encoding="utf-8")
     inside = "".join(re.findall(r"<!-- run: .*?<!-- end -->", text, re.DOTALL))
     assert len(extract_console_code_blocks(text)) == len(extract_console_code_blocks(inside))

@@ -29,7 +29,9 @@ def list_restarted(node: RealNode, *words: str) -> set[str]:
     return {name for name, pid in node.get_program_pids().items() if before.get(name) != pid}
 
 
-def test_changes_restart_only_what_they_affect_and_a_failed_one_is_undone(node: RealNode) -> None:
+def test_settings_change_restarts_only_affected_programs_and_is_undone_on_failure(
+    node: RealNode,
+) -> None:
     port = str(PORT + 5)
     assert list_restarted(node, "trust", "page", "--port", port) == {"gateway", "console"}
     assert list_restarted(node, "restart", "heartbeat") == {"heartbeat"}

@@ -114,7 +114,7 @@ def read_revoked_serials(node):
     return {entry.serial_number for entry in crl}
 
 
-def test_timer_member_follows_a_rollback_and_each_rollover_step_in_one_run(tmp_path):
+def test_timer_member_needs_one_sync_per_primary_rollback_or_ca_rollover_step(tmp_path):
     with contextlib.ExitStack() as stack:
         atlas = RealNode.create(PORT + 2, GRACE)
         stack.callback(atlas.stop_and_delete)

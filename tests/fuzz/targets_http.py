@@ -34,7 +34,7 @@ from workers.shared.httpserver.routes import (
     HTTPRequest,
     Route,
     RouteTable,
-    apply_claimed_operator_name,
+    apply_client_supplied_operator_name,
     parse_query,
     validate_request,
 )
@@ -95,7 +95,7 @@ class RouteHarness:
         method, _, target = line.partition(" ")
         path, _, query = target.partition("?")
         route, parameters = self._table.find_route(method, path)
-        caller = apply_claimed_operator_name(self._caller, line[-40:])
+        caller = apply_client_supplied_operator_name(self._caller, line[-40:])
         given = dict(parse_qsl(query, keep_blank_values=True, errors="replace"))
         request = HTTPRequest(
             caller=caller,

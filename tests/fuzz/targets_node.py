@@ -26,7 +26,7 @@ from broker.pki.authority import der_to_pem
 from broker.runtime.paths import Paths, resolve_node_paths
 from broker.runtime.settings import Settings, load_settings
 from broker.runtime.zmq_curve_keys import read_key_pair
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 from broker.wire.console_api import HookRun
 from broker.wire.failover_probes import DiscoveredMDNSService
 from broker.wire.node import Membership
@@ -202,8 +202,8 @@ def _fuzz_sealed_key_file(data: bytes) -> None:
 
 
 def _sample_sealed_key_file() -> bytes:
-    body = encode_body(make_encrypted_ca_keys())
-    return encode_body(SealedKeysFile(digest=hashlib.sha256(body).digest(), body=body))
+    body = encode_untagged_struct(make_encrypted_ca_keys())
+    return encode_untagged_struct(SealedKeysFile(digest=hashlib.sha256(body).digest(), body=body))
 
 
 def _fuzz_supervisord_events(data: bytes) -> None:

@@ -55,11 +55,11 @@ from broker.pki.signed_statements import (
 )
 from broker.policy.rules import (
     build_policy_allowed_host_sans,
-    describe_enrollment_policy_concerns,
+    describe_policy_warnings_for_approver,
     require_sans_allowed,
 )
 from broker.units import UnixSeconds
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.policy import Policy
 from broker.wire.roster import SignedTrustBundle, TrustBundleContents
 from broker.wire.signed_statements import (
@@ -92,7 +92,7 @@ BINDING = KeyTransferContext(mesh_id=MESH_ID, sender="1a" * 32, recipient="2b" *
 def parse_check_and_lint_csr(der: bytes) -> None:
     """Process a CSR as the broker does: parse it, check the policy, and lint the result."""
     found = parse_csr(der)
-    describe_enrollment_policy_concerns(POLICY, "10.0.0.9", found.sans)
+    describe_policy_warnings_for_approver(POLICY, "10.0.0.9", found.sans)
     sans = build_policy_allowed_host_sans(POLICY, "web", DOMAIN, ("10.0.0.9",), found.sans)
     require_sans_allowed(POLICY, DOMAIN, sans)
     lint_member_certificate_profile(
@@ -149,7 +149,7 @@ def _fuzz_renewal_mandate(data: bytes) -> None:
 
 
 def _fuzz_signed_head_envelope(data: bytes) -> None:
-    _make_statement_verifier().verify_journal_head(decode_body(data, SignedJournalHead))
+    _make_statement_verifier().verify_journal_head(decode_untagged_struct(data, SignedJournalHead))
 
 
 def _make_journal_head_statement() -> JournalHeadStatement:
@@ -159,8 +159,8 @@ def _make_journal_head_statement() -> JournalHeadStatement:
 
 
 def _make_signed_journal_head() -> bytes:
-    raw = encode_body(_make_journal_head_statement())
-    return encode_body(
+    raw = encode_untagged_struct(_make_journal_head_statement())
+    return encode_untagged_struct(
         SignedJournalHead(
             raw, get_shared_ca_issuer().sign(_make_domain_separation_prefix(HEAD) + raw)
         )
@@ -185,12 +185,12 @@ def _verify_signed_bundle(signed: SignedTrustBundle) -> None:
     pin = compute_sha256_fingerprint(authority().root)
     with contextlib.suppress(BundleRejectedError):
         # The check that a joining node runs.
-        read_bundle(encode_body(signed), authority().root, NOW)
+        read_bundle(encode_untagged_struct(signed), authority().root, NOW)
     verify_bundle(signed, root=authority().root, pin=pin, mesh_id=MESH_ID, now=NOW)
 
 
 def _fuzz_trust_bundle(data: bytes) -> None:
-    _verify_signed_bundle(decode_body(data, SignedTrustBundle))
+    _verify_signed_bundle(decode_untagged_struct(data, SignedTrustBundle))
 
 
 def _fuzz_validly_signed_bundle_body(data: bytes) -> None:
@@ -202,7 +202,7 @@ def _fuzz_validly_signed_bundle_body(data: bytes) -> None:
 
 
 def _fuzz_bundle_issuing_certificate(data: bytes) -> None:
-    raw = encode_body(_make_trust_bundle_body())
+    raw = encode_untagged_struct(_make_trust_bundle_body())
     _verify_signed_bundle(SignedTrustBundle(raw, data, get_shared_ca_issuer().sign(CONTEXT + raw)))
 
 
@@ -252,7 +252,7 @@ def _fuzz_ca_key_package_decryption(data: bytes) -> None:
 
 def _make_encrypted_ca_key_package() -> bytes:
     return encrypt_key_material(
-        decode_body(_make_encoded_ca_key_material(), PlaintextCAKeyMaterial),
+        decode_untagged_struct(_make_encoded_ca_key_material(), PlaintextCAKeyMaterial),
         _get_key_transfer_key_pair().public,
         BINDING,
     )
@@ -263,11 +263,13 @@ def _make_encoded_ca_key_material() -> bytes:
     sealed = factories.make_encrypted_ca_keys()
     opened = unlock_ca_keys_with_passphrase(sealed, factories.PASSPHRASE)
     root, issuing = authority().root, authority().issuing
-    return encode_body(collect_ca_keys_for_transfer(sealed, opened, root=root, issuing=issuing))
+    return encode_untagged_struct(
+        collect_ca_keys_for_transfer(sealed, opened, root=root, issuing=issuing)
+    )
 
 
 def _fuzz_decrypted_key_material(data: bytes) -> None:
-    material = decode_body(data, PlaintextCAKeyMaterial)
+    material = decode_untagged_struct(data, PlaintextCAKeyMaterial)
     verify_key_material(
         material, pin=compute_sha256_fingerprint(authority().root), mesh_id=MESH_ID, now=NOW
     )
@@ -291,7 +293,7 @@ def _sample_backup_header() -> BackupHeader:
 
 
 def _sign_backup_header(made: BackupHeader) -> SignedHeader:
-    raw = encode_body(made)
+    raw = encode_untagged_struct(made)
     return SignedHeader(raw, get_shared_ca_issuer().sign(b"certmesh backup 1\x00" + raw))
 
 
@@ -320,7 +322,7 @@ def encode_backup_entry(name: str, content: bytes) -> bytes:
     """Return one file encoded as an entry of the backup stream."""
     digest = hashes.Hash(hashes.SHA256())
     digest.update(content)
-    raw = encode_body(BackupEntryHeader(name, len(content), digest.finalize()))
+    raw = encode_untagged_struct(BackupEntryHeader(name, len(content), digest.finalize()))
     return len(raw).to_bytes(4) + raw + content
 
 
@@ -333,26 +335,28 @@ PKI_TARGETS = (
     FuzzTarget(
         "beat",
         _fuzz_primary_heartbeat,
-        lambda: (encode_body(PrimaryHeartbeat(MESH_ID, "nas", 3, 7)),),
+        lambda: (encode_untagged_struct(PrimaryHeartbeat(MESH_ID, "nas", 3, 7)),),
         "msgpack",
     ),
     FuzzTarget(
         "head",
         _fuzz_journal_head_statement,
-        lambda: (encode_body(_make_journal_head_statement()),),
+        lambda: (encode_untagged_struct(_make_journal_head_statement()),),
         "msgpack",
     ),
     FuzzTarget(
         "name-statement",
         _fuzz_signed_host_name_statement,
-        lambda: (encode_body(MemberNameStatement(MESH_ID, "0a", "nas", 3, 9)),),
+        lambda: (encode_untagged_struct(MemberNameStatement(MESH_ID, "0a", "nas", 3, 9)),),
         "msgpack",
     ),
     FuzzTarget(
         "mandate",
         _fuzz_renewal_mandate,
         lambda: (
-            encode_body(RenewalAuthorization(MESH_ID, "nas", "web", "0a", 3, UnixSeconds(NOW))),
+            encode_untagged_struct(
+                RenewalAuthorization(MESH_ID, "nas", "web", "0a", 3, UnixSeconds(NOW))
+            ),
         ),
         "msgpack",
     ),
@@ -362,13 +366,15 @@ PKI_TARGETS = (
     FuzzTarget(
         "bundle",
         _fuzz_trust_bundle,
-        lambda: (encode_body(sign_bundle(get_shared_ca_issuer(), _make_trust_bundle_body())),),
+        lambda: (
+            encode_untagged_struct(sign_bundle(get_shared_ca_issuer(), _make_trust_bundle_body())),
+        ),
         "msgpack",
     ),
     FuzzTarget(
         "bundle-inside",
         _fuzz_validly_signed_bundle_body,
-        lambda: (encode_body(_make_trust_bundle_body()),),
+        lambda: (encode_untagged_struct(_make_trust_bundle_body()),),
         "msgpack",
     ),
     FuzzTarget("bundle-issuing", _fuzz_bundle_issuing_certificate, lambda: (authority().issuing,)),
@@ -402,7 +408,7 @@ PKI_TARGETS = (
     FuzzTarget(
         "backup-header",
         _fuzz_backup_header,
-        lambda: (encode_body(_sample_backup_header()),),
+        lambda: (encode_untagged_struct(_sample_backup_header()),),
         "msgpack",
     ),
     FuzzTarget(

@@ -18,7 +18,7 @@ from broker.processes.logic.remote import (
     DOMAIN,
     MECHANISM,
     VERSION,
-    ZAPMalformedError,
+    MalformedZAPRequestError,
     parse_zap_request,
 )
 from broker.replication.logic.pages import (
@@ -312,7 +312,7 @@ WIRE_TARGETS = (
         "zap",
         _fuzz_zap_request,
         lambda: (_sample_zap_frames(),),
-        expected_errors=(ZAPMalformedError,),
+        expected_errors=(MalformedZAPRequestError,),
     ),
     FuzzTarget(
         "saved-limits",

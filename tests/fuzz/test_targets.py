@@ -79,7 +79,7 @@ def test_inserted_hostile_tokens_raise_only_expected_errors(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(TARGETS))
-def test_target_accepts_at_least_one_seed(name: str) -> None:
+def test_every_fuzz_target_accepts_at_least_one_of_its_seed_inputs(name: str) -> None:
     """A target that rejected everything at its first check would test nothing."""
     target = TARGETS[name]
     assert any(_is_input_accepted(target, seed) for seed in target.seeds())

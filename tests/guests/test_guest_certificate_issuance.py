@@ -22,7 +22,7 @@ from broker.errors import (
     NotAMemberError,
     RevokedError,
 )
-from broker.guests.grants import GuestSpec, create_guest
+from broker.guests.grants import NewGuestParams, create_guest
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.guests.names import list_names_needing_acme_challenge
 from broker.ledger.rows import GuestRow
@@ -62,7 +62,7 @@ def make_console_caller() -> Caller:
     return Caller(b"x", None, Service.CONSOLE, b"", 5000, boottime_ms(), wall_clock_s(), b"x")  # type: ignore[arg-type]  # no socket
 
 
-def create_and_commit_guest(broker: InProcessBroker, spec: GuestSpec) -> GuestRow:
+def create_and_commit_guest(broker: InProcessBroker, spec: NewGuestParams) -> GuestRow:
     """Register a certificate holder that runs no node (a guest) as an operator, and commit it."""
     batch = broker.dispatcher.start_request_batch()
     try:
@@ -107,7 +107,7 @@ def test_server_guest_certificate_is_not_valid_for_client_auth(
     broker = two_node_mesh.primary().broker
     issued = issue_certificate(
         broker,
-        create_and_commit_guest(broker, GuestSpec("tv", (TV, "127.0.0.9"))),
+        create_and_commit_guest(broker, NewGuestParams("tv", (TV, "127.0.0.9"))),
         csr=make_rsa_csr(),
     )
     leaf = x509.load_der_x509_certificate(issued.leaf)
@@ -134,7 +134,7 @@ def external_root(request: pytest.FixtureRequest, tmp_path: Path) -> ExternalRoo
 @pytest.mark.parametrize(
     ("external_root", "is_sent"), [(100, True), (20, False)], indirect=["external_root"]
 )
-def test_guest_certificate_expires_with_the_cross_certificate_unless_that_ends_soon(
+def test_guest_certificate_is_capped_at_cross_certificate_expiry_or_issued_without_it(
     external_root: ExternalRootFiles, make_mesh: MakeMesh, *, is_sent: bool
 ) -> None:
     """A certificate must not outlive the cross-certificate in its chain.
@@ -146,7 +146,7 @@ def test_guest_certificate_expires_with_the_cross_certificate_unless_that_ends_s
     install_cross_certificates(
         broker, cross_sign_with_external_root(broker, external_root), external_root
     )
-    issued = issue_certificate(broker, create_and_commit_guest(broker, GuestSpec("tv", (TV,))))
+    issued = issue_certificate(broker, create_and_commit_guest(broker, NewGuestParams("tv", (TV,))))
     assert bool(issued.cross) is is_sent
     assert (issued.not_after == find_earliest_not_after(external_root.certificate)) is is_sent
 
@@ -155,7 +155,7 @@ def test_guest_client_certificate_is_named_by_label_and_cannot_act_as_a_member(
     two_node_mesh: InProcessMesh,
 ) -> None:
     broker = two_node_mesh.primary().broker
-    guest = create_and_commit_guest(broker, GuestSpec("phone-anna", use="client"))
+    guest = create_and_commit_guest(broker, NewGuestParams("phone-anna", use="client"))
     issued = issue_certificate(broker, guest)
     leaf = x509.load_der_x509_certificate(issued.leaf)
     names = leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
@@ -172,21 +172,21 @@ def test_guest_client_certificate_is_named_by_label_and_cannot_act_as_a_member(
 def test_guest_and_member_names_must_not_collide(two_node_mesh: InProcessMesh) -> None:
     broker = two_node_mesh.primary().broker
     for spec, reason in (
-        (GuestSpec("birch", (TV,)), "is a member"),
-        (GuestSpec("tv", ("birch.home.internal",)), "belongs to the member birch"),
-        (GuestSpec("tv", ("ca.home.internal",)), "reserved for the CA"),
-        (GuestSpec("tv", ("tv.example.com",)), "policy"),
-        (GuestSpec("tv", ("*.home.internal",)), "policy"),
+        (NewGuestParams("birch", (TV,)), "is a member"),
+        (NewGuestParams("tv", ("birch.home.internal",)), "belongs to the member birch"),
+        (NewGuestParams("tv", ("ca.home.internal",)), "reserved for the CA"),
+        (NewGuestParams("tv", ("tv.example.com",)), "policy"),
+        (NewGuestParams("tv", ("*.home.internal",)), "policy"),
     ):
         with pytest.raises(NameNotAllowedError, match=reason):
             create_and_commit_guest(broker, spec)
     with pytest.raises(ConflictError, match="at least one DNS name"):
-        create_and_commit_guest(broker, GuestSpec("tv"))
-    create_and_commit_guest(broker, GuestSpec("tv", (TV,)))
+        create_and_commit_guest(broker, NewGuestParams("tv"))
+    create_and_commit_guest(broker, NewGuestParams("tv", (TV,)))
     with pytest.raises(ConflictError, match="guest tv already exists"):
-        create_and_commit_guest(broker, GuestSpec("tv", ("fax.home.arpa",)))
+        create_and_commit_guest(broker, NewGuestParams("tv", ("fax.home.arpa",)))
     with pytest.raises(NameNotAllowedError, match="belongs to the guest tv"):
-        create_and_commit_guest(broker, GuestSpec("screen", (TV,)))
+        create_and_commit_guest(broker, NewGuestParams("screen", (TV,)))
     for host, sans in (("tv", ()), ("oak", (TV,)), (TV, ())):
         with pytest.raises(NameNotAllowedError, match="belongs to the guest tv"):
             broker.ask(Service.CONSOLE, CreateInvite("ab", host, sans, 60, "ann"), InviteView)
@@ -196,7 +196,9 @@ def test_guest_certificate_needs_an_active_guest_and_a_granted_or_validated_name
     two_node_mesh: InProcessMesh,
 ) -> None:
     broker = two_node_mesh.primary().broker
-    guest = create_and_commit_guest(broker, GuestSpec("proxy", (TV,), below=("apps.home.arpa",)))
+    guest = create_and_commit_guest(
+        broker, NewGuestParams("proxy", (TV,), below=("apps.home.arpa",))
+    )
     assert list_names_needing_acme_challenge(guest, (TV, "web.apps.home.arpa")) == (
         "web.apps.home.arpa",
     )
@@ -217,7 +219,7 @@ def test_revoking_one_guest_certificate_leaves_the_others_valid(
     two_node_mesh: InProcessMesh,
 ) -> None:
     broker = two_node_mesh.primary().broker
-    guest = create_and_commit_guest(broker, GuestSpec("proxy", (TV,)))
+    guest = create_and_commit_guest(broker, NewGuestParams("proxy", (TV,)))
     first, second = issue_certificate(broker, guest), issue_certificate(broker, guest)
     broker.ask(Service.CONSOLE, RevokeGuest("proxy", "leaked", "ann", first.serial), Ack)
     assert int(first.serial, 16) in _get_crl_serials(broker)

@@ -122,7 +122,7 @@ def test_revoked_guest_stays_visible_and_frees_its_names(primary_broker: InProce
     assert issue_guest_certificate(primary_broker, "screen", TV).is_new
 
 
-def test_removing_guest_name_announces_the_revocation_at_once(
+def test_removing_guest_name_publishes_a_bundle_changed_event_immediately(
     primary_broker: InProcessBroker,
 ) -> None:
     issue_guest_certificate(primary_broker, "tv", TV, FAX)
@@ -134,7 +134,7 @@ def test_removing_guest_name_announces_the_revocation_at_once(
     )
 
 
-def test_review_beyond_the_first_page_can_be_found_and_closed(
+def test_merge_conflict_review_beyond_the_first_page_can_be_found_and_closed(
     primary_broker: InProcessBroker,
 ) -> None:
     batch = primary_broker.dispatcher.start_request_batch()

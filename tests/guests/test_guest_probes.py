@@ -164,7 +164,7 @@ def test_expiry_warning_stays_until_the_new_certificate_is_served(lone: InProces
 
 
 @pytest.mark.parametrize("make_foreign", [forge, lambda _der: b"not a certificate"])
-def test_foreign_certificate_is_notified_after_two_checks(
+def test_guest_serving_a_foreign_certificate_triggers_notification_after_two_probes(
     lone: InProcessMesh, make_foreign: Callable[[bytes], bytes]
 ) -> None:
     tv = Device(lone)
@@ -178,7 +178,7 @@ def test_foreign_certificate_is_notified_after_two_checks(
     assert tv.list_events() == ["served.mismatch", "renewal.recovered"]
 
 
-def test_factory_certificate_raises_nothing_before_the_first_installation(
+def test_factory_certificate_causes_no_alert_until_guest_has_served_a_mesh_certificate(
     lone: InProcessMesh,
 ) -> None:
     tv = Device(lone)
@@ -189,7 +189,7 @@ def test_factory_certificate_raises_nothing_before_the_first_installation(
     assert (tv.show().guest.served, tv.list_events(), tv.list_warnings()) == ("foreign", [], [])
 
 
-def test_device_that_is_off_raises_only_the_expiry_notice(lone: InProcessMesh) -> None:
+def test_unreachable_guest_triggers_only_the_expiry_notification(lone: InProcessMesh) -> None:
     tv = Device(lone, 9 * DAY_S)
     tv.issue(365 * DAY_S)
     tv.serving = OFF
@@ -199,7 +199,9 @@ def test_device_that_is_off_raises_only_the_expiry_notice(lone: InProcessMesh) -
     assert tv.list_events() == ["guest.expiring"]
 
 
-def test_unchanged_checks_write_no_rows_and_flapping_writes_few(lone: InProcessMesh) -> None:
+def test_unchanged_probe_results_are_not_journaled_and_flapping_ones_are_rate_limited(
+    lone: InProcessMesh,
+) -> None:
     tv, ledger = Device(lone), lone["atlas"].broker.ledger
     head = ledger.head
     for _ in range(100):
@@ -221,14 +223,16 @@ def test_unchanged_checks_write_no_rows_and_flapping_writes_few(lone: InProcessM
     assert sorted({*served} - {*outdated}) == served[-1:]
 
 
-def test_checks_are_hourly_and_every_minute_after_an_issuance(lone: InProcessMesh) -> None:
+def test_guest_probes_run_hourly_but_every_minute_just_after_issuance(lone: InProcessMesh) -> None:
     tv = Device(lone)
     assert [tv.wait(HOUR_MS // 2), tv.wait(HOUR_MS // 2)] == [0, 1]
     tv.issue()
     assert [tv.wait(0), tv.wait(60_000), tv.wait(900_000), tv.wait(60_000)] == [1, 1, 1, 0]
 
 
-def test_hanging_targets_leave_slots_for_challenges_which_go_first(home: Path) -> None:
+def test_acme_challenges_are_leased_before_guest_probes_and_are_not_starved_by_them(
+    home: Path,
+) -> None:
     broker = create_acme_broker(home)
     client = BrokerACMEAccountClient(broker, create_guest_eab_credentials(broker))
     targets = tuple(f"tcp://10.0.0.5:{port}" for port in range(1, 9))
@@ -246,7 +250,7 @@ def test_hanging_targets_leave_slots_for_challenges_which_go_first(home: Path) -
     assert lease_all() == [ValidateChallenge]
 
 
-def test_revoked_certificate_is_notified_and_revoked_guest_is_not_probed(
+def test_serving_revoked_certificate_triggers_alert_and_revoked_guest_is_not_probed(
     lone: InProcessMesh,
 ) -> None:
     tv = Device(lone)
@@ -259,7 +263,9 @@ def test_revoked_certificate_is_notified_and_revoked_guest_is_not_probed(
     assert lone["atlas"].broker.ledger.count_alerts("served.mismatch") == 0
 
 
-def test_certificate_that_a_restored_ledger_lacks_is_the_guests(lone: InProcessMesh) -> None:
+def test_probe_recognizes_a_guest_certificate_that_is_missing_from_the_ledger(
+    lone: InProcessMesh,
+) -> None:
     tv = Device(lone, 6 * DAY_S)
     tv.wait(5 * DAY_MS)
     subsystems, now = lone["atlas"].broker.subsystems, wall_clock_s()
@@ -280,7 +286,7 @@ def test_certificate_that_a_restored_ledger_lacks_is_the_guests(lone: InProcessM
     assert tv.list_warnings() == []
 
 
-def test_unusable_targets_are_refused(lone: InProcessMesh) -> None:
+def test_invalid_guest_probe_targets_are_rejected(lone: InProcessMesh) -> None:
     tv = Device(lone)
     with pytest.raises(MalformedMessageError):
         tv.change(add=("https://tv",))
@@ -294,7 +300,9 @@ def test_unusable_targets_are_refused(lone: InProcessMesh) -> None:
         lone["atlas"].ask(Service.CONSOLE, ChangeGuestProbes("ann", (OTHER,), (), "a"), GuestView)
 
 
-def test_old_standby_blocks_probes(mesh: InProcessMesh) -> None:
+def test_adding_a_guest_probe_is_rejected_while_a_standby_runs_an_older_release(
+    mesh: InProcessMesh,
+) -> None:
     mesh.levels["birch"] = GUESTS_LEVEL
     mesh.run(1_000)
     with pytest.raises(ConflictError, match=r"birch .* guest probes"):
@@ -302,7 +310,7 @@ def test_old_standby_blocks_probes(mesh: InProcessMesh) -> None:
 
 
 @pytest.mark.long
-def test_stale_guest_is_reported_once_across_a_takeover(home: Path) -> None:
+def test_guest_serving_an_old_certificate_is_reported_only_once_across_failover(home: Path) -> None:
     with mesh_with_notifications(home, "birch", "nas") as mesh:
         mesh.nominate_standby("birch")
         tv = Device(mesh)
@@ -322,7 +330,9 @@ def test_stale_guest_is_reported_once_across_a_takeover(home: Path) -> None:
 
 
 @pytest.mark.long
-def test_merge_keeps_the_targets_of_the_higher_term(mesh: InProcessMesh) -> None:
+def test_split_brain_merge_keeps_the_probe_targets_set_in_the_later_term(
+    mesh: InProcessMesh,
+) -> None:
     tv = Device(mesh)
     mesh.run(1_000)
     mesh.cuts |= {("atlas", "birch"), ("atlas", "cedar")}
@@ -340,7 +350,7 @@ def test_merge_keeps_the_targets_of_the_higher_term(mesh: InProcessMesh) -> None
 
 
 @pytest.mark.long
-def test_rollover_waits_for_a_device_that_serves_the_old_certificate(home: Path) -> None:
+def test_old_ca_is_not_retired_while_a_guest_still_serves_its_old_certificate(home: Path) -> None:
     with install_fake_clock() as clock:
         mesh = RolloverMesh.begin(home, clock)
         tv = Device(mesh)

@@ -11,7 +11,7 @@ from broker.authority.issue import (
     journal_certificate_renewal,
     sign_member_certificate,
 )
-from broker.authority.revocation import revoke_holder, revoke_serials
+from broker.authority.revocation import revoke_certificate_holder, revoke_serials
 from broker.clock import boottime_ms, wall_clock_s
 from broker.core.caller import Caller
 from broker.errors import (
@@ -21,7 +21,7 @@ from broker.errors import (
     NotFoundError,
     RevokedError,
 )
-from broker.guests.grants import GuestSpec, create_guest
+from broker.guests.grants import NewGuestParams, create_guest
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.pki.csr import parse_csr
 from broker.wire.acme import ACMEOrderView, FinalizeACMEOrder, RevokeACMECertificate
@@ -165,7 +165,7 @@ def test_revoked_guests_can_be_listed(primary: InProcessBroker) -> None:
 def test_certificate_missing_from_the_ledger_is_revoked_by_file(primary: InProcessBroker) -> None:
     key, guests = generate_key(), primary.subsystems.guests
     batch, caller = primary.dispatcher.start_request_batch(), make_caller()
-    guest = create_guest(guests, batch, caller, GuestSpec("tv", (TV,)), "ann")
+    guest = create_guest(guests, batch, caller, NewGuestParams("tv", (TV,)), "ann")
     params = GuestCertificateParams(parse_csr(make_csr("tv", key=key)), (), "csr")
     lost = issue_guest_certificate(guests, batch, caller, guest, params)
     primary.ledger.rollback()
@@ -199,7 +199,7 @@ def test_serial_or_file_that_is_not_from_this_ca_is_rejected(primary: InProcessB
     assert primary.ledger.list_revocations(0) == []
 
 
-def test_revoking_the_certificate_in_use_revokes_the_member(
+def test_revoking_a_members_current_certificate_revokes_the_member(
     pair: InProcessMesh, primary: InProcessBroker
 ) -> None:
     with pytest.raises(ConflictError, match="the primary atlas uses"):
@@ -208,7 +208,7 @@ def test_revoking_the_certificate_in_use_revokes_the_member(
     assert primary.ledger.member_by_host("cedar") is None
 
 
-def test_revoking_a_replaced_certificate_keeps_the_member(
+def test_revoking_a_members_superseded_certificate_leaves_the_member_active(
     pair: InProcessMesh, primary: InProcessBroker
 ) -> None:
     old = pair["cedar"].peer
@@ -221,7 +221,7 @@ def test_revoking_a_replaced_certificate_keeps_the_member(
 
 
 @pytest.mark.parametrize("by_file", [True, False])
-def test_unrecorded_member_certificate_is_refused_once_revoked(
+def test_member_certificate_missing_from_the_ledger_is_rejected_once_revoked(
     primary: InProcessBroker, *, by_file: bool
 ) -> None:
     lost = sign_member(primary, "cedar", record=False)
@@ -232,7 +232,7 @@ def test_unrecorded_member_certificate_is_refused_once_revoked(
         primary.ask(Service.GATEWAY, request, TrustBundleReply)
 
 
-def test_compromised_key_loses_all_certificates_and_is_refused_on_every_path(
+def test_key_compromise_revokes_all_certificates_for_the_key_and_blocks_new_issuance(
     pair: InProcessMesh, primary: InProcessBroker
 ) -> None:
     key = generate_key()
@@ -297,7 +297,9 @@ def test_account_of_a_revoked_guest_cannot_ask_for_approval(primary: InProcessBr
 
 
 @pytest.mark.long
-def test_only_an_unknown_serial_needs_an_upgraded_standby(mesh: InProcessMesh) -> None:
+def test_standby_on_older_release_blocks_revocation_only_of_an_unknown_serial(
+    mesh: InProcessMesh,
+) -> None:
     mesh.levels["birch"] = GUESTS_LEVEL
     mesh.run(1_000)
     primary = mesh["atlas"].broker
@@ -315,7 +317,7 @@ def test_only_an_unknown_serial_needs_an_upgraded_standby(mesh: InProcessMesh) -
     row = primary.ledger.find_certificate(other)
     assert row is not None
     assert row.state == "revoked"
-    revoke_holder(node, batch, row, "reported", "x")
+    revoke_certificate_holder(node, batch, row, "reported", "x")
     primary.dispatcher.finish(batch, [])
     assert get_guest(primary, "web").guest.state == "revoked"
 

@@ -43,7 +43,9 @@ def test_names_of_a_member_and_a_guest_never_overlap(
         change_member(primary, "cedar", add=of_member)
 
 
-def test_wildcard_may_cover_guests_and_members_may_share_a_name(primary: InProcessBroker) -> None:
+def test_guest_wildcard_may_cover_other_guests_and_two_members_may_share_a_san(
+    primary: InProcessBroker,
+) -> None:
     sign(primary, "tv", TV)
     sign(primary, "proxy", WILDCARD)
     sign(primary, "fax", "fax.home.arpa")
@@ -79,14 +81,18 @@ def invite_as_token(broker: InProcessBroker, label: str, *names: str) -> GuestEA
     return broker.ask(Service.CONSOLE, request, GuestEABCredentials)
 
 
-def test_invite_token_can_create_guests_and_repeat_its_requests(primary: InProcessBroker) -> None:
+def test_api_token_with_invite_scope_can_create_guests_and_repeat_its_requests(
+    primary: InProcessBroker,
+) -> None:
     assert sign(primary, "tv", TV, token=BOT).serial != sign(primary, "tv", token=BOT).serial
     first = invite_as_token(primary, "proxy", WILDCARD)
     sign(primary, "fax", "fax.home.arpa")
     assert invite_as_token(primary, "proxy", WILDCARD).key == first.key
 
 
-def test_invite_token_cannot_change_or_impersonate_other_guests(primary: InProcessBroker) -> None:
+def test_api_token_with_invite_scope_cannot_change_or_impersonate_other_guests(
+    primary: InProcessBroker,
+) -> None:
     sign(primary, "tv", TV)
     sign(primary, "anna", "anna.home.arpa")
     primary.ask(Service.CONSOLE, RevokeGuest("anna", "left", "ann"), Ack)
@@ -100,7 +106,7 @@ def test_invite_token_cannot_change_or_impersonate_other_guests(primary: InProce
 
 
 @pytest.mark.parametrize(("names", "below"), [((WILDCARD,), ()), ((), ("home.arpa",))])
-def test_invite_token_cannot_take_a_name_that_another_guest_covers(
+def test_api_token_with_invite_scope_cannot_claim_a_name_covered_by_another_guest(
     primary: InProcessBroker, names: tuple[str, ...], below: tuple[str, ...]
 ) -> None:
     sign(primary, "tv", TV, token=BOT)

@@ -115,7 +115,7 @@ def test_revoking_member_revokes_its_service_certificates(three_node_mesh: InPro
     assert grant_service_certificate(three_node_mesh, "cedar", WIKI).guest.owner == "cedar"
 
 
-def test_conditional_request_is_signed_only_after_the_names_changed(
+def test_conditional_service_certificate_renewal_succeeds_only_after_its_names_change(
     three_node_mesh: InProcessMesh,
 ) -> None:
     atlas, peer = three_node_mesh["atlas"], three_node_mesh["birch"].peer
@@ -131,7 +131,9 @@ def test_conditional_request_is_signed_only_after_the_names_changed(
     assert leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value == WIKI
 
 
-def test_grant_sets_and_changes_the_lifetime(three_node_mesh: InProcessMesh) -> None:
+def test_service_certificate_grant_sets_and_changes_the_certificate_lifetime(
+    three_node_mesh: InProcessMesh,
+) -> None:
     for days, expected in ((365, 365), (0, 365), (90, 90)):
         request = AuthorizeServiceCertificate("wiki", (WIKI,), None, "birch", "ann", days * 86_400)
         view = three_node_mesh["atlas"].ask(Service.CONSOLE, request, GuestView)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from broker.authority.revocation_kinds import KINDS, find_repeated_name_removals
+from broker.authority.revocation_kinds import KINDS, find_name_removals_already_in_journal
 from broker.errors import CSRRejectedError, RevokedError
 from broker.wire.acme import ACMEAccount, DeactivateACMEAccount
 from broker.wire.base import Ack
@@ -82,7 +82,7 @@ def fork(make_mesh, request: pytest.FixtureRequest) -> Fork:
     return Fork(mesh, request.param)
 
 
-def test_removed_name_stays_removed_and_goes_to_its_new_holder(fork: Fork) -> None:
+def test_name_moved_to_another_guest_stays_moved_after_split_brain_merge(fork: Fork) -> None:
     sign(fork.primary, "proxy", WEB, BANK)
     one, other = fork.split()
     change_guest(one, "proxy", remove=BANK)
@@ -97,7 +97,7 @@ def test_removed_name_stays_removed_and_goes_to_its_new_holder(fork: Fork) -> No
     assert fork.list_reviews() == ([] if NEW in names else [("grant", "proxy")])
 
 
-def test_later_removal_of_a_name_stands_for_an_earlier_one(make_mesh) -> None:
+def test_earlier_removal_of_a_guest_name_is_recognized_as_covered_by_a_later_one(make_mesh) -> None:
     broker = make_mesh()["atlas"].broker
     sign(broker, "proxy", WEB, BANK)
     change_guest(broker, "proxy", remove=BANK)
@@ -105,10 +105,12 @@ def test_later_removal_of_a_name_stands_for_an_earlier_one(make_mesh) -> None:
     guest_id, name_hash, at = removal.split(":")
     earlier, later = (f"name:{guest_id}:{name_hash}:{int(at) + shift}" for shift in (-1, 1))
     keys = [earlier, later, f"name:{guest_id}:00:{at}", f"guest:{guest_id}"]
-    assert find_repeated_name_removals(broker.ledger, keys, 10) == {earlier}
+    assert find_name_removals_already_in_journal(broker.ledger, keys, 10) == {earlier}
 
 
-def test_certificate_stays_revoked_when_its_name_is_granted_again(fork: Fork) -> None:
+def test_merge_revokes_certificate_for_a_removed_name_even_if_the_name_was_readded(
+    fork: Fork,
+) -> None:
     before = sign(fork.primary, "proxy", WEB, BANK).serial
     one, other = fork.split()
     change_guest(one, "proxy", remove=BANK)
@@ -120,7 +122,9 @@ def test_certificate_stays_revoked_when_its_name_is_granted_again(fork: Fork) ->
     assert get_guest(primary, "proxy").guest.names == (WEB, BANK)
 
 
-def test_removed_domain_and_removed_member_name_stay_removed(fork: Fork) -> None:
+def test_removed_guest_domain_and_member_san_stay_removed_after_split_brain_merge(
+    fork: Fork,
+) -> None:
     client = BrokerACMEAccountClient(fork.primary, create_guest_eab_credentials(fork.primary, WEB))
     change_member(fork.primary, "dune", add=BANK)
     one, other = fork.split()
@@ -138,7 +142,9 @@ def test_removed_domain_and_removed_member_name_stay_removed(fork: Fork) -> None
     assert BANK not in dune.sans
 
 
-def test_deactivated_account_loses_only_concurrent_certificates(fork: Fork) -> None:
+def test_merge_revokes_only_certificates_issued_concurrently_with_account_deactivation(
+    fork: Fork,
+) -> None:
     client = BrokerACMEAccountClient(fork.primary, create_guest_eab_credentials(fork.primary, WEB))
     client.finish(client.place_order(WEB))
     [earlier] = list_certificates(fork.primary, holder="proxy")
@@ -155,7 +161,9 @@ def test_deactivated_account_loses_only_concurrent_certificates(fork: Fork) -> N
         client.place_order(WEB)
 
 
-def test_revoked_guest_serial_and_key_cover_the_other_side(fork: Fork) -> None:
+def test_merge_applies_guest_serial_and_key_revocations_to_the_other_sides_certificates(
+    fork: Fork,
+) -> None:
     key = generate_key()
     stolen = sign(fork.primary, "web", WEB, key=key).serial
     sign(fork.primary, "bank", BANK)
@@ -179,7 +187,7 @@ def test_revoked_guest_serial_and_key_cover_the_other_side(fork: Fork) -> None:
         sign(primary, "new", key=key)
 
 
-def test_name_validated_on_both_sides_keeps_one_holder(fork: Fork) -> None:
+def test_name_validated_by_two_guests_during_a_partition_stays_with_the_first(fork: Fork) -> None:
     for side, label in zip(fork.split(), ("one", "two"), strict=True):
         client = BrokerACMEAccountClient(side, create_guest_eab_credentials(side, label=label))
         client.finish(client.complete_challenges(client.place_order(f"a.{APPS}")))

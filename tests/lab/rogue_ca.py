@@ -12,7 +12,7 @@ from broker.pki.authority import der_to_pem
 from broker.pki.bundle import sign_bundle
 from broker.pki.csr import parse_csr
 from broker.pki.profile import LeafProfile
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.node import Membership
 from broker.wire.roster import SignedTrustBundle, TrustBundleContents
 from tests.lab.host import LabHost
@@ -57,11 +57,13 @@ class RogueCA:
 
     def forge_trust_bundle(self, authentic: bytes) -> bytes:
         """Return a copy of an authentic bundle with a higher sequence, signed by the rogue CA."""
-        body = decode_body(decode_body(authentic, SignedTrustBundle).body, TrustBundleContents)
+        body = decode_untagged_struct(
+            decode_untagged_struct(authentic, SignedTrustBundle).body, TrustBundleContents
+        )
         newer = msgspec.structs.replace(
             body, bundle_sequence=body.bundle_sequence + SEQUENCE_OFFSET
         )
-        return encode_body(sign_bundle(self._issuer, newer))
+        return encode_untagged_struct(sign_bundle(self._issuer, newer))
 
 
 def read_host_membership(host: LabHost) -> Membership:

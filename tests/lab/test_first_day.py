@@ -120,7 +120,9 @@ def play_first_day(runner: TutorialRunner) -> tuple[str, str]:
     return printed["trust page"], printed["SHA-256"]
 
 
-def test_first_day_ends_with_two_sites_that_a_new_browser_trusts(runner: TutorialRunner) -> None:
+def test_first_day_walkthrough_ends_with_two_https_sites_that_a_new_browser_trusts(
+    runner: TutorialRunner,
+) -> None:
     url, fingerprint = play_first_day(runner)
     laptop = runner.machine("cedar")
     work = Path(runner.workdirs["cedar"])

@@ -24,7 +24,9 @@ with TLSDevice("tls12-rsa", sys.argv[1]) as device:
 """
 
 
-def test_guest_probe_follows_what_the_device_serves(network: ApplyLayout) -> None:
+def test_guest_probe_state_tracks_the_certificate_that_the_device_serves(
+    network: ApplyLayout,
+) -> None:
     atlas, birch, _ = network("ipv4")
     birch.home.mkdir(exist_ok=True)
     first, second, installed = (birch.home / f"{name}.pem" for name in ("a", "b", "installed"))

@@ -92,7 +92,7 @@ def test_older_of_two_guests_with_same_name_wins_and_conflict_is_listed(
     assert f"guest make {'hub' if stays == '92' else 'screen'} " in line.todo[0]
 
 
-def test_guest_that_lost_its_label_is_advised_to_take_a_new_one(ledger: Ledger) -> None:
+def test_guest_revoked_in_a_label_conflict_is_advised_to_use_a_new_label(ledger: Ledger) -> None:
     write(ledger, make_guest_created_record("91", "tv", TV))
     merge_former_primary_records(ledger, make_guest_created_record("92", "tv", FAX), at=NOW + 9)
     line = describe_merge_conflict_review(ledger, ledger.reviews(9)[0])

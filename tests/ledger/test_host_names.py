@@ -148,7 +148,7 @@ def test_revocation_blocks_the_name_even_if_the_member_left_on_the_other_primary
     assert ledger.find_revocation_blocking_host_name("nas") is not None
 
 
-def test_invite_counts_as_newer_than_a_member_only_after_the_members_last_change(
+def test_invite_is_newer_than_member_only_if_created_after_join_rename_and_revocation(
     ledger: Ledger,
 ) -> None:
     """An invite is newer than a member only if created after its join, rename and revocation.

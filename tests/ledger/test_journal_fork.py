@@ -87,7 +87,7 @@ def _fork_and_commit(ledger: Ledger, position: JournalPosition) -> int:
     st.lists(any_fact, max_size=40),
     st.integers(0, 6000),
 )
-def test_forked_follower_matches_the_primary_and_archives_only_its_own_entries(
+def test_diverged_standby_resyncs_with_primary_and_archives_only_unreplicated_entries(
     common: list[AnyFact], own: list[AnyFact], others: list[AnyFact], page_bytes: int
 ) -> None:
     with open_empty_ledger_pair() as (primary, follower):
@@ -194,7 +194,9 @@ def test_rolled_back_or_crashed_journal_truncation_preserves_state_and_triggers(
 
 
 @pytest.mark.long
-def test_fork_interrupted_at_any_point_fails_its_transaction(ledger_pair: Pair) -> None:
+def test_interrupted_truncation_of_a_diverged_journal_fails_its_transaction(
+    ledger_pair: Pair,
+) -> None:
     follower, _own = _make_diverged_follower(ledger_pair)
     before = snapshot_ledger_state(follower)
     steps = _count_sqlite_steps_in_fork(follower)
@@ -233,7 +235,7 @@ def _count_sqlite_steps_in_fork(ledger: Ledger) -> int:
     ("error", "expected_error"),
     [(sqlite3.IntegrityError("twice"), LedgerDamagedError), (TypeError("no"), TypeError)],
 )
-def test_fork_is_rolled_back_if_rebuilding_the_derived_tables_fails(
+def test_diverged_journal_truncation_rolls_back_if_rebuilding_derived_tables_fails(
     ledger_pair: Pair,
     monkeypatch: pytest.MonkeyPatch,
     error: Exception,
@@ -266,7 +268,7 @@ def test_replies_stored_for_retries_survive_truncation_of_a_diverged_journal(
 
 
 @pytest.mark.parametrize("extra_rows", [0, 4])
-def test_whole_journal_is_verified_when_a_fork_removed_the_last_verified_entry(
+def test_whole_journal_is_verified_if_truncation_removed_the_last_verified_entry(
     extra_rows: int,
 ) -> None:
     with open_empty_ledger_pair() as (primary, follower):

@@ -126,7 +126,7 @@ def test_record_about_an_unknown_member_is_accepted_only_in_a_split_brain_merge(
     ledger.rollback()
 
 
-def test_lookup_by_original_entry_finds_both_local_and_split_brain_merged_entries(
+def test_contains_original_entry_finds_both_local_and_merged_journal_entries(
     ledger: Ledger,
 ) -> None:
     fact = make_merged_record(member_joined("web1", "a1"), 1, 50)

@@ -23,7 +23,7 @@ from broker.ledger.journal_pages import (
     estimate_max_replicated_size_bytes,
     get_journal_position,
 )
-from broker.ledger.replica import GENESIS, sample_sequences_for_fork_search
+from broker.ledger.replica import GENESIS, sample_sequences_to_find_divergence
 from broker.ledger.rows import JournalRow
 from broker.wire import facts
 from broker.wire.codec import encode_journal_record
@@ -301,7 +301,7 @@ def test_fork_search_samples_recent_journal_positions_more_densely_than_old_ones
 
     The follower refetches at most as many extra entries as the fork is long.
     """
-    chosen = sample_sequences_for_fork_search(head)
+    chosen = sample_sequences_to_find_divergence(head)
     assert len(chosen) <= MARKS_MAX
     assert list(chosen) == sorted(set(chosen), reverse=True)
     assert (chosen[0], chosen[-1]) == (head, 0)

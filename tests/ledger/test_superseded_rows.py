@@ -194,7 +194,7 @@ def test_removing_superseded_entries_from_any_journal_preserves_the_derived_tabl
     _assert_same_derived_tables(rows, first)
 
 
-def test_certificate_dropped_while_clock_was_ahead_does_not_reappear() -> None:
+def test_journal_trimming_does_not_revive_a_certificate_pruned_while_clock_was_ahead() -> None:
     history = CertificateJournalBuilder()
     for day, issue in (
         (4, CertificateJournalBuilder.renew),

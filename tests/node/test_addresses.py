@@ -36,7 +36,7 @@ def routes(monkeypatch: pytest.MonkeyPatch) -> FakeRoutes:
     monkeypatch.setattr(addresses, "routed_addresses", fake_routes.routed_addresses)
     monkeypatch.setattr(addresses, "is_local_address", fake_routes.is_local_address)
     monkeypatch.setattr(addresses, "detect_addresses", fake_routes.routed_addresses)
-    monkeypatch.setattr(addresses, "fallback_addresses", lambda: (BRIDGE,))
+    monkeypatch.setattr(addresses, "get_bridge_or_loopback_addresses", lambda: (BRIDGE,))
     return fake_routes
 
 

@@ -7,7 +7,7 @@ from typing import get_args
 import pytest
 
 from broker.notifications.logic.messages import TEXTS
-from broker.runtime.health import collect_concerns
+from broker.runtime.health import collect_health_problems
 from broker.runtime.settings import NotifySettings
 from broker.wire.base import Ack
 from broker.wire.failover import RemoveStandby, StepDown, StepDownAnswer
@@ -37,14 +37,14 @@ def redundant(home: Path) -> Iterator[InProcessMesh]:
         yield mesh
 
 
-def test_every_event_says_what_it_means_and_every_problem_what_to_do() -> None:
+def test_every_notification_event_describes_its_impact_and_any_required_action() -> None:
     assert set(TEXTS) == set(get_args(NoticeEvent)) - {"notify.test"}
     for event, text in TEXTS.items():
         assert text.impact, event
         assert text.hint or "No action is needed" in text.impact, event
 
 
-def test_redundancy_events_do_not_change_the_recipients_checksum() -> None:
+def test_subscribing_to_redundancy_events_does_not_change_the_notify_settings_checksum() -> None:
     """A changed checksum would make older members repeat the primary's notifications."""
     earlier = NotifySettings(**WEBHOOK, on=("hook.failed",))
     current = NotifySettings(**WEBHOOK, on=("hook.failed", "redundancy.lost"))
@@ -52,7 +52,7 @@ def test_redundancy_events_do_not_change_the_recipients_checksum() -> None:
 
 
 @pytest.mark.long
-def test_dead_standby_is_notified_once_and_so_is_its_return(redundant: InProcessMesh) -> None:
+def test_standby_outage_and_recovery_each_send_one_notification(redundant: InProcessMesh) -> None:
     atlas = redundant["atlas"]
     redundant["birch"].down = True
     redundant.run(DETECTION_MS)
@@ -70,7 +70,7 @@ def test_dead_standby_is_notified_once_and_so_is_its_return(redundant: InProcess
 
 
 @pytest.mark.long
-def test_failover_says_that_no_standby_is_left(redundant: InProcessMesh) -> None:
+def test_failover_notification_warns_that_no_standby_remains(redundant: InProcessMesh) -> None:
     stop_primary_and_await_failover(redundant)
     redundant.run(DETECTION_MS)
     promoted, lost = list_notifications(redundant["birch"])
@@ -95,7 +95,7 @@ def test_planned_switchover_sends_one_informational_notice(redundant: InProcessM
 
 
 @pytest.mark.long
-def test_redundancy_is_not_lost_while_another_standby_is_ready_or_by_removing_the_last(
+def test_no_redundancy_alert_if_another_standby_is_ready_or_the_last_one_is_removed(
     redundant: InProcessMesh,
 ) -> None:
     redundant.nominate_standby("nas")
@@ -113,7 +113,7 @@ def test_member_warns_while_a_standby_is_dead(redundant: InProcessMesh) -> None:
         return redundant["nas"].ask(Service.CONSOLE, GetStatus(), StatusView)
 
     def list_standby_warnings() -> list[str]:
-        return [text for text in collect_concerns(get_status(), 1_000) if "birch" in text]
+        return [text for text in collect_health_problems(get_status(), 1_000) if "birch" in text]
 
     redundant["birch"].down = True
     redundant.run(DETECTION_MS)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from broker.certfiles.loader import load_pki_file
 from broker.certfiles.pem import split_concatenated_der
-from broker.certfiles.x509_fields import load_foreign_certificate
+from broker.certfiles.x509_fields import load_third_party_certificate
 from broker.clock import wall_clock_s
 from broker.errors import FileRejectedError
 from broker.oneshot.create import create_mesh
@@ -162,19 +162,19 @@ def test_root_with_rsa_pss_key_is_rejected(home: Path, tmp_path: Path) -> None:
     ],
     ids=["version 1", "serial 0 and SHA-1", "PSS signature"],
 )
-def test_old_fashioned_root_works(
+def test_legacy_style_external_root_installs_and_verifies_issued_certificates(
     make_mesh: MakeMesh, tmp_path: Path, lines: tuple[str, ...]
 ) -> None:
     root, key = create_root_with_openssl(tmp_path, *lines)
     mesh = make_mesh()
-    not_before = load_foreign_certificate(root).not_valid_before_utc.timestamp()
+    not_before = load_third_party_certificate(root).not_valid_before_utc.timestamp()
     mesh.run(240_000, until=lambda: wall_clock_s() >= not_before)
     atlas = mesh["atlas"]
     assert install_root(atlas, root, key=key).warnings == ()
     assert find_client_error(tmp_path, root, issue(atlas, "tv", "tv.home.arpa")) == ""
 
 
-def test_init_under_constrained_root_warns_about_the_names_outside(home: Path) -> None:
+def test_init_under_constrained_root_warns_about_names_outside_its_constraints(home: Path) -> None:
     (warning,) = init_under_root(home, make_root([CA, ONLY_LAN]), domains=("lan",)).warnings
     assert "every member's own" in warning
     assert "*.internal" in warning
@@ -198,7 +198,7 @@ def test_certificate_outside_the_roots_constraints_is_issued_with_a_warning(
     assert "subtree violation" in find_client_error(tmp_path, root, bad)
 
 
-def test_address_and_reissue_respect_the_roots_dns_constraints(
+def test_root_dns_constraints_allow_ip_only_certificate_and_warn_on_wider_reissue(
     atlas: InProcessNode, tmp_path: Path
 ) -> None:
     root = make_root([CA, ONLY_LAN])
@@ -220,7 +220,7 @@ def test_reissue_under_external_root_needs_no_new_cross_signature(
     assert find_client_error(tmp_path, root, issue(atlas, "tv", "tv.lan")) == ""
 
 
-def test_reissue_warns_until_the_direct_cross_certificate_is_replaced() -> None:
+def test_reissue_warns_until_the_intermediates_own_cross_certificate_is_replaced() -> None:
     """A root with path length 1 cross-signs the intermediate directly, so a reissue affects it."""
     root = make_root([x509.BasicConstraints(ca=True, path_length=1)])
     ca = create_ca_for_chain((root,))
@@ -238,7 +238,7 @@ def test_reissue_warns_until_the_direct_cross_certificate_is_replaced() -> None:
     assert b"http://" not in fresh
 
 
-def test_cross_signing_by_an_intermediate_warns_about_gnutls_and_the_short_chain_works(
+def test_cross_signing_by_an_external_intermediate_warns_about_gnutls_clients(
     atlas: InProcessNode, tmp_path: Path
 ) -> None:
     root, key = make_root(), ec.generate_private_key(ec.SECP256R1())

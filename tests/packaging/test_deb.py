@@ -125,7 +125,7 @@ def test_ca_survives_package_upgrade_and_removal_and_is_deleted_by_purge(
 @pytest.mark.skipif(
     not POLKIT.exists(), reason="polkit is not installed: install the polkitd package"
 )
-def test_hook_may_reload_only_its_own_service(
+def test_polkit_rule_lets_a_hook_reload_only_its_own_systemd_service(
     systemd_container: SystemdContainer, old_and_new_debs: tuple[bytes, bytes]
 ) -> None:
     install_package(systemd_container, old_and_new_debs[0])

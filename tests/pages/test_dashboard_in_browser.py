@@ -328,7 +328,7 @@ def test_overview_turns_amber_when_a_failover_leaves_no_standby(
 
 
 @pytest.mark.long
-def test_trust_page_calls_the_root_constrained_only_if_it_is(
+def test_trust_page_states_whether_the_root_has_name_constraints(
     page: Page, dashboard_server: RunningDashboard
 ) -> None:
     navigate_to_path(page, "/trust")
@@ -350,7 +350,7 @@ def test_acme_request_is_not_described_as_a_joining_host(
 
 
 @pytest.mark.long
-def test_pages_show_what_a_guest_serves_and_list_ssh_certificates(
+def test_dashboard_shows_guest_probe_results_and_lists_ssh_certificates(
     page: Page, dashboard_server: RunningDashboard
 ) -> None:
     guest = replace(PRINTER, served="foreign", not_after=NOW + 60)

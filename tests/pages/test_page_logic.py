@@ -212,7 +212,7 @@ def test_headline_names_the_most_serious_problem(
     assert (headline.tone, headline.text[: len(text)]) == (tone, text)
 
 
-def test_refusals_and_failovers_are_marked_but_a_planned_switchover_is_not() -> None:
+def test_denials_and_failovers_have_warning_severity_but_planned_handovers_do_not() -> None:
     events = (
         ("action.refused", ""),
         ("failover.promoted", "silence"),

@@ -14,12 +14,12 @@ from broker.pki.backup_format import (
     decrypt_backup_content_key,
     encode_trailer,
     encrypt_backup_content_key,
-    make_backup_key_binding_context,
+    make_backup_key_hpke_context,
     parse_trailer,
 )
 from broker.pki.recovery_kit import derive_recovery_public_key
 from broker.units import UnixSeconds
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 
 SECRET, KEY = bytes(range(32)), bytes(32)
 
@@ -46,7 +46,7 @@ def make_backup_header() -> BackupHeader:
     return replace(
         blank,
         sealed_key=encrypt_backup_content_key(
-            KEY, blank.recipient, make_backup_key_binding_context(blank)
+            KEY, blank.recipient, make_backup_key_hpke_context(blank)
         ),
     )
 
@@ -93,7 +93,7 @@ def test_content_key_is_bound_to_recovery_secret_and_header() -> None:
 
 
 def test_backup_trailer_must_be_complete_and_at_end() -> None:
-    signed = SignedHeader(encode_body(make_backup_header()), b"sig")
+    signed = SignedHeader(encode_untagged_struct(make_backup_header()), b"sig")
     end = encode_trailer(signed)
     assert parse_trailer(b"chunks" + end) == (signed, len(end))
     for wrong in (b"", end[:-1], end[1:], end + b"x", end[-16:]):

@@ -12,7 +12,7 @@ from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.bundle import CONTEXT, sign_bundle, verify_bundle
 from broker.pki.chain import convert_to_utc_datetime
 from broker.units import UnixSeconds
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 from broker.wire.roster import SignedTrustBundle, TrustBundleContents
 from broker.wire.signed_statements import JournalHeadPosition
 from tests.pki.factories import (
@@ -98,7 +98,7 @@ def test_bundle_signed_by_leaf_certificate_is_rejected() -> None:
         .sign(root_key, hashes.SHA256())
         .public_bytes(Encoding.DER)
     )
-    raw = encode_body(_make_trust_bundle_body())
+    raw = encode_untagged_struct(_make_trust_bundle_body())
     signature = key.sign(CONTEXT + raw, ec.ECDSA(hashes.SHA256()))
     assert "not a CA certificate" in _verify_and_get_rejection_detail(
         SignedTrustBundle(raw, leaf, signature)
@@ -158,7 +158,7 @@ def test_bundle_with_expired_or_future_issuing_certificate_is_rejected() -> None
 
 
 def test_bundle_signature_without_context_prefix_is_rejected() -> None:
-    raw = encode_body(_make_trust_bundle_body())
+    raw = encode_untagged_struct(_make_trust_bundle_body())
     signed = SignedTrustBundle(
         raw, get_shared_ca_issuer().issuing_der, get_shared_ca_issuer().sign(raw)
     )
@@ -166,7 +166,7 @@ def test_bundle_signature_without_context_prefix_is_rejected() -> None:
 
 
 def test_correctly_signed_body_of_wrong_type_is_rejected() -> None:
-    raw = encode_body(_make_trust_bundle_body().head)
+    raw = encode_untagged_struct(_make_trust_bundle_body().head)
     signed = SignedTrustBundle(
         raw, get_shared_ca_issuer().issuing_der, get_shared_ca_issuer().sign(CONTEXT + raw)
     )
@@ -178,7 +178,7 @@ def test_bundle_with_unknown_fields_is_accepted() -> None:
 
     (covers fault 55)
     """
-    fields = msgspec.msgpack.decode(encode_body(_make_trust_bundle_body()))
+    fields = msgspec.msgpack.decode(encode_untagged_struct(_make_trust_bundle_body()))
     raw = msgspec.msgpack.encode({**fields, "added_later": 1})
     signed = SignedTrustBundle(
         raw, get_shared_ca_issuer().issuing_der, get_shared_ca_issuer().sign(CONTEXT + raw)

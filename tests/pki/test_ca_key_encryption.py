@@ -22,7 +22,7 @@ from broker.pki.seal import (
     unlock_ca_keys_with_credential_file,
     unlock_ca_keys_with_passphrase,
 )
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from tests.pki.factories import (
     CHEAP_KDF,
     CREDENTIAL,
@@ -107,11 +107,11 @@ def test_wrong_passphrase_raises_uniform_error_and_changes_nothing(
 ) -> None:
     """The error must not reveal how close a guess was (covers fault 51)."""
     sealed = make_encrypted_ca_keys()
-    before = encode_body(sealed)
+    before = encode_untagged_struct(sealed)
     with pytest.raises(BadPassphraseError) as refused:
         opens(sealed, wrong)
     assert refused.value.detail == "the passphrase does not unlock this CA"
-    assert encode_body(sealed) == before
+    assert encode_untagged_struct(sealed) == before
     assert unlock_ca_keys_with_passphrase(sealed, PASSPHRASE).issuing_key == authority().issuing_key
 
 
@@ -152,12 +152,13 @@ def test_invalid_kdf_parameters_are_reported_as_corruption() -> None:
         unlock_ca_keys_with_passphrase(replace(sealed, slots=slots), PASSPHRASE)
     huge = replace(sealed.slots[0], memory_kib=2**40)
     with pytest.raises(MeshError):
-        decode_body(encode_body(replace(sealed, slots=(huge,))), SealedKeys)
+        decode_untagged_struct(encode_untagged_struct(replace(sealed, slots=(huge,))), SealedKeys)
 
 
 def test_encrypted_keys_round_trip_through_encoding() -> None:
     assert (
-        decode_body(encode_body(make_encrypted_ca_keys()), SealedKeys) == make_encrypted_ca_keys()
+        decode_untagged_struct(encode_untagged_struct(make_encrypted_ca_keys()), SealedKeys)
+        == make_encrypted_ca_keys()
     )
 
 
@@ -168,7 +169,7 @@ def test_no_secret_appears_in_encoded_keys_or_repr() -> None:
     """
     sealed = make_encrypted_ca_keys()
     opened = unlock_ca_keys_with_passphrase(sealed, PASSPHRASE)
-    written = encode_body(sealed)
+    written = encode_untagged_struct(sealed)
     for secret in (authority().issuing_key, authority().root_key, TOTP_SECRET, PASSPHRASE):
         assert secret not in written
         assert repr(secret)[2:-1] not in repr(opened)
@@ -236,10 +237,10 @@ def test_flipped_bit_never_yields_different_keys(position: int, bit: int) -> Non
 
     (covers fault 18)
     """
-    raw = bytearray(encode_body(make_encrypted_ca_keys()))
+    raw = bytearray(encode_untagged_struct(make_encrypted_ca_keys()))
     raw[position % len(raw)] ^= 1 << bit
     try:
-        sealed = decode_body(bytes(raw), SealedKeys)
+        sealed = decode_untagged_struct(bytes(raw), SealedKeys)
         if any(slot.memory_kib > 4096 or slot.passes > 64 for slot in sealed.slots):
             return
         opened = unlock_ca_keys_with_passphrase(sealed, PASSPHRASE)
@@ -286,7 +287,7 @@ def test_opening_root_key_on_standby_raises_not_found() -> None:
         with pytest.raises(NotFoundError, match="does not hold the root key") as refused:
             decrypt_root_key(sealed, passphrase)
         assert "node that created the mesh" in refused.value.hint
-    assert authority().root_key not in encode_body(sealed)
+    assert authority().root_key not in encode_untagged_struct(sealed)
 
 
 def test_standby_can_transfer_keys_to_another_standby() -> None:
@@ -315,12 +316,12 @@ def test_standby_uses_fresh_nonces_and_salt() -> None:
 
 def test_standby_keys_round_trip_through_encoding() -> None:
     standby = _make_encrypted_standby_keys()
-    assert decode_body(encode_body(standby), SealedKeys) == standby
+    assert decode_untagged_struct(encode_untagged_struct(standby), SealedKeys) == standby
     assert standby.version == SEAL_VERSION
 
 
 def test_keys_encrypted_by_the_first_release_can_still_be_unlocked() -> None:
-    sealed = decode_body(GOLDEN, SealedKeys)
+    sealed = decode_untagged_struct(GOLDEN, SealedKeys)
     assert unlock_ca_keys_with_passphrase(sealed, PASSPHRASE).issuing_key == b"the issuing key"
     assert unlock_ca_keys_with_credential_file(sealed, CREDENTIAL).totp_secret == TOTP_SECRET
     assert decrypt_root_key(sealed, PASSPHRASE) == b"the root key"
@@ -353,5 +354,5 @@ def test_encrypting_keys_for_a_standby_requires_a_passphrase_slot() -> None:
 def test_wrapping_key_is_not_in_repr_or_encoded_keys() -> None:
     opened = unlock_ca_keys_with_passphrase(make_encrypted_ca_keys(), PASSPHRASE)
     assert repr(opened) == "DecryptedCAKeys(...)"
-    assert opened.wrapping_key not in encode_body(make_encrypted_ca_keys())
-    assert opened.wrapping_key not in encode_body(_make_encrypted_standby_keys())
+    assert opened.wrapping_key not in encode_untagged_struct(make_encrypted_ca_keys())
+    assert opened.wrapping_key not in encode_untagged_struct(_make_encrypted_standby_keys())

@@ -21,7 +21,7 @@ from broker.pki.chain import get_subject_key_identifier
 from broker.pki.cross_sign import (
     cross_sign_root,
     does_root_allow_two_intermediates,
-    get_subject_next_root_must_reuse,
+    get_required_subject_for_next_root,
 )
 from broker.pki.csr import parse_csr
 from tests.pki.factories import (
@@ -67,7 +67,7 @@ def create_successor_ca(old: CreatedAuthority) -> tuple[CreatedAuthority, bytes]
         profile,
         now=wall_clock_s(),
         serials=(3, 4),
-        root_subject=get_subject_next_root_must_reuse(old.root),
+        root_subject=get_required_subject_for_next_root(old.root),
     )
     return new_ca, cross_sign_root(new_ca.root, old.root, old.root_key, 5)
 
@@ -120,9 +120,9 @@ def test_cross_certified_chain_is_accepted_with_old_or_new_root(
 
 def test_new_root_reuses_the_old_subject_only_if_the_old_root_has_path_length_1() -> None:
     old = create_test_ca()
-    assert get_subject_next_root_must_reuse(old.root) is None
+    assert get_required_subject_for_next_root(old.root) is None
     assert (
-        get_subject_next_root_must_reuse(reissue_root_with_legacy_path_length(old).root)
+        get_required_subject_for_next_root(reissue_root_with_legacy_path_length(old).root)
         == x509.load_der_x509_certificate(old.root).subject
     )
 

@@ -38,7 +38,7 @@ from broker.pki.slots import (
     verify_totp_code,
 )
 from broker.pki.totp import DIGITS, STEP_S
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.key_slots import SlotKind
 from tests.pki.factories import (
     CHEAP_KDF,
@@ -171,7 +171,7 @@ def test_only_passphrase_that_unlocks_root_key_cannot_be_removed() -> None:
             remove_slot(only, SECOND_PASSPHRASE, only.slots[0].slot_id)
 
 
-def test_removing_a_key_slot_keeps_a_root_key_copy_encrypted_for_an_unlisted_slot() -> None:
+def test_removing_a_key_slot_keeps_root_key_copies_that_belong_to_unknown_slots() -> None:
     """A former primary keeps a root key copy for a slot that the new primary has replaced.
 
     This happens when the new primary changes the passphrases.
@@ -420,8 +420,8 @@ def test_last_passphrase_for_root_key_cannot_be_removed_despite_a_recovery_slot(
 
 def test_slot_secrets_are_hidden_from_encoding_and_repr() -> None:
     sealed, slot = _keys_with_slot_of_kind("totp")
-    assert decode_body(encode_body(sealed), SealedKeys) == sealed
+    assert decode_untagged_struct(encode_untagged_struct(sealed), SealedKeys) == sealed
     assert slot.guard is not None
-    assert SLOT_TOTP_SECRET not in encode_body(sealed)
+    assert SLOT_TOTP_SECRET not in encode_untagged_struct(sealed)
     assert repr(PeerUnlockKeyShares(SECRET, OTHER_SECRET)) == "PeerUnlockKeyShares(...)"
     assert "123456" not in repr(TOTPAttempt("123456", NOW, 0))

@@ -38,7 +38,7 @@ from broker.pki.key_transfer import (
     verify_key_material,
 )
 from broker.pki.seal import EncryptedBlob, KeySlot, unlock_ca_keys_with_passphrase
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 from tests.pki.factories import (
     DAY,
     MESH_ID,
@@ -104,7 +104,7 @@ def test_root_key_and_credential_slots_are_not_transferred(
     (covers guarantee P3)
     """
     assert {slot.kind for slot in material.slots} == {"passphrase"}
-    assert authority().root_key not in encode_body(material)
+    assert authority().root_key not in encode_untagged_struct(material)
 
 
 def test_key_package_does_not_decrypt_with_another_key(

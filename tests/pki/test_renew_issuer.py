@@ -15,9 +15,9 @@ from broker.pki.cross_sign import find_earliest_not_after, load_root_key
 from broker.pki.issuer import Issuer
 from broker.pki.renew_issuer import (
     IntermediateProfile,
+    extend_issuing_certificate_validity,
     is_renewal_of_issuing_certificate,
     reissue_issuing_certificate,
-    resign_issuing_certificate,
 )
 from tests.pki.factories import DAY, NOW, authority, create_test_ca
 
@@ -27,7 +27,7 @@ def make_renewed_issuing_certificate(
 ) -> bytes:
     """Return the CA's issuing certificate, re-signed with a new expiry."""
     end = NOW + days * DAY
-    return resign_issuing_certificate(
+    return extend_issuing_certificate_validity(
         created.issuing, created.root, created.root_key, serial=serial, not_after=end
     )
 
@@ -100,7 +100,7 @@ def test_other_certificates_are_not_accepted_as_a_renewal_of_the_issuing_ca(
     assert not is_renewal_of_issuing_certificate(found(), ca.issuing, ca.root)
 
 
-def test_later_reissue_supersedes_earlier_ones_and_renewals() -> None:
+def test_later_reissued_ca_certificate_supersedes_earlier_reissues_and_renewals() -> None:
     ca, profile = authority(), IntermediateProfile(("*.lan",), (), False, "")
 
     def reissue(issuing: bytes, now: int) -> bytes:

@@ -16,7 +16,7 @@ from broker.pki.signed_statements import (
     sign_leader_heartbeat,
 )
 from broker.units import UnixSeconds
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 from broker.wire.signed_statements import (
     JournalHeadPosition,
     JournalHeadStatement,
@@ -148,13 +148,13 @@ def test_heartbeat_and_journal_head_signatures_are_not_interchangeable(
 def test_heartbeat_signed_with_wrong_context_prefix_is_rejected(
     statement_verifier: StatementVerifier, context: bytes
 ) -> None:
-    raw = encode_body(BEAT)
+    raw = encode_untagged_struct(BEAT)
     signed = SignedPrimaryHeartbeat(raw, get_shared_ca_issuer().sign(context + raw))
     assert "invalid signature" in _heartbeat_rejection_detail(statement_verifier, signed)
 
 
 def test_signature_context_prefixes_are_stable(statement_verifier: StatementVerifier) -> None:
-    beat, head = encode_body(BEAT), encode_body(HEAD)
+    beat, head = encode_untagged_struct(BEAT), encode_untagged_struct(HEAD)
     beat_signature = get_shared_ca_issuer().sign(b"certmesh beat 1\x00" + beat)
     head_signature = get_shared_ca_issuer().sign(b"certmesh head 1\x00" + head)
     assert (
@@ -205,7 +205,7 @@ def test_cached_heartbeat_with_foreign_signature_is_rejected(
 def test_correctly_signed_body_of_wrong_type_is_rejected(
     statement_verifier: StatementVerifier,
 ) -> None:
-    raw = encode_body(HEAD)
+    raw = encode_untagged_struct(HEAD)
     signed = SignedPrimaryHeartbeat(raw, get_shared_ca_issuer().sign(b"certmesh beat 1\x00" + raw))
     assert "cannot decode" in _heartbeat_rejection_detail(statement_verifier, signed)
 
@@ -217,7 +217,9 @@ def test_heartbeat_with_unknown_fields_is_accepted(
 
     (covers fault 55)
     """
-    raw = msgspec.msgpack.encode({**msgspec.msgpack.decode(encode_body(BEAT)), "added_later": 1})
+    raw = msgspec.msgpack.encode(
+        {**msgspec.msgpack.decode(encode_untagged_struct(BEAT)), "added_later": 1}
+    )
     signature = get_shared_ca_issuer().sign(b"certmesh beat 1\x00" + raw)
     assert (
         statement_verifier.verify_leader_heartbeat(SignedPrimaryHeartbeat(raw, signature)) == BEAT
@@ -246,7 +248,7 @@ def test_rejected_heartbeats_are_not_cached_and_evict_nothing(
         signature=sign_leader_heartbeat(make_issuer_for_ca(create_test_ca()), BEAT).signature,
     )
     for number in range(CACHE_SIZE + 1):
-        body = encode_body(replace(BEAT, number=number))
+        body = encode_untagged_struct(replace(BEAT, number=number))
         _heartbeat_rejection_detail(statements, replace(forged, body=body))
     before = verification_counting_key.verified
     statements.verify_leader_heartbeat(genuine)

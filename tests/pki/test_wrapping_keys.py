@@ -17,10 +17,10 @@ from broker.pki.seal import (
 from broker.pki.seal_format import CASecretEncryptor, SealedKeys, decrypt_blob
 from broker.pki.slots import add_key_slot_for_random_secret, add_passphrase_slot
 from broker.pki.wrapping_keys import (
-    UnattendedSlotSecrets,
+    UnattendedUnlockSecrets,
     decrypt_inactive_ca_wrapping_key,
     encrypt_rollover_ca_keys,
-    encrypt_wrapping_key_under_another,
+    encrypt_wrapping_key_with_wrapping_key,
     sync_key_slots_from_active_ca,
     update_slots_to_current_wrapping_key,
 )
@@ -71,14 +71,14 @@ def keys_with_all_slot_kinds() -> SealedKeys:
 
 def collect_key_slot_secrets(
     sealed: SealedKeys, *kinds: SlotKind, kit: str = ""
-) -> UnattendedSlotSecrets:
+) -> UnattendedUnlockSecrets:
     """Return the first passphrase and the secrets of the slots of these kinds."""
     secrets = {slot.slot_id: SECRETS[slot.kind] for slot in sealed.list_key_slots_of_kinds(*kinds)}
-    return UnattendedSlotSecrets({**secrets, sealed.slots[0].slot_id: PASSPHRASE}, kit)
+    return UnattendedUnlockSecrets({**secrets, sealed.slots[0].slot_id: PASSPHRASE}, kit)
 
 
 def create_rollover_ca_keys(
-    present: SealedKeys, available: UnattendedSlotSecrets
+    present: SealedKeys, available: UnattendedUnlockSecrets
 ) -> tuple[SealedKeys, bytes]:
     """Return a new CA's encrypted keys before activation, and their wrapping key."""
     old, key, made = (
@@ -94,8 +94,8 @@ def create_rollover_ca_keys(
         totp_secret=old.totp_secret,
         wrapping_key=key,
         slots=(),
-        link=encrypt_wrapping_key_under_another(SEALER, old.wrapping_key, key),
-        back=encrypt_wrapping_key_under_another(SEALER, key, old.wrapping_key),
+        link=encrypt_wrapping_key_with_wrapping_key(SEALER, old.wrapping_key, key),
+        back=encrypt_wrapping_key_with_wrapping_key(SEALER, key, old.wrapping_key),
     )
     return update_slots_to_current_wrapping_key(
         encrypt_rollover_ca_keys(material, present, SEALER), key, available, SEALER
@@ -103,7 +103,7 @@ def create_rollover_ca_keys(
 
 
 def make_ca_keys_after_rollover(
-    present: SealedKeys, available: UnattendedSlotSecrets
+    present: SealedKeys, available: UnattendedUnlockSecrets
 ) -> tuple[SealedKeys, bytes]:
     """Return a new CA's encrypted keys after activation, and their wrapping key."""
     sealed, key = create_rollover_ca_keys(present, available)
@@ -134,7 +134,7 @@ def test_all_slots_unlock_new_ca_even_if_secret_was_unavailable_at_rollover(
         assert {opened.totp_secret for opened in unlocked} == {TOTP_SECRET}
 
 
-def test_slot_unlocks_via_old_wrapping_key_only_if_its_secret_was_missing_at_rollover() -> None:
+def test_key_slot_links_to_old_wrapping_key_only_if_its_secret_was_absent_at_rollover() -> None:
     sealed = keys_with_all_slot_kinds()
     available = collect_key_slot_secrets(
         sealed, "credential", "systemd", "totp", kit=derive_recovery_public_key(KIT)
@@ -147,7 +147,7 @@ def test_wrong_secret_at_rollover_does_not_break_slot() -> None:
     sealed = keys_with_all_slot_kinds()
     (slot,) = sealed.list_key_slots_of_kinds("systemd")
     after, key = make_ca_keys_after_rollover(
-        sealed, UnattendedSlotSecrets({slot.slot_id: b"x" * 32})
+        sealed, UnattendedUnlockSecrets({slot.slot_id: b"x" * 32})
     )
     assert unlock_ca_keys_with_slot_secret(after, "systemd", SECRETS["systemd"]).wrapping_key == key
 
@@ -155,12 +155,12 @@ def test_wrong_secret_at_rollover_does_not_break_slot() -> None:
 def test_next_wrapping_key_can_be_recovered_only_with_the_current_one() -> None:
     sealed = keys_with_all_slot_kinds()
     old = unlock_ca_keys_with_passphrase(sealed, PASSPHRASE).wrapping_key
-    after, key = create_rollover_ca_keys(sealed, UnattendedSlotSecrets({}))
+    after, key = create_rollover_ca_keys(sealed, UnattendedUnlockSecrets({}))
     assert decrypt_inactive_ca_wrapping_key(after, old) == key
     assert decrypt_inactive_ca_wrapping_key(after, b"x" * 32) is None
     assert (
         decrypt_inactive_ca_wrapping_key(
-            replace(after, link=encrypt_wrapping_key_under_another(SEALER, old, b"y" * 32)), old
+            replace(after, link=encrypt_wrapping_key_with_wrapping_key(SEALER, old, b"y" * 32)), old
         )
         is None
     )
@@ -170,9 +170,9 @@ def test_next_wrapping_key_can_be_recovered_only_with_the_current_one() -> None:
 
 
 def test_corrupt_encrypted_wrapping_key_is_reported_as_damage_not_as_a_wrong_passphrase() -> None:
-    after, _ = make_ca_keys_after_rollover(keys_with_all_slot_kinds(), UnattendedSlotSecrets({}))
+    after, _ = make_ca_keys_after_rollover(keys_with_all_slot_kinds(), UnattendedUnlockSecrets({}))
     damaged = tuple(
-        replace(slot, links=(encrypt_wrapping_key_under_another(SEALER, b"x" * 32, b"y" * 32),))
+        replace(slot, links=(encrypt_wrapping_key_with_wrapping_key(SEALER, b"x" * 32, b"y" * 32),))
         for slot in after.slots
     )
     with pytest.raises(LedgerDamagedError, match="a slot was unlocked"):

@@ -14,7 +14,7 @@ from broker.policy.rules import (
     build_policy_allowed_host_sans,
     check_policy_within_issuer_constraints,
     compute_leaf_not_after,
-    describe_enrollment_policy_concerns,
+    describe_policy_warnings_for_approver,
     find_disallowed_sans,
     list_changed_policy_fields,
     list_risky_policy_warnings,
@@ -99,16 +99,18 @@ def test_disallowed_requested_sans_are_not_dropped_so_the_request_can_be_rejecte
 
 
 def test_approver_is_told_whether_source_address_and_names_are_within_the_policy() -> None:
-    inside = describe_enrollment_policy_concerns(
+    inside = describe_policy_warnings_for_approver(
         POLICY, "192.168.4.7", ["pi.home.internal", "192.168.4.7"]
     )
     assert inside == "source and names are inside the policy"
-    outside = describe_enrollment_policy_concerns(POLICY, "203.0.113.9", ["pi.home.internal"])
+    outside = describe_policy_warnings_for_approver(POLICY, "203.0.113.9", ["pi.home.internal"])
     assert "203.0.113.9 is outside the policy's networks" in outside
-    assert "not allowed by the policy: 'evil.com'" in describe_enrollment_policy_concerns(
+    assert "not allowed by the policy: 'evil.com'" in describe_policy_warnings_for_approver(
         POLICY, "192.168.4.7", ["evil.com"]
     )
-    wild = describe_enrollment_policy_concerns(WILDCARD_POLICY, "192.168.4.7", ["*.apps.home.arpa"])
+    wild = describe_policy_warnings_for_approver(
+        WILDCARD_POLICY, "192.168.4.7", ["*.apps.home.arpa"]
+    )
     assert wild == "a wildcard covers every host directly under 'apps.home.arpa'"
 
 
@@ -117,8 +119,8 @@ def test_approver_is_told_whether_source_address_and_names_are_within_the_policy
 def test_description_of_policy_concerns_has_bounded_length_for_any_input(
     source: str, sans: list[str]
 ) -> None:
-    assert 0 < len(describe_enrollment_policy_concerns(POLICY, source, sans)) <= 1024
-    assert len(describe_enrollment_policy_concerns(POLICY, source, ["\x00" * 253] * 100)) == 1024
+    assert 0 < len(describe_policy_warnings_for_approver(POLICY, source, sans)) <= 1024
+    assert len(describe_policy_warnings_for_approver(POLICY, source, ["\x00" * 253] * 100)) == 1024
 
 
 def test_policy_patch_changes_only_given_fields() -> None:
@@ -261,7 +263,9 @@ def test_grace_period_longer_than_certificate_lifetime_produces_warning() -> Non
         ("me.duckdns.org", "ca reissue --domain me.duckdns.org"),
     ],
 )
-def test_refused_name_gets_advice_that_fits(san: str, expected: str) -> None:
+def test_error_for_a_disallowed_san_has_a_hint_specific_to_the_cause(
+    san: str, expected: str
+) -> None:
     with pytest.raises(NameNotAllowedError) as caught:
         require_sans_allowed(POLICY, DOMAIN, [san])
     assert expected in f"{caught.value.detail} {caught.value.hint}"

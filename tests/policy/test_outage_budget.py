@@ -78,7 +78,7 @@ def extract_suggested_settings(advice: str) -> list[str]:
     return re.findall(r"\b(?:leaf_lifetime|renew_at|outage_budget)=[^\s,)]+", advice)
 
 
-def test_planned_outage_tolerance_is_the_lifetime_left_when_a_member_requests_renewal() -> None:
+def test_survivable_ca_outage_equals_lifetime_left_when_a_member_requests_renewal() -> None:
     lifetime_s = POLICY.leaf_lifetime_s
     end = UnixSeconds(NOW + lifetime_s)
     due = compute_renewal_due_time(NOW, end, fraction=POLICY.renew_at, jitter=0.0)
@@ -132,7 +132,7 @@ def test_outage_budget_boundary_is_exact(left_s: int, *, met: bool) -> None:
     assert bool(assessment.advice) is not met
 
 
-def test_inadequate_policy_gets_advice_even_while_budget_is_met() -> None:
+def test_policy_too_short_for_outage_budget_gets_advice_even_if_members_meet_it() -> None:
     assessment = assess_outage_now(make_member_expiring_in(9 * DAY_S), policy=SHORT)
     assert assessment.met
     assert assessment.advice == suggest_settings_to_survive_ca_outage(SHORT)

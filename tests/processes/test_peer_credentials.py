@@ -61,7 +61,7 @@ def test_allowed_uids_are_root_and_service_users() -> None:
     assert SERVICE_USERS.allowed_uids == {0, CONSOLE_UID, GATEWAY_UID, WORKER_UID}
 
 
-def test_chosen_routing_identity_cannot_impersonate_another_process() -> None:
+def test_client_chosen_zeromq_identity_cannot_impersonate_another_process() -> None:
     """The client picks its routing identity, but the kernel supplies the PID (covers fault 40)."""
     victim = make_local_connection_id(b"console/1", "localhost:901:7:10")
     assert make_local_connection_id(b"console/1", "localhost:901:7:11") != victim

@@ -120,8 +120,8 @@ def test_new_worker_replaces_one_with_the_same_name_only_if_its_key_matches() ->
     assert table.register(b"again", make_worker_registration(), Millis(0), NAS.public_key) == (
         b"remote",
     )
-    assert table.count_workers_with_key(NAS.public_key) == 1
-    assert table.count_workers_with_key(NAS.public_key, excluding=b"again") == 0
+    assert table.count_workers_using_curve_key(NAS.public_key) == 1
+    assert table.count_workers_using_curve_key(NAS.public_key, excluding=b"again") == 0
 
 
 def test_remote_worker_that_left_is_removed_immediately() -> None:

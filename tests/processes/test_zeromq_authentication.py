@@ -7,7 +7,7 @@ import pytest
 
 from broker.processes.logic.remote import (
     DOMAIN,
-    ZAPMalformedError,
+    MalformedZAPRequestError,
     ZAPRequest,
     build_zap_malformed_request_reply,
     build_zap_reply,
@@ -48,7 +48,7 @@ def test_valid_zap_request_is_parsed() -> None:
     ids=lambda frames: f"{len(frames)} frames, {sum(map(len, frames))} bytes",
 )
 def test_malformed_or_non_curve_zap_request_gets_status_500(frames: list[bytes]) -> None:
-    with pytest.raises(ZAPMalformedError) as problem:
+    with pytest.raises(MalformedZAPRequestError) as problem:
         parse_zap_request(frames)
     version, request_id, status, _, user_id, metadata = build_zap_malformed_request_reply(
         problem.value
@@ -83,5 +83,5 @@ def test_random_zap_frames_raise_only_malformed_error() -> None:
             frames = _replace_zap_request_frame(rng.randrange(7), os.urandom(rng.randrange(40)))
         try:
             parse_zap_request(frames)
-        except ZAPMalformedError:
+        except MalformedZAPRequestError:
             continue

@@ -93,7 +93,7 @@ def test_coverage_marks_must_be_inside_the_project_and_are_deduplicated(tmp_path
     ) == {"row 1": ("x",)}
 
 
-def test_measurements_are_judged_by_their_median_and_saving_keeps_earlier_ones(
+def test_measurement_median_is_compared_with_its_bound_and_saving_keeps_other_results(
     tmp_path: Path,
 ) -> None:
     assert summarize_samples("a", "A", [0.4, 0.5, 3.0], 1.0).is_within_bound

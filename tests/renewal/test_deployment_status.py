@@ -179,7 +179,7 @@ def test_expiry_warnings_are_listed_before_failure_warnings(mesh: InProcessMesh)
     assert first_words.index("cedar's") < first_words.index("birch")
 
 
-def test_revoked_member_keeps_deployment_state_but_has_no_outage_tolerance(
+def test_revoked_member_status_keeps_deployment_state_but_has_no_valid_until_time(
     mesh: InProcessMesh,
 ) -> None:
     install_and_report_certificate(

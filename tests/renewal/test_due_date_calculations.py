@@ -69,14 +69,14 @@ def test_backoff_doubles_up_to_maximum() -> None:
     assert state.has_elapsed(Millis(300))
 
 
-def test_each_new_heartbeat_record_is_handed_out_for_saving_only_once() -> None:
+def test_take_unsaved_rows_returns_each_new_heartbeat_only_once() -> None:
     table = PresenceTable({})
     fresh = MemberPresence(UnixSeconds(100), "aa", "served", bundle_sequence=7, skew_s=0)
     stale = MemberPresence(UnixSeconds(10), "bb", "served", bundle_sequence=9, skew_s=0)
     table.store_latest_heartbeat("m1", fresh)
     table.store_latest_heartbeat("m2", stale)
-    assert table.take_unsaved_rows(with_timestamps=True) == {"m1": fresh, "m2": stale}
-    assert table.take_unsaved_rows(with_timestamps=True) == {}
+    assert table.get_unsaved_rows_and_mark_clean(with_timestamps=True) == {"m1": fresh, "m2": stale}
+    assert table.get_unsaved_rows_and_mark_clean(with_timestamps=True) == {}
 
 
 def test_unchanged_heartbeat_record_is_saved_only_rarely() -> None:
@@ -85,20 +85,20 @@ def test_unchanged_heartbeat_record_is_saved_only_rarely() -> None:
     first = MemberPresence(UnixSeconds(100), "aa", "served", bundle_sequence=7, skew_s=0)
     again, news = replace(first, seen_at=UnixSeconds(110), skew_s=1), replace(first, served="stale")
     table.store_latest_heartbeat("m1", first)
-    assert table.take_unsaved_rows(with_timestamps=False) == {"m1": first}
+    assert table.get_unsaved_rows_and_mark_clean(with_timestamps=False) == {"m1": first}
     table.store_latest_heartbeat("m1", again)
-    assert table.take_unsaved_rows(with_timestamps=False) == {}
-    assert table.take_unsaved_rows(with_timestamps=True) == {"m1": again}
+    assert table.get_unsaved_rows_and_mark_clean(with_timestamps=False) == {}
+    assert table.get_unsaved_rows_and_mark_clean(with_timestamps=True) == {"m1": again}
     table.store_latest_heartbeat("m1", news)
-    assert table.take_unsaved_rows(with_timestamps=False) == {"m1": news}
+    assert table.get_unsaved_rows_and_mark_clean(with_timestamps=False) == {"m1": news}
 
 
-def test_every_run_of_a_timer_member_is_saved() -> None:
+def test_every_heartbeat_from_a_timer_member_is_marked_for_saving() -> None:
     table = PresenceTable({})
     for seen_at in (100, 1000):
         run = MemberPresence(UnixSeconds(seen_at), "aa", "served", 7, 0, timer_s=900)
         table.store_latest_heartbeat("m1", run)
-        assert table.take_unsaved_rows(with_timestamps=False) == {"m1": run}
+        assert table.get_unsaved_rows_and_mark_clean(with_timestamps=False) == {"m1": run}
 
 
 def test_count_of_members_with_the_current_trust_bundle_excludes_silent_members() -> None:
@@ -153,7 +153,7 @@ def test_own_certificate_is_valid_only_between_not_before_and_not_after() -> Non
     assert (own.is_not_yet_valid(NOW), own.is_not_yet_valid(begins)) == (True, False)
 
 
-def test_member_renews_its_own_certificate_later_than_the_primary_would_renew_its_own() -> None:
+def test_own_certificate_is_due_for_renewal_later_on_a_member_than_on_the_primary() -> None:
     own = LocalCertificateState(
         known=True, present=True, not_before=UnixSeconds(0), not_after=UnixSeconds(1060)
     )

@@ -66,9 +66,9 @@ def test_cooldown_is_derived_from_certificate_issue_time(gone_s: int, wait_s: in
 def test_attempt_reserved_for_a_member_initiated_renewal_lapses_after_one_interval() -> None:
     limiter = RenewalRateLimiter()
     limiter.start_attempt("m1", Millis(0), MINUTE_MS)
-    limiter.reserve_attempt_for_host_request("m1", 60_000, MINUTE_MS)
+    limiter.reserve_attempt_for_pull_renewal("m1", 60_000, MINUTE_MS)
     assert limiter.get_reservation_end_ms("m1") == 120_000
-    limiter.reserve_attempt_for_host_request("m1", 110_000, MINUTE_MS)
+    limiter.reserve_attempt_for_pull_renewal("m1", 110_000, MINUTE_MS)
     assert limiter.get_reservation_end_ms("m1") == 120_000
     limiter.start_attempt("m1", Millis(60_000), MINUTE_MS)
     assert limiter.get_reservation_end_ms("m1") == 0
@@ -77,8 +77,8 @@ def test_attempt_reserved_for_a_member_initiated_renewal_lapses_after_one_interv
 def test_member_can_reserve_another_renewal_attempt_after_its_reservation_ends() -> None:
     limiter = RenewalRateLimiter()
     limiter.start_attempt("m1", Millis(0), MINUTE_MS)
-    limiter.reserve_attempt_for_host_request("m1", 60_000, MINUTE_MS)
-    limiter.reserve_attempt_for_host_request("m1", 500_000, MINUTE_MS)
+    limiter.reserve_attempt_for_pull_renewal("m1", 60_000, MINUTE_MS)
+    limiter.reserve_attempt_for_pull_renewal("m1", 500_000, MINUTE_MS)
     assert limiter.get_reservation_end_ms("m1") == 560_000
 
 

@@ -52,7 +52,7 @@ def report_missing_own_certificate(broker: InProcessBroker) -> None:
     broker.ask(Service.RENEWAL, note, Ack)
 
 
-def test_worker_busy_renewing_other_hosts_is_told_when_its_own_node_has_work_waiting(
+def test_worker_renewing_other_hosts_is_told_when_local_renewal_work_is_pending(
     broker: InProcessBroker,
 ) -> None:
     """A worker renewing other hosts must not run local hooks, yet they must not wait long."""

@@ -69,7 +69,7 @@ def test_overwriting_a_write_that_the_writer_had_already_replicated_is_not_a_con
     assert resolve_conflicts(value) == ()
 
 
-def test_losing_side_conflicts_only_if_its_last_write_differs_from_the_winner() -> None:
+def test_conflict_is_reported_only_if_the_losing_sides_last_write_has_another_value() -> None:
     line = [
         LastWriterWinsWrite(make_logical_timestamp(1, 30), ENROLLMENT, "open", SEEN),
         LastWriterWinsWrite(

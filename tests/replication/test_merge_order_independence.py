@@ -14,7 +14,7 @@ from broker.replication.logic.conflict_resolution import (
     UnreplicatedEntry,
     plan_merge_of_unreplicated_entries,
     resolve_conflicts,
-    select_host_renames_to_send_with_page,
+    select_renames_for_unreplicated_page,
 )
 from broker.replication.logic.merge import MergeEntrySet
 from broker.replication.logic.merge_entries import build_merge_entry_set
@@ -170,7 +170,7 @@ class PartitionedPrimaries:
                 build_merge_entry_set(side.rows).joins_by_member,
             )
             if not isinstance(page[-1].fact, MemberRevoked):
-                page += select_host_renames_to_send_with_page(page, orphans, joins.__contains__)
+                page += select_renames_for_unreplicated_page(page, orphans, joins.__contains__)
             side.write(*plan_merge_of_unreplicated_entries(page, side))
         value = build_merge_entry_set(side.rows)
         assert [verdict for verdict in resolve_conflicts(value) if verdict.losing_member_id] == []

@@ -10,7 +10,7 @@ from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import ConflictError, UnknownKindError
 from broker.failover.handover import list_standbys_ready_for_handover
 from broker.ledger.superseded_rows import AUDIT_ONLY_FACTS
-from broker.node.standby_levels import list_standbys_below_level
+from broker.node.standby_levels import list_standbys_below_format_level
 from broker.runtime.exit_codes import Exit
 from broker.runtime.settings import FailoverSettings
 from broker.wire import fact_levels
@@ -44,20 +44,24 @@ def make_guest(mesh: InProcessMesh, label: str = "tv") -> None:
     mesh.primary().ask(Service.CONSOLE, request, GuestCertificateIssued)
 
 
-def test_released_tags_exist_and_unlisted_tags_need_the_current_level() -> None:
+def test_released_record_types_keep_their_fact_level_and_new_ones_need_the_latest() -> None:
     tags = {kind.__struct_config__.tag for kind in get_args(AnyFact)}
-    levels = [fact_levels.get_tag_level(tag) for tag in tags]
+    levels = [fact_levels.get_format_level_for_record_tag(tag) for tag in tags]
     assert (levels.count(BASE_LEVEL), levels.count(GUESTS_LEVEL)) == (53, 11)
-    assert fact_levels.get_tag_level("not.released") == CURRENT_LEVEL
+    assert fact_levels.get_format_level_for_record_tag("not.released") == CURRENT_LEVEL
 
 
-def test_added_field_raises_the_level_only_where_it_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_field_raises_a_records_required_fact_level_only_when_it_is_set(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setitem(fact_levels.FIELD_LEVELS, "guest.revoked", {"serial": CURRENT_LEVEL})
-    assert fact_levels.get_fact_level(GuestRevoked("aa", "tv", "")) == GUESTS_LEVEL
-    assert fact_levels.get_fact_level(GuestRevoked("aa", "tv", "", "0a")) == CURRENT_LEVEL
+    assert fact_levels.get_format_level_for_record(GuestRevoked("aa", "tv", "")) == GUESTS_LEVEL
+    assert (
+        fact_levels.get_format_level_for_record(GuestRevoked("aa", "tv", "", "0a")) == CURRENT_LEVEL
+    )
 
 
-def test_guest_is_refused_until_the_old_standby_is_upgraded(mesh: InProcessMesh) -> None:
+def test_creating_a_guest_is_rejected_until_the_standby_is_upgraded(mesh: InProcessMesh) -> None:
     run_release(mesh, "birch", BASE_LEVEL)
     with pytest.raises(ConflictError) as refused:
         make_guest(mesh)
@@ -66,12 +70,14 @@ def test_guest_is_refused_until_the_old_standby_is_upgraded(mesh: InProcessMesh)
     run_release(mesh, "birch", GUESTS_LEVEL)
     make_guest(mesh)
     node = mesh["atlas"].broker.subsystems.node
-    assert list_standbys_below_level(node) == ("birch",)
+    assert list_standbys_below_format_level(node) == ("birch",)
     run_release(mesh, "birch", CURRENT_LEVEL)
-    assert list_standbys_below_level(node) == ()
+    assert list_standbys_below_format_level(node) == ()
 
 
-def test_old_member_and_removed_standby_block_nothing(mesh: InProcessMesh) -> None:
+def test_older_release_on_a_member_or_removed_standby_does_not_block_new_features(
+    mesh: InProcessMesh,
+) -> None:
     run_release(mesh, "birch", BASE_LEVEL)
     run_release(mesh, "cedar", BASE_LEVEL)
     mesh["atlas"].ask(Service.CONSOLE, RemoveStandby("birch", "ann"), Ack)
@@ -80,7 +86,7 @@ def test_old_member_and_removed_standby_block_nothing(mesh: InProcessMesh) -> No
 
 
 @pytest.mark.parametrize("level", [BASE_LEVEL, GUESTS_LEVEL])
-def test_successor_remembers_the_release_of_the_lost_primary(
+def test_new_primary_remembers_the_fact_level_of_the_failed_primary(
     mesh: InProcessMesh, level: int
 ) -> None:
     birch = mesh["birch"]
@@ -90,14 +96,16 @@ def test_successor_remembers_the_release_of_the_lost_primary(
     mesh.run(30_000, until=lambda: mesh.is_active_primary(birch))
     birch.restart()
     node = birch.broker.subsystems.node
-    assert list_standbys_below_level(node, level) == ()
-    assert list_standbys_below_level(node, level + 1) == ("atlas",)
+    assert list_standbys_below_format_level(node, level) == ()
+    assert list_standbys_below_format_level(node, level + 1) == ("atlas",)
     mesh["atlas"].restart()
     del mesh.levels["atlas"]
-    mesh.run(30_000, until=lambda: not list_standbys_below_level(node))
+    mesh.run(30_000, until=lambda: not list_standbys_below_format_level(node))
 
 
-def test_old_node_cannot_become_standby_of_a_mesh_with_newer_records(mesh: InProcessMesh) -> None:
+def test_node_on_older_release_cannot_become_standby_if_journal_has_newer_record_types(
+    mesh: InProcessMesh,
+) -> None:
     make_guest(mesh)
     run_release(mesh, "cedar", BASE_LEVEL)
     with pytest.raises(ConflictError) as refused:
@@ -107,14 +115,18 @@ def test_old_node_cannot_become_standby_of_a_mesh_with_newer_records(mesh: InPro
     mesh.nominate_standby("cedar")
 
 
-def test_nominee_blocks_newer_records_before_it_has_the_key(mesh: InProcessMesh) -> None:
+def test_nominated_standby_on_older_release_blocks_new_features_before_it_gets_ca_key(
+    mesh: InProcessMesh,
+) -> None:
     run_release(mesh, "cedar", BASE_LEVEL)
     mesh["atlas"].ask(Service.CONSOLE, NominateStandby("cedar", "ann"), Ack)
     with pytest.raises(ConflictError, match="cedar"):
         make_guest(mesh)
 
 
-def test_standby_that_is_already_stuck_does_not_block_features_in_use(mesh: InProcessMesh) -> None:
+def test_standby_on_older_release_does_not_block_features_that_are_already_in_use(
+    mesh: InProcessMesh,
+) -> None:
     make_guest(mesh)
     run_release(mesh, "birch", BASE_LEVEL)
     make_guest(mesh, "radio")
@@ -133,7 +145,7 @@ def test_standby_that_cannot_read_the_journal_is_not_ready(mesh: InProcessMesh) 
     assert (line.state, line.hint) == ("lagging", "upgrade certmesh on birch and restart it")
 
 
-def test_standby_that_stops_advancing_is_not_ready_and_fails_the_drill(
+def test_standby_with_stalled_replication_is_not_ready_and_fails_the_failover_drill(
     mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def reject(_rows: object) -> None:
@@ -159,7 +171,7 @@ def test_standby_that_stops_advancing_is_not_ready_and_fails_the_drill(
     assert {get_standby_line(mesh, asked).state for asked in ("atlas", "birch")} == {"ready"}
 
 
-def test_records_that_can_all_be_archived_need_only_the_base_level() -> None:
+def test_audit_only_record_types_require_only_the_base_fact_level() -> None:
     """The format level that a journal requires is computed without reading archived rows."""
     tags = [str(kind.__struct_config__.tag) for kind in AUDIT_ONLY_FACTS]
-    assert set(map(fact_levels.get_tag_level, tags)) == {BASE_LEVEL}
+    assert set(map(fact_levels.get_format_level_for_record_tag, tags)) == {BASE_LEVEL}

@@ -24,7 +24,7 @@ from broker.ledger import replica, trimming
 from broker.ledger.sqlite import archive
 from broker.node import addresses
 from broker.node.ledger_factory import open_local_ledger
-from broker.node.logic.revocations import RevocationMemory
+from broker.node.logic.revocations import RememberedRevocations
 from broker.periodic import PeriodicTasks
 from broker.runtime.paths import resolve_node_paths
 from broker.subsystems import build_subsystems
@@ -182,7 +182,7 @@ class Cluster(RolloverMesh):
         view.is_bundle_requested &= node.host not in self.released
         errand = super().sync(node)
         if node.host in self.released:
-            view.revocations = RevocationMemory()
+            view.revocations = RememberedRevocations()
         if view.bundle is not None and self._crl_versions.get(node.host) is not view.bundle:
             revoked = (*view.bundle.revoked_serials, *view.bundle.outgrown_serials)
             self.seen[node.host].update(self.issued_serials.intersection(revoked))
@@ -202,7 +202,9 @@ class Cluster(RolloverMesh):
         if not offered.crl:
             raise MeshError("no CRL yet")
         if node.host in self.released:
-            node.broker.dispatch_request_batch([], lambda batch: batch.set_local(LOCAL_CRL, b""))
+            node.broker.dispatch_request_batch(
+                [], lambda batch: batch.set_node_local_value(LOCAL_CRL, b"")
+            )
         lists = crls_to_pem(*filter(None, (offered.crl, offered.root_crl, *offered.other_lists)))
         node.ask(Service.ROSTER_SYNC, InstallCRL(lists, primary.host), CRLInstalled)
         after = self.read_crl(node.host)
@@ -321,7 +323,10 @@ class Cluster(RolloverMesh):
             self.clock.advance(self.step_ms)
             self.poll_trust_bundles(node)
             node.tick()
-            if node.broker.subsystems.failover.restored.poll.resume_as_primary_verdict == "silent":
+            if (
+                node.broker.subsystems.failover.restored.poll.decision_on_resuming_as_primary
+                == "silent"
+            ):
                 node.ask(Service.CONSOLE, PromoteNode("ann", force=True), PromotionAnswer)
         for standby in lost:
             node.ask(Service.CONSOLE, RevokeMember(standby, "lost", "ann"), RevocationAnswer)

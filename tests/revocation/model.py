@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from broker.errors import MeshError
 from broker.ledger.rows import JournalHead
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView
 from broker.wire.ids import Service
 from broker.wire.revocation_reports import ReportRevocations, RevocationProof, RevocationsAdopted
@@ -150,8 +150,13 @@ class Run:
         cluster = self.cluster
         view, before = cluster["cedar"].broker.subsystems.node.mesh_view, cluster.read_crl("cedar")
         body = replace(view.bundle, revoked_serials=tuple(sorted(cluster.issued_serials)))
-        forged = replace(decode_body(view.bundle_bytes, SignedTrustBundle), body=encode_body(body))
-        report = ReportRevocations(cluster["cedar"].peer, RevocationProof(encode_body(forged)))
+        forged = replace(
+            decode_untagged_struct(view.bundle_bytes, SignedTrustBundle),
+            body=encode_untagged_struct(body),
+        )
+        report = ReportRevocations(
+            cluster["cedar"].peer, RevocationProof(encode_untagged_struct(forged))
+        )
         with suppress(MeshError):
             cluster.primary().ask(Service.GATEWAY, report, RevocationsAdopted)
         added = cluster.read_crl(cluster.primary().host) - before

@@ -15,7 +15,9 @@ def run_seed() -> Iterator[Callable[[int], None]]:
         yield run
 
 
-def test_revocation_only_grows_on_a_few_seeds(run_seed: Callable[[int], None]) -> None:
+def test_revocations_are_never_undone_in_short_randomized_run(
+    run_seed: Callable[[int], None],
+) -> None:
     """No snapshot rollback, restore, merge, CA rollover or archiving may undo a revocation.
 
     (covers guarantee P5)
@@ -26,6 +28,8 @@ def test_revocation_only_grows_on_a_few_seeds(run_seed: Callable[[int], None]) -
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_revocation_only_grows_on_more_seeds(run_seed: Callable[[int], None]) -> None:
+def test_revocations_are_never_undone_in_long_randomized_run(
+    run_seed: Callable[[int], None],
+) -> None:
     for seed in SLOW_SEEDS:
         run_seed(seed)

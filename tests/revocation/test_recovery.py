@@ -13,7 +13,7 @@ from broker.pki.bundle import sign_bundle
 from broker.units import UnixSeconds
 from broker.wire import guests
 from broker.wire.base import Ack, Body, Reply
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from broker.wire.facts import CertificateDeploymentReported
 from broker.wire.failover import (
@@ -111,7 +111,7 @@ def test_snapshot_rollback_keeps_revocations_and_tells_the_operator(cluster: Clu
     assert not [text for text in list_warnings(cluster) if "review" in text or "audit" in text]
 
 
-def test_timer_member_returns_a_revocation_to_a_restored_primary_in_one_pass(
+def test_restored_primary_recovers_a_revocation_from_one_timer_member_sync(
     cluster: Cluster,
 ) -> None:
     grant(cluster, "guest", "phone")
@@ -129,7 +129,9 @@ def test_timer_member_returns_a_revocation_to_a_restored_primary_in_one_pass(
 
 
 @pytest.mark.long
-def test_rolled_back_primary_issues_nothing_until_it_has_polled(cluster: Cluster) -> None:
+def test_rolled_back_primary_issues_nothing_until_it_polls_members_for_revocations(
+    cluster: Cluster,
+) -> None:
     phone = grant(cluster, "guest", "phone")
     roll_back = cluster.take_snapshot("atlas")
     revoke_guest(cluster, "phone")
@@ -156,7 +158,7 @@ def test_member_that_renewed_after_the_snapshot_is_still_accepted(cluster: Clust
 
 
 @pytest.mark.long
-def test_unknown_certificate_from_a_foreign_address_cannot_start_a_recovery(
+def test_unknown_certificate_from_unknown_address_does_not_trigger_rollback_recovery(
     cluster: Cluster,
 ) -> None:
     """During rollback recovery, the primary accepts certificates that it never recorded."""
@@ -190,7 +192,7 @@ def test_rollback_of_a_primary_with_a_standby_loses_nothing(cluster: Cluster) ->
 
 @pytest.mark.long
 @pytest.mark.parametrize("certify", [True, False], ids=["certified", "invited only"])
-def test_restore_keeps_a_guest_revoked_with_its_account_and_eab_key(
+def test_guest_revoked_after_backup_cannot_use_acme_after_restore(
     cluster: Cluster, *, certify: bool
 ) -> None:
     """The restored ledger may know none of the guest's certificates.
@@ -208,7 +210,7 @@ def test_restore_keeps_a_guest_revoked_with_its_account_and_eab_key(
 
 
 @pytest.mark.long
-def test_bundle_of_an_earlier_release_revokes_a_guest_only_if_all_its_serials_are_listed(
+def test_old_format_bundle_revokes_a_guest_only_if_it_lists_all_the_guests_serials(
     cluster: Cluster,
 ) -> None:
     """Trust bundles of earlier releases list revoked serials but not the revoked guests' names."""
@@ -217,7 +219,9 @@ def test_bundle_of_an_earlier_release_revokes_a_guest_only_if_all_its_serials_ar
     subsystems = cluster["atlas"].broker.subsystems
     serials = (phone.certificates[0].serial, tv.certificates[0].serial)
     body = replace(subsystems.node.mesh_view.bundle, revoked_serials=serials, serial_expiries=None)
-    proof = RevocationProof(encode_body(sign_bundle(subsystems.authority.keys.issuer, body)))
+    proof = RevocationProof(
+        encode_untagged_struct(sign_bundle(subsystems.authority.keys.issuer, body))
+    )
     report = ReportRevocations(cluster["cedar"].peer, proof)
     cluster.primary().ask(Service.GATEWAY, report, RevocationsAdopted)
     assert [get_guest(cluster, name).guest.state for name in ("phone", "tv")] == [
@@ -272,7 +276,9 @@ def test_reported_crl_does_not_revoke_a_member_that_was_only_renamed(cluster: Cl
 
 
 @pytest.mark.long
-def test_crl_of_another_ca_proves_nothing(cluster: Cluster, home: Path) -> None:
+def test_revocation_report_with_a_foreign_or_invalid_crl_is_rejected(
+    cluster: Cluster, home: Path
+) -> None:
     (home / "other").mkdir()
     broker = InProcessBroker.create_with_new_mesh(home / "other")
     other = broker.ask(Service.GATEWAY, GetCACertificatesAndCRLs(), CACertificatesAndCRLsReply).crl
@@ -283,7 +289,9 @@ def test_crl_of_another_ca_proves_nothing(cluster: Cluster, home: Path) -> None:
 
 
 @pytest.mark.long
-def test_expired_serial_leaves_the_crl_without_a_report(cluster: Cluster) -> None:
+def test_expired_serial_dropped_from_the_crl_is_not_reported_as_a_lost_revocation(
+    cluster: Cluster,
+) -> None:
     csr = make_csr("badge")
     request = guests.IssueGuestCertificate("badge", csr, (), "client", 3_600, "csr", "ann")
     issued = cluster.primary().ask(Service.CONSOLE, request, guests.GuestCertificateIssued).issued
@@ -299,7 +307,9 @@ def test_expired_serial_leaves_the_crl_without_a_report(cluster: Cluster) -> Non
 
 
 @pytest.mark.long
-def test_old_crl_with_an_expired_and_pruned_serial_opens_no_review(cluster: Cluster) -> None:
+def test_reported_old_crl_with_a_pruned_expired_serial_creates_no_operator_review(
+    cluster: Cluster,
+) -> None:
     def issue() -> str:
         csr = make_csr("badge")
         request = guests.IssueGuestCertificate("badge", csr, (), "client", 3_600, "csr", "ann")
@@ -322,7 +332,9 @@ def test_old_crl_with_an_expired_and_pruned_serial_opens_no_review(cluster: Clus
 
 
 @pytest.mark.long
-def test_name_granted_again_after_a_recovery_is_not_removed_again(cluster: Cluster) -> None:
+def test_replayed_revocation_report_does_not_remove_a_guest_name_that_was_readded(
+    cluster: Cluster,
+) -> None:
     proxy, name = grant(cluster, "guest", "proxy"), "bank.home.arpa"
     add_name(cluster.primary(), proxy, name)
     roll_back = cluster.take_snapshot("atlas")
@@ -352,7 +364,7 @@ def test_revoked_api_token_stays_revoked_after_a_rollback(cluster: Cluster) -> N
 
 
 @pytest.mark.long
-def test_later_primary_also_says_that_a_revocation_may_be_incomplete(cluster: Cluster) -> None:
+def test_revocation_reply_still_reports_the_restore_time_after_failover(cluster: Cluster) -> None:
     grant(cluster, "guest", "phone")
     grant(cluster, "member", "dora")
     assert get_guest(cluster, "phone").restored_at is None
@@ -370,13 +382,13 @@ def test_later_primary_also_says_that_a_revocation_may_be_incomplete(cluster: Cl
 
 
 @pytest.mark.long
-def test_serials_remembered_by_an_earlier_release_stay_on_the_crl(cluster: Cluster) -> None:
+def test_revoked_serials_stored_by_an_earlier_release_stay_on_the_crl(cluster: Cluster) -> None:
     class StoredByEarlierRelease(Body, frozen=True):
         serials: tuple[str, ...]
 
-    stored, atlas = encode_body(StoredByEarlierRelease(("4abc",))), cluster["atlas"]
+    stored, atlas = encode_untagged_struct(StoredByEarlierRelease(("4abc",))), cluster["atlas"]
     atlas.broker.dispatch_request_batch(
-        [], lambda batch: batch.set_local(LOCAL_STILL_REVOKED, stored)
+        [], lambda batch: batch.set_node_local_value(LOCAL_STILL_REVOKED, stored)
     )
     atlas.restart()
     cluster.issued_serials.add("4abc")
@@ -405,7 +417,7 @@ def test_nodes_stop_relaying_heartbeats_signed_by_a_retired_ca(
     assert log_lines().count("claim.rejected") == rejections
 
 
-def test_work_to_carry_revocations_into_a_new_term_is_linear() -> None:
+def test_carrying_revoked_serials_into_a_new_term_takes_linear_time() -> None:
     """Work is measured by counting how often serials are hashed or compared, not by timing."""
     operations = 0
 
@@ -428,9 +440,9 @@ def test_work_to_carry_revocations_into_a_new_term_is_linear() -> None:
         return TrustBundleContents("aa", "bb", head, 9, (), serials, (), serial_expiries=())
 
     old, new = make_bundle(1, range(2_000)), make_bundle(2, range(1_000, 3_000))
-    memory = revocations.remember_after_new_bundle(
-        revocations.RevocationMemory(), old, b"", new, ("bb",), 0
+    memory = revocations.remember_revocations_missing_from_bundle(
+        revocations.RememberedRevocations(), old, b"", new, ("bb",), 0
     )
-    required = revocations.find_serials_still_required(memory, new, old.revoked_serials, 0)
+    required = revocations.find_serials_next_crl_must_list(memory, new, old.revoked_serials, 0)
     assert (len(memory.omitted), len(required)) == (1_000, 2_000)
     assert operations < 30 * 2_000

@@ -193,7 +193,9 @@ def test_dashboard_permissions_match_table(console_callers: ConsoleCallers) -> N
     assert_permissions_match_table(table, send_and_get_error_code)
 
 
-def test_invite_token_reaches_only_guests_that_it_created(console_callers: ConsoleCallers) -> None:
+def test_api_token_with_invite_scope_can_access_only_guests_that_it_created(
+    console_callers: ConsoleCallers,
+) -> None:
     route = next(route for route in ACME_ROUTES if route.method == "POST")
 
     def invite(caller: str, label: str) -> int:

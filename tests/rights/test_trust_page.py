@@ -43,7 +43,7 @@ from tests.support import eventually
 from tests.workers.gateway_harness import LIMITS, GatewayHarness, active_member_whoami_reply
 from tests.workers.server_harness import EventLoopThread, HTTPResponse, get_listening_port
 from workers.gateway.trust_page import server
-from workers.gateway.trust_page.content import TrustPageContent, TrustPageSource
+from workers.gateway.trust_page.content import TrustPageContent, TrustPageInputs
 
 ANY_PORT = "127.0.0.1:0"
 
@@ -120,14 +120,14 @@ def site(paths: Paths, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
         yield Site(harness)
 
 
-def test_page_is_off_by_default(paths: Paths) -> None:
+def test_trust_page_is_disabled_by_default(paths: Paths) -> None:
     with run_gateway(paths, Settings().listen.http) as harness:
         harness.open()
         assert harness.gateway.is_open
         assert harness.gateway.http is None
 
 
-def test_busy_port_does_not_keep_the_mesh_port_closed(paths: Paths) -> None:
+def test_mesh_port_opens_even_if_the_trust_page_port_is_in_use(paths: Paths) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         address = f"127.0.0.1:{other.getsockname()[1]}"
         with run_gateway(paths, address) as harness:
@@ -146,7 +146,7 @@ def test_every_download_contains_the_pinned_root(site: Site) -> None:
     assert site.ask("/root.mobileconfig").body == response.body
 
 
-def test_crls_are_served_by_key_identifier_and_revalidated(site: Site) -> None:
+def test_crls_are_served_by_key_identifier_with_etag_revalidation(site: Site) -> None:
     path = f"/crl/{get_key_id(site.ca.issuing)}.crl"
     first = site.ask(path)
     assert (first.body, first.headers["Cache-Control"]) == (site.trust.crl, "no-cache")
@@ -189,7 +189,7 @@ def test_other_paths_and_methods_are_refused(site: Site) -> None:
     assert site.ask("/root.crt", "HEAD").status == 200
 
 
-def test_permissions_match_table(site: Site) -> None:
+def test_trust_page_permissions_match_the_documented_table(site: Site) -> None:
     table = load_documented_permission_tables()["Trust page"]
     routes = server.TrustPage(Settings(), site.harness.paths).routes()
     assert diff_routes_against_table(table, list(map(format_route_label, routes))) == ([], [])
@@ -198,13 +198,15 @@ def test_permissions_match_table(site: Site) -> None:
     )
 
 
-def test_visitors_share_one_broker_request(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_trust_page_requests_use_one_cached_broker_reply(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(server, "REFRESH_MS", 600_000)
     assert {site.ask(path).status for path in ("/", "/root.crt", "/root.pem") * 3} == {200}
     assert len(site.harness.broker.received_requests(GetCACertificatesAndCRLs)) == 1
 
 
-def test_last_content_is_served_while_the_broker_fails(site: Site) -> None:
+def test_trust_page_serves_cached_content_while_broker_requests_fail(site: Site) -> None:
     def fail(_request: object) -> CACertificatesAndCRLsReply:
         raise UnavailableError("cannot open /private/path")
 
@@ -218,7 +220,9 @@ def test_last_content_is_served_while_the_broker_fails(site: Site) -> None:
     assert site.ask("/root.crt").body == site.ca.root
 
 
-def test_full_trust_page_leaves_the_mesh_port_available(site: Site) -> None:
+def test_mesh_port_stays_available_when_the_trust_page_is_at_its_connection_limit(
+    site: Site,
+) -> None:
     with contextlib.ExitStack() as stack:
         for _ in range(LIMITS.per_source):
             stack.enter_context(make_tcp_connector(site.port)())
@@ -234,7 +238,7 @@ def test_full_trust_page_leaves_the_mesh_port_available(site: Site) -> None:
 def render_page(
     ca: CreatedAuthority, chain_pem: bytes = b"", agent: str = "", host: str = ""
 ) -> str:
-    source = TrustPageSource(
+    source = TrustPageInputs(
         CACertificatesAndCRLsReply(ca.root, ca.issuing, b"", 0),
         mesh_name="<b>home",
         other_roots=(),
@@ -250,7 +254,7 @@ def read_listed_names(page: str, element_id: str) -> list[str] | None:
     return paragraph and re.findall(r"<code>(.*?)</code>", paragraph[1])
 
 
-def test_statement_about_name_constraints_follows_the_certificates() -> None:
+def test_trust_page_lists_the_name_constraints_of_the_root_and_intermediate() -> None:
     ca = create_ca()
     root_extensions = x509.load_der_x509_certificate(ca.root).extensions
     assert x509.NameConstraints.oid not in {extension.oid for extension in root_extensions}

@@ -198,7 +198,7 @@ def replace_nas_while_offline(mesh: InProcessMesh) -> InProcessNode:
 
 
 @pytest.mark.long
-def test_node_renamed_while_offline_learns_new_name_from_its_replacement(
+def test_node_renamed_while_offline_learns_its_new_name_from_host_that_took_old_name(
     mesh: InProcessMesh,
 ) -> None:
     old = replace_nas_while_offline(mesh)

@@ -92,4 +92,4 @@ def test_heartbeat_record_of_a_pruned_member_is_not_saved_later() -> None:
     for member_id in ("ab", "cd"):
         table.store_latest_heartbeat(member_id, MemberPresence(UnixSeconds(1), "", "served", 0, 0))
     table.remove_members(["ab", "never seen"])
-    assert list(table.take_unsaved_rows(with_timestamps=False)) == ["cd"]
+    assert list(table.get_unsaved_rows_and_mark_clean(with_timestamps=False)) == ["cd"]

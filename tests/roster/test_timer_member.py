@@ -35,7 +35,7 @@ def lease_all_work(node):
     return {(type(lease.item), lease.item.host) for lease in leases}
 
 
-def test_timer_member_is_away_only_after_three_missed_runs(mesh):
+def test_timer_member_counts_as_offline_only_after_three_missed_runs(mesh):
     run_once(mesh, "cedar", every_s=10)
     mesh.run(25_000)
     assert get_state(mesh, "cedar") == "timer"
@@ -63,7 +63,7 @@ def test_standby_takes_over_without_waiting_for_a_timer_member_as_witness(mesh):
     assert get_state(mesh, "cedar") == "timer"
 
 
-def test_revoked_timer_member_does_not_hide_a_real_witness(mesh):
+def test_revoked_timer_member_does_not_reduce_the_count_of_failover_witnesses(mesh):
     mesh.join("dora", 4)
     run_once(mesh, "dora")
     mesh["atlas"].ask(Service.CONSOLE, RevokeMember("dora", "lost", "ann"), RevocationAnswer)
@@ -80,7 +80,7 @@ def test_revocation_does_not_wait_for_the_next_run_of_a_timer_member(mesh):
     assert "cedar" not in answer.lacking
 
 
-def test_due_timer_member_is_asked_to_renew_instead_of_being_pushed(make_mesh):
+def test_timer_member_renews_itself_when_due_and_gets_no_ca_initiated_renewal(make_mesh):
     mesh = make_mesh("cedar", "dora")
     run_once(mesh, "cedar")
     assert (RenewOwnCertificate, "cedar") not in lease_all_work(mesh["cedar"])

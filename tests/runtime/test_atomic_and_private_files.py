@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from broker.runtime.files import (
+    create_and_fsync_file,
     create_and_fsync_files,
     ensure_private_directory,
     remove_stale_temp_files,
     replace_file_without_fsync,
     write_atomic,
-    write_new,
 )
 from broker.runtime.wordlist import generate_passphrase, load_wordlist
 
@@ -99,7 +99,7 @@ def test_writes_never_follow_existing_symlink(home: Path) -> None:
     (home / "file").symlink_to(victim)
 
     with pytest.raises(FileExistsError):
-        write_new(home / "file", b"x", 0o600)
+        create_and_fsync_file(home / "file", b"x", 0o600)
 
     write_atomic(home / "file", b"x")
     assert victim.read_bytes() == b"precious"

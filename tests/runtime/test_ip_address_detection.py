@@ -35,10 +35,11 @@ NONLOCAL_BIND = "echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind; "
 DETECT_PROGRAM = """
 import json, sys
 from broker.runtime.addresses import (
-    detect_addresses, fallback_addresses, is_local_address, routed_addresses
+    detect_addresses, get_bridge_or_loopback_addresses, is_local_address, routed_addresses
 )
 toward = sys.argv[1:]
-found = routed_addresses(toward) if toward else detect_addresses() or fallback_addresses()
+found = routed_addresses(toward) if toward else (
+    detect_addresses() or get_bridge_or_loopback_addresses())
 print(json.dumps([found, is_local_address("10.9.0.5"), is_local_address("10.9.0.6")]))
 """
 

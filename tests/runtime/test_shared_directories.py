@@ -7,11 +7,11 @@ import pytest
 
 from broker.runtime.files import (
     SHARED_DIRECTORY_MODE,
+    create_and_fsync_file,
     ensure_private_directory,
     is_group_shared_directory,
     write_atomic,
     write_atomic_keep_group_read,
-    write_new,
 )
 
 
@@ -30,10 +30,10 @@ def _get_file_mode(path: Path) -> int:
 
 def test_files_in_shared_directory_are_group_readable(shared_directory: Path) -> None:
     """The gateway must read the key that the renewal worker installs."""
-    write_new(shared_directory / "key.pem", b"key")
+    create_and_fsync_file(shared_directory / "key.pem", b"key")
     write_atomic(shared_directory / "other", b"x")
     inner = ensure_private_directory(shared_directory / "v0001")
-    write_new(inner / "key.pem", b"key")
+    create_and_fsync_file(inner / "key.pem", b"key")
     assert [
         _get_file_mode(shared_directory / name) for name in ("key.pem", "other", "v0001/key.pem")
     ] == [0o640] * 3
@@ -53,7 +53,7 @@ def test_files_in_non_shared_directory_stay_private(tmp_path: Path, mode: int) -
     directory = tmp_path / "place"
     directory.mkdir()
     directory.chmod(mode)
-    write_new(directory / "key.pem", b"key")
+    create_and_fsync_file(directory / "key.pem", b"key")
     inner = ensure_private_directory(directory / "v0001")
     assert not is_group_shared_directory(directory)
     assert _get_file_mode(directory / "key.pem") == 0o600

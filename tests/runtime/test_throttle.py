@@ -20,12 +20,12 @@ def test_throttle_allows_key_once_per_interval_and_bounds_keys() -> None:
 
 def test_allow_and_count_includes_suppressed_calls() -> None:
     throttle = PerKeyIntervalThrottle()
-    assert throttle.try_acquire_and_count_occurrences("a", 0, 100) == 1
-    assert [throttle.try_acquire_and_count_occurrences("a", ms, 100) for ms in range(1, 60)] == [
+    assert throttle.count_occurrences_unless_throttled("a", 0, 100) == 1
+    assert [throttle.count_occurrences_unless_throttled("a", ms, 100) for ms in range(1, 60)] == [
         0
     ] * 59
-    assert throttle.try_acquire_and_count_occurrences("a", 100, 100) == 60
-    assert throttle.try_acquire_and_count_occurrences("a", 200, 100) == 1
+    assert throttle.count_occurrences_unless_throttled("a", 100, 100) == 60
+    assert throttle.count_occurrences_unless_throttled("a", 200, 100) == 1
 
 
 def test_prune_expired_removes_only_keys_whose_interval_has_passed() -> None:

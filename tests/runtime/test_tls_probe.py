@@ -47,11 +47,11 @@ def test_port_without_tls_raises() -> None:
         ("other.home", ("*.lan", "10.0.0.5"), ""),
     ],
 )
-def test_server_name_is_a_granted_dns_name(host: str, names: tuple[str], expected: str) -> None:
+def test_probe_uses_a_granted_dns_name_for_sni(host: str, names: tuple[str], expected: str) -> None:
     assert choose_server_name(f"tcp://{host}:443", names) == expected
 
 
-def test_target_is_normalized_and_its_host_is_checked() -> None:
+def test_probe_target_is_normalized_and_invalid_host_or_port_is_rejected() -> None:
     assert normalize_probe_target("TCP://[FD00:0::1]:0443") == "tcp://[fd00::1]:443"
     for text in ("printer:443", "tcp://a$(b):1", "tcp://1.2.3:1", "tcp://a..b:1", "tcp://a:0"):
         with pytest.raises(ValueError, match="tcp://HOST:PORT"):

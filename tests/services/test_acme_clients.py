@@ -92,7 +92,7 @@ def test_dehydrated_printed_commands_obtain_certificate(acme_client_host: AcmeCl
     acme_client_host.verify_chain(chain, "deh.home.arpa")
 
 
-def test_acme_sh_script_obtains_certificate_and_leaves_other_cas_alone(
+def test_acme_sh_script_obtains_certificate_without_touching_the_default_config(
     acme_client_host: AcmeClientHost,
 ) -> None:
     workdir, name = acme_client_host.workdir, "sh.home.arpa"

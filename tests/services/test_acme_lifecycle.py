@@ -79,7 +79,7 @@ def test_lego_renews_with_its_original_root_after_a_rollover(
 
 
 @pytest.mark.parametrize("node", ["imported"], indirect=True)
-def test_client_with_only_the_imported_root_orders_directly_and_through_a_proxy(
+def test_acme_client_trusting_only_the_external_root_orders_directly_and_via_proxy(
     node: RealNode, tmp_path: Path
 ) -> None:
     node.certmesh("acme", "enable", "--port", str(ACME_PORT))

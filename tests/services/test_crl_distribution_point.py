@@ -87,7 +87,9 @@ def test_clients_download_the_crls_of_both_cas_in_a_rollover(node: Node, tmp_pat
     assert [client.find_error(*kept, download_crls=True) for client in clients] == ["", ""]
 
 
-def test_reissue_checks_the_url_and_reaches_the_node_its_services_and_acme(node: Node) -> None:
+def test_crl_url_is_checked_and_reissued_intermediate_reaches_node_services_and_acme(
+    node: Node,
+) -> None:
     node.pool.certmesh("cert", "add", "wiki", "--name", "wiki.home.arpa")
     findings = json.loads(node.pool.run("doctor", "--skip", "ledger").stdout)["findings"]
     assert [found["state"] for found in findings if found["check"] == "crl-url"] == ["ok"]

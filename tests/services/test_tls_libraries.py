@@ -97,7 +97,7 @@ def test_noncritical_name_constraints_are_enforced(verifier: ChainVerifier) -> N
     assert verifier.find_error(ca.root, address, reissued)
 
 
-def test_constrained_root_limits_a_wider_intermediate_except_in_java(
+def test_root_name_constraints_override_a_wider_intermediate_in_all_libraries_but_java(
     verifier: ChainVerifier,
 ) -> None:
     """The expected results match the list of TLS clients in docs/security.md."""
@@ -110,7 +110,7 @@ def test_constrained_root_limits_a_wider_intermediate_except_in_java(
 
 
 @pytest.mark.parametrize("common_name", ["10.77.0.2", "camera"])
-def test_certificate_with_only_an_address_is_accepted(
+def test_certificate_with_only_an_ip_address_san_is_accepted(
     verifier: ChainVerifier, atlas: InProcessNode, common_name: str
 ) -> None:
     """Without a DNS SAN, verifiers would check a common name against the DNS name constraints."""
@@ -119,7 +119,7 @@ def test_certificate_with_only_an_address_is_accepted(
     assert verifier.find_error(issued.root, issued.leaf, issued.issuing) == ""
 
 
-def test_service_with_only_an_address_is_accepted(
+def test_service_certificate_with_only_an_ip_address_san_is_accepted(
     verifier: ChainVerifier, atlas: InProcessNode
 ) -> None:
     grant = AuthorizeServiceCertificate(

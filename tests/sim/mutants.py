@@ -17,8 +17,8 @@ from broker.election.election import Election
 from broker.election.inputs import (
     ElectionInputs,
     JournalTermAndSequence,
+    LastPrimaryContact,
     Leader,
-    LeaderSilence,
     PeerObservation,
     PersistedElectionState,
 )
@@ -26,7 +26,7 @@ from broker.election.leader_heartbeats import (
     HeartbeatAgeEstimator,
     NewLeaderHeartbeat,
     NodeContactTracker,
-    merge_beats,
+    store_newer_leader_heartbeats,
 )
 from broker.election.pause_detection import PauseDetector
 from broker.election.phases import Effect, HandOverEffect, TransitionReason
@@ -98,12 +98,12 @@ def _treat_replayed_heartbeats_as_proof_of_liveness(patch: Patch) -> None:
         host: str,
         highest: int,
     ) -> list[NewLeaderHeartbeat]:
-        merge_beats(beats, heard, host, highest)
+        store_newer_leader_heartbeats(beats, heard, host, highest)
         return [
             NewLeaderHeartbeat(beat, proves_liveness=True) for beat in heard if beat.primary != host
         ]
 
-    patch(election_module, "merge_beats", accept_every_heartbeat_as_live)
+    patch(election_module, "store_newer_leader_heartbeats", accept_every_heartbeat_as_live)
 
 
 def _skip_readiness_check(patch: Patch) -> None:
@@ -116,11 +116,11 @@ def _skip_readiness_check(patch: Patch) -> None:
 
 
 def _skip_replication_lag_check(patch: Patch) -> None:
-    patch(election_module, "describe_lag", lambda _shown, _around: "")
+    patch(election_module, "describe_journal_lag", lambda _shown, _around: "")
 
 
 def _skip_isolation_check(patch: Patch) -> None:
-    patch(election_module, "witness_blocker", lambda *_args: "")
+    patch(election_module, "explain_why_takeover_is_unjustified", lambda *_args: "")
 
 
 def _let_isolated_primary_enroll(patch: Patch) -> None:
@@ -132,7 +132,7 @@ def _let_isolated_primary_enroll(patch: Patch) -> None:
 
 
 def _disable_takeover_stagger(patch: Patch) -> None:
-    patch(NodeContactTracker, "count_ahead", lambda *_args: 0)
+    patch(NodeContactTracker, "count_higher_priority_candidates", lambda *_args: 0)
 
 
 def _disable_pause_detection(patch: Patch) -> None:
@@ -211,7 +211,11 @@ def _let_known_journal_head_decrease(patch: Patch) -> None:
 
 
 def _publish_unreplicated_journal_heads(patch: Patch) -> None:
-    patch(StandbyProgressTracker, "publishable_sequence", lambda _me, own, *_more, **_kind: own)
+    patch(
+        StandbyProgressTracker,
+        "get_highest_publishable_sequence",
+        lambda _me, own, *_more, **_kind: own,
+    )
 
 
 def _forget_terms_on_restart(patch: Patch) -> None:
@@ -225,7 +229,7 @@ def _forget_terms_on_restart(patch: Patch) -> None:
 
 
 def _forget_heartbeats_on_restart(patch: Patch) -> None:
-    patch(election_module, "restore_beats", lambda _standing: {})
+    patch(election_module, "restore_newest_leader_heartbeat", lambda _standing: {})
 
 
 def _keep_primary_resignation_across_terms(patch: Patch) -> None:
@@ -236,7 +240,7 @@ def _keep_primary_resignation_across_terms(patch: Patch) -> None:
         instance: Election, leader: Leader, lived_ms: Any, now_ms: Any, effects: list[Effect]
     ) -> None:
         instance._set_leader(leader, now_ms, effects)
-        instance._silence = LeaderSilence(
+        instance._silence = LastPrimaryContact(
             lived_ms, instance._silence.left, instance._silence.successor
         )
 
@@ -245,7 +249,7 @@ def _keep_primary_resignation_across_terms(patch: Patch) -> None:
 
 
 def _ignore_evidence_of_two_primaries_in_one_term(patch: Patch) -> None:
-    patch(Election, "contest_term", lambda _me, _detail: ())
+    patch(Election, "start_new_term", lambda _me, _detail: ())
 
 
 def _let_restored_node_keep_its_old_term(patch: Patch) -> None:
@@ -282,7 +286,7 @@ def _allow_sequence_number_reuse(patch: Patch) -> None:
 
 
 def _treat_old_term_heartbeats_as_proof_of_liveness(patch: Patch) -> None:
-    follow = Election._track_leader
+    follow = Election._reset_timer_if_primary_is_alive
 
     def track_leader_of_any_term(
         instance: Election,
@@ -295,7 +299,7 @@ def _treat_old_term_heartbeats_as_proof_of_liveness(patch: Patch) -> None:
         follow(instance, newer, observation, now_ms, effects)
         instance.highest_term = highest
 
-    patch(Election, "_track_leader", track_leader_of_any_term)
+    patch(Election, "_reset_timer_if_primary_is_alive", track_leader_of_any_term)
 
 
 def _disable_caretaker_mode(patch: Patch) -> None:
@@ -315,7 +319,7 @@ def _hand_over_to_unready_standby(patch: Patch) -> None:
         if claim.role != "primary" and instance.is_serving_as_primary and claim.called:
             effects.append(HandOverEffect(claim.host))
 
-    patch(Election, "_handle_standby_report", hand_over_to_any_requester)
+    patch(Election, "_handle_standby_role_report", hand_over_to_any_requester)
 
 
 def _lose_revocations_on_journal_fork(patch: Patch) -> None:
@@ -330,14 +334,16 @@ def _lose_revocations_on_journal_fork(patch: Patch) -> None:
 
 
 def _give_invite_to_last_redeemer(patch: Patch) -> None:
-    first = conflict_resolution._resolve_for_first
+    first = conflict_resolution._resolve_in_favor_of_first_record
 
     def resolve_in_favor_of_last_redeemer(
         rule: str, subject: str, sides: Sequence[conflict_resolution.ConflictingRecord]
     ) -> Iterator[conflict_resolution.ConflictResolution]:
         yield from first(rule, subject, sides[::-1] if rule == "invite" else sides)
 
-    patch(conflict_resolution, "_resolve_for_first", resolve_in_favor_of_last_redeemer)
+    patch(
+        conflict_resolution, "_resolve_in_favor_of_first_record", resolve_in_favor_of_last_redeemer
+    )
 
 
 def _drop_unreplicated_entries_once_sent(patch: Patch) -> None:

@@ -113,7 +113,9 @@ class Node(Machine):
         rows, now = self.disk.ledger.rows, self.clock()
         expected = now - self.heard_holder <= self.election_config.timing.grace_ms
         holders = {holder.host for holder in self.world.holders}
-        shown = self.followers.publishable_sequence(len(rows), now, holders, expected=expected)
+        shown = self.followers.get_highest_publishable_sequence(
+            len(rows), now, holders, expected=expected
+        )
         if not shown:
             return
         row = rows[shown - 1]
@@ -281,7 +283,7 @@ class Node(Machine):
         """
         if term == self.election.term and not self.disk.ledger.has(mark):
             self.apply_election_effects(
-                self.election.contest_term("a row of this term is not in this journal")
+                self.election.start_new_term("a row of this term is not in this journal")
             )
 
     # Election effects.

@@ -233,7 +233,7 @@ def test_replayed_heartbeats_do_not_prevent_failover() -> None:
     assert list_serving_primaries(world) == ["b"]
 
 
-def test_oracle_detects_second_writer_in_one_term() -> None:
+def test_invariant_checker_detects_second_writer_in_one_term() -> None:
     world = make_stable_simulated_mesh()
     standby = world.by_host["b"]
     standby.election.term = 1
@@ -241,7 +241,7 @@ def test_oracle_detects_second_writer_in_one_term() -> None:
         standby.write(ProvisionalPrimaryConfirmed("b", "by nobody"))
 
 
-def test_oracle_detects_primary_that_steps_down_although_no_other_primary_exists() -> None:
+def test_invariant_checker_detects_step_down_when_no_other_primary_exists() -> None:
     world = make_stable_simulated_mesh()
     primary = world.by_host["a"]
     primary.election.highest_term = 9

@@ -65,7 +65,7 @@ def report_ssh(node: InProcessNode, report: SSHHostReport | None) -> None:
     node.ask(Service.RENEWAL, ReportOwnCertificate(True, *fields, ssh=report), Ack)
 
 
-def test_host_gets_its_own_names_and_the_same_certificate_until_renewal(
+def test_ssh_host_certificate_has_the_hosts_names_and_is_reused_until_renewal_is_due(
     make_mesh: MakeMesh,
 ) -> None:
     mesh = make_mesh("cedar")
@@ -82,7 +82,9 @@ def test_host_gets_its_own_names_and_the_same_certificate_until_renewal(
     assert not get_trust(mesh["atlas"]).hosts
 
 
-def test_old_name_is_revoked_only_once_the_new_certificate_is_served(make_mesh: MakeMesh) -> None:
+def test_ssh_certificate_for_old_host_name_is_revoked_once_the_new_one_is_served(
+    make_mesh: MakeMesh,
+) -> None:
     mesh = make_mesh("cedar")
     old = certify_host(mesh, "cedar", KEY)
     mesh["atlas"].ask(Service.CONSOLE, RenameMember("cedar", "pine", "ann"), MemberView)
@@ -110,7 +112,7 @@ def test_revoking_a_member_revokes_its_host_key_but_leaving_does_not(make_mesh: 
     assert certify_host(mesh, "birch", KEY).serial != left.serial
 
 
-def test_member_cannot_collect_unlimited_certificates(make_mesh: MakeMesh) -> None:
+def test_unexpired_ssh_host_certificates_per_member_are_limited(make_mesh: MakeMesh) -> None:
     mesh = make_mesh()
     for _ in range(UNEXPIRED_MAX):
         certify_host(mesh, "atlas", make_ssh_public_key())
@@ -118,7 +120,9 @@ def test_member_cannot_collect_unlimited_certificates(make_mesh: MakeMesh) -> No
         certify_host(mesh, "atlas", KEY)
 
 
-def test_user_key_rules(make_mesh: MakeMesh, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ssh_user_key_signing_enforces_label_role_and_revocation_rules(
+    make_mesh: MakeMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     atlas = make_mesh()["atlas"]
     narrow = sign_user(atlas, "alice", KEY, "ci")
     wide = sign_user(atlas, "alice", KEY, "ci", "admins")
@@ -142,7 +146,7 @@ def test_user_key_rules(make_mesh: MakeMesh, monkeypatch: pytest.MonkeyPatch) ->
         revoke_user(atlas, key_hash="ab" * 32)
 
 
-def test_policy_change_reaches_the_anchors(make_mesh: MakeMesh) -> None:
+def test_policy_change_updates_the_networks_in_the_ssh_trust_anchors(make_mesh: MakeMesh) -> None:
     atlas = make_mesh()["atlas"]
     sign_user(atlas, "alice", KEY)
     assert get_trust(atlas).anchors.networks != ("127.0.0.0/8",)
@@ -150,7 +154,9 @@ def test_policy_change_reaches_the_anchors(make_mesh: MakeMesh) -> None:
     assert get_trust(atlas).anchors.networks == ("127.0.0.0/8",)
 
 
-def test_old_standby_blocks_the_first_ssh_record(mesh: InProcessMesh) -> None:
+def test_standby_on_older_release_blocks_first_ssh_issuance_or_revocation(
+    mesh: InProcessMesh,
+) -> None:
     mesh.levels["birch"] = GUESTS_LEVEL
     mesh.run(1_000)
     with pytest.raises(ConflictError, match="birch"):
@@ -160,7 +166,9 @@ def test_old_standby_blocks_the_first_ssh_record(mesh: InProcessMesh) -> None:
     assert not [name for name in get_journal_event_names(mesh, "atlas") if "ssh" in name]
 
 
-def test_caretaker_renews_hosts_and_revokes_but_signs_no_user_key(make_mesh: MakeMesh) -> None:
+def test_caretaker_primary_can_sign_host_keys_and_revoke_but_cannot_sign_user_keys(
+    make_mesh: MakeMesh,
+) -> None:
     mesh = make_mesh("birch")
     mesh.nominate_standby("birch")
     sign_user(mesh["atlas"], "alice", KEY)
@@ -210,7 +218,7 @@ def test_new_primary_recovers_a_revocation_that_only_a_member_saw(mesh: InProces
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_member_online", [True, False])
-def test_restore_from_before_ssh_recovers_revocations(
+def test_ssh_revocations_are_recovered_after_restoring_backup_from_before_ssh_was_used(
     make_mesh: MakeMesh, *, is_member_online: bool
 ) -> None:
     mesh = make_mesh("cedar")
@@ -238,7 +246,7 @@ def test_restore_from_before_ssh_recovers_revocations(
 
 
 @pytest.mark.long
-def test_rollover_waits_for_ssh_hosts_and_users(
+def test_old_ca_is_not_retired_until_ssh_host_and_user_certificates_are_reissued(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with install_fake_clock() as clock:
@@ -276,27 +284,27 @@ def test_rollover_waits_for_ssh_hosts_and_users(
         assert (mesh.status().phase, get_trust(cedar).anchors.authorities) == ("none", (new,))
 
 
-def test_expired_host_certificates_leave_the_tables_and_may_be_archived(
+def test_expired_ssh_host_certificates_are_pruned_and_their_journal_rows_archivable(
     make_mesh: MakeMesh,
 ) -> None:
     mesh = make_mesh()
     ledger = mesh["atlas"].broker.ledger
     member = ledger.member_by_host("atlas")
     certify_host(mesh, "atlas", KEY)
-    (first,) = ledger.list_ssh_certificates_of(member.member_id)
+    (first,) = ledger.list_ssh_certificates_of_holder(member.member_id)
     for _ in range(2):
         mesh.clock.advance(21 * DAY_MS)
         mesh.run(8_000)
         request = CertifySSHHost(KEY)
         mesh["atlas"].ask(Service.RENEWAL, request, SSHHostCertificate)
-    kept = {row.sequence for row in ledger.list_ssh_certificates_of(member.member_id)}
+    kept = {row.sequence for row in ledger.list_ssh_certificates_of_holder(member.member_id)}
     with ledger.open_read_snapshot() as connection:
         rows = connection.execute("SELECT sequence, at, payload FROM journal").fetchall()
     removable = set(find_superseded_rows(rows))
     assert (len(kept), first.sequence in removable, kept & removable) == (2, True, set())
 
 
-def test_inventory_lists_and_revokes_ssh_certificates_but_the_crl_does_not(
+def test_ssh_certificates_are_listed_and_revocable_but_never_appear_on_the_x509_crl(
     make_mesh: MakeMesh,
 ) -> None:
     mesh = make_mesh()
@@ -342,7 +350,9 @@ def test_inventory_says_whether_sshd_serves_a_host_certificate(make_mesh: MakeMe
         assert entry.served == expected, report
 
 
-def test_failing_host_and_expiring_user_raise_one_warning_and_alert_each(home: Path) -> None:
+def test_failing_ssh_host_and_expiring_user_certificate_each_cause_a_warning_and_alert(
+    home: Path,
+) -> None:
     with mesh_with_notifications(home, "cedar") as mesh:
         atlas = mesh["atlas"]
         for label, key, days in (("alice", KEY, 15), ("bob", OTHER_KEY, 1)):
@@ -379,7 +389,7 @@ def test_failing_host_and_expiring_user_raise_one_warning_and_alert_each(home: P
         ]
 
 
-def test_revoked_serial_leaves_the_lists_after_its_expiry_but_a_key_stays(
+def test_revoked_ssh_serial_is_dropped_after_expiry_but_revoked_key_is_kept(
     make_mesh: MakeMesh,
 ) -> None:
     mesh = make_mesh("cedar")
@@ -395,7 +405,9 @@ def test_revoked_serial_leaves_the_lists_after_its_expiry_but_a_key_stays(
     assert get_trust(mesh["cedar"]).users == SSHRevocations(("ab" * 32, "cd" * 32))
 
 
-def test_certified_host_without_a_report_is_not_known_to_enforce(make_mesh: MakeMesh) -> None:
+def test_ssh_host_that_never_reported_is_not_counted_as_enforcing_a_revocation(
+    make_mesh: MakeMesh,
+) -> None:
     mesh = make_mesh("cedar")
     certify_host(mesh, "cedar", KEY)
     sign_user(mesh["atlas"], "alice", OTHER_KEY)

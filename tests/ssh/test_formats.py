@@ -6,12 +6,16 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from broker.certfiles.ssh import encode_public_key, hash_key_to_revoke, parse_public_key
+from broker.certfiles.ssh import (
+    compute_ssh_key_hash_for_revocation,
+    encode_public_key,
+    parse_public_key,
+)
 from broker.errors import FileRejectedError
 from broker.pki.issuer import Issuer
 from broker.pki.ssh import get_ssh_ca_public_key
 from broker.runtime import openssh
-from broker.wire.ssh_formats import NO_LETTERS, SHORT_NAMES, encode_krl, list_host_patterns
+from broker.wire.ssh_formats import NO_LETTERS, SHORT_NAMES, encode_krl, list_known_hosts_patterns
 from broker.wire.ssh_trust import RevokedSSHSerial, SSHAnchors, SSHRevocations
 from tests.ssh.helpers import make_ssh_public_key
 
@@ -50,19 +54,22 @@ def test_comment_and_line_endings_do_not_change_a_key() -> None:
 
 
 def test_keys_that_cannot_be_certified_can_be_revoked_but_truncated_ones_cannot() -> None:
-    assert len({hash_key_to_revoke(text, "id.pub") for text in (FIDO, WEAK, KEY)}) == 3
+    assert (
+        len({compute_ssh_key_hash_for_revocation(text, "id.pub") for text in (FIDO, WEAK, KEY)})
+        == 3
+    )
     with pytest.raises(FileRejectedError):
-        hash_key_to_revoke(KEY[:-8], "id.pub")
+        compute_ssh_key_hash_for_revocation(KEY[:-8], "id.pub")
 
 
-def test_derived_ca_keys_never_change() -> None:
+def test_ssh_ca_keys_derived_from_the_issuing_key_match_known_vectors() -> None:
     issuer = object.__new__(Issuer)
     issuer._key = ec.derive_private_key(1, ec.SECP256R1())
     keys = [get_ssh_ca_public_key(issuer, usage)[:16] for usage in ("host", "user")]
     assert keys == ["37d63a53df21cff2", "0aa5e356cce4fdc8"]
 
 
-def test_host_patterns_cover_only_the_policy() -> None:
+def test_ssh_host_patterns_match_only_names_and_networks_allowed_by_policy() -> None:
     names = ("*.home.arpa", "*", "*.x\nProxyCommand y")
     networks = (
         "10.0.0.0/8",
@@ -72,14 +79,14 @@ def test_host_patterns_cover_only_the_policy() -> None:
         "0.0.0.0/0",
         "fd00::/8",
     )
-    assert list_host_patterns(SSHAnchors((), names, networks)) == [
+    assert list_known_hosts_patterns(SSHAnchors((), names, networks)) == [
         "home.arpa,*.home.arpa",
         SHORT_NAMES,
         ",".join(("10.*,172.16.*,172.17.*,192.168.1.2,192.168.1.3", *NO_LETTERS)),
     ]
 
 
-def test_serial_zero_never_reaches_a_krl() -> None:
+def test_serial_zero_is_omitted_from_the_krl() -> None:
     zero = SSHRevocations(serials=(RevokedSSHSerial("0" * 16, 1),))
     assert encode_krl(zero) == encode_krl(SSHRevocations())
 

@@ -42,7 +42,9 @@ def get_known_hosts_option(net: SSHLab, host: str) -> str:
     return f"-oUserKnownHostsFile={file}"
 
 
-def test_hosts_are_verified_by_every_name_and_after_new_host_keys(net: SSHLab) -> None:
+def test_ssh_verifies_hosts_by_every_name_and_address_even_after_host_key_replacement(
+    net: SSHLab,
+) -> None:
     targets = ("cedar", "cedar.lab.internal", net["cedar"].address)
     for target in targets:
         net.assert_login("atlas", target)
@@ -58,7 +60,9 @@ def test_hosts_are_verified_by_every_name_and_after_new_host_keys(net: SSHLab) -
         net.assert_login("atlas", target)
 
 
-def test_role_opens_only_its_accounts_and_gets_a_terminal(net: SSHLab) -> None:
+def test_user_certificate_role_grants_login_with_a_tty_only_to_its_mapped_accounts(
+    net: SSHLab,
+) -> None:
     net.sign("robot", "ci")
     net.sign("root", "root")
     assert net.ssh("cedar", "deploy@birch", "robot", "-tt", command="tty").stdout.startswith(
@@ -123,7 +127,9 @@ def test_full_disk_keeps_the_old_krl_and_is_reported(net: SSHLab) -> None:
     assert net.is_key_refused("atlas", "cedar", "dave")
 
 
-def test_enable_refuses_to_override_settings_and_undoes_a_failure(net: SSHLab) -> None:
+def test_ssh_enable_rejects_conflicting_sshd_settings_and_rolls_back_on_failure(
+    net: SSHLab,
+) -> None:
     cedar, other = net["cedar"], "/etc/ssh/sshd_config.d/90-other.conf"
     snapshot = "cd /etc/ssh; cat */50-certmesh.conf certmesh/principals/* certmesh/setup.json"
     before = net.sh("cedar", snapshot)
@@ -141,7 +147,9 @@ def test_enable_refuses_to_override_settings_and_undoes_a_failure(net: SSHLab) -
     net.assert_login("atlas", "cedar")
 
 
-def test_killing_enable_or_disable_at_any_step_leaves_plain_keys_working(net: SSHLab) -> None:
+def test_plain_ssh_keys_still_work_if_ssh_enable_or_disable_is_killed_at_any_step(
+    net: SSHLab,
+) -> None:
     cedar, known = net["cedar"], get_known_hosts_option(net, "cedar")
     login = shlex.join(net.build_ssh_command("cedar", "plain", known))
     check = f'{RELOAD}; {WAIT_FOR_SSHD}; {login} true </dev/null; echo "$1" >>/run/steps'
@@ -296,7 +304,7 @@ def test_purging_the_package_leaves_plain_keys_working(net: SSHLab) -> None:
     net.assert_login("birch", "atlas", "plain", get_known_hosts_option(net, "atlas"))
 
 
-def test_revoked_host_is_refused_even_with_its_plain_key(net: SSHLab) -> None:
+def test_ssh_rejects_a_revoked_host_even_if_its_plain_key_is_in_known_hosts(net: SSHLab) -> None:
     known = get_known_hosts_option(net, "cedar")
     plain = (known, "-oHostKeyAlgorithms=ssh-ed25519")
     net.assert_login("atlas", "cedar", "plain", *plain)

@@ -54,7 +54,9 @@ systemctl start ssh
 SSH = ("ssh", "-oBatchMode=yes", "-oUserKnownHostsFile=/dev/null", "-oIdentitiesOnly=yes")
 
 
-def test_packaged_node_renews_in_its_sandbox_and_purging_keeps_logins(tmp_path: Path) -> None:
+def test_packaged_node_renews_under_systemd_sandbox_and_ssh_login_survives_purge(
+    tmp_path: Path,
+) -> None:
     lay_out(tmp_path / "tree")
     package = pack(tmp_path / "tree", "1.0.0", tmp_path, "none").read_bytes()
     programs = subprocess.run(("tar", "-cP", PROGRAMS), capture_output=True, check=True).stdout

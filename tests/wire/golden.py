@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from broker.wire import roster
-from broker.wire.codec import encode, encode_body, encode_journal_record
+from broker.wire.codec import encode, encode_journal_record, encode_untagged_struct
 from broker.wire.facts import AnyFact
 from broker.wire.messages import AnyEvent, ReplyEnvelope, RequestEnvelope
 from broker.wire.work import CompleteWork, Lease, LeaseWorkReply, WorkItem, WorkResult
@@ -100,7 +100,10 @@ def _encode_sample_journal_records() -> dict[str, bytes]:
 
 
 def _encode_sample_bodies() -> dict[str, bytes]:
-    return {f"body/{kind.__name__}": encode_body(make_sample_message(kind)) for kind in BODIES}  # type: ignore[arg-type]  # all are Body
+    return {
+        f"body/{kind.__name__}": encode_untagged_struct(make_sample_message(kind))
+        for kind in BODIES
+    }  # type: ignore[arg-type]  # all are Body
 
 
 def append_missing_encodings() -> list[str]:

@@ -95,7 +95,7 @@ def test_oversized_frame_is_rejected_before_decoding() -> None:
     with pytest.raises(errors.OversizedMessageError):
         codec.decode_event(valid)
     with pytest.raises(errors.OversizedMessageError):
-        codec.decode_body(valid[1], SignedTrustBundle)
+        codec.decode_untagged_struct(valid[1], SignedTrustBundle)
     assert codec.extract_request_id(valid) is None
 
 
@@ -160,7 +160,7 @@ def test_random_bodies_raise_only_mesh_errors(body: bytes) -> None:
     with contextlib.suppress(errors.MeshError):
         codec.decode_journal_record(body)
     with contextlib.suppress(errors.MeshError):
-        codec.decode_body(body, SignedTrustBundle)
+        codec.decode_untagged_struct(body, SignedTrustBundle)
 
 
 @pytest.mark.long

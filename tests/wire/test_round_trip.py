@@ -11,14 +11,14 @@ from broker.wire import mesh_api, node, roster
 from broker.wire.codec import (
     VERSION_FRAME,
     WIRE_VERSION,
-    decode_body,
     decode_event,
     decode_journal_record,
     decode_reply_envelope,
     decode_request_envelope,
+    decode_untagged_struct,
     encode,
-    encode_body,
     encode_journal_record,
+    encode_untagged_struct,
 )
 from broker.wire.messages import AnyEvent, AnyReply, AnyRequest, ReplyEnvelope, RequestEnvelope
 from tests.wire.golden import BODIES, REQUEST_ID, encode_all_sample_messages, load_golden_encodings
@@ -96,8 +96,10 @@ def test_journal_record_round_trips_byte_for_byte(kind: type[Any], data: st.Data
 def test_signed_bundle_round_trips(
     bundle: roster.SignedTrustBundle, body: roster.TrustBundleContents
 ) -> None:
-    assert decode_body(encode_body(bundle), roster.SignedTrustBundle) == bundle
-    assert decode_body(encode_body(body), roster.TrustBundleContents) == body
+    assert (
+        decode_untagged_struct(encode_untagged_struct(bundle), roster.SignedTrustBundle) == bundle
+    )
+    assert decode_untagged_struct(encode_untagged_struct(body), roster.TrustBundleContents) == body
 
 
 @pytest.mark.parametrize("kind", JSON_BODIES, ids=lambda kind: kind.__name__)
@@ -136,7 +138,7 @@ def _decode_and_reencode(family: str, name: str, golden: bytes) -> bytes:
             return encode_journal_record(decode_journal_record(golden))
         case _:
             (body_type,) = (kind for kind in BODIES if name == f"body/{kind.__name__}")
-            return encode_body(decode_body(golden, body_type))
+            return encode_untagged_struct(decode_untagged_struct(golden, body_type))
 
 
 def _lost_or_changed_paths(old: Any, new: Any, path: str = "$") -> list[str]:

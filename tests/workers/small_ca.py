@@ -19,7 +19,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec.structs import replace
 
 from broker.units import UnixSeconds
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import BUNDLE_LABEL, KeyHolder, SignedTrustBundle, TrustBundleContents
 from broker.wire.signed_statements import JournalHeadPosition
@@ -104,9 +104,9 @@ class SmallCA:
             revoked_serials=(),
             revoked_members=(),
         )
-        raw = encode_body(replace(body, **changes))
+        raw = encode_untagged_struct(replace(body, **changes))
         signature = self.issuing_key.sign(BUNDLE_LABEL + raw, ec.ECDSA(hashes.SHA256()))
-        return encode_body(SignedTrustBundle(raw, self.issuing, signature))
+        return encode_untagged_struct(SignedTrustBundle(raw, self.issuing, signature))
 
     def make_crl_revoking_serial(self, serial: int) -> bytes:
         """Return a revocation list (PEM) with one serial."""

@@ -15,7 +15,7 @@ from broker.runtime.settings import Settings
 from broker.wire.work import InstallResult
 from tests.workers.small_ca import DAY, DOMAIN, SmallCA
 from workers.renewal.certificate_deployer import CertificateDeployer
-from workers.renewal.hook import PlainWaiter
+from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.hookset import HookSet
 from workers.renewal.probe import ServedCertificate, TLSPortProber
 from workers.shared.certificates.store import CertificateStore
@@ -46,8 +46,8 @@ def make_certificate_deployer(
         policy.setdefault("probe", (APP,))
     return CertificateDeployer(
         store=CertificateStore(paths.certificates, "nas"),
-        hooks=HookSet(paths, settings, PlainWaiter()),
-        prober=TLSPortProber(PlainWaiter(), wait_ms=600, probe_function=probe_function),
+        hooks=HookSet(paths, settings, BlockingHookWaiter()),
+        prober=TLSPortProber(BlockingHookWaiter(), wait_ms=600, probe_function=probe_function),
         policy=msgspec.structs.replace(settings.renewal, **policy),
         server_name=f"nas.{DOMAIN}",
     )

@@ -16,11 +16,11 @@ from broker.units import UnixSeconds
 from broker.wire.work import InstallResult
 from tests.workers.small_ca import DAY, DOMAIN, SmallCA, now
 from workers.renewal.certificate_deployer import CertificateDeployer
-from workers.renewal.hook import PlainWaiter
+from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.hookset import HookSet
 from workers.renewal.probe import ServedCertificate, TLSPortProber
 from workers.renewal.reusable_certificate import (
-    CertificateCriteria,
+    CertificateDeploymentRequirements,
     find_newer_undeployed_certificate,
 )
 from workers.shared.certificates.store import CertificateStore
@@ -48,16 +48,18 @@ def make_certificate_deployer(
     """
     return CertificateDeployer(
         store=CertificateStore(paths.certificates, "nas"),
-        hooks=HookSet(paths, settings, PlainWaiter()),
-        prober=TLSPortProber(PlainWaiter()),
+        hooks=HookSet(paths, settings, BlockingHookWaiter()),
+        prober=TLSPortProber(BlockingHookWaiter()),
         policy=msgspec.structs.replace(settings.renewal, **policy),
         server_name=f"nas.{DOMAIN}",
     )
 
 
-def make_certificate_criteria(paths: Paths, *roots: bytes) -> CertificateCriteria:
+def make_certificate_criteria(paths: Paths, *roots: bytes) -> CertificateDeploymentRequirements:
     """Return the criteria for reusing an undeployed certificate, given these trusted roots."""
-    return CertificateCriteria(roots, (f"nas.{DOMAIN}",), 0.667, paths.trust / "crl.pem")
+    return CertificateDeploymentRequirements(
+        roots, (f"nas.{DOMAIN}",), 0.667, paths.trust / "crl.pem"
+    )
 
 
 def deploy_new_certificate(
@@ -205,7 +207,7 @@ def test_certificate_that_the_service_never_loaded_is_redeployed_if_rollback_is_
     )
     served = ["old"]
     deployer.prober = TLSPortProber(
-        PlainWaiter(), wait_ms=0, probe_function=lambda *_: ServedCertificate(served[0])
+        BlockingHookWaiter(), wait_ms=0, probe_function=lambda *_: ServedCertificate(served[0])
     )
     deploy_new_certificate(deployer, ca)
     second = deploy_new_certificate(deployer, ca)

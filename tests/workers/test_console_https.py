@@ -44,7 +44,7 @@ def fetch_serial(port: int) -> str:
 
 
 @pytest.mark.filterwarnings("ignore::urllib3.exceptions.InsecureRequestWarning")
-def test_listener_follows_renewals_and_closes_after_the_last_session(
+def test_https_listener_serves_renewed_certificate_and_closes_after_last_logout(
     site: RunningDashboard,
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other_program:

@@ -25,7 +25,7 @@ from tests.stub_broker import StubBroker
 from tests.workers.server_harness import EventLoopThread, open_unix_socket_http_client
 from workers.console.service import ConsoleService
 from workers.shared.httpserver.limits import HTTPServerLimits
-from workers.shared.httpserver.routes import Caller, apply_claimed_operator_name
+from workers.shared.httpserver.routes import Caller, apply_client_supplied_operator_name
 from workers.shared.os_accounts import lookup_account
 
 NEVER = UnixSeconds(0)
@@ -90,10 +90,10 @@ def test_invalid_operator_header_returns_400_without_calling_the_broker(
 
 def test_operator_header_is_ignored_for_a_personal_account() -> None:
     anna = Caller(source="uid:1000", operator="anna")
-    assert apply_claimed_operator_name(anna, "mallory") == anna
+    assert apply_client_supplied_operator_name(anna, "mallory") == anna
     root = Caller(source="uid:0", account="root")
-    assert apply_claimed_operator_name(root, "anna").operator == "anna (as root)"
-    assert apply_claimed_operator_name(root, "").operator == "unnamed (as root)"
+    assert apply_client_supplied_operator_name(root, "anna").operator == "anna (as root)"
+    assert apply_client_supplied_operator_name(root, "").operator == "unnamed (as root)"
 
 
 def test_uid_without_passwd_entry_counts_as_shared_account() -> None:

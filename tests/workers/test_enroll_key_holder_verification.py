@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from broker.clock import wall_clock_s
 from broker.errors import BundleRejectedError
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.roster import SignedTrustBundle
 from tests.workers.enrollment_harness import make_unreachable_endpoint
 from tests.workers.small_ca import SmallCA
@@ -19,17 +19,17 @@ def test_verify_bundle_rejects_bundles_not_validly_signed_by_the_pinned_ca() -> 
     endpoint, now = make_unreachable_endpoint("atlas"), wall_clock_s()
     right = ca.bundle(endpoint)
     assert verify_trust_bundle(right, ca.root, now).key_holders[0].endpoint == endpoint
-    signed = decode_body(right, SignedTrustBundle)
-    foreign = decode_body(evil.bundle(endpoint, pin=ca.pin), SignedTrustBundle)
+    signed = decode_untagged_struct(right, SignedTrustBundle)
+    foreign = decode_untagged_struct(evil.bundle(endpoint, pin=ca.pin), SignedTrustBundle)
     leaf = x509.load_pem_x509_certificate(ca.issue_server_chain_and_key("atlas")[0]).public_bytes(
         Encoding.DER
     )
     wrong = {
         "not a valid message": b"garbage",
-        "not signed by the pinned root": encode_body(foreign),
-        "signature": encode_body(replace(signed, signature=foreign.signature)),
+        "not signed by the pinned root": encode_untagged_struct(foreign),
+        "signature": encode_untagged_struct(replace(signed, signature=foreign.signature)),
         "different root": ca.bundle(endpoint, pin=evil.pin),
-        "not a CA certificate": encode_body(replace(signed, issuing=leaf)),
+        "not a CA certificate": encode_untagged_struct(replace(signed, issuing=leaf)),
         "expired": right,
     }
     for why, raw in wrong.items():

@@ -305,7 +305,7 @@ SILENT = PeerUnreachableError("did not answer")
         (TimeoutError("late"), "TimeoutError: late"),
     ],
 )
-def test_host_reachable_only_outside_its_roster_address_is_marked_unreachable(
+def test_host_that_answers_only_at_an_address_not_in_the_roster_is_marked_unreachable(
     result: HelloAnswer | Exception, unreached: str
 ) -> None:
     """Members would try only the address in the roster, so an answer elsewhere does not count.

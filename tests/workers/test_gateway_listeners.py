@@ -45,7 +45,7 @@ from workers.shared.httpserver.limits import HTTPServerLimits
 from workers.shared.httpserver.listener import open_tcp_listener
 from workers.shared.httpserver.server import (
     HTTPServer,
-    get_rate_limit_group,
+    get_rate_limit_key_for_address,
     get_tcp_connection_origin,
     normalize_address,
 )
@@ -435,8 +435,8 @@ def test_ipv6_clients_on_the_local_network_are_counted_individually() -> None:
         peer, _address = listener.accept()
         with peer:
             assert get_tcp_connection_origin(peer) == ConnectionOrigin("::1", is_near=True)
-    assert get_rate_limit_group(ConnectionOrigin("fd00::7", is_near=True)) == "fd00::7"
-    assert get_rate_limit_group(ConnectionOrigin("fd00::7")) == "fd00::/64"
+    assert get_rate_limit_key_for_address(ConnectionOrigin("fd00::7", is_near=True)) == "fd00::7"
+    assert get_rate_limit_key_for_address(ConnectionOrigin("fd00::7")) == "fd00::/64"
 
 
 @pytest.mark.parametrize(

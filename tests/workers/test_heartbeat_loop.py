@@ -347,7 +347,7 @@ def test_peer_error_is_logged_verbatim(
     )
 
 
-def test_recovery_of_a_key_holder_is_logged_at_info_level(
+def test_key_holder_that_answers_heartbeats_again_is_logged_at_info_level(
     heartbeat_loop: HeartbeatLoop,
     worker_context: WorkerContext,
     stub_broker: StubBroker,

@@ -17,7 +17,12 @@ from broker.runtime.settings import Settings
 from broker.units import UnixSeconds
 from broker.wire.console_api import HookRun
 from tests.support import eventually
-from workers.renewal.hook import HookCommand, HookProcessResult, PlainWaiter, run_hook_process
+from workers.renewal.hook import (
+    BlockingHookWaiter,
+    HookCommand,
+    HookProcessResult,
+    run_hook_process,
+)
 from workers.renewal.hook_log import HookRunLog
 from workers.renewal.hookset import HookSet, build_hook_environment
 from workers.renewal.logic import OUTPUT_BYTES_KEPT, RUNS_KEPT
@@ -26,8 +31,8 @@ from workers.shared.certificates.store import CertificateStore
 REPOSITORY = Path(__file__).parents[2]
 RUN_HOOK_PROGRAM = """
 import sys
-from workers.renewal.hook import HookCommand, PlainWaiter, run_hook_process
-run_hook_process(HookCommand("x", (sys.argv[1],), 60000), {}, PlainWaiter())
+from workers.renewal.hook import HookCommand, BlockingHookWaiter, run_hook_process
+run_hook_process(HookCommand("x", (sys.argv[1],), 60000), {}, BlockingHookWaiter())
 """
 
 
@@ -45,7 +50,7 @@ def run_hook(
 ) -> HookProcessResult:
     """Run `argv` as a hook and return the result."""
     command = HookCommand("test", argv, timeout_ms, user)
-    return run_hook_process(command, environment, PlainWaiter())
+    return run_hook_process(command, environment, BlockingHookWaiter())
 
 
 def is_process_running(pid: int) -> bool:
@@ -198,7 +203,7 @@ def test_hook_is_killed_when_the_worker_gets_sigkill(tmp_path: Path) -> None:
 @pytest.fixture
 def hook_set(paths: Paths, settings: Settings) -> HookSet:
     """A `HookSet` for a node that has no hooks configured yet."""
-    return HookSet(paths, settings, PlainWaiter())
+    return HookSet(paths, settings, BlockingHookWaiter())
 
 
 def make_hook_env_without_certificate(paths: Paths) -> dict[str, str]:
@@ -323,7 +328,7 @@ def test_known_hooks_still_run_after_the_settings_file_becomes_invalid(
     append_hooks_to_settings_file(paths, {"name": "web", "command": ["/bin/true"]})
     from broker.runtime.settings import load_settings  # noqa: PLC0415 (after the file is written)
 
-    hooks = HookSet(paths, load_settings(paths.settings), PlainWaiter())
+    hooks = HookSet(paths, load_settings(paths.settings), BlockingHookWaiter())
     paths.settings.write_text("[[hook]\n")
     assert [
         run.hook for run in hooks.run("deploy", "renewed", make_hook_env_without_certificate(paths))

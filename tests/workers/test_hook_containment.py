@@ -13,9 +13,9 @@ from broker.clock import boottime_ms
 from tests.support import eventually
 from tests.workers.test_hook import is_process_running, write_executable_shell_script
 from workers.renewal.hook import (
+    BlockingHookWaiter,
     HookCommand,
     HookProcessResult,
-    PlainWaiter,
     build_hook_process_environment,
     run_hook_process,
 )
@@ -45,7 +45,9 @@ def run_hook(
     *argv: str, timeout_ms: int = 5000, subreaper: Subreaper | None = None
 ) -> HookProcessResult:
     """Run `argv` as a hook and return the result."""
-    return run_hook_process(HookCommand("test", argv, timeout_ms), {}, PlainWaiter(), subreaper)
+    return run_hook_process(
+        HookCommand("test", argv, timeout_ms), {}, BlockingHookWaiter(), subreaper
+    )
 
 
 def write_daemonizing_hook_script(directory: Path, ending: str) -> tuple[str, Path]:
@@ -172,7 +174,7 @@ def test_hook_for_an_unknown_user_reports_a_readable_error(tmp_path: Path) -> No
     command = HookCommand(
         "x", (write_executable_shell_script(tmp_path, "true"),), 5000, user="no-such-user-here"
     )
-    result = run_hook_process(command, {}, PlainWaiter())
+    result = run_hook_process(command, {}, BlockingHookWaiter())
     assert result.exit == 127
     assert "user 'no-such-user-here' does not exist" in result.output
 
@@ -186,7 +188,7 @@ def test_hook_for_another_user_gets_that_home_and_no_root_session_variables(
     command = HookCommand("x", ("/usr/bin/env",), 5000, user="nobody")
     seen = dict(
         line.split("=", 1)
-        for line in run_hook_process(command, {}, PlainWaiter()).output.splitlines()
+        for line in run_hook_process(command, {}, BlockingHookWaiter()).output.splitlines()
     )
     assert seen["HOME"] == pwd.getpwnam("nobody").pw_dir
     assert (seen["USER"], seen["LOGNAME"]) == ("nobody", "nobody")
@@ -198,15 +200,18 @@ def test_hook_for_another_user_gets_that_home_and_no_root_session_variables(
 def test_confined_hook_has_no_new_privs_set() -> None:
     status = ("/bin/grep", "NoNewPrivs", "/proc/self/status")
     confined = HookCommand("x", status, 5000, user="nobody", confined=True)
-    assert run_hook_process(confined, {}, PlainWaiter()).output.split() == ["NoNewPrivs:", "1"]
+    assert run_hook_process(confined, {}, BlockingHookWaiter()).output.split() == [
+        "NoNewPrivs:",
+        "1",
+    ]
     named = HookCommand("x", status, 5000, user="nobody")
-    assert run_hook_process(named, {}, PlainWaiter()).output.split() == ["NoNewPrivs:", "0"]
+    assert run_hook_process(named, {}, BlockingHookWaiter()).output.split() == ["NoNewPrivs:", "0"]
 
 
 @AS_ROOT
 def test_hook_timeout_also_applies_to_a_hook_run_as_another_user() -> None:
     command = HookCommand("x", ("/bin/sleep", "60"), 200, user="nobody")
-    result = run_hook_process(command, {}, PlainWaiter())
+    result = run_hook_process(command, {}, BlockingHookWaiter())
     assert (result.timed_out, result.exit) == (True, -signal.SIGTERM)
 
 

@@ -19,16 +19,21 @@ from tests.workers.test_certificate_redeployment import (
 )
 from tests.workers.test_hook import is_process_running, write_executable_shell_script
 from workers.renewal.certificate_deployer import CertificateDeployer
-from workers.renewal.hook import SHUTDOWN_GRACE_MS, HookCommand, PlainWaiter, run_hook_process
+from workers.renewal.hook import (
+    SHUTDOWN_GRACE_MS,
+    BlockingHookWaiter,
+    HookCommand,
+    run_hook_process,
+)
 from workers.renewal.hook_log import HookRunLog
 from workers.renewal.hookset import HookSet
 from workers.renewal.probe import ServedCertificate, TLSPortProber
-from workers.shared.peers.threaded_calls import StoppedError
+from workers.shared.peers.threaded_calls import WorkerShuttingDownError
 
 SIGTERM_IGNORING_SCRIPT = "trap '' TERM; echo $$ > {pid}; echo begun; while :; do sleep 1; done"
 
 
-class StopOnFileWaiter(PlainWaiter):
+class StopOnFileWaiter(BlockingHookWaiter):
     """A waiter that signals shutdown once the file `when` exists."""
 
     def __init__(self, when: Path) -> None:
@@ -110,7 +115,7 @@ def test_deployment_interrupted_by_shutdown_is_resumed_by_the_next_worker(
     replace_hooks_with_shell_command(
         paths, "trap '' TERM; touch began; test -e mended || while :; do sleep 1; done"
     )
-    with pytest.raises(StoppedError):
+    with pytest.raises(WorkerShuttingDownError):
         deploy_new_certificate(make_deployer_stopped_by_file(paths, settings, began), ca)
     assert HookRunLog(paths).read_runs()[-1].cut_short
     restarted = make_certificate_deployer(paths, settings)
@@ -140,7 +145,7 @@ def test_no_hook_starts_after_shutdown_is_requested(
     asked = paths.home / "asked"
     asked.touch()
     replace_hooks_with_shell_command(paths, "touch began")
-    with pytest.raises(StoppedError):
+    with pytest.raises(WorkerShuttingDownError):
         deploy_new_certificate(make_deployer_stopped_by_file(paths, settings, asked), ca)
     assert not (paths.home / "began").exists()
     make_certificate_deployer(paths, settings).resume_interrupted_deployment()
@@ -158,7 +163,7 @@ def test_rollback_hooks_interrupted_by_shutdown_run_again_on_restart(
         "test -e mended && touch settled && exit 0; "
         f"test $(readlink $CERTMESH_LIVE_DIR) = v0001 || exit 1; touch {again}; sleep 60",
     )
-    with pytest.raises(StoppedError):
+    with pytest.raises(WorkerShuttingDownError):
         deploy_new_certificate(make_deployer_stopped_by_file(paths, settings, again), ca)
     restarted = make_certificate_deployer(paths, settings)
     assert read_live_version_name(restarted) == "v0001"
@@ -174,6 +179,6 @@ def test_shutdown_interrupts_probing_a_port_that_serves_the_old_certificate(tmp_
     )
     timer = threading.Timer(0.2, asked.touch)
     timer.start()
-    with pytest.raises(StoppedError):
+    with pytest.raises(WorkerShuttingDownError):
         prober.probe(("127.0.0.1:1",), "1", "nas.mesh.internal")
     timer.join()

@@ -18,7 +18,7 @@ from tests.workers.test_certificate_redeployment import (
 from tests.workers.test_hook_during_shutdown import make_deployer_stopped_by_file
 from tests.workers.worker_loop_helpers import get_logged_event_fields
 from workers.renewal.hook_attempts import TRIES_MAX
-from workers.shared.peers.threaded_calls import StoppedError
+from workers.shared.peers.threaded_calls import WorkerShuttingDownError
 
 RESTARTING_HOOK = "echo $CERTMESH_SERIAL >> runs; touch down; test -e quick || sleep 60"
 """A hook that, like `systemctl restart`, waits for the node while the node waits for it."""
@@ -36,7 +36,7 @@ def simulate_node_restart(paths: Paths, settings: Settings) -> bool:
     deployer = make_deployer_stopped_by_file(paths, settings, down)
     try:
         deployer.resume_interrupted_deployment()
-    except StoppedError:
+    except WorkerShuttingDownError:
         return False
     return True
 
@@ -56,7 +56,7 @@ def test_hook_that_restarts_the_node_counts_as_done_after_max_attempts(
     monkeypatch.setattr("workers.renewal.hook.SHUTDOWN_GRACE_MS", 50)
     deploy_new_certificate(make_certificate_deployer(paths, settings), ca)
     replace_hooks_with_shell_command(paths, RESTARTING_HOOK)
-    with pytest.raises(StoppedError):
+    with pytest.raises(WorkerShuttingDownError):
         deploy_new_certificate(
             make_deployer_stopped_by_file(paths, settings, paths.home / "down"), ca
         )
@@ -74,7 +74,7 @@ def test_hook_that_restarts_the_node_counts_as_done_after_max_attempts(
         read_serials_seen_by_hook(paths) == [deployer.build_deployment_report().serial] * TRIES_MAX
     )
     assert len(get_logged_event_fields(caplog, EventName.HOOK_GIVEN_UP)) == 1
-    with pytest.raises(StoppedError):
+    with pytest.raises(WorkerShuttingDownError):
         deploy_new_certificate(
             make_deployer_stopped_by_file(paths, settings, paths.home / "down"), ca
         )
@@ -92,7 +92,7 @@ def test_hook_that_succeeded_before_the_restart_is_not_run_again(
     replace_hooks_with_shell_command(paths, RESTARTING_HOOK)
     deployer = make_deployer_stopped_by_file(paths, settings, paths.home / "down")
     deployer.policy = replace(settings.renewal, probe=("tcp://127.0.0.1:1",))
-    with pytest.raises(StoppedError):
+    with pytest.raises(WorkerShuttingDownError):
         deploy_new_certificate(deployer, ca)
     assert simulate_node_restart(paths, settings)
     assert len(read_serials_seen_by_hook(paths)) == 1
@@ -121,6 +121,6 @@ def run_crl_hooks(paths: Paths, settings: Settings, down: Path) -> bool:
     down.unlink(missing_ok=True)
     try:
         make_deployer_stopped_by_file(paths, settings, down).run_hooks_for_event("crl_changed")
-    except StoppedError:
+    except WorkerShuttingDownError:
         return False
     return True

@@ -19,7 +19,7 @@ from tests.workers.test_hook import (
     run_hook_test_command,
     write_executable_shell_script,
 )
-from workers.renewal.hook import PlainWaiter
+from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.hookset import HookSet, build_hook_command, build_hook_environment
 from workers.shared.certificates.store import CertificateStore
 
@@ -54,7 +54,7 @@ done
 @pytest.fixture
 def hook_set(paths: Paths, settings: Settings) -> HookSet:
     """A `HookSet` for a node that has no hooks configured yet."""
-    return HookSet(paths, settings, PlainWaiter())
+    return HookSet(paths, settings, BlockingHookWaiter())
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ def test_hook_of_a_node_running_as_root_runs_as_nobody_unless_a_user_is_configur
         {"name": "plain", "command": ["/usr/bin/id", "-un"]},
         {"name": "named", "command": ["/usr/bin/id", "-un"], "user": "root"},
     )
-    hooks = HookSet(paths, settings, PlainWaiter())
+    hooks = HookSet(paths, settings, BlockingHookWaiter())
     runs = hooks.run("deploy", "renewed", make_hook_env_without_certificate(paths))
     assert [run.output for run in runs] == ["nobody\n", "root\n"]
 
@@ -152,7 +152,7 @@ def test_unknown_hook_user_setting_fails_the_hook_with_a_readable_error(
 ) -> None:
     paths.settings.write_text('[node]\nhook_user = "no-such-user-here"\n')
     append_hooks_to_settings_file(paths, {"name": "web", "command": ["/bin/true"]})
-    hooks = HookSet(paths, settings, PlainWaiter())
+    hooks = HookSet(paths, settings, BlockingHookWaiter())
     (run,) = hooks.run("deploy", "renewed", make_hook_env_without_certificate(paths))
     assert run.failed
     assert "user 'no-such-user-here' does not exist" in run.output
@@ -162,7 +162,7 @@ def test_unknown_hook_user_setting_fails_the_hook_with_a_readable_error(
 def test_hooks_d_script_runs_as_root_only_if_root_owns_it(paths: Paths, settings: Settings) -> None:
     paths.settings.write_text("")
     file = Path(write_executable_shell_script(paths.home / "hooks.d" / "deploy", "id -un", "who"))
-    hooks = HookSet(paths, settings, PlainWaiter())
+    hooks = HookSet(paths, settings, BlockingHookWaiter())
     (run,) = hooks.run("deploy", "renewed", make_hook_env_without_certificate(paths))
     assert run.output == "root\n"
     os.chown(file, pwd.getpwnam("nobody").pw_uid, -1)
@@ -184,7 +184,7 @@ def test_certbot_deploy_hook_runs_unmodified(
     store.install(ca.sign_csr(store.prepare_csr(), "nas"), ca.issuing, ca.root)
     script = CERTBOT_SCRIPT.replace("@ROOT@", str(tmp_path))
     write_executable_shell_script(paths.home / "hooks.d" / "deploy", script, "daemon.sh")
-    hooks = HookSet(paths, settings, PlainWaiter())
+    hooks = HookSet(paths, settings, BlockingHookWaiter())
     (run,) = hooks.run(
         "deploy", "renewed", build_hook_environment(store, store.load_live_certificate())
     )

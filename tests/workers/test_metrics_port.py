@@ -39,7 +39,7 @@ from tests.workers.test_hook import write_executable_shell_script
 from tests.workers.test_worker_main_loop import FakeWorkerLoop
 from workers.console.prometheus_collector import render_prometheus_text
 from workers.console.service import ConsoleService
-from workers.renewal.hook import PlainWaiter
+from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.hookset import HookSet
 from workers.shared.httpserver.limits import HTTPServerLimits
 from workers.shared.loop import run_worker_loop
@@ -104,7 +104,9 @@ def test_server_counts_requests_auth_failures_and_handshake_failures(
 def test_hook_runs_are_counted_by_result(paths: Paths, settings: Settings) -> BeforeAndAfter:
     write_executable_shell_script(paths.home / "hooks.d" / "deploy", "exit 3", "reload")
     meter = MetricsRecorder()
-    HookSet(paths, settings, PlainWaiter(), meter).run("deploy", "renewed", {"CERTMESH_SERIAL": ""})
+    HookSet(paths, settings, BlockingHookWaiter(), meter).run(
+        "deploy", "renewed", {"CERTMESH_SERIAL": ""}
+    )
     after = render_and_parse_samples(*meter.read())
     assert (
         get_metric_value(after, Metric.HOOK_RUNS_TOTAL, hook="deploy/reload", result="failed") == 1

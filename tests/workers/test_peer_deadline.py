@@ -17,7 +17,7 @@ from tests.workers.small_ca import DOMAIN, SmallCA
 from tests.workers.worker_loop_helpers import install_certificate_and_membership
 from workers.shared.certificates.key import make_key_and_csr
 from workers.shared.peers.session import PeerSession
-from workers.shared.peers.transport import pinned_context
+from workers.shared.peers.transport import create_pinned_root_tls_context
 
 NAME = f"pi.{DOMAIN}"
 
@@ -84,5 +84,5 @@ def test_each_request_on_reused_connection_gets_its_own_deadline(
 
 
 def test_pinned_context_uses_deadline_aware_socket_class(ca: SmallCA) -> None:
-    context = pinned_context(ca.root)
+    context = create_pinned_root_tls_context(ca.root)
     assert context.sslsocket_class is not ssl.SSLSocket

@@ -43,9 +43,9 @@ from workers.shared.peers.session import (
 from workers.shared.peers.threaded_calls import ANSWER_BYTES_MAX
 from workers.shared.peers.transport import (
     OutboundRequest,
+    create_pinned_root_tls_context,
     describe_request_error,
     open_https_session,
-    pinned_context,
 )
 
 WHOAMI_ANSWER = WhoAmIAnswer(host="nas", member_id="ab", role="member", serial="1", state="active")
@@ -141,7 +141,7 @@ def test_only_the_pinned_root_is_trusted_despite_ca_bundle_variables(
     monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(bundle))
     monkeypatch.setenv("CURL_CA_BUNDLE", str(bundle))
     monkeypatch.setenv("SSL_CERT_FILE", str(bundle))
-    context = pinned_context(ca.root)
+    context = create_pinned_root_tls_context(ca.root)
     with (
         FakeNode(ca, WHOAMI_ROUTES) as node,
         open_https_session(context, f"atlas.{DOMAIN}") as session,
@@ -165,7 +165,7 @@ def test_session_ignores_proxy_environment_variables(
 
 def test_session_rejects_plain_http_urls(ca: SmallCA) -> None:
     with (
-        open_https_session(pinned_context(ca.root), None) as session,
+        open_https_session(create_pinned_root_tls_context(ca.root), None) as session,
         pytest.raises(requests.exceptions.InvalidSchema),
     ):
         session.get("http://127.0.0.1:9/", timeout=1)
@@ -399,7 +399,7 @@ def test_aborted_session_makes_no_further_calls(
 
 
 def test_pinned_context_requires_tls_1_3(ca: SmallCA) -> None:
-    assert pinned_context(ca.root).minimum_version is ssl.TLSVersion.TLSv1_3
+    assert create_pinned_root_tls_context(ca.root).minimum_version is ssl.TLSVersion.TLSv1_3
 
 
 def test_fetch_root_raises_pin_mismatch_unless_the_root_matches(

@@ -17,7 +17,7 @@ from tests.workers.worker_loop_helpers import (
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.peers.session import PeerSession
 from workers.shared.peers.session_factory import SessionFactory, make_peer_session_factory
-from workers.shared.peers.transport import pinned_context
+from workers.shared.peers.transport import create_pinned_root_tls_context
 
 
 @pytest.fixture(scope="module")
@@ -72,9 +72,11 @@ def test_sessions_share_one_tls_context(
 
     def record_tls_context_creation(*roots: bytes) -> object:
         made.append(roots)
-        return pinned_context(*roots)
+        return create_pinned_root_tls_context(*roots)
 
-    monkeypatch.setattr("workers.shared.peers.session.pinned_context", record_tls_context_creation)
+    monkeypatch.setattr(
+        "workers.shared.peers.session.create_pinned_root_tls_context", record_tls_context_creation
+    )
     membership, open_peers = (
         install_certificate_and_membership(paths, ca),
         make_peer_session_factory(5),

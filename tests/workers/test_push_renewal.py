@@ -241,7 +241,7 @@ def test_rejected_signing_request_fails_without_retry() -> None:
     )
 
 
-def test_job_for_this_node_stops_member_renewals_once_calls_in_progress_finish() -> None:
+def test_pending_local_job_stops_new_member_renewals_but_lets_running_ones_finish() -> None:
     """An operator's rekey must not wait behind thousands of renewals."""
     broker, members = FakeBroker(HOSTS), FakePeers()
 

@@ -13,7 +13,7 @@ from broker.runtime.probe_target import TLSProbeTarget
 from broker.wire.console_api import CRLState
 from tests.workers.small_ca import SmallCA
 from workers.renewal.crl_check import probe_service_with_client_cert
-from workers.renewal.logic import REFUSED, SILENT, UNREACHABLE, infer_which_crl_service_loaded
+from workers.renewal.logic import REFUSED, SILENT, UNREACHABLE, infer_crl_loaded_by_service
 
 OK, BAD = "HTTP/1.1 200", "HTTP/1.1 400"
 
@@ -35,7 +35,7 @@ def test_crl_loaded_by_a_service_is_inferred_from_the_certificates_it_rejects(
     own: str, newest: str, always: str, none: str, has: CRLState
 ) -> None:
     reactions = {"own": own, "newest": newest, "always": always, "none": none}
-    assert infer_which_crl_service_loaded(reactions.__getitem__) == has
+    assert infer_crl_loaded_by_service(reactions.__getitem__) == has
 
 
 @contextmanager

@@ -461,7 +461,7 @@ def test_rejected_member_initiated_renewal_fails_with_detail_and_hint(
     ids=["older primary", "not granted"],
 )
 @pytest.mark.usefixtures("certificate_store")
-def test_service_certificate_error_tells_an_older_primary_from_a_missing_grant(
+def test_service_certificate_error_distinguishes_outdated_primary_from_missing_grant(
     paths: Paths, ca: SmallCA, hint: str, advice: str
 ) -> None:
     def raise_not_found(_: RecordedRequest) -> None:

@@ -128,14 +128,14 @@ def test_session_trusts_the_new_root_only_if_the_membership_lists_it(
             session.call(switched.endpoint(), "GET", WHOAMI[1], None, Ack)
 
 
-def test_both_copies_of_the_identity_mismatch_constant_are_equal() -> None:
+def test_identity_mismatch_constant_is_equal_in_logic_and_transport_modules() -> None:
     """The constant is duplicated so that `logic` need not import the HTTP stack."""
     assert logic.IDENTITY_MISMATCH == transport.IDENTITY_MISMATCH
 
 
 def test_pinned_context_trusts_only_the_given_roots(old_ca: SmallCA, new_ca: SmallCA) -> None:
     counts = [
-        transport.pinned_context(*roots).cert_store_stats()["x509_ca"]
+        transport.create_pinned_root_tls_context(*roots).cert_store_stats()["x509_ca"]
         for roots in ((old_ca.root,), (old_ca.root, new_ca.root))
     ]
     assert counts == [1, 2]

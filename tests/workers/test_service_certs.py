@@ -26,7 +26,7 @@ from tests.cli.sample_views import membership
 from tests.mesh.in_process_mesh import FakeClock, install_fake_clock
 from tests.pki.factories import create_test_ca, make_issuer_for_ca
 from tests.tls_devices import TLSDevice
-from workers.renewal.hook import PlainWaiter
+from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.service_certs import ServiceCertManager
 
 DAY_S = 86_400
@@ -48,7 +48,7 @@ class ServiceCertHarness:
                 root_pem=der_to_pem(root),
                 other_roots=self.others,
             ),
-            PlainWaiter(),
+            BlockingHookWaiter(),
             MetricsRecorder(),
         )
         self.directory, self.trust = paths.certificates / SERVICES_DIR, paths.trust
@@ -273,7 +273,7 @@ def test_failed_crl_reload_is_reported_and_retried(
     assert (harness.renew_due_and_get_error(), read_events(home)[-1]) == ("", "crl_changed")
 
 
-def test_crl_is_delivered_while_the_ca_refuses_to_renew(
+def test_new_crl_is_copied_to_the_service_even_if_certificate_renewal_is_rejected(
     clock: FakeClock, harness: ServiceCertHarness, tls: Path
 ) -> None:
     harness.add(place=str(tls))
@@ -289,7 +289,7 @@ def test_crl_is_delivered_while_the_ca_refuses_to_renew(
     ("copies", "word", "crl_reload", "runs"),
     [(False, "upload", None, 1), (False, "reload", None, 2), (True, "upload", False, 1)],
 )
-def test_only_a_command_that_needs_the_crl_runs_for_it(
+def test_crl_change_runs_the_service_command_only_if_it_needs_the_crl(
     harness: ServiceCertHarness, tls: Path, *, copies: bool, word: str, crl_reload: bool, runs: int
 ) -> None:
     command = (*log_events(tls.parent), word)
@@ -324,7 +324,7 @@ def test_copies_can_belong_to_numeric_ids_and_be_group_readable(
     }
 
 
-def test_repeated_add_applies_new_names_with_one_reload(
+def test_rerunning_cert_add_applies_new_names_with_one_reload(
     harness: ServiceCertHarness, home: Path
 ) -> None:
     harness.add(command=log_events(home))
@@ -334,7 +334,9 @@ def test_repeated_add_applies_new_names_with_one_reload(
     assert read_events(home) == ["issued", "renewed"]
 
 
-def test_repeated_add_applies_key_type_and_common_name(harness: ServiceCertHarness) -> None:
+def test_rerunning_cert_add_reissues_only_if_key_type_or_common_name_changes(
+    harness: ServiceCertHarness,
+) -> None:
     harness.names = ("printer.home.internal",)
     harness.add()
     for count, options in enumerate(({"key": "p384"}, {"key": "p384", "dns_common_name": True}), 2):
@@ -342,7 +344,7 @@ def test_repeated_add_applies_key_type_and_common_name(harness: ServiceCertHarne
         assert harness.sign_count == count
 
 
-def test_services_of_an_earlier_release_leave_the_host_directory(
+def test_service_certificates_from_an_earlier_release_are_moved_out_of_host_directory(
     harness: ServiceCertHarness, paths: Paths
 ) -> None:
     harness.add()
@@ -373,7 +375,7 @@ def printer(harness: ServiceCertHarness, home: Path) -> Iterator[TLSDevice]:
         yield device
 
 
-def test_device_that_restarts_slowly_ends_as_served(
+def test_deployment_state_becomes_served_once_a_slowly_restarting_device_is_back(
     clock: FakeClock, harness: ServiceCertHarness, printer: TLSDevice, home: Path
 ) -> None:
     printer.stop()
@@ -388,7 +390,7 @@ def test_device_that_restarts_slowly_ends_as_served(
 
 
 @pytest.mark.long
-def test_device_that_ignores_the_upload_ends_as_stale(
+def test_deployment_is_rolled_back_as_stale_if_the_device_keeps_its_old_certificate(
     clock: FakeClock, harness: ServiceCertHarness, printer: TLSDevice, home: Path
 ) -> None:
     clock.advance(240_000)

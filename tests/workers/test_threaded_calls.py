@@ -9,8 +9,8 @@ from broker.errors import PeerUnreachableError
 from tests.support import eventually
 from workers.shared.peers import threaded_calls
 from workers.shared.peers.threaded_calls import (
-    StoppedError,
     ThreadedCalls,
+    WorkerShuttingDownError,
     run_blocking_call_with_heartbeats,
 )
 
@@ -151,10 +151,10 @@ def test_run_with_heartbeat_aborts_call_on_stop(monkeypatch: pytest.MonkeyPatch)
     waiter, session = FakeWaiter(), BlockingSession()
     monkeypatch.setattr(threaded_calls, "POLL_INTERVAL_MS", 20)
     threading.Timer(0.05, waiter.stop.set).start()
-    with pytest.raises(StoppedError):
+    with pytest.raises(WorkerShuttingDownError):
         run_blocking_call_with_heartbeats(waiter, session, session.call)
     assert session.end.is_set()
-    with pytest.raises(StoppedError):
+    with pytest.raises(WorkerShuttingDownError):
         run_blocking_call_with_heartbeats(waiter, session, pytest.fail)
 
 

@@ -11,7 +11,7 @@ import pytest
 from cryptography import x509
 
 from tests.workers.small_ca import DOMAIN, SmallCA
-from workers.renewal.hook import PlainWaiter
+from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.logic import decide_deployment_outcome
 from workers.renewal.probe import (
     NAME_LENGTH_MAX,
@@ -83,7 +83,7 @@ def test_unrelated_certificate_is_reported_with_its_subject_and_issuer(
     with run_tls_server(ca, tmp_path, host="printer") as (target, serial, _):
         seen = fetch_served_certificate(target, APP)
         results = TLSPortProber(
-            PlainWaiter(), probe_function=lambda *_: seen
+            BlockingHookWaiter(), probe_function=lambda *_: seen
         ).probe_each_target_once((target,), "1", APP)
         verdict = decide_deployment_outcome((), results, may_roll_back=False)
     assert seen.serial == serial
@@ -106,7 +106,7 @@ def test_names_from_an_unrelated_certificate_are_sanitized_and_truncated(
 def test_prober_checks_every_port_and_names_the_one_serving_an_old_certificate() -> None:
     served = {"tcp://a:1": "aa", "tcp://b:2": "old"}
     prober = TLSPortProber(
-        PlainWaiter(),
+        BlockingHookWaiter(),
         wait_ms=300,
         probe_function=lambda target, _: ServedCertificate(served[target]),
     )

@@ -71,7 +71,9 @@ def test_supervisord_tick_events_do_not_count_as_pending_state_transitions() -> 
         )
 
 
-def test_idle_watchdog_reports_without_asking_supervisord_until_an_event(paths: Paths) -> None:
+def test_idle_watchdog_reports_cached_process_states_until_a_supervisord_event(
+    paths: Paths,
+) -> None:
     supervisor, client = mock.Mock(), mock.Mock(beat_every_ms=5000)
     supervisor.list_processes.return_value = (ProcessInfo("broker", "broker", 7, "RUNNING", 0),)
     client.collect.return_value = []
@@ -94,7 +96,7 @@ def test_idle_watchdog_reports_without_asking_supervisord_until_an_event(paths: 
         count_reports_and_table_reads(BUSY_MS + 1000)
         assert count_reports_and_table_reads(30_000) == (6, 0)
         assert count_reports_and_table_reads(8000, answered=False) == (4, 3)
-        watchdog.stay_busy(boottime_ms())
+        watchdog.start_frequent_checks(boottime_ms())
         assert count_reports_and_table_reads(5000) == (5, 5)
 
 

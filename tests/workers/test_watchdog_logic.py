@@ -24,12 +24,12 @@ from workers.watchdog.logic import (
     RestartPlan,
     StepDownOnShutdownRequest,
     build_step_down_request,
-    confirm_workers_missing_heartbeats,
     plan_operator_requested_restarts,
     plan_restarts_of_fatal_programs,
     plan_supervisord_group_changes,
     select_processes_to_kill,
     update_restart_counts,
+    update_suspected_hung_workers,
 )
 
 DEAD_AFTER_MS = 15_000
@@ -77,38 +77,34 @@ def test_count_restarts_drops_programs_removed_from_supervisord() -> None:
 
 def test_process_that_recovers_between_checks_is_not_confirmed_overdue() -> None:
     """After a system suspend, every process is briefly overdue."""
-    suspects, confirmed = confirm_workers_missing_heartbeats(
+    suspects, confirmed = update_suspected_hung_workers(
         {}, [_make_overdue_process()], _as_millis(1000)
     )
     assert confirmed == ()
-    suspects, confirmed = confirm_workers_missing_heartbeats(
-        suspects, [], _as_millis(1000 + CONFIRM_MS)
-    )
-    suspects, confirmed = confirm_workers_missing_heartbeats(
+    suspects, confirmed = update_suspected_hung_workers(suspects, [], _as_millis(1000 + CONFIRM_MS))
+    suspects, confirmed = update_suspected_hung_workers(
         suspects, [_make_overdue_process()], _as_millis(2000 + CONFIRM_MS)
     )
     assert confirmed == ()
 
 
 def test_process_that_stays_overdue_for_the_confirmation_period_is_judged_hung() -> None:
-    suspects, _ = confirm_workers_missing_heartbeats(
-        {}, [_make_overdue_process()], _as_millis(1000)
-    )
-    suspects, confirmed = confirm_workers_missing_heartbeats(
+    suspects, _ = update_suspected_hung_workers({}, [_make_overdue_process()], _as_millis(1000))
+    suspects, confirmed = update_suspected_hung_workers(
         suspects, [_make_overdue_process()], _as_millis(1000 + CONFIRM_MS - 1)
     )
     assert confirmed == ()
-    _, confirmed = confirm_workers_missing_heartbeats(
+    _, confirmed = update_suspected_hung_workers(
         suspects, [_make_overdue_process()], _as_millis(1000 + CONFIRM_MS)
     )
     assert confirmed == (_make_overdue_process(),)
 
 
 def test_broker_restart_resets_the_timer_that_confirms_a_process_is_overdue() -> None:
-    suspects, _ = confirm_workers_missing_heartbeats(
+    suspects, _ = update_suspected_hung_workers(
         {}, [_make_overdue_process(boot_id="b1")], _as_millis(0)
     )
-    _, confirmed = confirm_workers_missing_heartbeats(
+    _, confirmed = update_suspected_hung_workers(
         suspects, [_make_overdue_process(boot_id="b2")], _as_millis(5000)
     )
     assert confirmed == ()

@@ -60,7 +60,7 @@ def test_report_includes_state_restart_count_and_uptime() -> None:
         (make_console_process_info(), None, None, False),
     ],
 )
-def test_process_exit_counts_as_unrecorded_only_until_the_watchdog_records_it(
+def test_has_unrecorded_exit_is_true_only_for_an_exit_not_yet_seen_by_the_watchdog(
     seen: ProcessInfo, life: ProcessInstance, past: ExitRecord | None, *, ended: bool
 ) -> None:
     assert has_unrecorded_exit(seen, life, past) is ended

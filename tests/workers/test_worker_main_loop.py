@@ -456,7 +456,7 @@ def test_once_flag_without_a_broker_exits_with_temporary_failure(
     assert not loop.iterations
 
 
-def test_context_node_fetches_the_node_view_from_the_broker(
+def test_worker_context_fetches_the_node_view_from_the_broker(
     stub_broker: StubBroker, settings: Settings, paths: Paths
 ) -> None:
     hosts: list[str] = []
@@ -473,5 +473,5 @@ def test_context_node_fetches_the_node_view_from_the_broker(
 @pytest.mark.parametrize(
     ("due_ms", "aligned_ms"), [(10_000, 10_000), (14_749, 10_000), (14_750, 15_000)]
 )
-def test_aligned_timer_is_at_most_slightly_late(due_ms: int, aligned_ms: int) -> None:
+def test_align_deadline_delays_a_timer_only_slightly(due_ms: int, aligned_ms: int) -> None:
     assert align_deadline_ms(due_ms, 5000) == aligned_ms

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from broker.runtime.paths import Paths
-from broker.runtime.xmlrpc import FaultError, call_xmlrpc_method
+from broker.runtime.xmlrpc import XMLRPCFaultError, call_xmlrpc_method
 
 TABLE = [
     {"name": "a<b&c", "group": "g", "pid": 17, "statename": "RUNNING", "exitstatus": -1},
@@ -73,7 +73,7 @@ def test_fault_response_raises_fault_error_with_its_code(paths: Paths) -> None:
     fault = xmlrpc.client.dumps(xmlrpc.client.Fault(6, "SHUTDOWN_STATE"))
     with (
         running_xmlrpc_server(paths.supervisor_socket, lambda _: make_http_200_response(fault)),
-        pytest.raises(FaultError, match="SHUTDOWN_STATE") as caught,
+        pytest.raises(XMLRPCFaultError, match="SHUTDOWN_STATE") as caught,
     ):
         call_xmlrpc_method(paths.supervisor_socket, "m", (), 2.0)
     assert caught.value.number == 6

@@ -94,7 +94,7 @@ class AccountHandler:
 
     async def change_account_key(self, _request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:
         """Change an account's key to the one that signed the inner JWS (RFC 8555, 7.3.5)."""
-        signer, inner = signed.signing_account, _parse_inner_jws(signed.message.payload)
+        signer, inner = signed.signing_account, _parse_payload_as_jws(signed.message.payload)
         if inner.header.jwk is None:
             raise make_malformed_error("the inner JWS must contain the new key in jwk")
         check_protected_header(inner.header, signed.message.header.url)
@@ -173,7 +173,7 @@ def get_sanitized_user_agent(request: HTTPRequest) -> str:
     return agent[:CLIENT_LENGTH_MAX]
 
 
-def _parse_inner_jws(payload: bytes) -> ParsedJWS:
+def _parse_payload_as_jws(payload: bytes) -> ParsedJWS:
     try:
         return _parse_nested_jws(msgspec.json.decode(payload), "payload")
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):

@@ -37,7 +37,7 @@ class PrimaryRelay:
         self._calls: ThreadedCalls[int, RelayedACMEReply] = ThreadedCalls()
         self._waiting: dict[int, tuple[PeerSession, asyncio.Future[RelayedACMEReply]]] = {}
         asyncio.get_running_loop().add_reader(
-            self._calls.wakeup.fileno(), self._deliver_finished_relay_results
+            self._calls.wakeup.fileno(), self._complete_finished_relay_requests
         )
 
     async def request(self, primary: NodeEndpoint, request: ACMERequest) -> ACMEReply:
@@ -78,7 +78,7 @@ class PrimaryRelay:
                 self._idle.pop().close()
         return self._idle.pop() if self._idle else self._open(self._paths, membership)
 
-    def _deliver_finished_relay_results(self) -> None:
+    def _complete_finished_relay_requests(self) -> None:
         for call_id, result in self._calls.collect_finished().items():
             session, future = self._waiting.pop(call_id)
             if isinstance(result, MeshError) or len(self._idle) >= IDLE_SESSIONS_MAX:

@@ -155,8 +155,12 @@ class ACMEServer:
         accounts = AccountHandler(primary, self._verifier)
         orders = OrderHandler(primary, self._verifier)
         signed = (
-            ("directory", "Get the directory.", self._as_post_as_get(self._serve_directory)),
-            ("new-nonce", "Get a nonce.", self._as_post_as_get(_serve_new_nonce)),
+            (
+                "directory",
+                "Get the directory.",
+                self._wrap_handler_for_post_as_get(self._serve_directory),
+            ),
+            ("new-nonce", "Get a nonce.", self._wrap_handler_for_post_as_get(_serve_new_nonce)),
             ("new-account", "Create or look up an account.", accounts.create_or_find_account),
             ("account/{account}", "Get or update an account.", accounts.get_or_update_account),
             ("account/{account}/orders", "List an account's orders.", accounts.list_orders),
@@ -206,7 +210,7 @@ class ACMEServer:
             ),
         )
 
-    def _as_post_as_get(self, serve: Serve) -> SignedHandler:
+    def _wrap_handler_for_post_as_get(self, serve: Serve) -> SignedHandler:
         """Return a handler that answers a signed request like a GET (RFC 8555, 6.3)."""
 
         async def handle(request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:

@@ -66,7 +66,7 @@ def make_leave_pending_result() -> ApprovalResult:
     return ApprovalResult(approve=None, operator="", reason="")
 
 
-def make_crash_denial(error: Exception) -> ApprovalResult:
+def make_denial_for_decider_exception(error: Exception) -> ApprovalResult:
     """Return the denial of a join request whose approval backend raised an exception."""
     return make_denial(f"the decider failed: {type(error).__name__}")
 

@@ -14,7 +14,10 @@ from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
 from workers.approval.decider import ApprovalDecider
 from workers.approval.lease_renewer import LeaseRenewer
-from workers.approval.logic import describe_pending_approval_count, make_crash_denial
+from workers.approval.logic import (
+    describe_pending_approval_count,
+    make_denial_for_decider_exception,
+)
 from workers.shared.loop import IterationResult, WorkerContext
 
 PERIOD_MS = 10_000
@@ -81,7 +84,7 @@ class ApprovalLoop:
             raise
         except Exception as error:  # noqa: BLE001 (any decider failure is a denial)
             log_crash(error)
-            decision = make_crash_denial(error)
+            decision = make_denial_for_decider_exception(error)
             log(EventName.DECIDER_CRASHED, host=item.host, reason=decision.reason)
             return decision
 

@@ -32,8 +32,8 @@ from workers.shared.peers.external_post import (
     post_to_external_server,
 )
 from workers.shared.peers.threaded_calls import (
-    StoppedError,
     Waiter,
+    WorkerShuttingDownError,
     run_blocking_call_with_heartbeats,
 )
 
@@ -44,9 +44,12 @@ def post_webhook_request(
     """POST a signed request to the webhook and return the HTTP response.
 
     `timeout_ms` covers the whole exchange. The connection is aborted if the call is abandoned.
-    Raises: RetryableWebhookError: The webhook was unreachable or timed out. MalformedMessageError:
-    The response is too large or is not valid HTTP. StoppedError: The process was asked to stop.
-    LeaseLostError: The request was reassigned to another worker.
+
+    Raises:
+        RetryableWebhookError: The webhook was unreachable or timed out.
+        MalformedMessageError: The response is too large or is not valid HTTP.
+        WorkerShuttingDownError: The process was asked to stop.
+        LeaseLostError: The request was reassigned to another worker.
     """
     sockets = OpenSockets()
     headers = {
@@ -169,7 +172,7 @@ class WebhookDecider:
         )
         try:
             reply = post_webhook_request(waiter, config.context, config.url, request, timeout_ms)
-        except StoppedError:
+        except WorkerShuttingDownError:
             return None
         signature = reply.headers.get(SIGNATURE_HEADER.lower(), "")
         return verify_and_parse_response(

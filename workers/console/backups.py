@@ -10,14 +10,14 @@ from workers.shared.httpserver.routes import (
     Route,
     make_json_response,
 )
-from workers.shared.httpserver.trust_cache import TrustDataCache
+from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
 
 CREATE_TIMEOUT_MS = 600_000
 """Time to copy, encrypt, read back and verify a journal of a million rows."""
 LIST_TIMEOUT_MS = 30_000
 
 
-_trust = TrustDataCache()
+_trust = CACertificateAndCRLCache()
 
 
 async def _get_ca_certificates(_request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:

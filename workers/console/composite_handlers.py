@@ -48,7 +48,7 @@ HOOK_QUEUE_MS = 30_000
 CERTIFICATE_FILES = ("cert", "key", "chain", "fullchain", "combined")
 
 
-class LocalNodeHandler:
+class LocalNodeAPIHandler:
     """Handlers that use this machine's settings and files, and that create invites."""
 
     def __init__(

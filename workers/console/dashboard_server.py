@@ -76,10 +76,10 @@ class DashboardServer:
             start_http_server_on_port(self.server, self._address, "listen.dashboard")
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
-        return await self._dispatcher_selector(request).handle_request(request)
+        return await self._page_or_api_router(request).handle_request(request)
 
     @cached_property
-    def _dispatcher_selector(self) -> Callable[[web.BaseRequest], RequestDispatcher]:
+    def _page_or_api_router(self) -> Callable[[web.BaseRequest], RequestDispatcher]:
         """Return the function that routes a request to the dashboard pages or to the API."""
         return self._load_site()
 
@@ -100,7 +100,7 @@ class DashboardServer:
         )
         api_dispatcher = RequestDispatcher(api, *common, guard=guard)
 
-        def choose_dispatcher(request: web.BaseRequest) -> RequestDispatcher:
+        def choose_page_or_api_dispatcher(request: web.BaseRequest) -> RequestDispatcher:
             path = request.rel_url.raw_path
             # For unknown paths, browsers get an HTML error and other clients get JSON.
             is_unknown_page = not api.has_path(path) and "text/html" in request.headers.get(
@@ -108,7 +108,7 @@ class DashboardServer:
             )
             return page_dispatcher if pages.has_path(path) or is_unknown_page else api_dispatcher
 
-        return choose_dispatcher
+        return choose_page_or_api_dispatcher
 
     def open_port_and_get_address(self) -> str:
         """Open the port, on a random port number if none is configured, and return its address."""
@@ -126,7 +126,7 @@ class DashboardServer:
     def _log_auth_failure(self, caller: Caller | None, error: MeshError) -> None:
         if error.code not in (ErrorCode.BAD_CREDENTIAL, ErrorCode.FORBIDDEN):
             return
-        count = self._log_throttle.try_acquire_and_count_occurrences(
+        count = self._log_throttle.count_occurrences_unless_throttled(
             "callers", boottime_ms(), LOG_INTERVAL_MS
         )
         if not count:

@@ -66,7 +66,9 @@ class HTTPSDashboard:
             raise ConflictError(
                 f"the dashboard is already open on port {open_port}", hint="leave out --port"
             )
-        return f"https://{join_host_port(self._choose_host(names), open_port)}"
+        return (
+            f"https://{join_host_port(self._choose_host_from_certificate_sans(names), open_port)}"
+        )
 
     def round(self) -> None:
         """Close the listener if nobody can log in, or else pick up a renewed certificate."""
@@ -91,7 +93,7 @@ class HTTPSDashboard:
         self._version = material.directory
         return context, leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
 
-    def _choose_host(self, names: x509.SubjectAlternativeName) -> str:
+    def _choose_host_from_certificate_sans(self, names: x509.SubjectAlternativeName) -> str:
         """Choose the host for the dashboard's URL from this node's certificate SANs.
 
         An IP address is preferred, because it needs no DNS record.

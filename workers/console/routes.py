@@ -35,7 +35,7 @@ from broker.wire.renewal import ForceRenewal, HookTestReply
 from broker.wire.watchdog import RestartProcess
 from workers.console.audit import AUDIT_ROUTES
 from workers.console.backups import BACKUP_ROUTES
-from workers.console.composite_handlers import RUNS_SHOWN, LocalNodeHandler
+from workers.console.composite_handlers import RUNS_SHOWN, LocalNodeAPIHandler
 from workers.console.failover import FAILOVER_ROUTES
 from workers.console.guests import ACME_ROUTES, GUEST_ROUTES
 from workers.console.inventory import INVENTORY_ROUTES
@@ -252,7 +252,7 @@ ENROLLMENT_ROUTES = (
 )
 
 
-def build_local_node_routes(handler: LocalNodeHandler) -> tuple[Route, ...]:
+def build_local_node_routes(handler: LocalNodeAPIHandler) -> tuple[Route, ...]:
     """Return the routes that use this machine's settings and files."""
     return (
         Route(

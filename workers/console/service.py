@@ -17,7 +17,7 @@ from broker.runtime.logs import log
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.wire.console_api import OpenDashboardSessionBody
-from workers.console.composite_handlers import LocalNodeHandler
+from workers.console.composite_handlers import LocalNodeAPIHandler
 from workers.console.dashboard_server import DashboardServer
 from workers.console.journal_event_stream import EventStreamHandler
 from workers.console.logic import require_node_user_or_root
@@ -144,19 +144,19 @@ class ConsoleService:
         return self._https.sessions, await self._https.open_and_get_origin(body.port)
 
 
-async def _refuse_to_open_dashboard(_body: OpenDashboardSessionBody) -> tuple[SessionStore, str]:
+async def _raise_dashboard_unavailable(_body: OpenDashboardSessionBody) -> tuple[SessionStore, str]:
     raise UnavailableError("these routes are not part of a running console")
 
 
 def build_admin_api_routes(
-    settings: Settings, paths: Paths, open_dashboard: OpenDashboard = _refuse_to_open_dashboard
+    settings: Settings, paths: Paths, open_dashboard: OpenDashboard = _raise_dashboard_unavailable
 ) -> tuple[Route, ...]:
     """Return all admin API routes, for both the socket and the dashboard port."""
     secret_source = IdempotentSecretGenerator(secrets.token_bytes(32))
     login_links = LoginLinkHandler(open_dashboard)
     routes = BROKER_ROUTES + TokenHandler(secret_source).routes() + login_links.routes()
     routes += EventStreamHandler(paths).routes()
-    local = build_local_node_routes(LocalNodeHandler(settings, paths, secret_source))
+    local = build_local_node_routes(LocalNodeAPIHandler(settings, paths, secret_source))
     return append_openapi_document_route(routes + local + HealthHandler().routes())
 
 

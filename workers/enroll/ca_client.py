@@ -97,7 +97,7 @@ class CAClient(msgspec.Struct):
             {"Authorization": f"Bearer {secret}"},
             self._list_candidate_urls(f"/v1/join/{ticket_id}"),
         )
-        return self._send_secret_to_key_holder(
+        return self._send_request_to_verified_key_holder(
             "the ticket", lambda session: session.get(urls, JoinAnswer, headers=headers)
         )
 
@@ -129,11 +129,11 @@ class CAClient(msgspec.Struct):
             f"the {'invite' if body.invite else 'TOTP code'}",
             self._list_candidate_urls("/v1/join"),
         )
-        return self._send_secret_to_key_holder(
+        return self._send_request_to_verified_key_holder(
             secret_name, lambda session: session.post(urls, body, JoinAnswer)
         )
 
-    def _send_secret_to_key_holder(
+    def _send_request_to_verified_key_holder(
         self, secret_name: str, send: Callable[[PinnedSession], JoinAnswer]
     ) -> JoinAnswer:
         """Send a request that contains a secret, but only to a verified key holder.

@@ -71,7 +71,7 @@ class KeyHolderVerifier:
         self, error: PeerUnreachableError, secret_name: str
     ) -> PeerUnreachableError:
         """Return a more specific error if the server was rejected as not a key holder."""
-        names = self._rejected_names or self._names_rejected_by_hostname_check(error)
+        names = self._rejected_names or self._guess_server_name_after_mismatch(error)
         if not names:
             return error
         primary = self.get_verified_primary_endpoint()
@@ -86,7 +86,7 @@ class KeyHolderVerifier:
             "there",
         )
 
-    def _names_rejected_by_hostname_check(self, error: PeerUnreachableError) -> list[str]:
+    def _guess_server_name_after_mismatch(self, error: PeerUnreachableError) -> list[str]:
         """Return the name of the server that probably caused a TLS host name mismatch.
 
         The list holds the server that sent the trust bundle if `error` is such a mismatch and that

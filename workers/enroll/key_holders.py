@@ -15,7 +15,7 @@ from cryptography.x509.oid import NameOID
 
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
 from broker.errors import BundleRejectedError, MeshError
-from broker.wire.codec import decode_body
+from broker.wire.codec import decode_untagged_struct
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import BUNDLE_LABEL, KeyHolder, SignedTrustBundle, TrustBundleContents
 from workers.shared.certificates.leaf_validation import (
@@ -41,11 +41,11 @@ def verify_trust_bundle(raw: bytes, root: bytes, now: int) -> TrustBundleContent
         BundleRejectedError: Verification failed. The detail names the check.
     """
     try:
-        signed = decode_body(raw, SignedTrustBundle)
+        signed = decode_untagged_struct(raw, SignedTrustBundle)
         issuing = parse_certificate(signed.issuing, "issuing certificate")
         _check_issuing_certificate(issuing, parse_certificate(root, "root certificate"), now)
         _check_trust_bundle_signature(issuing, signed)
-        body = decode_body(signed.body, TrustBundleContents)
+        body = decode_untagged_struct(signed.body, TrustBundleContents)
         if body.pin != compute_sha256_fingerprint(root):
             raise BundleRejectedError("it names a different root certificate")
     except MeshError as error:

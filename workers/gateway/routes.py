@@ -53,7 +53,7 @@ from workers.shared.httpserver.routes import (
     IntQueryParameter,
     Route,
 )
-from workers.shared.httpserver.trust_cache import TrustDataCache
+from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
 
 PEM_CHAIN = "application/pem-certificate-chain"
 BUNDLE_VERSION_QUERY = (
@@ -74,7 +74,7 @@ TEST_PAGE = b"""<!doctype html>
 """
 
 
-async def _serve_test_page(_request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
+async def _serve_trust_test_page(_request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
     return HTTPResponse(TEST_PAGE, content_type=logic.HTML_TYPE, headers=logic.HTML_HEADERS)
 
 
@@ -109,7 +109,7 @@ def _build_root_pem_response(
     return HTTPResponse(pem.encode(), content_type=PEM_CHAIN)
 
 
-_trust = TrustDataCache()
+_trust = CACertificateAndCRLCache()
 
 
 async def _serve_der_crl(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
@@ -140,7 +140,7 @@ def _build_renew_service_certificate_request(request: HTTPRequest) -> IssueServi
     )
 
 
-def _build_ssh_host_request(request: HTTPRequest) -> CertifySSHHost:
+def _build_certify_ssh_host_request(request: HTTPRequest) -> CertifySSHHost:
     body = request.get_typed_body(SSHHostKeyBody)
     return CertifySSHHost(body.public_key, body.served_serial, request.peer)
 
@@ -153,7 +153,7 @@ def _build_renew_expired_certificate_request(request: HTTPRequest) -> RenewExpir
     )
 
 
-def _build_crl_test_certificates_request(request: HTTPRequest) -> IssueCRLTestCertificates:
+def _build_request_for_revoked_test_certs(request: HTTPRequest) -> IssueCRLTestCertificates:
     """Build the broker request for revoked certificates that test a service's CRL."""
     return IssueCRLTestCertificates(
         peer=request.peer, csr=request.get_typed_body(CRLTestCertificatesBody).csr
@@ -235,7 +235,7 @@ ENROLL_ROUTES = (
         path="/",
         summary="Show a page that opens without a warning once a browser trusts the root.",
         reply=Ack,
-        serve=_serve_test_page,
+        serve=_serve_trust_test_page,
         media="text/html",
     ),
     Route(
@@ -349,7 +349,7 @@ MESH_ROUTES = (
         path="/v1/ssh/host",
         summary="Get a certificate for the caller's SSH host key, renewing it if it is due.",
         body=SSHHostKeyBody,
-        build_request=_build_ssh_host_request,
+        build_request=_build_certify_ssh_host_request,
         reply=SSHHostCertificate,
         timeout_ms=SIGNING_TIMEOUT_MS,
     ),
@@ -358,7 +358,7 @@ MESH_ROUTES = (
         path="/v1/listed",
         summary="Issue two already revoked certificates to test which CRL a service has loaded.",
         body=CRLTestCertificatesBody,
-        build_request=_build_crl_test_certificates_request,
+        build_request=_build_request_for_revoked_test_certs,
         reply=CRLTestCertificatesReply,
     ),
     Route(

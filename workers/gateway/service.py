@@ -124,7 +124,7 @@ class Gateway:
     def _log_auth_failure(self, caller: Caller | None, error: MeshError) -> None:
         if error.code not in AUTH_FAILURE_CODES or caller is None or caller.peer is None:
             return
-        count = self._log_throttle.try_acquire_and_count_occurrences(
+        count = self._log_throttle.count_occurrences_unless_throttled(
             "members", boottime_ms(), LOG_INTERVAL_MS
         )
         if count:

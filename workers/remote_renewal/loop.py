@@ -36,7 +36,7 @@ from workers.shared.peers.parallel_calls import PeerSessionProtocol
 from workers.shared.peers.session_factory import make_peer_session_factory
 from workers.shared.peers.threaded_calls import (
     GRACE_MS,
-    StoppedError,
+    WorkerShuttingDownError,
     run_blocking_call_with_heartbeats,
 )
 from workers.shared.push_renewal.report import RenewalStats
@@ -114,7 +114,7 @@ class RemoteRenewalLoop:
             return IterationResult(state=logic.describe_why_worker_is_idle(node))
         try:
             return self._run_renewals_on_behalf_of_primary(ctx, membership, primary_term)
-        except StoppedError:
+        except WorkerShuttingDownError:
             return IterationResult()
         except MeshError as error:
             return self._disconnect_and_plan_retry(error, membership.host)
@@ -161,7 +161,7 @@ class RemoteRenewalLoop:
 
         Raises:
             MeshError: The primary rejected the key or is unreachable, or the key cannot be stored.
-            StoppedError: The process is shutting down.
+            WorkerShuttingDownError: The process is shutting down.
         """
         primary = primary_term[0]
         pair = load_worker_key_pair(self._paths)

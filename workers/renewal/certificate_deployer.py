@@ -40,14 +40,14 @@ from workers.renewal.logic import (
 )
 from workers.renewal.probe import TLSPortProber
 from workers.renewal.reusable_certificate import (
-    CertificateCriteria,
+    CertificateDeploymentRequirements,
     find_newer_undeployed_certificate,
     is_certificate_reusable,
 )
 from workers.shared.certificates.leaf_validation import parse_certificate
 from workers.shared.certificates.store import CertificateStore, RepairResult
 from workers.shared.certificates.versions import LiveCertificate
-from workers.shared.peers.threaded_calls import StoppedError
+from workers.shared.peers.threaded_calls import WorkerShuttingDownError
 
 RETRYABLE_STATES: frozenset[ServedState] = frozenset({"failed", "stale"})
 """Deployment states that a retry may fix."""
@@ -100,7 +100,7 @@ class CertificateDeployer(msgspec.Struct):
             return self._run_deploy_hooks_and_probes(live, event, installed.previous)
 
     def find_undeployed_certificate(
-        self, criteria: CertificateCriteria, now: UnixSeconds
+        self, criteria: CertificateDeploymentRequirements, now: UnixSeconds
     ) -> LiveCertificate | None:
         """Return a certificate on disk that still has to be deployed, if there is one.
 
@@ -200,7 +200,7 @@ class CertificateDeployer(msgspec.Struct):
         if probes and all(probe.served for probe in probes):
             self._write_deployment_record(DeploymentRecord(live.serial, "served"))
 
-    def conclude_deployment(
+    def record_delayed_probe_results(
         self, live: LiveCertificate, probes: Sequence[ProbeResult]
     ) -> DeploymentRecord:
         """Finish a deployment by recording the TLS probes that the caller ran after its hooks.
@@ -361,7 +361,7 @@ class CertificateDeployer(msgspec.Struct):
             failures = _filter_failed_hook_runs(
                 self.hooks.run("deploy", event, environment, retry=False)
             )
-        except StoppedError:
+        except WorkerShuttingDownError:
             # The record may still describe the restored certificate's original deployment. Remove
             # it so that the hooks run again, because the service may have loaded the failed
             # certificate in the meantime.

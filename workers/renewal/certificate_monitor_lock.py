@@ -31,7 +31,7 @@ class CertificateMonitorLock:
 
         It should if it holds the lock, or if the broker has known of no certificate twice in a row.
         """
-        if self.try_hold():
+        if self.try_acquire_or_keep_lock():
             return True
         was_missing, self._certificate_was_missing = (
             self._certificate_was_missing,
@@ -39,7 +39,7 @@ class CertificateMonitorLock:
         )
         return was_missing and self._certificate_was_missing
 
-    def try_hold(self) -> bool:
+    def try_acquire_or_keep_lock(self) -> bool:
         """Acquire the lock if it is free, and return whether this process may act as its owner."""
         return self._lock is not None or self._try_acquire()
 

@@ -26,7 +26,7 @@ from broker.runtime.logs import setup_logs
 from broker.runtime.paths import Paths
 from broker.runtime.probe_target import TLSProbeTarget, parse_tls_probe_target
 from broker.runtime.settings import Settings
-from broker.runtime.starttls import connect_for_tls
+from broker.runtime.starttls import connect_and_prepare_for_tls_handshake
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult
 from broker.wire.mesh_api import CRLTestCertificatesBody
 from broker.wire.node import NodeEndpoint
@@ -36,7 +36,7 @@ from workers.renewal.logic import (
     SILENT,
     UNREACHABLE,
     ServiceResponse,
-    infer_which_crl_service_loaded,
+    infer_crl_loaded_by_service,
 )
 from workers.shared.certificates.key import make_key_and_csr
 from workers.shared.certificates.pem import encode_certificate_pem
@@ -52,7 +52,7 @@ STATUS_LENGTH: Final = 12
 """Length of `HTTP/1.1 200`."""
 
 
-def report_which_crl_services_loaded(settings: Settings, paths: Paths) -> int:
+def report_crl_loaded_by_each_service(settings: Settings, paths: Paths) -> int:
     """Check each port in `[renewal] probe`, print a `CRLProbeReport` and return the exit status.
 
     The primary's `NodeEndpoint` is read as JSON from standard input.
@@ -96,7 +96,7 @@ def _probe_crls_loaded_by_services(
         results = tuple(
             CRLProbeResult(
                 target,
-                infer_which_crl_service_loaded(
+                infer_crl_loaded_by_service(
                     _make_client_certificate_probe(
                         parse_tls_probe_target(target), membership.server_name, pairs
                     )
@@ -129,7 +129,7 @@ def probe_service_with_client_cert(
     if pair is not None:
         context.load_cert_chain(*pair)
     try:
-        tcp_socket = connect_for_tls(target, DIAL_TIMEOUT_S)
+        tcp_socket = connect_and_prepare_for_tls_handshake(target, DIAL_TIMEOUT_S)
     except OSError:
         return UNREACHABLE
     try:

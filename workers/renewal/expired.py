@@ -110,7 +110,7 @@ class ExpiredRenewalClient(msgspec.Struct, frozen=True):
 
         Raises:
             MeshError: The primary rejected the request, or no primary was reachable.
-            StoppedError: The process is shutting down.
+            WorkerShuttingDownError: The process is shutting down.
         """
         if live is None:
             raise NotAMemberError(

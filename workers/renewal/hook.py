@@ -58,7 +58,7 @@ _PR_SET_PDEATHSIG = 1
 _PR_SET_NO_NEW_PRIVS = 38
 
 
-class HookWaiter(Protocol):
+class HookProcessWaiter(Protocol):
     """Waits while keeping the worker's heartbeats going."""
 
     def wait(self, wait_ms: int, *descriptors: int) -> None:
@@ -105,8 +105,8 @@ class HookProcessResult(msgspec.Struct, frozen=True):
     cut_short: bool = False
 
 
-class PlainWaiter:
-    """A `HookWaiter` for running hooks without a broker. It blocks and sends no heartbeats."""
+class BlockingHookWaiter:
+    """Waits for a hook that runs without a broker. It blocks and sends no heartbeats."""
 
     def wait(self, wait_ms: int, *descriptors: int) -> None:
         poller = select.poll()
@@ -125,13 +125,13 @@ class PlainWaiter:
 def run_hook_process(
     command: HookCommand,
     environment: Mapping[str, str],
-    waiter: HookWaiter,
+    waiter: HookProcessWaiter,
     subreaper: Subreaper | None = None,
 ) -> HookProcessResult:
     """Run a hook until it exits or times out, and return the result."""
     subreaper = subreaper or Subreaper()
     started_ms = boottime_ms()
-    with subreaper.adopt_orphans():
+    with subreaper.adopt_orphaned_processes():
         try:
             child = _spawn_hook(command, environment)
         except (OSError, ValueError, LookupError, subprocess.SubprocessError) as error:
@@ -303,7 +303,7 @@ def _wait_for_hook_process_exit(
     child: "subprocess.Popen[bytes]",
     tail: _OutputTailBuffer,
     deadline_ms: Millis,
-    waiter: HookWaiter,
+    waiter: HookProcessWaiter,
     shutdown_grace_ms: int | None = None,
 ) -> bool:
     """Wait for the child to exit, without reaping it. Return False if the deadline passes first.
@@ -338,7 +338,7 @@ def _has_exited(child: "subprocess.Popen[bytes]") -> bool:
 def _terminate_hook_processes(
     child: "subprocess.Popen[bytes]",
     tail: _OutputTailBuffer,
-    waiter: HookWaiter,
+    waiter: HookProcessWaiter,
     subreaper: Subreaper,
 ) -> None:
     """Send SIGTERM and then SIGKILL to the process group, and kill descendants that left it."""
@@ -346,7 +346,7 @@ def _terminate_hook_processes(
     _wait_for_hook_process_exit(child, tail, Millis(boottime_ms() + KILL_GRACE_MS), waiter)
     _signal_process_group(child, signal.SIGKILL)
     _wait_for_hook_process_exit(child, tail, Millis(boottime_ms() + KILL_GRACE_MS), waiter)
-    for wait_ms in subreaper.kill_adopted(child.pid):
+    for wait_ms in subreaper.kill_adopted_processes(child.pid):
         waiter.wait(wait_ms)
 
 

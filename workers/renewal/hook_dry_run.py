@@ -10,7 +10,7 @@ from broker.runtime.logs import setup_logs
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.wire.console_api import HookTestResult
-from workers.renewal.hook import PlainWaiter, build_hook_process_environment
+from workers.renewal.hook import BlockingHookWaiter, build_hook_process_environment
 from workers.renewal.hookset import HookSet, build_hook_environment
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.membership import load_membership
@@ -29,7 +29,7 @@ def pop_test_hook_option_from_argv(argv: list[str]) -> str:
 def dry_run_hook(settings: Settings, paths: Paths, name: str) -> int:
     """Run the hook `name` once, print the result as JSON and return the exit status."""
     setup_logs(settings, "renewal", stream=sys.stderr)
-    hooks = HookSet(paths, settings, PlainWaiter())
+    hooks = HookSet(paths, settings, BlockingHookWaiter())
     command = hooks.find_hook(name)
     if command is None:
         sys.stderr.write(f"certmesh: no hook named {name!r}; see [[hook]] and hooks.d\n")

@@ -33,7 +33,7 @@ from workers.renewal.hook import (
     EXIT_NOT_STARTED,
     HookCommand,
     HookProcessResult,
-    HookWaiter,
+    HookProcessWaiter,
     run_hook_process,
 )
 from workers.renewal.hook_attempts import TRIES_MAX, HookAttemptStore
@@ -41,7 +41,7 @@ from workers.renewal.hook_log import HookRunLog
 from workers.renewal.subreaper import Subreaper
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate
-from workers.shared.peers.threaded_calls import StoppedError
+from workers.shared.peers.threaded_calls import WorkerShuttingDownError
 
 DIRECTORY_EVENTS = ("issued", "renewed")
 CRL_FILE = "crl.pem"
@@ -61,7 +61,7 @@ class HookSet:
         self,
         paths: Paths,
         settings: Settings,
-        waiter: HookWaiter,
+        waiter: HookProcessWaiter,
         meter: MetricsRecorder | None = None,
     ) -> None:
         self._paths = paths
@@ -86,7 +86,7 @@ class HookSet:
         (see `hook_attempts`).
 
         Raises:
-            StoppedError: A shutdown interrupted a hook or prevented it from starting.
+            WorkerShuttingDownError: A shutdown interrupted a hook or prevented it from starting.
         """
         trigger, runs = self._build_event_occurrence_key(event, environment), []
         for command in self._list_hook_commands(stage, event):
@@ -149,7 +149,7 @@ class HookSet:
     def _record_start_if_hook_should_run(self, command: HookCommand, trigger: str) -> bool:
         """Return whether the hook should run, and record its start if so."""
         if self._waiter.stopping():
-            raise StoppedError
+            raise WorkerShuttingDownError
         attempt = self._attempts.get(trigger, command.name)
         if attempt.tries >= TRIES_MAX:
             log(EventName.HOOK_GIVEN_UP, hook=command.name, tries=attempt.tries, occasion=trigger)
@@ -185,7 +185,7 @@ class HookSet:
         self, command: HookCommand, event: str, environment: Mapping[str, str]
     ) -> HookRun:
         if self._waiter.stopping():
-            raise StoppedError
+            raise WorkerShuttingDownError
         started_at = wall_clock_s()
         log(EventName.HOOK_STARTED, hook=command.name, hook_event=event)
         unsafe_reason = _explain_unsafe_hook_file(command)
@@ -214,7 +214,7 @@ class HookSet:
         _log_hook_run(run)
         if run.cut_short:
             # The deployment has no result yet. The hooks run again at the next start.
-            raise StoppedError
+            raise WorkerShuttingDownError
         return run
 
 

@@ -36,14 +36,17 @@ from workers.renewal.logic import (
     get_issuer_endpoint,
 )
 from workers.renewal.probe import TLSPortProber
-from workers.renewal.reusable_certificate import CertificateCriteria
+from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.service_certs import ServiceCertManager
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate
 from workers.shared.loop import WorkerContext
 from workers.shared.peers.session_factory import SessionFactory, make_peer_session_factory
-from workers.shared.peers.threaded_calls import StoppedError, run_blocking_call_with_heartbeats
+from workers.shared.peers.threaded_calls import (
+    WorkerShuttingDownError,
+    run_blocking_call_with_heartbeats,
+)
 
 if TYPE_CHECKING:
     from workers.renewal.ssh_host import SSHHostMaintainer
@@ -118,7 +121,7 @@ class LocalRenewalRunner(msgspec.Struct):
             )
         self.ctx.ask(report, Ack)
 
-    def maintain_ssh(self) -> None:
+    def update_krls_and_renew_ssh_certificate(self) -> None:
         """Repair the SSH revocation lists, renew the SSH certificate if due, and report changes."""
         if self._ssh is None:
             from workers.renewal.ssh_host import SSHHostMaintainer  # noqa: PLC0415 (SSH is off by default)
@@ -176,7 +179,7 @@ class LocalRenewalRunner(msgspec.Struct):
 
         Raises:
             MeshError: The item failed.
-            StoppedError: A shutdown interrupted it.
+            WorkerShuttingDownError: A shutdown interrupted it.
         """
         match lease.item:
             case wire.RenewOwnCertificate():
@@ -263,7 +266,7 @@ class LocalRenewalRunner(msgspec.Struct):
         self, item: wire.RenewOwnCertificate
     ) -> LiveCertificate | None:
         """Return a previously issued certificate that still has to be deployed, if any."""
-        criteria = CertificateCriteria(
+        criteria = CertificateDeploymentRequirements(
             roots=self.roots,
             sans=item.sans,
             renew_at=item.renew_at,
@@ -310,7 +313,7 @@ class LocalRenewalRunner(msgspec.Struct):
         )
         try:
             self._post_to_peer(primary or self._get_primary_endpoint(), "/v1/installed", body, Ack)
-        except StoppedError:
+        except WorkerShuttingDownError:
             return
         except MeshError as error:
             host = primary.host if primary else ""
@@ -333,7 +336,7 @@ class LocalRenewalRunner(msgspec.Struct):
 
 
 class LeaseExtendingWaiter:
-    """A `HookWaiter` that sends worker heartbeats and extends the lease while it waits.
+    """A `HookProcessWaiter` that sends worker heartbeats and extends the lease while it waits.
 
     After a stop request, `WorkerContext.wait` returns immediately. A hook may still run briefly, so
     this class then polls the descriptors itself.

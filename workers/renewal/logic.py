@@ -217,7 +217,7 @@ ServiceResponse = str
 REFUSED, SILENT, UNREACHABLE = "refused", "silent", "unreached"
 
 
-def infer_which_crl_service_loaded(connect: Callable[[str], ServiceResponse]) -> CRLState:
+def infer_crl_loaded_by_service(connect: Callable[[str], ServiceResponse]) -> CRLState:
     """Infer which CRL a service has loaded from its responses to test certificates.
 
     A certificate counts as accepted if it gets the same response as this host's own.

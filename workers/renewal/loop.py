@@ -36,7 +36,7 @@ from workers.renewal.certificate_monitor_lock import CertificateMonitorLock
 from workers.renewal.logic import POLL_INTERVAL_MS_MAX, RETRY_DELAY_MS, clamp_poll_interval_ms
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.membership import load_membership
-from workers.shared.peers.threaded_calls import StoppedError
+from workers.shared.peers.threaded_calls import WorkerShuttingDownError
 from workers.shared.push_renewal.report import (
     RenewalStats,
     format_error_with_hint,
@@ -74,11 +74,11 @@ class RenewalLoop:
 
     def run_iteration(self, ctx: WorkerContext) -> IterationResult:
         """Process all available work and schedule the next iteration."""
-        if ctx.settings.ssh.enabled and self._owner_lock.try_hold():
+        if ctx.settings.ssh.enabled and self._owner_lock.try_acquire_or_keep_lock():
             from workers.shared.ssh_krls import update_krls_if_permitted  # noqa: PLC0415 (SSH is off by default)
 
             # A damaged KRL blocks logins, so repair it before anything else can fail. Errors are
-            # reported by `maintain_ssh`, which tries again.
+            # reported by `update_krls_and_renew_ssh_certificate`, which tries again.
             with suppress(MeshError):
                 update_krls_if_permitted(ctx)
         try:
@@ -93,14 +93,18 @@ class RenewalLoop:
                 # Let the lock owner take this node's own items first: it already has a connection.
                 ctx.wait(NON_OWNER_DELAY_MS)
             next_in_ms = self._process_work_items(ctx, membership)
-            if ctx.settings.ssh.enabled and self._job is not None and self._owner_lock.try_hold():
-                self._job.maintain_ssh()
-        except StoppedError:
+            if (
+                ctx.settings.ssh.enabled
+                and self._job is not None
+                and self._owner_lock.try_acquire_or_keep_lock()
+            ):
+                self._job.update_krls_and_renew_ssh_certificate()
+        except WorkerShuttingDownError:
             # Interrupted work is completed at the next start.
             return IterationResult(state="stopping")
         except OSError as error:
             raise StorageError(f"cannot write to local storage: {error}") from None
-        is_spare = not self._owner_lock.try_hold()
+        is_spare = not self._owner_lock.try_acquire_or_keep_lock()
         return IterationResult(
             clamp_poll_interval_ms(next_in_ms, self._check_every_ms, is_spare=is_spare)
         )
@@ -153,7 +157,7 @@ class RenewalLoop:
         """Return the `LocalRenewalRunner`. If it cannot be created, release the work lease."""
         try:
             return self._get_local_renewal_runner(ctx, membership)
-        except (StoppedError, OSError):
+        except (WorkerShuttingDownError, OSError):
             ctx.ask(wire.ReleaseLease(lease.lease_id), Ack)
             raise
 
@@ -176,7 +180,7 @@ class RenewalLoop:
         try:
             result = self._run_work_item(ctx, job, lease)
             _submit_work_result_with_retries(ctx, lease, result)
-        except StoppedError:
+        except WorkerShuttingDownError:
             ctx.ask(wire.ReleaseLease(lease.lease_id), Ack)
             return None
         except LeaseLostError as error:
@@ -189,7 +193,7 @@ class RenewalLoop:
     ) -> wire.WorkResult:
         try:
             if ctx.stopping():
-                raise StoppedError
+                raise WorkerShuttingDownError
             job.lease_renewer.start(lease, job.compute_required_lease_duration_ms(lease))
             result = job.run(lease)
         except LeaseLostError:

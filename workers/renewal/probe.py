@@ -22,9 +22,9 @@ from broker.runtime.probe_target import parse_tls_probe_target
 from broker.runtime.tls_probe import fetch_certificate_chain
 from broker.text import replace_unprintable
 from broker.units import Millis
-from workers.renewal.hook import HookWaiter
+from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.logic import ProbeResult
-from workers.shared.peers.threaded_calls import StoppedError
+from workers.shared.peers.threaded_calls import WorkerShuttingDownError
 
 TIMEOUT_S: Final = 3.0
 WAIT_MS: Final = 10_000
@@ -56,7 +56,7 @@ class TLSPortProber:
 
     def __init__(
         self,
-        waiter: HookWaiter,
+        waiter: HookProcessWaiter,
         *,
         wait_ms: int = WAIT_MS,
         probe_function: ProbeFunction | None = None,
@@ -74,7 +74,7 @@ class TLSPortProber:
             name: The SNI name to send.
 
         Raises:
-            StoppedError: A stop was requested while a port still served another certificate.
+            WorkerShuttingDownError: A stop was requested while waiting for a port.
         """
         deadline_ms = Millis(boottime_ms() + self._wait_ms)
         return tuple(
@@ -99,7 +99,7 @@ class TLSPortProber:
             if result.served or boottime_ms() + RETRY_DELAY_MS > deadline_ms:
                 return result
             if self._waiter.stopping():
-                raise StoppedError
+                raise WorkerShuttingDownError
             self._waiter.wait(RETRY_DELAY_MS)
 
     def _probe_target(self, target: str, serial: str, name: str) -> ProbeResult:

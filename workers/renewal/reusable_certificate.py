@@ -30,7 +30,7 @@ BACKDATE_S = 60
 VALIDATION_ERRORS: tuple[type[Exception], ...] = (MeshError, OSError, *PARSE_ERRORS)
 
 
-class CertificateCriteria(msgspec.Struct, frozen=True):
+class CertificateDeploymentRequirements(msgspec.Struct, frozen=True):
     """The requirements that a certificate must meet to be deployed on this node.
 
     Attributes:
@@ -51,7 +51,7 @@ class CertificateCriteria(msgspec.Struct, frozen=True):
 
 
 def find_newer_undeployed_certificate(
-    store: CertificateStore, criteria: CertificateCriteria, now: UnixSeconds
+    store: CertificateStore, criteria: CertificateDeploymentRequirements, now: UnixSeconds
 ) -> LiveCertificate | None:
     """Return the newest deployable version that is newer than the live one, or None."""
     live = store.load_live_certificate()
@@ -62,7 +62,7 @@ def find_newer_undeployed_certificate(
 
 
 def is_certificate_reusable(
-    certificate: LiveCertificate, criteria: CertificateCriteria, now: UnixSeconds
+    certificate: LiveCertificate, criteria: CertificateDeploymentRequirements, now: UnixSeconds
 ) -> bool:
     """Return whether a stored certificate passes all the checks for a new certificate."""
     if not set(criteria.sans) <= set(certificate.sans) or _is_due_for_renewal(
@@ -97,7 +97,7 @@ def _iter_cert_versions_newer_than_live(
 
 
 def _is_due_for_renewal(
-    certificate: LiveCertificate, criteria: CertificateCriteria, now: UnixSeconds
+    certificate: LiveCertificate, criteria: CertificateDeploymentRequirements, now: UnixSeconds
 ) -> bool:
     issued_at = certificate.not_before + BACKDATE_S
     age_s = now - issued_at

@@ -26,7 +26,7 @@ from broker.runtime.probe_target import choose_server_name
 from broker.runtime.service_files import (
     SERVICES_DIR,
     TRUST_FILES,
-    move_services_out_of_host_directory,
+    migrate_legacy_service_certs_directory,
 )
 from broker.runtime.settings import Settings
 from broker.units import UnixSeconds
@@ -35,10 +35,10 @@ from broker.wire.guests import SERVICE_ERROR_FILE, RenewServiceBody, ServiceCert
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 from workers.renewal.certificate_deployer import RETRYABLE_STATES, CertificateDeployer
-from workers.renewal.hook import HookWaiter
+from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.logic import PENDING_REUSE_S, describe_served_certificate_mismatch
 from workers.renewal.probe import TLSPortProber
-from workers.renewal.reusable_certificate import CertificateCriteria
+from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.service_hooks import ServiceHooks
 from workers.shared.certificates.crl_lookup import (
     CRL_FILE,
@@ -100,7 +100,7 @@ class ServiceCertManager:
         paths: Paths,
         settings: Settings,
         membership: Membership,
-        waiter: HookWaiter,
+        waiter: HookProcessWaiter,
         meter: MetricsRecorder,
     ) -> None:
         self._paths, self._settings, self._waiter, self._meter = paths, settings, waiter, meter
@@ -114,7 +114,7 @@ class ServiceCertManager:
 
     def renew_due_certificates(self, issue: IssueCertificate) -> None:
         """Renew the certificates that are due, finish deployments and deliver a new CRL."""
-        self._move_directory()
+        self._try_migrate_legacy_directory()
         labels = sorted(file.stem for file in self._directory.glob("*.json"))
         self._services = {label: s for label, s in self._services.items() if label in labels}
         if not labels:
@@ -123,21 +123,23 @@ class ServiceCertManager:
         until_ms = boottime_ms() + ITERATION_MS_MAX
         with _try_lock_directory(self._directory) as acquired:
             for label in labels if acquired else ():
-                if boottime_ms() < until_ms and (service := self._load_service(label)):
+                if boottime_ms() < until_ms and (
+                    service := self._load_service_config_if_changed(label)
+                ):
                     self._maintain(service, issue)
 
-    def _move_directory(self) -> None:
+    def _try_migrate_legacy_directory(self) -> None:
         if boottime_ms() >= self._move.due_ms:
             try:
-                move_services_out_of_host_directory(self._paths, self._host)
+                migrate_legacy_service_certs_directory(self._paths, self._host)
             except OSError as error:
                 self._move.record(f"cannot move the service certificates: {error}")
                 log(EventName.CERTIFICATE_RENEWAL_FAILED, host=self._host, detail=self._move.error)
 
-    def _load_service(self, label: str) -> _Service | None:
+    def _load_service_config_if_changed(self, label: str) -> _Service | None:
         """Return a service, reading its file if it has changed; None if that is impossible."""
         file, service = self._directory / f"{label}.json", self._services.get(label)
-        changed_ns = self._get_change_time_ns(label)
+        changed_ns = self._get_service_config_mtime_ns(label)
         if service is not None and service.changed_ns == changed_ns:
             return service
         try:
@@ -176,17 +178,26 @@ class ServiceCertManager:
             return
         service.handled_ms, is_waiting = now_ms, False
         if now_ms >= service.renewal.due_ms:
-            error = _run_and_describe_error(lambda: self._renew_and_confirm(service, issue))
+            error = _run_step_and_return_error_message(
+                lambda: self._renew_and_confirm_deployment(service, issue)
+            )
             is_waiting = error is None
             if error is not None:
                 service.renewal.record(error)
         if now_ms >= service.trust.due_ms:
-            service.trust.record(_run_and_describe_error(lambda: _deliver_trust(service)) or "")
+            service.trust.record(
+                _run_step_and_return_error_message(
+                    lambda: _deploy_changed_crl_or_ca_certificate(service)
+                )
+                or ""
+            )
         # A newer `cert add` must not take this for its own result.
-        if not is_waiting and service.changed_ns == self._get_change_time_ns(label):
+        if not is_waiting and service.changed_ns == self._get_service_config_mtime_ns(label):
             self._write_error_file(label, service.renewal.error or service.trust.error)
 
-    def _renew_and_confirm(self, service: _Service, issue: IssueCertificate) -> str | None:
+    def _renew_and_confirm_deployment(
+        self, service: _Service, issue: IssueCertificate
+    ) -> str | None:
         """Repair, renew or redeploy a service's certificate as needed, and check that it is served.
 
         Return an error message or "", or None while its probes may still succeed.
@@ -196,14 +207,20 @@ class ServiceCertManager:
         deployer.repair_live_certificate(self._roots)
         if not is_requested:
             deployer.resume_interrupted_deployment()
-        criteria = CertificateCriteria(self._roots, (), RENEW_AT, self._crl_file, any_name=True)
+        criteria = CertificateDeploymentRequirements(
+            self._roots, (), RENEW_AT, self._crl_file, any_name=True
+        )
         undeployed = deployer.find_undeployed_certificate(criteria, now)
         newest = undeployed or deployer.store.load_live_certificate()
         issued = None
         if is_requested and newest is not None:
             # The rest of the new configuration applies even if the CA is unreachable.
             with contextlib.suppress(MeshError):
-                same = newest.serial if _has_wanted_form(newest, service.config) else ""
+                same = (
+                    newest.serial
+                    if _matches_configured_key_type_and_cn(newest, service.config)
+                    else ""
+                )
                 issued = _request_certificate(service, issue, unless_names_match=same)
             if issued is None and undeployed is None:
                 deployer.delete_deployment_record()
@@ -216,7 +233,7 @@ class ServiceCertManager:
                 issued.leaf, issued.issuing, *self._roots, cross=issued.cross
             )
             deployer.store.prune_old_versions()
-        return _confirm_deployment(service)
+        return _probe_unconfirmed_deployment(service)
 
     def _is_renewal_due(
         self, live: LiveCertificate | None, config: ServiceCertificateConfig, now: UnixSeconds
@@ -236,7 +253,7 @@ class ServiceCertManager:
             return True
         return now - live.not_before >= (live.not_after - live.not_before) * RENEW_AT
 
-    def _get_change_time_ns(self, label: str) -> int:
+    def _get_service_config_mtime_ns(self, label: str) -> int:
         try:
             return (self._directory / f"{label}.json").stat().st_mtime_ns
         except OSError:
@@ -271,7 +288,9 @@ def _load_leaf(certificate: LiveCertificate) -> x509.Certificate:
     return x509.load_pem_x509_certificate(certificate.cert.read_bytes())
 
 
-def _has_wanted_form(certificate: LiveCertificate, config: ServiceCertificateConfig) -> bool:
+def _matches_configured_key_type_and_cn(
+    certificate: LiveCertificate, config: ServiceCertificateConfig
+) -> bool:
     """Return whether a certificate's key type and common name match the service's settings."""
     leaf = _load_leaf(certificate)
     names = [name.value for name in leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
@@ -279,7 +298,7 @@ def _has_wanted_form(certificate: LiveCertificate, config: ServiceCertificateCon
     return get_key_type(leaf.public_key()) == config.key and all(n in allowed for n in names)
 
 
-def _confirm_deployment(service: _Service) -> str | None:
+def _probe_unconfirmed_deployment(service: _Service) -> str | None:
     """Probe once whether a service serves its newly installed certificate.
 
     Return an error message, "" on success, or None to keep waiting.
@@ -306,19 +325,19 @@ def _confirm_deployment(service: _Service) -> str | None:
     if mismatches and not any(probe.served_serial for probe in mismatches):
         silent = "; ".join(map(describe_served_certificate_mismatch, mismatches))
         return f"{silent}; the new certificate is kept and will be checked again"
-    return deployer.conclude_deployment(live, probes).detail
+    return deployer.record_delayed_probe_results(live, probes).detail
 
 
-def _deliver_trust(service: _Service) -> str:
+def _deploy_changed_crl_or_ca_certificate(service: _Service) -> str:
     """Give a service the changed CRL or CA certificate; return an error message or ""."""
-    event = service.hooks.find_pending_trust_event()
+    event = service.hooks.find_pending_ca_or_crl_change_event()
     if not event or service.deployer.store.load_live_certificate() is None:
         return ""
     failure = service.deployer.run_hooks_for_event(event)
     return f"the service lacks the current CRL: {failure}" if failure else ""
 
 
-def _run_and_describe_error(step: Callable[[], str | None]) -> str | None:
+def _run_step_and_return_error_message(step: Callable[[], str | None]) -> str | None:
     try:
         return step()
     except MeshError as error:

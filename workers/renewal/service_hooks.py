@@ -23,13 +23,13 @@ from broker.runtime.service_files import (
     CERTIFICATE_FILES,
     SERVICES_DIR,
     TRUST_FILES,
-    resolve_owner,
+    resolve_owner_to_uid_and_gid,
 )
 from broker.runtime.settings import HookSettings, Settings
 from broker.runtime.unsafe_dirs import open_directory_safely, read_file_in_untrusted_directory
 from broker.wire.console_api import HookRun
 from broker.wire.guests import ServiceCertificateConfig
-from workers.renewal.hook import HookCommand, HookWaiter
+from workers.renewal.hook import HookCommand, HookProcessWaiter
 from workers.renewal.hookset import DIRECTORY_EVENTS, HookSet, build_hook_command
 
 _PEM_FOOTER = b"-----END CERTIFICATE-----"
@@ -42,7 +42,7 @@ class ServiceHooks(HookSet):
         self,
         paths: Paths,
         settings: Settings,
-        waiter: HookWaiter,
+        waiter: HookProcessWaiter,
         meter: MetricsRecorder,
         config: ServiceCertificateConfig,
     ) -> None:
@@ -50,11 +50,11 @@ class ServiceHooks(HookSet):
         self._config = config
         self._record = paths.certificates / SERVICES_DIR / config.label / "trust-delivered"
 
-    def find_pending_trust_event(self) -> str:
+    def find_pending_ca_or_crl_change_event(self) -> str:
         """Return `ca_changed` or `crl_changed` if the service has an outdated file, else ""."""
-        if not (self._config.place or self._reloads_for_crl()):
+        if not (self._config.place or self._should_reload_on_crl_change()):
             return ""
-        delivered, current = self._read_record(), _digest(self._read_trust_files())
+        delivered, current = self._read_record(), _digest(self._read_ca_and_crl_files())
         if delivered == current:
             return ""
         return "ca_changed" if delivered and delivered[0] != current[0] else "crl_changed"
@@ -65,9 +65,9 @@ class ServiceHooks(HookSet):
     ) -> list[HookRun]:
         if stage != "deploy":
             return []
-        is_deployment, trust_files = event in DIRECTORY_EVENTS, self._read_trust_files()
+        is_deployment, trust_files = event in DIRECTORY_EVENTS, self._read_ca_and_crl_files()
         try:
-            if self._has_foreign_ca_file(trust_files):
+            if self._has_ca_file_from_another_ca(trust_files):
                 trust_files = {}
             live = Path(environment["CERTMESH_LIVE_DIR"])
             names = CERTIFICATE_FILES if is_deployment else ()
@@ -75,7 +75,7 @@ class ServiceHooks(HookSet):
         except (OSError, LookupError) as error:
             return [self._describe_copy_failure(error, event, environment["CERTMESH_SERIAL"])]
         runs = []
-        if is_deployment or (trust_files and self._reloads_for_crl()):
+        if is_deployment or (trust_files and self._should_reload_on_crl_change()):
             runs = super().run(stage, event, environment, retry=retry)
         # A failed deployment is retried as a whole.
         if trust_files and (is_deployment or not any(run.failed for run in runs)):
@@ -99,9 +99,9 @@ class ServiceHooks(HookSet):
         """
         if event in DIRECTORY_EVENTS:
             return super()._build_event_occurrence_key(event, environment)
-        return " ".join((event, self._config.label, *_digest(self._read_trust_files())))
+        return " ".join((event, self._config.label, *_digest(self._read_ca_and_crl_files())))
 
-    def _reloads_for_crl(self) -> bool:
+    def _should_reload_on_crl_change(self) -> bool:
         config = self._config
         if config.crl_reload is not None:
             return config.crl_reload
@@ -113,7 +113,7 @@ class ServiceHooks(HookSet):
         except OSError:
             return []
 
-    def _read_trust_files(self) -> dict[str, bytes]:
+    def _read_ca_and_crl_files(self) -> dict[str, bytes]:
         """Return the node's CA and CRL files by name, omitting any that do not exist.
 
         A node that has just joined has no CRL yet.
@@ -124,7 +124,7 @@ class ServiceHooks(HookSet):
                 files[name] = (self._paths.trust / name).read_bytes()
         return files
 
-    def _has_foreign_ca_file(self, trust_files: Mapping[str, bytes]) -> bool:
+    def _has_ca_file_from_another_ca(self, trust_files: Mapping[str, bytes]) -> bool:
         """Return whether the operator keeps another CA's `ca.pem` in the service's directory.
 
         Earlier releases did not write that file, so it and its `crl.pem` must be left alone.
@@ -147,7 +147,7 @@ class ServiceHooks(HookSet):
         """
         if not self._config.place:
             return
-        owner = resolve_owner(self._config.owner)
+        owner = resolve_owner_to_uid_and_gid(self._config.owner)
         private_mode = 0o640 if self._config.group_readable else 0o600
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
         directory_fd = open_directory_safely(Path(self._config.place))

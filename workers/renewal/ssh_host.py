@@ -62,26 +62,31 @@ class SSHHostMaintainer:
         """
         setup = None
         try:
-            setup = openssh.require_setup_for(self._ctx.paths.home)
+            setup = openssh.require_ssh_setup_for_node(self._ctx.paths.home)
             view = update_krls(self._ctx)
         except (NotFoundError, StorageError) as error:
-            self._set_report(setup, _make_failure(error, self.report))
+            self._update_and_save_ssh_host_report(
+                setup, _make_failed_ssh_host_report(error, self.report)
+            )
             return
-        if self._get_inputs(setup, view, tls_serial) != self._checked:
+        if self._get_values_that_trigger_recheck(setup, view, tls_serial) != self._checked:
             self._next_check_ms = self._failures = 0
         if boottime_ms() >= self._next_check_ms:
             self._check(setup, view)
-            self._checked = self._get_inputs(setup, view, tls_serial)
+            self._checked = self._get_values_that_trigger_recheck(setup, view, tls_serial)
         anchors = view.trust.anchors
         report = replace(
             self._result,
-            outdated=anchors.authorities != () and not _is_configured(setup, anchors),
+            outdated=anchors.authorities != ()
+            and not _is_ssh_configuration_up_to_date(setup, anchors),
             krl_term=view.term,
             krl_sequence=view.bundle_sequence,
         )
-        self._set_report(setup, report)
+        self._update_and_save_ssh_host_report(setup, report)
 
-    def _get_inputs(self, setup: SSHSetup, view: SSHTrustView, serial: str) -> tuple[object, ...]:
+    def _get_values_that_trigger_recheck(
+        self, setup: SSHSetup, view: SSHTrustView, serial: str
+    ) -> tuple[object, ...]:
         """Return a snapshot of the state whose change triggers an SSH certificate check."""
         key = setup.server and openssh.read_file(Path(setup.server.host_key))
         is_revoked = any(s.serial == self._result.serial for s in view.trust.hosts.serials)
@@ -89,7 +94,9 @@ class SSHHostMaintainer:
         certificate = openssh.read_file(openssh.HOST_CERTIFICATE)
         return (setup.run_id, key, certificate, is_revoked, authority, serial)
 
-    def _set_report(self, setup: SSHSetup | None, report: SSHHostReport) -> None:
+    def _update_and_save_ssh_host_report(
+        self, setup: SSHSetup | None, report: SSHHostReport
+    ) -> None:
         if report.detail and report.detail != self.report.detail:
             log(EventName.CERTIFICATE_RENEWAL_FAILED, host="ssh", detail=report.detail)
         self.report = report
@@ -97,27 +104,29 @@ class SSHHostMaintainer:
             trusts = tuple(authority.pin for authority in setup.anchors.authorities)
             self.report = replace(report, trusts=trusts, accepts_users=bool(setup.allow))
             with contextlib.suppress(OSError):
-                openssh.save_status(SSHStatus(setup.run_id, self.report))
+                openssh.save_ssh_status(SSHStatus(setup.run_id, self.report))
 
     def _check(self, setup: SSHSetup, view: SSHTrustView) -> None:
         self._needs_retry = False
         try:
             if setup.server is not None:
-                self._result = self._renew_and_deploy(setup, setup.server, view)
+                self._result = self._renew_and_deploy_ssh_host_certificate(
+                    setup, setup.server, view
+                )
             else:
                 if not view.trust.anchors.authorities:
                     self._request(SSHHostKeyBody(""))
                 self._result = SSHHostReport("installed")
         except MeshError as error:
-            self._result = _make_failure(error, self._result)
+            self._result = _make_failed_ssh_host_report(error, self._result)
         except OSError as error:
             failure = StorageError(f"cannot write {openssh.HOST_CERTIFICATE}: {error.strerror}")
-            self._result = _make_failure(failure, self._result)
+            self._result = _make_failed_ssh_host_report(failure, self._result)
         self._failures = self._failures + 1 if self._needs_retry or self._result.detail else 0
         retry_ms = min(RETRY_MS_MIN << min(self._failures, 16), RETRY_MS_MAX)
         self._next_check_ms = boottime_ms() + (retry_ms if self._failures else CHECK_INTERVAL_MS)
 
-    def _renew_and_deploy(
+    def _renew_and_deploy_ssh_host_certificate(
         self, setup: SSHSetup, server: SSHServer, view: SSHTrustView
     ) -> SSHHostReport:
         if not (text := _read_text(Path(server.host_key))):
@@ -129,7 +138,9 @@ class SSHHostMaintainer:
         try:
             answer = self._request(SSHHostKeyBody(key.line))
         except MeshError as error:
-            if isinstance(error, ConflictError) or not _is_fresh(previous, key, view):
+            if isinstance(error, ConflictError) or not _is_certificate_usable_during_ca_outage(
+                previous, key, view
+            ):
                 raise
             answer, self._needs_retry = SSHHostCertificate(previous), True
         issued = parse_certificate(answer.certificate)
@@ -156,12 +167,12 @@ class SSHHostMaintainer:
             server, previous
         )
         try:
-            openssh.reload_server(server)
+            openssh.reload_sshd(server)
             if openssh.wait_until_served(server, certificate, self._wait):
                 return ""
             if was_served and not openssh.is_certificate_served(server, previous):
                 openssh.write_if_changed(openssh.HOST_CERTIFICATE, f"{previous}\n".encode())
-                openssh.reload_server(server)
+                openssh.reload_sshd(server)
         except MeshError as error:
             return f"sshd does not serve the current certificate: {format_error_with_hint(error)}"
         return (
@@ -174,7 +185,7 @@ class SSHHostMaintainer:
         self._ctx.send_heartbeat(4 * openssh.TOOL_TIMEOUT_S * 1000)
 
 
-def _is_configured(setup: SSHSetup, anchors: SSHAnchors) -> bool:
+def _is_ssh_configuration_up_to_date(setup: SSHSetup, anchors: SSHAnchors) -> bool:
     """Return whether the SSH drop-in files exist and were written for the current `anchors`.
 
     If so, running `certmesh ssh enable` again would change nothing.
@@ -183,7 +194,9 @@ def _is_configured(setup: SSHSetup, anchors: SSHAnchors) -> bool:
     return has_drop_in and openssh.CLIENT_DROP_IN.exists() and anchors == setup.anchors
 
 
-def _is_fresh(certificate: str, key: SSHPublicKey, view: SSHTrustView) -> bool:
+def _is_certificate_usable_during_ca_outage(
+    certificate: str, key: SSHPublicKey, view: SSHTrustView
+) -> bool:
     """Return whether the SSH certificate matches `key`, is not revoked and is not overdue.
 
     Such a certificate is good enough while the CA is unavailable.
@@ -196,7 +209,7 @@ def _is_fresh(certificate: str, key: SSHPublicKey, view: SSHTrustView) -> bool:
     return wall_clock_s() - info.not_before < (info.not_after - info.not_before) * OVERDUE_AT
 
 
-def _make_failure(error: MeshError, before: SSHHostReport) -> SSHHostReport:
+def _make_failed_ssh_host_report(error: MeshError, before: SSHHostReport) -> SSHHostReport:
     return replace(before, state="failed", detail=format_error_with_hint(error)[:DETAIL_LENGTH_MAX])
 
 

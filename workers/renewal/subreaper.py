@@ -33,7 +33,7 @@ class Subreaper:
         self._existing_children: frozenset[int] = frozenset()
 
     @contextlib.contextmanager
-    def adopt_orphans(self) -> Iterator[None]:
+    def adopt_orphaned_processes(self) -> Iterator[None]:
         """Act as a child subreaper for the duration of the context."""
         self._survivors = {pid for pid in self._survivors if not _try_reap_child_process(pid)}
         self._existing_children = frozenset(_iter_child_pids())
@@ -47,7 +47,7 @@ class Subreaper:
                 pid for pid in self._find_new_child_pids() if not _try_reap_child_process(pid)
             }
 
-    def kill_adopted(self, hook_pid: int) -> Iterator[int]:
+    def kill_adopted_processes(self, hook_pid: int) -> Iterator[int]:
         """Kill and reap all adopted processes except the hook itself.
 
         Yields delays in ms for the caller to wait. If it finishes before the timeout, no descendant

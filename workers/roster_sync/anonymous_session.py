@@ -13,7 +13,7 @@ from workers.shared.peers.session import PinnedSession, build_https_urls
 from workers.shared.peers.threaded_calls import ANSWER_BYTES_MAX
 
 
-class AnonymousSession:
+class SessionWithoutClientCertificate:
     """Fetches from enrollment ports, verifying each peer's name against the pinned roots."""
 
     def __init__(self, membership: Membership) -> None:

@@ -75,7 +75,9 @@ class BundleSyncTask:
             if not is_peer_cert_verification_error(error.reason):
                 raise
             # The peer's certificate did not verify. The CA may have been rolled over.
-            data = self._peers.call(ctx, source, partial(_fetch_old_ca_last_trust_bundle, source))
+            data = self._peers.call(
+                ctx, source, partial(_fetch_last_trust_bundle_of_old_ca, source)
+            )
             if not data:
                 raise
         if data:
@@ -104,7 +106,9 @@ def _fetch_trust_bundle(source: NodeEndpoint, path: str, session: PeerSessionPro
     return session.fetch(source, path)
 
 
-def _fetch_old_ca_last_trust_bundle(source: NodeEndpoint, _session: PeerSessionProtocol) -> bytes:
+def _fetch_last_trust_bundle_of_old_ca(
+    source: NodeEndpoint, _session: PeerSessionProtocol
+) -> bytes:
     """Fetch the old CA's last trust bundle, for a node that missed a CA rollover.
 
     The TLS connection is not verified. The broker checks the bundle's signature instead.

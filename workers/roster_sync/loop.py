@@ -30,7 +30,7 @@ from workers.roster_sync.logic import (
 )
 from workers.roster_sync.peer_calls import CallInterruptedError, PeerCaller, PeerCallError
 from workers.roster_sync.post_restore import PostRestoreBundleFetchTask
-from workers.roster_sync.revocation_report import report_revocations
+from workers.roster_sync.revocation_report import send_revocation_proof
 from workers.roster_sync.standby import StandbySyncTasks
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
@@ -80,7 +80,7 @@ class RosterSyncLoop:
         plan = ctx.ask(GetRosterSyncPlan(), RosterSyncPlan)
         try:
             if plan.report is not None and plan.source is not None:
-                report_revocations(self._peers, ctx, plan.source, plan.report)
+                send_revocation_proof(self._peers, ctx, plan.source, plan.report)
             result = self._run_planned_sync_task(ctx, node, plan)
         except PeerCallError as error:
             self._peers.log_failure(plan.errand, error)

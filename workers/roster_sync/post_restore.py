@@ -88,9 +88,9 @@ class PostRestoreBundleFetchTask:
 
 
 def _open_session_without_client_cert(_paths: Paths, membership: Membership) -> PeerSessionProtocol:
-    from workers.roster_sync.anonymous_session import AnonymousSession  # noqa: PLC0415 (HTTP and TLS cost 12 MB)
+    from workers.roster_sync.anonymous_session import SessionWithoutClientCertificate  # noqa: PLC0415 (HTTP and TLS cost 12 MB)
 
-    return AnonymousSession(membership)
+    return SessionWithoutClientCertificate(membership)
 
 
 def _fetch_trust_bundle_from_member(

@@ -16,7 +16,7 @@ from workers.shared.peers.parallel_calls import PeerSessionProtocol
 LOG_TOPIC = "revocation report"
 
 
-def report_revocations(
+def send_revocation_proof(
     peers: PeerCaller, ctx: WorkerContext, primary: NodeEndpoint, proof: RevocationProof
 ) -> None:
     """Send the primary one signed trust bundle or CRL that lists revocations it has lost.
@@ -27,7 +27,9 @@ def report_revocations(
         CallInterruptedError: The process is shutting down.
     """
     try:
-        answer = peers.call(ctx, primary, partial(_post_proof, primary, proof), LONG_TIMEOUT_MS)
+        answer = peers.call(
+            ctx, primary, partial(_post_revocation_proof, primary, proof), LONG_TIMEOUT_MS
+        )
     except PeerCallError as error:
         peers.log_failure(LOG_TOPIC, error)
         return
@@ -35,7 +37,7 @@ def report_revocations(
     ctx.ask(MarkRevocationsReported(proof, answer), Ack)
 
 
-def _post_proof(
+def _post_revocation_proof(
     primary: NodeEndpoint, proof: RevocationProof, session: PeerSessionProtocol
 ) -> RevocationsAdopted:
     timeout_s = LONG_TIMEOUT_MS / 1000

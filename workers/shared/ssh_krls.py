@@ -43,5 +43,5 @@ def update_krls_if_permitted(ctx: WorkerContext) -> None:
     Errors are left to the renewal worker to report, since it always has permission to write them.
     """
     with contextlib.suppress(NotFoundError, StorageError):
-        openssh.require_setup_for(ctx.paths.home)
+        openssh.require_ssh_setup_for_node(ctx.paths.home)
         update_krls(ctx)

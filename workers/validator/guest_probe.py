@@ -22,7 +22,9 @@ ADDRESSES_MAX = 4
 LEAF_BYTES_MAX = 65_536
 
 
-def probe_guest(resolver: NameResolver, sockets: OpenSockets, item: ProbeGuest) -> GuestProbeResult:
+def fetch_certificate_served_by_guest(
+    resolver: NameResolver, sockets: OpenSockets, item: ProbeGuest
+) -> GuestProbeResult:
     """Connect to a guest device's TLS port and return its certificate, or why there is none.
 
     The certificate comes from the first address that answers.

@@ -94,9 +94,9 @@ class ValidatorLoop:
         item = lease.item
         sockets = OpenSockets()
         if isinstance(item, ProbeGuest):
-            from workers.validator.guest_probe import probe_guest  # noqa: PLC0415 (lazy import)
+            from workers.validator.guest_probe import fetch_certificate_served_by_guest  # noqa: PLC0415 (lazy import)
 
-            probe = partial(probe_guest, self._resolver, sockets, item)
+            probe = partial(fetch_certificate_served_by_guest, self._resolver, sockets, item)
             calls.start(lease.lease_id, sockets, probe, PROBE_ABORT_AFTER_MS)
             return
         assert isinstance(item, ValidateChallenge), "not a validator's work item"

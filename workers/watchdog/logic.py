@@ -177,7 +177,7 @@ Suspects = Mapping[tuple[str, int, str], Millis]
 """Maps each overdue worker (instance, PID, boot ID) to the time it was first reported."""
 
 
-def confirm_workers_missing_heartbeats(
+def update_suspected_hung_workers(
     suspects: Suspects, overdue: Iterable[OverdueProcess], now_ms: Millis
 ) -> tuple[dict[tuple[str, int, str], Millis], tuple[OverdueProcess, ...]]:
     """Update the suspected workers from the broker's list of missed heartbeats.

@@ -134,9 +134,11 @@ class Watchdog:
             self._handle_broker_reply(answer, now_ms)
         is_registered = self._client.keep_registered()
         if hinted or not is_registered:
-            self.stay_busy(now_ms)
-        if hinted or now_ms >= self._get_check_due_ms(now_ms):
-            self._report_processes_and_restart_fatal(now_ms, must_read=self._is_busy(now_ms))
+            self.start_frequent_checks(now_ms)
+        if hinted or now_ms >= self._get_next_process_check_time_ms(now_ms):
+            self._report_processes_and_restart_fatal(
+                now_ms, must_read=self._needs_frequent_checks(now_ms)
+            )
             self._client.note_round(boottime_ms() - now_ms)
             state.checked_ms = now_ms
             state.is_heartbeat_due = True
@@ -145,16 +147,16 @@ class Watchdog:
         if not state.stopping:
             self._kill_broker_if_hung(now_ms)
 
-    def stay_busy(self, now_ms: Millis) -> None:
+    def start_frequent_checks(self, now_ms: Millis) -> None:
         """Check every `CHECK_INTERVAL_MS` for the next `BUSY_MS`."""
         self.state.busy_until_ms = Millis(now_ms + BUSY_MS)
 
     def get_poll_timeout_ms(self, now_ms: Millis) -> int:
         """Return how long to wait for an event before the next iteration."""
-        left_ms = max(0, self._get_check_due_ms(now_ms) - now_ms)
-        return min(left_ms, POLL_TIMEOUT_MS) if self._is_busy(now_ms) else left_ms
+        left_ms = max(0, self._get_next_process_check_time_ms(now_ms) - now_ms)
+        return min(left_ms, POLL_TIMEOUT_MS) if self._needs_frequent_checks(now_ms) else left_ms
 
-    def _is_busy(self, now_ms: Millis) -> bool:
+    def _needs_frequent_checks(self, now_ms: Millis) -> bool:
         state = self.state
         return bool(
             now_ms < state.busy_until_ms
@@ -167,9 +169,9 @@ class Watchdog:
             or logic.has_pending_process_state_change((), state.rows)
         )
 
-    def _get_check_due_ms(self, now_ms: Millis) -> int:
+    def _get_next_process_check_time_ms(self, now_ms: Millis) -> int:
         checked_ms, every_ms = self.state.checked_ms, self._client.beat_every_ms
-        if self._is_busy(now_ms):
+        if self._needs_frequent_checks(now_ms):
             return checked_ms + min(CHECK_INTERVAL_MS, every_ms)
         every_ms = min(logic.IDLE_INTERVAL_MS_MAX, every_ms)
         return align_deadline_ms(checked_ms + every_ms, every_ms)
@@ -280,7 +282,7 @@ class Watchdog:
         state = self.state
         state.registered_pids = self._get_pids_registered_with_broker(answer.reply.greeted)
         overdue = answer.reply.overdue if now_ms >= state.lenient_until_ms else ()
-        state.suspects, confirmed = logic.confirm_workers_missing_heartbeats(
+        state.suspects, confirmed = logic.update_suspected_hung_workers(
             state.suspects, overdue, now_ms
         )
         if confirmed and self._read_process_table():
@@ -381,7 +383,7 @@ class Watchdog:
             within_ms=MAX_SILENCE_MS,
             last_success_at=wall_clock_s(),
             last_error=state.table_error[:1024],
-            next_run_ms=max(0, self._get_check_due_ms(now_ms) - now_ms),
+            next_run_ms=max(0, self._get_next_process_check_time_ms(now_ms) - now_ms),
         )
         state.is_heartbeat_due = not self._client.beat(beat)
 
@@ -420,7 +422,7 @@ def _run_until_stopped(
     while not stop.requested() and not watchdog.is_broker_release_incompatible():
         ready = dict(poller.poll(watchdog.get_poll_timeout_ms(boottime_ms())))
         while broker_events.socket in ready and broker_events.receive() is not None:
-            watchdog.stay_busy(boottime_ms())
+            watchdog.start_frequent_checks(boottime_ms())
         events = listener.read_events() if listener.source in ready else ()
         names = [event.name for event in events]
         state = watchdog.state
@@ -431,7 +433,7 @@ def _run_until_stopped(
             or in_transition
         ):
             ticker.start_wakeup_burst()
-            watchdog.stay_busy(boottime_ms())
+            watchdog.start_frequent_checks(boottime_ms())
         if logic.SHUTDOWN_EVENT in names:
             watchdog.handle_supervisord_shutdown(boottime_ms())
         watchdog.run_iteration(boottime_ms(), hinted=bool(events))

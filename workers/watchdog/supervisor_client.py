@@ -75,7 +75,7 @@ class SupervisorClient:
     def _call_xmlrpc_method(self, method: str, *arguments: str | bool) -> Any:
         try:
             return xmlrpc.call_xmlrpc_method(self._path, method, arguments, CALL_S_MAX)
-        except xmlrpc.FaultError as fault:
+        except xmlrpc.XMLRPCFaultError as fault:
             kind = _FAULTS.get(fault.number, UnavailableError)
             raise kind(f"supervisord rejected {method}: {fault}") from None
         except (OSError, ValueError) as error:

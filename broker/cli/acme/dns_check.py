@@ -32,10 +32,12 @@ def find_ca_dns_problems(endpoint: ACMEEndpointsView) -> Iterator[DNSProblem]:
     holder_addresses = {
         holder.host: _resolve_addresses(holder.addresses) for holder in endpoint.holders
     }
-    yield from find_record_problems(endpoint.name, resolve_name(endpoint.name), holder_addresses)
+    yield from find_missing_or_stray_dns_records(
+        endpoint.name, resolve_name(endpoint.name), holder_addresses
+    )
 
 
-def find_record_problems(
+def find_missing_or_stray_dns_records(
     name: str, resolved: frozenset[str], holder_addresses: dict[str, tuple[str, ...]]
 ) -> Iterator[DNSProblem]:
     """Yield a problem for each missing record and each record that points to no key holder.

@@ -81,12 +81,12 @@ def main(argv: list[str]) -> int:
             served[0], version = load_server_context(live)
             pid_file.with_suffix(SERVED_SUFFIX).write_text(version)
 
-    def use_latest_context(
+    def switch_to_latest_tls_context(
         connection: ssl.SSLObject, _name: str | None, _front: ssl.SSLContext
     ) -> None:
         connection.context = served[0]
 
-    listener_context.sni_callback = use_latest_context
+    listener_context.sni_callback = switch_to_latest_tls_context
     signal.signal(signal.SIGHUP, reload_certificate)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     app = SampleServer((address, port), GreetingHandler)

@@ -18,7 +18,7 @@ from broker.clock import wall_clock_s
 from broker.errors import MeshError, SettingsError, UnavailableError
 from broker.runtime.paths import Paths, resolve_node_paths
 from broker.runtime.settings import Settings, load_settings
-from broker.runtime.settings_backup import salvage_settings
+from broker.runtime.settings_backup import load_valid_part_of_settings
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership, StatusView
 
@@ -45,7 +45,7 @@ class DoctorContext:
             settings = load_settings(file)
             resolve_node_paths(file, settings)
         except SettingsError as error:
-            return salvage_settings(file), error
+            return load_valid_part_of_settings(file), error
         return settings, None
 
     @property
@@ -105,7 +105,7 @@ class DoctorContext:
     @cached_property
     def _api_client(self) -> APIClient:
         if self.settings_error is None:
-            self.cli.start_timer_member()
+            self.cli.start_node_if_in_timer_mode()
         unreachable = UnavailableError("the node is not responding", hint=self.format_command("up"))
         return APIClient(
             self.paths.api_socket,

@@ -10,7 +10,7 @@ from broker.errors import MeshError
 from broker.runtime.endpoints import join_host_port
 from broker.runtime.formatting import format_count
 from broker.runtime.standby_text import (
-    describe_members_that_cannot_reach,
+    describe_members_unable_to_reach_standby,
     format_standby_state,
     format_standby_summary,
     list_standbys,
@@ -113,7 +113,7 @@ def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Itera
     elif partitioned := [standby for standby in list_standbys(view.standbys) if standby.missed_by]:
         for standby in partitioned:
             hint = f"on {standby.missed_by[0]}, run certmesh doctor"
-            yield Finding(STANDBY, "warn", describe_members_that_cannot_reach(standby), hint)
+            yield Finding(STANDBY, "warn", describe_members_unable_to_reach_standby(standby), hint)
     else:
         ready = (format_standby_summary(standby) for standby in list_standbys(view.standbys))
         yield Finding(STANDBY, "ok", f"{abbreviate_list(ready)} can take over")

@@ -9,10 +9,10 @@ from broker.cli.doctor.finding import Finding, RestartProgramsFix, abbreviate_li
 from broker.cli.node.process_status import fetch_worker_status_from_supervisord, list_down_processes
 from broker.cli.node.reload_plan import find_programs_with_stale_settings
 from broker.cli.node.supervisor import NOT_RUNNING_STATES, Supervisor
-from broker.cli.node.timer import read_interval_s
+from broker.cli.node.timer import read_sync_timer_interval_s
 from broker.errors import MeshError
 from broker.runtime.duration import format_age, format_duration
-from broker.runtime.health import collect_concerns
+from broker.runtime.health import collect_health_problems
 from broker.wire.node import WorkersView
 
 NAME = "processes"
@@ -40,13 +40,13 @@ class NodeProcessStatus(msgspec.Struct, frozen=True):
 
 def check_processes(node: DoctorContext) -> Iterator[Finding]:
     """Check the processes through the broker, or through supervisord if the broker is down."""
-    if node.supervised_programs is None and (every_s := read_interval_s(node.paths)):
-        yield _check_timer(node, every_s)
+    if node.supervised_programs is None and (every_s := read_sync_timer_interval_s(node.paths)):
+        yield _check_sync_timer_runs_on_schedule(node, every_s)
         return
     yield from evaluate_processes(_collect_process_status(node), node.format_command)
 
 
-def _check_timer(node: DoctorContext, every_s: int) -> Finding:
+def _check_sync_timer_runs_on_schedule(node: DoctorContext, every_s: int) -> Finding:
     """Warn if the scheduled `certmesh sync` has not run for more than twice its interval."""
     last_run = int(node.paths.timer.stat().st_mtime)
     age = format_age(last_run, node.now)
@@ -104,7 +104,7 @@ def _collect_process_status(node: DoctorContext) -> NodeProcessStatus:
         fallback_view = fetch_worker_status_from_supervisord(supervisor, node.paths)
         return NodeProcessStatus(fallback_view, error.detail, given_up, outdated=outdated)
     tick_ms = node.settings.failover.tick.ms
-    warnings = len(collect_concerns(node.status, tick_ms)) if node.status else 0
+    warnings = len(collect_health_problems(node.status, tick_ms)) if node.status else 0
     return NodeProcessStatus(view, "", given_up, outdated=outdated, warnings=warnings)
 
 

@@ -43,12 +43,12 @@ def find_crl_download_problem(crl_url: str, issuing: bytes, address: str = "") -
 
     from cryptography import x509  # noqa: PLC0415
 
-    from broker.certfiles.ca_certificate import build_crl_location  # noqa: PLC0415
+    from broker.certfiles.ca_certificate import build_crl_url_for_issuer  # noqa: PLC0415
     from broker.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415
 
     issuer = x509.load_der_x509_certificate(issuing)
     key_id = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest
-    location = build_crl_location(crl_url, key_id)
+    location = build_crl_url_for_issuer(crl_url, key_id)
     url = urlsplit(location)
     connection = http.client.HTTPConnection(
         address or url.hostname or "", url.port or http.client.HTTP_PORT, timeout=FETCH_TIMEOUT_S

@@ -10,9 +10,9 @@ import msgspec
 from broker.cli.node.subprocesses import run_broker_subcommand
 from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
 from broker.cli.terminal.prompt import PromptOptions
-from broker.cli.user_files import as_user_who_can_write, check_new_file_can_be_created
+from broker.cli.user_files import check_new_file_can_be_created, switch_to_user_who_can_create_file
 from broker.errors import FileRejectedError, StorageError
-from broker.runtime.files import write_new
+from broker.runtime.files import create_and_fsync_file
 from broker.runtime.paths import Paths
 from broker.wire.base import RedactedRepr
 from broker.wire.cross_sign_and_migrate import CrossSignCSRParams, CrossSignCSRResult
@@ -49,7 +49,7 @@ def load_external_root(
     `password` is the path of a password file, or empty.
     """
 
-    def select_root(contents: "PKIFileContents") -> ExternalRoot:
+    def extract_external_root_cert_and_key(contents: "PKIFileContents") -> ExternalRoot:
         if (
             needs_key
             and not key
@@ -63,7 +63,7 @@ def load_external_root(
         return ExternalRoot(contents.chain(), contents.key() if needs_key and not key else b"")
 
     external = read_cert_key_or_csr_file(
-        prompts, root, select_root, password=password, flag=PASSWORD_FLAG
+        prompts, root, extract_external_root_cert_and_key, password=password, flag=PASSWORD_FLAG
     )
     if not key:
         return external
@@ -101,9 +101,9 @@ def write_cross_sign_csr(paths: Paths, file: Path, passphrase: str, root: str) -
     )
     extensions_file = get_openssl_extensions_path(file)
     try:
-        with as_user_who_can_write(file):
-            write_new(file, _csr_to_pem(request.csr), PUBLIC_MODE)
-            write_new(
+        with switch_to_user_who_can_create_file(file):
+            create_and_fsync_file(file, _csr_to_pem(request.csr), PUBLIC_MODE)
+            create_and_fsync_file(
                 extensions_file, _render_openssl_extensions(request.root).encode(), PUBLIC_MODE
             )
     except OSError as error:
@@ -156,10 +156,10 @@ def cross_cert_allows_client_auth(signed: tuple[bytes, ...], root_pem: str) -> b
     """Return whether a cross-certificate has no EKU limit and so is also valid for clients."""
     from cryptography import x509  # noqa: PLC0415 (as above)
 
-    from broker.certfiles.x509_fields import load_foreign_certificate  # noqa: PLC0415 (as above)
+    from broker.certfiles.x509_fields import load_third_party_certificate  # noqa: PLC0415 (as above)
 
     root_key = x509.load_pem_x509_certificate(root_pem.encode()).public_key()
-    certificates = [load_foreign_certificate(der) for der in signed]
+    certificates = [load_third_party_certificate(der) for der in signed]
     return any(
         not any(
             isinstance(extension.value, x509.ExtendedKeyUsage) for extension in cross.extensions

@@ -22,9 +22,9 @@ POLL_INTERVAL_MS = 250
 JOIN_RETRY_MS = 10_000
 
 
-def wait_for_mesh(ctx: CLIContext) -> bool:
+def wait_until_node_belongs_to_mesh(ctx: CLIContext) -> bool:
     """Wait until `init`, `join` or a restore has completed. Return False if asked to stop."""
-    if _is_set_up(ctx):
+    if _is_mesh_membership_complete(ctx):
         return True
     invite_file, join_due_ms = os.environ.get(INVITE_FILE_VARIABLE, ""), 0
     ctx.screen.print_note(
@@ -32,9 +32,9 @@ def wait_for_mesh(ctx: CLIContext) -> bool:
         f"{ctx.format_command('join INVITE')}"
     )
     with StopSignal() as stop:  # PID 1 ignores every signal that it has no handler for
-        while not _is_set_up(ctx):
+        while not _is_mesh_membership_complete(ctx):
             if invite_file and boottime_ms() >= join_due_ms:
-                if not _should_retry_after_join(ctx, Path(invite_file)):
+                if not _try_join_and_check_if_retryable(ctx, Path(invite_file)):
                     invite_file = ""
                 join_due_ms = boottime_ms() + JOIN_RETRY_MS
             if select.select([stop], [], [], POLL_INTERVAL_MS / 1000)[0] and stop.requested():
@@ -42,7 +42,7 @@ def wait_for_mesh(ctx: CLIContext) -> bool:
     return True
 
 
-def _is_set_up(ctx: CLIContext) -> bool:
+def _is_mesh_membership_complete(ctx: CLIContext) -> bool:
     """Return whether the node has a membership, and the broker that wrote it has finished."""
     ctx.invalidate_settings()
     try:
@@ -61,7 +61,7 @@ def _is_set_up(ctx: CLIContext) -> bool:
     return True
 
 
-def _should_retry_after_join(ctx: CLIContext, invite_file: Path) -> bool:
+def _try_join_and_check_if_retryable(ctx: CLIContext, invite_file: Path) -> bool:
     """Join with the invite in a file. Return whether a later attempt could succeed."""
     try:
         with invite_file.open("rb") as invite:

@@ -68,7 +68,7 @@ def switch_to_home_owner_temporarily(home: Path) -> Iterator[None]:
 
 
 @contextmanager
-def working_as_root() -> Iterator[bool]:
+def run_as_root_if_started_as_root() -> Iterator[bool]:
     """Run the block as root if the command started as root; yield whether it did."""
     real, effective, saved = os.getresuid()
     if saved != ROOT:

@@ -49,7 +49,7 @@ def check_readiness(supervisor: Supervisor, api: APIClient, settings: Settings) 
         if program.state in FAILED_STATES:
             raise UnavailableError(
                 f"{program.name} has stopped "
-                f"({_describe_exit(program)})\n{read_log_tail(program.log)}",
+                f"({_describe_program_exit_reason(program)})\n{read_log_tail(program.log)}",
                 hint=f"see {program.log}",
             )
         if backoff_ms := supervisor.backoff_remaining_ms(program):
@@ -153,7 +153,7 @@ def is_mesh_port_reachable(endpoint: NodeEndpoint) -> bool:
     )
 
 
-def _describe_exit(program: SupervisedProgram) -> str:
+def _describe_program_exit_reason(program: SupervisedProgram) -> str:
     if program.status == CONFIG_ERROR_STATUS:
         return "status 78: invalid settings"
     return program.reason or f"{program.state}, status {program.status}"

@@ -74,7 +74,7 @@ def plan_reload(ctx: CLIContext, supervisor: Supervisor) -> ReloadResult:
     )
 
 
-def confirm_locking_ca(ctx: CLIContext, plan: ReloadResult) -> bool:
+def confirm_reload_that_would_lock_ca(ctx: CLIContext, plan: ReloadResult) -> bool:
     """Return whether to proceed, asking on a terminal if the reload would lock the CA."""
     return not (plan.locks_ca and ctx.is_interactive) or ask_yes_no(ctx, LOCK_CONFIRMATION)
 
@@ -96,7 +96,7 @@ def apply_reload(ctx: CLIContext, supervisor: Supervisor, plan: ReloadResult) ->
         restarter.restart(entry.program)
     for program in supervisor.list_programs() or ():
         if program.group in changed_groups and program.service in OPTIONAL_SERVICES:
-            restarter.wait_until_replaced(msgspec.structs.replace(program, pid=0))
+            restarter.wait_until_program_has_new_pid(msgspec.structs.replace(program, pid=0))
     return ReloadResult(
         remaining, get_service_names_for_process_groups(changed_groups), locks_ca=plan.locks_ca
     )

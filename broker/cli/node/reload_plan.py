@@ -172,13 +172,13 @@ class RollingRestart:
                 Later programs have not been restarted.
         """
         self._supervisor.restart_program(program)
-        self.wait_until_replaced(program)
+        self.wait_until_program_has_new_pid(program)
 
-    def wait_until_replaced(self, program: SupervisedProgram) -> None:
+    def wait_until_program_has_new_pid(self, program: SupervisedProgram) -> None:
         """Wait for a registered process with another PID than `program`. Raises like `restart`."""
         sleeper = select.poll()
         while not self._has_restarted(program):
-            if boottime_ms() > self._deadline_ms or self._keeps_exiting(program):
+            if boottime_ms() > self._deadline_ms or self._is_program_crash_looping(program):
                 raise InternalError(
                     f"{program.name} did not restart with the new "
                     f"settings\n{read_log_tail(program.log)}",
@@ -192,7 +192,7 @@ class RollingRestart:
                 lambda: self._have_all_programs_registered() or None, REGISTRATION_TIMEOUT_MS
             )
 
-    def _keeps_exiting(self, program: SupervisedProgram) -> bool:
+    def _is_program_crash_looping(self, program: SupervisedProgram) -> bool:
         return any(
             row.state == "FATAL" or self._supervisor.backoff_remaining_ms(row)
             for row in self._supervisor.list_programs() or ()

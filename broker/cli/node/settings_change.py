@@ -17,7 +17,7 @@ from broker.cli.node.reload import (
     ReloadResult,
     apply_reload,
     check_reload_is_possible,
-    confirm_locking_ca,
+    confirm_reload_that_would_lock_ca,
     plan_reload,
 )
 from broker.cli.node.reload_plan import (
@@ -94,16 +94,16 @@ def edit_settings(
         settings = _parse_new_settings(new_text, file, was_valid=old_settings is not None)
         check_listen_addresses_well_formed(settings)
         if old_settings is not None:
-            _check_node_stays_reachable(ctx, old_settings, settings)
+            _check_data_and_socket_paths_stay_valid(ctx, old_settings, settings)
         supervisor = Supervisor(resolve_node_paths(file, settings))
         supervisor.resume_if_suspended()
         is_running = reload and supervisor.list_programs() is not None
         if is_running:
             check_listen_addresses_bindable(settings, old_settings)
-        plan = _plan_reload_with(ctx, settings, supervisor) if is_running else None
+        plan = _plan_reload_for_new_settings(ctx, settings, supervisor) if is_running else None
         if dry_run:
             return SettingsChange(new_text != old_text, plan)
-        if plan is not None and not confirm_locking_ca(ctx, plan):
+        if plan is not None and not confirm_reload_that_would_lock_ca(ctx, plan):
             raise ConflictError("canceled; nothing was changed")
         if new_text != old_text:
             _write_settings(ctx, new_text)
@@ -119,7 +119,7 @@ def edit_settings(
         return SettingsChange(new_text != old_text, result)
 
 
-def print_how_change_applies(ctx: CLIContext, change: SettingsChange) -> None:
+def print_settings_change_notes(ctx: CLIContext, change: SettingsChange) -> None:
     """Tell the user if the change is not in effect yet, or if it locked the CA."""
     if change.reload is None:
         if change.changed and ctx.paths.timer.exists():
@@ -163,7 +163,7 @@ def _parse_new_settings(text: str, file: Path, *, was_valid: bool) -> Settings:
         ) from None
 
 
-def _check_node_stays_reachable(ctx: CLIContext, old: Settings, new: Settings) -> None:
+def _check_data_and_socket_paths_stay_valid(ctx: CLIContext, old: Settings, new: Settings) -> None:
     """Refuse a change after which commands would no longer find the node's data or sockets."""
     before, after = (resolve_node_paths(ctx.settings_file, each) for each in (old, new))
     sockets_move = (before.run, before.api_socket) != (after.run, after.api_socket)
@@ -180,7 +180,9 @@ def _check_node_stays_reachable(ctx: CLIContext, old: Settings, new: Settings) -
         )
 
 
-def _plan_reload_with(ctx: CLIContext, settings: Settings, supervisor: Supervisor) -> ReloadResult:
+def _plan_reload_for_new_settings(
+    ctx: CLIContext, settings: Settings, supervisor: Supervisor
+) -> ReloadResult:
     """Plan the reload as if the file already held `settings`."""
     ctx.settings = settings
     try:

@@ -104,7 +104,7 @@ def add_toml_key(text: str, section: str, key: str, value: object) -> str:
     """
     expected = parse_toml(text, "settings")
     expected.setdefault(section, {})[key] = value
-    return _find_edit_with_expected_values(
+    return _find_toml_text_with_expected_values(
         _iter_texts_with_entry_inserted(text, section, f"{key} = {format_toml_value(value)}"),
         expected,
     )
@@ -122,7 +122,7 @@ def set_toml_key(text: str, section: str, key: str, value: object) -> str:
     if expected[section][key] == _tuples_to_lists(value):
         return text
     expected[section][key] = value
-    return _find_edit_with_expected_values(
+    return _find_toml_text_with_expected_values(
         _iter_texts_with_value_replaced(text, key, format_toml_value(value)), expected
     )
 
@@ -140,7 +140,7 @@ def remove_toml_key(text: str, section: str, key: str) -> str:
     key_pattern = (
         rf"[ \t,]*([\"']?{re.escape(section)}[\"']?[ \t]*\.)?[ \t]*[\"']?{re.escape(key)}\b"
     )
-    return _find_edit_with_expected_values(
+    return _find_toml_text_with_expected_values(
         _iter_texts_with_span_removed(text, re.compile(key_pattern), key), expected
     )
 
@@ -155,7 +155,7 @@ def add_hook_table_to_toml(text: str, hook: Mapping[str, object]) -> str:
     expected.setdefault("hook", []).append(dict(hook))
     entries = [f"{key} = {format_toml_value(value)}" for key, value in hook.items()]
     at_end = _append_toml_table(text, "[[hook]]", entries)
-    return _find_edit_with_expected_values(
+    return _find_toml_text_with_expected_values(
         (at_end, *_iter_inline_insertion_candidates(text, "]", f"{{{', '.join(entries)}}}")),
         expected,
     )
@@ -175,10 +175,10 @@ def replace_hook_table_in_toml(text: str, hook: Mapping[str, object]) -> str:
     inline = f"{{{', '.join(entries)}}}"
     edits = (
         f"{before}{replacement}{after}"
-        for before, after in _iter_text_around_spans(text, _HOOK, name)
+        for before, after in _iter_span_prefixes_and_suffixes(text, _HOOK, name)
         for replacement in (table, inline, f", {inline}")
     )
-    return _find_edit_with_expected_values(edits, expected)
+    return _find_toml_text_with_expected_values(edits, expected)
 
 
 def remove_hook_table_from_toml(text: str, name: str) -> str:
@@ -192,7 +192,7 @@ def remove_hook_table_from_toml(text: str, name: str) -> str:
         if hooks[index].get("name") == name:
             expected = parse_toml(text, "settings")
             del expected["hook"][index]
-            text = _find_edit_with_expected_values(
+            text = _find_toml_text_with_expected_values(
                 _iter_texts_with_span_removed(text, _HOOK, name), expected
             )
     return text
@@ -241,11 +241,11 @@ def _iter_inline_insertion_candidates(text: str, closing: str, entry: str) -> It
 def _iter_texts_with_span_removed(
     text: str, start_pattern: re.Pattern[str], keyword: str
 ) -> Iterator[str]:
-    for before, after in _iter_text_around_spans(text, start_pattern, keyword):
+    for before, after in _iter_span_prefixes_and_suffixes(text, start_pattern, keyword):
         yield _join_around_removed_text(before, after)
 
 
-def _iter_text_around_spans(
+def _iter_span_prefixes_and_suffixes(
     text: str, start_pattern: re.Pattern[str], keyword: str
 ) -> Iterator[tuple[str, str]]:
     """Yield the text before and after each candidate span, shortest span first.
@@ -277,7 +277,7 @@ def _ensure_trailing_newline(text: str) -> str:
     return text if not text or text.endswith("\n") else f"{text}{_detect_newline(text)}"
 
 
-def _find_edit_with_expected_values(edits: Iterable[str], expected: Mapping[str, Any]) -> str:
+def _find_toml_text_with_expected_values(edits: Iterable[str], expected: Mapping[str, Any]) -> str:
     """Return the first candidate text that parses to exactly the `expected` values."""
     normalized = _normalize_settings_for_comparison(expected)
     for text in islice(edits, EDITS_MAX):

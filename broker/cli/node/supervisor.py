@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from broker.cli.node.home import PRIVATE_UMASK
-from broker.cli.node.supervisord_conf import is_validator_on_demand
+from broker.cli.node.supervisord_conf import is_validator_started_by_watchdog
 from broker.clock import boottime_ms
 from broker.errors import InternalError
 from broker.runtime import xmlrpc
@@ -161,7 +161,7 @@ class Supervisor:
                 hint=f"see {self._paths.log / 'supervisord.log'}",
             )
         added, changed, removed = result[0]
-        if is_validator_on_demand(self._paths):
+        if is_validator_started_by_watchdog(self._paths):
             excluded = (*excluded, "validator")
         added = [name for name in added if name not in excluded]
         for name in (*changed, *removed):
@@ -253,7 +253,7 @@ class Supervisor:
             return xmlrpc.call_xmlrpc_method(
                 self._paths.supervisor_socket, method, params, timeout_s
             )
-        except (OSError, ValueError, xmlrpc.FaultError):
+        except (OSError, ValueError, xmlrpc.XMLRPCFaultError):
             return None
 
 

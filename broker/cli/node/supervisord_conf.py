@@ -110,7 +110,7 @@ def find_programs_missing_from_conf(paths: Paths, settings: Settings) -> tuple[s
     return tuple(sorted((required - default_programs) - present))
 
 
-def is_validator_on_demand(paths: Paths) -> bool:
+def is_validator_started_by_watchdog(paths: Paths) -> bool:
     """Return whether supervisord.conf leaves it to the watchdog to start the validator."""
     try:
         return _ON_DEMAND in paths.supervisord.read_text(encoding="utf-8")

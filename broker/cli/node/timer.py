@@ -33,7 +33,7 @@ RUN_TIMEOUT_MS = 600_000
 LOCK_POLL_INTERVAL_MS = 100
 
 
-def read_interval_s(paths: Paths) -> int:
+def read_sync_timer_interval_s(paths: Paths) -> int:
     """Return the interval between runs, or 0 if this node is not in timer mode."""
     try:
         return int(paths.timer.read_bytes()[:16])
@@ -43,16 +43,16 @@ def read_interval_s(paths: Paths) -> int:
         return DEFAULT_INTERVAL_S
 
 
-def record_run(paths: Paths, every_s: int) -> None:
+def record_timer_run_and_interval(paths: Paths, every_s: int) -> None:
     """Put the node in timer mode. The file's modification time is that of the last run."""
-    if read_interval_s(paths) == every_s:
+    if read_sync_timer_interval_s(paths) == every_s:
         paths.timer.touch()
     else:
         write_atomic(paths.timer, b"%d\n" % every_s)
 
 
 @contextlib.contextmanager
-def hold_run_lock(paths: Paths, timeout_ms: int = RUN_TIMEOUT_MS) -> Iterator[None]:
+def hold_timer_run_lock(paths: Paths, timeout_ms: int = RUN_TIMEOUT_MS) -> Iterator[None]:
     """Hold the lock that allows only one `certmesh sync` run at a time.
 
     Wait for a run in progress, and raise `DeadlineError` on timeout.
@@ -76,7 +76,7 @@ def hold_run_lock(paths: Paths, timeout_ms: int = RUN_TIMEOUT_MS) -> Iterator[No
 def leave_timer_mode(paths: Paths) -> None:
     """End timer mode, after any run that is in progress."""
     if paths.timer.exists():
-        with hold_run_lock(paths):
+        with hold_timer_run_lock(paths):
             paths.timer.unlink(missing_ok=True)
 
 
@@ -105,7 +105,7 @@ def _decode_result(line: bytes, log: Path) -> SyncResult:
     raise InternalError(f"the run ended without a result\n{read_log_tail(log)}", hint=f"see {log}")
 
 
-def start_node_for_this_command(paths: Paths) -> None:
+def start_timer_member_until_command_exits(paths: Paths) -> None:
     """Start a node that is in timer mode, so that the current command can use its admin API.
 
     The node syncs once, then serves the API until the command ends.
@@ -115,18 +115,18 @@ def start_node_for_this_command(paths: Paths) -> None:
         return
     if current.find_root().invoked_subcommand not in COMMANDS_THAT_START_THE_NODE:
         return
-    current.with_resource(hold_run_lock(paths))
+    current.with_resource(hold_timer_run_lock(paths))
     current.meta[MODULE] = current.with_resource(contextlib.ExitStack())
-    run_cycle_for_this_command(paths)
+    run_extra_sync_if_timer_member_started(paths)
 
 
-def run_cycle_for_this_command(paths: Paths) -> None:
-    """Sync once more, if `start_node_for_this_command` started the node for this command."""
+def run_extra_sync_if_timer_member_started(paths: Paths) -> None:
+    """Sync once more, if the current command has started this timer member."""
     running: contextlib.ExitStack | None = click.get_current_context().meta.get(MODULE)
     if running is None:
         return
     running.close()
-    every_s = read_interval_s(paths)
+    every_s = read_sync_timer_interval_s(paths)
     if every_s and paths.membership.exists() and Supervisor(paths).find_process() is None:
         parameters = SyncParameters(every_s, RUN_TIMEOUT_MS, serve=True)
         running.enter_context(run_cycle(paths, parameters))

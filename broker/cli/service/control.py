@@ -4,7 +4,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from broker.cli.context import CLIContext
-from broker.cli.node.privileges import working_as_root
+from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.system_tools import run_system_command
 from broker.cli.service.install import build_install_steps
 from broker.cli.service.undoable_steps import apply_steps_or_roll_back
@@ -48,7 +48,7 @@ def start_with_systemd(ctx: CLIContext) -> bool:
     unit = find_installed_systemd_unit(ctx.home)
     if unit is None:
         return False
-    with working_as_root() as is_root:
+    with run_as_root_if_started_as_root() as is_root:
         if unit.system and not is_root:
             raise ForbiddenError(
                 f"{unit.name} is a system service, which only root can start",
@@ -69,7 +69,7 @@ def raise_if_unit_failed(unit: SystemdUnit) -> None:
     result = state.get("Result", "unknown")
     cause = f"exit status {state.get('ExecMainStatus')}" if result == "exit-code" else result
     command, journal = _build_journalctl_command(unit), ""
-    with suppress(MeshError), working_as_root():
+    with suppress(MeshError), run_as_root_if_started_as_root():
         journal = run_system_command([*command, "-q", "-o", "cat", "-n", str(JOURNAL_LINES)])
     raise InternalError(f"{unit.name} failed ({cause})\n{journal}".rstrip(), hint=" ".join(command))
 
@@ -83,7 +83,7 @@ def stop_with_systemd(ctx: CLIContext) -> bool:
     unit = find_installed_systemd_unit(ctx.home)
     if unit is None:
         return False
-    with working_as_root() as is_root:
+    with run_as_root_if_started_as_root() as is_root:
         if (unit.system and not is_root) or get_systemd_unit_state(unit).get(
             "ActiveState"
         ) in INACTIVE_STATES:

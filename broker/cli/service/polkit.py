@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from broker.cli.node.privileges import ROOT, working_as_root
+from broker.cli.node.privileges import ROOT, run_as_root_if_started_as_root
 from broker.cli.node.system_tools import relocate_path_under_root, run_system_command
 from broker.cli.service.unit import ROOT_VARIABLE
 from broker.errors import (
@@ -129,7 +129,7 @@ def install_polkit_rule_for_hook(home: Path, hook: str, grant: PolkitGrant) -> P
         UnavailableError: polkit is missing or too old.
         StorageError: The rule cannot be written.
     """
-    with working_as_root() as is_root:
+    with run_as_root_if_started_as_root() as is_root:
         if not is_root:
             raise ForbiddenError(
                 f"only root can grant this permission: {grant.description}",
@@ -175,7 +175,7 @@ def remove_polkit_rule_for_hook(home: Path, hook: str) -> bool:
         StorageError: The rule cannot be removed.
     """
     file = get_rule_file_path(home, hook)
-    with working_as_root() as is_root:
+    with run_as_root_if_started_as_root() as is_root:
         try:
             if is_root and file in list_rule_files(home):
                 file.unlink()

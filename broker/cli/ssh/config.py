@@ -9,7 +9,11 @@ from broker.cli.service.unit import SYSTEMD_RUNTIME_DIR
 from broker.errors import ConflictError, InternalError, NotFoundError
 from broker.runtime import openssh
 from broker.runtime.openssh import SSHServer, SSHSetup
-from broker.wire.ssh_formats import format_known_hosts, format_user_cas, list_host_patterns
+from broker.wire.ssh_formats import (
+    format_known_hosts,
+    format_trusted_user_ca_keys,
+    list_known_hosts_patterns,
+)
 
 HEADER = "# Written by `certmesh ssh enable`. Do not edit; remove it with `certmesh ssh disable`.\n"
 USER_DIRECTIVES = {
@@ -29,23 +33,25 @@ Options = Mapping[str, list[str]]
 
 
 def is_installed(program: str) -> bool:
-    return shutil.which(program, path=openssh.get_tool_path()) is not None
+    return shutil.which(program, path=openssh.build_openssh_search_path()) is not None
 
 
-def read_server_options() -> Options:
+def read_effective_sshd_config() -> Options:
     """Return sshd's effective configuration, or raise `ConflictError` if it is invalid."""
     try:
-        return _parse_options(openssh.run_tool(("sshd", "-T")))
+        return _parse_options(openssh.run_openssh_or_systemctl(("sshd", "-T")))
     except InternalError as error:
         raise ConflictError(
             error.detail, hint="make sure that sshd is running and `sshd -t` reports nothing"
         ) from None
 
 
-def read_client_options() -> Options:
+def read_effective_ssh_client_config() -> Options:
     """Return the system-wide client configuration for a short host name."""
     config = CLIENT_CONFIG if CLIENT_CONFIG.exists() else Path("/dev/null")
-    return _parse_options(openssh.run_tool(("ssh", "-G", "-F", str(config), SAMPLE_HOST)))
+    return _parse_options(
+        openssh.run_openssh_or_systemctl(("ssh", "-G", "-F", str(config), SAMPLE_HOST))
+    )
 
 
 def _parse_options(output: str) -> Options:
@@ -56,7 +62,7 @@ def _parse_options(output: str) -> Options:
     return options
 
 
-def find_server(options: Options, host_key: str) -> SSHServer:
+def inspect_local_sshd(options: Options, host_key: str) -> SSHServer:
     """Describe the local sshd. `host_key` selects one of its keys; the default is Ed25519.
 
     Raises:
@@ -75,13 +81,17 @@ def find_server(options: Options, host_key: str) -> SSHServer:
     address, _, port = min(endpoints, key=lambda endpoint: endpoint[0].startswith("["))
     address = address.strip("[]")
     pid_file = options.get("pidfile", [""])[0]
-    return SSHServer(chosen, _LOOPBACK.get(address, address), int(port), _find_unit(), pid_file)
+    return SSHServer(
+        chosen, _LOOPBACK.get(address, address), int(port), _find_sshd_systemd_unit(), pid_file
+    )
 
 
-def _find_unit() -> str:
+def _find_sshd_systemd_unit() -> str:
     """Return the canonical name of sshd's systemd unit, or "" if there is none."""
     for name in ("ssh.service", "sshd.service") if SYSTEMD_RUNTIME_DIR.is_dir() else ():
-        output = openssh.run_tool(("systemctl", "show", "--property=Id,LoadState", name))
+        output = openssh.run_openssh_or_systemctl(
+            ("systemctl", "show", "--property=Id,LoadState", name)
+        )
         properties = dict(line.partition("=")[::2] for line in output.splitlines())
         if properties.get("LoadState") == "loaded":
             return properties["Id"]
@@ -107,23 +117,23 @@ def check_no_conflicting_directives(options: Options) -> None:
 
 def check_server_reads_drop_in(setup: SSHSetup) -> None:
     """Raise `ConflictError` unless sshd accepts our directives and they are in effect."""
-    options = read_server_options()
-    for directive, value in _list_server_directives(setup).items():
+    options = read_effective_sshd_config()
+    for directive, value in _list_sshd_config_directives(setup).items():
         if value not in options.get(directive.lower(), ()):
-            raise _make_include_error("sshd_config", openssh.SERVER_DROP_IN)
+            raise _make_drop_in_not_included_error("sshd_config", openssh.SERVER_DROP_IN)
 
 
 def check_client_reads_drop_in() -> None:
     """Raise `ConflictError` unless ssh reads our KRL and trust anchors."""
-    options = read_client_options()
+    options = read_effective_ssh_client_config()
     files = options.get("globalknownhostsfile", [""])[0].split()
     if options.get("revokedhostkeys") != [str(openssh.HOST_KRL)] or (
         str(openssh.KNOWN_HOSTS) not in files
     ):
-        raise _make_include_error("ssh_config", openssh.CLIENT_DROP_IN)
+        raise _make_drop_in_not_included_error("ssh_config", openssh.CLIENT_DROP_IN)
 
 
-def _make_include_error(name: str, drop_in: Path) -> ConflictError:
+def _make_drop_in_not_included_error(name: str, drop_in: Path) -> ConflictError:
     return ConflictError(
         f"{drop_in} has no effect: it is not included, or an earlier setting overrides it",
         hint=f"make this the first line of {openssh.SSH_DIR / name}: Include {drop_in}",
@@ -145,12 +155,14 @@ def list_known_hosts_files(options: Options) -> list[str]:
     return [file for file in files if file not in {"none", str(openssh.KNOWN_HOSTS)}]
 
 
-def _list_server_directives(setup: SSHSetup) -> dict[str, str]:
+def _list_sshd_config_directives(setup: SSHSetup) -> dict[str, str]:
     user_directives = USER_DIRECTIVES if setup.allow else {}
     return {"HostCertificate": str(openssh.HOST_CERTIFICATE), **user_directives}
 
 
-def render_files(setup: SSHSetup, known_hosts_files: list[str]) -> dict[Path, str | None]:
+def render_ssh_config_files(
+    setup: SSHSetup, known_hosts_files: list[str]
+) -> dict[Path, str | None]:
     """Return the content of each root-owned file in write order. None means delete the file.
 
     Each drop-in comes after the files that it refers to.
@@ -158,7 +170,7 @@ def render_files(setup: SSHSetup, known_hosts_files: list[str]) -> dict[Path, st
     files: dict[Path, str | None] = dict.fromkeys(sorted(openssh.PRINCIPALS_DIR.glob("[!.]*")))
     for account, roles in setup.allow.items():
         files[openssh.PRINCIPALS_DIR / account] = "".join(f"{role}\n" for role in roles)
-    files[openssh.USER_CAS] = format_user_cas(setup.anchors) if setup.allow else None
+    files[openssh.USER_CAS] = format_trusted_user_ca_keys(setup.anchors) if setup.allow else None
     files[openssh.KNOWN_HOSTS] = format_known_hosts(setup.anchors)
     # A missing RevokedHostKeys file fails the connection, so other hosts must not depend on it.
     # Unlike `Host`, `Match host` sees the name after a user's Hostname substitution.
@@ -166,8 +178,12 @@ def render_files(setup: SSHSetup, known_hosts_files: list[str]) -> dict[Path, st
         f"    GlobalKnownHostsFile {' '.join((str(openssh.KNOWN_HOSTS), *known_hosts_files))}\n"
         f"    RevokedHostKeys {openssh.HOST_KRL}\n"
     )
-    blocks = (f"Match host {patterns}\n{block}" for patterns in list_host_patterns(setup.anchors))
+    blocks = (
+        f"Match host {patterns}\n{block}" for patterns in list_known_hosts_patterns(setup.anchors)
+    )
     files[openssh.CLIENT_DROP_IN] = HEADER + "".join(blocks)
-    directives = (f"{name} {value}\n" for name, value in _list_server_directives(setup).items())
+    directives = (
+        f"{name} {value}\n" for name, value in _list_sshd_config_directives(setup).items()
+    )
     files[openssh.SERVER_DROP_IN] = HEADER + "".join(directives) if setup.server else None
     return files

@@ -18,11 +18,11 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.cli.context import CLIContext
-from broker.cli.node.privileges import working_as_root
+from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.reload import LOCK_CONFIRMATION, restart_would_lock_ca
 from broker.cli.node.settings_change import change_settings
 from broker.cli.node.system_tools import run_system_command
-from broker.cli.node.timer import run_cycle_for_this_command
+from broker.cli.node.timer import run_extra_sync_if_timer_member_started
 from broker.cli.service.control import find_installed_systemd_unit
 from broker.cli.service.polkit import (
     PolkitGrant,
@@ -52,7 +52,7 @@ SANDBOX_DROP_IN = f"{config.HEADER}[Service]\nReadWritePaths=-{openssh.LIVE_DIR}
 @contextlib.contextmanager
 def as_root(ctx: CLIContext, command: str = "enable") -> Iterator[None]:
     """Run the block as root, or raise `ForbiddenError`. Converts an `OSError` to `StorageError`."""
-    with working_as_root() as is_root:
+    with run_as_root_if_started_as_root() as is_root:
         if not is_root:
             raise ForbiddenError(
                 "only root can change the SSH configuration",
@@ -72,32 +72,32 @@ def install(ctx: CLIContext, setup: SSHSetup, known_hosts_files: list[str]) -> S
 
     If a step fails, the previous configuration is restored.
     """
-    previous, was_enabled = openssh.load_setup(), ctx.settings.ssh.enabled
+    previous, was_enabled = openssh.load_ssh_setup(), ctx.settings.ssh.enabled
     _create_directories(ctx)
     _allow_unit_to_write_live_dir(ctx)
     try:
         # Until the new files are in place, the node must keep reporting the old ones.
         allow = previous.allow if previous is not None else {}
-        pending = _save_setup(ctx, replace(setup, allow=allow))
+        pending = _save_ssh_setup(ctx, replace(setup, allow=allow))
         if not was_enabled:
             change_settings(ctx, {"ssh.enabled": True})
-        run_cycle_for_this_command(ctx.paths)
+        run_extra_sync_if_timer_member_started(ctx.paths)
         view = _wait_for_certificate(ctx, pending)
         setup = replace(setup, anchors=view.trust.anchors)
         with as_root(ctx):
             _write_configuration(ctx, setup, view, known_hosts_files)
     except BaseException:
         with contextlib.suppress(MeshError), as_root(ctx):
-            _write_or_delete(
+            _write_or_delete_config_file(
                 openssh.SETUP_FILE, msgspec.json.encode(previous).decode() if previous else None
             )
         if not was_enabled:
             change_settings(ctx, {"ssh.enabled": None})
         raise
     if setup.server is not None:
-        _allow_node_to_reload(ctx, setup.server)
-    setup = _save_setup(ctx, setup)
-    run_cycle_for_this_command(ctx.paths)
+        _allow_node_user_to_reload_sshd(ctx, setup.server)
+    setup = _save_ssh_setup(ctx, setup)
+    run_extra_sync_if_timer_member_started(ctx.paths)
     return setup
 
 
@@ -119,7 +119,7 @@ def _create_directory(directory: Path) -> None:
         fsync_directory(directory.parent)
 
 
-def _get_sandbox_drop_in(ctx: CLIContext) -> tuple[str, Path] | None:
+def _get_systemd_unit_and_drop_in_path(ctx: CLIContext) -> tuple[str, Path] | None:
     """Return the node's system unit and the path of our drop-in for it, if there is a unit."""
     unit = find_installed_systemd_unit(ctx.home)
     if unit is None or not unit.system:
@@ -132,13 +132,13 @@ def _allow_unit_to_write_live_dir(ctx: CLIContext) -> None:
 
     This is never undone on failure: the restart may lock the CA, and a retry must not repeat it.
     """
-    if (found := _get_sandbox_drop_in(ctx)) is None or found[1].exists():
+    if (found := _get_systemd_unit_and_drop_in_path(ctx)) is None or found[1].exists():
         return
     (unit, drop_in), api = found, ctx.create_api_client()
     if ctx.is_interactive and restart_would_lock_ca(api) and not ask_yes_no(ctx, LOCK_CONFIRMATION):
         raise ConflictError("canceled; nothing was changed")
     with as_root(ctx):
-        _write_or_delete(drop_in, SANDBOX_DROP_IN)
+        _write_or_delete_config_file(drop_in, SANDBOX_DROP_IN)
         run_system_command(("systemctl", "daemon-reload"))
         if not ctx.paths.timer.exists():
             ctx.screen.print_note(f"restarting {unit}, so that it may write to {openssh.LIVE_DIR}")
@@ -146,10 +146,10 @@ def _allow_unit_to_write_live_dir(ctx: CLIContext) -> None:
     poll_until_result_or_timeout(lambda: api.get("/v1/node", NodeView), NODE_TIMEOUT_MS)
 
 
-def _save_setup(ctx: CLIContext, setup: SSHSetup) -> SSHSetup:
+def _save_ssh_setup(ctx: CLIContext, setup: SSHSetup) -> SSHSetup:
     setup = replace(setup, run_id=secrets.token_hex(8))
     with as_root(ctx):
-        _write_or_delete(openssh.SETUP_FILE, msgspec.json.encode(setup).decode())
+        _write_or_delete_config_file(openssh.SETUP_FILE, msgspec.json.encode(setup).decode())
     return setup
 
 
@@ -157,12 +157,12 @@ def _wait_for_certificate(ctx: CLIContext, setup: SSHSetup) -> SSHTrustView:
     """Wait until the node has installed a host certificate and has the CA's SSH keys."""
     api = ctx.create_api_client()
 
-    def read_report() -> SSHHostReport | None:
-        status = openssh.load_status()
+    def read_ssh_host_status_report() -> SSHHostReport | None:
+        status = openssh.load_ssh_status()
         return status.report if status is not None and status.run_id == setup.run_id else None
 
     def check() -> SSHTrustView | None:
-        if (report := read_report()) is None:
+        if (report := read_ssh_host_status_report()) is None:
             return None
         if report.state == "failed":
             detail, _, hint = report.detail.partition(" (")
@@ -185,20 +185,23 @@ def _write_configuration(
     """As root, write and check the files, then reload and probe sshd. Undo it all on failure."""
     openssh.write_krls(view.trust)  # sshd -t does not notice a missing or damaged one
     steps = []
-    for path, text in config.render_files(setup, known_hosts_files).items():
+    for path, text in config.render_ssh_config_files(setup, known_hosts_files).items():
         before = path.read_text(errors="replace") if path.exists() else None
-        do, undo = partial(_write_or_delete, path, text), partial(_write_or_delete, path, before)
+        do, undo = (
+            partial(_write_or_delete_config_file, path, text),
+            partial(_write_or_delete_config_file, path, before),
+        )
         steps.append(UndoableStep(f"write {path}", do, undo))
     steps.append(UndoableStep("check ssh", config.check_client_reads_drop_in))
     if (server := setup.server) is not None:
-        reload_on_undo = partial(openssh.reload_server, server)
+        reload_on_undo = partial(openssh.reload_sshd, server)
         steps.insert(0, UndoableStep("reload sshd", lambda: None, reload_on_undo))
         steps.append(UndoableStep("check sshd", partial(config.check_server_reads_drop_in, setup)))
-        steps.append(UndoableStep("probe sshd", partial(_reload_and_probe, server)))
+        steps.append(UndoableStep("probe sshd", partial(_reload_and_probe_sshd, server)))
     apply_steps_or_roll_back(steps, ctx.screen.warn)
 
 
-def _write_or_delete(path: Path, text: str | None) -> None:
+def _write_or_delete_config_file(path: Path, text: str | None) -> None:
     if text is not None:
         _create_directory(path.parent)
         openssh.write_if_changed(path, text.encode())
@@ -207,8 +210,8 @@ def _write_or_delete(path: Path, text: str | None) -> None:
         fsync_directory(path.parent)
 
 
-def _reload_and_probe(server: SSHServer) -> None:
-    openssh.reload_server(server)
+def _reload_and_probe_sshd(server: SSHServer) -> None:
+    openssh.reload_sshd(server)
     certificate = openssh.read_file(openssh.HOST_CERTIFICATE).decode(errors="replace")
     if not openssh.wait_until_served(server, certificate, select.poll().poll):
         raise ConflictError(
@@ -218,7 +221,7 @@ def _reload_and_probe(server: SSHServer) -> None:
         )
 
 
-def _allow_node_to_reload(ctx: CLIContext, server: SSHServer) -> None:
+def _allow_node_user_to_reload_sshd(ctx: CLIContext, server: SSHServer) -> None:
     """Let a node that is not root reload sshd, or warn that it cannot."""
     if not (user := get_hook_user_name(ctx.settings)):
         return
@@ -235,14 +238,14 @@ def _allow_node_to_reload(ctx: CLIContext, server: SSHServer) -> None:
 
 def uninstall(ctx: CLIContext) -> bool:
     """Remove the configuration, and return whether there was any. Works without a running node."""
-    setup = openssh.load_setup()
+    setup = openssh.load_ssh_setup()
     with as_root(ctx, "disable"):
         drop_ins = [p for p in (openssh.SERVER_DROP_IN, openssh.CLIENT_DROP_IN) if p.exists()]
         for path in drop_ins:
-            _write_or_delete(path, None)
+            _write_or_delete_config_file(path, None)
         if setup is not None and setup.server is not None:
             try:
-                openssh.reload_server(setup.server)
+                openssh.reload_sshd(setup.server)
             except MeshError as error:
                 ctx.screen.warn(f"{error.detail}; reload sshd yourself")
         principals = openssh.PRINCIPALS_DIR.glob("*")
@@ -251,9 +254,9 @@ def uninstall(ctx: CLIContext) -> bool:
         if openssh.LIVE_DIR.is_dir():
             os.chown(openssh.LIVE_DIR, 0, 0)
         for path in (*anchors, *live):
-            _write_or_delete(path, None)
-        if (found := _get_sandbox_drop_in(ctx)) is not None:
-            _write_or_delete(found[1], None)
+            _write_or_delete_config_file(path, None)
+        if (found := _get_systemd_unit_and_drop_in_path(ctx)) is not None:
+            _write_or_delete_config_file(found[1], None)
             run_system_command(("systemctl", "daemon-reload"))
     remove_polkit_rule_for_hook(ctx.home, POLKIT_RULE)
     was_enabled = ctx.settings_file.exists() and ctx.settings.ssh.enabled

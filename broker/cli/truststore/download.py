@@ -42,7 +42,7 @@ def download_trust_anchor(url: str, pin: str, timeout_ms: int) -> TrustAnchor:
     for path in _PATHS[address.scheme] if address.path in ("", "/") else (address.path,):
         for der in _download_certificates(address, path, deadline_ms):
             if hashlib.sha256(der).hexdigest() == pin:
-                return _make_anchor(der, pin)
+                return _make_trust_anchor(der, pin)
             is_mismatch = True
     if is_mismatch:
         # Do not print the fingerprint that was found: pasting it would defeat the check.
@@ -120,7 +120,7 @@ def _get(address: SplitResult, path: str, deadline_ms: int) -> bytes:
         connection.close()
 
 
-def _make_anchor(der: bytes, pin: str) -> TrustAnchor:
+def _make_trust_anchor(der: bytes, pin: str) -> TrustAnchor:
     certificate = x509.load_der_x509_certificate(der)
     if not is_ca_certificate(der) or certificate.issuer != certificate.subject:
         raise FileRejectedError(

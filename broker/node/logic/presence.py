@@ -160,7 +160,9 @@ class PresenceTable:
         """Return how far the clock of each recently seen member is ahead of this node's."""
         return [skew for at, skew in self._skews.values() if 0 <= now - at <= SKEW_FRESH_S]
 
-    def take_unsaved_rows(self, *, with_timestamps: bool) -> dict[str, MemberPresence]:
+    def get_unsaved_rows_and_mark_clean(
+        self, *, with_timestamps: bool
+    ) -> dict[str, MemberPresence]:
         """Return the rows to flush and mark them as clean.
 
         Rows with only a new timestamp are included if `with_timestamps` is set. After a crash,

@@ -33,7 +33,7 @@ EXPIRY_MARGIN_S = 300
 MEMBER_KIND = "member"
 
 
-class KeptProof(Body, frozen=True):
+class StoredRevocationProof(Body, frozen=True):
     """A signed trust bundle or CRL, kept as evidence of the revocations in `keys`.
 
     `pin` is the root fingerprint of the CA that signed it.
@@ -44,7 +44,7 @@ class KeptProof(Body, frozen=True):
     pin: str
 
 
-class RevocationMemory(Body, frozen=True):
+class RememberedRevocations(Body, frozen=True):
     """The revocations that a node has seen but its trust bundle or the primary's journal omits.
 
     Attributes:
@@ -56,7 +56,7 @@ class RevocationMemory(Body, frozen=True):
 
     serials: tuple[str, ...] = ()
     omitted: dict[str, int] = msgspec.field(default_factory=dict)
-    proofs: tuple[KeptProof, ...] = ()
+    proofs: tuple[StoredRevocationProof, ...] = ()
     departed: dict[str, int] = msgspec.field(default_factory=dict)
 
 
@@ -86,21 +86,21 @@ def make_key(kind: str, identifier: str) -> str:
     return f"{kind}:{identifier}"
 
 
-def is_serial(key: str) -> bool:
+def is_serial_revocation_key(key: str) -> bool:
     return ":" not in key
 
 
-def read_expiry(key: str) -> int:
+def parse_revocation_key_expiry(key: str) -> int:
     """Return the expiry that a key of the form `KIND:ID@EXPIRY` states, or else `NO_EXPIRY`."""
     expiry = key.partition("@")[2]
     return int(expiry) if expiry.isdecimal() else NO_EXPIRY
 
 
-def has_expired(expiry: int, now: int) -> bool:
+def has_revocation_expired(expiry: int, now: int) -> bool:
     return NO_EXPIRY < expiry <= now + EXPIRY_MARGIN_S
 
 
-def select_expired(revocations: Revocations, now: int) -> dict[str, int]:
+def select_expired_revocations(revocations: Revocations, now: int) -> dict[str, int]:
     """Return the revocations of certificates that are known to have expired.
 
     Entries marked `EXPIRED` are left out, because that value is only a guess.
@@ -115,11 +115,11 @@ def list_revocations_in_bundle(body: TrustBundleContents) -> dict[str, int]:
     members = (make_key(MEMBER_KIND, member_id) for member_id in body.revoked_members)
     return {
         **dict(zip(serials, expiries, strict=False)),
-        **{key: read_expiry(key) for key in (*members, *body.other_revocations)},
+        **{key: parse_revocation_key_expiry(key) for key in (*members, *body.other_revocations)},
     }
 
 
-def is_bundle_complete(body: TrustBundleContents) -> bool:
+def bundle_lists_all_revocations(body: TrustBundleContents) -> bool:
     """Return whether a bundle lists every revocation, each serial with its expiry."""
     longest = max(map(len, (body.revoked_serials, body.outgrown_serials, body.revoked_members)))
     return (
@@ -129,14 +129,14 @@ def is_bundle_complete(body: TrustBundleContents) -> bool:
     )
 
 
-def remember_after_new_bundle(
-    memory: RevocationMemory,
+def remember_revocations_missing_from_bundle(
+    memory: RememberedRevocations,
     installed: TrustBundleContents,
     installed_bytes: bytes,
     offered: TrustBundleContents,
     trusted_pins: Iterable[str],
     now: int,
-) -> RevocationMemory:
+) -> RememberedRevocations:
     """Update the remembered revocations when trust bundle `offered` replaces `installed`.
 
     A revocation that the new bundle drops is remembered, with the old bundle as proof, unless it
@@ -146,39 +146,51 @@ def remember_after_new_bundle(
     listed = list_revocations_in_bundle(offered)
     dropped = {k: at for k, at in list_revocations_in_bundle(installed).items() if k not in listed}
     is_routine = offered.head.term == installed.head.term and not (
-        installed.serial_expiries is not None and is_bundle_complete(offered)
+        installed.serial_expiries is not None and bundle_lists_all_revocations(offered)
     )
-    lost = {k: at for k, at in dropped.items() if not (is_routine or has_expired(at, now))}
-    departed = {k: at or EXPIRED for k, at in dropped.items() if is_serial(k) and k not in lost}
-    omitted = {
-        k: at for k, at in memory.omitted.items() if k not in listed and not has_expired(at, now)
+    lost = {
+        k: at for k, at in dropped.items() if not (is_routine or has_revocation_expired(at, now))
     }
-    expired = {k: at for k, at in memory.omitted.items() if has_expired(at, now)}
+    departed = {
+        k: at or EXPIRED
+        for k, at in dropped.items()
+        if is_serial_revocation_key(k) and k not in lost
+    }
+    omitted = {
+        k: at
+        for k, at in memory.omitted.items()
+        if k not in listed and not has_revocation_expired(at, now)
+    }
+    expired = {k: at for k, at in memory.omitted.items() if has_revocation_expired(at, now)}
     memory = replace(
-        memory, omitted=omitted, departed=keep_newest(memory.departed | departed | expired)
+        memory,
+        omitted=omitted,
+        departed=keep_newest_revocations(memory.departed | departed | expired),
     )
-    memory = add_proof(memory, lost, RevocationProof(bundle=installed_bytes), installed.pin)
+    memory = remember_revocations_with_proof(
+        memory, lost, RevocationProof(bundle=installed_bytes), installed.pin
+    )
     pins = set(trusted_pins)
     for kept in memory.proofs:
         if kept.pin not in pins:  # the CA was retired, so its signature proves nothing any more
-            memory = release_proof(memory, kept.proof, expire=True)
+            memory = forget_revocation_proof(memory, kept.proof, expire=True)
     return memory
 
 
-def add_proof(
-    memory: RevocationMemory, revocations: Revocations, proof: RevocationProof, pin: str
-) -> RevocationMemory:
+def remember_revocations_with_proof(
+    memory: RememberedRevocations, revocations: Revocations, proof: RevocationProof, pin: str
+) -> RememberedRevocations:
     """Remember `revocations` with the trust bundle or CRL that proves them; drop unused proofs."""
-    omitted = keep_newest({**memory.omitted, **revocations})
+    omitted = keep_newest_revocations({**memory.omitted, **revocations})
     proofs = [kept for kept in memory.proofs if any(key in omitted for key in kept.keys)]
     if revocations:
-        proofs.append(KeptProof(proof, tuple(revocations), pin))
+        proofs.append(StoredRevocationProof(proof, tuple(revocations), pin))
     return replace(memory, omitted=omitted, proofs=tuple(proofs[-PROOFS_MAX:]))
 
 
-def release_proof(
-    memory: RevocationMemory, proof: RevocationProof, *, expire: bool = False
-) -> RevocationMemory:
+def forget_revocation_proof(
+    memory: RememberedRevocations, proof: RevocationProof, *, expire: bool = False
+) -> RememberedRevocations:
     """Forget a kept trust bundle or CRL, and the revocations that it proves.
 
     The serials move to `departed`, because CRLs must still list a serial with a known expiry.
@@ -187,17 +199,20 @@ def release_proof(
     departed = {
         key: EXPIRED if expire else at or EXPIRED
         for key, at in memory.omitted.items()
-        if key in keys and is_serial(key)
+        if key in keys and is_serial_revocation_key(key)
     }
-    return RevocationMemory(
+    return RememberedRevocations(
         omitted={key: at for key, at in memory.omitted.items() if key not in keys},
         proofs=tuple(kept for kept in memory.proofs if kept.proof != proof),
-        departed=keep_newest(memory.departed | departed),
+        departed=keep_newest_revocations(memory.departed | departed),
     )
 
 
-def find_serials_still_required(
-    memory: RevocationMemory, bundle: TrustBundleContents | None, serials: Iterable[str], now: int
+def find_serials_next_crl_must_list(
+    memory: RememberedRevocations,
+    bundle: TrustBundleContents | None,
+    serials: Iterable[str],
+    now: int,
 ) -> dict[str, int]:
     """Return those of the stored CRL's `serials` that the next CRL must list too.
 
@@ -208,16 +223,18 @@ def find_serials_still_required(
     if bundle is None:
         return {}
     known = memory.departed | memory.omitted | list_revocations_in_bundle(bundle)
-    is_complete = is_bundle_complete(bundle)
+    is_complete = bundle_lists_all_revocations(bundle)
     expiries = ((s, known.get(s, NO_EXPIRY)) for s in serials if s in known or is_complete)
     return {
         serial: at
         for serial, at in expiries
-        if not has_expired(at, now) and (at or bundle.serial_expiries is not None)
+        if not has_revocation_expired(at, now) and (at or bundle.serial_expiries is not None)
     }
 
 
-def keep_newest(revocations: dict[str, int], limit: int = REMEMBERED_MAX) -> dict[str, int]:
+def keep_newest_revocations(
+    revocations: dict[str, int], limit: int = REMEMBERED_MAX
+) -> dict[str, int]:
     """Return the last `limit` revocations."""
     excess = len(revocations) - limit
     return dict(islice(revocations.items(), excess, None)) if excess > 0 else revocations.copy()

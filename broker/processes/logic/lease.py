@@ -112,7 +112,7 @@ class LeaseTable:
         self._closing.add(lease_id)
         return lease
 
-    def reactivate_closing_lease(self, lease_id: int) -> None:
+    def restore_lease_after_rollback(self, lease_id: int) -> None:
         """Make a closing work lease active again, after its batch was rolled back."""
         self._closing.discard(lease_id)
 

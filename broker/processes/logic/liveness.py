@@ -180,7 +180,7 @@ class WorkerTable:
             w for w in self._workers.values() if w.liveness in {"suspect", "dead"} and not w.key
         )
 
-    def count_workers_with_key(self, key: str, excluding: bytes = b"") -> int:
+    def count_workers_using_curve_key(self, key: str, excluding: bytes = b"") -> int:
         """Count the workers that use this CURVE key, optionally excluding one identity."""
         return sum(1 for w in self._workers.values() if w.key == key and w.identity != excluding)
 

@@ -140,7 +140,7 @@ class ZAPRequest(msgspec.Struct, frozen=True):
     public_key: str
 
 
-class ZAPMalformedError(ValueError):
+class MalformedZAPRequestError(ValueError):
     """A ZeroMQ authentication (ZAP) request is not valid for the broker's CURVE socket.
 
     `request_id` may be empty.
@@ -155,17 +155,17 @@ def parse_zap_request(frames: Sequence[bytes]) -> ZAPRequest:
     """Parse a ZAP request from frames without their envelope.
 
     Raises:
-        ZAPMalformedError: The frame count, version, domain, mechanism or credentials are invalid.
+        MalformedZAPRequestError: A frame is missing or invalid.
     """
     if len(frames) < _HEADER_FRAMES or len(frames[1]) > _REQUEST_ID_BYTES_MAX:
-        raise ZAPMalformedError(f"invalid ZAP request of {len(frames)} frames")
+        raise MalformedZAPRequestError(f"invalid ZAP request of {len(frames)} frames")
     version, request_id, domain, address, _, mechanism, *credentials = frames
     if version != VERSION:
-        raise ZAPMalformedError("unsupported ZAP version", request_id)
+        raise MalformedZAPRequestError("unsupported ZAP version", request_id)
     if domain != DOMAIN or mechanism != MECHANISM:
-        raise ZAPMalformedError("unexpected ZAP domain or mechanism", request_id)
+        raise MalformedZAPRequestError("unexpected ZAP domain or mechanism", request_id)
     if len(credentials) != 1 or len(credentials[0]) != KEY_BYTES:
-        raise ZAPMalformedError("the credentials are not a CURVE public key", request_id)
+        raise MalformedZAPRequestError("the credentials are not a CURVE public key", request_id)
     return ZAPRequest(request_id, address.decode("ascii", "replace")[:64], credentials[0].hex())
 
 
@@ -185,7 +185,7 @@ def build_zap_temporary_error_reply(request: ZAPRequest) -> list[bytes]:
     return _build_zap_reply_frames(request.request_id, TRY_AGAIN, b"try again")
 
 
-def build_zap_malformed_request_reply(error: ZAPMalformedError) -> list[bytes]:
+def build_zap_malformed_request_reply(error: MalformedZAPRequestError) -> list[bytes]:
     """Return the ZAP reply for a malformed request (status 500)."""
     return _build_zap_reply_frames(error.request_id, FAILED, b"malformed")
 

@@ -53,7 +53,7 @@ def _describe_hostname_conflict(
         f"two hosts joined as {subject}: {_format_address_or_member_id(kept)} was kept and "
         f"{_format_address_or_member_id(lost)} was revoked"
     )
-    return summary + _format_joined_later_reason(kept, lost), _build_reenrollment_instructions(
+    return summary + _format_later_join_explanation(kept, lost), _build_reenrollment_instructions(
         f"{subject}-2", lost, ""
     )
 
@@ -71,7 +71,7 @@ def _describe_restored_host_conflict(
     )
 
 
-def _format_joined_later_reason(kept: MergeConflictSideView, lost: MergeConflictSideView) -> str:
+def _format_later_join_explanation(kept: MergeConflictSideView, lost: MergeConflictSideView) -> str:
     """Return the clause "because it joined ... later" about the host that lost a conflict."""
     delay_s = lost.at - kept.at if kept.at and lost.at else 0
     return (
@@ -98,9 +98,9 @@ def _make_credential_conflict_describer(
         )
         if not lost.host:
             return summary, ()
-        return summary + _format_joined_later_reason(kept, lost), _build_reenrollment_instructions(
-            lost.host, lost, "if it should be a member"
-        )
+        return summary + _format_later_join_explanation(
+            kept, lost
+        ), _build_reenrollment_instructions(lost.host, lost, "if it should be a member")
 
     return describe
 
@@ -233,7 +233,7 @@ def _describe_validated_name_conflict(
     return summary, (f"check which certificates are left: certmesh guest show {lost.value}",)
 
 
-def _describe_lost_grant(
+def _describe_lost_guest_names_conflict(
     subject: str, _kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = f"guest {subject} was changed on two primaries, and what {lost.by} added was lost"
@@ -241,7 +241,7 @@ def _describe_lost_grant(
     return summary, (f"to add it again: certmesh guest names {subject} {options}",)
 
 
-def _describe_shared_domain(
+def _describe_shared_domain_conflict(
     subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = (
@@ -269,6 +269,6 @@ _DESCRIBERS: dict[
     "rollover": _describe_rollover_conflict,
     "guest": _describe_guest_conflict,
     "validated": _describe_validated_name_conflict,
-    "grant": _describe_lost_grant,
-    "domain": _describe_shared_domain,
+    "grant": _describe_lost_guest_names_conflict,
+    "domain": _describe_shared_domain_conflict,
 }

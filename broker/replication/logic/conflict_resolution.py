@@ -96,7 +96,7 @@ def resolve_conflicts(fact_set: MergeEntrySet) -> tuple[ConflictResolution, ...]
         resolution
         for resolution in chain(
             _find_revoked_invite_conflicts(fact_set),
-            _resolve_totp_reuse_by_unknown_keys(fact_set),
+            _resolve_totp_reuse_without_key_hash(fact_set),
             _find_concurrent_write_conflicts(fact_set),
         )
         if resolution.review_id not in fact_set.conflict_review_ids
@@ -122,7 +122,7 @@ def build_revocation_and_review_entries(
 def _resolve_invite_reuse_conflicts(fact_set: MergeEntrySet) -> Iterator[ConflictResolution]:
     for invite_id, uses in sorted(fact_set.invites.items()):
         sides = [ConflictingRecord(use.stamp, use.member_id, "") for use in uses]
-        yield from _resolve_for_first("invite", invite_id, sides)
+        yield from _resolve_in_favor_of_first_record("invite", invite_id, sides)
 
 
 def _resolve_totp_reuse_conflicts(fact_set: MergeEntrySet) -> Iterator[ConflictResolution]:
@@ -131,10 +131,10 @@ def _resolve_totp_reuse_conflicts(fact_set: MergeEntrySet) -> Iterator[ConflictR
             ConflictingRecord(use.stamp, fact_set.find_member_enrolled_with_totp(use), "")
             for use in uses
         ]
-        yield from _resolve_for_first("totp", str(step), sides)
+        yield from _resolve_in_favor_of_first_record("totp", str(step), sides)
 
 
-def _resolve_for_first(
+def _resolve_in_favor_of_first_record(
     rule: str, subject: str, sides: Sequence[ConflictingRecord]
 ) -> Iterator[ConflictResolution]:
     """Yield conflict resolutions in which the first record beats each other member's record."""
@@ -157,7 +157,7 @@ def _find_revoked_invite_conflicts(fact_set: MergeEntrySet) -> Iterator[Conflict
                 )
 
 
-def _resolve_totp_reuse_by_unknown_keys(fact_set: MergeEntrySet) -> Iterator[ConflictResolution]:
+def _resolve_totp_reuse_without_key_hash(fact_set: MergeEntrySet) -> Iterator[ConflictResolution]:
     """Yield a conflict for each reuse of a TOTP time step whose key hash is unknown."""
     for step, uses in sorted(fact_set.totp_uses_by_step.items()):
         kept, *others = uses
@@ -182,7 +182,9 @@ def _resolve_duplicate_host_names(
         ]
         if sides:
             is_restored = fact_set.joins_by_member[sides[0].member_id].restored
-            yield from _resolve_for_first("restored" if is_restored else "hostname", host, sides)
+            yield from _resolve_in_favor_of_first_record(
+                "restored" if is_restored else "hostname", host, sides
+            )
 
 
 def _find_concurrent_write_conflicts(fact_set: MergeEntrySet) -> Iterator[ConflictResolution]:
@@ -254,7 +256,7 @@ class UnreplicatedEntry(msgspec.Struct, frozen=True):
         return cls(origin, fact, encode_journal_record(fact))
 
 
-def select_host_renames_to_send_with_page(
+def select_renames_for_unreplicated_page(
     joins: Iterable[UnreplicatedEntry],
     renames: Iterable[UnreplicatedEntry],
     is_in_ledger: Callable[[str], bool],
@@ -315,8 +317,10 @@ def plan_merge_of_unreplicated_entries(
         return ()
     newest = max(orphan.origin.term for orphan in new_orphans)
     if newest >= ledger.term:
-        raise StaleTermError(f"rows of term {newest} cannot be adopted in term {ledger.term}")
-    written = _collect_related_records(new_orphans, ledger)
+        raise StaleTermError(
+            f"cannot merge journal entries of term {newest} into a journal at term {ledger.term}"
+        )
+    written = _collect_records_for_conflict_check(new_orphans, ledger)
     fact_set = build_merge_entry_set(*written)
     resolutions = [
         resolution
@@ -349,7 +353,7 @@ def _iter_entries_not_yet_merged(
             yield orphan
 
 
-def _collect_related_records(
+def _collect_records_for_conflict_check(
     orphans: Sequence[UnreplicatedEntry], ledger: JournalMergeQueries
 ) -> tuple[list[StampedFact], list[StampedFact]]:
     """Return the local records related to the unreplicated entries, and those entries' records."""

@@ -223,14 +223,14 @@ class MergeEntrySet:
             known = (
                 at
                 for at, older in aged
-                if self.was_older_entry_known_to_writer(join.stamp, older.stamp)
+                if self.did_writer_know_earlier_entry(join.stamp, older.stamp)
             )
             aged.append((max((join.stamp.at, *known)), join))
         order = sorted((join for join in joins if join.restored), reverse=True)
         order += (join for _, join in sorted(aged) if not join.restored)
         return tuple(join.member_id for join in order)
 
-    def was_older_entry_known_to_writer(
+    def did_writer_know_earlier_entry(
         self, younger: LogicalTimestamp, older: LogicalTimestamp
     ) -> bool:
         """Return whether the primary that wrote entry `younger` already had entry `older`.

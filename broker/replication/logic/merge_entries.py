@@ -64,7 +64,7 @@ class _MergeEntrySetBuilder:
         return MergeEntrySet(frozenset(self._entries), self._version)
 
     def add_journal_entry(self, stamp: LogicalTimestamp, fact: facts.AnyFact) -> None:
-        self._advance_version(stamp)
+        self._advance_version_to_timestamp(stamp)
         if isinstance(fact, facts.RecordMergedFromFormerPrimary):
             self.add_unreplicated_entry(
                 get_original_logical_timestamp(fact.origin), decode_journal_record(fact.payload)
@@ -73,7 +73,7 @@ class _MergeEntrySetBuilder:
         self._add_entries_for_record(stamp, fact, lambda _older: True)
 
     def add_unreplicated_entry(self, stamp: LogicalTimestamp, fact: facts.AnyFact) -> None:
-        self._advance_version(stamp)
+        self._advance_version_to_timestamp(stamp)
         if isinstance(fact, facts.MemberJoined) and fact.role == "primary":
             # An adopted join never creates a primary; only a promotion does.
             fact = replace(fact, role="standby")
@@ -81,7 +81,7 @@ class _MergeEntrySetBuilder:
             stamp, fact, lambda older: was_in_journal_when_written(stamp, older, self._terms)
         )
 
-    def _advance_version(self, stamp: LogicalTimestamp) -> None:
+    def _advance_version_to_timestamp(self, stamp: LogicalTimestamp) -> None:
         self._version = max(self._version, (stamp.term, stamp.sequence))
 
     def _add_entries_for_record(
@@ -198,7 +198,7 @@ def _convert_invite_revoked_record(
     return (InviteRevocation(stamp, fact.invite_id),)
 
 
-def _entries_for_totp_step_used(
+def _convert_totp_step_used_record(
     stamp: LogicalTimestamp, fact: facts.TOTPStepUsed
 ) -> tuple[Entry, ...]:
     return (TOTPUse(stamp, fact.step, fact.key_hash),)
@@ -248,7 +248,7 @@ _CONVERTERS: dict[type, Callable[[LogicalTimestamp, Any], tuple[Entry, ...]]] = 
     facts.MemberRevoked: _convert_member_revoked_record,
     facts.InviteUsed: _convert_invite_used_record,
     facts.InviteRevoked: _convert_invite_revoked_record,
-    facts.TOTPStepUsed: _entries_for_totp_step_used,
+    facts.TOTPStepUsed: _convert_totp_step_used_record,
     facts.StandbyNominated: _convert_standby_nominated_record,
     facts.StandbyReady: _convert_standby_ready_record,
     facts.StandbyRemoved: _convert_standby_removed_record,

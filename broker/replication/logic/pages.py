@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from broker.errors import MalformedMessageError, MeshError, OversizedMessageError
 from broker.wire.base import Body
-from broker.wire.codec import decode_body, encode_body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.replication import PAGE_BYTES_MAX, JournalPage, UnreplicatedEntryBatch
 
 UNPACKED_BYTES_MAX = 2 * PAGE_BYTES_MAX
@@ -52,7 +52,7 @@ def unpack_unreplicated_entries(packed: bytes) -> UnreplicatedEntryBatch:
 
 
 def _encode_and_compress(page: Body) -> bytes:
-    plain = encode_body(page)
+    plain = encode_untagged_struct(page)
     packed = zlib.compress(plain, _LEVEL)
     if len(plain) > UNPACKED_BYTES_MAX or len(packed) > PACKED_BYTES_MAX:
         raise OversizedMessageError(
@@ -64,7 +64,7 @@ def _encode_and_compress(page: Body) -> bytes:
 def _decompress_and_decode(packed: bytes, kind: type[Page]) -> Page:
     plain = _decompress_with_size_limit(packed)
     try:
-        return decode_body(plain, kind)
+        return decode_untagged_struct(plain, kind)
     except MeshError as error:
         raise MalformedMessageError(f"invalid page: {error.detail}") from None
 

@@ -89,7 +89,7 @@ def evaluate_compliance(
 
 def _evaluate_enrollment_rules(inputs: ComplianceInputs) -> Iterator[ComplianceRuleResult]:
     policy, profile = inputs.policy, PROFILES[inputs.policy.profile]
-    yield _evaluate_setting_against_profile(
+    yield _evaluate_setting_required_by_profile(
         "approval",
         required=profile.approval,
         enabled=policy.approval,
@@ -97,7 +97,7 @@ def _evaluate_enrollment_rules(inputs: ComplianceInputs) -> Iterator[ComplianceR
         off_text="TOTP enrollment does not require approval",
         hint=f"required by profile {policy.profile}: certmesh ca policy set approval=yes",
     )
-    yield _evaluate_setting_against_profile(
+    yield _evaluate_setting_required_by_profile(
         "operator",
         required=profile.operator_required,
         enabled=policy.operator_required,
@@ -246,7 +246,7 @@ def _evaluate_clock_and_conflict_rules(inputs: ComplianceInputs) -> Iterator[Com
         yield _make_rule_result("reviews", "ok", "none open")
 
 
-def _evaluate_setting_against_profile(
+def _evaluate_setting_required_by_profile(
     rule: str, *, required: bool, enabled: bool, on_text: str, off_text: str, hint: str
 ) -> ComplianceRuleResult:
     """Check a setting that the profile may require. A stricter setting also passes."""

@@ -112,7 +112,7 @@ def iter_counters_for_request(request: Request, reply: AnyReply | None) -> Itera
         yield Metric.JOINS_TOTAL, ("invite" if request.invite_secret else "totp", "refused")
 
 
-def make_zeroed_metrics_recorder() -> MetricsRecorder:
+def make_recorder_with_counters_at_zero() -> MetricsRecorder:
     """Return a metrics recorder with the series in `INITIAL_SERIES` set to zero."""
     meter = MetricsRecorder()
     for metric, labels in INITIAL_SERIES:

@@ -46,7 +46,9 @@ def last_request_body(console: FakeConsole) -> dict[str, object]:
     return body
 
 
-def test_slot_list_shows_kind_and_peer(console: FakeConsole, certmesh: Certmesh) -> None:
+def test_ca_slot_list_shows_the_type_of_each_key_slot_and_its_peer_host(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
     console.answer("GET", SLOTS, VIEW)
     result = certmesh("ca", "slot", "list")
     assert PEER in result.out

@@ -109,7 +109,7 @@ def test_rollover_finish_requires_confirmation_except_for_dry_run(
     assert [body.dry_run for body in bodies] == [True, False]
 
 
-def test_rollover_finish_says_how_to_revoke_acme_accounts_that_carry_over(
+def test_rollover_finish_prints_how_to_revoke_existing_acme_accounts(
     certmesh: Certmesh, console: FakeConsole
 ) -> None:
     console.answer("POST", f"{PATH}/finish", make_rollover_view("switched"))

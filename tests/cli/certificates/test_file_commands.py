@@ -47,7 +47,9 @@ def test_inspect_opens_pkcs12_without_a_node_and_prints_no_key(
     assert "PRIVATE" not in certmesh(*words, typed="open\n").out
 
 
-def test_inspect_reports_expiry_a_wrong_key_and_garbage(tmp_path: Path, certmesh: Certmesh) -> None:
+def test_cert_inspect_reports_expired_certificate_mismatched_key_and_invalid_input(
+    tmp_path: Path, certmesh: Certmesh
+) -> None:
     expired = write_key_and_certificate(tmp_path / "a", serial=1, from_days=-9, to_days=-1)
     write_key_and_certificate(tmp_path / "b", serial=2, from_days=-1, to_days=9)
     mixed = expired.read_bytes() + (tmp_path / "b/key.pem").read_bytes()
@@ -77,7 +79,7 @@ def test_inspect_checks_the_mesh_crl(paths: Paths, tmp_path: Path, certmesh: Cer
     ]
 
 
-def test_ca_export_replaces_only_a_regular_file(
+def test_ca_export_overwrites_a_regular_file_but_not_a_fifo_or_descriptor_link(
     console: FakeConsole, tmp_path: Path, certmesh: Certmesh
 ) -> None:
     console.answer("GET", "/v1/ca/trust", CACertificatesAndCRLsReply(b"root", b"issuing", b"", 1))
@@ -119,7 +121,7 @@ def test_ca_export_writes_each_format(
 
 
 @pytest.mark.parametrize("name", ["phone.p12", "PHONE.PFX"])
-def test_pkcs12_file_name_never_gets_another_format(name: str) -> None:
+def test_output_file_with_pkcs12_extension_is_written_only_in_pkcs12_format(name: str) -> None:
     assert choose_output_format(None, name, has_key=True) == "p12"
     assert choose_output_format(None, f"{name}.pem", has_key=True) == "pem"
     for form, has_key in (("pem", True), (None, False)):
@@ -127,7 +129,7 @@ def test_pkcs12_file_name_never_gets_another_format(name: str) -> None:
             choose_output_format(form, name, has_key=has_key)
 
 
-def test_throttled_renewal_waits_for_its_turn_unless_told_not_to(
+def test_rate_limited_cert_renew_waits_for_retry_after_unless_no_wait_is_given(
     console: FakeConsole, certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     view = build_console_responses()["/v1/certificate"]

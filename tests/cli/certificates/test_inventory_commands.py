@@ -52,7 +52,7 @@ def test_cert_revoke_previews_and_then_revokes(
     ]
 
 
-def test_cert_revoke_sends_only_the_certificate_of_a_file(
+def test_cert_revoke_with_a_file_argument_sends_the_certificate_from_that_file(
     console: FakeConsole, certmesh: Certmesh, tmp_path: Path
 ) -> None:
     leaf = get_shared_ca_issuer().sign_member_certificate(
@@ -84,7 +84,7 @@ def test_guest_list_shows_renewal_method_and_revoked_guests(
     assert "sold" in certmesh("guest", "list", "--revoked").out
 
 
-def test_guest_list_on_a_member_names_the_host_to_run_it_on(
+def test_guest_list_on_a_member_says_to_run_it_on_the_primary(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
     error = NotPrimaryError("web is not the primary", hint="use ca1 (10.0.0.1:7642)")

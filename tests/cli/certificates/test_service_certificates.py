@@ -185,7 +185,7 @@ def test_cert_add_does_not_block_on_a_fifo_among_the_node_files(
     ("common_name", "is_accepted"),
     [("wiki", True), ("docs.home.arpa", True), ("git.home.arpa", False)],
 )
-def test_cert_add_accepts_only_its_own_earlier_copies(
+def test_cert_add_overwrites_an_existing_certificate_only_if_it_is_for_this_service(
     home: Path,
     paths: Paths,
     console: FakeConsole,

@@ -23,6 +23,8 @@ def test_list_omits_revoked_certificate_of_a_key_that_was_certified_again(
     assert len(certmesh("ssh", "list", "--json").body["certificates"]) == 3
 
 
-def test_revoke_names_the_label(console: FakeConsole, certmesh: Certmesh) -> None:
+def test_ssh_revoke_prints_the_key_fingerprint_and_its_user_label(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
     console.answer("POST", "/v1/ssh/revoke", SSHRevocationAnswer(("SHA256:a",), False, 1, (), ()))
     assert "revoked SHA256:a of alice" in certmesh("ssh", "revoke", "alice", "--yes").out

@@ -317,7 +317,7 @@ def test_install_under_sudo_uses_invoking_users_nss_databases(
     assert refused.get_anchor_install_status(anchor).detail == "belongs to another user"
 
 
-def test_browser_without_nss_database_needs_attention(
+def test_trust_install_warns_if_a_browser_has_not_created_its_nss_database_yet(
     fake_trust_stores: FakeTrustStoreFileSystem, certmesh: Certmesh
 ) -> None:
     """The browser creates its database, without our root, when it first starts."""

@@ -58,9 +58,9 @@ def test_following_loses_no_line_to_a_partial_write_or_a_rotation(log: Path) -> 
     with file.open("a", buffering=1) as writer:
         writer.write(make_line(4, "before")[:20])
         writer.flush()
-        assert reader.read_new() == []
+        assert reader.read_new_log_entries() == []
         writer.write(make_line(4, "before")[20:])
     file.replace(log / "broker.log.1")
     file.write_text(make_line(5, "after"))
-    assert [entry.message for entry in reader.read_new()] == ["before", "after"]
-    assert reader.read_new() == []
+    assert [entry.message for entry in reader.read_new_log_entries()] == ["before", "after"]
+    assert reader.read_new_log_entries() == []

@@ -503,7 +503,7 @@ def test_status_watch_prints_json_lines_until_interrupted(
     assert (seen, watching.returncode, err.split()) == ([0, 1], Exit.INTERRUPTED, [b"interrupted"])
 
 
-def test_wait_healthy_keeps_waiting_while_a_standby_is_away(
+def test_status_wait_healthy_times_out_while_a_standby_is_offline(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
     holders = (sample_primary_entry(), standby("nas", "away"))
@@ -512,7 +512,7 @@ def test_wait_healthy_keeps_waiting_while_a_standby_is_away(
     assert certmesh("status", "--wait", "healthy", "--timeout", "1s").status == Exit.WAITING
 
 
-def test_member_marks_a_standby_that_does_not_answer(
+def test_status_on_member_marks_an_unreachable_standby(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
     desk = node(host="desk", role="member", key_holders=(endpoint(), endpoint("nas")))

@@ -15,11 +15,11 @@ from broker.cli.commands.guests.output import (
 )
 from broker.cli.node.privileges import switch_to_home_owner_temporarily
 from broker.cli.user_files import (
-    as_user_who_can_write,
     copy_if_unreadable_by_node_user,
     expand_user_path,
     open_file_as_invoking_user,
     stage_output_in_data_dir,
+    switch_to_user_who_can_create_file,
 )
 from broker.errors import ConflictError, StorageError
 
@@ -76,12 +76,12 @@ def test_output_file_is_owned_by_user_who_can_write_its_directory(
 ) -> None:
     for whose, uid in (("ann", ANN), ("root", 0)):
         file = private_dirs[whose] / "made"
-        with as_user_who_can_write(file):
+        with switch_to_user_who_can_create_file(file):
             file.touch()
         with open_file_as_invoking_user(file) as opened:
             assert os.fstat(opened.fileno()).st_uid == uid
     own = node_home_under_sudo / "made"
-    with as_user_who_can_write(own):
+    with switch_to_user_who_can_create_file(own):
         own.touch()
     assert own.stat().st_uid == NODE
 
@@ -109,7 +109,7 @@ def test_symlink_in_node_home_cannot_reach_root_only_directory(
         open_file_as_invoking_user(node_home_under_sudo / "out" / "secret")
     with (
         pytest.raises(PermissionError),
-        as_user_who_can_write(node_home_under_sudo / "out" / "made"),
+        switch_to_user_who_can_create_file(node_home_under_sudo / "out" / "made"),
     ):
         (node_home_under_sudo / "out" / "made").touch()
 

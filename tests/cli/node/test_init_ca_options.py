@@ -23,7 +23,9 @@ def load_ca_certificates(home: Path) -> list[x509.Certificate]:
     return [x509.load_pem_x509_certificate(file.read_bytes()) for file in files]
 
 
-def test_domains_and_networks_are_added_to_the_defaults(home: Path, certmesh: Certmesh) -> None:
+def test_init_adds_domain_and_network_options_to_the_default_name_constraints(
+    home: Path, certmesh: Certmesh
+) -> None:
     options = ("--domain", ".LAN", "--domain", "büro.example.", "--network", "100.64.0.0/10")
     result = certmesh("init", "home", *options, *LOCAL)
 
@@ -41,7 +43,9 @@ def test_domains_and_networks_are_added_to_the_defaults(home: Path, certmesh: Ce
     assert certmesh("init", "home", "--constrain-root", *LOCAL).status == Exit.CONFLICT
 
 
-def test_root_constraints_criticality_and_crl_url(home: Path, certmesh: Certmesh) -> None:
+def test_init_applies_constrain_root_critical_constraints_and_crl_url_options(
+    home: Path, certmesh: Certmesh
+) -> None:
     options = ("--constrain-root", "--critical-constraints", "--crl-url", "http://10.0.0.1:7647/")
     result = certmesh("init", "home", *options, *LOCAL)
 
@@ -53,7 +57,7 @@ def test_root_constraints_criticality_and_crl_url(home: Path, certmesh: Certmesh
     assert (get_crl_url(root), get_crl_url(issuing)) == ("", "http://10.0.0.1:7647")
 
 
-def test_terminal_user_is_asked_for_domains(home: Path) -> None:
+def test_interactive_init_prompts_for_permitted_domains(home: Path) -> None:
     words = ("--home", str(home), "init", "home", *LOCAL)
     status, shown = run_cli_on_pseudo_terminal(words, b"just-me\nlan, fritz.box\n")
     assert status == Exit.OK, shown
@@ -68,7 +72,7 @@ def test_terminal_user_is_asked_for_domains(home: Path) -> None:
         ("--setting", 'node.sans=["web.lan"]', "repeat init with --domain lan"),
     ],
 )
-def test_bad_option_creates_nothing(
+def test_init_with_an_invalid_ca_option_creates_no_ca_directory(
     home: Path, certmesh: Certmesh, option: str, value: str, expected: str
 ) -> None:
     result = certmesh("init", "home", option, value, *LOCAL)

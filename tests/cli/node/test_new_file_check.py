@@ -9,7 +9,9 @@ from broker.cli.user_files import check_new_file_can_be_created
 from broker.errors import ConflictError
 
 
-def test_missing_directory_is_named_and_the_hint_creates_it(tmp_path: Path) -> None:
+def test_error_for_missing_parent_directory_suggests_a_command_that_creates_it(
+    tmp_path: Path,
+) -> None:
     kit = tmp_path / "my safe" / "kit.txt"
     with pytest.raises(ConflictError, match="my safe does not exist") as raised:
         check_new_file_can_be_created(str(kit), "kit")
@@ -17,7 +19,7 @@ def test_missing_directory_is_named_and_the_hint_creates_it(tmp_path: Path) -> N
     assert check_new_file_can_be_created(str(kit), "kit") == kit
 
 
-def test_existing_file_and_file_in_place_of_a_directory_are_told_apart(tmp_path: Path) -> None:
+def test_existing_file_and_non_directory_parent_raise_different_errors(tmp_path: Path) -> None:
     (tmp_path / "kit.txt").touch()
     with pytest.raises(ConflictError, match="already exists"):
         check_new_file_can_be_created(str(tmp_path / "kit.txt"), "kit")

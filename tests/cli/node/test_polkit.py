@@ -92,7 +92,9 @@ def test_hook_add_without_root_or_polkit_succeeds_with_warning(
     result = certmesh("hook", "add", "one", *RELOAD)
     assert result.status == Exit.OK
     assert "install polkitd" in result.err
-    monkeypatch.setattr("broker.cli.service.polkit.working_as_root", lambda: nullcontext(False))
+    monkeypatch.setattr(
+        "broker.cli.service.polkit.run_as_root_if_started_as_root", lambda: nullcontext(False)
+    )
     result = certmesh("hook", "add", "two", *RELOAD)
     assert result.status == Exit.OK
     assert "hook allow two" in result.err
@@ -155,7 +157,7 @@ def test_hook_for_another_user_is_rejected_on_unprivileged_node(
         ("nginx reload now", None),
     ],
 )
-def test_required_grant_extracts_verb_and_units_from_systemctl_command(
+def test_polkit_grant_takes_verb_and_units_from_the_systemctl_command(
     command: str, told: tuple[str, tuple[str, ...]] | None, polkit_rules_dir: Path, paths: Paths
 ) -> None:
     assert polkit_rules_dir.is_dir()

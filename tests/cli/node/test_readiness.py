@@ -129,7 +129,7 @@ def test_readiness_fails_immediately_on_restored_node_if_another_node_is_primary
         check_readiness(cast("Any", FakeSupervisor()), cast("Any", console), closed_port)
 
 
-def test_readiness_does_not_wait_for_a_key_holder_program_that_a_member_is_stopping() -> None:
+def test_readiness_on_a_member_does_not_wait_for_a_stopping_approval_worker() -> None:
     stopping = replace(RENEWAL, name="approval", group="approval", state="STOPPING")
     replies = {"/v1/node": replace(node(), role="member", mesh=None)}
     api = SimpleNamespace(get=lambda path, _kind: replies.get(path, WorkersView((), 1, 1)))
@@ -140,7 +140,9 @@ def test_readiness_does_not_wait_for_a_key_holder_program_that_a_member_is_stopp
     ("error", "suffix"),
     [(UnavailableError("no socket"), ""), (ForbiddenError("no"), " (forbidden)")],
 )
-def test_readiness_names_only_an_unexpected_api_error(error: MeshError, suffix: str) -> None:
+def test_readiness_message_includes_an_api_error_only_if_it_is_unexpected(
+    error: MeshError, suffix: str
+) -> None:
     api = SimpleNamespace(get=Mock(side_effect=error))
     readiness = check_readiness(FakeSupervisor(), api, Settings())
     assert readiness.waiting_for == f"broker and console{suffix}"

@@ -136,7 +136,9 @@ def test_unset_repairs_a_misspelled_key(file: Path, certmesh: Certmesh) -> None:
     assert file.read_text() == ORIGINAL
 
 
-def test_hook_replace_keeps_the_order_and_adds_probes_once(file: Path, certmesh: Certmesh) -> None:
+def test_hook_add_with_replace_keeps_hook_order_and_does_not_duplicate_probes(
+    file: Path, certmesh: Certmesh
+) -> None:
     for name in ("first", "second"):
         certmesh("hook", "add", name, "--", "true")
     words = ("hook", "add", "first", "--probe", "9", "--probe", "postgresql://127.0.0.1:9")
@@ -188,7 +190,7 @@ def test_notify_add_smtp_needs_sender_and_recipients(file: Path, certmesh: Certm
     assert load_settings(file).notify.smtp_to == ()
 
 
-def test_timer_member_is_not_turned_into_a_daemon(
+def test_restart_and_config_set_do_not_start_daemons_on_a_timer_member(
     file: Path, member_home: Paths, certmesh: Certmesh
 ) -> None:
     member_home.timer.write_text("900\n")

@@ -50,19 +50,19 @@ def test_format_toml_value_preserves_value_and_type(value: object) -> None:
     assert type(found) is type(value)
 
 
-def test_with_key_preserves_comments() -> None:
+def test_add_toml_key_preserves_comments() -> None:
     edited = add_toml_key(FILE, "node", "addresses", ["192.0.2.1"])
     assert tomllib.loads(edited)["node"] == {"name": "atlas", "addresses": ["192.0.2.1"]}
     for comment in ("# mine", "# this one", "# the big one", "# reloads", "# haproxy comes later"):
         assert comment in edited
 
 
-def test_with_key_appends_new_section_to_file_without_final_newline() -> None:
+def test_add_toml_key_appends_new_section_to_file_without_final_newline() -> None:
     edited = add_toml_key('[log]\nlevel = "info"', "listen", "mesh", "127.0.0.1:1")
     assert tomllib.loads(edited) == {"log": {"level": "info"}, "listen": {"mesh": "127.0.0.1:1"}}
 
 
-def test_with_key_extends_section_written_as_dotted_keys() -> None:
+def test_add_toml_key_extends_section_written_as_dotted_keys() -> None:
     """TOML forbids a [node] table after `node.name`, so the key must be inserted above."""
     edited = add_toml_key('node.name = "a"\n[log]\nlevel = "info"\n', "node", "sans", ["x"])
     assert tomllib.loads(edited)["node"] == {"name": "a", "sans": ["x"]}
@@ -109,7 +109,7 @@ def test_new_section_uses_existing_line_endings(text: str) -> None:
     assert edited.count("\r") in (0, edited.count("\n"))
 
 
-def test_without_key_removes_entire_multiline_value() -> None:
+def test_remove_toml_key_removes_entire_multiline_value() -> None:
     text = "[node]\n# sans: none\nsans = [  # {\n  'a',  # one\n  'b',\n]\n\n# on logs\n[log]\n"
     assert remove_toml_key(text, "node", "sans") == "[node]\n# sans: none\n\n# on logs\n[log]\n"
 
@@ -127,7 +127,7 @@ def test_hooks_written_as_inline_array_can_be_edited() -> None:
     ]
 
 
-def test_without_key_rejects_key_written_with_unicode_escape() -> None:
+def test_remove_toml_key_rejects_key_written_with_unicode_escape() -> None:
     with pytest.raises(SettingsError, match="cannot edit"):
         remove_toml_key('[node]\n"n\\u0061me" = "a"\n', "node", "name")
 
@@ -138,7 +138,7 @@ def test_adding_then_removing_hook_restores_parsed_values() -> None:
     assert tomllib.loads(remove_hook_table_from_toml(edited, "new")) == tomllib.loads(FILE)
 
 
-def test_without_hook_preserves_other_hooks_and_comments() -> None:
+def test_removing_a_hook_table_preserves_other_hooks_and_comments() -> None:
     rest = remove_hook_table_from_toml(FILE, "nginx")
     assert [hook["name"] for hook in tomllib.loads(rest)["hook"]] == ["haproxy"]
     assert tomllib.loads(rest)["log"] == {"level": "debug"}
@@ -153,7 +153,7 @@ def test_removing_last_hook_leaves_empty_document() -> None:
     )
 
 
-def test_without_hook_ignores_hook_header_inside_string() -> None:
+def test_removing_a_hook_table_ignores_hook_header_inside_string() -> None:
     hook = '[[hook]]\nname = "a"\ncommand = ["b"]\n'
     tricky = '[log]\nx = """\n[[hook]]\nname = "a"\n[z]\n"""\n'
     assert remove_hook_table_from_toml(tricky + hook, "a") == tricky
@@ -167,6 +167,6 @@ def test_without_hook_ignores_hook_header_inside_string() -> None:
         ("[broker]\n", "[broker]\n"),
     ],
 )
-def test_without_key_preserves_surrounding_comments(before: str, after: str | None) -> None:
+def test_remove_toml_key_preserves_surrounding_comments(before: str, after: str | None) -> None:
     wanted = after or '# why\n[log]\nlevel = "info"\n[broker] # mine\n'
     assert remove_toml_key(before, "broker", "database") == wanted

@@ -7,7 +7,10 @@ from pathlib import Path
 import pytest
 
 from broker.cli.context import CLIContext, get_default_node_home
-from broker.cli.node.privileges import switch_to_home_owner_temporarily, working_as_root
+from broker.cli.node.privileges import (
+    run_as_root_if_started_as_root,
+    switch_to_home_owner_temporarily,
+)
 from broker.errors import SettingsError
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
@@ -26,7 +29,7 @@ def other_users_home(home: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_files_created_after_switching_user_belong_to_node_user(other_users_home: Path) -> None:
     with switch_to_home_owner_temporarily(other_users_home):
         (other_users_home / "made").touch()
-        with working_as_root() as is_root:
+        with run_as_root_if_started_as_root() as is_root:
             assert is_root
             assert os.geteuid() == 0
         assert os.getresuid()[:2] == (UID, UID)

@@ -12,8 +12,8 @@ from broker.cli.node.system_tools import run_system_command
 from broker.errors import UnavailableError
 from tests.demo.authority import find_free_port
 from workers.renewal.hook import (
+    BlockingHookWaiter,
     HookCommand,
-    PlainWaiter,
     build_hook_process_environment,
     run_hook_process,
 )
@@ -89,7 +89,7 @@ def test_python_hook_can_import_modules_next_to_its_script(
     script.write_text("import beside")
     command = HookCommand("web", (sys.executable, str(script)), timeout_ms=20_000)
     assert "PYTHONSAFEPATH" not in build_hook_process_environment(command, {})
-    result = run_hook_process(command, {}, PlainWaiter())
+    result = run_hook_process(command, {}, BlockingHookWaiter())
     assert (result.exit, result.output.strip()) == (0, "found")
 
 

@@ -30,7 +30,7 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
 from broker.wire.backup import BackupListEntry, BackupListView, BackupView, CreateBackupBody
-from broker.wire.codec import encode_body
+from broker.wire.codec import encode_untagged_struct
 from broker.wire.enrollment import CACertificatesAndCRLsReply
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole
@@ -375,7 +375,8 @@ def test_node_is_started_again_after_ca_destroy_is_rejected(
     with closing(Ledger.open(home / "ledger.db", node="atlas")) as ledger:
         ledger.begin()
         ledger.set_local_value(
-            LOCAL_ELECTION, encode_body(PersistedElectionState(Phase.FOLLOWING, 1, 1, "birch", 1))
+            LOCAL_ELECTION,
+            encode_untagged_struct(PersistedElectionState(Phase.FOLLOWING, 1, 1, "birch", 1)),
         )
         ledger.commit()
     done: list[str] = []

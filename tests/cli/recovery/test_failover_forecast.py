@@ -77,7 +77,7 @@ def test_ready_standby_takes_over_after_grace_period_plus_three_probe_intervals(
         ("nominated", 45_000),
     ],
 )
-def test_only_a_silent_standby_ranked_before_the_successor_delays_takeover(
+def test_unresponsive_first_standby_delays_predicted_takeover_but_locked_one_does_not(
     state: str, takeover_ms: int
 ) -> None:
     """A locked standby is skipped immediately, but a silent one must time out first."""
@@ -145,7 +145,7 @@ def test_forecast_fails_without_ready_standby(state: str) -> None:
     assert find_forecast_step(prediction, "takeover time").state == "skip"
 
 
-def test_standby_missing_from_drills_copy_of_roster_is_not_predicted_to_take_over() -> None:
+def test_forecast_excludes_a_standby_that_is_missing_from_the_copied_ledger() -> None:
     prediction = make_failover_forecast(
         copy=msgspec.structs.replace(DRILL_REPORT, standbys=("pi",))
     )
@@ -176,7 +176,7 @@ def test_forecast_depends_on_failover_mode_and_on_settings_for_two_node_mesh(
     )
 
 
-def test_forecast_run_on_primary_counts_the_same_failover_witnesses_as_elsewhere() -> None:
+def test_forecast_run_on_the_primary_does_not_overcount_failover_witnesses() -> None:
     here = msgspec.structs.replace(DRILL_REPORT, host="atlas")
     assert make_failover_forecast(copy=here, mode="witnessed", witnesses=3).takeover_ms == 45_000
     assert make_failover_forecast(copy=here, mode="witnessed", witnesses=4).takeover_ms is None

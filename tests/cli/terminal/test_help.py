@@ -32,7 +32,7 @@ def test_every_example_is_accepted_by_the_command_that_shows_it() -> None:
             assert not unused, example
 
 
-def test_advanced_entries_name_existing_options_and_subcommands() -> None:
+def test_options_and_subcommands_listed_as_advanced_in_help_exist() -> None:
     for path, entries in ADVANCED.items():
         command, _ = find_command(path.split())
         flags = {
@@ -49,7 +49,9 @@ def test_group_help_is_short_and_cuts_off_no_summary(certmesh: Certmesh) -> None
             assert "..." not in certmesh(name, "--help").out.partition("\n")[2], name
 
 
-def test_advanced_options_follow_the_example_and_the_common_options(certmesh: Certmesh) -> None:
+def test_help_lists_advanced_options_after_the_example_and_common_options(
+    certmesh: Certmesh,
+) -> None:
     shown = certmesh("init", "--help").out
     marks = (
         "  certmesh init home",
@@ -62,14 +64,16 @@ def test_advanced_options_follow_the_example_and_the_common_options(certmesh: Ce
     assert positions == sorted(positions)
 
 
-def test_unknown_command_suggests_typos_but_not_a_different_action(certmesh: Certmesh) -> None:
+def test_unknown_command_gets_a_suggestion_for_a_typo_but_not_for_another_verb(
+    certmesh: Certmesh,
+) -> None:
     assert "'status'" in certmesh("statsu").err
     assert "'remove'" in certmesh("hook", "remov").err
     assert "remove" not in certmesh("hook", "revoke").err
     assert "guest make" in certmesh("guest", "renew", "phone").err
 
 
-def test_guessed_commands_do_not_exist_and_tolerant_commands_do() -> None:
+def test_tables_of_guessed_commands_and_commands_tolerating_bad_settings_match_the_cli() -> None:
     for path in GUESSED_COMMANDS:
         *group, name = path.split()
         assert find_command(group)[0].get_command(click.Context(root), name) is None, path

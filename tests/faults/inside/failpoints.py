@@ -22,12 +22,12 @@ WEAKENED = "CERTMESH_WEAKENED"
 """Selects a durability guarantee to disable, to check that the harness detects its loss."""
 
 BROKER = (
-    ("write-new", "broker.runtime.files", "write_new"),
+    ("write-new", "broker.runtime.files", "create_and_fsync_file"),
     ("sync-names", "broker.runtime.files", "fsync_directory"),
     ("write-atomic", "broker.runtime.files", "write_atomic"),
     ("row", "broker.ledger.journal", "insert"),
     ("head", "broker.ledger.journal", "write_head"),
-    ("fold", "broker.ledger.projection", "apply_and_insert"),
+    ("fold", "broker.ledger.projection", "apply_record_and_append_to_journal"),
     ("begin", "broker.ledger.transactions", "Store.begin"),
     ("commit", "broker.ledger.transactions", "Store.commit"),
     ("remember", "broker.ledger.local_state", "LocalState.store_reply"),
@@ -41,7 +41,7 @@ BROKER = (
 )
 
 RENEWAL = (
-    ("write-new", "broker.runtime.files", "write_new"),
+    ("write-new", "broker.runtime.files", "create_and_fsync_file"),
     ("sync-names", "broker.runtime.files", "fsync_directory"),
     ("write-atomic", "broker.runtime.files", "write_atomic"),
 )

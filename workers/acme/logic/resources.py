@@ -188,7 +188,7 @@ def parse_identifiers(content: JSONObject) -> tuple[str, ...]:
 
 def _parse_identifier(entry: object) -> str:
     kind, value = (entry.get("type"), entry.get("value")) if isinstance(entry, dict) else ("", "")
-    if not _is_short_text(kind) or not _is_short_text(value):
+    if not _is_nonempty_string_within_limit(kind) or not _is_nonempty_string_within_limit(value):
         raise make_malformed_error("an identifier must have a type (dns or ip) and a value")
     if kind not in {"dns", "ip"}:
         raise ACMEError(
@@ -212,7 +212,7 @@ def _parse_identifier(entry: object) -> str:
     return value
 
 
-def _is_short_text(value: object) -> TypeGuard[str]:
+def _is_nonempty_string_within_limit(value: object) -> TypeGuard[str]:
     return isinstance(value, str) and 0 < len(value) <= VALUE_LENGTH_MAX
 
 
@@ -239,7 +239,10 @@ def parse_contact(content: JSONObject) -> tuple[str, ...] | None:
     if (
         not isinstance(contact, list)
         or len(contact) > CONTACTS_MAX
-        or not all(url == "" or (_is_short_text(url) and url.isprintable()) for url in contact)
+        or not all(
+            url == "" or (_is_nonempty_string_within_limit(url) and url.isprintable())
+            for url in contact
+        )
     ):
         raise ACMEError(
             "invalidContact",

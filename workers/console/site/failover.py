@@ -44,11 +44,15 @@ async def _build_failover_page_context(request: HTTPRequest, broker: BrokerReque
         "serves_acme": bool((await broker.ask(GetACMEEndpoints(), ACMEEndpointsView)).port),
         "reviews": reviews,
         "terms": await fetch_recent_term_start_entries(broker),
-        **({} if request.caller.lacks_admin_scope else await _fetch_admin_context(broker)),
+        **(
+            {}
+            if request.caller.lacks_admin_scope
+            else await _fetch_standby_candidates_and_backups(broker)
+        ),
     }
 
 
-async def _fetch_admin_context(broker: BrokerRequester) -> Content:
+async def _fetch_standby_candidates_and_backups(broker: BrokerRequester) -> Content:
     """Return the template variables for standby candidates and backups, or the backup error."""
     members = (await broker.ask(ListMembers(limit=CANDIDATES_MAX), MembersView)).members
     candidates = [m.host for m in members if m.role == "member" and m.state != "revoked"]

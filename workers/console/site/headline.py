@@ -9,11 +9,11 @@ from typing import Literal
 import msgspec
 
 from broker.runtime.duration import format_age
-from broker.runtime.health import collect_concerns, get_primary_silence_s
+from broker.runtime.health import collect_health_problems, get_primary_unresponsive_duration_s
 from broker.runtime.standby_text import list_standbys, list_unready_standbys
 from broker.wire.audit import AuditLogEntry
 from broker.wire.node import StatusView
-from workers.console.site.jinja_filters import format_day, plural
+from workers.console.site.jinja_filters import format_day_and_month, plural
 
 Tone = Literal["good", "warn", "bad"]
 
@@ -34,7 +34,7 @@ def build_status_headline(
         return StatusHeadline(
             "This node is not in a mesh.", "warn", "Run certmesh init or certmesh join."
         )
-    if outage := _find_outage(status, tick_ms):
+    if outage := _describe_current_outage(status, tick_ms):
         return outage
     unready = list_unready_standbys(status.standbys)
     if unready and not any(line.state == "ready" for line in list_standbys(status.standbys)):
@@ -47,15 +47,15 @@ def build_status_headline(
         return StatusHeadline(
             f"{' '.join(states)} No standby is available.", "warn", detail.strip()
         )
-    if count := len(collect_concerns(status, tick_ms)):
+    if count := len(collect_health_problems(status, tick_ms)):
         return StatusHeadline(f"{plural(count, 'thing needs', 'things need')} attention.", "warn")
     if status.node.role == "primary":
-        return StatusHeadline("Everything is fine.", "good", _describe_hosts(status))
+        return StatusHeadline("Everything is fine.", "good", _describe_healthy_mesh(status))
     # Only the primary checks the certificates of other hosts and of guests.
     return StatusHeadline(f"Everything is fine on {status.node.host}.", "good")
 
 
-def _find_outage(status: StatusView, tick_ms: int) -> StatusHeadline | None:
+def _describe_current_outage(status: StatusView, tick_ms: int) -> StatusHeadline | None:
     """Describe a problem that stops the CA or a host from working right now."""
     node, until = status.node, status.survives_until
     if node.put_out:
@@ -70,11 +70,13 @@ def _find_outage(status: StatusView, tick_ms: int) -> StatusHeadline | None:
         text = "The CA is locked and cannot issue or renew certificates."
     elif node.storage:
         text = f"{node.host} cannot write to its ledger."
-    elif get_primary_silence_s(status, tick_ms) or node.phase == "suspecting":
+    elif get_primary_unresponsive_duration_s(status, tick_ms) or node.phase == "suspecting":
         text = "The primary is not responding."
     else:
         return None
-    detail = f"Certificates stay valid until {format_day(until, status.now)}." if until else ""
+    detail = (
+        f"Certificates stay valid until {format_day_and_month(until, status.now)}." if until else ""
+    )
     return StatusHeadline(text, "bad", detail)
 
 
@@ -86,7 +88,7 @@ def _describe_takeover(status: StatusView, recent: Sequence[AuditLogEntry]) -> s
     return ""
 
 
-def _describe_hosts(status: StatusView) -> str:
+def _describe_healthy_mesh(status: StatusView) -> str:
     offline = sum(member.state == "away" for member in status.members)
     summary = "The CA is running, and no certificate needs attention."
     return f"{summary} {plural(offline, 'host is', 'hosts are')} offline." if offline else summary

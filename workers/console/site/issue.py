@@ -16,7 +16,11 @@ from msgspec.structs import replace
 from broker.certfiles import certificate_formats as formats
 from broker.certfiles.loader import load_pki_file
 from broker.errors import ConflictError, FileRejectedError, MalformedMessageError, NotFoundError
-from broker.runtime.acme_client_configs import CLIENTS, build_client_setup, render_client_config
+from broker.runtime.acme_client_configs import (
+    CLIENTS,
+    build_acme_client_config_params,
+    render_client_config,
+)
 from broker.wire.acme import CreateGuestEABCredentials, GuestEABCredentials
 from broker.wire.base import Body, RedactedRepr
 from broker.wire.guests import (
@@ -79,7 +83,7 @@ async def _issue(request: HTTPRequest, broker: BrokerRequester) -> Content:
     form = replace(form, label=form.label.lower())
     if not form.label:
         raise MalformedMessageError("the device needs a name", hint="enter one, such as printer")
-    await _require_names(broker, form)
+    await _require_explicit_server_names(broker, form)
     if form.way == "acme":
         return await _create_acme_credentials(broker, form, caller)
     if form.way == "key" and form.format == "p12":
@@ -89,10 +93,12 @@ async def _issue(request: HTTPRequest, broker: BrokerRequester) -> Content:
     leaf, chain = formats.build_output_files("split", result.issued, None)
     (der,) = formats.build_output_files("der", result.issued, None)
     files = (
-        _make_download(f"{form.label}.pem", "Certificate and chain", leaf.content + chain.content),
-        _make_download(f"{form.label}.crt", "Certificate only", leaf.content),
-        _make_download(f"{form.label}.chain.crt", "Chain only", chain.content),
-        _make_download(f"{form.label}.der", "Certificate only, DER", der.content),
+        _build_data_uri_download(
+            f"{form.label}.pem", "Certificate and chain", leaf.content + chain.content
+        ),
+        _build_data_uri_download(f"{form.label}.crt", "Certificate only", leaf.content),
+        _build_data_uri_download(f"{form.label}.chain.crt", "Chain only", chain.content),
+        _build_data_uri_download(f"{form.label}.der", "Certificate only, DER", der.content),
     )
     return {"form": form, "result": result, "files": files, "password": "", "acme": None}
 
@@ -109,7 +115,7 @@ def _read_csr(form: IssueForm) -> bytes:
     return load_pki_file(form.csr.encode(), "the CSR field").request()
 
 
-async def _require_names(broker: BrokerRequester, form: IssueForm) -> None:
+async def _require_explicit_server_names(broker: BrokerRequester, form: IssueForm) -> None:
     """Raise `ConflictError` if the form lists no names for a new server certificate.
 
     The operator must enter them. The names in the CSR are only a suggestion.
@@ -134,7 +140,9 @@ async def _issue_pkcs12(broker: BrokerRequester, form: IssueForm, caller: Caller
     file = await asyncio.to_thread(
         formats.build_pkcs12, result.issued, key, form.label, password, modern=False
     )
-    download = _make_download(f"{form.label}.p12", "Key, certificate and chain", file.content)
+    download = _build_data_uri_download(
+        f"{form.label}.p12", "Key, certificate and chain", file.content
+    )
     return {
         "form": form,
         "result": result,
@@ -161,7 +169,7 @@ async def _sign(
     return await broker.ask(validate_request(request), GuestCertificateIssued)
 
 
-def _make_download(name: str, description: str, content: bytes) -> dict[str, str]:
+def _build_data_uri_download(name: str, description: str, content: bytes) -> dict[str, str]:
     media = "application/x-pkcs12" if name.endswith(".p12") else "application/octet-stream"
     uri = f"data:{media};base64,{base64.b64encode(content).decode()}"
     return {"name": name, "description": description, "uri": uri}
@@ -178,7 +186,7 @@ async def _create_acme_credentials(
         own_guests_only=caller.lacks_admin_scope,
     )
     acme = await broker.ask(validate_request(request), GuestEABCredentials)
-    setup = build_client_setup(acme)
+    setup = build_acme_client_config_params(acme)
     address = setup.ca_address
     config = render_client_config(form.client, setup) if form.client in CLIENTS else ""
     return {"form": form, "acme": acme, "directory": address.directory_url, "config": config}

@@ -9,7 +9,7 @@ _SOON_S = 2 * 86_400
 TRUNCATE_LENGTH = 280
 
 
-def format_day(at: int, now: int) -> str:
+def format_day_and_month(at: int, now: int) -> str:
     """Format a date as `12 December`, adding the year if distant or the time if within two days."""
     try:
         date = datetime.fromtimestamp(at, UTC)

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from broker.runtime.health import collect_concerns
+from broker.runtime.health import collect_health_problems
 from broker.runtime.log_events import ERROR_EVENTS, WARNING_EVENTS
 from broker.units import UnixSeconds
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
@@ -54,10 +54,10 @@ def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
         active = (member for member in status.members if member.state != "revoked")
         return {
             "status": status,
-            "concerns": collect_concerns(status, tick_ms),
+            "concerns": collect_health_problems(status, tick_ms),
             "headline": build_status_headline(status, tick_ms, rows),
             "successor": find_next_primary(status.standbys)[0],
-            "hosts": sorted(active, key=_rank_host)[:HOSTS_SHOWN],
+            "hosts": sorted(active, key=_host_display_sort_key)[:HOSTS_SHOWN],
             "ring": compute_mesh_map_layout(status),
             "events": collapse_repeated_denials(events, status.now)[:EVENTS_SHOWN],
         }
@@ -67,7 +67,7 @@ def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
     )
 
 
-def _rank_host(member: MemberListEntry) -> tuple[bool, bool, bool, bool, str]:
+def _host_display_sort_key(member: MemberListEntry) -> tuple[bool, bool, bool, bool, str]:
     """Sort key: the primary, the standbys, hosts with a problem, offline hosts, all others."""
     return (
         member.role != "primary",

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from broker.clock import boottime_ms
 from broker.errors import BadCredentialError, ErrorCode, MeshError, NotFoundError
-from broker.runtime.health import collect_concerns
+from broker.runtime.health import collect_health_problems
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.wire.node import GetStatus, NodeEndpoint, StatusView
@@ -192,7 +192,7 @@ class DashboardSite:
             "may_approve": has_scope(scopes, "approve"),
             "me": caller,
             "status": status,
-            "concerns": collect_concerns(status, self._tick_ms),
+            "concerns": collect_health_problems(status, self._tick_ms),
             "now": status.now,
             "error": None,
         }

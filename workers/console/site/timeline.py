@@ -87,7 +87,7 @@ def build_certificate_timeline_bars(
 ) -> list[CertificateTimelineBar]:
     """Return a bar for each certificate. `members` is keyed by latest serial, `guests` by label."""
     return [
-        _build_bar(
+        _build_timeline_bar(
             each,
             members.get(each.serial),
             guests.get(each.holder) if each.kind in {"guest", "service"} else None,
@@ -98,7 +98,7 @@ def build_certificate_timeline_bars(
     ]
 
 
-def _build_bar(
+def _build_timeline_bar(
     certificate: CertificateListEntry,
     member: MemberListEntry | None,
     guest: GuestListEntry | None,

@@ -9,7 +9,7 @@ from broker.certfiles.root_formats import (
     MEDIA_TYPES,
     ROOT_FILES,
     compute_root_fingerprints,
-    encode_root,
+    encode_root_certificate,
 )
 from broker.errors import NotFoundError
 from broker.runtime.settings import Settings
@@ -42,7 +42,7 @@ async def _serve_root_certificate_download(
     name = request.parameters["name"]
     if name not in ROOT_FILES:
         raise NotFoundError("no such file")
-    content = encode_root(root, ROOT_FILES[name], mesh.name if mesh else "")
+    content = encode_root_certificate(root, ROOT_FILES[name], mesh.name if mesh else "")
     headers = {"Content-Disposition": f'attachment; filename="certmesh-{name}"'}
     return HTTPResponse(content, content_type=MEDIA_TYPES[ROOT_FILES[name]], headers=headers)
 

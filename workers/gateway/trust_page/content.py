@@ -19,7 +19,7 @@ from broker.certfiles.root_formats import (
     ROOT_FILES,
     RootFingerprints,
     compute_root_fingerprints,
-    encode_root,
+    encode_root_certificate,
 )
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
 from broker.runtime.endpoints import filter_ip_literals, join_host_port, split_host_and_port
@@ -40,7 +40,7 @@ _PLATFORM_BY_AGENT = {
 }
 
 
-class TrustPageSource(msgspec.Struct, frozen=True):
+class TrustPageInputs(msgspec.Struct, frozen=True):
     """The certificates, CRLs and settings from which the root download page is built.
 
     Attributes:
@@ -57,7 +57,7 @@ class TrustPageSource(msgspec.Struct, frozen=True):
     enroll: str
 
 
-class OfferedRoot(msgspec.Struct, frozen=True):
+class DownloadableRootCertificate(msgspec.Struct, frozen=True):
     """A root certificate on the page. `permitted` is empty if it has no name constraints."""
 
     directory: str
@@ -69,7 +69,7 @@ class OfferedRoot(msgspec.Struct, frozen=True):
 class TrustPageContent:
     """The root download page and its files, built for one set of CA certificates and CRLs."""
 
-    def __init__(self, source: TrustPageSource) -> None:
+    def __init__(self, source: TrustPageInputs) -> None:
         self.source = source
         trust = source.trust
         previous = (root for root in source.other_roots if root != trust.next_root)
@@ -89,13 +89,13 @@ class TrustPageContent:
         The headers only choose among fixed values and are never echoed.
         """
         matches = (name for word, name in _PLATFORM_BY_AGENT.items() if word in user_agent)
-        variant = (next(matches, ""), self._choose_test_url(host_header))
+        variant = (next(matches, ""), self._choose_trust_test_url(host_header))
         if variant not in self._pages:
             html = self._render(*variant).encode()
             self._pages[variant] = HTTPResponse(html, content_type=HTML_TYPE, headers=HTML_HEADERS)
         return self._pages[variant]
 
-    def _choose_test_url(self, host_header: str) -> str:
+    def _choose_trust_test_url(self, host_header: str) -> str:
         """Return the enrollment port's URL, under a name that this node's certificate has."""
         bound, port = split_host_and_port(self.source.enroll)
         visited = host_header.lower().rpartition(":")[0].strip("[]") or host_header.lower()
@@ -107,7 +107,7 @@ class TrustPageContent:
     def _render(self, platform: str, test_url: str) -> str:
         issuing = self.source.trust.issuing
         is_cross_signed = len(self._chain) > OWN_CHAIN_LENGTH
-        root, *other_roots = (_describe_root(*entry) for entry in self._roots.items())
+        root, *other_roots = (_build_downloadable_root(*entry) for entry in self._roots.items())
         qr_code = segno.make(self.source.url, error="m")
         return _load_template().render(
             mesh=self.source.mesh_name,
@@ -128,7 +128,7 @@ class TrustPageContent:
             for name, form in ROOT_FILES.items():
                 disposition = "inline" if form == "mobileconfig" else "attachment"
                 downloads[directory + name] = _build_file_response(
-                    encode_root(root, form, self.source.mesh_name),
+                    encode_root_certificate(root, form, self.source.mesh_name),
                     MEDIA_TYPES[form],
                     {"Content-Disposition": f'{disposition}; filename="{prefix}{name}"'},
                 )
@@ -152,10 +152,12 @@ def _build_file_response(content: bytes, media: str, headers: Mapping[str, str])
     return HTTPResponse(content, 200, media, {**headers, "ETag": etag, "Cache-Control": "no-cache"})
 
 
-def _describe_root(directory: str, root: bytes) -> OfferedRoot:
+def _build_downloadable_root(directory: str, root: bytes) -> DownloadableRootCertificate:
     name = get_common_name(x509.load_der_x509_certificate(root).subject)
     fingerprints = compute_root_fingerprints(root)
-    return OfferedRoot(directory, name, fingerprints, tuple(_list_constraints(root)))
+    return DownloadableRootCertificate(
+        directory, name, fingerprints, tuple(_list_constraints(root))
+    )
 
 
 def _list_constraints(certificate: bytes) -> Sequence[str]:

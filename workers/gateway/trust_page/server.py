@@ -26,7 +26,7 @@ from workers.shared.httpserver.routes import (
     RouteTable,
 )
 from workers.shared.httpserver.server import HTTPServer
-from workers.shared.httpserver.trust_cache import TrustDataCache
+from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
 from workers.shared.membership import load_membership
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class TrustPage:
     def __init__(self, settings: Settings, paths: Paths) -> None:
         self._settings = settings
         self._paths = paths
-        self._trust = TrustDataCache()
+        self._trust = CACertificateAndCRLCache()
         self._content: TrustPageContent | None = None
         self._refresh_at_ms = 0
         self._refreshing = asyncio.Lock()
@@ -94,7 +94,7 @@ class TrustPage:
 
     async def _refresh(self, broker: BrokerRequester) -> None:
         # Importing cryptography and Jinja takes memory, so wait for the first visitor.
-        from workers.gateway.trust_page.content import TrustPageContent, TrustPageSource  # noqa: PLC0415
+        from workers.gateway.trust_page.content import TrustPageContent, TrustPageInputs  # noqa: PLC0415
 
         trust, membership = await self._trust.read(broker), load_membership(self._paths)
         if membership is None:
@@ -103,7 +103,7 @@ class TrustPage:
             chain = (self._paths.certificates / membership.host / "live/fullchain.pem").read_bytes()
         except OSError:
             chain = b""
-        source = TrustPageSource(
+        source = TrustPageInputs(
             trust=trust,
             mesh_name=membership.mesh_name,
             other_roots=tuple(

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from broker.errors import MalformedMessageError
-from broker.wire.codec import decode_body
+from broker.wire.codec import decode_untagged_struct
 from broker.wire.enrollment import (
     CRLS_BYTES_MAX,
     CACertificatesAndCRLsReply,
@@ -44,5 +44,5 @@ class CRLAssembler:
         """Return the `CACertificatesAndCRLsReply` with the reassembled CRLs."""
         if not self._trust.left_out:
             return self._trust
-        lists = decode_body(self._data, CRLSet, CRLS_BYTES_MAX)
+        lists = decode_untagged_struct(self._data, CRLSet, CRLS_BYTES_MAX)
         return replace(self._trust, crl=lists.crl, other_lists=lists.others, left_out=0)

@@ -375,7 +375,7 @@ class CertificateStore:
         staged = self._make_staging_dir(".version")
         create_and_fsync_files(
             staged,
-            self._iter_files_with_step_callback(
+            self._iter_files_and_report_install_steps(
                 build_certificate_pem_files(key, leaf, chain, roots)
             ),
         )
@@ -401,7 +401,7 @@ class CertificateStore:
         self._remove_directory(staged)
         return ensure_private_directory(staged)
 
-    def _iter_files_with_step_callback(
+    def _iter_files_and_report_install_steps(
         self, files: dict[str, bytes]
     ) -> Iterator[tuple[str, bytes]]:
         """Yield each file's name and content, first reporting the step to the `_step` callback."""

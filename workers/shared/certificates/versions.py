@@ -9,7 +9,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.certfiles.ca_certificate import is_later_revision
+from broker.certfiles.ca_certificate import is_later_reissue_of_same_ca_key
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
 from broker.units import UnixSeconds
 from workers.shared.certificates.files import VERSION_FILES
@@ -82,7 +82,9 @@ class LiveCertificate(msgspec.Struct, frozen=True):
         return (
             other is not None
             and self.not_before <= other.not_before
-            and is_later_revision(other.read_issuing_certificate(), self.read_issuing_certificate())
+            and is_later_reissue_of_same_ca_key(
+                other.read_issuing_certificate(), self.read_issuing_certificate()
+            )
         )
 
     @property

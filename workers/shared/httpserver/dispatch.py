@@ -145,7 +145,7 @@ class RequestDispatcher:
     ) -> routes.HTTPResponse:
         route, parameters = await self._find_route(client, request)
         request[ROUTE_KEY] = route.path
-        caller = routes.apply_claimed_operator_name(
+        caller = routes.apply_client_supplied_operator_name(
             await self._authorize(client, request, route.scope),
             request.headers.get(OPERATOR_HEADER, ""),
         )

@@ -47,7 +47,7 @@ def evaluate_node_readiness(node: NodeView | None, now: UnixSeconds) -> HealthSt
         return HealthStatus(UNREADY, "broker_down")
     if node.role == "none":
         return HealthStatus(UNREADY, "no_mesh")
-    return _make_status_from_first_failure(
+    return _status_for_first_failed_readiness_check(
         put_out=bool(node.put_out),
         storage=bool(node.storage),
         certificate_expired=node.expires_at is None or now > node.expires_at,
@@ -65,7 +65,7 @@ def evaluate_readiness_as_primary(node: NodeView | None) -> HealthStatus:
         return HealthStatus(NO_MESH, "no_mesh")
     if node.role == "standby":
         return HealthStatus(STANDBY, "standby")
-    return _make_status_from_first_failure(
+    return _status_for_first_failed_readiness_check(
         put_out=bool(node.put_out),
         not_primary=node.role != "primary",
         storage=bool(node.storage),
@@ -74,7 +74,7 @@ def evaluate_readiness_as_primary(node: NodeView | None) -> HealthStatus:
     )
 
 
-def _make_status_from_first_failure(**reasons: bool) -> HealthStatus:
+def _status_for_first_failed_readiness_check(**reasons: bool) -> HealthStatus:
     """Return an unready status named after the first true keyword argument, else ready."""
     reason = next((name for name, holds in reasons.items() if holds), "")
     return HealthStatus(UNREADY, reason) if reason else HealthStatus()

@@ -213,7 +213,7 @@ async def _set_wake_flag_on_broker_events(
             wake.set()
 
 
-class StateReporter(Protocol):
+class ProcessStateReporter(Protocol):
     """Reports this process's state to the broker. `AsyncBrokerClient` implements it."""
 
     def note(self, *, state: str = "", error: str = "") -> None:
@@ -224,7 +224,7 @@ class StateReporter(Protocol):
 class ListenerRefresher:
     """Refreshes the listeners, reports the result, and logs each distinct error once."""
 
-    def __init__(self, listeners: Listeners, reporter: StateReporter) -> None:
+    def __init__(self, listeners: Listeners, reporter: ProcessStateReporter) -> None:
         self._listeners = listeners
         self._reporter = reporter
         self._backoff = Backoff()

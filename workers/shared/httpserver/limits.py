@@ -174,5 +174,5 @@ class RejectionLogThrottle:
             self._throttle.prune_expired(now_ms, LOG_INTERVAL_MS)
             if len(self._throttle) >= SOURCES_MAX:
                 source = OTHERS
-        times = self._throttle.try_acquire_and_count_occurrences(source, now_ms, LOG_INTERVAL_MS)
+        times = self._throttle.count_occurrences_unless_throttled(source, now_ms, LOG_INTERVAL_MS)
         return RejectionSummary(source, times) if times else None

@@ -200,11 +200,11 @@ def append_openapi_document_route(routes: Sequence[Route]) -> tuple[Route, ...]:
     """Return the console's routes plus a route that serves their OpenAPI document."""
 
     @cache
-    def encoded_document() -> bytes:
+    def get_encoded_openapi_document() -> bytes:
         return encode_openapi_document(build_openapi_document(LOCAL, all_routes))
 
     async def serve(_request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
-        return HTTPResponse(encoded_document())
+        return HTTPResponse(get_encoded_openapi_document())
 
     document_route = Route(
         method="GET",

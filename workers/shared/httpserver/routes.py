@@ -77,7 +77,7 @@ class Caller(msgspec.Struct, frozen=True):
     lacks_admin_scope: bool = False
 
 
-def apply_claimed_operator_name(caller: Caller, claimed: str) -> Caller:
+def apply_client_supplied_operator_name(caller: Caller, claimed: str) -> Caller:
     """Return `caller` with the operator name that the client supplied.
 
     The name is used only if the caller is a shared OS account, such as root. An invalid name raises

@@ -79,7 +79,7 @@ def normalize_address(text: str) -> str:
     return str(mapped or address)
 
 
-def get_rate_limit_group(origin: ConnectionOrigin) -> str:
+def get_rate_limit_key_for_address(origin: ConnectionOrigin) -> str:
     """Return the key under which a client's connections and requests are rate limited.
 
     This is a local user, an IPv4 address, an on-link IPv6 address, or a remote IPv6 /64.
@@ -225,7 +225,7 @@ class HTTPServer:
         except OSError:  # the client already disconnected
             peer.close()
             return
-        group = get_rate_limit_group(origin)
+        group = get_rate_limit_key_for_address(origin)
         rejection = self._check_new_connection_limits(group)
         if rejection:
             peer.close()
@@ -311,7 +311,7 @@ class HTTPServer:
             HTTPError: The limit is exceeded. The connection is closed, because each pipelined
                 request would otherwise need its own error response.
         """
-        group = get_rate_limit_group(origin)
+        group = get_rate_limit_key_for_address(origin)
         burst, every_ms = self.limits.requests_burst, self.limits.requests_every_ms
         wait_ms = self._request_rate.take_token_or_get_wait_ms(
             group, boottime_ms(), burst, every_ms

@@ -7,7 +7,7 @@ from workers.shared.certificates.crl_assembly import CRLAssembler
 from workers.shared.httpserver.routes import BrokerRequester
 
 
-class TrustDataCache:
+class CACertificateAndCRLCache:
     """Gets the CA certificates and CRLs from the broker.
 
     Large CRLs are transferred once per CRL number.

@@ -50,10 +50,10 @@ from workers.shared.peers.transport import (
     OutboundRequest,
     RedirectToPrimaryError,
     build_https_urls,
+    create_pinned_root_tls_context,
     create_unverified_tls_context,
     decode_json_response,
     open_https_session,
-    pinned_context,
     send_to_first_reachable_url,
 )
 
@@ -90,7 +90,7 @@ class PinnedSession:
         timeout_s: float = TIMEOUT_S,
         check_peer: PeerCheck | None = None,
     ) -> None:
-        self._context = pinned_context(*root_ders)
+        self._context = create_pinned_root_tls_context(*root_ders)
         self._context.check_hostname = server_name is not None
         self._name = server_name
         self._timeout_s = timeout_s
@@ -179,7 +179,7 @@ class ClientCredentials:
             raise NoClientCertificateError(
                 "this node has no usable certificate", hint="run `certmesh status` for details"
             )
-        context = pinned_context(*self._roots)
+        context = create_pinned_root_tls_context(*self._roots)
         context.load_cert_chain(live.tls_listener_chain_path, live.key)
         return context
 

@@ -40,7 +40,7 @@ class NoClientCertificateError(NotAMemberError):
     """This node has no usable client certificate. Detected locally, not reported by a peer."""
 
 
-class StoppedError(Exception):
+class WorkerShuttingDownError(Exception):
     """A blocking call was abandoned because the worker process is shutting down."""
 
 
@@ -182,10 +182,10 @@ def run_blocking_call_with_heartbeats(
 
     Raises:
         PeerUnreachableError: The call exceeded `timeout_ms` and was aborted.
-        StoppedError: A stop was requested, and the call did not finish in time.
+        WorkerShuttingDownError: A stop was requested, and the call did not finish in time.
     """
     if waiter.stopping():
-        raise StoppedError
+        raise WorkerShuttingDownError
     with contextlib.closing(ThreadedCalls[None, A]()) as calls:
         calls.start(None, session, call, timeout_ms)
         while not (finished := calls.collect_finished()):
@@ -197,7 +197,7 @@ def run_blocking_call_with_heartbeats(
             left_ms = POLL_INTERVAL_MS if deadline_ms is None else deadline_ms - boottime_ms()
             waiter.wait(max(0, min(left_ms, POLL_INTERVAL_MS)), calls.wakeup.fileno())
     if not finished:
-        raise StoppedError
+        raise WorkerShuttingDownError
     result = finished[None]
     if isinstance(result, Exception):
         raise result

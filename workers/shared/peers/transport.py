@@ -110,7 +110,7 @@ def build_https_urls(addresses: Sequence[str], port: int, path: str) -> list[str
     return [f"https://{host}:{port}{path}" for host in hosts]
 
 
-def pinned_context(*roots: bytes) -> ssl.SSLContext:
+def create_pinned_root_tls_context(*roots: bytes) -> ssl.SSLContext:
     """Return a client context that trusts only these DER roots (two during a rollover)."""
     context = ssl.create_default_context(cadata=b"".join(roots))
     context.sslsocket_class = DeadlineSocket
@@ -140,7 +140,7 @@ class OutboundRequest(msgspec.Struct, frozen=True):
     bytes_max: int = ANSWER_BYTES_MAX
 
 
-class _PinnedAdapter(HTTPAdapter):
+class _FixedTLSContextAdapter(HTTPAdapter):
     """An adapter that always uses one TLS context and one server name.
 
     By default, requests would load the public CA bundle, or one named in the environment, into the
@@ -201,7 +201,9 @@ def open_https_session(
     session = NoRedirectSession()
     session.trust_env = False  # REQUESTS_CA_BUNDLE and proxies would silently bypass the pin
     session.adapters.clear()
-    session.mount("https://", _PinnedAdapter(context, server_name, sockets or OpenSockets()))
+    session.mount(
+        "https://", _FixedTLSContextAdapter(context, server_name, sockets or OpenSockets())
+    )
     return session
 
 

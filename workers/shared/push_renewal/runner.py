@@ -41,7 +41,7 @@ OpenMemberSession = Callable[[str], PeerSessionProtocol]
 """Opens a session that accepts only the member with the given ID."""
 
 
-class LeaseBroker(Protocol):
+class WorkLeaseProvider(Protocol):
     """The broker that grants renewal work leases: a `WorkerContext` or a `RemoteWorkerContext`.
 
     It is used only from the thread that calls `run`. An implementation must send a local worker
@@ -69,7 +69,7 @@ class PushRenewalRunner:
 
     def __init__(
         self,
-        broker: LeaseBroker,
+        broker: WorkLeaseProvider,
         ctx: Waiter,
         open_peers: OpenMemberSession,
         policy: RenewalSettings,

@@ -68,7 +68,7 @@ class LogLine(msgspec.Struct, frozen=True):
     detail: str = ""
 
 
-class TimerRun:
+class TimerMemberRun:
     """A context manager for the broker and worker processes of one `certmesh sync` run.
 
     Leaving the context stops them in reverse order of their start.
@@ -105,15 +105,15 @@ class TimerRun:
         self._start(BROKER)
         # The broker learns from the renewal worker that there is a certificate to connect with.
         self._run_once(RENEWAL)
-        reached, state = False, self._read_reported_state()
+        reached, state = False, self._read_comparable_heartbeat_state()
         unreachable = sync_error = renewal_error = ""
         for number in range(PASSES_MAX):
             unreachable = self._run_once(HEARTBEAT)
             if unreachable and patient and number == 0 and self._settings.discovery.mdns:
-                unreachable = self._search_for_ca()
+                unreachable = self._retry_heartbeat_with_mdns_addresses()
             reached = reached or not unreachable
             sync_error, renewal_error = self._run_once(ROSTER_SYNC), self._run_once(RENEWAL)
-            before, state = state, self._read_reported_state()
+            before, state = state, self._read_comparable_heartbeat_state()
             if state != before or (number == 0 and unreachable and not sync_error):
                 continue
             has_time = boottime_ms() + 2 * RETRY_DELAY_MS < self._deadline_ms
@@ -144,9 +144,9 @@ class TimerRun:
                     return
             if self._wait(console, POLL_INTERVAL_MS) is not None:
                 raise InternalError("the admin API did not start", hint=f"see {self._log_path}")
-            self._check_broker_and_deadline(CONSOLE)
+            self._raise_if_broker_exited_or_timed_out(CONSOLE)
 
-    def _read_reported_state(self) -> HeartbeatPlan:
+    def _read_comparable_heartbeat_state(self) -> HeartbeatPlan:
         """Return the node state that the next heartbeat would report, to compare between passes.
 
         The fields that a heartbeat's reply changes are cleared.
@@ -162,7 +162,7 @@ class TimerRun:
             client.goodbye("done")
         return reply
 
-    def _search_for_ca(self) -> str:
+    def _retry_heartbeat_with_mdns_addresses(self) -> str:
         """Look for the CA by mDNS, retrying the heartbeat; return its last error or "".
 
         The retries last until the broker has tried the addresses that mDNS finds.
@@ -182,13 +182,13 @@ class TimerRun:
         while status in {None, Exit.TEMPORARY}:  # TEMPORARY: the broker is still starting
             pid = self._start(module, ONCE)
             while (status := self._wait(pid, CHECK_INTERVAL_MS)) is None:
-                self._check_broker_and_deadline(module)
+                self._raise_if_broker_exited_or_timed_out(module)
         if status == Exit.OK:
             return ""
         reason = _read_last_failure(self._log_path, offset) or f"see {self._log_path}"
         return f"{_get_program_name(module)} failed: {reason}"
 
-    def _check_broker_and_deadline(self, waiting_for: str) -> None:
+    def _raise_if_broker_exited_or_timed_out(self, waiting_for: str) -> None:
         if self._wait(next(iter(self._children)), 0) is not None:
             raise InternalError("the broker has stopped", hint=f"see {self._log_path}")
         if boottime_ms() >= self._deadline_ms:
@@ -262,7 +262,7 @@ def main(settings: Settings, paths: Paths) -> int:
     for module in SHARED_MODULES:
         importlib.import_module(module)
     try:
-        with TimerRun(settings, paths, parameters) as run:
+        with TimerMemberRun(settings, paths, parameters) as run:
             result = run.run_cycle(patient=not parameters.serve)
             if parameters.serve:
                 run.start_serving()

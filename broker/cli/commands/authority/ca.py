@@ -7,7 +7,7 @@ from broker.cli.commands.authority.destroy import destroy
 from broker.cli.commands.authority.export import export
 from broker.cli.commands.authority.key_slots import slot as slot_noun
 from broker.cli.commands.authority.policy import policy
-from broker.cli.commands.authority.reissue import build_constraint_rows, reissue
+from broker.cli.commands.authority.reissue import build_ca_name_constraint_rows, reissue
 from broker.cli.commands.authority.rollover import rollover
 from broker.cli.context import CLIContext
 from broker.cli.node.primary_change_messages import (
@@ -84,7 +84,7 @@ def _build_ca_summary_rows(view: CAInfoView, node: NodeView) -> list[tuple[str, 
         ("sha256", group_digits(view.pin)),
         ("root", f"valid until {format_date(view.root_not_after)}"),
         ("issuing", f"valid until {format_date(view.issuing_not_after)}"),
-        *build_constraint_rows(view),
+        *build_ca_name_constraint_rows(view),
         ("root key", f"on {view.root_key}" if view.root_key else "not on any CA node"),
         ("unlocked by", slots or "-"),
         *([("cross-signed", _describe_cross_signature(view))] if view.outside_root else []),

@@ -7,10 +7,10 @@ from typing import get_args
 
 import click
 
-from broker.certfiles.root_formats import RootFormat, encode_root
+from broker.certfiles.root_formats import RootFormat, encode_root_certificate
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.cli.user_files import as_user_who_can_replace, expand_user_path
+from broker.cli.user_files import expand_user_path, switch_to_user_who_can_replace_file
 from broker.errors import ConflictError, StorageError
 from broker.runtime.files import write_atomic
 from broker.wire.enrollment import CACertificatesAndCRLsReply
@@ -68,7 +68,7 @@ def export(
     else:
         mesh = ctx.create_api_client().get("/v1/node", NodeView).mesh
         root = trust.next_root if coming else trust.root
-        content = encode_root(root, form, mesh.name if mesh else "")
+        content = encode_root_certificate(root, form, mesh.name if mesh else "")
     if output:
         _write_public_file(expand_user_path(output), content)
     if ctx.json:
@@ -113,7 +113,7 @@ def _encode_pem(der: bytes, label: str) -> str:
 
 def _write_public_file(path: Path, content: bytes) -> None:
     try:
-        with as_user_who_can_replace(path):
+        with switch_to_user_who_can_replace_file(path):
             write_atomic(path, content, PUBLIC_MODE)
     except OSError as error:
         raise StorageError(

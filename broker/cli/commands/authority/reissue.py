@@ -67,7 +67,7 @@ def reissue(
         if is_reissued
         else "the intermediate CA certificate needed no change"
     )
-    ctx.screen.print_label_value_pairs(build_constraint_rows(view))
+    ctx.screen.print_label_value_pairs(build_ca_name_constraint_rows(view))
     for text in view.warnings:
         ctx.screen.warn(text)
     if before.crl_url not in {"", view.crl_url}:
@@ -80,7 +80,7 @@ def reissue(
     return Exit.OK
 
 
-def build_constraint_rows(view: CAInfoView) -> list[tuple[str, str]]:
+def build_ca_name_constraint_rows(view: CAInfoView) -> list[tuple[str, str]]:
     """Return the rows that show what the CA may sign."""
     where = "root and intermediate" if view.root_constraints else "intermediate only"
     criticality = "critical" if view.critical_constraints else "not critical"

@@ -336,7 +336,7 @@ def needs_renewal(ctx: CLIContext, *, file: Path | None, expires_in: Duration | 
             leaf.not_after - expires_in.s if expires_in else _compute_renewal_due_time(ctx, leaf)
         )
     except (FileNotFoundError, NoMeshError):
-        return _report_renewal_state(ctx, EXIT_MISSING, "missing")
+        return _print_needs_renewal_result(ctx, EXIT_MISSING, "missing")
     except MeshError as error:
         print_error_and_get_exit_status("certmesh cert needs-renewal", error, as_json=ctx.json)
         return EXIT_ERROR
@@ -345,7 +345,7 @@ def needs_renewal(ctx: CLIContext, *, file: Path | None, expires_in: Duration | 
         print_error_and_get_exit_status("certmesh cert needs-renewal", problem, as_json=ctx.json)
         return EXIT_ERROR
     due = due_at <= wall_clock_s()
-    return _report_renewal_state(
+    return _print_needs_renewal_result(
         ctx, EXIT_DUE if due else EXIT_NOT_DUE, "due" if due else "not due"
     )
 
@@ -355,7 +355,7 @@ def _compute_renewal_due_time(ctx: CLIContext, leaf: LeafSummary) -> int:
     return leaf.compute_renewal_time(policy.renew_at, policy.leaf_lifetime.s)
 
 
-def _report_renewal_state(ctx: CLIContext, status: int, state: str) -> int:
+def _print_needs_renewal_result(ctx: CLIContext, status: int, state: str) -> int:
     if ctx.json:
         ctx.screen.print_json("cert-needs-renewal", {"state": state, "needs": status == EXIT_DUE})
     else:

@@ -10,14 +10,14 @@ from cryptography import x509
 
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.cli.context import CLIContext
-from broker.cli.node.privileges import working_as_root
+from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.service.polkit import get_hook_user_name
 from broker.errors import ConflictError, NotFoundError
 from broker.runtime.service_files import (
     CERTIFICATE_FILES,
     TRUST_FILES,
     UNCHANGED_ID,
-    resolve_owner,
+    resolve_owner_to_uid_and_gid,
 )
 from broker.runtime.unsafe_dirs import read_file_in_untrusted_directory
 from broker.wire.guests import ServiceCertificateConfig
@@ -25,21 +25,21 @@ from broker.wire.guests import ServiceCertificateConfig
 _READ_ERRORS: tuple[type[Exception], ...] = (OSError, *PARSE_ERRORS)
 
 
-def check_destination(ctx: CLIContext, config: ServiceCertificateConfig) -> None:
+def check_certificate_copy_directory(ctx: CLIContext, config: ServiceCertificateConfig) -> None:
     """Check that the directory exists, and that this node can give files to their owner."""
     try:
-        uid, _ = resolve_owner(config.owner)
+        uid, _ = resolve_owner_to_uid_and_gid(config.owner)
     except LookupError as error:
         raise click.UsageError(f"--user: {error}; for a container, use UID[:GID]") from None
     renewal_user = get_hook_user_name(ctx.settings)
-    if renewal_user and uid not in {UNCHANGED_ID, resolve_owner(renewal_user)[0]}:
+    if renewal_user and uid not in {UNCHANGED_ID, resolve_owner_to_uid_and_gid(renewal_user)[0]}:
         raise ConflictError(
             f"renewals on this node run as {renewal_user}, which cannot chown files to "
             f"{config.owner}",
             hint="use --group-readable and add the service to that user's group, or make COMMAND "
             "start a unit that copies the files; see PostgreSQL in docs/renewal.md",
         )
-    with working_as_root():
+    with run_as_root_if_started_as_root():
         if not Path(config.place).is_dir():
             user, _, group = config.owner.partition(":")
             words = ["install", "-d", "-m", "750" if config.group_readable else "700"]
@@ -50,7 +50,7 @@ def check_destination(ctx: CLIContext, config: ServiceCertificateConfig) -> None
             )
 
 
-def read_node_file(path: Path) -> bytes:
+def read_regular_file_with_size_limit(path: Path) -> bytes:
     """Read a bounded part of a node's file, or return b"" unless it is a readable regular file.
 
     Symlinks are followed, so call this as the node's user.
@@ -62,7 +62,7 @@ def read_node_file(path: Path) -> bytes:
         return b""
 
 
-def require_unused_destination(
+def require_no_unrelated_files_overwritten(
     config: ServiceCertificateConfig,
     names: Collection[str],
     services: Sequence[ServiceCertificateConfig],
@@ -72,9 +72,9 @@ def require_unused_destination(
 
     `names` are the names requested for the service, normalized.
     """
-    host_pem = read_node_file(host_dir / "live" / "cert.pem")
+    host_pem = read_regular_file_with_size_limit(host_dir / "live" / "cert.pem")
     place, hint = Path(config.place), "give each service its own --to directory"
-    with working_as_root():
+    with run_as_root_if_started_as_root():
         users = {
             service.label
             for service in services
@@ -87,14 +87,20 @@ def require_unused_destination(
         found = [
             name for name in (*CERTIFICATE_FILES, *TRUST_FILES) if os.path.lexists(place / name)
         ]
-        if found and not users and not _has_earlier_copies(place, {config.label, *names}, host_pem):
+        if (
+            found
+            and not users
+            and not _directory_has_service_certificate(place, {config.label, *names}, host_pem)
+        ):
             raise ConflictError(
                 f"{place} already contains {', '.join(found)}, which would be replaced",
                 hint=f"{hint}, or move those files away first",
             )
 
 
-def _has_earlier_copies(place: Path, common_names: Collection[str], host_pem: bytes) -> bool:
+def _directory_has_service_certificate(
+    place: Path, common_names: Collection[str], host_pem: bytes
+) -> bool:
     """Return whether the directory has this service's certificate, as after `cert remove`."""
     try:
         pem = read_file_in_untrusted_directory(place, "fullchain.pem")

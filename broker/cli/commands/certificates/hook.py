@@ -10,7 +10,7 @@ import msgspec
 from broker.cli.api.client import quote_path_segment
 from broker.cli.context import CLIContext
 from broker.cli.node.readiness import accepts_tcp_connections
-from broker.cli.node.settings_change import edit_settings, print_how_change_applies
+from broker.cli.node.settings_change import edit_settings, print_settings_change_notes
 from broker.cli.node.settings_file import (
     add_hook_table_to_toml,
     parse_toml,
@@ -101,7 +101,7 @@ def list_(ctx: CLIContext) -> None:
     "probes",
     multiple=True,
     metavar="[HOST:]PORT",
-    callback=lambda _ctx, _param, values: tuple(map(_parse_probe, values)),
+    callback=lambda _ctx, _param, values: tuple(map(_parse_probe_target, values)),
     help="After each renewal, check that this port serves the new certificate, and roll back if "
     "it does not. Adds to renewal.probe. Also accepts postgresql://HOST:PORT. Repeatable.",
 )
@@ -139,12 +139,14 @@ def add(
     probes = options["probes"]
     change = edit_settings(
         ctx,
-        lambda text: _add_probes(_put_hook(text, entry, replace=options["replace"]), probes),
+        lambda text: _add_probes(
+            _add_or_replace_hook_in_settings(text, entry, replace=options["replace"]), probes
+        ),
         dry_run=dry_run,
         reload=bool(probes),
     )
     if probes and not dry_run:
-        print_how_change_applies(ctx, change)
+        print_settings_change_notes(ctx, change)
     _warn_about_closed_probe_ports(ctx, probes)
     if previous is not None and previous.command != command and not dry_run:
         _remove_polkit_rule(ctx, previous)
@@ -166,7 +168,9 @@ def add(
     )
 
 
-def _put_hook(text: str, entry: Mapping[str, object], *, replace: bool) -> str:
+def _add_or_replace_hook_in_settings(
+    text: str, entry: Mapping[str, object], *, replace: bool
+) -> str:
     """Return the TOML settings `text` with the `[[hook]]` table `entry` added or replaced.
 
     Raises:
@@ -186,7 +190,7 @@ def _put_hook(text: str, entry: Mapping[str, object], *, replace: bool) -> str:
     return replace_hook_table_in_toml(text, entry)
 
 
-def _parse_probe(text: str) -> str:
+def _parse_probe_target(text: str) -> str:
     """Expand `443` and `HOST:443` to a probe target."""
     address = f"127.0.0.1:{text}" if text.isdecimal() else text
     target = address if "://" in address else f"tcp://{address}"

@@ -107,7 +107,7 @@ def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_
     The CA needs no record of it, so this also works after a restore. A guest can obtain a new
     certificate. Revoking the certificate that a member uses revokes the member.
     """
-    serial, der = _read_target(target)
+    serial, der = _read_serial_or_certificate_file(target)
     api, path = ctx.create_api_client(), f"{ROUTE}/{serial}/revoke"
     body = RevokeCertificateBody(reason, compromised, der)
     result = run_ignoring_already_done_error(
@@ -127,11 +127,11 @@ def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_
             f"{'would revoke' if dry_run else 'revoked'} {_describe_revocation(result)}"
         )
         if not dry_run:
-            _print_consequences(ctx, result, compromised=compromised)
+            _print_revocation_follow_up_notes(ctx, result, compromised=compromised)
     return Exit.OK
 
 
-def _read_target(target: str) -> tuple[str, bytes]:
+def _read_serial_or_certificate_file(target: str) -> tuple[str, bytes]:
     """Return the serial number, and the certificate if `target` names a file."""
     if match := _SERIAL.fullmatch(target.strip().lower()):
         return match[1].replace(":", "").lstrip("0") or "0", b""
@@ -154,7 +154,7 @@ def _describe_revocation(result: CertificateRevocation) -> str:
     return text
 
 
-def _print_consequences(
+def _print_revocation_follow_up_notes(
     ctx: CLIContext, result: CertificateRevocation, *, compromised: bool
 ) -> None:
     entry = result.certificate

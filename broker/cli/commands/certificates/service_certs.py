@@ -13,9 +13,9 @@ import msgspec
 
 from broker.cli.api.client import APIClient, quote_path_segment
 from broker.cli.commands.certificates.destination import (
-    check_destination,
-    read_node_file,
-    require_unused_destination,
+    check_certificate_copy_directory,
+    read_regular_file_with_size_limit,
+    require_no_unrelated_files_overwritten,
 )
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_last_deployment_result, read_leaf_summary
@@ -45,7 +45,7 @@ from broker.runtime.files import (
     write_atomic_keep_group_read,
 )
 from broker.runtime.formatting import format_rfc3339
-from broker.runtime.service_files import find_services_directory
+from broker.runtime.service_files import find_service_certificates_directory
 from broker.wire.console_api import CertificateView
 from broker.wire.guests import (
     SERVICE_ERROR_FILE,
@@ -118,19 +118,23 @@ def add(ctx: CLIContext, /, *, names: tuple[str, ...], use: GuestUse | None, **o
     if this node is the primary, or otherwise with certmesh guest grant on the primary. Repeat the
     command to replace its options or to pick up newly granted names.
     """
-    config = _build_config(options)
+    config = _build_service_certificate_config(options)
     label = config.label
     if config.place:
-        check_destination(ctx, config)
+        check_certificate_copy_directory(ctx, config)
     check_hook_can_run_as_user(ctx.settings, config.run_as)
     api = ctx.create_api_client()
     host = api.get("/v1/certificate", CertificateView).host
-    directory = find_services_directory(ctx.paths, host)
+    directory = find_service_certificates_directory(ctx.paths, host)
     if config.place:
-        others = list(filter(None, map(_read_config, directory.glob("*.json"))))
+        others = list(filter(None, map(_read_service_certificate_config, directory.glob("*.json"))))
         requested = [_normalize_name(name) for name in names]
-        require_unused_destination(config, requested, others, ctx.paths.certificates / host)
-    is_granted = not names or _try_to_grant(api, label, AuthorizeServiceCertificateBody(names, use))
+        require_no_unrelated_files_overwritten(
+            config, requested, others, ctx.paths.certificates / host
+        )
+    is_granted = not names or _try_grant_names_to_service(
+        api, label, AuthorizeServiceCertificateBody(names, use)
+    )
     _ensure_directory(directory)
     _ensure_directory(directory / label)
     # The file stays empty until the node handles the request. The node then deletes it on success
@@ -138,23 +142,26 @@ def add(ctx: CLIContext, /, *, names: tuple[str, ...], use: GuestUse | None, **o
     replace_file_without_fsync(directory / label / SERVICE_ERROR_FILE, b"")
     write_atomic_keep_group_read(directory / f"{label}.json", msgspec.json.encode(config))
     _add_polkit_rule(ctx, config)
-    error = _wait_for_result(ctx, directory / label, config)
+    error = _wait_for_service_cert_issuance(ctx, directory / label, config)
     live = directory / label / "live"
     leaf = _read_live_leaf(directory / label)
     if leaf is None:
         if not is_granted and (error is None or "guest grant" in error):
-            advice = f"certmesh guest grant {label} --to {host} {_format_options('--name', names)}"
+            options = _format_repeated_cli_option("--name", names)
+            advice = f"certmesh guest grant {label} --to {host} {options}"
             error = f"its names have not been granted (run on the primary: {advice})"
-        raise _build_unfinished_error(ctx, f"{label} has no certificate yet", error)
+        raise _build_cert_add_incomplete_error(ctx, f"{label} has no certificate yet", error)
     delivery = read_last_deployment_result(directory / label).state
     is_unconfirmed = bool(error and config.probes) and delivery == "installed"
     if error != "" and not is_unconfirmed:
-        raise _build_unfinished_error(ctx, f"the certificate of {label} is not deployed", error)
+        raise _build_cert_add_incomplete_error(
+            ctx, f"the certificate of {label} is not deployed", error
+        )
     if missing := [name for name in names if _normalize_name(name) not in leaf.names]:
         raise ConflictError(
             f"the certificate of {label} lacks {', '.join(missing)}",
             hint=f"run on the primary: certmesh guest names {label} "
-            f"{_format_options('--add', missing)}; then repeat this command",
+            f"{_format_repeated_cli_option('--add', missing)}; then repeat this command",
         )
     files = config.place or str(live)
     if ctx.json:
@@ -170,7 +177,7 @@ def add(ctx: CLIContext, /, *, names: tuple[str, ...], use: GuestUse | None, **o
     return Exit.ATTENTION if error else Exit.OK
 
 
-def _build_config(options: dict[str, Any]) -> ServiceCertificateConfig:
+def _build_service_certificate_config(options: dict[str, Any]) -> ServiceCertificateConfig:
     """Validate the options of `cert add` against each other."""
     label = options["label"]
     if not is_dns_name(label):
@@ -196,7 +203,7 @@ def _build_config(options: dict[str, Any]) -> ServiceCertificateConfig:
     return ServiceCertificateConfig(**options)
 
 
-def _wait_for_result(
+def _wait_for_service_cert_issuance(
     ctx: CLIContext, service_dir: Path, config: ServiceCertificateConfig
 ) -> str | None:
     """Wait for the node to set up a service certificate; return its error, or "" on success.
@@ -224,14 +231,14 @@ def _normalize_name(name: str) -> str:
         return normalize_dns_name(name)
 
 
-def _format_options(option: str, values: Iterable[str]) -> str:
+def _format_repeated_cli_option(option: str, values: Iterable[str]) -> str:
     return " ".join(f"{option} {shlex.quote(value)}" for value in values)
 
 
-def _read_config(file: Path) -> ServiceCertificateConfig | None:
+def _read_service_certificate_config(file: Path) -> ServiceCertificateConfig | None:
     """Return a service's configuration, or None if its file is corrupt."""
     try:
-        return decode_json(read_node_file(file), ServiceCertificateConfig)
+        return decode_json(read_regular_file_with_size_limit(file), ServiceCertificateConfig)
     except MalformedMessageError:
         return None
 
@@ -256,7 +263,9 @@ def _ensure_directory(directory: Path) -> None:
         os.chown(directory, parent_stat.st_uid, parent_stat.st_gid, follow_symlinks=False)
 
 
-def _build_unfinished_error(ctx: CLIContext, summary: str, reason: str | None) -> ConflictError:
+def _build_cert_add_incomplete_error(
+    ctx: CLIContext, summary: str, reason: str | None
+) -> ConflictError:
     """Build the error for a `cert add` that failed or timed out.
 
     If `reason` ends with text in parentheses, that text becomes the hint.
@@ -270,7 +279,9 @@ def _build_unfinished_error(ctx: CLIContext, summary: str, reason: str | None) -
     )
 
 
-def _try_to_grant(api: APIClient, label: str, body: AuthorizeServiceCertificateBody) -> bool:
+def _try_grant_names_to_service(
+    api: APIClient, label: str, body: AuthorizeServiceCertificateBody
+) -> bool:
     """Grant names to a service of this host. Return False if this node is not the primary."""
     try:
         api.post(f"/v1/guests/{quote_path_segment(label)}/grant", GuestView, body)
@@ -294,7 +305,7 @@ def _add_polkit_rule(ctx: CLIContext, params: ServiceCertificateConfig) -> None:
 
 def _get_service_certificates_dir(ctx: CLIContext, api: APIClient) -> Path:
     host = api.get("/v1/certificate", CertificateView).host
-    return find_services_directory(ctx.paths, host)
+    return find_service_certificates_directory(ctx.paths, host)
 
 
 def print_service_certificates(ctx: CLIContext) -> int:
@@ -303,7 +314,7 @@ def print_service_certificates(ctx: CLIContext) -> int:
     rows: list[dict[str, Any]] = []
     now = wall_clock_s()
     for file in sorted(directory.glob("*.json")):
-        config, service_dir = _read_config(file), directory / file.stem
+        config, service_dir = _read_service_certificate_config(file), directory / file.stem
         leaf, error_file = _read_live_leaf(service_dir), service_dir / SERVICE_ERROR_FILE
         error_text = error_file.read_text(encoding="utf-8") if error_file.exists() else ""
         if config is None:
@@ -359,7 +370,7 @@ def remove(ctx: CLIContext, *, label: str) -> int:
         ctx.screen.print_note("nothing was changed")
         return Exit.FAILED
     remove_polkit_rule_for_hook(ctx.home, label)
-    config = _read_config(file)
+    config = _read_service_certificate_config(file)
     file.unlink()
     shutil.rmtree(directory / label, ignore_errors=True)
     if not ctx.json:

@@ -10,7 +10,11 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
-from broker.certfiles.ssh import FILE_BYTES_MAX, hash_key_to_revoke, parse_public_key
+from broker.certfiles.ssh import (
+    FILE_BYTES_MAX,
+    compute_ssh_key_hash_for_revocation,
+    parse_public_key,
+)
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.ssh import config
@@ -19,9 +23,9 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.cli.user_files import (
-    as_user_who_can_replace,
     expand_user_path,
     open_file_as_invoking_user,
+    switch_to_user_who_can_replace_file,
 )
 from broker.clock import wall_clock_s
 from broker.errors import ConflictError, NotFoundError, StorageError
@@ -44,7 +48,7 @@ def ssh() -> None:
     """Manage SSH certificates for hosts and users."""
 
 
-def _split_names(values: tuple[str, ...], what: str) -> tuple[str, ...]:
+def _parse_comma_separated_names(values: tuple[str, ...], what: str) -> tuple[str, ...]:
     """Validate labels, roles or accounts, each of which may be a comma-separated list."""
     names = tuple(dict.fromkeys(name.strip() for value in values for name in value.split(",")))
     for name in names:
@@ -55,7 +59,7 @@ def _split_names(values: tuple[str, ...], what: str) -> tuple[str, ...]:
     return names
 
 
-def _parse_allow(values: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
+def _parse_allowed_roles_by_account(values: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
     allow: dict[str, tuple[str, ...]] = {}
     for value in () if values == ("none",) else values:
         account, equals, roles = value.partition("=")
@@ -65,13 +69,13 @@ def _parse_allow(values: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
             pwd.getpwnam(account)
         except KeyError:
             raise click.UsageError(f"this host has no account {account}; create it first") from None
-        allow[account] = _split_names((*allow.get(account, ()), roles), "role")
+        allow[account] = _parse_comma_separated_names((*allow.get(account, ()), roles), "role")
     return allow
 
 
-def _require_own_setup(ctx: CLIContext) -> SSHSetup | None:
+def _load_ssh_setup_owned_by_this_node(ctx: CLIContext) -> SSHSetup | None:
     """Return the OpenSSH setup that certmesh installed, if any; raise if another node owns it."""
-    setup = openssh.load_setup()
+    setup = openssh.load_ssh_setup()
     if setup is not None and setup.home != os.path.realpath(ctx.home):
         raise ConflictError(
             f"the node in {setup.home} maintains this machine's SSH configuration",
@@ -97,7 +101,10 @@ def enable(ctx: CLIContext, *, allow: tuple[str, ...], host_key: str, dry_run: b
     Without --allow, this does not change who can log in. Run it again to apply a CA rollover or
     new domains; earlier options are kept.
     """
-    mapping, previous = _parse_allow(allow), _require_own_setup(ctx)
+    mapping, previous = (
+        _parse_allowed_roles_by_account(allow),
+        _load_ssh_setup_owned_by_this_node(ctx),
+    )
     if previous is not None:
         mapping = mapping if allow else previous.allow
         kept = previous.server.host_key if previous.server is not None else ""
@@ -107,12 +114,12 @@ def enable(ctx: CLIContext, *, allow: tuple[str, ...], host_key: str, dry_run: b
         if not config.is_installed("ssh"):
             raise NotFoundError("OpenSSH is not installed", hint="install openssh-server")
         known_hosts_files, server = (
-            config.list_known_hosts_files(config.read_client_options()),
+            config.list_known_hosts_files(config.read_effective_ssh_client_config()),
             None,
         )
         if config.is_installed("sshd"):
-            options = config.read_server_options()
-            server = config.find_server(options, host_key and str(Path(host_key).absolute()))
+            options = config.read_effective_sshd_config()
+            server = config.inspect_local_sshd(options, host_key and str(Path(host_key).absolute()))
             if mapping:
                 config.check_no_conflicting_directives(options)
         elif mapping or host_key:
@@ -121,12 +128,20 @@ def enable(ctx: CLIContext, *, allow: tuple[str, ...], host_key: str, dry_run: b
     setup = SSHSetup(os.path.realpath(ctx.home), "", server, mapping, anchors)
     if not dry_run:
         setup = install(ctx, setup, known_hosts_files)
-    _print_setup(ctx, setup, view.trust.anchors if dry_run else setup.anchors, dry_run=dry_run)
+    _print_ssh_enable_result(
+        ctx, setup, view.trust.anchors if dry_run else setup.anchors, dry_run=dry_run
+    )
     return Exit.OK
 
 
-def _print_setup(ctx: CLIContext, setup: SSHSetup, anchors: SSHAnchors, *, dry_run: bool) -> None:
-    files = [str(path) for path, text in config.render_files(setup, []).items() if text is not None]
+def _print_ssh_enable_result(
+    ctx: CLIContext, setup: SSHSetup, anchors: SSHAnchors, *, dry_run: bool
+) -> None:
+    files = [
+        str(path)
+        for path, text in config.render_ssh_config_files(setup, []).items()
+        if text is not None
+    ]
     keys = {
         "host_ca": [_format_ca_fingerprint(ca.host_ca) for ca in anchors.authorities],
         "user_ca": [_format_ca_fingerprint(ca.user_ca) for ca in anchors.authorities],
@@ -155,7 +170,7 @@ def _print_setup(ctx: CLIContext, setup: SSHSetup, anchors: SSHAnchors, *, dry_r
 
 def _format_ca_fingerprint(key: str) -> str:
     return ssh_formats.format_fingerprint(
-        ssh_formats.hash_public_key(ssh_formats.format_ca_key(key))
+        ssh_formats.hash_public_key(ssh_formats.format_ssh_ca_public_key(key))
     )
 
 
@@ -166,7 +181,7 @@ def disable(ctx: CLIContext) -> int:
 
     User certificates stop working here, and revoked keys in authorized_keys work again.
     """
-    setup = _require_own_setup(ctx)
+    setup = _load_ssh_setup_owned_by_this_node(ctx)
     question = "Users who have only a certificate will no longer be able to log in here. Continue?"
     if setup is not None and setup.allow and not ask_yes_no(ctx, question):
         ctx.screen.print_note("nothing was changed")
@@ -211,13 +226,15 @@ def sign(
     if not 1 <= lifetime.s <= LIFETIME_S_MAX:
         raise click.UsageError("--lifetime must be between 1s and 366d")
     key = parse_public_key(_read_key_file(key_file), "the input" if key_file == "-" else key_file)
-    body = wire.SignSSHUserKeyBody(label, key.line, _split_names(roles, "role"), lifetime.s)
+    body = wire.SignSSHUserKeyBody(
+        label, key.line, _parse_comma_separated_names(roles, "role"), lifetime.s
+    )
     answer = ctx.create_api_client().post("/v1/ssh/sign", wire.SSHUserCertificate, body)
     line, file = f"{answer.certificate} {label}", ""
     if key_file != "-":
         file = str(expand_user_path(f"{key_file.removesuffix('.pub')}-cert.pub"))
         try:
-            with as_user_who_can_replace(Path(file)):
+            with switch_to_user_who_can_replace_file(Path(file)):
                 write_atomic(Path(file), f"{line}\n".encode(), openssh.PUBLIC_FILE_MODE)
         except OSError as error:
             raise StorageError(
@@ -255,14 +272,18 @@ def list_(ctx: CLIContext) -> int:
         ctx.screen.print_note("no SSH certificates; start with: sudo certmesh ssh enable")
     else:
         headings = ("TYPE", "NAME", "STATE", "EXPIRES IN", "NAMES OR ROLES", "KEY")
-        ctx.screen.print_table(headings, map(_format_row, _omit_replaced(entries)))
+        ctx.screen.print_table(
+            headings, map(_format_row, _omit_revoked_certs_of_recertified_keys(entries))
+        )
         for entry in entries:
             if entry.report is not None and entry.report.detail:
                 ctx.screen.warn(f"{entry.label}: {entry.report.detail}")
     return Exit.OK
 
 
-def _omit_replaced(entries: list[wire.SSHCertificateEntry]) -> list[wire.SSHCertificateEntry]:
+def _omit_revoked_certs_of_recertified_keys(
+    entries: list[wire.SSHCertificateEntry],
+) -> list[wire.SSHCertificateEntry]:
     """Omit a revoked certificate whose key was certified again, as after a restore or a rejoin."""
     in_use = {(e.usage, e.label, e.fingerprint) for e in entries if e.state != "revoked"}
     return [
@@ -300,7 +321,7 @@ def revoke(ctx: CLIContext, *, label: str, key: str, reason: str, wait: Duration
     if re.fullmatch(r"SHA256:[A-Za-z0-9+/]{43}", key):
         key_hash = base64.b64decode(key.removeprefix("SHA256:") + "=").hex()
     elif key:
-        key_hash = hash_key_to_revoke(_read_key_file(key), key)
+        key_hash = compute_ssh_key_hash_for_revocation(_read_key_file(key), key)
     api = ctx.create_api_client()
 
     def send(*, dry_run: bool) -> wire.SSHRevocationAnswer:
@@ -350,7 +371,7 @@ def export(ctx: CLIContext, *, what: str) -> int:
         )
     content = {
         "known-hosts": ssh_formats.format_known_hosts(trust.anchors).encode(),
-        "user-ca": ssh_formats.format_user_cas(trust.anchors).encode(),
+        "user-ca": ssh_formats.format_trusted_user_ca_keys(trust.anchors).encode(),
         "host-krl": ssh_formats.encode_krl(trust.hosts),
         "user-krl": ssh_formats.encode_krl(trust.users),
     }[what]

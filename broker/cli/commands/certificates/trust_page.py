@@ -8,7 +8,7 @@ import click
 from broker.certfiles.root_formats import compute_root_fingerprints
 from broker.cli.context import CLIContext
 from broker.cli.node.readiness import accepts_tcp_connections
-from broker.cli.node.settings_change import change_settings, print_how_change_applies
+from broker.cli.node.settings_change import change_settings, print_settings_change_notes
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.output import draw_qr
 from broker.cli.terminal.polling import poll_until_result_or_timeout
@@ -49,7 +49,7 @@ def page(ctx: CLIContext, *, enable: bool | None, port: int | None, qr: bool | N
     if enable is not None or port:
         address = None if enable is False else _choose_listen_address(ctx, port)
         change = change_settings(ctx, {"listen.http": address})
-        print_how_change_applies(ctx, change)
+        print_settings_change_notes(ctx, change)
         is_starting = change.reload is not None
     url, listen = get_trust_page_url(ctx.settings), ctx.settings.listen.http
     is_serving = bool(url) and bool(

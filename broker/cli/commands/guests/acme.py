@@ -5,7 +5,7 @@ import click
 from broker.cli.acme.dns_check import find_ca_dns_problems
 from broker.cli.context import CLIContext
 from broker.cli.node.readiness import accepts_tcp_connections
-from broker.cli.node.settings_change import change_settings, print_how_change_applies
+from broker.cli.node.settings_change import change_settings, print_settings_change_notes
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
@@ -43,13 +43,13 @@ def enable(ctx: CLIContext, *, port: int | None, mode: str | None) -> int:
     """
     ctx.require_settings_file()
     if Supervisor(ctx.paths).list_programs() is not None:
-        _get_endpoint(ctx)  # fails on a node without the CA key
+        _fetch_acme_endpoints(ctx)  # fails on a node without the CA key
     listen = ctx.settings.listen
     host, _ = split_host_and_port(listen.acme or listen.enroll or listen.mesh)
     port = port or split_host_and_port(listen.acme)[1] or DEFAULT_ACME_PORT
     address = join_host_port(host or "::", port)
     change = change_settings(ctx, {"listen.acme": address} | ({"acme.mode": mode} if mode else {}))
-    print_how_change_applies(ctx, change)
+    print_settings_change_notes(ctx, change)
     is_running = change.reload is not None
     is_serving = is_running and bool(
         poll_until_result_or_timeout(
@@ -60,7 +60,7 @@ def enable(ctx: CLIContext, *, port: int | None, mode: str | None) -> int:
         result = {"listen": address, "changed": change.changed, "serving": is_serving}
         ctx.screen.print_json("acme-enable", result)
     elif is_serving:
-        _print_enabled_endpoint(ctx, _get_endpoint(ctx))
+        _print_acme_enable_result(ctx, _fetch_acme_endpoints(ctx))
     elif not is_running:
         ctx.screen.line(f"ACME is enabled on {address}")
     if is_running and not is_serving:
@@ -69,7 +69,7 @@ def enable(ctx: CLIContext, *, port: int | None, mode: str | None) -> int:
     return Exit.OK
 
 
-def _print_enabled_endpoint(ctx: CLIContext, endpoint: ACMEEndpointsView) -> None:
+def _print_acme_enable_result(ctx: CLIContext, endpoint: ACMEEndpointsView) -> None:
     _print_endpoint_summary(ctx, endpoint)
     if others := ", ".join(holder.host for holder in endpoint.holders[1:]):
         ctx.screen.print_note(f"ACME must also be enabled on: {others}")
@@ -86,7 +86,7 @@ def disable(ctx: CLIContext) -> None:
     Accounts and certificates stay valid, but clients cannot renew through this node.
     """
     change = change_settings(ctx, {"listen.acme": None})
-    print_how_change_applies(ctx, change)
+    print_settings_change_notes(ctx, change)
     if ctx.json:
         result = {"listen": "", "changed": change.changed, "serving": False}
         ctx.screen.print_json("acme-disable", result)
@@ -101,7 +101,7 @@ def show(ctx: CLIContext) -> None:
 
     Also shows which clients may order certificates.
     """
-    endpoint = _get_endpoint(ctx)
+    endpoint = _fetch_acme_endpoints(ctx)
     address = get_ca_address(endpoint)
     if ctx.json:
         payload = to_json_value(endpoint) | {
@@ -129,7 +129,7 @@ def show(ctx: CLIContext) -> None:
         ctx.screen.warn(f"{detail}: {remedy}")
 
 
-def _get_endpoint(ctx: CLIContext) -> ACMEEndpointsView:
+def _fetch_acme_endpoints(ctx: CLIContext) -> ACMEEndpointsView:
     return ctx.create_api_client().get("/v1/acme", ACMEEndpointsView)
 
 

@@ -27,7 +27,7 @@ from broker.cli.commands.guests.output import (
 from broker.cli.commands.guests.probe import (
     add_or_suggest_probes,
     guest_probe_option,
-    print_probes,
+    print_guest_probe_results,
     probe,
 )
 from broker.cli.context import CLIContext
@@ -142,7 +142,7 @@ def sign(  # noqa: PLR0913 (one parameter per option)
     files = certificate_formats.build_output_files(form, issued, None)
     write_certificate_output_files(paths, files)
     if ctx.json:
-        _print_issued_json(ctx, "guest-sign", result, [str(path) for path in paths])
+        _print_issued_certificate_json(ctx, "guest-sign", result, [str(path) for path in paths])
     else:
         _print_issued_certificate(ctx, result, lifetime)
         ctx.screen.line(f"wrote {', '.join(map(str, paths))}; upload it to the device")
@@ -241,7 +241,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
     )
     generated_password = password if form == "p12" and not password_file else ""
     if ctx.json:
-        _print_issued_json(
+        _print_issued_certificate_json(
             ctx, "guest-make", result, [str(path) for path in paths], generated_password
         )
     else:
@@ -255,7 +255,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
     return add_or_suggest_probes(ctx, label, probes, result.guest.names, result.guest.served)
 
 
-def _print_issued_json(
+def _print_issued_certificate_json(
     ctx: CLIContext,
     command: str,
     result: GuestCertificateIssued,
@@ -380,7 +380,7 @@ def _print_guest(ctx: CLIContext, view: GuestView, command: str) -> None:
     ctx.screen.print_label_value_pairs(rows)
     if view.probes:
         ctx.screen.line()
-        print_probes(ctx, view.probes)
+        print_guest_probe_results(ctx, view.probes)
     if view.clients:
         ctx.screen.line()
         ctx.screen.print_table(

@@ -25,9 +25,9 @@ from broker.runtime.acme_client_configs import (
     NON_SHELL_CLIENTS,
     PLACEHOLDER_LABEL,
     USER_SHELL_CLIENTS,
-    ACMEClientSetup,
-    build_client_setup,
-    list_unsupported_names,
+    ACMEClientConfigParams,
+    build_acme_client_config_params,
+    list_names_acme_client_cannot_order,
     render_client_config,
     render_client_file,
 )
@@ -84,8 +84,11 @@ def invite(
         GuestInvitationBody(names, domains),
     )
     address = get_ca_address(invitation.door)
-    setup = build_client_setup(invitation)
-    if client is not None and list_unsupported_names(client, setup.names) == setup.names:
+    setup = build_acme_client_config_params(invitation)
+    if (
+        client is not None
+        and list_names_acme_client_cannot_order(client, setup.names) == setup.names
+    ):
         raise ConflictError(
             f"{invitation.label} is invited, but {client} cannot order {', '.join(setup.names)}",
             hint="repeat the command with --name and a plain DNS name, or use another client",
@@ -100,7 +103,7 @@ def invite(
         ctx.screen.print_json("guest-invite", payload)
         return finish()
     if client is not None:
-        _print_client_config(ctx, client, setup, paths)
+        _print_acme_client_config(ctx, client, setup, paths)
     else:
         ctx.screen.print_label_value_pairs(
             (
@@ -120,8 +123,8 @@ def invite(
     return finish()
 
 
-def _print_client_config(
-    ctx: CLIContext, client: str, setup: ACMEClientSetup, paths: tuple[Path, ...]
+def _print_acme_client_config(
+    ctx: CLIContext, client: str, setup: ACMEClientConfigParams, paths: tuple[Path, ...]
 ) -> None:
     """Print the configuration, or what to do with the file that it was written to."""
     if not paths:

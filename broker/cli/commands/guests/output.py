@@ -9,12 +9,12 @@ import click
 from broker.certfiles.certificate_formats import OutputFile, OutputFormat
 from broker.certfiles.loader import FILE_BYTES_MAX
 from broker.cli.user_files import (
-    as_user_who_can_write,
     expand_user_path,
     open_file_as_invoking_user,
+    switch_to_user_who_can_create_file,
 )
 from broker.errors import ConflictError, StorageError
-from broker.runtime.files import write_new
+from broker.runtime.files import create_and_fsync_file
 
 below_option = click.option(
     "--below",
@@ -75,7 +75,7 @@ def resolve_output_paths(output: str, label: str, suffixes: Sequence[str]) -> tu
     is_exact_name = bool(output) and len(suffixes) == 1
     paths = tuple(Path(base if is_exact_name else f"{base}{suffix}") for suffix in suffixes)
     for path in paths:
-        with as_user_who_can_write(path):
+        with switch_to_user_who_can_create_file(path):
             if os.path.lexists(path):
                 raise ConflictError(
                     f"{path} already exists and was not overwritten",
@@ -91,8 +91,8 @@ def write_certificate_output_files(paths: Sequence[Path], files: Sequence[Output
     for path, file in zip(paths, files, strict=True):
         mode = SECRET_MODE if file.is_secret else PUBLIC_MODE
         try:
-            with as_user_who_can_write(path):
-                write_new(path, file.content, mode)
+            with switch_to_user_who_can_create_file(path):
+                create_and_fsync_file(path, file.content, mode)
         except OSError as error:
             raise StorageError(
                 f"cannot write {path}: {error.strerror}",

@@ -40,15 +40,16 @@ def probe(ctx: CLIContext, *, label: str, add: tuple[str, ...], remove: tuple[st
     api, path = ctx.create_api_client(), f"/v1/guests/{quote_path_segment(label)}"
     if add or remove:
         api.post(f"{path}/probes", GuestView, GuestProbesBody(add, remove))
-    view = api.get(path, GuestView) if remove and not add else _check_now(ctx, path)
+    view = api.get(path, GuestView) if remove and not add else _run_guest_probes_and_wait(ctx, path)
     if not view.probes and not remove:
         raise ConflictError(
-            f"{label} has no probe targets", hint=_format_add_command(ctx, label, view.guest.names)
+            f"{label} has no probe targets",
+            hint=_format_guest_probe_add_command(ctx, label, view.guest.names),
         )
     if ctx.json:
         ctx.screen.print_json("guest-probe", to_json_value(view))
     elif view.probes:
-        print_probes(ctx, view.probes)
+        print_guest_probe_results(ctx, view.probes)
     else:
         ctx.screen.line(f"{label} is no longer probed")
     states = {target.state for target in view.probes}
@@ -57,16 +58,16 @@ def probe(ctx: CLIContext, *, label: str, add: tuple[str, ...], remove: tuple[st
     return Exit.UNREACHABLE if states == {"unreachable"} else Exit.ATTENTION
 
 
-def _check_now(ctx: CLIContext, path: str) -> GuestView:
+def _run_guest_probes_and_wait(ctx: CLIContext, path: str) -> GuestView:
     api = ctx.create_api_client()
     api.post(f"{path}/probes/check", GuestView)
 
-    def get_finished_view() -> GuestView | None:
+    def fetch_guest_if_probes_finished() -> GuestView | None:
         view = api.get(path, GuestView)
         return None if any(target.pending for target in view.probes) else view
 
     timeout_ms = ctx.get_timeout_ms_or_default(CHECK_TIMEOUT_MS)
-    if (view := poll_until_result_or_timeout(get_finished_view, timeout_ms)) is None:
+    if (view := poll_until_result_or_timeout(fetch_guest_if_probes_finished, timeout_ms)) is None:
         raise DeadlineError(
             "the check has not finished yet",
             hint=f"see whether the validator is running: {ctx.format_command('ps')}",
@@ -74,7 +75,7 @@ def _check_now(ctx: CLIContext, path: str) -> GuestView:
     return view
 
 
-def print_probes(ctx: CLIContext, probes: Sequence[GuestProbe]) -> None:
+def print_guest_probe_results(ctx: CLIContext, probes: Sequence[GuestProbe]) -> None:
     now = wall_clock_s()
     ctx.screen.print_table(
         ("TARGET", "STATE", "EXPIRES IN", "CHECKED"),
@@ -113,7 +114,7 @@ def add_or_suggest_probes(
     if ctx.json or not served:
         return Exit.OK
     if served == "unverified" and not targets:
-        command = _format_add_command(ctx, label, names)
+        command = _format_guest_probe_add_command(ctx, label, names)
         ctx.screen.print_note(f"to have the CA verify what it serves: {command}")
     else:
         command = ctx.format_command(f"guest probe {label}")
@@ -121,6 +122,6 @@ def add_or_suggest_probes(
     return Exit.OK
 
 
-def _format_add_command(ctx: CLIContext, label: str, names: Sequence[str]) -> str:
+def _format_guest_probe_add_command(ctx: CLIContext, label: str, names: Sequence[str]) -> str:
     host = next(filter(is_dns_name, names), "HOST")
     return ctx.format_command(f"guest probe {label} --add tcp://{host}:443")

@@ -138,7 +138,7 @@ def _approve_or_deny_join_request(
     ctx: CLIContext, approval_id: str, verdict: str, reason: str
 ) -> None:
     api = ctx.create_api_client()
-    resolved_id = _resolve_pending_or_latest_request(api, approval_id)
+    resolved_id = _find_pending_or_latest_join_request_id(api, approval_id)
     path = f"/v1/approvals/{quote_path_segment(resolved_id)}/{verdict}"
     view = api.post(path, ApprovalView, ApprovalDecisionBody(reason=reason))
     if ctx.json:
@@ -149,7 +149,7 @@ def _approve_or_deny_join_request(
             ctx.screen.print_note("the ACME client gets its certificate at its next attempt")
 
 
-def _resolve_pending_or_latest_request(api: APIClient, id_or_host: str) -> str:
+def _find_pending_or_latest_join_request_id(api: APIClient, id_or_host: str) -> str:
     """Return the ID of the matching pending join request, or else of the latest decided one.
 
     The fallback makes it safe to repeat a decision.

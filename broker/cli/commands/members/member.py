@@ -277,14 +277,14 @@ def wait_until_nodes_enforce_revocation(
         return answer
     latest = [answer]
 
-    def poll_enforcement() -> RevocationAnswer | None:
+    def poll_revocation_enforcement() -> RevocationAnswer | None:
         latest[0] = ctx.create_api_client().get(
             f"/v1/members/{quote_path_segment(answer.host)}/reach", RevocationAnswer
         )
         return None if latest[0].lacking else latest[0]
 
     ctx.screen.print_note(f"waiting for {_format_truncated_host_list(answer.lacking)}")
-    return poll_until_result_or_timeout(poll_enforcement, wait_ms) or latest[0]
+    return poll_until_result_or_timeout(poll_revocation_enforcement, wait_ms) or latest[0]
 
 
 def print_revocation_enforcement(ctx: CLIContext, answer: RevocationAnswer) -> None:

@@ -78,9 +78,9 @@ def show(ctx: CLIContext, *, review_id: str) -> None:
     _print_wrapped(ctx.screen, _describe_conflict_resolution(entry), margin="")
     ctx.screen.line()
     sides = [
-        ("kept", _describe_conflict_side(entry.kept_side)),
+        ("kept", _describe_one_conflicting_record(entry.kept_side)),
         ("", entry.kept),
-        ("discarded", _describe_conflict_side(entry.lost_side)),
+        ("discarded", _describe_one_conflicting_record(entry.lost_side)),
         ("", entry.lost),
     ]
     decided = ("decided", f"{format_rfc3339(entry.at)}, journal entry {entry.sequence}")
@@ -124,7 +124,7 @@ def _describe_conflict_resolution(entry: MergeConflictListEntry) -> str:
     return entry.said or f"kept {entry.kept}; discarded {entry.lost}"
 
 
-def _describe_conflict_side(side: MergeConflictSideView | None) -> str:
+def _describe_one_conflicting_record(side: MergeConflictSideView | None) -> str:
     if side is None or not side.by:
         return "-"
     addresses = f" at {', '.join(side.addresses)}" if side.addresses else ""

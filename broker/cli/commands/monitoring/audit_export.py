@@ -15,9 +15,9 @@ from typing import IO
 import msgspec
 
 from broker.cli.user_files import (
-    as_user_who_can_replace,
-    as_user_who_can_write,
     open_file_as_invoking_user,
+    switch_to_user_who_can_create_file,
+    switch_to_user_who_can_replace_file,
 )
 from broker.errors import MalformedMessageError, StorageError
 from broker.runtime.audit_export import ExportedAuditEntry, encode_export_line
@@ -59,13 +59,13 @@ def open_export_output(path: Path | None) -> Iterator[IO[bytes]]:
     staged = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
-        with as_user_who_can_replace(path):
+        with switch_to_user_who_can_replace_file(path):
             descriptor = os.open(staged, flags, FILE_MODE)
         with os.fdopen(descriptor, "wb") as file:
             yield file
             file.flush()
             os.fsync(file.fileno())
-        with as_user_who_can_write(path):
+        with switch_to_user_who_can_create_file(path):
             staged.replace(path)
             fsync_directory(path.parent)
     except OSError as error:
@@ -74,7 +74,7 @@ def open_export_output(path: Path | None) -> Iterator[IO[bytes]]:
             hint="choose another path with -o, or omit -o to write to stdout",
         ) from None
     finally:
-        with as_user_who_can_write(path), suppress(OSError):
+        with switch_to_user_who_can_create_file(path), suppress(OSError):
             staged.unlink(missing_ok=True)
 
 

@@ -14,10 +14,10 @@ from broker.cli.context import CLIContext
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.progress import show_progress
-from broker.cli.user_files import as_user_who_can_write, expand_user_path
+from broker.cli.user_files import expand_user_path, switch_to_user_who_can_create_file
 from broker.clock import wall_clock_s
 from broker.errors import StorageError
-from broker.runtime.files import write_new
+from broker.runtime.files import create_and_fsync_file
 from broker.runtime.formatting import format_rfc3339, format_size
 
 README = """\
@@ -50,8 +50,8 @@ def bugreport(ctx: CLIContext, *, output: str) -> None:
     with show_progress("collecting diagnostics"):
         archive = _build_archive(doctor, file.name.partition(".")[0], now)
     try:
-        with as_user_who_can_write(file):
-            write_new(file, archive)
+        with switch_to_user_who_can_create_file(file):
+            create_and_fsync_file(file, archive)
     except OSError as error:
         raise StorageError(
             f"cannot write {file}: {error.strerror}", hint="choose another path with -o"

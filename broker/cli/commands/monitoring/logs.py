@@ -111,7 +111,9 @@ def _follow(
         sleeper.poll(POLL_INTERVAL_MS)
         for file in _select_log_files(directory, programs):
             readers.setdefault(file, _LogReader(file))
-        _print_entries(ctx, _merge((reader.read_new() for reader in readers.values()), levels))
+        _print_entries(
+            ctx, _merge((reader.read_new_log_entries() for reader in readers.values()), levels)
+        )
 
 
 def _select_log_files(directory: Path, programs: tuple[str, ...]) -> list[Path]:
@@ -120,10 +122,14 @@ def _select_log_files(directory: Path, programs: tuple[str, ...]) -> list[Path]:
         return files
     if not programs:
         return [file for file in files if file.stem != SUPERVISORD]
-    return [file for file in files if {file.stem, _get_pool_name(file.stem)} & set(programs)]
+    return [
+        file
+        for file in files
+        if {file.stem, _strip_worker_index_from_name(file.stem)} & set(programs)
+    ]
 
 
-def _get_pool_name(program: str) -> str:
+def _strip_worker_index_from_name(program: str) -> str:
     """Return a program's name without its instance number: `renewal` for `renewal-0`."""
     return program.rstrip("0123456789").removesuffix("-")
 
@@ -131,7 +137,9 @@ def _get_pool_name(program: str) -> str:
 def _check_each_program_has_a_log(directory: Path, programs: tuple[str, ...]) -> None:
     for program in programs:
         if not _select_log_files(directory, (program,)):
-            known = sorted({_get_pool_name(file.stem) for file in directory.glob("*.log")})
+            known = sorted(
+                {_strip_worker_index_from_name(file.stem) for file in directory.glob("*.log")}
+            )
             raise NotFoundError(
                 f"there is no log of {program} in {directory}",
                 hint=f"choose from: {', '.join(known)}" if known else "start the node first",
@@ -177,7 +185,7 @@ class _LogReader:
         self._inode, self._offset = place
         return older + newest
 
-    def read_new(self) -> list[LogEntry]:
+    def read_new_log_entries(self) -> list[LogEntry]:
         """Return the entries written since the last call."""
         missed = self._read(self._rotated, None) if self._was_rotated() else []
         return missed + self._read(self._file, None)

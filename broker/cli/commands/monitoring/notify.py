@@ -70,13 +70,13 @@ def test(ctx: CLIContext) -> int:
     notice_id = posted.notices[0].notice.notice_id
     latest = posted.notices[0]
 
-    def poll_delivery() -> NotificationOutboxEntry | None:
+    def poll_notification_delivery() -> NotificationOutboxEntry | None:
         nonlocal latest
         view = ctx.create_api_client().get("/v1/notices?limit=100", NotificationsView)
         latest = next((n for n in view.notices if n.notice.notice_id == notice_id), latest)
         return latest if latest.state != "waiting" or all(latest.errors) else None
 
-    poll_until_result_or_timeout(poll_delivery, timeout_ms)
+    poll_until_result_or_timeout(poll_notification_delivery, timeout_ms)
     reasons = dict(zip(latest.waiting, latest.errors, strict=True))
     failures = {name: reasons[name] or NOT_ATTEMPTED_MESSAGE for name in reasons}
     if ctx.json:

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 import click
 
 from broker.cli.context import CLIContext
-from broker.cli.node.settings_change import change_settings, print_how_change_applies
+from broker.cli.node.settings_change import change_settings, print_settings_change_notes
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
@@ -55,7 +55,7 @@ def add(ctx: CLIContext, /, kind: str, url: str, *, replace: bool, **options: An
     """
     if getattr(ctx.settings.notify, kind) not in ("", url) and not replace:
         raise ConflictError(f"a different {kind} target exists", hint="add --replace to replace it")
-    values = _build_target_settings(ctx, kind, url, options)
+    values = _build_notification_target_settings(ctx, kind, url, options)
     change_settings(ctx, values, dry_run=True)  # validate before asking for or storing a secret
     if values[f"notify.{SECRET_KEYS[kind]}"]:
         _store_secret(ctx, kind, options["secret_file"])
@@ -69,7 +69,7 @@ def add(ctx: CLIContext, /, kind: str, url: str, *, replace: bool, **options: An
             f"alerts go to {kind} at {urlsplit(url).hostname}; to test it: "
             f"{ctx.format_command('notify test')}"
         )
-    print_how_change_applies(ctx, change)
+    print_settings_change_notes(ctx, change)
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -86,10 +86,10 @@ def remove(ctx: CLIContext, *, kind: str) -> None:
         ctx.screen.line(
             f"{kind} target removed" if change.changed else f"there is no {kind} target"
         )
-    print_how_change_applies(ctx, change)
+    print_settings_change_notes(ctx, change)
 
 
-def _build_target_settings(
+def _build_notification_target_settings(
     ctx: CLIContext, kind: str, url: str, options: dict[str, Any]
 ) -> dict[str, object]:
     """Return every setting of the target, with None for those to remove."""

@@ -17,7 +17,7 @@ from broker.errors import UnavailableError
 from broker.runtime.duration import format_age, format_due_in, format_duration
 from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import format_count, format_expiry
-from broker.runtime.health import collect_concerns, get_primary_silence_s
+from broker.runtime.health import collect_health_problems, get_primary_unresponsive_duration_s
 from broker.runtime.standby_text import (
     UNRESTRICTED_POWERS,
     format_standby_summary,
@@ -86,15 +86,17 @@ def status(
 def _wait_for_state(ctx: CLIContext, state: str) -> bool:
     """Poll the status until the node is in `state`. Return False on timeout."""
 
-    def poll_state() -> bool | None:
+    def poll_node_state() -> bool | None:
         view = ctx.create_api_client().get("/v1/status?limit=1", StatusView)
-        if state == "healthy" and _collect_concerns(ctx, view):
+        if state == "healthy" and _collect_status_warnings(ctx, view):
             return None
         return WAIT_STATES[state](view) or None
 
     try:
         return bool(
-            poll_until_result_or_timeout(poll_state, ctx.get_timeout_ms_or_default(DEFAULT_WAIT_MS))
+            poll_until_result_or_timeout(
+                poll_node_state, ctx.get_timeout_ms_or_default(DEFAULT_WAIT_MS)
+            )
         )
     except UnavailableError:
         return False
@@ -102,7 +104,7 @@ def _wait_for_state(ctx: CLIContext, state: str) -> bool:
 
 def _show_status(ctx: CLIContext, limit: int) -> int:
     view = ctx.create_api_client().get(f"/v1/status?limit={limit}", StatusView)
-    concerns = _collect_concerns(ctx, view)
+    concerns = _collect_status_warnings(ctx, view)
     if ctx.json:
         ctx.screen.print_json("status", to_json_value(view) | {"attention": list(concerns)})
     else:
@@ -112,8 +114,8 @@ def _show_status(ctx: CLIContext, limit: int) -> int:
     return Exit.ATTENTION if concerns else Exit.OK
 
 
-def _collect_concerns(ctx: CLIContext, view: StatusView) -> tuple[str, ...]:
-    concerns = collect_concerns(view, ctx.settings.failover.tick.ms, ctx.format_command)
+def _collect_status_warnings(ctx: CLIContext, view: StatusView) -> tuple[str, ...]:
+    concerns = collect_health_problems(view, ctx.settings.failover.tick.ms, ctx.format_command)
     if ctx.settings_error is None:
         return concerns
     return (*concerns, f"certmesh.toml is invalid: {ctx.format_command('config validate')}")
@@ -127,7 +129,9 @@ def _print_status(ctx: CLIContext, view: StatusView, concerns: tuple[str, ...]) 
         screen.line(f"next  {ctx.format_command('init NAME')}  or  {joining}")
         return
     screen.print_label_value_pairs(
-        _build_status_summary_rows(view, get_primary_silence_s(view, ctx.settings.failover.tick.ms))
+        _build_status_summary_rows(
+            view, get_primary_unresponsive_duration_s(view, ctx.settings.failover.tick.ms)
+        )
     )
     screen.line()
     print_member_table(screen, view.members, view.now)
@@ -235,7 +239,7 @@ def _describe_ca_outage_tolerance(view: StatusView) -> str:
         return "unknown until members have certificates"
     many, budget, first = (
         view.member_count > 1,
-        _describe_ca_outage_target_status(view.outage),
+        _describe_outage_budget_status(view.outage),
         _get_first_expiring_cert_or_crl(view),
     )
     if view.survives_until <= view.now:
@@ -256,7 +260,7 @@ def _get_first_expiring_cert_or_crl(view: StatusView) -> ExpiringPart:
     return "certificate" if source is None else source.ends_first
 
 
-def _describe_ca_outage_target_status(outage: OutageToleranceView | None) -> str:
+def _describe_outage_budget_status(outage: OutageToleranceView | None) -> str:
     """Describe whether certificates would outlast the CA outage that the policy plans for.
 
     Return "" on a node without the CA key, which lacks this information.
@@ -265,7 +269,7 @@ def _describe_ca_outage_target_status(outage: OutageToleranceView | None) -> str
         return ""
     label = f"budget {format_duration(outage.budget_s)}:"
     if not outage.met:
-        return f"{label} NOT MET by {_describe_members_below_outage_target(outage)}"
+        return f"{label} NOT MET by {_describe_members_below_outage_budget(outage)}"
     if outage.planned_s < outage.budget_s:
         return (
             f"{label} met for now, but the policy ensures only {format_duration(outage.planned_s)}"
@@ -273,7 +277,7 @@ def _describe_ca_outage_target_status(outage: OutageToleranceView | None) -> str
     return f"{label} met"
 
 
-def _describe_members_below_outage_target(outage: OutageToleranceView) -> str:
+def _describe_members_below_outage_budget(outage: OutageToleranceView) -> str:
     """Name the member least able to outlast a CA outage, with a count if several fall short."""
     if outage.short_members <= 1:
         return outage.weakest

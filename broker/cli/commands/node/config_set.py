@@ -9,7 +9,7 @@ from typing import Literal, get_args, get_origin, get_type_hints
 import click
 
 from broker.cli.context import CLIContext
-from broker.cli.node.settings_change import change_settings, print_how_change_applies
+from broker.cli.node.settings_change import change_settings, print_settings_change_notes
 from broker.cli.node.settings_file import format_toml_value, parse_toml, read_settings_text
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.errors import ConflictError, SettingsError
@@ -32,9 +32,9 @@ def set_(ctx: CLIContext, *, words: tuple[str, ...], dry_run: bool) -> None:
     KEY is SECTION.NAME, as `certmesh config show` prints it. Separate the items of a list with
     commas. Comments in certmesh.toml are kept, and an invalid value changes nothing.
     """
-    values = {name: _parse_value(name, text) for name, text in _split_assignments(words)}
-    _reject_settings_with_own_command(ctx, values)
-    _change_and_print(ctx, "config-set", values, dry_run=dry_run)
+    values = {name: _parse_value(name, text) for name, text in _parse_key_value_arguments(words)}
+    _reject_settings_managed_by_other_commands(ctx, values)
+    _change_settings_and_print_result(ctx, "config-set", values, dry_run=dry_run)
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -53,11 +53,11 @@ def unset(ctx: CLIContext, *, keys: tuple[str, ...], dry_run: bool) -> None:
         if section == "hook" or key not in in_file.get(section, {}):
             _get_setting_type(name)
     values = dict.fromkeys(keys)
-    _reject_settings_with_own_command(ctx, values)
-    _change_and_print(ctx, "config-unset", values, dry_run=dry_run)
+    _reject_settings_managed_by_other_commands(ctx, values)
+    _change_settings_and_print_result(ctx, "config-unset", values, dry_run=dry_run)
 
 
-def _split_assignments(words: tuple[str, ...]) -> list[tuple[str, str]]:
+def _parse_key_value_arguments(words: tuple[str, ...]) -> list[tuple[str, str]]:
     match words:
         case (name, value) if "=" not in name:
             return [(name, value)]
@@ -112,7 +112,9 @@ def _parse_value(name: str, text: str) -> object:
     return literal if isinstance(literal, (bool, int, float)) else text
 
 
-def _reject_settings_with_own_command(ctx: CLIContext, values: Mapping[str, object]) -> None:
+def _reject_settings_managed_by_other_commands(
+    ctx: CLIContext, values: Mapping[str, object]
+) -> None:
     """Reject settings that an enrolled node can change only through a dedicated command.
 
     Editing the file would not change what the mesh or the ledger has already recorded.
@@ -132,19 +134,19 @@ def _reject_settings_with_own_command(ctx: CLIContext, values: Mapping[str, obje
             reason, command = "is read only at enrollment", "member names HOST --add NAME"
         elif name == "broker.database" and bool(value) != bool(ctx.settings.broker.database):
             reason, command = "does not move the node's data", "ledger migrate --help"
-        elif name == "ssh.enabled" and not value and _maintains_ssh_configuration(ctx):
+        elif name == "ssh.enabled" and not value and _node_manages_ssh_configuration(ctx):
             reason, command = "must stay on while sshd uses the revocation lists", "ssh disable"
         else:
             continue
         raise ConflictError(f"{name} {reason}", hint=ctx.format_command(command))
 
 
-def _maintains_ssh_configuration(ctx: CLIContext) -> bool:
-    setup = openssh.load_setup()
+def _node_manages_ssh_configuration(ctx: CLIContext) -> bool:
+    setup = openssh.load_ssh_setup()
     return setup is not None and setup.home == os.path.realpath(ctx.home)
 
 
-def _change_and_print(
+def _change_settings_and_print_result(
     ctx: CLIContext, schema: str, values: Mapping[str, object], *, dry_run: bool
 ) -> None:
     change = change_settings(ctx, values, dry_run=dry_run)
@@ -158,4 +160,4 @@ def _change_and_print(
         state = "is not set" if value is None else f"= {format_toml_value(value)}"
         ctx.screen.line(f"{prefix}{name} {state}")
     if not dry_run or change.reload is not None:
-        print_how_change_applies(ctx, change)
+        print_settings_change_notes(ctx, change)

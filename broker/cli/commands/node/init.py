@@ -28,7 +28,7 @@ from broker.cli.node.ca_options import (
     domain_option,
     network_option,
     prompt_for_domains,
-    require_existing_ca_satisfies,
+    require_existing_ca_matches_init_options,
 )
 from broker.cli.node.external_root import (
     PASSWORD_FLAG,
@@ -155,14 +155,14 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
 
     Exit status: 0 created or already exists, 3 created but the recovery kit could not be written.
     """
-    node = _apply_node_name_variable(ctx, pop_node_options(options))
+    node = _apply_node_name_from_environment(ctx, pop_node_options(options))
     ca_options = CAOptions(**{field: options[field] for field in CAOptions.__struct_fields__})
     if (
         membership := find_membership_from_earlier_init(
             ctx, options["name"] or "", node.requested_settings()
         )
     ) is not None:
-        require_existing_ca_satisfies(ctx.paths.authority, ca_options)
+        require_existing_ca_matches_init_options(ctx.paths.authority, ca_options)
         _report_mesh_already_exists(ctx, membership)
         return Exit.OK
     check_not_enrolled(ctx.home)
@@ -213,7 +213,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     return status
 
 
-def _apply_node_name_variable(ctx: CLIContext, node: NodeOptions) -> NodeOptions:
+def _apply_node_name_from_environment(ctx: CLIContext, node: NodeOptions) -> NodeOptions:
     """Use the name from the environment, which overrides the settings file at every start."""
     name = os.environ.get(NODE_NAME_VARIABLE, "").lower()
     if name and node.node_name not in {"", name}:

@@ -369,7 +369,7 @@ def _report_join_result(ctx: CLIContext, outcome: EnrollMessage) -> int:
         _print_note_if_hostname_differs(ctx, str(outcome.get("host")))
         if outcome.get("warning"):
             ctx.screen.print_note(str(outcome["warning"]))
-        _print_note_if_address_was_left_out(ctx, str(outcome.get("host")))
+        _print_note_if_certificate_has_no_ip(ctx, str(outcome.get("host")))
         ctx.screen.line(f"next  {ctx.format_command('up')}")
     elif kind == "waiting":
         ctx.screen.line("still waiting for approval; run the same command again to resume")
@@ -378,7 +378,7 @@ def _report_join_result(ctx: CLIContext, outcome: EnrollMessage) -> int:
     return Exit.WAITING if kind == "waiting" else Exit.OK
 
 
-def _print_note_if_address_was_left_out(ctx: CLIContext, host: str) -> None:
+def _print_note_if_certificate_has_no_ip(ctx: CLIContext, host: str) -> None:
     """Print a note if the certificate has no IP address, as after a join through NAT."""
     with contextlib.suppress(OSError, MeshError):
         names = read_leaf_summary(ctx.paths.certificates / host / "live" / "cert.pem").names

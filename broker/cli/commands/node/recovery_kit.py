@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from broker.cli.user_files import as_user_who_can_write
+from broker.cli.user_files import switch_to_user_who_can_create_file
 from broker.errors import ConflictError, StorageError
-from broker.runtime.files import write_new
+from broker.runtime.files import create_and_fsync_file
 from broker.runtime.formatting import format_date, group_digits
 from broker.wire.authority import CreateMeshResult
 
@@ -55,8 +55,8 @@ def write_recovery_kit(file: Path, text: str) -> None:
         StorageError: The file cannot be written.
     """
     try:
-        with as_user_who_can_write(file):
-            write_new(file, text.encode())
+        with switch_to_user_who_can_create_file(file):
+            create_and_fsync_file(file, text.encode())
     except FileExistsError:
         raise ConflictError(f"{file} already exists", hint="choose another file name") from None
     except OSError as error:

@@ -7,7 +7,7 @@ from broker.cli.node.reload import (
     ReloadResult,
     apply_reload,
     check_reload_is_possible,
-    confirm_locking_ca,
+    confirm_reload_that_would_lock_ca,
     format_changed_sections,
     plan_reload,
 )
@@ -47,7 +47,7 @@ def reload_node(ctx: CLIContext, *, dry_run: bool) -> int:
     if dry_run:
         _print_reload_result(ctx, plan, 0.0)
         return Exit.OK
-    if not confirm_locking_ca(ctx, plan):
+    if not confirm_reload_that_would_lock_ca(ctx, plan):
         ctx.screen.print_note("nothing was changed")
         return Exit.FAILED
     result = apply_reload(ctx, supervisor, plan)

@@ -9,7 +9,7 @@ from broker.cli.node.reload import (
     ReloadResult,
     apply_reload,
     check_reload_is_possible,
-    confirm_locking_ca,
+    confirm_reload_that_would_lock_ca,
     plan_reload,
     restart_would_lock_ca,
 )
@@ -54,10 +54,12 @@ def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
     selected = _select_programs(ctx, programs or (), names)
     restarts_broker = any(program.group == BROKER for program in selected)
     locks_ca = restarts_broker and restart_would_lock_ca(ctx.create_api_client())
-    if not confirm_locking_ca(ctx, ReloadResult((), locks_ca=locks_ca)):
+    if not confirm_reload_that_would_lock_ca(ctx, ReloadResult((), locks_ca=locks_ca)):
         ctx.screen.print_note("nothing was changed")
         return Exit.FAILED
-    if programs is not None and _can_restart_in_place(ctx, supervisor, required=bool(names)):
+    if programs is not None and _can_restart_without_stopping_node(
+        ctx, supervisor, required=bool(names)
+    ):
         supervisor.restart_failed_programs()
         running = (ProgramWithStaleSettings(program, ()) for program in selected if program.pid)
         plan = replace(plan_reload(ctx, supervisor), stale=tuple(running))
@@ -97,7 +99,9 @@ def _select_programs(
     return sorted(selected, key=get_restart_sort_key)
 
 
-def _can_restart_in_place(ctx: CLIContext, supervisor: Supervisor, *, required: bool) -> bool:
+def _can_restart_without_stopping_node(
+    ctx: CLIContext, supervisor: Supervisor, *, required: bool
+) -> bool:
     try:
         check_reload_is_possible(ctx, supervisor)
     except ConflictError:

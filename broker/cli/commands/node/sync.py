@@ -39,17 +39,21 @@ def sync(ctx: CLIContext, *, every: Duration | None) -> int:
         raise ctx.build_api_unreachable_error()
     reject_dirs_other_users_could_create(paths)
     timeout_ms = ctx.get_timeout_ms_or_default(timer.RUN_TIMEOUT_MS)
-    with timer.hold_run_lock(paths, timeout_ms):
+    with timer.hold_timer_run_lock(paths, timeout_ms):
         if Supervisor(paths).find_process() is not None:
             if ctx.is_interactive:
                 down = ctx.format_command("down")
                 ctx.screen.print_note(f"the node is running; for timer mode, first run {down}")
             return _report(ctx, None, [])
-        every_s = every.s if every else timer.read_interval_s(paths) or timer.DEFAULT_INTERVAL_S
-        timer.record_run(paths, every_s)
-        before = _read_installed_versions(paths)
+        every_s = (
+            every.s
+            if every
+            else timer.read_sync_timer_interval_s(paths) or timer.DEFAULT_INTERVAL_S
+        )
+        timer.record_timer_run_and_interval(paths, every_s)
+        before = _read_live_certificates_and_crl(paths)
         with timer.run_cycle(paths, SyncParameters(every_s, timeout_ms)) as result:
-            after = _read_installed_versions(paths)
+            after = _read_live_certificates_and_crl(paths)
     return _report(ctx, result, sorted(path for path in after if after[path] != before.get(path)))
 
 
@@ -73,7 +77,7 @@ def check_node_can_run_from_timer(ctx: CLIContext, every: Duration | None) -> No
         )
 
 
-def _read_installed_versions(paths: Paths) -> dict[Path, bytes]:
+def _read_live_certificates_and_crl(paths: Paths) -> dict[Path, bytes]:
     """Return the contents of the CRL and of every live certificate."""
     contents = {}
     for file in (paths.trust / "crl.pem", *paths.data.glob("**/live/cert.pem")):

@@ -12,7 +12,7 @@ from broker.cli.doctor.files import restrict_exposed_secrets
 from broker.cli.doctor.finding import abbreviate_list
 from broker.cli.node.build_id import compute_build_id
 from broker.cli.node.file_ownership import apply_file_ownership, check_process_users_match_settings
-from broker.cli.node.first_start import wait_for_mesh
+from broker.cli.node.first_start import wait_until_node_belongs_to_mesh
 from broker.cli.node.home import ensure_runtime_directories, reject_read_only_directories
 from broker.cli.node.primary_change_messages import (
     fetch_primary_name_if_standby,
@@ -84,7 +84,7 @@ def up(
     """
     if (awaits_mesh or follow_logs) and not foreground:
         raise click.UsageError("--wait-for-mesh and --follow-logs require --foreground")
-    if awaits_mesh and not wait_for_mesh(ctx):
+    if awaits_mesh and not wait_until_node_belongs_to_mesh(ctx):
         return Exit.OK
     if restore_empty_settings_from_backup(ctx.settings_file):
         ctx.invalidate_settings()

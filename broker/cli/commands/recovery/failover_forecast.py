@@ -14,7 +14,7 @@ from broker.runtime.formatting import format_count, format_rfc3339
 from broker.runtime.settings import FailoverSettings
 from broker.runtime.standby_text import (
     SUSPECT_TICKS,
-    describe_members_that_cannot_reach,
+    describe_members_unable_to_reach_standby,
     describe_primary_restrictions,
     format_standby_state,
     list_higher_ranked_offline_standbys,
@@ -74,7 +74,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
     def iter_drill_results(self) -> Iterator[DrillCheckResult]:
         """Yield the drill steps in display order."""
         yield from self._iter_standby_readiness_results()
-        yield self._build_successor_check_result()
+        yield self._build_takeover_candidate_drill_result()
         yield self._build_takeover_time_result()
         yield self._build_ca_outage_tolerance_result()
 
@@ -94,7 +94,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
                 yield DrillCheckResult(
                     name,
                     "warn",
-                    f"{describe_members_that_cannot_reach(standby)}; {state_text}",
+                    f"{describe_members_unable_to_reach_standby(standby)}; {state_text}",
                     hint,
                 )
             elif standby.state == "ready":
@@ -112,7 +112,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
             "now" if standby.host == self.view.host else format_age(standby.last_heard_at, self.now)
         )
 
-    def _build_successor_check_result(self) -> DrillCheckResult:
+    def _build_takeover_candidate_drill_result(self) -> DrillCheckResult:
         if self.successor_standby is None:
             hints = (standby.hint for standby in list_standbys(self.view.lines) if standby.hint)
             hint = next(hints, "certmesh standby nominate HOST --wait 1m, on the primary")

@@ -152,7 +152,7 @@ def find_nonlocal_listen_addresses(settings: str, options: NodeOptions) -> tuple
     overrides = {("node", "name"): "restored", **options.requested_settings()}
     try:
         listen = parse_settings(
-            parse_toml(_adapt_backup_settings(settings, overrides), "it"), "it"
+            parse_toml(_adapt_restored_settings_to_this_host(settings, overrides), "it"), "it"
         ).listen
     except MeshError:
         return ()
@@ -177,7 +177,7 @@ def prepare_node_home_for_restore(
     is_new_file = not file.exists()
     defaults: SettingValues = {}
     if is_new_file:
-        text = _adapt_backup_settings(settings, overrides)
+        text = _adapt_restored_settings_to_this_host(settings, overrides)
         defaults = build_default_node_settings(host) if text == HEADER else {}
         ensure_private_directory(home)
         write_atomic(file, text.encode())
@@ -192,7 +192,9 @@ def prepare_node_home_for_restore(
     return prepared
 
 
-def _adapt_backup_settings(text: str, overrides: dict[tuple[str, str], object]) -> str:
+def _adapt_restored_settings_to_this_host(
+    text: str, overrides: dict[tuple[str, str], object]
+) -> str:
     """Adapt the backup's settings for this machine.
 
     Return an empty template if they are invalid.

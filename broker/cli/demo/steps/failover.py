@@ -170,14 +170,14 @@ def restart_old_primary(ctx: DemoContext) -> str:
         result.code == "not_primary",
         f"{old_primary.name} still acts as primary: {result.error_summary}",
     )
-    code = _request_csr_as_primary_of_term(ctx, old_primary, member, term=1)
+    code = _request_csr_posing_as_primary(ctx, old_primary, member, term=1)
     fail_step_unless(
         code == "stale_term", f"{member.name} did not reject a request from term 1: {code}"
     )
     return f"standby and in sync after {took_s:.1f} s; its term-1 request was rejected"
 
 
-def _request_csr_as_primary_of_term(
+def _request_csr_posing_as_primary(
     ctx: DemoContext, source: DemoNode, target: DemoNode, *, term: int
 ) -> str:
     """Ask `target` for a CSR, posing as the primary of election `term`; return the error code."""
