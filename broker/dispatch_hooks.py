@@ -10,6 +10,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.dispatch import Dispatcher, DispatchHooks
 from broker.core.handler import RequestHandler
+from broker.failover.role import write_last_tick_time_to_disk
 from broker.handlers import bind_handlers_to_subsystem_state
 from broker.node.standby_levels import require_replicable
 from broker.processes.caller_authorization import authorize_request, identify_caller
@@ -18,7 +19,7 @@ from broker.replication.long_poll import send_new_entries_to_long_polls
 from broker.status.logic.counts import iter_counters_for_journal_record, iter_counters_for_request
 from broker.subsystems import Subsystems
 from broker.wire.base import Request
-from broker.wire.facts import MemberRevoked
+from broker.wire.facts import FailoverPromoted, MemberRevoked, StandbyReady
 from broker.wire.messages import AnyReply
 
 
@@ -52,6 +53,11 @@ def build_dispatcher(
                 meter.count(metric, *labels)
             if isinstance(fact, MemberRevoked):
                 subsystems.audit.witnesses.forget_head_reported_by_member(fact.member_id)
+            elif isinstance(fact, FailoverPromoted | StandbyReady):
+                # This node can be replaced from now on, and may crash before its next tick.
+                write_last_tick_time_to_disk(
+                    subsystems.core.paths.broker_runtime_dir, boottime_ms()
+                )
         send_new_entries_to_long_polls(subsystems.replication, wall_clock_s())
 
     return Dispatcher(

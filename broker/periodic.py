@@ -37,7 +37,7 @@ from broker.notifications.outbox import queue_notifications_for_new_alerts
 from broker.notifications.storage_alert import update_storage_alert
 from broker.processes.registry import release_expired_or_dead_worker_leases
 from broker.renewal.local_retry import clear_backoff_if_cert_became_valid
-from broker.renewal.rate_limit import save_renewal_rate_limit_state as flush_turns
+from broker.renewal.rate_limit import save_renewal_rate_limit_state
 from broker.replication.long_poll import reply_to_expired_long_polls
 from broker.replication.orphans import merge_own_unreplicated_entries
 from broker.roster.heartbeat import prune_departed_members
@@ -124,6 +124,10 @@ class PeriodicTasks:
         batch.after_commit.append(
             lambda: sync_trusted_roots_and_notify_workers(subsystems.authority, batch, now_ms, now)
         )
+        if now_ms >= self._next_resave_ms:
+            self._next_resave_ms = Millis(now_ms + RESAVE_INTERVAL_MS)
+            # This must precede pruning, or it would save the rows that were just deleted.
+            self._save_heartbeat_state(batch)
         if now_ms >= self._next_slow_ms:
             self._next_slow_ms = Millis(now_ms + SLOW_INTERVAL_MS)
             self._run_slow_tasks(batch, now_ms, now)
@@ -131,13 +135,10 @@ class PeriodicTasks:
             self._run_alert_scan(batch, now)
         if now_ms >= self._next_flush_ms:
             self._next_flush_ms = Millis(now_ms + FLUSH_INTERVAL_MS)
-            is_resave_due = now_ms >= self._next_resave_ms
-            if is_resave_due:
-                self._next_resave_ms = Millis(now_ms + RESAVE_INTERVAL_MS)
-            save_changed_member_presence(subsystems.node, batch, with_timestamps=is_resave_due)
+            save_changed_member_presence(subsystems.node, batch, with_timestamps=False)
             save_failed_auth_attempt_counts(subsystems.core, batch, now)
-            flush_turns(subsystems.renewal, batch, now)
-            if is_resave_due or is_primary_suspected_down(subsystems.failover):
+            save_renewal_rate_limit_state(subsystems.renewal, batch, now)
+            if is_primary_suspected_down(subsystems.failover):
                 save_election_state_with_heartbeat(subsystems.failover, batch)
             if now_ms >= self._next_address_check_ms:
                 self._next_address_check_ms = Millis(now_ms + ADDRESS_CHECK_INTERVAL_MS)
@@ -151,9 +152,12 @@ class PeriodicTasks:
 
     def flush_state_before_exit(self, batch: Batch, now: UnixSeconds) -> None:
         """Flush buffered state before the broker exits."""
+        self._save_heartbeat_state(batch)
+        save_failed_auth_attempt_counts(self._subsystems.core, batch, now)
+
+    def _save_heartbeat_state(self, batch: Batch) -> None:
         save_changed_member_presence(self._subsystems.node, batch, with_timestamps=True)
         save_election_state_with_heartbeat(self._subsystems.failover, batch)
-        save_failed_auth_attempt_counts(self._subsystems.core, batch, now)
 
     def _run_slow_tasks(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:
         subsystems = self._subsystems

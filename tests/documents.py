@@ -152,7 +152,7 @@ def _render_failover_timeline() -> str:
     takeovers_ms = [silence.compute_takeover_timeout_ms("x", timing, ahead) for ahead in range(3)]
     moments = [
         (0, "last heartbeat from the primary"),
-        (timing.suspect_primary_after_ms, "standbys enter `suspecting` and log a warning"),
+        (timing.suspect_primary_after_ms, "standbys enter `suspecting` and log it"),
         (takeovers_ms[0], "the first standby takes over in a new term"),
         (takeovers_ms[1], "the second standby takes over, if the first is down"),
         (takeovers_ms[2], "the third standby takes over, if both are down"),

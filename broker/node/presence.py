@@ -50,7 +50,7 @@ def compute_heartbeat_timeout_s(node: NodeState) -> int:
 
 
 def compute_possibly_online_timeout_s(node: NodeState) -> int:
-    """Return how many seconds after its last known heartbeat a member is still worth waiting for.
+    """Return how many seconds after its last known heartbeat a member may still be online.
 
     Just after a crash, the saved times of members that are online can be `RESAVE_INTERVAL_MS` old.
     """

@@ -7,7 +7,7 @@ from broker.clock import boottime_ms
 from broker.ledger.rows import CertificateRow, MemberRow
 from broker.node.logic.certificate import DeploymentStatusInputs, compute_deployment_status
 from broker.node.logic.presence import compute_member_liveness_state
-from broker.node.presence import compute_heartbeat_timeout_s
+from broker.node.presence import compute_possibly_online_timeout_s
 from broker.policy.renewal_schedule import BACKDATE_S, compute_renewal_due_time
 from broker.renewal.deployment_reports import overlay_latest_deployment_report
 from broker.renewal.due_renewals import get_planned_own_cert_renewal_time
@@ -23,7 +23,7 @@ class MemberSummaryBuilder:
     def __init__(self, roster: RosterState, now: UnixSeconds) -> None:
         self._roster = roster
         self._now = now
-        self._silent_s = compute_heartbeat_timeout_s(roster.node)
+        self._silent_s = compute_possibly_online_timeout_s(roster.node)
         self._expiry_dates = get_local_ca_and_crl_expiry_dates(roster.authority)
         mesh = roster.node.get_mesh_row()
         self._fraction = mesh.policy.renew_at if mesh is not None else None

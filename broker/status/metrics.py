@@ -14,7 +14,7 @@ from broker.errors import StorageError
 from broker.ledger.metrics import MemberCountRow, MemberExpiryRow
 from broker.node.logic.certificate import DEPLOYED_STATES
 from broker.node.logic.presence import compute_member_liveness_state
-from broker.node.presence import compute_heartbeat_timeout_s
+from broker.node.presence import compute_possibly_online_timeout_s
 from broker.pki.chain import parse_der_certificate
 from broker.policy.renewal_schedule import BACKDATE_S
 from broker.replication.standbys import describe_standbys
@@ -54,7 +54,7 @@ def _count_members(
 ) -> None:
     node = status.node
     own_id = node.membership.member_id if node.membership else ""
-    bundle, silent_s = node.mesh_view.bundle, compute_heartbeat_timeout_s(node)
+    bundle, silent_s = node.mesh_view.bundle, compute_possibly_online_timeout_s(node)
     newest = (bundle.head.term, bundle.bundle_sequence) if bundle else (0, 0)
     for row in rows:
         if row.state != "active":

@@ -147,7 +147,6 @@ def test_rollover_start_deletes_the_key_directory_left_by_a_crashed_start(
     made = create_authority(make_ca_profile(), now=wall_clock_s(), serials=(5, 6))
     present = load_node_ca_keys(atlas)
     stray = StoredCA(made.root, made.issuing, present.sealed)
-    mesh.run(1_000)  # records that the primary is running, so that it resumes at once
     store_inactive_ca(atlas.broker.paths.authority, stray)
     mesh.restart_node(atlas)
     mesh.run(1_000)

@@ -239,7 +239,7 @@ def test_standby_and_new_primary_show_same_deployment_state(make_mesh: MakeMesh)
 
 @pytest.mark.long
 def test_members_are_still_up_after_broker_restart(make_mesh: MakeMesh) -> None:
-    """Saved last-seen times must be recent enough that members look online after a restart."""
+    """Last-seen times are saved rarely, but members must not look offline after a crash."""
     mesh = make_mesh("cedar", heartbeat={"interval": "10s"})
     for _ in range(6):
         mesh.run(11_000)

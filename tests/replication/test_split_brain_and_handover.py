@@ -68,7 +68,6 @@ def test_primary_restarted_within_half_the_grace_period_serves_immediately(
     mesh: InProcessMesh,
 ) -> None:
     """No standby can take over within half of the failover grace period."""
-    mesh.run(1_000)
     mesh["atlas"].restart()
     assert mesh["atlas"].phase == "serving"
 

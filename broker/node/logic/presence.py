@@ -165,8 +165,7 @@ class PresenceTable:
     ) -> dict[str, MemberPresence]:
         """Return the rows to flush and mark them as clean.
 
-        Rows with only a new timestamp are included if `with_timestamps` is set. After a crash,
-        their members are shown as away until their next heartbeat.
+        Rows with only a new timestamp are included if `with_timestamps` is set.
         """
         if with_timestamps:
             self._dirty |= self._timestamp_only

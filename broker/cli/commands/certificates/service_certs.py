@@ -147,8 +147,8 @@ def add(ctx: CLIContext, /, *, names: tuple[str, ...], use: GuestUse | None, **o
     leaf = _read_live_leaf(directory / label)
     if leaf is None:
         if not is_granted and (error is None or "guest grant" in error):
-            options = _format_repeated_cli_option("--name", names)
-            advice = f"certmesh guest grant {label} --to {host} {options}"
+            name_options = _format_repeated_cli_option("--name", names)
+            advice = f"certmesh guest grant {label} --to {host} {name_options}"
             error = f"its names have not been granted (run on the primary: {advice})"
         raise _build_cert_add_incomplete_error(ctx, f"{label} has no certificate yet", error)
     delivery = read_last_deployment_result(directory / label).state
