@@ -5,7 +5,6 @@ own are started with a normal exec. So are all programs once the code on disk di
 preloaded code.
 """
 
-import gc
 import signal
 import sys
 
@@ -28,7 +27,6 @@ def main() -> None:
     """Preload the programs' modules, then run supervisord."""
     # In a container this is PID 1, which would ignore the signal until supervisord has started.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    gc.disable()  # collections would take a tenth of the import time
     preloaded = PreloadedPrograms.load(read_config_file_named_in_argv(sys.argv))
 
     class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # supervisor has no types
@@ -43,7 +41,6 @@ def main() -> None:
 
     supervisord.ServerOptions = PreloadingServerOptions
     freeze_heap_before_fork()
-    gc.enable()
     supervisord.main()
 
 

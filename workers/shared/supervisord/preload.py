@@ -64,12 +64,15 @@ class PreloadedPrograms(msgspec.Struct, frozen=True):
         if os.environ.get("PYTHONPATH"):
             return cls.from_files(frozenset(), ())
         programs = [name for name in PROGRAMS if not config or f"-m {name} " in config]
+        gc.disable()  # collections would take a tenth of the import time
         try:
             with _set_environment_temporarily(EMPTY_TRUST_ENV):
                 for name in (*(f"{program}.__main__" for program in programs), *LAZY_MODULES):
                     importlib.import_module(name)
         except ImportError:
             return cls.from_files(frozenset(), ())
+        finally:
+            gc.enable()
         parse_settings(apply_environment_overrides({}, {}), "")  # fill the per-type caches
         paths = (getattr(module, "__file__", None) for module in tuple(sys.modules.values()))
         files = {file for file in paths if file} | list_loaded_shared_libraries()
