@@ -304,7 +304,7 @@ def test_prepare_csr_reuses_pending_key_only_within_reuse_period(tmp_path: Path)
     assert store.prepare_csr(("nas.local",), reuse_s=600) != first
     assert store.prepare_csr() != first
     second = store.prepare_csr(reuse_s=600)
-    clock[0] = UnixSeconds(clock[0] + 601)
+    clock[0] = UnixSeconds(clock[0] + 900)  # with slack, since the key file has the real time
     third = store.prepare_csr(reuse_s=600)
     assert third != second
     clock[0] = UnixSeconds(clock[0] - 7200)  # the clock was ahead and is now corrected
