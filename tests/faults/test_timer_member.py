@@ -141,7 +141,8 @@ def test_timer_member_needs_one_sync_per_primary_rollback_or_ca_rollover_step(tm
         assert atlas.run("ca", "rollover", "finish", "--yes").returncode == Exit.CONFLICT
         sync(pi)
         old = read_certificate(pi).extensions.get_extension_for_class(x509.AuthorityKeyIdentifier)
-        atlas.certmesh("ca", "rollover", "finish", "--yes")
+        # The primary must also renew its own certificate, which a rate limit can delay.
+        eventually(lambda: atlas.certmesh("ca", "rollover", "finish", "--yes"), within_s=90)
         sync(pi)
         assert old not in read_certificate(pi).extensions
         status = ("ca", "rollover", "status")
