@@ -120,6 +120,23 @@ def test_workers_get_time_to_wake_up_after_a_system_suspend(paths: Paths) -> Non
         assert boottime_ms() - resumed_ms > client.beat_every_ms + 1000
 
 
+def test_nomination_restarts_a_program_that_was_stopped_but_not_yet_removed(paths: Paths) -> None:
+    supervisor = mock.Mock()
+    watchdog = Watchdog(mock.Mock(), supervisor, paths, 15_000)
+
+    def report(state: str, *, keyless: bool) -> ProcessInfo:
+        row = ProcessInfo("acme", "acme", 7 if state == "RUNNING" else 0, state, 0)
+        supervisor.list_processes.return_value = watchdog.state.rows = (row,)
+        watchdog._add_or_remove_ca_only_programs(OverdueProcessesView((), keyless=keyless))
+        return row
+
+    supervisor.stop.assert_called_once_with(report("RUNNING", keyless=True))
+    supervisor.start.assert_called_once_with(report("STOPPED", keyless=False))
+    report("RUNNING", keyless=False)
+    report("STOPPED", keyless=False)  # this time by an operator
+    supervisor.start.assert_called_once()
+
+
 def test_ticker_does_not_treat_a_system_suspend_as_a_hang(monkeypatch: pytest.MonkeyPatch) -> None:
     exit_codes: list[int] = []
     monkeypatch.setattr(os, "_exit", exit_codes.append)

@@ -267,22 +267,26 @@ def plan_supervisord_group_changes(
     *,
     keyless: bool,
     needs_validator: bool = True,
+    stopped: Collection[str] = (),
 ) -> ProcessGroupChanges:
     """Plan which supervisord groups to add or remove, based on whether the node has a CA key.
 
     Only CA key holders run `KEY_HOLDER_GROUPS`. Removal takes two steps, because supervisord cannot
     remove a group that has a running process. Groups in `unknown` are missing from its
-    configuration and are not added. A dormant validator is started or removed.
+    configuration and are not added. A dormant validator is started or removed. `stopped` names the
+    programs that the watchdog has stopped; a nomination between the two steps starts them again.
     """
     present = {*unknown, *(row.group for row in rows)}
     if not keyless:
         dormant = tuple(row for row in rows if row.is_dormant)
         missing = tuple(name for name in KEY_HOLDER_GROUPS if name not in present)
+        resumed = tuple(r for r in rows if r.program in stopped and r.state in STOPPED_STATES)
         if needs_validator:
-            return ProcessGroupChanges(to_add=missing, to_start=dormant)
+            return ProcessGroupChanges(to_add=missing, to_start=(*dormant, *resumed))
         return ProcessGroupChanges(
             to_add=tuple(name for name in missing if name != "validator"),
             to_remove=tuple(row.group for row in dormant),
+            to_start=resumed,
         )
     unneeded = [row for row in rows if row.group in KEY_HOLDER_GROUPS]
     busy = {row.group for row in unneeded if row.state not in STOPPED_STATES}

@@ -99,6 +99,7 @@ class WatchdogState(msgspec.Struct):
     progress: int = 0
     stopping: bool = False
     unknown_groups: set[str] = msgspec.field(default_factory=set)
+    stopped_programs: set[str] = msgspec.field(default_factory=set)
     table_error: str = ""
 
 
@@ -325,13 +326,23 @@ class Watchdog:
     def _add_or_remove_ca_only_programs(self, view: OverdueProcessesView) -> None:
         """Add or remove the supervisord programs that run only on nodes that hold the CA key."""
         state = self.state
-        needs = {"keyless": view.keyless, "needs_validator": view.needs_validator}
+
+        def plan_changes() -> logic.ProcessGroupChanges:
+            return logic.plan_supervisord_group_changes(
+                state.rows,
+                state.unknown_groups,
+                keyless=view.keyless,
+                needs_validator=view.needs_validator,
+                stopped=state.stopped_programs,
+            )
+
         if view.keyless:
             state.unknown_groups.clear()  # `certmesh up` may rewrite the configuration
-        plan = logic.plan_supervisord_group_changes(state.rows, state.unknown_groups, **needs)
-        if plan == logic.ProcessGroupChanges() or not self._read_process_table():
+        if plan_changes() == logic.ProcessGroupChanges() or not self._read_process_table():
             return
-        plan = logic.plan_supervisord_group_changes(state.rows, state.unknown_groups, **needs)
+        plan = plan_changes()
+        state.stopped_programs &= {row.program for row in state.rows if row not in plan.to_start}
+        state.stopped_programs |= {row.program for row in plan.to_stop}
         for row in plan.to_stop:
             log(EventName.SUPERVISOR_STATE_CHANGED, program=row.program, state="NOT NEEDED")
             self._call_supervisord_and_log_errors(self._supervisor.stop, row)
