@@ -34,7 +34,7 @@ for package in nginx haproxy caddy prometheus easy-rsa mkcert lego dehydrated bs
     pgbouncer libevent-2.1-7 libc-ares2 libcares2 \
     mosquitto libmosquitto1 libcjson1 libdlt2 libwrap0 \
     avahi-daemon libavahi-core7 libavahi-common3 libdaemon0 \
-    gnutls-bin libmbedtls-dev \
+    gnutls-bin libmbedtls-dev libnss3-tools \
     bindfs fusefat dosfstools libfuse2 libfuse3-4 faketime libfaketime; do
     # Debian 13 renamed some libraries for its move to a 64-bit time_t.
     apt-get download -qq "$package" 2>/dev/null || apt-get download -qq "${package}t64" 2>/dev/null ||
