@@ -26,6 +26,7 @@ from broker.runtime.settings import Settings
 from broker.units import Millis
 from broker.wire.ids import Service
 from broker.wire.node import WorkersView
+from broker.wire.watchdog import KEY_HOLDER_GROUPS
 
 BROKER = "broker"
 COMMON_SECTIONS = frozenset({"node", "log"})
@@ -202,6 +203,8 @@ class RollingRestart:
     def _has_restarted(self, old: SupervisedProgram) -> bool:
         rows = self._supervisor.list_programs() or ()
         current = next((row for row in rows if row.name == old.name), None)
+        if current is None and rows and old.group in KEY_HOLDER_GROUPS:
+            return True  # the watchdog removes these from a member shortly after its start
         if current is None or current.pid in (0, old.pid) or current.state != "RUNNING":
             return False
         return current.pid in self._fetch_registered_pids()
