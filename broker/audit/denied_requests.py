@@ -14,6 +14,7 @@ from broker.runtime.throttle import PerKeyIntervalThrottle
 from broker.text import quote_if_unprintable
 from broker.wire.base import Request
 from broker.wire.facts import ActionRefused
+from broker.wire.failover import StepDown
 from broker.wire.failover_probes import KeyHolderProbe
 from broker.wire.remote_workers import RegisterRemoteWorkerKey
 from broker.wire.replication import ReadJournal
@@ -74,6 +75,8 @@ def record_denied_request(
     if error.retryable or error.retry_after_ms or error.code in NODE_STATE_ERRORS:
         return
     if error.already:  # the requested state already holds, so nothing was denied
+        return
+    if isinstance(request, StepDown) and request.closing:  # sent at every shutdown, by no operator
         return
     tag = type(request).__struct_config__.tag
     assert isinstance(tag, str)

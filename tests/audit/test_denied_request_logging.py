@@ -12,6 +12,7 @@ from broker.wire.base import Ack, Request
 from broker.wire.codec import decode_journal_record
 from broker.wire.enrollment import JoinMeshRequest, PollPendingJoinRequest, RevokeInvite
 from broker.wire.facts import ActionRefused, PeerCertificateRejected
+from broker.wire.failover import StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from broker.wire.remote_workers import RegisterRemoteWorkerKey
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, RenewExpiredCertificate
@@ -20,6 +21,7 @@ from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.mesh.failover_helpers import MakeMesh
 from tests.mesh.in_process_broker import InProcessBroker, make_csr
 from tests.mesh.in_process_mesh import InProcessMesh
+from workers.watchdog.logic import build_step_down_request
 
 
 @pytest.fixture
@@ -70,6 +72,14 @@ def test_request_for_an_already_completed_action_is_not_audited_as_a_denial(
         broker.ask(Service.CONSOLE, RevokeMember("atlas", "", "ann"), RevocationAnswer)
     assert not recorded.value.already
     assert [fact.subject for _, fact in read_denial_journal_records(broker)] == ["atlas"]
+
+
+def test_shutdown_without_a_standby_is_not_audited_as_a_denial(broker: InProcessBroker) -> None:
+    with pytest.raises(ConflictError):
+        broker.ask(Service.WATCHDOG, build_step_down_request(), StepDownAnswer)
+    with pytest.raises(ConflictError):
+        broker.ask(Service.CONSOLE, StepDown("ann"), StepDownAnswer)
+    assert [actor for actor, _ in read_denial_journal_records(broker)] == ["ann"]
 
 
 def test_unsolicited_ca_key_request_is_recorded(make_mesh: MakeMesh) -> None:
