@@ -180,6 +180,14 @@ def test_status_suggests_standby_promote_on_a_primary_in_caretaker_mode(
     assert result.status == Exit.ATTENTION
 
 
+@pytest.mark.parametrize(("powers", "shown"), [("full", "open"), (CARETAKER_RESTRICTION, "paused")])
+def test_open_enrollment_is_shown_as_paused_while_the_primary_rejects_it(
+    powers: str, shown: str, console: FakeConsole, certmesh: Certmesh
+) -> None:
+    console.answer(*STATUS, status(node=node(powers=powers), enrollment_open=True))
+    assert certmesh("status").out.splitlines()[0].endswith(f"enrollment {shown}")
+
+
 def test_status_says_primary_serves_no_requests_while_checking_for_a_takeover(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:

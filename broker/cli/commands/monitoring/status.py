@@ -168,13 +168,19 @@ def _build_status_summary_rows(view: StatusView, silent_s: int) -> list[tuple[st
     silent = f" (no heartbeat for {format_duration(silent_s)})" if silent_s else ""
     parts = [_describe_ca(view), f"primary {primary}{silent}", *_describe_standbys(view, primary)]
     if node.role != "member":  # plain members have no journal and do not know
-        parts.append(f"enrollment {'open' if view.enrollment_open else 'closed'}")
+        parts.append(f"enrollment {_describe_enrollment(view)}")
     return [
         (f"mesh {mesh.name}", "   ".join(parts)),
         ("this node", f"{node.host}  {_describe_role(view)}   {_describe_own_certificate(view)}"),
         ("continuity", _describe_ca_outage_tolerance(view)),
         *([("guests", _describe_guests(view.guests, view.now))] if view.guests else []),
     ]
+
+
+def _describe_enrollment(view: StatusView) -> str:
+    if not view.enrollment_open:
+        return "closed"
+    return "open" if view.node.powers in UNRESTRICTED_POWERS else "paused"
 
 
 def _describe_guests(guests: GuestsSummary, now: int) -> str:
