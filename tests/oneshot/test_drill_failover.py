@@ -1,4 +1,4 @@
-"""The failover drill rehearses a takeover on copies of a node's files, and cleans up afterward.
+"""The failover drill simulates a takeover on copies of a node's files, and cleans up afterward.
 
 It must detect the problems that would break a real takeover.
 """

@@ -32,12 +32,10 @@ def find_ca_dns_problems(endpoint: ACMEEndpointsView) -> Iterator[DNSProblem]:
     holder_addresses = {
         holder.host: _resolve_addresses(holder.addresses) for holder in endpoint.holders
     }
-    yield from find_missing_or_stray_dns_records(
-        endpoint.name, resolve_name(endpoint.name), holder_addresses
-    )
+    yield from compare_dns_records(endpoint.name, resolve_name(endpoint.name), holder_addresses)
 
 
-def find_missing_or_stray_dns_records(
+def compare_dns_records(
     name: str, resolved: frozenset[str], holder_addresses: dict[str, tuple[str, ...]]
 ) -> Iterator[DNSProblem]:
     """Yield a problem for each missing record and each record that points to no key holder.

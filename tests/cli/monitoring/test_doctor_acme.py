@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from broker.cli.acme.dns_check import find_missing_or_stray_dns_records
+from broker.cli.acme.dns_check import compare_dns_records
 from broker.cli.doctor.runner import CHECKS
 from broker.wire.acme import ACMEEndpointsView
 from tests.cli.cli_runner import Certmesh
@@ -21,9 +21,7 @@ def find_dns_record_problems(*addresses: str) -> list[tuple[str, str]]:
     """Return (detail, hint) for each problem with a name that resolves to these addresses."""
     return [
         (detail, hint.partition(";")[0])
-        for detail, hint in find_missing_or_stray_dns_records(
-            NAME, frozenset(addresses), KEY_HOLDER_ADDRESSES
-        )
+        for detail, hint in compare_dns_records(NAME, frozenset(addresses), KEY_HOLDER_ADDRESSES)
     ]
 
 

@@ -94,12 +94,12 @@ class TimerMemberRun:
         for pid in reversed(list(self._children)):
             self._stop(pid)
 
-    def run_cycle(self, *, patient: bool) -> SyncResult:
+    def run_cycle(self, *, wait_for_ca: bool) -> SyncResult:
         """Run the heartbeat, sync and renewal workers in turn, until the node's state is stable.
 
         They run again while a pass changes what a heartbeat reports.
 
-        If `patient`, look for the CA by mDNS if it does not answer, and wait for a primary that
+        If `wait_for_ca`, look for the CA by mDNS if it does not answer, and wait for a primary that
         answers but withholds its trust bundle, as it does while it recovers from a rollback.
         """
         self._start(BROKER)
@@ -109,7 +109,7 @@ class TimerMemberRun:
         unreachable = sync_error = renewal_error = ""
         for number in range(PASSES_MAX):
             unreachable = self._run_once(HEARTBEAT)
-            if unreachable and patient and number == 0 and self._settings.discovery.mdns:
+            if unreachable and wait_for_ca and number == 0 and self._settings.discovery.mdns:
                 unreachable = self._retry_heartbeat_with_mdns_addresses()
             reached = reached or not unreachable
             sync_error, renewal_error = self._run_once(ROSTER_SYNC), self._run_once(RENEWAL)
@@ -118,7 +118,7 @@ class TimerMemberRun:
                 continue
             has_time = boottime_ms() + 2 * RETRY_DELAY_MS < self._deadline_ms
             is_withheld = reached and state.targets and sync_error
-            if not (patient and is_withheld and has_time) or number == PASSES_MAX - 1:
+            if not (wait_for_ca and is_withheld and has_time) or number == PASSES_MAX - 1:
                 break
             select.poll().poll(RETRY_DELAY_MS)
         errors = [sync_error, renewal_error]
@@ -263,7 +263,7 @@ def main(settings: Settings, paths: Paths) -> int:
         importlib.import_module(module)
     try:
         with TimerMemberRun(settings, paths, parameters) as run:
-            result = run.run_cycle(patient=not parameters.serve)
+            result = run.run_cycle(wait_for_ca=not parameters.serve)
             if parameters.serve:
                 run.start_serving()
                 _print_json(result)
