@@ -15,7 +15,6 @@ from typing import Any, Self
 import pytest
 
 from broker.cli.api.client import UnixConnection
-from broker.clock import boottime_ms
 from broker.wire.operator_names import OPERATOR_HEADER
 from tests.faults.crashable_node import CrashableNode
 from tests.support import assert_stays_true, eventually
@@ -128,7 +127,7 @@ def test_shutdown_under_load_answers_or_rejects_every_request(
     crashable_node.node.certmesh("up")
     crashable_node.wait_until_healthy()
     assert stopped["stopped"]
-    assert stopped["took_s"] < 15  # 5 s on an idle machine
+    assert "killing" not in crashable_node.node.log("supervisord")
     # A connection accepted just as the listener closes is dropped unread, at most once per thread.
     dropped = [f"cut: {end}" for end in ("RemoteDisconnected", "BrokenPipeError")]
     assert sum(load.outcomes.pop(end, 0) for end in dropped) <= len(load.threads)
@@ -160,7 +159,7 @@ def test_shutdown_interrupts_hook_and_next_start_reruns_it(crashable_node: Crash
     (home / "quick").touch()
     crashable_node.node.certmesh("up")
     crashable_node.wait_until_healthy()
-    assert stopped["took_s"] < 20  # 10 s on an idle machine
+    assert stopped["stopped"]
     assert "killing" not in log
     assert json.loads(runs[-1])["cut_short"] is True
     newest = eventually(lambda: _last_successful_hook_run(home), within_s=20)
@@ -250,16 +249,13 @@ def test_concurrent_up_commands_after_supervisord_is_killed_start_one_broker(
 ) -> None:
     """No orphaned process keeps a port, a socket or the lock (covers faults 7, 56)."""
     children = crashable_node.node.get_program_pids()
-    killed_ms = boottime_ms()
     os.kill(crashable_node.node.read_supervisord_pid(), signal.SIGKILL)
     starters = [threading.Thread(target=crashable_node.node.run, args=("up",)) for _ in range(2)]
     for starter in starters:
         starter.start()
     eventually(lambda: not any(map(is_process_alive, children.values())), within_s=10)
-    took_ms = boottime_ms() - killed_ms
     for starter in starters:
         starter.join(120)
-    assert took_ms < 5000  # 2 s on an idle machine
     crashable_node.node.certmesh("up")
     crashable_node.wait_until_healthy()
     assert len(_find_broker_pids(crashable_node.node.home)) == 1

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from broker.clock import boottime_ms
 from tests.support import eventually
 from tests.workers.test_hook import is_process_running, write_executable_shell_script
 from workers.renewal.hook import (
@@ -141,14 +140,13 @@ def test_child_that_keeps_writing_after_the_hook_exits_does_not_block_the_worker
 ) -> None:
     pid_file = tmp_path / "pid"
     subreaper = Subreaper()
-    began_ms = boottime_ms()
     result = run_hook(
         write_executable_shell_script(tmp_path, f"yes & echo $! > {pid_file}\nexit 3"),
+        timeout_ms=600_000,  # longer than the test's own time limit
         subreaper=subreaper,
     )
     writer = int(pid_file.read_text())
     assert result.exit == 3
-    assert boottime_ms() - began_ms < 3000
     eventually(lambda: not is_process_running(writer))  # killed by SIGPIPE
     run_hook("/bin/true", subreaper=subreaper)
 

@@ -280,6 +280,7 @@ def test_fatal_program_is_restarted_by_the_watchdog(supervised_node: SupervisedN
     eventually(lambda: supervised_node.get_process_info("failover").state == "RUNNING", 15)
 
 
+@pytest.mark.alone
 def test_shutdown_stops_servers_first_and_broker_and_watchdog_last(
     supervised_node: SupervisedNode,
 ) -> None:

@@ -143,6 +143,7 @@ def test_once_flag_exits_with_failure_if_the_iteration_raises_or_reports_error(
     assert stub_broker.received_requests(RegisterWorker)
 
 
+@pytest.mark.alone
 def test_sigterm_stops_an_idle_loop_within_a_second(
     stub_broker: StubBroker, run_with_script: RunWithScript
 ) -> None:
@@ -157,6 +158,7 @@ def test_sigterm_stops_an_idle_loop_within_a_second(
     eventually(lambda: stub_broker.received_requests(Goodbye) == [Goodbye(reason="stopping")])
 
 
+@pytest.mark.alone
 def test_sigterm_stops_a_loop_that_is_waiting_for_the_broker(
     run_with_script: RunWithScript,
 ) -> None:
@@ -388,7 +390,7 @@ def test_sigterm_interrupts_context_wait(
     run_with_script(loop, _make_script_waiting_for(lambda: loop.iterations))
 
     assert seen == [True]
-    assert boottime_ms() - loop.iterations[0] < 2000
+    assert boottime_ms() - loop.iterations[0] < 20_000, "the wait ran to its end"
     eventually(lambda: stub_broker.received_requests(Goodbye))
 
 

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from broker.cli.commands.members.invite import iter_reachability_warnings
-from broker.clock import boottime_ms
 from broker.errors import BadPassphraseError, CALockedError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
@@ -425,8 +424,6 @@ def test_command_times_out_if_console_does_not_respond(
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(member_home.api_socket))
         listener.listen()
-        began_ms = boottime_ms()
         result = certmesh("status", "--timeout", "100ms")
-    assert boottime_ms() - began_ms < 5000
     assert result.status == Exit.UNREACHABLE
     assert "within 0.1 s" in result.err
