@@ -7,7 +7,7 @@ import re
 import msgspec
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import dsa, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from broker.errors import FileRejectedError
 from broker.wire.ssh_formats import hash_public_key
@@ -70,7 +70,7 @@ def parse_public_key(text: str, name: str) -> SSHPublicKey:
             f"{RSA_BITS_MAX} bits",
             hint=NEW_KEY_HINT,
         )
-    assert not isinstance(key, dsa.DSAPublicKey)
+    assert isinstance(key, ed25519.Ed25519PublicKey | rsa.RSAPublicKey | ec.EllipticCurvePublicKey)
     line = encode_public_key(key)
     return SSHPublicKey(key, line, hash_public_key(line))
 

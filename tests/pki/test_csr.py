@@ -173,11 +173,10 @@ def test_csr_with_ed448_or_dsa_key_is_rejected() -> None:
     assert "Ed448" in _parse_and_get_rejection_detail(
         make_csr_der(ed448.Ed448PrivateKey.generate(), algorithm=None)
     )
-    old = dsa.generate_private_key(2048)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        der = make_csr_der(old)
-    assert "DSA" in _parse_and_get_rejection_detail(der)
+        der = make_csr_der(dsa.generate_private_key(2048))
+        assert "DSA" in _parse_and_get_rejection_detail(der)
 
 
 @pytest.mark.parametrize(
