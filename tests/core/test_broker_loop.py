@@ -12,7 +12,7 @@ import zmq
 
 from broker.core.batch import Batch
 from broker.core.dispatch import IncomingMessage, OutgoingReply
-from broker.core.loop import BrokerLoop
+from broker.core.loop import BATCH_MS_MAX, BrokerLoop
 from broker.errors import StorageError
 from broker.periodic import PeriodicTasks
 from broker.units import UnixSeconds
@@ -116,8 +116,8 @@ def make_broker_loop_with_fake_sockets(
     )
 
 
-@pytest.fixture
-def no_batch_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture(autouse=True)
+def _no_batch_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the queued requests in one batch, however slow the machine is."""
     monkeypatch.setattr("broker.core.loop.BATCH_MS_MAX", 3_600_000)
 
@@ -168,7 +168,6 @@ def test_every_caller_gets_reply_when_batch_commit_fails(home: Path) -> None:
     assert isinstance(requests.sent_replies()[99], EnrollmentView)
 
 
-@pytest.mark.usefixtures("no_batch_time_limit")
 def test_batch_size_is_bounded(home: Path) -> None:
     broker = InProcessBroker.create_with_new_mesh(home)
     loop, _, requests = make_broker_loop_with_fake_sockets(broker)
@@ -179,7 +178,10 @@ def test_batch_size_is_bounded(home: Path) -> None:
     assert 0 < len(requests.sent) <= 64
 
 
-def test_loop_handles_fewer_requests_after_slow_periodic_tasks(home: Path) -> None:
+def test_loop_handles_fewer_requests_after_slow_periodic_tasks(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker.core.loop.BATCH_MS_MAX", BATCH_MS_MAX)  # the clock is fake here
     with install_fake_clock() as clock:
         broker = InProcessBroker.create_with_new_mesh(home)
         loop, _, requests = make_broker_loop_with_fake_sockets(broker)
@@ -378,7 +380,6 @@ def _run_until_unlock_reply(
     return 1 in requests.sent_replies()
 
 
-@pytest.mark.usefixtures("no_batch_time_limit")
 def test_audit_verification_ignores_uncommitted_journal_entries(home: Path) -> None:
     broker = InProcessBroker.create_with_new_mesh(home)
     loop, _, requests = make_broker_loop_with_fake_sockets(broker)
