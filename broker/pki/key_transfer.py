@@ -147,8 +147,8 @@ def decrypt_key_material(
         raw = _make_hpke_suite().decrypt(sealed, key.private, info=binding.encode_hpke_info())
     except (InvalidTag, ValueError):
         raise KeyRejectedError(
-            "cannot decrypt the key package: it was encrypted for a different key, certificate, "
-            "mesh or term, or was modified in transit",
+            "cannot decrypt the key package: this node's certificate was renewed during the "
+            "transfer, or the package is for another request or was modified in transit",
             hint=RETRY_HINT,
         ) from None
     try:

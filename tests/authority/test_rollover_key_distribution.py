@@ -26,6 +26,7 @@ from broker.wire.base import Ack
 from broker.wire.facts import TOTPRotated
 from broker.wire.failover import NominateStandby, RemoveStandby
 from broker.wire.ids import Service
+from broker.wire.renewal import ForceRenewal
 from broker.wire.replication import (
     EncryptedCAKeyPackage,
     FetchCAKey,
@@ -377,3 +378,22 @@ def test_standby_rejects_the_new_ca_key_until_it_has_replicated_the_switch(
         borea.ask(Service.ROSTER_SYNC, InstallCAKey("atlas", package), Ack)
     mesh.run(20_000, until=lambda: read_active_ca_fingerprint(borea) == new)
     assert borea.broker.subsystems.authority.keys.state == "unlocked"
+
+
+def test_standby_that_renews_during_the_key_transfer_fetches_the_key_again(
+    mesh: RolloverMesh,
+) -> None:
+    """The package is bound to the standby's certificate, which a rollover also renews."""
+    _, new = start_rollover(mesh)
+    mesh.run(11_000)  # a host may renew only once in 10 s
+    atlas, borea = mesh["atlas"], mesh["borea"]
+    ca_dir = borea.broker.paths.authority
+    (ca_dir.parent / f"{ca_dir.name}.aside-{new[:16]}").rename(ca_dir.parent / "lost")
+    plan = borea.ask(Service.ROSTER_SYNC, GetRosterSyncPlan(), RosterSyncPlan)
+    ask = FetchCAKey(borea.peer, plan.public_key, plan.pin, plan.proof)
+    package = atlas.ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)
+    borea.ask(Service.CONSOLE, ForceRenewal("ann"), Ack)
+    assert mesh.renew(borea)
+    with pytest.raises(KeyRejectedError, match="renewed during the transfer"):
+        borea.ask(Service.ROSTER_SYNC, InstallCAKey("atlas", package), Ack)
+    mesh.run(20_000, until=lambda: read_inactive_ca_fingerprints(borea) == (new[:16],))

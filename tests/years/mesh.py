@@ -191,6 +191,7 @@ class SimulatedYearsMesh:
         done = atlas.run(*arguments, text=self.nodes[0].passphrase)
         assert done.returncode == Exit.OK, (done.stdout, done.stderr)
         self._wait_until(lambda: self._get_rollover_status(atlas)["trusting"] == len(self.nodes))
+        atlas.certmesh("ca", "rollover", "status", "--wait", "45s")  # for the standby's key
         atlas.certmesh("ca", "rollover", "finish", "--yes")
         self._wait_until(lambda: self._get_rollover_status(atlas)["phase"] == "none")
         self._refresh_root_expiry()
