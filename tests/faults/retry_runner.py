@@ -131,8 +131,11 @@ def find_retry_violation(case: RetryCase, control: RetryOutcome, outcome: RetryO
     return "" if same else f"{outcome.slots} key slots, but {control.slots} in the control run"
 
 
-_IGNORED_EVENTS = {"ca.unlocked", "action.refused", "member.moved"}
-"""Events that a broker startup or a rejected retry may add."""
+_IGNORED_EVENTS = {"ca.unlocked", "action.refused", "member.moved", "totp.step_used"}
+"""Events that a broker startup or a rejected retry may add, or that depend on the time.
+
+A TOTP step is recorded only if the prepared mesh has not used it, which changes during a test run.
+"""
 _UNEXPECTED_CODES = {"internal", "malformed", "unregistered"}
 
 
