@@ -5,6 +5,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from broker.wire.base import Reply, Request, with_schema_name
+from broker.wire.deployments import DeploymentReports
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.ids import DER, Count, Hex, LeaseId, ServedState, Term, Text, UnixSeconds
 from broker.wire.roster import AuthenticatedPeer
@@ -75,7 +76,8 @@ class ReportOwnCertificate(Request, frozen=True, tag="note-own-certificate"):
     If there is no usable certificate on disk, `present` is false and the other fields are zero or
     empty. `roots` are the pins of the roots in the chain file, the certificate's own root first.
     `damage` describes a problem with the latest version on disk, which calls for a new certificate.
-    `issuing` is the intermediate certificate in the chain file.
+    `issuing` is the intermediate certificate in the chain file. `deployments` lists the node's
+    service certificates.
     """
 
     present: bool
@@ -88,6 +90,7 @@ class ReportOwnCertificate(Request, frozen=True, tag="note-own-certificate"):
     damage: Text = ""
     issuing: DER = b""
     ssh: SSHHostReport | None = None
+    deployments: DeploymentReports = ()
 
 
 class StartRekey(Request, frozen=True, tag="start-rekey"):
