@@ -25,6 +25,7 @@ from broker.node.logic.revocations import make_key
 from broker.node.standby_levels import list_standbys_below_format_level
 from broker.units import UnixSeconds
 from broker.wire import acme as wire
+from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.facts import (
     AccountContactChanged,
     AccountDeactivated,
@@ -127,7 +128,9 @@ def change_account_contact(
     row = authenticate_account(acme, request.signer)
     if row.account_id in acme.unapproved_accounts:
         acme.unapproved_accounts[row.account_id] = replace(row, contact=request.contact)
-    elif request.contact != row.contact and not list_standbys_below_format_level(acme.node):
+    elif request.contact != row.contact and not list_standbys_below_format_level(
+        acme.node, SSH_LEVEL
+    ):
         _enforce_account_update_rate_limit(acme, caller, row)
         batch.append(AccountContactChanged(row.account_id, request.contact), ACTOR)
     return _build_account_reply(acme, _get_account_or_raise(acme, row.account_id))

@@ -40,7 +40,7 @@ from broker.pki.chain import parse_der_certificate
 from broker.pki.renew_issuer import IntermediateProfile, reissue_issuing_certificate
 from broker.policy import rules
 from broker.wire.authority import CAInfoView, ReissueIssuingCertificate
-from broker.wire.fact_levels import CURRENT_LEVEL
+from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.ids import Service
 from broker.wire.policy import Policy, PolicyPatch
 
@@ -138,10 +138,10 @@ def _require_root_constraints_allow_policy(vault: StoredCA, permitted: Policy) -
 def _require_key_holders_accept_reissue(node: NodeState) -> None:
     """Refuse if a key holder runs an older release, which would keep the old certificate."""
     if node.role == "primary":
-        require_standbys_support_format_level(node, "a reissued intermediate")
+        require_standbys_support_format_level(node, "a reissued intermediate", SSH_LEVEL)
     elif (
         primary := load_primary_journal_format_level(node)
-    ) is not None and primary.level < CURRENT_LEVEL:
+    ) is not None and primary.level < SSH_LEVEL:
         raise errors.ConflictError(
             f"the primary {primary.host} runs an older release that cannot use a reissued "
             "intermediate",

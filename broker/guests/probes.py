@@ -30,6 +30,7 @@ from broker.processes.state import POLL_DELAY_MS_MAX, Candidate, LeasableWorkCal
 from broker.runtime.probe_target import TARGETS_MAX, choose_server_name, normalize_probe_target
 from broker.units import Millis
 from broker.wire.events import WorkAvailable
+from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.facts_guests import GuestProbesChanged
 from broker.wire.guests import ChangeGuestProbes, CheckGuestProbes, GetGuest, GuestView
 from broker.wire.ids import Service
@@ -79,7 +80,7 @@ def change_guest_probes(
             hint=f"certmesh guest probe {guest.label} --remove TARGET",
         )
     if targets != before:
-        require_standbys_support_format_level(guests.node, "guest probes")
+        require_standbys_support_format_level(guests.node, "guest probes", SSH_LEVEL)
         fact = GuestProbesChanged(guest.guest_id, guest.label, tuple(sorted(targets)))
         batch.append(fact, request.operator)
         update_probe_schedule(guests, batch, caller.now_ms)

@@ -21,6 +21,7 @@ from broker.pki.issuer import Issuer
 from broker.pki.ssh import get_ssh_ca_public_key
 from broker.roster.state import RosterState
 from broker.wire.events import BundleChanged, WorkAvailable
+from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.facts_ssh import SSHAuthorityPublished, SSHRevoked
 from broker.wire.ids import Service
 from broker.wire.ssh import GetSSHTrust, SSHTrustView
@@ -61,7 +62,7 @@ def generate_ssh_certificate_serial(roster: RosterState) -> str:
 
 def publish_ssh_ca_keys_in_bundle(roster: RosterState, batch: Batch) -> None:
     """Add any missing SSH CA keys to the trust bundle. A rollover has keys for both CAs."""
-    require_standbys_support_format_level(roster.node, "SSH certificates")
+    require_standbys_support_format_level(roster.node, "SSH certificates", SSH_LEVEL)
     published, rollover = roster.ledger.list_ssh_authorities(), roster.node.rollover()
     issuers = [roster.authority.keys.issuer]
     if rollover is not None and not {rollover.pin, rollover.retiring_pin} <= published.keys():
@@ -95,5 +96,7 @@ def publish_ssh_keys_of_next_ca(roster: RosterState, batch: Batch) -> None:
     node = roster.node
     if not node.is_active_primary or node.rollover() is None:
         return
-    if roster.ledger.list_ssh_authorities() and not list_standbys_below_format_level(node):
+    if roster.ledger.list_ssh_authorities() and not list_standbys_below_format_level(
+        node, SSH_LEVEL
+    ):
         publish_ssh_ca_keys_in_bundle(roster, batch)

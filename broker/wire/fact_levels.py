@@ -15,7 +15,9 @@ BASE_LEVEL = 1
 """The first release."""
 GUESTS_LEVEL = 2
 """The release that added guests, ACME and cross-signing. It does not report its level."""
-CURRENT_LEVEL = 3
+SSH_LEVEL = 3
+"""The release that added SSH certificates, guest probes and `ca reissue`."""
+CURRENT_LEVEL = 4
 
 _RELEASED_TAGS = {
     BASE_LEVEL: """
@@ -35,12 +37,16 @@ _RELEASED_TAGS = {
         acme.account_bound acme.account_ended acme.authorized acme.key_changed acme.ordered
         acme.refused ca.vouched guest.certified guest.changed guest.created guest.revoked
     """,
+    SSH_LEVEL: """
+        acme.contact_changed certificate.revoked guest.probes_changed guest.served
+        ssh.authority_published ssh.host_certified ssh.revoked ssh.user_certified
+    """,
 }
 _TAG_LEVELS = {tag: level for level, tags in _RELEASED_TAGS.items() for tag in tags.split()}
 
 FIELD_LEVELS: dict[str, dict[str, int]] = {
-    "mesh.created": {"crl_url": CURRENT_LEVEL},
-    "policy.changed": {"crl_url": CURRENT_LEVEL},
+    "mesh.created": {"crl_url": SSH_LEVEL},
+    "policy.changed": {"crl_url": SSH_LEVEL},
 }
 """By tag, the fields added to a released record that a standby must not ignore, with their levels.
 

@@ -42,7 +42,7 @@ from broker.wire.backup import (
 )
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer
-from broker.wire.fact_levels import BASE_LEVEL
+from broker.wire.fact_levels import BASE_LEVEL, SSH_LEVEL
 from broker.wire.failover import NominateStandby
 from broker.wire.failover_probes import (
     FailoverPlan,
@@ -106,6 +106,11 @@ TIMERS = {
     "failover": {"tick": "1s", "grace": "6s", "stagger": "2s"},
     "heartbeat": {"interval": "1s"},
 }
+
+
+def _get_reported_level(level: int) -> int:
+    """Return the fact level that a release reports; the earliest ones report none."""
+    return level if level >= SSH_LEVEL else 0
 
 
 class FakeClock:
@@ -381,7 +386,7 @@ class InProcessMesh:
                 missed=plan.missed,
                 timer_s=self.timers.get(node.host, 0),
                 ssh=plan.ssh,
-                fact_level=0 if level else plan.fact_level,
+                fact_level=_get_reported_level(level) if level else plan.fact_level,
             )
             try:
                 answer = self._send_request_to_peer(node, target, request, HeartbeatAnswer)
@@ -394,7 +399,8 @@ class InProcessMesh:
                 continue
             if target.host in self.levels:
                 tells = None if self.levels[target.host] == BASE_LEVEL else answer.tells
-                answer = msgspec.structs.replace(answer, fact_level=0, tells=tells)
+                reported = _get_reported_level(self.levels[target.host])
+                answer = msgspec.structs.replace(answer, fact_level=reported, tells=tells)
             node.ask(Service.HEARTBEAT, ReportHeartbeatReply(target.host, answer), Ack)
 
     def sync(self, node: InProcessNode) -> str:

@@ -16,7 +16,7 @@ from broker.runtime.settings import FailoverSettings
 from broker.wire import fact_levels
 from broker.wire.base import Ack
 from broker.wire.console_api import DrillReport
-from broker.wire.fact_levels import BASE_LEVEL, CURRENT_LEVEL, GUESTS_LEVEL
+from broker.wire.fact_levels import BASE_LEVEL, CURRENT_LEVEL, GUESTS_LEVEL, SSH_LEVEL
 from broker.wire.facts import AnyFact, GuestRevoked
 from broker.wire.failover import (
     ListStandbys,
@@ -47,7 +47,7 @@ def make_guest(mesh: InProcessMesh, label: str = "tv") -> None:
 def test_released_record_types_keep_their_fact_level_and_new_ones_need_the_latest() -> None:
     tags = {kind.__struct_config__.tag for kind in get_args(AnyFact)}
     levels = [fact_levels.get_format_level_for_record_tag(tag) for tag in tags]
-    assert (levels.count(BASE_LEVEL), levels.count(GUESTS_LEVEL)) == (53, 11)
+    assert [levels.count(level) for level in (BASE_LEVEL, GUESTS_LEVEL, SSH_LEVEL)] == [53, 11, 8]
     assert fact_levels.get_format_level_for_record_tag("not.released") == CURRENT_LEVEL
 
 
