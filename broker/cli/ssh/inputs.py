@@ -1,0 +1,39 @@
+"""Read the names and key files that `certmesh ssh` commands take."""
+
+import re
+import sys
+
+import click
+
+from broker.certfiles.ssh import (
+    FILE_BYTES_MAX,
+)
+from broker.cli.user_files import (
+    expand_user_path,
+    open_file_as_invoking_user,
+)
+from broker.wire import ssh as wire
+
+NAME_RULE = "up to 64 letters, digits and _ . @ -"
+
+
+def parse_names(values: tuple[str, ...], what: str) -> tuple[str, ...]:
+    """Validate labels, roles or accounts, each of which may be a comma-separated list."""
+    names = tuple(dict.fromkeys(name.strip() for value in values for name in value.split(",")))
+    for name in names:
+        if not re.fullmatch(wire.NAME_PATTERN, name):
+            raise click.UsageError(f"{name!r} is not a valid {what}: use {NAME_RULE}")
+    if len(names) > wire.ROLES_MAX:
+        raise click.UsageError(f"at most {wire.ROLES_MAX} {what}s are allowed")
+    return names
+
+
+def read_key_file(source: str) -> str:
+    """Return the text of a key file, or of standard input if `source` is "-"."""
+    try:
+        if source == "-":
+            return sys.stdin.buffer.read(FILE_BYTES_MAX + 1).decode(errors="replace")
+        with open_file_as_invoking_user(expand_user_path(source)) as file:
+            return file.read(FILE_BYTES_MAX + 1).decode(errors="replace")
+    except OSError as error:
+        raise click.UsageError(f"cannot read {source}: {error.strerror}") from None
