@@ -17,6 +17,8 @@ CAPublicKey = Annotated[str, Meta(min_length=64, max_length=64, pattern=r"^[0-9a
 """A raw Ed25519 public key in hex."""
 OpenSSHLine = Annotated[str, Meta(max_length=32_768)]
 """A public key or certificate, as in a `.pub` file."""
+SSHDirectiveState = Literal["yes", "no", "unknown"]
+"""Whether sshd uses one of our files. Nodes that predate this check always report `unknown`."""
 
 
 class SSHAuthority(Body, frozen=True):
@@ -71,6 +73,10 @@ class SSHHostReport(Body, frozen=True):
     `serial` is empty without a host certificate. `trusts` lists the pins of the CAs in its SSH
     configuration, and `outdated` means that the configuration differs from the bundle's anchors.
     `krl_term` and `krl_sequence` are the version of the bundle that its KRLs were written from.
+
+    If `accepts_users` is set, `uses_user_ca` and `uses_user_krl` say whether sshd trusts our user
+    CA and checks our user KRL. `uses_user_krl` is `yes` only if that holds for every connection,
+    so a revocation is enforced only where it is `yes`. `detail` explains a `no`.
     """
 
     state: ids.ServedState
@@ -81,6 +87,8 @@ class SSHHostReport(Body, frozen=True):
     accepts_users: bool = False
     krl_term: ids.Term = 0
     krl_sequence: ids.Sequence = 0
+    uses_user_ca: SSHDirectiveState = "unknown"
+    uses_user_krl: SSHDirectiveState = "unknown"
 
 
 UNCHECKED = SSHHostReport("unknown")
