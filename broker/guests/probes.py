@@ -55,14 +55,18 @@ def change_guest_probes(
 ) -> GuestView:
     """Add or remove probe targets. Adding one that exists changes nothing.
 
+    A port without a host is at the guest's first name.
+
     Raises:
         ConflictError: The guest is a client, or would have too many targets.
         NotFoundError: The guest or a target to remove does not exist.
     """
     guests.node.require_active_primary_role()
     guest = require_active_guest(guests, request.label)
+    own_host = next((name for name in guest.names if not name.startswith("*")), "")
     try:
-        add, remove = ({*map(normalize_probe_target, t)} for t in (request.add, request.remove))
+        add = {normalize_probe_target(text, own_host) for text in request.add}
+        remove = {normalize_probe_target(text, own_host) for text in request.remove}
     except ValueError as error:
         raise MalformedMessageError(str(error)) from None
     if add and guest.use == "client":

@@ -1,39 +1,77 @@
-"""Parse probe targets: `tcp://HOST:PORT` or `postgresql://HOST:PORT`."""
+"""Parse probe targets.
+
+Users write a target in any of `TARGET_FORMS`. Settings, messages and the ledger hold only its
+canonical form, `SCHEME://HOST:PORT`, whose scheme says how TLS starts: `tcp` for at once, and
+otherwise the protocol that negotiates it.
+"""
 
 import re
 from collections.abc import Sequence
 from ipaddress import ip_address
-from typing import Literal
+from typing import Final, Literal, cast, get_args
 
 import msgspec
 
 from broker.wire.hostname import is_dns_name
 
-Scheme = Literal["tcp", "postgresql"]
+Scheme = Literal["tcp", "postgresql", "smtp", "imap", "ldap"]
 PORT_MAX = 65_535
 TARGETS_MAX = 8
 """Limit on the targets of one guest or service."""
 
+LOCAL_HOST: Final = "127.0.0.1"
+TARGET_FORMS: Final = "PORT, HOST[:PORT] or SCHEME://HOST[:PORT]"
+
+_URL_SCHEMES: Final[dict[str, tuple[Scheme, int]]] = {
+    "https": ("tcp", 443),
+    "tcp": ("tcp", 443),
+    "smtp": ("smtp", 25),
+    "smtps": ("tcp", 465),
+    "imap": ("imap", 143),
+    "imaps": ("tcp", 993),
+    "ldap": ("ldap", 389),
+    "ldaps": ("tcp", 636),
+    "mqtts": ("tcp", 8883),
+    "postgresql": ("postgresql", 5432),
+    "postgres": ("postgresql", 5432),
+}
+"""The canonical scheme and the default port of each scheme that users may write."""
+
 _TARGET = re.compile(
-    r"(?P<scheme>tcp|postgresql)://"
-    r"(?:\[(?P<six>[0-9a-fA-F:.]+)\]|(?P<host>[^\[\]:/\s]+)):(?P<port>[0-9]{1,5})"
+    r"(?:(?P<scheme>[a-z0-9]+)://)?"
+    r"(?:\[(?P<six>[0-9a-fA-F:.]+)\]|(?P<host>[^\[\]:/\s]+))?"
+    r"(?::(?P<port>[0-9]{1,5}))?(?P<slash>/)?"
 )
 
 
 class TLSProbeTarget(msgspec.Struct, frozen=True):
-    """A port that serves TLS, either directly or after PostgreSQL's SSLRequest."""
+    """A port that serves TLS, either directly or after the negotiation that `scheme` names."""
 
     scheme: Scheme
     host: str
     port: int
 
+    @property
+    def url(self) -> str:
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{self.scheme}://{host}:{self.port}"
+
 
 def parse_tls_probe_target(text: str) -> TLSProbeTarget:
-    """Parse a probe target, or raise `ValueError` if its scheme or port is invalid."""
+    """Parse a target in canonical form, or raise `ValueError` if its scheme or port is invalid."""
     match = _TARGET.fullmatch(text)
-    if match is None or not 0 < int(match["port"]) <= PORT_MAX:
-        raise ValueError(f'`probe` must be tcp://HOST:PORT or postgresql://HOST:PORT, not "{text}"')
-    scheme: Scheme = "postgresql" if match["scheme"] == "postgresql" else "tcp"
+    if (
+        match is None
+        or match["scheme"] not in get_args(Scheme)
+        or not (match["six"] or match["host"])
+        or not 0 < int(match["port"] or 0) <= PORT_MAX
+        or match["slash"]
+    ):
+        raise ValueError(
+            "`probe` must be tcp://HOST:PORT, or the same with postgresql, smtp, imap or ldap, "
+            f'not "{text}"'
+        )
+    scheme = cast("Scheme", match["scheme"])
     return TLSProbeTarget(scheme, match["six"] or match["host"], int(match["port"]))
 
 
@@ -50,13 +88,27 @@ def choose_server_name(target: str, names: Sequence[str], below: Sequence[str] =
     return next(filter(is_dns_name, candidates), "")
 
 
-def normalize_probe_target(text: str) -> str:
-    """Return a target in canonical form, or raise `ValueError` if its host is invalid too."""
+def normalize_probe_target(text: str, default_host: str = LOCAL_HOST) -> str:
+    """Return the canonical form of a target that a user wrote in one of `TARGET_FORMS`.
+
+    `default_host` completes a target that has only a port, such as `443` or `smtp://587`.
+
+    Raises:
+        ValueError: The form, scheme, host or port is invalid.
+    """
+    shown = repr(text[:80])
+    match = _TARGET.fullmatch(re.sub(r"(^|//)([0-9]+)$", r"\1:\2", text.lower()))
+    if match is None or not (match["six"] or match["host"] or match["port"]):
+        raise ValueError(f"{shown} is not {TARGET_FORMS} (put an IPv6 address in brackets)")
+    if (known := _URL_SCHEMES.get(match["scheme"] or "tcp")) is None:
+        raise ValueError(f"{shown} has an unknown scheme; use one of {', '.join(_URL_SCHEMES)}")
+    scheme, default_port = known
+    port = int(match["port"] or default_port)
+    if not 0 < port <= PORT_MAX:
+        raise ValueError(f"{shown} has an invalid port; use 1 to {PORT_MAX}")
+    host = match["six"] or match["host"] or default_host
     try:
-        target = parse_tls_probe_target(text.lower())
-        host = target.host if is_dns_name(target.host) else str(ip_address(target.host))
+        host = host if is_dns_name(host) else str(ip_address(host))
     except ValueError:
-        raise ValueError(
-            f"{text[:80]!r} is not of the form tcp://HOST:PORT or postgresql://HOST:PORT"
-        ) from None
-    return f"{target.scheme}://{f'[{host}]' if ':' in host else host}:{target.port}"
+        raise ValueError(f"{shown} needs a valid host name or IP address, as HOST:PORT") from None
+    return TLSProbeTarget(scheme, host, port).url

@@ -289,7 +289,7 @@ def test_probe_recognizes_a_guest_certificate_that_is_missing_from_the_ledger(
 def test_invalid_guest_probe_targets_are_rejected(lone: InProcessMesh) -> None:
     tv = Device(lone)
     with pytest.raises(MalformedMessageError):
-        tv.change(add=("https://tv",))
+        tv.change(add=("gopher://tv",))
     with pytest.raises(NotFoundError):
         tv.change(remove=(OTHER,))
     with pytest.raises(ConflictError, match="at most 8"):

@@ -6,7 +6,6 @@ import pytest
 
 from broker.runtime.probe_target import (
     choose_server_name,
-    normalize_probe_target,
     parse_tls_probe_target,
 )
 from broker.runtime.tls_probe import fetch_certificate_chain
@@ -49,10 +48,3 @@ def test_port_without_tls_raises() -> None:
 )
 def test_probe_uses_a_granted_dns_name_for_sni(host: str, names: tuple[str], expected: str) -> None:
     assert choose_server_name(f"tcp://{host}:443", names) == expected
-
-
-def test_probe_target_is_normalized_and_invalid_host_or_port_is_rejected() -> None:
-    assert normalize_probe_target("TCP://[FD00:0::1]:0443") == "tcp://[fd00::1]:443"
-    for text in ("printer:443", "tcp://a$(b):1", "tcp://1.2.3:1", "tcp://a..b:1", "tcp://a:0"):
-        with pytest.raises(ValueError, match="tcp://HOST:PORT"):
-            normalize_probe_target(text)

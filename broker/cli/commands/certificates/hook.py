@@ -20,6 +20,7 @@ from broker.cli.node.settings_file import (
 )
 from broker.cli.node.subprocesses import build_helper_crash_error, run_python_module_in_subprocess
 from broker.cli.options import DURATION, CommandGroup, pass_session
+from broker.cli.probe_option import probe_option
 from broker.cli.service.polkit import (
     check_hook_can_run_as_user,
     find_polkit_grant_for_command,
@@ -37,7 +38,6 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import format_rfc3339
 from broker.runtime.hooks import RELOAD_EVENTS, HookEvent
 from broker.runtime.hooks import get_default_hook_events as usual_events
-from broker.runtime.probe_target import normalize_probe_target
 from broker.runtime.settings import HookSettings, Settings
 from broker.wire.console_api import HookRun, HookRunsView, HooksView, HookTestResult
 
@@ -96,14 +96,9 @@ def list_(ctx: CLIContext) -> None:
 @click.option(
     "--retries", type=click.IntRange(0, 10), default=0, help="Number of retries on failure."
 )
-@click.option(
-    "--probe",
-    "probes",
-    multiple=True,
-    metavar="[HOST:]PORT",
-    callback=lambda _ctx, _param, values: tuple(map(_parse_probe_target, values)),
-    help="After each renewal, check that this port serves the new certificate, and roll back if "
-    "it does not. Adds to renewal.probe. Also accepts postgresql://HOST:PORT. Repeatable.",
+@probe_option(
+    "After each renewal, check that this port serves the new certificate, and roll back if it "
+    "does not. Adds to renewal.probe. Repeatable."
 )
 @click.option("--replace", is_flag=True, help="Replace the hook of this name if there is one.")
 @click.option("--dry-run", is_flag=True, help="Validate the hook without adding it.")
@@ -188,18 +183,6 @@ def _add_or_replace_hook_in_settings(
             hint=f"add --replace before the --, or first run: certmesh hook remove {name}",
         )
     return replace_hook_table_in_toml(text, entry)
-
-
-def _parse_probe_target(text: str) -> str:
-    """Expand `443` and `HOST:443` to a probe target."""
-    address = f"127.0.0.1:{text}" if text.isdecimal() else text
-    target = address if "://" in address else f"tcp://{address}"
-    try:
-        return normalize_probe_target(target)
-    except ValueError:
-        raise click.BadParameter(
-            f"{text!r} is not PORT, HOST:PORT or postgresql://HOST:PORT"
-        ) from None
 
 
 def _add_probes(text: str, probes: tuple[str, ...]) -> str:

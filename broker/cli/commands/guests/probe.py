@@ -20,13 +20,15 @@ from broker.wire.hostname import is_dns_name
 CHECK_TIMEOUT_MS = 90_000
 """Enough for eight targets that time out, two at a time."""
 
-guest_probe_option = probe_option("Have the CA verify what this port serves. Repeatable.")
+guest_probe_option = probe_option(
+    "Have the CA verify what this port serves. Repeatable.", is_local=False
+)
 
 
 @click.command(cls=CommandWithGlobalOptions)
 @click.argument("label", metavar="GUEST")
-@probe_option("Check this port every hour. Repeatable.", "--add", "add")
-@probe_option("Stop checking this port. Repeatable.", "--remove", "remove")
+@probe_option("Check this port every hour. Repeatable.", "--add", "add", is_local=False)
+@probe_option("Stop checking this port. Repeatable.", "--remove", "remove", is_local=False)
 @pass_session
 def probe(ctx: CLIContext, *, label: str, add: tuple[str, ...], remove: tuple[str, ...]) -> int:
     """Check which certificate a device serves.
