@@ -61,6 +61,7 @@ class ErrorCode(StrEnum):
     CLOCK_SKEW = "clock_skew"
     RENEWAL_FAILED = "renewal_failed"
     FILE_REJECTED = "file_rejected"
+    APPROVAL_PENDING = "approval_pending"
 
 
 LOST_NODE_HINT = (
@@ -238,6 +239,13 @@ class CSRRejectedError(MeshError):
     """The certificate signing request is malformed, weak, or requests more than is allowed."""
 
     code = ErrorCode.CSR_REJECTED
+
+
+class ApprovalPendingError(MeshError):
+    """The request waits for an operator's approval, and succeeds if it is repeated after that."""
+
+    code = ErrorCode.APPROVAL_PENDING
+    retryable = True
 
 
 class ApprovalDeniedError(MeshError):

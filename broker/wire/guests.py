@@ -241,6 +241,8 @@ class IssueServiceCertificate(Request, frozen=True, tag="certify-service"):
     peer: AuthenticatedPeer | None = None
     dns_common_name: bool = False
     unless_names_match: Hex = ""
+    names: tuple[Text, ...] = ()
+    use: GuestUse | None = None
 
 
 @with_schema_name("GrantBody")
@@ -259,11 +261,17 @@ class RenewServiceBody(Body, frozen=True):
     `dns_common_name` asks for the first DNS name as the common name, instead of the label. If
     `unless_names_match` is the serial of a current certificate with exactly the granted names, the
     request fails with `renewal_not_due`.
+
+    If some of `names` are not granted to the service yet, the request asks an operator for them,
+    and fails with `approval_pending` until it is approved or with `approval_denied`. `use` is the
+    use of a service that does not exist yet.
     """
 
     csr: DER
     dns_common_name: bool = False
     unless_names_match: Hex = ""
+    names: tuple[Text, ...] = ()
+    use: GuestUse | None = None
 
 
 SERVICE_ERROR_FILE = "trouble"

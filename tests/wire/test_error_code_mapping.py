@@ -50,4 +50,5 @@ def test_only_transient_errors_are_retryable() -> None:
         "throttled",
         "renewal_in_progress",
         "peer_unreachable",
+        "approval_pending",
     }

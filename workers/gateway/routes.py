@@ -137,6 +137,8 @@ def _build_renew_service_certificate_request(request: HTTPRequest) -> IssueServi
         request.peer,
         body.dns_common_name,
         body.unless_names_match,
+        body.names,
+        body.use,
     )
 
 

@@ -44,6 +44,7 @@ EXIT_STATUSES: Mapping[ErrorCode, Exit] = MappingProxyType(
         ErrorCode.CSR_REJECTED: Exit.REFUSED,
         ErrorCode.APPROVAL_DENIED: Exit.REFUSED,
         ErrorCode.APPROVAL_EXPIRED: Exit.REFUSED,
+        ErrorCode.APPROVAL_PENDING: Exit.ATTENTION,
         ErrorCode.THROTTLED: Exit.REFUSED,
         ErrorCode.REVOKED: Exit.REFUSED,
         ErrorCode.RENEWAL_NOT_DUE: Exit.REFUSED,

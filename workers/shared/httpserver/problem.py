@@ -49,6 +49,7 @@ _STATUS: Mapping[ErrorCode, int] = MappingProxyType(
         ErrorCode.INVITE_EXPIRED: 410,
         ErrorCode.INVITE_USED: 410,
         ErrorCode.APPROVAL_EXPIRED: 410,
+        ErrorCode.APPROVAL_PENDING: 409,
         ErrorCode.OVERSIZED: 413,
         ErrorCode.THROTTLED: 429,
         ErrorCode.BUSY: 429,
