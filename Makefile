@@ -1,16 +1,19 @@
 # `make` lists the targets. Each target installs what it needs into ./.venv (contrib/bootstrap.sh).
 #
-#   PYTHON            interpreter for .venv
+#   PYTHON            interpreter for .venv (python3.13 or python3.12 if installed, else python3)
+#   VENV              another directory to use instead of .venv
 #   DEMO              options for the demo
 #   NODE              home directory for `make up`
 #   SEEDS, SIM        number of seeds (10000) and options for `make sim`
 #   SEEDS             number of seeds (2000) for `make revocation`
 #   SEEDS, FAULTS     number of seeds (500) and options for `make faults`
 #   MINUTES           time limit for `make faults` (0: none) and `make fuzz`
+#   HEAP_PYTHON       Python version (3.13) for `make test-heap`
 #   SUITE, RUN        Debian release for `make debian`, and the targets to run in it
 
 .DEFAULT_GOAL := help
-PYTHON ?= python3
+PYTHON ?=
+VENV := .venv
 DEMO ?=
 NODE ?= .node
 SEEDS ?=
@@ -18,9 +21,10 @@ SIM ?=
 MINUTES ?= 0
 FAULTS ?=
 SUITE ?= trixie
-BIN := .venv/bin
-RUNTIME := .venv/.ok
-DEV := .venv/.dev-ok
+HEAP_PYTHON ?= 3.13
+BIN := $(VENV)/bin
+RUNTIME := $(VENV)/.ok
+DEV := $(VENV)/.dev-ok
 
 # Every test belongs to exactly one of FAST, SLOW and `alone`. pyproject.toml explains the markers.
 FAST := (smoke or not (faults or mesh or long)) and not alone
@@ -37,10 +41,10 @@ help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 $(RUNTIME): pyproject.toml requirements.lock contrib/bootstrap.sh
-	@sh contrib/bootstrap.sh
+	@BOOTSTRAP_VENV=$(VENV) sh contrib/bootstrap.sh
 
 $(DEV): $(RUNTIME) requirements-dev.lock
-	@sh contrib/bootstrap.sh dev
+	@BOOTSTRAP_VENV=$(VENV) sh contrib/bootstrap.sh dev
 
 .PHONY: venv
 venv: $(RUNTIME) ## install certmesh into ./.venv; the command is .venv/bin/certmesh
@@ -67,7 +71,7 @@ up: $(RUNTIME) ## create and start a CA in ./.node (or NODE=DIR)
 	@$(BIN)/certmesh --home $(NODE) up
 
 # Many containers set this variable, which makes every test process recompile its modules.
-test test-slow quick nodes long faults years bench: export PYTHONDONTWRITEBYTECODE =
+test test-slow test-heap quick nodes long faults years bench: export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: test
 test: $(DEV) ## test every subsystem, with killed processes and a failover (under 5 minutes)
@@ -80,6 +84,16 @@ test-all: test lint test-slow ## run `make test`, lint and all remaining tests
 test-slow: $(DEV) ## run the tests that `make test` leaves out
 	$(PARALLEL) -n 4 -m "$(SLOW)"
 	$(SERIAL) -m alone
+
+HEAP_TESTS := tests/faults/test_seeded_fault_runs.py tests/faults/test_process_recovery.py \
+    tests/faults/test_supervision.py tests/faults/test_crash_loops.py tests/faults/test_heap_sharing.py \
+    tests/workers/test_supervisord_heap.py tests/workers/test_supervisord_forked_programs.py
+
+.PHONY: test-heap
+test-heap: ## run the process fault tests on Python 3.13, where all of heap sharing is active
+	@python=$$(sh contrib/python.sh $(HEAP_PYTHON)) && \
+	    $(MAKE) --no-print-directory venv-dev VENV=.venv-$(HEAP_PYTHON) PYTHON="$$python"
+	.venv-$(HEAP_PYTHON)/bin/pytest -q --dist loadfile --no-loadscope-reorder -n 3 $(HEAP_TESTS)
 
 .PHONY: lint
 lint: $(DEV) ## check formatting, lint rules, types and import contracts

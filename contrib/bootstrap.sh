@@ -4,7 +4,18 @@
 # Exits with 69 if a prerequisite is missing. The message has the command that installs it.
 set -eu
 cd "$(dirname "$0")/.."
-python=${PYTHON:-python3}
+venv=${BOOTSTRAP_VENV:-.venv}
+
+# A node needs the least memory on Python 3.13 and 3.12 (docs/performance.md), so prefer those.
+choose_python() {
+    for name in python3 python3.13 python3.12; do
+        "$name" -c 'import shutil, sys
+shutil.which("uv") or __import__("ensurepip")
+sys.exit(sys.version_info[:2] not in [(3, 12), (3, 13)])' 2>/dev/null && echo "$name" && return
+    done
+    echo python3
+}
+python=${PYTHON:-$(choose_python)}
 
 missing() {
     printf '%s\n' "$@" >&2
@@ -15,15 +26,19 @@ missing() {
     "certmesh needs Python 3.11 or newer; '$python' is not." \
     "Install one, or name it:  make PYTHON=/path/to/python3.11"
 
-# Start over if the interpreter of an existing .venv is missing or too old.
-.venv/bin/python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || rm -rf .venv
+# Start over if the interpreter of an existing environment is missing or too old.
+"$venv"/bin/python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null ||
+    case $venv in
+    .venv*) rm -rf "$venv" ;;
+    *) missing "VENV must be a directory name that starts with .venv, not '$venv'." ;;
+    esac
 
 if command -v uv >/dev/null 2>&1; then
-    test -d .venv || uv venv --quiet --python "$python" .venv
-    install="uv pip install --quiet --python .venv/bin/python --compile-bytecode"
+    test -d "$venv" || uv venv --quiet --python "$python" "$venv"
+    install="uv pip install --quiet --python $venv/bin/python --compile-bytecode"
 elif "$python" -c 'import ensurepip' 2>/dev/null; then
-    test -d .venv || "$python" -m venv .venv
-    install=".venv/bin/python -m pip install --quiet --disable-pip-version-check --no-input"
+    test -d "$venv" || "$python" -m venv "$venv"
+    install="$venv/bin/python -m pip install --quiet --disable-pip-version-check --no-input"
 else
     missing "Python's venv module is incomplete on this machine. Run once:" \
         "    sudo apt install python3-venv" \
@@ -31,16 +46,16 @@ else
 fi
 
 if [ "${1:-}" = dev ]; then
-    echo "installing the development tools into .venv (once; about 350 MB) ..." >&2
+    echo "installing the development tools into $venv (once; about 350 MB) ..." >&2
     $install --require-hashes -r requirements-dev.lock
-    touch .venv/.dev-ok
+    touch "$venv"/.dev-ok
     exit
 fi
 
-echo "creating .venv (once; about 100 MB) ..." >&2
+echo "creating $venv (once; about 100 MB) ..." >&2
 $install --require-hashes -r requirements.lock
 # hatchling came with the lock, so nothing unpinned is fetched to build the project itself.
 $install --no-deps --no-build-isolation --editable .
 # Without bytecode every restart of a process takes three to four times as long.
-.venv/bin/python -m compileall -q broker workers
-touch .venv/.ok
+"$venv"/bin/python -m compileall -q broker workers
+touch "$venv"/.ok

@@ -19,8 +19,8 @@ REGISTRY_HOSTS = re.compile(
     r"\b(pypi|pythonhosted|files\.python|crates|npmjs|registry\.npm)[a-z.]*\.(org|io|com)\b"
 )
 """Matches package registry hosts. Naming one in a file would tie the project to it."""
-THIRD_PARTY_DIRS = {".venv", ".site", ".services", ".chroot"}
-"""Directories that hold third-party packages."""
+THIRD_PARTY_DIRS = (".venv", ".site", ".services", ".chroot")
+"""Prefixes of the directories that hold third-party packages."""
 
 
 @pytest.fixture(scope="session")
@@ -158,7 +158,7 @@ def test_no_file_mentions_a_package_registry_host_or_a_local_path() -> None:
         for path in ROOT.glob(
             pattern if "/" in pattern or pattern == "Makefile" else f"**/{pattern}"
         )
-        if not THIRD_PARTY_DIRS & set(path.parts)
+        if not any(part.startswith(THIRD_PARTY_DIRS) for part in path.parts)
         and REGISTRY_HOSTS.search(path.read_text(errors="replace"))
     }
     assert found <= {"tests/test_packaging.py"}

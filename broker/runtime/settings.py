@@ -205,11 +205,13 @@ class WorkerPoolSettings(SettingsSection, frozen=True):
     """`[pool]`: the number of processes of each scalable kind, applied by `certmesh up`.
 
     `remote_renewal` workers serve a CA on another machine; see `certmesh worker`.
+    `share_memory` is read when supervisord starts.
     """
 
     renewal: Annotated[int, Meta(ge=1, le=32)] = 2
     gateway: Annotated[int, Meta(ge=1, le=32)] = 1
     remote_renewal: Annotated[int, Meta(ge=0, le=32)] = 0
+    share_memory: bool = True
 
 
 NotificationEvent = Literal[

@@ -59,6 +59,12 @@ def check_reload_is_possible(ctx: CLIContext, supervisor: Supervisor) -> None:
         check_process_users_match_settings(supervisor, ctx.settings, ctx.format_command("down"))
 
 
+def has_share_memory_changed(ctx: CLIContext, supervisor: Supervisor) -> bool:
+    """Return whether supervisord itself must restart to apply `pool.share_memory`."""
+    sharing, setting = supervisor.fetch_heap_sharing(), ctx.settings.pool.share_memory
+    return sharing is not None and sharing.differs_from_setting(share_memory=setting)
+
+
 def plan_reload(ctx: CLIContext, supervisor: Supervisor) -> ReloadResult:
     """Plan a reload without changing anything."""
     stale = find_programs_with_stale_settings(supervisor, ctx.paths, ctx.settings)
@@ -97,6 +103,8 @@ def apply_reload(ctx: CLIContext, supervisor: Supervisor, plan: ReloadResult) ->
     for program in supervisor.list_programs() or ():
         if program.group in changed_groups and program.service in OPTIONAL_SERVICES:
             restarter.wait_until_program_has_new_pid(msgspec.structs.replace(program, pid=0))
+    if has_share_memory_changed(ctx, supervisor):
+        ctx.screen.warn(f"pool.share_memory takes effect after: {ctx.format_command('restart')}")
     return ReloadResult(
         remaining, get_service_names_for_process_groups(changed_groups), locks_ca=plan.locks_ca
     )

@@ -19,7 +19,7 @@ from broker.cli.node.home import PRIVATE_UMASK
 from broker.cli.node.supervisord_conf import is_validator_started_by_watchdog
 from broker.clock import boottime_ms
 from broker.errors import InternalError
-from broker.runtime import xmlrpc
+from broker.runtime import heap_sharing, xmlrpc
 from broker.runtime.paths import Paths
 from broker.runtime.process_handle import ProcessHandle
 from broker.runtime.restart_backoff import ProcessStartHistory
@@ -207,6 +207,13 @@ class Supervisor:
         """
         name = self._call_xmlrpc("supervisor.getIdentification")
         return name if isinstance(name, str) else ""
+
+    def fetch_heap_sharing(self) -> heap_sharing.HeapSharing | None:
+        """Return how supervisord prepared its heap, or None if it does not say."""
+        try:
+            return heap_sharing.HeapSharing(self._call_xmlrpc(heap_sharing.RPC_METHOD))
+        except ValueError:
+            return None
 
     def _iter_possible_supervisord_pids(self) -> Iterator[int]:
         # Try the PID file first: a suspended supervisord accepts calls but never responds.

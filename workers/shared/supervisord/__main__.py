@@ -7,20 +7,18 @@ preloaded code.
 
 import signal
 import sys
+from functools import partial
 
 from supervisor import supervisord
-from supervisor.options import ServerOptions
 
-from workers.shared.supervisord.child import (
-    has_same_python_env,
-    parse_python_dash_m_module_name,
-    run_in_process,
-)
+from broker.runtime.heap_sharing import HeapSharing
+from workers.shared.supervisord import heap
 from workers.shared.supervisord.preload import (
     PreloadedPrograms,
-    freeze_heap_before_fork,
     read_config_file_named_in_argv,
+    read_share_memory_setting,
 )
+from workers.shared.supervisord.server_options import PreloadingServerOptions
 
 
 def main() -> None:
@@ -28,19 +26,12 @@ def main() -> None:
     # In a container this is PID 1, which would ignore the signal until supervisord has started.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     preloaded = PreloadedPrograms.load(read_config_file_named_in_argv(sys.argv))
-
-    class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # supervisor has no types
-        """Stock supervisord options, with the final exec of a child replaced."""
-
-        def execve(self, filename: str, argv: list[str], env: dict[str, str]) -> None:
-            """Run a preloaded program in this forked process, or fall back to exec."""
-            module = parse_python_dash_m_module_name(filename, argv)
-            if module in preloaded.programs and has_same_python_env(env) and preloaded.is_current():
-                run_in_process(module, argv, env)
-            super().execve(filename, argv, env)
-
-    supervisord.ServerOptions = PreloadingServerOptions
-    freeze_heap_before_fork()
+    share = read_share_memory_setting(sys.argv)
+    # Supervisord's own objects come later, so they are still freed.
+    sharing = heap.freeze_existing_objects(share=share and bool(preloaded.programs))
+    if share and not preloaded.programs:
+        sharing = HeapSharing.NOT_PRELOADED
+    supervisord.ServerOptions = partial(PreloadingServerOptions, preloaded, sharing)
     supervisord.main()
 
 

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-from broker.runtime.settings import apply_environment_overrides, parse_settings
+from broker.errors import SettingsError
+from broker.runtime.settings import apply_environment_overrides, load_settings, parse_settings
 
 PROGRAMS = (
     "broker",
@@ -101,26 +102,21 @@ def list_loaded_shared_libraries() -> set[str]:
     return {path for path in paths if not path.endswith(" (deleted)")}  # such as libffi's memfd
 
 
-def freeze_heap_before_fork() -> None:
-    """Minimize the pages that forked children write to, since each one is copied.
-
-    Freezing keeps the garbage collector away from existing objects. The type attribute cache is
-    cleared because evicting an entry would change a reference count elsewhere in the heap.
-    """
-    if sys.version_info >= (3, 13):
-        sys._clear_internal_caches()  # noqa: SLF001 (documented under this name)
-    else:
-        sys._clear_type_cache()  # noqa: SLF001
-    gc.collect()
-    gc.freeze()
-
-
 def read_config_file_named_in_argv(argv: Sequence[str]) -> str:
     """Read the configuration file given by `-c`, so that only its programs are preloaded."""
     try:
         return Path(argv[argv.index("-c") + 1]).read_text(encoding="utf-8")
     except (ValueError, IndexError, OSError):
         return ""  # supervisord reports the error itself
+
+
+def read_share_memory_setting(argv: Sequence[str]) -> bool:
+    """Return `pool.share_memory` from the settings file beside the configuration file."""
+    try:
+        config = Path(argv[argv.index("-c") + 1])
+        return load_settings(config.with_name("certmesh.toml")).pool.share_memory
+    except (ValueError, IndexError, SettingsError):
+        return False  # the programs report the error
 
 
 def _hash_file_metadata(files: str) -> str:

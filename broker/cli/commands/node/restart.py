@@ -10,6 +10,7 @@ from broker.cli.node.reload import (
     apply_reload,
     check_reload_is_possible,
     confirm_reload_that_would_lock_ca,
+    has_share_memory_changed,
     plan_reload,
     restart_would_lock_ca,
 )
@@ -108,4 +109,4 @@ def _can_restart_without_stopping_node(
         if required:
             raise
         return False
-    return True
+    return required or not has_share_memory_changed(ctx, supervisor)

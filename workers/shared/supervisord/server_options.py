@@ -1,0 +1,56 @@
+"""Makes supervisord run preloaded programs in its forks, and report how they share its heap."""
+
+from dataclasses import dataclass
+
+from supervisor.options import ServerOptions
+
+from broker.runtime.heap_sharing import RPC_NAMESPACE, HeapSharing
+from workers.shared.supervisord import heap
+from workers.shared.supervisord.child import (
+    has_same_python_env,
+    parse_python_dash_m_module_name,
+    run_in_process,
+)
+from workers.shared.supervisord.preload import PreloadedPrograms
+
+
+@dataclass(frozen=True)
+class RPCInterface:
+    """The XML-RPC methods that certmesh adds to supervisord's."""
+
+    sharing: HeapSharing
+
+    def get_heap_sharing(self) -> str:
+        """Return how the heap was prepared, for `certmesh doctor`."""
+        return self.sharing.value
+
+
+class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # supervisor has no types
+    """Stock supervisord options, with the final exec of a child replaced."""
+
+    def __init__(self, preloaded: PreloadedPrograms, sharing: HeapSharing) -> None:
+        super().__init__()
+        self._preloaded, self._sharing = preloaded, sharing
+        self._has_forked = self._is_preload_current = False
+
+    def make_http_servers(self, supervisord: object) -> object:
+        """Serve `RPCInterface` beside the configured interfaces."""
+        interface = RPCInterface(self._sharing)
+        self.rpcinterface_factories.append((RPC_NAMESPACE, lambda _: interface, {}))
+        return super().make_http_servers(supervisord)
+
+    def fork(self) -> int:
+        """Do the work that would make every child copy pages, then fork."""
+        self._is_preload_current = self._preloaded.is_current()
+        if not self._has_forked:
+            self._has_forked = True
+            heap.fill_gaps(self._sharing)  # not earlier: reading the configuration leaves new gaps
+        return int(super().fork())
+
+    def execve(self, filename: str, argv: list[str], env: dict[str, str]) -> None:
+        """Run a preloaded program in this forked process, or fall back to exec."""
+        module = parse_python_dash_m_module_name(filename, argv)
+        is_preloaded = self._is_preload_current and module in self._preloaded.programs
+        if is_preloaded and has_same_python_env(env):
+            run_in_process(module, argv, env)
+        super().execve(filename, argv, env)
