@@ -5,8 +5,8 @@ decides for itself which errors are transient, following the product's documenta
 """
 
 import contextlib
-import os
 import ssl
+import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -151,7 +151,7 @@ class Client:
     def make_client_tls_context(self, leaf: bytes, issuing: bytes, key: bytes) -> ssl.SSLContext:
         """Return a client TLS context for this certificate chain and key."""
         context = ssl.create_default_context(cadata=self._root)
-        with _create_in_memory_file(
+        with _create_temporary_file(
             (encode_certificate_pem(leaf) + encode_certificate_pem(issuing)).encode() + key
         ) as path:
             context.load_cert_chain(path)
@@ -220,11 +220,8 @@ def compute_certificate_sha256(leaf: bytes) -> str:
 
 
 @contextlib.contextmanager
-def _create_in_memory_file(content: bytes) -> Iterator[str]:
-    """Yield the path of an in-memory file with `content`, since `ssl` loads only from files."""
-    descriptor = os.memfd_create("pair")
-    try:
-        os.write(descriptor, content)
-        yield f"/proc/self/fd/{descriptor}"
-    finally:
-        os.close(descriptor)
+def _create_temporary_file(content: bytes) -> Iterator[str]:
+    """Yield the path of a file with `content`, since `ssl` loads only from files."""
+    with tempfile.NamedTemporaryFile(buffering=0) as file:  # conda-forge's Python has no memfd
+        file.write(content)
+        yield file.name
