@@ -38,7 +38,15 @@ from broker.processes import leases, registry, remote
 from broker.renewal import expired
 from broker.renewal import handlers as renewal_requests
 from broker.replication import journal, key_transfer, reviews, standbys
-from broker.roster import bundle, heartbeat, lifecycle, members, revocation_reports, trust_and_crl
+from broker.roster import (
+    bundle,
+    deployments,
+    heartbeat,
+    lifecycle,
+    members,
+    revocation_reports,
+    trust_and_crl,
+)
 from broker.ssh import authority as ssh_authority
 from broker.ssh import hosts as ssh_hosts
 from broker.ssh import users as ssh_users
@@ -82,6 +90,7 @@ HANDLERS = collect_declared_handlers(
     ssh_users,
     guest_downloads,
     bundle,
+    deployments,
     heartbeat,
     trust_and_crl,
     revocation_reports,

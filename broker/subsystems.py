@@ -37,6 +37,7 @@ from broker.failover.takeover import run_periodic_failover_tasks
 from broker.guests.state import GuestState
 from broker.ledger.ledger import Ledger
 from broker.node.addresses import load_saved_advertised_addresses, refresh_advertised_addresses
+from broker.node.deployments import load_saved_reports
 from broker.node.logic.presence import PresenceTable
 from broker.node.membership import get_local_node_name, reconcile_membership_with_ledger
 from broker.node.presence import load_saved_member_presence
@@ -114,6 +115,7 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
         core,
         host=membership.host if membership else get_local_node_name(settings),
         presence=PresenceTable(load_saved_member_presence(ledger)),
+        deployments=load_saved_reports(ledger),
         membership=membership,
         mesh_view=MeshStateLearnedFromPeers(term=membership.term if membership else 1),
     )

@@ -10,8 +10,9 @@ import msgspec
 from broker.ledger.inventory import (
     InventoryRow,
 )
-from broker.ledger.ledger import Ledger
+from broker.node.state import NodeState
 from broker.policy.renewal_schedule import compute_guest_renewal_overdue_time
+from broker.renewal.deployed_certificates import list_certificates_in_use, was_removed_from_host
 from broker.units import UnixSeconds
 
 SCAN_LIMIT = 256
@@ -34,11 +35,11 @@ class OverdueGuest(msgspec.Struct, frozen=True):
     command: str
 
 
-def find_guests_overdue_for_renewal(ledger: Ledger, now: UnixSeconds) -> tuple[OverdueGuest, ...]:
+def find_guests_overdue_for_renewal(node: NodeState, now: UnixSeconds) -> tuple[OverdueGuest, ...]:
     """Return each overdue guest once, earliest expiry first."""
     overdue: dict[str, OverdueGuest] = {}
     # No certificate is overdue before the last third of its lifetime.
-    for row in ledger.list_guest_certs_by_expiry(now, SCAN_LIMIT, only_last_third=True):
+    for row in list_certificates_in_use(node, now, SCAN_LIMIT, only_last_third=True):
         late_at = compute_guest_renewal_overdue_time(
             row.not_before, row.not_after, by_hand=row.method == "manual"
         )
@@ -48,12 +49,19 @@ def find_guests_overdue_for_renewal(ledger: Ledger, now: UnixSeconds) -> tuple[O
             )
             not_after = UnixSeconds(row.not_after)
             overdue[row.holder_id] = OverdueGuest(
-                row.holder_id, row.holder, not_after, step, _format_guest_renewal_command(row)
+                row.holder_id, row.holder, not_after, step, _format_guest_renewal_command(node, row)
             )
     return tuple(overdue.values())
 
 
-def _format_guest_renewal_command(row: InventoryRow) -> str:
+def _format_guest_renewal_command(node: NodeState, row: InventoryRow) -> str:
+    service = node.ledger.get_guest(row.holder_id) if row.kind == "service" else None
+    owner = node.ledger.member(service.owner) if service is not None else None
+    if service is not None and owner is not None:
+        if was_removed_from_host(node, service):
+            return f"it was removed from {owner.host}; run certmesh guest revoke {row.holder}"
+        if node.deployments.get(owner.member_id) is not None:
+            return f"certmesh cert renew {row.holder}, on {owner.host}"
     if not row.is_current:
         return f"install its newest certificate, then run certmesh guest probe {row.holder}"
     if row.way == "csr":

@@ -27,6 +27,7 @@ from broker.ledger.rows import ACMEAccountRow, GuestRow
 from broker.pki.operator_csr import parse_operator_csr
 from broker.policy.names import canonicalize_sans
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
+from broker.renewal.deployed_certificates import list_certificates_in_use_by
 from broker.units import UnixSeconds
 from broker.wire import guests as wire
 from broker.wire.base import Ack
@@ -267,7 +268,7 @@ def build_guest_list_entry(
     way = (
         "member" if guest.owner else guests.ledger.get_latest_issue_method_of_guest(guest.guest_id)
     )
-    in_use = guests.ledger.list_guest_certs_by_expiry(now, CERTIFICATES_MAX, guest.guest_id)
+    in_use = list_certificates_in_use_by(guests.node, guest, now, CERTIFICATES_MAX)
     return wire.GuestListEntry(
         guest_id=guest.guest_id,
         label=guest.label,

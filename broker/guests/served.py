@@ -16,6 +16,7 @@ from broker.ledger.ledger import Ledger
 from broker.ledger.rows import GuestRow
 from broker.pki.chain import check_issued_by, get_subject_key_identifier, parse_der_certificate
 from broker.policy.renewal_schedule import BACKDATE_S
+from broker.renewal import deployed_certificates
 from broker.runtime.probe_target import choose_server_name
 from broker.text import replace_unprintable, truncate
 from broker.units import UnixSeconds
@@ -164,8 +165,10 @@ def describe_guest_probe_statuses(
 
 
 def get_worst_guest_probe_state(guests: GuestState, guest: GuestRow, now: UnixSeconds) -> str:
-    """Return the worst state of a guest's targets; see `GuestListEntry.served`."""
+    """Return the worst state that a guest's targets show, or that a service's host reports."""
     states = [probe.state for probe in describe_guest_probe_statuses(guests, guest, now)]
+    if reported := deployed_certificates.get_served_state(guests.node, guest, now):
+        states.append(reported)
     if states:
         return max(states, key=PROBE_STATES.index)
     return "unverified" if guest.is_active and guest.use == "server" and not guest.owner else ""

@@ -24,6 +24,7 @@ from broker.ledger.inventory import NO_LIMIT, SOURCES, CertificateFilter, Invent
 from broker.ledger.ledger import Ledger
 from broker.node.standby_levels import require_replicable
 from broker.pki.chain import check_issued_by, encode_public_key_info, parse_der_certificate
+from broker.renewal.deployed_certificates import is_deployed
 from broker.units import UnixSeconds
 from broker.wire import inventory as wire
 from broker.wire.facts import AnyFact, MemberRevoked
@@ -58,7 +59,7 @@ def list_certificates(
         entry = _build_certificate_list_entry(ledger, row, caller.now)
         if (entry.kind, entry.state) == ("ssh-host", "active"):
             entry = replace(entry, served=_get_sshd_served_certificate_state(authority, row))
-        entries.append(entry)
+        entries.append(replace(entry, deployed=is_deployed(authority.node, row)))
         name_bytes += sum(map(len, entries[-1].names))
         if name_bytes > PAGE_NAME_BYTES_MAX:
             break

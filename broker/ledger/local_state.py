@@ -54,6 +54,16 @@ class LocalState(Store):
         with self._join_or_begin_transaction() as connection:
             connection.execute(_SET, (key, value))
 
+    def list_local_values(self, prefix: str) -> dict[str, bytes]:
+        """Return the values whose key starts with `prefix`, by the rest of the key."""
+        statement = "SELECT key, value FROM local WHERE substr(key, 1, length(?1)) = ?1"
+        rows = self._fetch_all(statement, (prefix,))
+        return {key.removeprefix(prefix): bytes(value) for key, value in rows}
+
+    def delete_local_value(self, key: str) -> None:
+        with self._join_or_begin_transaction() as connection:
+            connection.execute("DELETE FROM local WHERE key = ?", (key,))
+
     def require_free_space(self) -> None:
         """Raise `StorageError` if the ledger has no space to grow. Does not write to it."""
         self._backend.require_free_space()

@@ -37,6 +37,8 @@ _UPSERT_ALERT = """INSERT INTO troubles VALUES (?, ?, ?, ?, ?, ?, ?, ?)
         step = excluded.step, mark = excluded.mark, detail = excluded.detail,
         told = excluded.told"""
 _ALERTS_BY_SUBJECT = f"{_SELECT_ALERT} WHERE about IN (SELECT value FROM json_each(?))"
+# The subject of an alert about one of a member's services contains the member's ID.
+_UNSENT_ABOUT_OTHERS = "FROM troubles WHERE told = 0 AND instr(about, ?) = 0"
 _ALERT_EVENT_TAGS = [
     kind.__struct_config__.tag
     for kind in (
@@ -139,6 +141,10 @@ class NotificationStore(Store):
         ids_json = msgspec.json.encode(list(subjects)).decode()
         return [_to_alert_row(row) for row in self._fetch_all(_ALERTS_BY_SUBJECT, (ids_json,))]
 
+    def list_alerts_by_subject_prefix(self, prefix: str) -> list[AlertRow]:
+        statement = f"{_SELECT_ALERT} WHERE substr(about, 1, length(?1)) = ?1"
+        return [_to_alert_row(row) for row in self._fetch_all(statement, (prefix,))]
+
     def list_sent_alerts(self, limit: int) -> list[AlertRow]:
         """Return the alerts that the operator was notified of, newest first."""
         statement = f"{_SELECT_ALERT} WHERE told = 1 ORDER BY at DESC, about, event LIMIT ?"
@@ -174,13 +180,13 @@ class NotificationStore(Store):
 
     def count_unsent_alerts_not_about_this_node(self, own_id: str) -> int:
         """Count the unsent alerts about anything but this node, whose member ID is `own_id`."""
-        statement = "SELECT count(*) FROM troubles WHERE told = 0 AND about <> ?"
+        statement = f"SELECT count(*) {_UNSENT_ABOUT_OTHERS}"
         return self._fetch_int(statement, (own_id,))
 
     def delete_unsent_alerts_not_about_this_node(self, own_id: str) -> None:
         """Delete the unsent alerts about anything but this node, whose member ID is `own_id`."""
         with self._join_or_begin_transaction() as connection:
-            connection.execute("DELETE FROM troubles WHERE told = 0 AND about <> ?", (own_id,))
+            connection.execute(f"DELETE {_UNSENT_ABOUT_OTHERS}", (own_id,))
 
     def mark_alerts_sent(self, event: NoticeEvent) -> None:
         """Mark all alerts of this type as sent."""

@@ -5,6 +5,7 @@ import msgspec
 from broker.clock import boottime_ms
 from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
+from broker.node.deployments import save_changed_reports
 from broker.node.logic.presence import MemberPresence
 from broker.node.state import NodeState
 
@@ -23,7 +24,8 @@ def load_saved_member_presence(ledger: Ledger) -> dict[str, MemberPresence]:
 
 
 def save_changed_member_presence(node: NodeState, batch: Batch, *, with_timestamps: bool) -> None:
-    """Write all changed presence rows in one batch."""
+    """Write all changed presence rows and deployment reports in one batch."""
+    save_changed_reports(node, batch)
     rows = node.presence.get_unsaved_rows_and_mark_clean(with_timestamps=with_timestamps)
     if rows:
         batch.on_rollback.append(lambda: node.presence.mark_dirty(rows))

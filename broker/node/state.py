@@ -23,6 +23,7 @@ from broker.node.cache import (
 )
 from broker.node.logic.certificate import LocalCertificateState
 from broker.node.logic.clock import ClockJumpDetector
+from broker.node.logic.deployments import DeploymentTable
 from broker.node.logic.presence import PresenceTable
 from broker.node.logic.revocations import RememberedRevocations
 from broker.units import Millis
@@ -97,6 +98,7 @@ class NodeState(Subsystem):
     Attributes:
         host: This node's name.
         presence: The latest heartbeat of each other member.
+        deployments: The latest reports on the service certificates of each member.
         membership: The mesh that this node belongs to, or None before it joins one.
         mesh_view: What this node has learned from other nodes.
         election: This node's election state machine.
@@ -116,6 +118,7 @@ class NodeState(Subsystem):
     core: CoreState
     host: str
     presence: PresenceTable
+    deployments: DeploymentTable = msgspec.field(default_factory=DeploymentTable)
     membership: Membership | None = None
     mesh_view: MeshStateLearnedFromPeers = msgspec.field(default_factory=MeshStateLearnedFromPeers)
     election: Election | None = None

@@ -105,7 +105,7 @@ def update_guest_cert_expiry_alerts(
     notifications: NotificationState, batch: Batch, now: UnixSeconds
 ) -> None:
     """Raise or escalate guest expiry alerts. A different certificate starts a new alert."""
-    expiring = find_guests_overdue_for_renewal(notifications.ledger, now)
+    expiring = find_guests_overdue_for_renewal(notifications.node, now)
     if not expiring:
         return
     stored = {
@@ -126,7 +126,7 @@ def is_guest_expiry_alert_resolved(
     """Return whether the guest no longer has a certificate that is about to expire."""
     return all(
         guest.guest_id != guest_id
-        for guest in find_guests_overdue_for_renewal(notifications.ledger, now)
+        for guest in find_guests_overdue_for_renewal(notifications.node, now)
     )
 
 

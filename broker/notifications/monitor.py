@@ -20,7 +20,8 @@ from broker.authority.expiry_dates import (
     format_crl_expiry_warning,
     get_local_ca_and_crl_expiry_dates,
 )
-from broker.clock import boottime_ms
+from broker.authority.ssh_rollover import get_member_ssh_status_report
+from broker.clock import boottime_ms, wall_clock_s
 from broker.core.batch import Batch
 from broker.failover.clone_detection import find_cloned_key_holders
 from broker.failover.reachability import (
@@ -31,6 +32,7 @@ from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow, CertificateStateRow
 from broker.ledger.sql_common import decode_and_unwrap_record
 from broker.node.clone_detection import find_cloned_members
+from broker.notifications import deployment_alerts
 from broker.notifications.alert_sources import (
     is_guest_expiry_alert_resolved,
     record_merge_conflict_alerts,
@@ -50,9 +52,10 @@ from broker.notifications.outbox import is_notification_enabled_for_event
 from broker.notifications.redundancy import update_redundancy_alert
 from broker.notifications.state import AlertScanAndRetryState, NotificationState
 from broker.renewal.due_renewals import get_own_cert_renewal_due_time
+from broker.roster.deployments import iter_failing_ssh
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from broker.ssh.health import find_expiring_user_certificates, find_failing_ssh_hosts
+from broker.ssh.health import find_expiring_user_certificates
 from broker.units import Millis, UnixSeconds
 from broker.wire.codec import decode_journal_record
 from broker.wire.facts import (
@@ -73,8 +76,6 @@ NEW_TERM_RESCAN_ROWS = 10_000
 """Journal rows that a new primary rescans, in case its predecessor crashed before notifying."""
 PAGE_SIZE = 32
 """Keeps a scan to a few milliseconds. Successive scans cycle through the pages."""
-ALERTS_PER_EVENT_MAX = 1_024
-"""Limit on stored alerts per event type. Beyond it, the operator already knows of the outage."""
 SCAN_GAP_MS = 10_000
 """A longer gap between scans means that the broker just started or the machine was suspended."""
 SEEN_BY_PRIMARY: frozenset[NoticeEvent] = frozenset(
@@ -172,7 +173,7 @@ def _load_scan_context(
         if row.event in alerts.RECOVERABLE_EVENTS:
             stored.setdefault(row.about, {})[row.event] = alerts.Alert(*row)
     capacity = {
-        event: ALERTS_PER_EVENT_MAX - ledger.count_alerts(event)
+        event: alerts.ALERTS_PER_EVENT_MAX - ledger.count_alerts(event)
         for event in alerts.RECOVERABLE_EVENTS
     }
     notify = notifications.settings.notify
@@ -218,6 +219,13 @@ def _update_alerts_for_own_certificate(
     scan = _load_scan_context(notifications, [case.member_id], now)
     scan.delegated = SEEN_BY_PRIMARY if delegated else frozenset()
     _update_member_alerts(batch, scan, case, "")
+    # An older primary notifies about this host, but knows nothing of its services.
+    node = notifications.node
+    primary = node.get_remote_primary_endpoint()
+    delegated = delegated and primary is not None and primary.host in node.deployments.held_by
+    deployment_alerts.update_for_member(
+        notifications, batch, case.member_id, node.host, now, delegated=delegated
+    )
 
 
 def _scan_new_journal_rows_for_alerts(
@@ -329,7 +337,7 @@ def _recheck_next_page_of_stored_alerts(
     """Recheck the next page of stored alerts; return the members that need a new scan.
 
     Alerts on the page about approvals, guests and CA key holders are cleared if they no longer
-    apply.
+    apply. The alerts about services are brought up to date as well.
     """
     cursor, ledger = notifications.cursor, notifications.ledger
     rows = ledger.list_alerts_page(cursor.reviewed_to, PAGE_SIZE)
@@ -341,6 +349,9 @@ def _recheck_next_page_of_stored_alerts(
         if has_run_long_enough_to_judge_reachability(notifications.failover, boottime_ms())
         else {}
     )
+    of_services = [row for row in rows if row.about.startswith(alerts.SERVICE_SUBJECT_PREFIX)]
+    deployment_alerts.update_for_mesh(notifications, batch, of_services, now)
+    rows = [row for row in rows if row not in of_services]
     of_guests = [row for row in rows if row.about.startswith(alerts.GUEST_SUBJECT_PREFIX)]
     for row in rows:
         if row in of_guests:
@@ -358,9 +369,23 @@ def _recheck_next_page_of_stored_alerts(
                 _clear_alert(batch, row)
         elif row.event in detectors and row.host not in detectors[row.event](notifications):
             _clear_alert(batch, row)
+            if row.event == "ssh.failing":
+                _record_ssh_recovery(notifications, batch, row, now)
     return {
         row.about for row in rows if row.event in alerts.RECOVERABLE_EVENTS and row not in of_guests
     }
+
+
+def _record_ssh_recovery(
+    notifications: NotificationState, batch: Batch, resolved: AlertRow, now: UnixSeconds
+) -> None:
+    """Announce that SSH works again, unless it was only disabled or its host has left."""
+    event: NoticeEvent = "renewal.recovered"
+    report = get_member_ssh_status_report(notifications.node, resolved.about)
+    works = report is not None and not report.detail and not report.outdated
+    if works and resolved.told and is_notification_enabled_for_event(notifications, event):
+        detail = f"resolved: {resolved.event}"
+        _save_alert(batch, alerts.Alert(event, resolved.about, resolved.host, now, detail=detail))
 
 
 def _fetch_next_members_with_expiring_crl(
@@ -440,7 +465,7 @@ def _record_pending_approval_alerts(
     if not rows:
         return
     known = {row.about for row in ledger.list_alerts_by_subject_ids(row[0] for row in rows)}
-    capacity = ALERTS_PER_EVENT_MAX - ledger.count_alerts("approval.pending")
+    capacity = alerts.ALERTS_PER_EVENT_MAX - ledger.count_alerts("approval.pending")
     new_rows = [row for row in rows if row[0] not in known]
     for approval_id, host, source, at, method in new_rows[:capacity]:
         kind = "ACME client registration" if method == BY_ACME else "join request"
@@ -462,12 +487,16 @@ def _find_unreachable_standbys(notifications: NotificationState) -> dict[str, st
     return find_unreachable_standbys(notifications.failover, boottime_ms())
 
 
+def _find_failing_ssh_hosts(notifications: NotificationState) -> dict[str, str]:
+    return {e.host: e.detail for e in iter_failing_ssh(notifications.node, wall_clock_s())}
+
+
 KEY_HOLDER_DETECTORS: Mapping[NoticeEvent, Callable[[NotificationState], dict[str, str]]] = (
     MappingProxyType(
         {
             "member.doubled": _find_cloned_hosts,
             "standby.unreachable": _find_unreachable_standbys,
-            "ssh.failing": lambda notifications: find_failing_ssh_hosts(notifications.node),
+            "ssh.failing": _find_failing_ssh_hosts,
         }
     )
 )

@@ -35,6 +35,7 @@ class AlertScanAndRetryState(msgspec.Struct):
     overdue_after: tuple[int, str] = (-1, "")
     reviewed_to: tuple[str, str] = ("", "")
     crl_page_offset: int = 0
+    deployments_offset: int = 0
     windows: dict[NoticeEvent, NotificationRateLimitWindow] = msgspec.field(default_factory=dict)
     retry_at_ms: dict[tuple[str, str], int] = msgspec.field(default_factory=dict)
     paused_until_ms: dict[str, int] = msgspec.field(default_factory=dict)

@@ -18,6 +18,7 @@ from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
 from broker.ledger.roster_queries import KEY_LOOKBACK
 from broker.ledger.rows import CertifiedKeyRow, MemberRow
+from broker.node.deployments import record_own_reports
 from broker.node.logic.certificate import LocalCertificateState
 from broker.node.peer_auth import authorize_member
 from broker.pki.csr import CertificateRequest, parse_csr
@@ -226,6 +227,7 @@ def record_own_certificate(
         else None,
     )
     node.set_own_certificate(certificate)
+    record_own_reports(node, batch, request.deployments)
     update_backoff_after_own_deployment(renewal, caller, before)
     detect_hook_events(renewal, batch)
     if schedule_renewal_if_chain_outdated(renewal.authority, caller.now):

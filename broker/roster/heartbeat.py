@@ -48,7 +48,7 @@ from broker.failover.reachability import (
 from broker.failover.rollback import recover_if_peer_saw_lost_journal_head
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.ledger.rows import MemberRow
-from broker.node import peer_auth
+from broker.node import deployments, peer_auth
 from broker.node.clone_detection import detect_clone_and_get_original_address
 from broker.node.logic.presence import MemberPresence
 from broker.node.presence import compute_heartbeat_interval_ms
@@ -125,6 +125,7 @@ def record_heartbeat(
     )
     if not original_address:
         node.presence.store_latest_heartbeat(member.member_id, presence)
+        deployments.record_peer_reports(node, member.member_id, request.deployments)
         _start_recovery_if_journal_lacks_entries(roster, batch, caller, member, request)
     if not presence.timer_s:
         _pass_member_observations_to_election(roster, batch, caller, member, request)
@@ -164,6 +165,9 @@ def record_heartbeat(
         if node.is_active_primary
         else None,
         fact_level=CURRENT_LEVEL,
+        deployments=deployments.build_reply(
+            node, member.member_id, request.deployments, is_standby=member.role == "standby"
+        ),
     )
 
 
@@ -293,9 +297,9 @@ def prepare_heartbeat(
         )
         targets = (*known, *list_unknown_mdns_primaries(roster.failover, caller.now_ms))
         endpoint = peer_auth.build_local_endpoint(node, peer_auth.get_mesh_domain(membership))
-    missed = _find_unresponsive_key_holders(
-        node, [holder.host for holder in targets], caller.now_ms
-    )
+    hosts = [holder.host for holder in targets]
+    missed = _find_unresponsive_key_holders(node, hosts, caller.now_ms)
+    outdated = deployments.list_hosts_with_outdated_copy(node, hosts)
     return HeartbeatPlan(
         targets=targets,
         pin=membership.pin if membership else "",
@@ -318,7 +322,19 @@ def prepare_heartbeat(
         missed=missed,
         ssh=own.ssh,
         fact_level=CURRENT_LEVEL,
+        deployments=deployments.build_exchange(
+            node, _get_primary_id_if_standby(node), with_reports=bool(outdated)
+        ),
+        deployments_for=outdated,
     )
+
+
+def _get_primary_id_if_standby(node: NodeState) -> str:
+    """On a standby, return the member ID of the primary. Otherwise return ""."""
+    primary, bundle = node.get_remote_primary_endpoint(), node.mesh_view.bundle
+    if node.role != "standby" or primary is None or bundle is None:
+        return ""
+    return next((h.member_id for h in bundle.key_holders if h.endpoint.host == primary.host), "")
 
 
 def _find_unresponsive_key_holders(
@@ -359,11 +375,14 @@ def handle_heartbeat_reply(
     _update_primary_endpoint(roster, batch, answer)
     view.rejected_by.pop(request.host, None)
     view.answered_ms[request.host] = caller.now_ms
+    deployments.record_copy_held_by(node, batch, request.host, answer.deployments)
     leader = node.get_remote_primary_endpoint()
     if leader is not None and leader.host == request.host:
         _record_standby_nomination(roster, batch, offered=answer.nominated)
         view.renew_at = answer.renew_at or view.renew_at
         view.original_address = answer.twin
+        if primary_id := _get_primary_id_if_standby(node):
+            deployments.record_peer_reports(node, primary_id, answer.deployments)
         if answer.renew_serial and answer.renew_serial != roster.renewal.outdated:
             mark_own_certificate_for_renewal(roster.renewal, batch, answer.renew_serial)
         view.is_bundle_requested = answer.wants_bundle
@@ -492,6 +511,7 @@ def prune_departed_members(roster: RosterState, batch: Batch, now: UnixSeconds) 
 
     def drop_presence_and_backoff() -> None:
         node.presence.remove_members(expired)
+        node.deployments.remove(departed)
         for member_id in departed:
             roster.renewal.backoff.pop((MEMBER_KEY_PREFIX, member_id), None)
 
@@ -514,7 +534,8 @@ def _list_member_ids_with_presence_or_backoff(roster: RosterState) -> list[str]:
         for key in roster.renewal.backoff
         if (member_id := _get_member_id_from_backoff_key(key))
     )
-    return list(dict.fromkeys((*roster.node.presence.ids(), *backing_off)))
+    node = roster.node
+    return list(dict.fromkeys((*node.presence.ids(), *node.deployments.ids(), *backing_off)))
 
 
 def _get_member_id_from_backoff_key(key: Hashable) -> str:

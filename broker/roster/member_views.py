@@ -71,7 +71,16 @@ class MemberSummaryBuilder:
             served_at=row.served_at,
             ends_first=end.part if end is not None else "certificate",
             timer_s=timer_s,
+            serving_until=row.serving_until,
+            offline=self._has_timed_out(row, seen_at),
         )
+
+    def is_offline(self, row: MemberRow) -> bool:
+        return self._has_timed_out(row, self._get_member_last_seen_time(row))
+
+    def _has_timed_out(self, row: MemberRow, seen_at: UnixSeconds | None) -> bool:
+        timeout_s = self._get_member_heartbeat_timeout_s(row)
+        return seen_at is not None and self._now - seen_at > timeout_s
 
     def _get_member_heartbeat_timeout_s(self, row: MemberRow) -> int:
         return self._roster.node.presence.get_timeout_s(row.member_id, self._silent_s)
@@ -184,5 +193,6 @@ def build_local_node_summary(roster: RosterState, now: UnixSeconds) -> MemberLis
         delivery="expired" if expired else own.state,
         survives_until=end.at if end is not None else None,
         served_detail=own.detail or own.damage,
+        serving_until=serving,
         ends_first=end.part if end is not None else "certificate",
     )

@@ -17,13 +17,16 @@ from broker.node.logic.presence import compute_member_liveness_state
 from broker.node.presence import compute_possibly_online_timeout_s
 from broker.pki.chain import parse_der_certificate
 from broker.policy.renewal_schedule import BACKDATE_S
+from broker.renewal.deployed_certificates import list_certificates_in_use
 from broker.replication.standbys import describe_standbys
+from broker.roster.deployments import iter_failing_ssh
 from broker.roster.member_views import build_local_node_summary
 from broker.ssh import health as ssh
 from broker.status.ca_outage_tolerance import find_first_expiring_member
 from broker.status.logic.counts import MemberCounter
 from broker.status.node import list_workers
 from broker.status.state import StatusState
+from broker.status.warnings import list_deployment_overview
 from broker.units import Millis, UnixSeconds
 from broker.wire.ids import Service
 from broker.wire.metrics import GetMetrics, HostMetrics, Metric, MetricSample, MetricsView
@@ -190,7 +193,7 @@ def collect_journal_and_backup_metrics(
 def _collect_guest_metrics(status: StatusState, now: UnixSeconds) -> Iterator[MetricSample]:
     yield make_metric_sample(Metric.GUESTS, status.ledger.count_guests())
     expiries: dict[str, int] = {}
-    for row in status.ledger.list_guest_certs_by_expiry(now, GUESTS_MAX):
+    for row in list_certificates_in_use(status.node, now, GUESTS_MAX):
         expiries.setdefault(row.holder, row.not_after)
     for label, not_after in expiries.items():
         yield make_metric_sample(Metric.GUEST_NOT_AFTER_TIMESTAMP_SECONDS, not_after, label)
@@ -199,11 +202,25 @@ def _collect_guest_metrics(status: StatusState, now: UnixSeconds) -> Iterator[Me
 def _collect_ssh_metrics(status: StatusState, now: UnixSeconds) -> Iterator[MetricSample]:
     if not ssh.is_ssh_in_use(status.node):
         return
-    yield make_metric_sample(Metric.SSH_HOSTS_FAILING, len(ssh.find_failing_ssh_hosts(status.node)))
+    yield make_metric_sample(
+        Metric.SSH_HOSTS_FAILING, len(list(iter_failing_ssh(status.node, now)))
+    )
     for usage in ("host", "user"):
         rows = ssh.list_active_ssh_certificates(status.node, usage, now)
         for holder, at in {row.holder: row.not_after for row in reversed(rows)}.items():
             yield make_metric_sample(Metric.SSH_NOT_AFTER_TIMESTAMP_SECONDS, at, usage, holder)
+
+
+def _collect_deployment_metrics(status: StatusState, now: UnixSeconds) -> Iterator[MetricSample]:
+    entries = list_deployment_overview(status, now)
+    yield make_metric_sample(Metric.DEPLOYMENTS_FAILING, sum(bool(e.problem) for e in entries))
+    for entry in entries:
+        labels = (entry.host, entry.kind, entry.name)
+        if entry.problem:
+            yield make_metric_sample(Metric.DEPLOYMENT_FAILING, 1, *labels, entry.state, entry.step)
+        if entry.not_after is not None:
+            expiry = Metric.DEPLOYMENT_NOT_AFTER_TIMESTAMP_SECONDS
+            yield make_metric_sample(expiry, entry.not_after, *labels)
 
 
 def collect_mesh_metrics(
@@ -292,6 +309,7 @@ def _collect_metrics_from_ledger(
     samples = (
         *collect_journal_and_backup_metrics(status, caller),
         *collect_mesh_metrics(status, hosts, caller.now),
+        *_collect_deployment_metrics(status, now),
         *collect_outage_tolerance_metrics(status, now),
         *collect_queue_depth_metrics(status, now),
     )

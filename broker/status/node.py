@@ -10,6 +10,7 @@ from broker.errors import StorageError
 from broker.failover.post_restore import format_restore_warning_if_blocked
 from broker.node.peer_auth import get_mesh_domain, get_primary_endpoint
 from broker.processes.logic.liveness import RegisteredWorker
+from broker.renewal.deployed_certificates import list_certificates_in_use
 from broker.replication.standbys import describe_standbys
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
 from broker.status.ca_outage_tolerance import build_outage_tolerance_view
@@ -20,6 +21,7 @@ from broker.status.warnings import (
     collect_warnings,
     find_key_holders_not_answering,
     get_replication_lag_if_over_limit,
+    list_deployment_overview,
 )
 from broker.units import Millis, UnixSeconds
 from broker.wire import node as wire
@@ -124,13 +126,14 @@ def _build_status_view(
         outage = build_outage_tolerance_view(status, mesh, caller.now)
         survives_until = outage.survives_until
     pending = status.ledger.count_pending_approvals() if mesh is not None else 0
+    deployments = list_deployment_overview(status, caller.now)
     return wire.StatusView(
         node=node,
         enrollment_open=bool(mesh and mesh.enrollment_open),
         approvals_pending=pending,
         members=members,
         member_count=count,
-        warnings=collect_warnings(status, outage, caller),
+        warnings=collect_warnings(status, outage, deployments, caller),
         survives_until=survives_until,
         own=own,
         now=caller.now,
@@ -140,6 +143,7 @@ def _build_status_view(
         outage=outage,
         guests=_build_guests_summary(status, caller) if mesh is not None else None,
         unreachable=tuple(find_key_holders_not_answering(status, caller)),
+        deployments=deployments,
     )
 
 
@@ -147,7 +151,7 @@ def _build_guests_summary(status: StatusState, caller: Caller) -> wire.GuestsSum
     count = status.ledger.count_guests()
     if not count:
         return None
-    first = next(iter(status.ledger.list_guest_certs_by_expiry(caller.now, 1)), None)
+    first = next(iter(list_certificates_in_use(status.node, caller.now, 1)), None)
     if first is None:
         return wire.GuestsSummary(count)
     return wire.GuestsSummary(count, first.holder, UnixSeconds(first.not_after))

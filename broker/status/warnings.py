@@ -39,12 +39,14 @@ from broker.renewal.local_retry import (
     is_own_certificate_not_yet_valid,
 )
 from broker.replication.reviews import iter_review_warnings
+from broker.roster import deployments
 from broker.roster.member_views import MemberSummaryBuilder
 from broker.runtime.duration import format_duration_floor
 from broker.runtime.formatting import format_rfc3339
 from broker.ssh.health import iter_ssh_warnings
 from broker.status.state import StatusState
 from broker.units import UnixSeconds
+from broker.wire.deployments import Deployment
 from broker.wire.node import MemberListEntry, OutageToleranceView
 from broker.wire.rejoin_hint import format_rejoin_hint
 from broker.wire.watchdog import SupervisedProcessEntry
@@ -76,6 +78,12 @@ def _iter_member_rows_with_cert_problems(
     yield from status.ledger.members_due_for_renewal(now, PROBLEMS_PER_KIND_MAX)
 
 
+def list_deployment_overview(status: StatusState, now: UnixSeconds) -> tuple[Deployment, ...]:
+    """Return this node's deployments and, on the primary, all others that need attention."""
+    troubled = iter_members_with_cert_problems(status, now) if status.node.role == "primary" else ()
+    return deployments.list_overview(status.roster, troubled, now)
+
+
 WARNINGS_MAX = 50
 UNKNOWN_HOSTS_SHOWN = 4
 GRACE_HINT_THRESHOLD = 2
@@ -87,16 +95,20 @@ DOWN_STATES = frozenset({"FATAL", "BACKOFF", "EXITED", "STOPPED", "UNKNOWN"})
 CRASH_LOOP_THRESHOLD = 3
 """Number of consecutive quick exits that triggers a crash loop warning."""
 
-REASON_LENGTH_MAX = 400
 TEXT_LENGTH_MAX = 1024
 """The length limit of the `Text` wire type. A longer warning would make the status undecodable."""
 
 
 def collect_warnings(
-    status: StatusState, outage: OutageToleranceView | None, caller: Caller
+    status: StatusState,
+    outage: OutageToleranceView | None,
+    overview: Iterable[Deployment],
+    caller: Caller,
 ) -> tuple[str, ...]:
     """Return the warnings of this node and, on a CA node, of its mesh."""
     warnings = [*_node_warnings(status, caller), *_iter_process_warnings(status, caller)]
+    # Those of host certificates are listed with the other warnings about their host.
+    warnings.extend(entry.warning for entry in overview if entry.problem and entry.kind != "host")
     if status.node.role == "primary":
         for member in iter_members_with_cert_problems(status, caller.now):
             warnings.extend(_collect_member_warnings(member, caller))
@@ -384,12 +396,11 @@ def _describe_process_exit(process: SupervisedProcessEntry) -> str:
 
 def _collect_member_warnings(member: MemberListEntry, caller: Caller) -> Iterable[str]:
     """Yield the warnings for an active member, based on its last report."""
-    host = member.host
-    if member.delivery == "expired":
-        yield f"{host}'s certificate has expired: certmesh member show {host}"
+    host, deployment = member.host, deployments.describe_host(member, caller.now)
+    if deployment.problem:
+        yield deployment.warning
+    if deployment.state == "expired":
         return
-    if member.served in {"stale", "failed"} or member.delivery == "stale":
-        yield _format_deployment_warning(member, caller)
     if member.last_error and member.last_error != member.served_detail:
         yield f"renewing {host} failed: {member.last_error}"
     if _is_renewal_overdue(member, caller):
@@ -420,26 +431,10 @@ def _collect_expired_hosts_warnings(status: StatusState, caller: Caller) -> Iter
 
 
 def _collect_guest_expiry_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
-    for guest in find_guests_overdue_for_renewal(status.ledger, caller.now)[:PROBLEMS_PER_KIND_MAX]:
+    for guest in find_guests_overdue_for_renewal(status.node, caller.now)[:PROBLEMS_PER_KIND_MAX]:
         left_s = guest.not_after - caller.now
         when = f"expires in {format_duration_floor(left_s)}" if left_s > 0 else "has expired"
         yield f"the certificate of guest {guest.label} {when}: {guest.command}"
-
-
-def _format_deployment_warning(member: MemberListEntry, caller: Caller) -> str:
-    host = member.host
-    if member.served not in {"stale", "failed"}:
-        return f"{host} still serves its previous certificate: certmesh member show {host}"
-    detail = str(member.served)
-    if member.served_at is not None:
-        detail += f" {format_duration_floor(max(0, caller.now - member.served_at))} ago"
-    if member.served_detail:
-        detail += f": {member.served_detail[:REASON_LENGTH_MAX]}"
-    deploy_failed = member.served == "failed" and member.served_serial == member.serial
-    problem = (
-        "failed to deploy its newest certificate" if deploy_failed else "serves an old certificate"
-    )
-    return f"{host} {problem} ({detail}): certmesh hook log, on {host}"
 
 
 def _collect_outage_tolerance_warnings(

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from broker.wire import ids
-from broker.wire.base import Body
+from broker.wire.base import Body, Reply, Request
 
 DEPLOYMENTS_MAX = 64
 """Limit on the service certificates of one node, so that a report always lists all of them."""
@@ -38,3 +38,71 @@ class DeploymentReport(Body, frozen=True):
 
 
 DeploymentReports = Annotated[tuple[DeploymentReport, ...], Meta(max_length=DEPLOYMENTS_MAX)]
+
+REPORTS_BYTES_MAX = 32_768
+"""The texts of a node's reports are shortened until their JSON has this size."""
+
+
+class DeploymentExchange(Body, frozen=True):
+    """The part of a heartbeat, or of its reply, that keeps the peer's copy of a report current.
+
+    `digest` identifies the sender's own reports, and is empty until it has any. `held` is the
+    digest of the sender's copy of the peer's reports. `reports` is null unless the peer's copy
+    differs, so the size of an idle heartbeat does not grow with the number of services.
+    """
+
+    digest: ids.Hex = ""
+    held: ids.Hex = ""
+    reports: DeploymentReports | None = None
+
+
+DeploymentKind = Literal["host", "service", "ssh"]
+DeploymentState = Literal["unknown", "waiting", "served", "installed", "stale", "failed", "expired"]
+"""A `ServedState`, or `waiting` (for approval, or for the service to start), or `expired`."""
+
+
+class Deployment(Body, frozen=True):
+    """One certificate that a host deploys: its own, a service's, or its SSH host certificate.
+
+    `name` is the label of a service, and otherwise the same as `kind`. `serial` and `not_after`
+    describe the certificate that is really deployed. `problem` is a sentence if the deployment
+    needs attention, and empty otherwise; `hint` then says what to do. If the host is `offline`, the
+    state is the last one that it reported.
+    """
+
+    host: ids.Host
+    kind: DeploymentKind
+    name: ids.Host
+    state: DeploymentState
+    step: DeploymentStep = ""
+    detail: ids.Text = ""
+    serial: ids.Hex = ""
+    not_after: ids.UnixSeconds | None = None
+    place: ids.Text = ""
+    probes: tuple[ids.Text, ...] = ()
+    offline: bool = False
+    problem: ids.Text = ""
+    hint: ids.Text = ""
+
+    @property
+    def warning(self) -> str:
+        """The problem with its hint, or "" if there is none."""
+        return ": ".join(filter(None, (self.problem, self.hint)))
+
+
+class ListDeployments(Request, frozen=True, tag="list-deployments"):
+    """List the deployments of up to `limit` hosts after the host `after`, or those of `host`.
+
+    A plain member knows only its own.
+    """
+
+    host: ids.Text = ""
+    after: ids.Text = ""
+    limit: ids.Count = 50
+
+
+class DeploymentsView(Reply, frozen=True, tag="deployments-view"):
+    """A page of deployments, by host. `next_after` is empty on the last one."""
+
+    deployments: tuple[Deployment, ...]
+    next_after: ids.Text = ""

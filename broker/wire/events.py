@@ -44,3 +44,7 @@ class CertificateChanged(Event, frozen=True, tag="certificate-moved"):
 
 class RosterSyncRequested(Event, frozen=True, tag="sync-wanted"):
     """This node has data to fetch from, or send to, the primary."""
+
+
+class DeploymentsChanged(Event, frozen=True, tag="deployments-changed"):
+    """A key holder lacks this node's latest deployment reports."""

@@ -24,6 +24,8 @@ class CertificateListEntry(Body, frozen=True):
     if the ledger has no record of its issuance. `method` is how it is renewed: `node`, `acme` or
     `manual`. `state` is `active`, `superseded`, `revoked` or `expired`. For an active SSH host
     certificate, `served` is what its host reports about sshd: `served`, `stale` or `unverified`.
+    `deployed` says whether a member or service uses this certificate, and is null if its host has
+    not reported that.
     """
 
     serial: Hex
@@ -37,6 +39,7 @@ class CertificateListEntry(Body, frozen=True):
     revoked_at: UnixSeconds | None = None
     reason: Text = ""
     served: Text = ""
+    deployed: bool | None = None
 
 
 class ListCertificates(Request, frozen=True, tag="list-certificates"):

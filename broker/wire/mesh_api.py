@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from broker.wire import ids
 from broker.wire.base import Body, RedactedRepr, with_schema_name
+from broker.wire.deployments import DeploymentExchange
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, NodeEndpoint
 from broker.wire.signed_statements import (
     JournalHeadPosition,
@@ -88,6 +89,7 @@ class HeartbeatBody(Body, frozen=True):
     fact_level: ids.Count = 0
     timer_s: Annotated[int, Meta(ge=0, le=INTERVAL_S_MAX)] = 0
     ssh: SSHHostReport | None = None
+    deployments: DeploymentExchange | None = None
 
 
 @with_schema_name("RekeyBody")

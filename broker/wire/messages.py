@@ -11,6 +11,7 @@ from broker.wire import (
     authority,
     backup,
     base,
+    deployments,
     enrollment,
     events,
     failover,
@@ -40,7 +41,7 @@ from broker.wire.ids import Count, RequestId
 _MODULES = (
     *(acme, approval, audit, authority, backup, base, enrollment, failover, failover_probes),
     *(guests, inventory, liveness, metrics, node, notifications, policy, remote_workers, renewal),
-    revocation_reports,
+    *(deployments, revocation_reports),
     *(replication, rollover, roster, key_slots, ssh, tokens, watchdog, work),
 )
 """Every module that defines requests or replies. Messages defined elsewhere cannot be decoded."""
@@ -76,6 +77,7 @@ AnyEvent = (
     | events.RoleChanged
     | events.CertificateChanged
     | events.RosterSyncRequested
+    | events.DeploymentsChanged
 )
 
 

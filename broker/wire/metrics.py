@@ -137,6 +137,20 @@ class Metric(Enum):
         ("usage", "holder"),
     )
     SSH_HOSTS_FAILING = "gauge", "Members on which SSH needs attention. Absent until SSH is used."
+    DEPLOYMENTS_FAILING = (
+        "gauge",
+        "Deployments that need attention: in the mesh on the primary, otherwise on this node.",
+    )
+    DEPLOYMENT_FAILING = (
+        "gauge",
+        "1 for each host, service or SSH deployment that needs attention; absent otherwise.",
+        ("host", "kind", "name", "state", "step"),
+    )
+    DEPLOYMENT_NOT_AFTER_TIMESTAMP_SECONDS = (
+        "gauge",
+        "Expiry of the deployed certificate, for this node's deployments and the failing ones.",
+        ("host", "kind", "name"),
+    )
     MEMBER_LAST_SEEN_TIMESTAMP_SECONDS = "gauge", "Time of a member's last heartbeat.", ("host",)
     MEMBER_CLOCK_SKEW_SECONDS = (
         "gauge",

@@ -2,6 +2,7 @@
 
 from broker.wire import ids
 from broker.wire.base import Body, Reply, Request, with_schema_name
+from broker.wire.deployments import Deployment
 from broker.wire.expiry_dates import ExpiringPart
 from broker.wire.failover import StandbyListEntry
 from broker.wire.watchdog import PendingProcessRestart, SupervisedProcessEntry
@@ -166,7 +167,8 @@ class MemberListEntry(Body, frozen=True):
     `delivery` is the status of its certificate. Without a CA, its services keep working until
     `survives_until`, when `ends_first` expires. This uses the certificate that is actually served.
     `served_detail` says why that has not been the latest one since `served_at`. `timer_s` is the
-    interval of a timer member, or 0.
+    interval of a timer member, or 0. `serving_until` is the expiry of the served certificate.
+    `offline` is true if its heartbeats have stopped, whatever its `state`.
     """
 
     host: ids.Host
@@ -190,6 +192,8 @@ class MemberListEntry(Body, frozen=True):
     served_at: ids.UnixSeconds | None = None
     ends_first: ExpiringPart = "certificate"
     timer_s: ids.Count = 0
+    serving_until: ids.UnixSeconds | None = None
+    offline: bool = False
 
 
 @with_schema_name("OutageView")
@@ -227,6 +231,7 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     `members` is the roster on a key holder, and only this node elsewhere. `warnings` are full
     sentences. `survives_until` is how long all active members keep working without a CA. On a
     plain member, `unreachable` lists the key holders that no longer answer its heartbeats.
+    `deployments` has all of this node's and, on the primary, the others that need attention.
     """
 
     node: NodeView
@@ -242,6 +247,7 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     outage: OutageToleranceView | None = None
     guests: GuestsSummary | None = None
     unreachable: tuple[ids.Host, ...] = ()
+    deployments: tuple[Deployment, ...] = ()
 
 
 class GetStatus(Request, frozen=True, tag="get-status"):

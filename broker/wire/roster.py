@@ -6,6 +6,7 @@ from msgspec import Meta
 
 from broker.wire import ids
 from broker.wire.base import Body, Reply, Request, with_schema_name
+from broker.wire.deployments import DeploymentExchange
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, MemberListEntry, NodeEndpoint
 from broker.wire.policy import Fraction
 from broker.wire.signed_statements import (
@@ -259,6 +260,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
         missed: The key holders that have not responded to it for a grace period.
         timer_s: The interval between the runs of a timer member, or 0 for a full node.
         fact_level: The newest fact level that it can read, or 0 from releases that do not say.
+        deployments: The state of its service certificates, or None from older releases.
     """
 
     peer: AuthenticatedPeer
@@ -284,6 +286,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
     fact_level: ids.Count = 0
     timer_s: Annotated[int, Meta(ge=0, le=INTERVAL_S_MAX)] = 0
     ssh: SSHHostReport | None = None
+    deployments: DeploymentExchange | None = None
 
 
 class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
@@ -314,6 +317,7 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     fact_level: ids.Count = 0
     renew_serial: ids.Hex = ""
     wants_bundle: bool = False
+    deployments: DeploymentExchange | None = None
 
 
 class GetHeartbeatPlan(Request, frozen=True, tag="prepare-heartbeat"):
@@ -321,7 +325,10 @@ class GetHeartbeatPlan(Request, frozen=True, tag="prepare-heartbeat"):
 
 
 class HeartbeatPlan(Reply, frozen=True, tag="heartbeat-plan"):
-    """The contents and targets of the next heartbeat. With no targets, none is sent."""
+    """The contents and targets of the next heartbeat. With no targets, none is sent.
+
+    Only the targets in `deployments_for` need the reports in `deployments`.
+    """
 
     targets: tuple[NodeEndpoint, ...]
     pin: ids.Hex
@@ -344,6 +351,8 @@ class HeartbeatPlan(Reply, frozen=True, tag="heartbeat-plan"):
     missed: Annotated[tuple[ids.Host, ...], Meta(max_length=UNREACHABLE_KEY_HOLDERS_MAX)] = ()
     fact_level: ids.Count = 0
     ssh: SSHHostReport | None = None
+    deployments: DeploymentExchange | None = None
+    deployments_for: tuple[ids.Host, ...] = ()
 
 
 class ReportHeartbeatReply(Request, frozen=True, tag="note-heartbeat"):

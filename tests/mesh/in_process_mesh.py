@@ -41,6 +41,7 @@ from broker.wire.backup import (
     SubmitBundleFetchedAfterRestore,
 )
 from broker.wire.base import Ack, Reply, Request
+from broker.wire.deployments import DeploymentReport
 from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer
 from broker.wire.fact_levels import BASE_LEVEL, SSH_LEVEL
 from broker.wire.failover import NominateStandby
@@ -98,6 +99,7 @@ from tests.mesh.in_process_broker import (
     peer_from_certificate,
 )
 from workers.failover.logic import make_probe_result
+from workers.heartbeat.logic import build_heartbeat, omit_unneeded_reports
 
 R = TypeVar("R", bound=Reply)
 STEP_MS = 500
@@ -163,6 +165,7 @@ class InProcessNode:
     peer: AuthenticatedPeer
     ticks: PeriodicTasks
     down: bool = False
+    deployments: tuple[DeploymentReport, ...] = ()
 
     def ask(self, service: Service, request: Request, kind: type[R]) -> R:
         """Send a request to this node's broker and return the reply."""
@@ -210,7 +213,13 @@ class InProcessNode:
     def report_own_certificate(self) -> None:
         """Report the node's certificate to its broker, as the renewal worker does at startup."""
         note = ReportOwnCertificate(
-            True, self.peer.serial, wall_clock_s(), self.peer.not_after, "installed", ""
+            True,
+            self.peer.serial,
+            wall_clock_s(),
+            self.peer.not_after,
+            "installed",
+            "",
+            deployments=self.deployments,
         )
         self.ask(Service.RENEWAL, note, Ack)
 
@@ -363,6 +372,7 @@ class InProcessMesh:
         """Simulate one iteration of the heartbeat worker."""
         plan = node.ask(Service.HEARTBEAT, GetHeartbeatPlan(), HeartbeatPlan)
         level = BASE_LEVEL if node.host in self.outdated else self.levels.get(node.host)
+        beat = build_heartbeat(plan, wall_clock_s())
         for target in plan.targets:
             request = RecordHeartbeat(
                 peer=node.peer,
@@ -386,6 +396,9 @@ class InProcessMesh:
                 missed=plan.missed,
                 timer_s=self.timers.get(node.host, 0),
                 ssh=plan.ssh,
+                deployments=None
+                if level
+                else omit_unneeded_reports(beat, plan, target.host).deployments,
                 fact_level=_get_reported_level(level) if level else plan.fact_level,
             )
             try:
@@ -400,7 +413,9 @@ class InProcessMesh:
             if target.host in self.levels:
                 tells = None if self.levels[target.host] == BASE_LEVEL else answer.tells
                 reported = _get_reported_level(self.levels[target.host])
-                answer = msgspec.structs.replace(answer, fact_level=reported, tells=tells)
+                answer = msgspec.structs.replace(
+                    answer, fact_level=reported, tells=tells, deployments=None
+                )
             node.ask(Service.HEARTBEAT, ReportHeartbeatReply(target.host, answer), Ack)
 
     def sync(self, node: InProcessNode) -> str:

@@ -36,6 +36,7 @@ from broker.wire.watchdog import RestartProcess
 from workers.console.audit import AUDIT_ROUTES
 from workers.console.backups import BACKUP_ROUTES
 from workers.console.composite_handlers import RUNS_SHOWN, LocalNodeAPIHandler
+from workers.console.deployments import DEPLOYMENT_ROUTES
 from workers.console.failover import FAILOVER_ROUTES
 from workers.console.guests import ACME_ROUTES, GUEST_ROUTES
 from workers.console.inventory import INVENTORY_ROUTES
@@ -312,6 +313,7 @@ BROKER_ROUTES = (
     + ROSTER_ROUTES
     + GUEST_ROUTES
     + INVENTORY_ROUTES
+    + DEPLOYMENT_ROUTES
     + SSH_ROUTES
     + FAILOVER_ROUTES
     + AUDIT_ROUTES

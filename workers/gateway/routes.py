@@ -4,6 +4,7 @@ import ssl
 
 from broker.wire import enrollment as wire
 from broker.wire.base import Ack
+from broker.wire.deployments import REPORTS_BYTES_MAX
 from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe
 from broker.wire.guests import IssueServiceCertificate, RenewServiceBody
 from broker.wire.mesh_api import (
@@ -194,6 +195,7 @@ def _build_heartbeat_request(request: HTTPRequest) -> RecordHeartbeat:
         missed=body.missed,
         timer_s=body.timer_s,
         ssh=body.ssh,
+        deployments=body.deployments,
         fact_level=body.fact_level,
     )
 
@@ -376,7 +378,7 @@ MESH_ROUTES = (
         path="/v1/heartbeat",
         summary="Send a member heartbeat. The reply identifies the primary.",
         body=HeartbeatBody,
-        body_bytes=GOSSIP_BODY_BYTES,
+        body_bytes=GOSSIP_BODY_BYTES + REPORTS_BYTES_MAX,
         build_request=_build_heartbeat_request,
         reply=HeartbeatAnswer,
     ),

@@ -6,6 +6,8 @@ targets are therefore filtered by host name here as well as in the broker.
 
 from collections.abc import Iterable, Sequence
 
+from msgspec.structs import replace
+
 from broker.units import UnixSeconds
 from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import NodeEndpoint
@@ -66,7 +68,15 @@ def build_heartbeat(plan: HeartbeatPlan, now: UnixSeconds, timer_s: int = 0) -> 
         timer_s=timer_s,
         ssh=plan.ssh,
         fact_level=plan.fact_level,
+        deployments=plan.deployments,
     )
+
+
+def omit_unneeded_reports(beat: HeartbeatBody, plan: HeartbeatPlan, host: str) -> HeartbeatBody:
+    """Return the heartbeat for `host`, without the deployment reports unless it needs them."""
+    if beat.deployments is None or beat.deployments.reports is None or host in plan.deployments_for:
+        return beat
+    return replace(beat, deployments=replace(beat.deployments, reports=None))
 
 
 def compute_next_heartbeat_delay_ms(answers: Iterable[HeartbeatAnswer], interval_ms: int) -> int:

@@ -20,7 +20,7 @@ from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.units import UnixSeconds
 from broker.wire.base import Ack, Event
-from broker.wire.events import CertificateChanged, RoleChanged
+from broker.wire.events import CertificateChanged, DeploymentsChanged, RoleChanged
 from broker.wire.ids import Service
 from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import Membership, NodeEndpoint
@@ -37,6 +37,7 @@ from workers.heartbeat.logic import (
     compute_clock_skew_s,
     compute_next_heartbeat_delay_ms,
     get_reason_to_skip_heartbeat,
+    omit_unneeded_reports,
     select_heartbeat_recipients,
 )
 from workers.shared.log_dedup import LogDeduplicator
@@ -60,7 +61,7 @@ class HeartbeatLoop:
     """The heartbeat worker's loop."""
 
     service = Service.HEARTBEAT
-    wake_events: tuple[type[Event], ...] = (RoleChanged, CertificateChanged)
+    wake_events: tuple[type[Event], ...] = (RoleChanged, CertificateChanged, DeploymentsChanged)
 
     def __init__(
         self,
@@ -95,8 +96,7 @@ class HeartbeatLoop:
             return IterationResult(state=reason)
         self._skipped_last = False
         waiter = InterruptibleWait(ctx, INTERRUPT_GRACE_MS)
-        heartbeat = build_heartbeat(plan, self._wall(), self._timer_s)
-        replies = self._send_heartbeats(ctx, waiter, targets, heartbeat)
+        replies = self._send_heartbeats(ctx, waiter, targets, plan)
         if ctx.stopping():
             return IterationResult()
         if waiter.interrupted:
@@ -114,12 +114,18 @@ class HeartbeatLoop:
         ctx: WorkerContext,
         waiter: InterruptibleWait,
         targets: tuple[NodeEndpoint, ...],
-        heartbeat: HeartbeatBody,
+        plan: HeartbeatPlan,
     ) -> "HeartbeatResponses":
         """Send the heartbeat to all targets and handle each response as it arrives."""
         replies = HeartbeatResponses()
         on_response = partial(self._handle_response, ctx, replies)
-        calls = {target.host: partial(_post_heartbeat, target, heartbeat) for target in targets}
+        beat = build_heartbeat(plan, self._wall(), self._timer_s)
+        calls = {
+            target.host: partial(
+                _post_heartbeat, target, omit_unneeded_reports(beat, plan, target.host)
+            )
+            for target in targets
+        }
         self._fanout.close_idle_sessions_except(set(calls))
         answers = self._fanout.call_peers_in_parallel(
             calls, waiter, compute_request_timeout_ms(self.period_ms), on_response

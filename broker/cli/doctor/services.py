@@ -1,4 +1,4 @@
-"""Check that this host's services present the live certificate, not an older one."""
+"""Check that services present their live certificate, and that no deployment is failing."""
 
 from collections.abc import Iterator
 
@@ -7,6 +7,7 @@ import msgspec
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.certificates import fetch_leaf_from_probe_target, read_leaf_summary
+from broker.cli.terminal.check_output import State
 from broker.errors import MalformedMessageError, PeerUnreachableError
 from broker.runtime.formatting import short_serial
 from broker.runtime.probe_target import parse_tls_probe_target
@@ -61,6 +62,28 @@ def evaluate_served_certificates(
             yield Finding(NAME, "fail", detail, f"reload that service; see {hook_log}")
         else:
             yield Finding(NAME, "ok", f"{result.target} serves the live certificate")
+
+
+def check_deployments(node: DoctorContext) -> Iterator[Finding]:
+    """Report this node's service and SSH deployments and, on the primary, failing ones elsewhere.
+
+    Other checks inspect this node's host certificate directly.
+    """
+    if node.status is None:
+        return  # the check of the processes reports that
+    own_host = node.status.node.host
+    for entry in node.status.deployments:
+        if entry.host != own_host:
+            yield Finding("deployments", "warn", entry.problem, entry.hint)
+        elif entry.kind == "host":
+            continue
+        elif entry.problem:
+            state: State = "warn" if entry.state == "waiting" else "fail"
+            yield Finding("deployments", state, entry.problem, entry.hint)
+        elif entry.state == "unknown":
+            yield Finding("deployments", "skip", f"{entry.name} has not been checked yet")
+        else:
+            yield Finding("deployments", "ok", f"{entry.name} is {entry.state}")
 
 
 def _probe_served_certificate(target: str, name: str) -> ServedSerialProbeResult:

@@ -28,6 +28,9 @@ SHORT_VALIDITY_S = 7 * DAY_S
 DETAIL_LENGTH_MAX = 500
 GUEST_SUBJECT_PREFIX = "guest:"
 """Marks the subject of an alert that is about a guest, although its event is usually a member's."""
+SERVICE_SUBJECT_PREFIX = "service:"
+ALERTS_PER_EVENT_MAX = 1_024
+"""Limit on stored alerts per event type. Beyond it, the operator already knows of the outage."""
 
 RECOVERABLE_EVENTS: tuple[NoticeEvent, ...] = (
     "renewal.failed",
@@ -113,6 +116,17 @@ class AlertChanges(msgspec.Struct, frozen=True):
     resolved: tuple[Alert, ...] = ()
     recovered: tuple[NoticeEvent, ...] = ()
     was_notified: bool = False
+
+
+def format_service_subject(member_id: str, label: str) -> str:
+    """Return the subject of the alerts about the deployment of one of a member's services."""
+    return f"{SERVICE_SUBJECT_PREFIX}{member_id}:{label}"
+
+
+def parse_service_subject(about: str) -> tuple[str, str]:
+    """Return the member ID and the label in the subject of a service's alert."""
+    member_id, _, label = about.removeprefix(SERVICE_SUBJECT_PREFIX).partition(":")
+    return member_id, label
 
 
 def compute_expiry_alert_thresholds_s(

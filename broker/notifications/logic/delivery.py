@@ -10,7 +10,7 @@ from types import MappingProxyType
 import msgspec
 from msgspec.structs import replace
 
-from broker.notifications.logic.alerts import DAY_S, Alert, sanitize_line
+from broker.notifications.logic.alerts import DAY_S, Alert, parse_service_subject, sanitize_line
 from broker.notifications.logic.messages import TEXTS, get_alert_text
 from broker.units import Millis, UnixSeconds
 from broker.wire.notifications import NoticeEvent, Notification, NotificationOutboxEntry
@@ -159,7 +159,8 @@ class NotificationBuilder(msgspec.Struct, frozen=True):
         left_s = int(alert.mark) - self.now if alert.mark else None
         text = get_alert_text(alert)
         left = format_time_remaining(left_s or 0)
-        values = {"host": alert.host, "detail": alert.detail, "left": left}
+        _, service = parse_service_subject(alert.about)
+        values = {"host": alert.host, "detail": alert.detail, "left": left, "service": service}
         hint = text.hint.format(**values)
         is_urgent = left_s is not None and left_s <= _URGENT_S.get(alert.event, 0)
         return Notification(

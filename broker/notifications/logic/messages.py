@@ -6,12 +6,19 @@ from types import MappingProxyType
 import msgspec
 from msgspec.structs import replace
 
-from broker.notifications.logic.alerts import GUEST_SUBJECT_PREFIX, PLANNED_PROMOTION_STEP, Alert
+from broker.notifications.logic.alerts import (
+    GUEST_SUBJECT_PREFIX,
+    PLANNED_PROMOTION_STEP,
+    SERVICE_SUBJECT_PREFIX,
+    Alert,
+)
 from broker.wire.notifications import NoticeEvent, Severity
 
 
 class AlertText(msgspec.Struct, frozen=True, kw_only=True):
     """Format strings for one event, which may use `{host}`, `{detail}` and `{left}`.
+
+    Those about a service may also use `{service}`.
 
     Attributes:
         summary: What happened.
@@ -197,10 +204,23 @@ GUEST_MISMATCH = replace(
     summary="guest {host} is not serving its current certificate",
     hint="install its newest certificate, then run: certmesh guest probe {host}",
 )
+SERVICE_SUMMARIES: Mapping[NoticeEvent, str] = MappingProxyType(
+    {
+        "renewal.failed": "certificate renewal is failing for service {service} on {host}",
+        "hook.failed": "{host} failed to deploy the certificate of service {service}",
+        "served.mismatch": "service {service} on {host} is not serving its new certificate",
+        "member.expired": "the deployed certificate of service {service} on {host} has expired",
+        "renewal.recovered": "service {service} on {host} has recovered",
+    }
+)
 
 
 def get_alert_text(alert: Alert) -> AlertText:
     """Return the format strings for a single alert."""
+    if alert.about.startswith(SERVICE_SUBJECT_PREFIX) and alert.event in SERVICE_SUMMARIES:
+        text = TEXTS[alert.event]
+        hint = text.hint and "on {host}: certmesh cert list"
+        return replace(text, summary=SERVICE_SUMMARIES[alert.event], hint=hint)
     if alert.event == "served.mismatch" and alert.about.startswith(GUEST_SUBJECT_PREFIX):
         return GUEST_MISMATCH
     is_planned = alert.event == "failover.promoted" and alert.step == PLANNED_PROMOTION_STEP

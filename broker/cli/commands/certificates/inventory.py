@@ -78,6 +78,13 @@ def _fetch_certificates(ctx: CLIContext, state: str, holder: str) -> list[Certif
         query["after"] = view.next_after
 
 
+def _format_state(entry: CertificateListEntry) -> str:
+    """Format a certificate's state, with a note if its host uses another than the newest."""
+    if entry.state == "active":
+        return "active, NOT DEPLOYED" if entry.deployed is False else "active"
+    return f"{entry.state}, STILL DEPLOYED" if entry.deployed else entry.state
+
+
 def _print_certificates(
     ctx: CLIContext, entries: list[CertificateListEntry], *, with_reasons: bool
 ) -> None:
@@ -85,7 +92,7 @@ def _print_certificates(
     header = ("REVOKED", "REASON") if with_reasons else ("STATE", "RENEWED BY")
     rows = []
     for entry in entries:
-        details = (entry.state, format_renewal_method(entry.method))
+        details = (_format_state(entry), format_renewal_method(entry.method))
         if with_reasons and entry.revoked_at is not None:
             details = (format_rfc3339(entry.revoked_at)[:10], entry.reason or "-")
         # Only an upper bound is known for a certificate that was revoked by serial number alone.

@@ -14,7 +14,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout, redraw_forever
 from broker.errors import UnavailableError
-from broker.runtime.duration import format_age, format_due_in, format_duration
+from broker.runtime.duration import format_age, format_due_in, format_duration, format_time_left
 from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import format_count, format_expiry
 from broker.runtime.health import collect_health_problems, get_primary_unresponsive_duration_s
@@ -24,6 +24,7 @@ from broker.runtime.standby_text import (
     list_standbys,
 )
 from broker.wire.audit import ComplianceView
+from broker.wire.deployments import Deployment
 from broker.wire.expiry_dates import ExpiringPart
 from broker.wire.node import GuestsSummary, OutageToleranceView, StatusView
 
@@ -139,10 +140,24 @@ def _print_status(ctx: CLIContext, view: StatusView, concerns: tuple[str, ...]) 
         more = view.member_count - len(view.members)
         screen.line(f"{more} more: {ctx.format_command('member list')}")
     screen.line()
+    # The member table already shows the host certificates.
+    if deployments := [entry for entry in view.deployments if entry.kind != "host"]:
+        rows = [_format_deployment_row(entry, view.now) for entry in deployments]
+        screen.print_table(("SERVICE", "HOST", "STATE", "CERTIFICATE"), rows)
+        screen.line()
     for concern in concerns:
         screen.line(f"warning   {concern}")
     if not concerns:
         screen.line("ok")
+
+
+def _format_deployment_row(entry: Deployment, now: int) -> tuple[str, ...]:
+    """Format a deployment. As in the member table, capitals mark what needs attention."""
+    state: str = "on disk" if entry.state == "installed" else entry.state
+    notes = ", ".join(filter(None, (entry.step, "host is away" if entry.offline else "")))
+    state = (state.upper() if entry.problem else state) + (f" ({notes})" if notes else "")
+    left = "-" if entry.not_after is None else format_time_left(entry.not_after, now)
+    return (entry.name, entry.host, state, left)
 
 
 def _build_status_summary_rows(view: StatusView, silent_s: int) -> list[tuple[str, str]]:

@@ -1,0 +1,90 @@
+"""The latest deployment reports of each member's services, including this node's own.
+
+Reports are never written to the journal. They are kept apart from presence, which is saved
+periodically, so that they are written only when they change.
+"""
+
+import hashlib
+from collections.abc import Iterable, KeysView
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.text import truncate
+from broker.wire.base import Body
+from broker.wire.deployments import REPORTS_BYTES_MAX, DeploymentReport
+
+TEXT_LENGTH_LIMITS = (1024, 256, 64, 16)
+DIGEST_BYTES = 8
+NEVER = 2**62
+
+
+class MemberDeployments(Body, frozen=True):
+    """One member's reports. None of them can need attention before `watch_from`."""
+
+    digest: str
+    reports: tuple[DeploymentReport, ...]
+    watch_from: int = NEVER
+
+
+def shorten_to_fit(reports: tuple[DeploymentReport, ...]) -> tuple[DeploymentReport, ...]:
+    """Shorten the texts of the reports as little as is needed to fit them in a heartbeat."""
+    for limit in TEXT_LENGTH_LIMITS:
+        if len(msgspec.json.encode(reports)) <= REPORTS_BYTES_MAX:
+            break
+        reports = tuple(
+            replace(
+                report,
+                detail=truncate(report.detail, limit),
+                place=truncate(report.place, limit),
+                probes=tuple(truncate(probe, limit) for probe in report.probes[: limit // 32]),
+            )
+            for report in reports
+        )
+    return reports
+
+
+def compute_digest(reports: tuple[DeploymentReport, ...]) -> str:
+    return hashlib.blake2b(msgspec.msgpack.encode(reports), digest_size=DIGEST_BYTES).hexdigest()
+
+
+class DeploymentTable:
+    """The reports by member ID.
+
+    Attributes:
+        unsaved: The members whose entry was changed or removed since it was last saved.
+        held_by: For each key holder that takes reports, the digest of its copy of this node's.
+    """
+
+    def __init__(self, rows: dict[str, MemberDeployments] | None = None) -> None:
+        self._rows = rows or {}
+        self.unsaved: set[str] = set()
+        self.held_by: dict[str, str] = {}
+
+    def get(self, member_id: str) -> MemberDeployments | None:
+        return self._rows.get(member_id)
+
+    def ids(self) -> KeysView[str]:
+        return self._rows.keys()
+
+    def get_digest(self, member_id: str) -> str:
+        row = self._rows.get(member_id)
+        return "" if row is None else row.digest
+
+    def find_report(self, member_id: str, label: str) -> DeploymentReport | None:
+        row = self._rows.get(member_id)
+        return next((r for r in row.reports if r.label == label), None) if row else None
+
+    def store(self, member_id: str, row: MemberDeployments) -> None:
+        self._rows[member_id] = row
+        self.unsaved.add(member_id)
+
+    def remove(self, member_ids: Iterable[str]) -> None:
+        for member_id in member_ids:
+            if self._rows.pop(member_id, None) is not None:
+                self.unsaved.add(member_id)
+
+    def list_watched_members(self, now: int) -> list[str]:
+        """Return the members with a report that is failing or due for renewal, worst first."""
+        watched = ((r.watch_from, key) for key, r in self._rows.items() if r.watch_from <= now)
+        return [member_id for _, member_id in sorted(watched)]

@@ -1,0 +1,103 @@
+"""Alerts for service deployments that fail or have expired, and for their recovery.
+
+They use the events of host certificates, so that existing subscriptions cover services too. A
+service that is only waiting raises no alert.
+"""
+
+from collections.abc import Iterable
+from functools import partial
+
+from msgspec.structs import replace
+
+from broker.core.batch import Batch
+from broker.ledger.ledger import Ledger
+from broker.ledger.notifications import AlertRow
+from broker.node.state import NodeState
+from broker.notifications.logic import alerts
+from broker.notifications.outbox import is_notification_enabled_for_event
+from broker.notifications.state import NotificationState
+from broker.roster.deployments import list_services
+from broker.units import UnixSeconds
+from broker.wire.deployments import Deployment
+from broker.wire.notifications import NoticeEvent
+
+MEMBERS_PER_SCAN = 32
+RECOVERED: NoticeEvent = "renewal.recovered"
+
+
+def update_for_mesh(
+    notifications: NotificationState, batch: Batch, stored: Iterable[AlertRow], now: UnixSeconds
+) -> None:
+    """Check the next page of members that may have a problem, and those with `stored` alerts."""
+    cursor = notifications.cursor
+    watched = notifications.node.deployments.list_watched_members(now)
+    start = cursor.deployments_offset if cursor.deployments_offset < len(watched) else 0
+    cursor.deployments_offset = start + MEMBERS_PER_SCAN
+    alerted = (alerts.parse_service_subject(row.about)[0] for row in stored)
+    for member_id in {*watched[start : start + MEMBERS_PER_SCAN], *alerted}:
+        member = notifications.ledger.member(member_id)
+        host = member.host if member is not None and member.state == "active" else ""
+        update_for_member(notifications, batch, member_id, host, now)
+
+
+def update_for_member(
+    notifications: NotificationState,
+    batch: Batch,
+    member_id: str,
+    host: str,
+    now: UnixSeconds,
+    *,
+    delegated: bool = False,
+) -> None:
+    """Make the stored alerts about a member's services match its reports.
+
+    `host` is empty if the member has left. With `delegated`, the primary sends the notifications.
+    """
+    node, prefix = notifications.node, alerts.format_service_subject(member_id, "")
+    if host and node.deployments.get(member_id) is None:
+        return  # alerts taken over from the previous primary stay until the member reports
+    stored: dict[str, dict[NoticeEvent, alerts.Alert]] = {}
+    for row in notifications.ledger.list_alerts_by_subject_prefix(prefix):
+        if row.event != RECOVERED:
+            stored.setdefault(row.about, {})[row.event] = alerts.Alert(*row)
+    entries = {prefix + e.name: e for e in list_services(node, member_id, host, now) if host}
+    for about in {*stored, *entries}:
+        entry, known = entries.get(about), stored.get(about, {})
+        current = _evaluate(node, member_id, entry, now) if entry else {}
+        if entry and not current and entry.state in {"unknown", "waiting"}:
+            continue  # not known to work again
+        changes = alerts.diff_alerts(known, current, active=entry is not None)
+        for alert in changes.raised:
+            if notifications.ledger.count_alerts(alert.event) < alerts.ALERTS_PER_EVENT_MAX:
+                _save(batch, replace(alert, told=delegated))
+        for alert in changes.resolved:
+            row = AlertRow(*alert.database_column_values)
+            batch.run_unreplicated_ledger_write(partial(Ledger.delete_alert, alert=row))
+        is_wanted = not delegated and is_notification_enabled_for_event(notifications, RECOVERED)
+        if changes.recovered and changes.was_notified and is_wanted:
+            detail = f"resolved: {', '.join(changes.recovered)}"
+            _save(batch, alerts.Alert(RECOVERED, about, host, now, detail=detail))
+
+
+def _evaluate(
+    node: NodeState, member_id: str, entry: Deployment, now: UnixSeconds
+) -> dict[NoticeEvent, alerts.Alert]:
+    """Return the alerts that apply to one service deployment."""
+    report = node.deployments.find_report(member_id, entry.name)
+    assert report is not None
+    events: list[NoticeEvent] = ["member.expired"] if entry.state == "expired" else []
+    if report.step == "issue":
+        events.append("renewal.failed")
+    elif report.state == "stale":
+        events.append("served.mismatch")
+    elif report.state == "failed" or report.step:
+        events.append("hook.failed")
+    text = f"the {entry.step} step failed: {entry.detail}" if entry.step else entry.detail
+    detail = alerts.sanitize_line(text, alerts.DETAIL_LENGTH_MAX)
+    about = alerts.format_service_subject(member_id, entry.name)
+    return {event: alerts.Alert(event, about, entry.host, now, detail=detail) for event in events}
+
+
+def _save(batch: Batch, alert: alerts.Alert) -> None:
+    row = AlertRow(*alert.database_column_values)
+    batch.run_unreplicated_ledger_write(partial(Ledger.save_alert, alert=row))

@@ -1,0 +1,288 @@
+"""The list of deployments: every host certificate, service certificate and SSH setup.
+
+`status`, `doctor`, the dashboard, metrics and alerts all take their entries from here, so they
+agree on what needs attention. The primary judges all members, other nodes only themselves.
+"""
+
+import shlex
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.authority.ssh_rollover import get_member_ssh_status_report
+from broker.core.batch import Batch
+from broker.core.caller import Caller
+from broker.core.handler import handler
+from broker.errors import NotFoundError
+from broker.node.state import NodeState
+from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
+from broker.roster.state import RosterState
+from broker.runtime.duration import format_age, format_duration_floor
+from broker.text import truncate
+from broker.units import UnixSeconds
+from broker.wire.deployments import (
+    Deployment,
+    DeploymentReport,
+    DeploymentState,
+    DeploymentStep,
+    DeploymentsView,
+    ListDeployments,
+)
+from broker.wire.ids import Service
+from broker.wire.node import MemberListEntry
+from broker.wire.ssh_trust import SSHHostReport
+
+HOSTS_MAX = 64
+"""Limit on the hosts of one page, and on those reported per kind of problem."""
+PAGE_BYTES_MAX = 200_000
+REASON_LENGTH_MAX = 400
+PROBLEM_LENGTH_MAX = 1024
+SSH_OUTDATED = "its SSH configuration is incomplete or out of date (sudo certmesh ssh enable)"
+
+
+@handler(by=Service.CONSOLE, reads=True)
+def list_deployments(
+    roster: RosterState, _batch: Batch, caller: Caller, request: ListDeployments
+) -> DeploymentsView:
+    """Return one page of deployments. A host's deployments are never split between pages.
+
+    Raises:
+        NotFoundError: This node knows no active member with the requested name.
+    """
+    limit = max(1, min(request.limit, HOSTS_MAX))
+    members = _list_members(roster, request, limit + 1, caller.now)
+    if request.host and not members:
+        raise NotFoundError(
+            f"this node knows no active member {request.host[:80]!r}", hint="certmesh status"
+        )
+    entries: list[Deployment] = []
+    size_bytes = 0
+    for number, member in enumerate(members):
+        if number == limit or size_bytes > PAGE_BYTES_MAX:
+            return DeploymentsView(tuple(entries), members[number - 1].host)
+        of_member = list_of_member(roster.node, member, caller.now)
+        entries += of_member
+        size_bytes += len(msgspec.msgpack.encode(of_member))
+    return DeploymentsView(tuple(entries))
+
+
+def _list_members(
+    roster: RosterState, request: ListDeployments, limit: int, now: UnixSeconds
+) -> list[MemberListEntry]:
+    node, ledger = roster.node, roster.ledger
+    if node.role not in {"primary", "standby"}:
+        own = build_local_node_summary(roster, now)
+        return [own] if own and request.host in {"", own.host} and own.host > request.after else []
+    builder = MemberSummaryBuilder(roster, now)
+    if not request.host:
+        rows = ledger.list_members_page(request.after, limit)
+        return [builder.build_member_list_entry(*row) for row in rows]
+    member = ledger.member_by_host(request.host)
+    if member is None:
+        return []
+    record = ledger.certificate(member.current_serial)
+    return [builder.build_member_list_entry(member, record[1] if record else None)]
+
+
+def list_overview(
+    roster: RosterState, troubled: Iterable[MemberListEntry], now: UnixSeconds
+) -> tuple[Deployment, ...]:
+    """Return this node's deployments and, on the primary, all others that need attention.
+
+    `troubled` are the members whose host certificate may have a problem.
+    """
+    node = roster.node
+    own = build_local_node_summary(roster, now)
+    if own is None:
+        return ()
+    entries = list_of_member(node, own, now)
+    others = chain(
+        (describe_host(member, now) for member in troubled),
+        _iter_failing_services(node, now),
+        iter_failing_ssh(node, now),
+    )
+    size_bytes = 0
+    for entry in others:
+        if entry.problem and entry.host != node.host:
+            entries.append(replace(entry, offline=entry.offline or _is_offline(roster, entry, now)))
+            size_bytes += len(msgspec.msgpack.encode(entry))
+            if size_bytes > PAGE_BYTES_MAX:
+                break
+    return tuple(entries)
+
+
+def _is_offline(roster: RosterState, entry: Deployment, now: UnixSeconds) -> bool:
+    member = roster.ledger.member_by_host(entry.host)
+    return member is not None and MemberSummaryBuilder(roster, now).is_offline(member)
+
+
+def list_of_member(node: NodeState, member: MemberListEntry, now: UnixSeconds) -> list[Deployment]:
+    """Return a member's host certificate, its services by label, and its SSH setup."""
+    if member.state == "revoked":
+        return []
+    entries = [
+        describe_host(member, now),
+        *list_services(node, member.member_id, member.host, now),
+    ]
+    if node.deployments.get(member.member_id) is None:  # an older release, or not heard from yet
+        granted = node.ledger.list_guests_owned_by_member(member.member_id)
+        entries += [Deployment(member.host, "service", g.label, "unknown") for g in granted]
+    if (report := get_member_ssh_status_report(node, member.member_id)) is not None:
+        entries.append(_describe_ssh(node, member.host, report, now))
+    return [replace(entry, offline=True) for entry in entries] if entries[0].offline else entries
+
+
+def list_services(node: NodeState, member_id: str, host: str, now: UnixSeconds) -> list[Deployment]:
+    """Return the service deployments that a member has reported, by label."""
+    row = node.deployments.get(member_id)
+    reports = {report.label: report for report in row.reports} if row else {}
+    return [_describe_service(host, reports[label], now) for label in sorted(reports)]
+
+
+def _iter_failing_services(node: NodeState, now: UnixSeconds) -> Iterator[Deployment]:
+    watched = node.deployments.list_watched_members(now)
+    for member_id, host in _iter_judged_members(node, watched):
+        yield from (e for e in list_services(node, member_id, host, now) if e.problem)
+
+
+def iter_failing_ssh(node: NodeState, now: UnixSeconds) -> Iterator[Deployment]:
+    """Yield each SSH setup that needs attention. Nothing is scanned unless SSH is in use."""
+    bundle = node.mesh_view.bundle
+    is_scanned = node.role == "primary" and bundle is not None and bundle.ssh is not None
+    failing = (
+        member_id
+        for member_id in (node.presence.ids() if is_scanned else ())
+        if _get_ssh_problem(get_member_ssh_status_report(node, member_id))
+    )
+    for member_id, host in _iter_judged_members(node, failing):
+        report = get_member_ssh_status_report(node, member_id)
+        if report is not None and _get_ssh_problem(report):
+            yield _describe_ssh(node, host, report, now)
+
+
+def _iter_judged_members(node: NodeState, member_ids: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Yield the ID and name of this node and, on the primary, of the active ones of the members."""
+    if node.membership is None:
+        return
+    own_id = node.membership.member_id
+    yield own_id, node.host
+    if node.role == "primary":
+        rows = (node.ledger.member(member_id) for member_id in member_ids if member_id != own_id)
+        active = (row for row in rows if row is not None and row.state == "active")
+        yield from ((row.member_id, row.host) for row in islice(active, HOSTS_MAX))
+
+
+def describe_host(member: MemberListEntry, now: UnixSeconds) -> Deployment:
+    """Describe the deployment of a member's own certificate."""
+    host, problem, hint = member.host, "", f"certmesh member show {member.host}"
+    state: DeploymentState = member.served if member.delivery == "away" else member.delivery
+    if state == "expired":
+        problem = f"{host}'s certificate has expired"
+    elif member.served in {"stale", "failed"}:
+        problem, hint = _describe_host_failure(member, now), f"certmesh hook log, on {host}"
+    elif state == "stale":
+        problem = f"{host} still serves its previous certificate"
+    step: DeploymentStep = "probe" if member.served == "stale" else ""
+    return Deployment(
+        host=host,
+        kind="host",
+        name="host",
+        state=state,
+        step=step,
+        detail=member.served_detail,
+        serial=member.served_serial,
+        not_after=member.serving_until,
+        offline=member.offline,
+        problem=problem,
+        hint=hint if problem else "",
+    )
+
+
+def _describe_host_failure(member: MemberListEntry, now: UnixSeconds) -> str:
+    detail = str(member.served)
+    if member.served_at is not None:
+        detail += f" {format_duration_floor(max(0, now - member.served_at))} ago"
+    if member.served_detail:
+        detail += f": {member.served_detail[:REASON_LENGTH_MAX]}"
+    if member.served == "failed" and member.served_serial == member.serial:
+        return f"{member.host} failed to deploy its newest certificate ({detail})"
+    return f"{member.host} serves an old certificate ({detail})"
+
+
+def _describe_service(host: str, report: DeploymentReport, now: UnixSeconds) -> Deployment:
+    state: DeploymentState = report.state
+    if report.not_after is not None and report.not_after <= now:
+        state = "expired"
+    elif report.detail and state in {"unknown", "installed"} and not report.step:
+        state = "waiting"
+    problem = _describe_service_problem(report, state, now)
+    command = "list" if state == "waiting" else f"renew {shlex.quote(report.label)}"
+    return Deployment(
+        host=host,
+        kind="service",
+        name=report.label,
+        state=state,
+        step=report.step,
+        detail=report.detail,
+        serial=report.serial,
+        not_after=report.not_after,
+        place=report.place,
+        probes=report.probes,
+        problem=truncate(f"service {report.label} on {host} {problem}", PROBLEM_LENGTH_MAX)
+        if problem
+        else "",
+        hint=truncate(f"certmesh cert {command}, on {host}", PROBLEM_LENGTH_MAX) if problem else "",
+    )
+
+
+def _describe_service_problem(
+    report: DeploymentReport, state: DeploymentState, now: UnixSeconds
+) -> str:
+    """Return the rest of a sentence about a service, or "" if it needs no attention."""
+    reason = f" ({truncate(report.detail, REASON_LENGTH_MAX)})" if report.detail else ""
+    if state == "waiting":
+        return f"is waiting{reason}"
+    if report.state == "stale":
+        failure = f"does not serve its new certificate{reason}"
+    elif report.step:
+        failure = f"failed at the {report.step} step{reason}"
+    else:
+        failure = f"needs attention{reason}" if reason or report.state == "failed" else ""
+    if state == "expired":
+        expiry = f"uses a certificate that expired {format_age(report.not_after, now)}"
+        return f"{failure} and {expiry}" if failure else expiry
+    if failure and report.not_after is not None:
+        left = format_duration_floor(report.not_after - now)
+        return f"{failure}; its deployed certificate expires in {left}"
+    return failure
+
+
+def _get_ssh_problem(report: SSHHostReport | None) -> str:
+    if report is None:
+        return ""
+    return report.detail or (SSH_OUTDATED if report.outdated else "")
+
+
+def _describe_ssh(
+    node: NodeState, host: str, report: SSHHostReport, now: UnixSeconds
+) -> Deployment:
+    certificate, detail = node.ledger.find_certificate(report.serial), _get_ssh_problem(report)
+    not_after = certificate.not_after if certificate else None
+    state: DeploymentState = report.state
+    if not_after is not None and not_after <= now:
+        state = "expired"
+    elif detail and state != "failed":
+        state = "stale"
+    return Deployment(
+        host=host,
+        kind="ssh",
+        name="ssh",
+        state=state,
+        step="probe" if report.state == "stale" else "",
+        detail=detail,
+        serial=report.serial,
+        not_after=not_after,
+        problem=truncate(f"SSH on {host}: {detail}", PROBLEM_LENGTH_MAX) if detail else "",
+    )

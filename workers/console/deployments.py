@@ -1,0 +1,36 @@
+"""The API route that lists deployments."""
+
+from broker.wire.deployments import DeploymentsView, ListDeployments
+from workers.shared.httpserver.routes import (
+    HTTPRequest,
+    IntQueryParameter,
+    Route,
+    StrQueryParameter,
+)
+
+DEPLOYMENTS_QUERY = (
+    StrQueryParameter(name="host", summary="Only the deployments of this host."),
+    IntQueryParameter(name="limit", summary="Maximum number of hosts, up to 64.", default=50),
+    StrQueryParameter(name="after", summary="The `next_after` value of the previous page."),
+)
+
+
+def build_list_deployments_request(request: HTTPRequest) -> ListDeployments:
+    return ListDeployments(
+        host=request.query.get("host", "").lower(),
+        after=request.query.get("after", ""),
+        limit=request.get_int_query_parameter("limit"),
+    )
+
+
+DEPLOYMENT_ROUTES = (
+    Route(
+        method="GET",
+        path="/v1/deployments",
+        summary="List the deployed host, service and SSH certificates with their state, by host.",
+        build_request=build_list_deployments_request,
+        reply=DeploymentsView,
+        scope="read",
+        query=DEPLOYMENTS_QUERY,
+    ),
+)
