@@ -156,7 +156,7 @@ class CLIContext:
 
     def get_timeout_ms_or_default(self, default_ms: int = TIMEOUT_MS) -> int:
         """Return the `--timeout` value, or `default_ms` if the option was not given."""
-        return self.timeout_ms or default_ms
+        return int(self.timeout_ms or default_ms)  # the option is a `Duration`
 
     def create_api_client(self, default_ms: int = TIMEOUT_MS) -> "APIClient":
         """Create an admin API client for the selected node. It does not connect yet."""

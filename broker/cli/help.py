@@ -41,7 +41,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "cert revoke": ("cert revoke printer.pem --compromised",),
     "cert path": ("cert path fullchain",),
     "cert renew": ("cert renew",),
-    "hook add": ("hook add nginx --probe 443 --user root -- systemctl reload nginx",),
+    "hook add": ("hook add nginx --probe 443 -- systemctl reload nginx",),
     "hook test": ("hook test nginx",),
     "ssh enable": ("ssh enable", "ssh enable --allow root=admins"),
     "ssh sign": ("ssh sign alice id_ed25519.pub --role admins",),

@@ -4,6 +4,10 @@ import msgspec
 
 INTERVAL_VARIABLE = "TIMER_INTERVAL_S"
 """The environment variable that tells the heartbeat worker the time until the next run."""
+RUN_VARIABLE = "TIMER_RUN_HOME"
+"""Tells a certmesh command that it was started by a hook during a run of the node in this home."""
+API_REQUEST_FILE = "api-requested"
+"""Such a command creates this file in the run directory, and the run then starts the admin API."""
 INTERVAL_S_MAX = 86_400
 
 

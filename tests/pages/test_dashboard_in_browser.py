@@ -425,7 +425,7 @@ def test_new_invite_is_shown_with_join_command_and_qr_code(page: Page) -> None:
     page.get_by_role("link", name="Invite a host").click()
     page.get_by_label("Host", exact=True).fill("cellar")
     page.get_by_role("button", name="Create invite").click()
-    expect(page.locator("pre")).to_contain_text("certmesh join 'cm1:")
+    expect(page.locator("pre")).to_contain_text("sudo certmesh join 'cm1:")
     assert page.locator("img.code").evaluate("image => image.naturalWidth") > 100
     page.get_by_role("link", name="Done").click()
     expect(page.locator("#invites")).to_contain_text("cellar")

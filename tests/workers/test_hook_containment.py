@@ -214,6 +214,9 @@ def test_hook_timeout_also_applies_to_a_hook_run_as_another_user() -> None:
 
 
 def test_hook_gets_a_default_path_if_the_worker_has_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "/usr/bin:/bin")  # as under cron
+    path = build_hook_process_environment(HookCommand("x", ("a",), 1), {})["PATH"]
+    assert path == "/usr/bin:/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/sbin"
     monkeypatch.delenv("PATH")
     assert "/usr/bin" in build_hook_process_environment(HookCommand("x", ("a",), 1), {})[
         "PATH"

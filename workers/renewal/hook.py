@@ -30,6 +30,7 @@ import msgspec
 from broker.clock import boottime_ms
 from broker.runtime.hooks import describe_shebang_problem
 from broker.units import Millis
+from broker.wire.timer import RUN_VARIABLE
 from workers.renewal.logic import OUTPUT_BYTES_KEPT, decode_hook_output_tail
 from workers.renewal.subreaper import Subreaper
 
@@ -233,14 +234,16 @@ def _get_passwd_entry_if_other_user(user: str) -> pwd.struct_passwd | None:
     return entry
 
 
-COMMON_VARIABLES = ("PATH", "LANG", "LC_ALL", "TZ")
+COMMON_VARIABLES = ("PATH", "LANG", "LC_ALL", "TZ", RUN_VARIABLE)
 SAME_USER_VARIABLES = ("HOME", "USER", "LOGNAME", "XDG_RUNTIME_DIR", "DBUS_SESSION_BUS_ADDRESS")
 """Inherited only by hooks that run as the current user. `systemctl --user` needs the last two."""
 
 
 def _get_inherited_environment(names: tuple[str, ...]) -> dict[str, str]:
     inherited = {name: os.environ[name] for name in names if name in os.environ}
-    return {"PATH": DEFAULT_PATH, **inherited}
+    # cron's PATH lacks the sbin directories.
+    directories = f"{inherited.get('PATH', '')}:{DEFAULT_PATH}".split(":")
+    return {**inherited, "PATH": ":".join(dict.fromkeys(filter(None, directories)))}
 
 
 def _make_preexec_fn(*, confined: bool) -> Callable[[], None]:

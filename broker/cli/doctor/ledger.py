@@ -20,6 +20,8 @@ def check_ledger_hash_chain(node: DoctorContext) -> Iterator[Finding]:
         yield Finding(NAME, "skip", "this node is not a member of any mesh")
     elif node.settings_error is not None:
         yield Finding(NAME, "skip", "fix the settings first")
+    elif _has_never_started(node):
+        yield Finding(NAME, "skip", "the node creates its ledger when it first starts")
     else:
         result = run_python_module_in_subprocess(
             "broker",
@@ -29,6 +31,12 @@ def check_ledger_hash_chain(node: DoctorContext) -> Iterator[Finding]:
             progress_text="verifying the journal",
         )
         yield evaluate_verifier_output(result.output, result.status)
+
+
+def _has_never_started(node: DoctorContext) -> bool:
+    """Return whether this is a member that has only joined. `init` creates the ledger itself."""
+    paths = node.paths
+    return not (node.settings.broker.database or paths.ledger.exists() or paths.authority.exists())
 
 
 def evaluate_verifier_output(output: bytes, status: int) -> Finding:

@@ -42,7 +42,8 @@ _NODE_ENTRIES = frozenset(
         *("ledger.db", "ledger.archive"),
     }
 )
-_IGNORED_ENTRIES = frozenset({"lost+found"})
+_IGNORED_ENTRIES = frozenset({"lost+found", "timer"})
+"""`service install --timer` may write `timer` before the host joins."""
 
 NODE_NAME_KEY = ("node", "name")
 SettingValues = Mapping[tuple[str, str], Any]

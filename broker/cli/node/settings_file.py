@@ -181,6 +181,17 @@ def replace_hook_table_in_toml(text: str, hook: Mapping[str, object]) -> str:
     return _find_toml_text_with_expected_values(edits, expected)
 
 
+def update_hook_table_in_toml(text: str, name: str, values: Mapping[str, object]) -> str:
+    """Return `text` with these keys of the hook `name` set, or removed if the value is None.
+
+    Raises:
+        SettingsError: No valid edit was found.
+    """
+    table = next(hook for hook in parse_toml(text, "settings")["hook"] if hook.get("name") == name)
+    updated = {key: value for key, value in {**table, **values}.items() if value is not None}
+    return replace_hook_table_in_toml(text, updated)
+
+
 def remove_hook_table_from_toml(text: str, name: str) -> str:
     """Return `text` without the hooks named `name`, keeping comments that precede the next one.
 

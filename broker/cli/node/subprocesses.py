@@ -8,12 +8,14 @@ Python from importing modules from the current directory.
 import os
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
 import msgspec
 
+from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.terminal.progress import show_progress
 from broker.errors import ErrorCode, InternalError, MeshError, map_error_codes_to_classes
 from broker.runtime.files import FILE_MODE
@@ -53,16 +55,21 @@ def run_python_module_in_subprocess(
     *args: str,
     stdin: bytes = b"",
     environ: Mapping[str, str] | None = None,
+    root_prefix: Sequence[str] = (),
     progress_text: str = "working",
 ) -> ProcessResult:
     """Run `python -m module args...` to completion, logging stderr to the node's log directory.
 
     `environ` is added to the inherited environment. `progress_text` is shown if the process takes a
-    while.
+    while. `root_prefix` is a command that runs as root and starts the module as the node's user.
     """
-    with _open_helper_process_log(module, paths) as log, show_progress(progress_text):
+    with (
+        _open_helper_process_log(module, paths) as log,
+        show_progress(progress_text),
+        run_as_root_if_started_as_root() if root_prefix else nullcontext(),
+    ):
         process = subprocess.run(  # noqa: S603 (our own interpreter and module names)
-            [sys.executable, "-P", "-m", module, *args],
+            [*root_prefix, sys.executable, "-P", "-m", module, *args],
             input=stdin,
             env={**os.environ, **(environ or {})},
             stdout=subprocess.PIPE,

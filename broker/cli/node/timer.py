@@ -8,6 +8,7 @@ import contextlib
 import fcntl
 import os
 import select
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -20,10 +21,10 @@ from broker.cli.node.home import ensure_runtime_directories, reject_read_only_di
 from broker.cli.node.subprocesses import HelperProcessErrorOutput, read_log_tail
 from broker.cli.node.supervisor import Supervisor
 from broker.clock import boottime_ms
-from broker.errors import DeadlineError, InternalError
+from broker.errors import ConflictError, DeadlineError, InternalError
 from broker.runtime.files import FILE_MODE, write_atomic
 from broker.runtime.paths import Paths
-from broker.wire.timer import SyncParameters, SyncResult
+from broker.wire.timer import API_REQUEST_FILE, RUN_VARIABLE, SyncParameters, SyncResult
 
 MODULE = "workers.shared.supervisord.timer_run"
 COMMANDS_THAT_START_THE_NODE = frozenset({"status", "doctor", "cert", "hook", "ssh"})
@@ -31,6 +32,7 @@ DEFAULT_INTERVAL_S = 900
 RUN_TIMEOUT_MS = 600_000
 """Leaves time for slow hooks and for the probes of a device that reboots."""
 LOCK_POLL_INTERVAL_MS = 100
+API_TIMEOUT_MS = 60_000
 
 
 def read_sync_timer_interval_s(paths: Paths) -> int:
@@ -55,7 +57,9 @@ def record_timer_run_and_interval(paths: Paths, every_s: int) -> None:
 def hold_timer_run_lock(paths: Paths, timeout_ms: int = RUN_TIMEOUT_MS) -> Iterator[None]:
     """Hold the lock that allows only one `certmesh sync` run at a time.
 
-    Wait for a run in progress, and raise `DeadlineError` on timeout.
+    Raises:
+        DeadlineError: The run in progress did not end in time.
+        ConflictError: That run is waiting for the hook that started this command.
     """
     deadline_ms = boottime_ms() + timeout_ms
     flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
@@ -64,6 +68,11 @@ def hold_timer_run_lock(paths: Paths, timeout_ms: int = RUN_TIMEOUT_MS) -> Itera
             with contextlib.suppress(BlockingIOError):
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
+            if os.environ.get(RUN_VARIABLE) == os.path.realpath(paths.home):
+                raise ConflictError(
+                    "a hook cannot run this command, because certmesh sync is waiting for the hook",
+                    hint="remove the command from the hook",
+                )
             if boottime_ms() >= deadline_ms:
                 raise DeadlineError(
                     "another certmesh command is still running this timer member",
@@ -115,9 +124,25 @@ def start_timer_member_until_command_exits(paths: Paths) -> None:
         return
     if current.find_root().invoked_subcommand not in COMMANDS_THAT_START_THE_NODE:
         return
-    current.with_resource(hold_timer_run_lock(paths))
+    try:
+        current.with_resource(hold_timer_run_lock(paths))
+    except ConflictError:
+        _request_api_from_run_in_progress(paths)
+        return
     current.meta[MODULE] = current.with_resource(contextlib.ExitStack())
     run_extra_sync_if_timer_member_started(paths)
+
+
+def _request_api_from_run_in_progress(paths: Paths) -> None:
+    """Have the run whose hook started this command serve the admin API, and wait for it."""
+    (paths.run / API_REQUEST_FILE).touch()
+    deadline_ms = boottime_ms() + API_TIMEOUT_MS
+    while boottime_ms() < deadline_ms:
+        with socket.socket(socket.AF_UNIX) as probe:
+            if probe.connect_ex(str(paths.api_socket)) == 0:
+                return
+        select.poll().poll(LOCK_POLL_INTERVAL_MS)
+    raise DeadlineError("the admin API did not start", hint=f"see {paths.log / 'sync.log'}")
 
 
 def run_extra_sync_if_timer_member_started(paths: Paths) -> None:

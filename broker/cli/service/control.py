@@ -1,11 +1,12 @@
 """Start and stop a node through its systemd unit, so that the unit's sandboxing applies."""
 
+import os
 from contextlib import suppress
 from pathlib import Path
 
-from broker.cli.context import CLIContext
-from broker.cli.node.privileges import run_as_root_if_started_as_root
-from broker.cli.node.system_tools import run_system_command
+from broker.cli.context import HOME_VARIABLE, SYSTEM_HOME, CLIContext
+from broker.cli.node.privileges import ROOT, get_directory_owner, run_as_root_if_started_as_root
+from broker.cli.node.system_tools import relocate_path_under_root, run_system_command
 from broker.cli.service.install import build_install_steps
 from broker.cli.service.undoable_steps import apply_steps_or_roll_back
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
@@ -23,9 +24,40 @@ def find_installed_systemd_unit(home: Path) -> SystemdUnit | None:
             unit = build_systemd_unit(home, system=system)
         except SettingsError:  # this path is not valid in a unit, so there is none
             return None
-        if is_systemd_running() and unit.installed is not None:
+        if is_systemd_running() and unit.installed is not None and not awaits_conversion(unit):
             return unit
     return None
+
+
+def awaits_conversion(unit: SystemdUnit) -> bool:
+    """Return whether the package was installed over a root node, which its unit cannot run.
+
+    That node keeps running as root, outside systemd, until `certmesh service install`.
+    """
+    if unit.installed != unit.distro_package_unit_path:
+        return False
+    owner = get_directory_owner(relocate_path_under_root(unit.root, unit.home))
+    if owner is None or owner.uid != ROOT:
+        return False
+    show_user = unit.build_systemctl_command("show", unit.name, "--property=User", "--value")
+    return run_system_command(show_user).strip() not in {"", "root"}  # a drop-in may change it
+
+
+def reject_accidental_user_node(ctx: CLIContext, command: str) -> None:
+    """Refuse to create a node in a user's default directory on a host with the system service.
+
+    Raises:
+        ForbiddenError: The user has probably forgotten sudo.
+    """
+    is_chosen = ctx.home_option or ctx.config_option or os.environ.get(HOME_VARIABLE)
+    if is_chosen or ctx.home == SYSTEM_HOME or ctx.settings_file.exists():
+        return
+    if find_installed_systemd_unit(SYSTEM_HOME) and not find_installed_systemd_unit(ctx.home):
+        raise ForbiddenError(
+            f"this host has a certmesh system service, but without sudo this command would create "
+            f"a second node in {ctx.home}; nothing was changed",
+            hint=f"sudo certmesh {command}; for a node of your own, add --home {ctx.home}",
+        )
 
 
 def get_systemd_unit_state(unit: SystemdUnit, name: str = "") -> dict[str, str]:

@@ -3,13 +3,13 @@
 import contextlib
 import os
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 
 from broker.cli.context import SETTINGS_FILE, SYSTEM_HOME
 from broker.cli.node.file_ownership import Ownership, chown_tree
 from broker.cli.node.privileges import ROOT, DirectoryOwner, get_directory_owner
 from broker.cli.node.system_tools import relocate_path_under_root, run_system_command
-from broker.cli.service.polkit import list_rule_files
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT, SystemdUnit
 from broker.errors import ConflictError, InternalError
@@ -19,20 +19,24 @@ ETC = Path("/etc/certmesh")
 FILE_MODE = 0o644
 
 
-def build_install_steps(unit: SystemdUnit) -> list[UndoableStep]:
+def build_install_steps(
+    unit: SystemdUnit, conversions: Sequence[UndoableStep] = ()
+) -> list[UndoableStep]:
     """Return the steps that install a unit, omitting those that are already done.
+
+    `conversions` run once a system unit's account exists, and before it gets the home.
 
     Raises:
         ConflictError: The home directory belongs to another user.
     """
-    steps = _build_service_user_setup_steps(unit) if unit.system else []
+    steps = _build_service_user_setup_steps(unit, conversions) if unit.system else []
     if unit.every_s:
         if unit.installed is not None and not unit.timer_file.exists():
             steps.append(_build_disable_step(unit, unit.name))
         return [
             *steps,
-            _build_set_unit_file_step(unit, unit.file, unit.text),
-            _build_set_unit_file_step(unit, unit.timer_file, unit.timer_text),
+            build_set_unit_file_step(unit, unit.file, unit.text),
+            build_set_unit_file_step(unit, unit.timer_file, unit.timer_text),
             _build_enable_unit_step(unit, unit.timer_file.name),
         ]
     # In timer mode, the service file overrides the one from a package.
@@ -40,13 +44,16 @@ def build_install_steps(unit: SystemdUnit) -> list[UndoableStep]:
     return [
         *steps,
         *_build_remove_timer_steps(unit),
-        _build_set_unit_file_step(unit, unit.file, text),
+        build_set_unit_file_step(unit, unit.file, text),
         _build_enable_unit_step(unit, unit.name),
     ]
 
 
 def build_uninstall_steps(unit: SystemdUnit) -> list[UndoableStep]:
-    """Return the steps that remove a unit. The node's data is kept."""
+    """Return the steps that remove a unit.
+
+    The node's data is kept. So are its polkit rules, because it still runs as the same user.
+    """
     link = relocate_path_under_root(unit.root, ETC)
     disable = unit.build_systemctl_command("disable", "--now", unit.name)
     reload = unit.build_systemctl_command("daemon-reload")
@@ -58,8 +65,7 @@ def build_uninstall_steps(unit: SystemdUnit) -> list[UndoableStep]:
     ]
     if unit.system and link.is_symlink() and link.readlink() == unit.home:
         steps.append(UndoableStep(f"remove the symlink {ETC}", link.unlink))
-    rules = list_rule_files(unit.home) if unit.system else []
-    return steps + [UndoableStep(f"remove {rule}", rule.unlink) for rule in rules]
+    return steps
 
 
 def lookup_unix_account(name: str = ACCOUNT) -> DirectoryOwner | None:
@@ -71,7 +77,16 @@ def lookup_unix_account(name: str = ACCOUNT) -> DirectoryOwner | None:
     return DirectoryOwner(int(fields[2]), int(fields[3]), fields[0])
 
 
-def _build_service_user_setup_steps(unit: SystemdUnit) -> list[UndoableStep]:
+def require_service_account() -> DirectoryOwner:
+    """Return the account of the system unit, which an earlier step has created."""
+    if (user := lookup_unix_account()) is None:
+        raise InternalError(f"the user {ACCOUNT} was not created", hint="see journalctl -e")
+    return user
+
+
+def _build_service_user_setup_steps(
+    unit: SystemdUnit, conversions: Sequence[UndoableStep]
+) -> list[UndoableStep]:
     """Return the steps that create the service user, give it the home and link /etc/certmesh."""
     steps = []
     user, home = lookup_unix_account(), relocate_path_under_root(unit.root, unit.home)
@@ -91,6 +106,7 @@ def _build_service_user_setup_steps(unit: SystemdUnit) -> list[UndoableStep]:
             f"{unit.home} belongs to {owner.name or owner.uid}, not to {ACCOUNT}",
             hint=f"to transfer it, run chown -R {ACCOUNT}: {unit.home}",
         )
+    steps += conversions
     if owner is None or owner.uid == ROOT:
         steps.append(_build_create_home_directory_step(home, unit.home, is_new=owner is None))
     if unit.home == SYSTEM_HOME and not os.path.lexists(relocate_path_under_root(unit.root, ETC)):
@@ -102,9 +118,7 @@ def _build_create_home_directory_step(
     home: Path, display_path: Path, *, is_new: bool
 ) -> UndoableStep:
     def create_home_directory() -> None:
-        user = lookup_unix_account()
-        if user is None:
-            raise InternalError(f"the user {ACCOUNT} was not created", hint="see journalctl -e")
+        user = require_service_account()
         home.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
         _chown_home(home, user.uid, user.gid)
 
@@ -139,7 +153,7 @@ def _build_etc_symlink_step(link: Path, target: Path) -> UndoableStep:
     )
 
 
-def _build_set_unit_file_step(unit: SystemdUnit, file: Path, text: str) -> UndoableStep:
+def build_set_unit_file_step(unit: SystemdUnit, file: Path, text: str) -> UndoableStep:
     """Return the step that writes a unit file, or removes it if `text` is empty."""
     previous = file.read_bytes() if file.exists() else b""
 
@@ -164,7 +178,7 @@ def _build_remove_timer_steps(unit: SystemdUnit) -> list[UndoableStep]:
         return []
     return [
         _build_disable_step(unit, unit.timer_file.name),
-        _build_set_unit_file_step(unit, unit.timer_file, ""),
+        build_set_unit_file_step(unit, unit.timer_file, ""),
     ]
 
 

@@ -9,6 +9,8 @@ import json
 import os
 import pwd
 import shlex
+import shutil
+import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from urllib.parse import quote
@@ -16,8 +18,13 @@ from urllib.parse import quote
 import msgspec
 
 from broker.cli.node.privileges import ROOT, run_as_root_if_started_as_root
-from broker.cli.node.system_tools import relocate_path_under_root, run_system_command
-from broker.cli.service.unit import ROOT_VARIABLE
+from broker.cli.node.system_tools import (
+    TOOL_PATH,
+    build_executable_search_path,
+    relocate_path_under_root,
+    run_system_command,
+)
+from broker.cli.service.unit import ROOT_VARIABLE, is_systemd_running
 from broker.errors import (
     ConflictError,
     ForbiddenError,
@@ -33,6 +40,10 @@ OLDER_POLKIT = Path("/etc/polkit-1/localauthority")
 """Present in old polkit versions without a rules directory, as on Ubuntu 22.04."""
 PREFIX = "60-certmesh-"
 FILE_MODE = 0o644
+ACTION = "org.freedesktop.systemd1.manage-units"
+PKCHECK_DENIED = (1, 2)
+"""The exit statuses of pkcheck(1) for "not authorized" and "needs authentication"."""
+PKCHECK_TIMEOUT_S = 30
 SYSTEMCTL = "systemctl"
 VERBS = {
     "reload": "reload",
@@ -109,9 +120,30 @@ def find_polkit_grant_for_command(settings: Settings, command: Sequence[str]) ->
     Raises:
         ConflictError: The systemctl command is unsupported or names no unit.
     """
-    user, (program, *args) = get_hook_user_name(settings), command
-    if not user or Path(program).name != SYSTEMCTL or "--user" in args:
-        return None
+    user = get_hook_user_name(settings)
+    return parse_grant(user, command) if user and _runs_systemctl(command) else None
+
+
+def is_grantable(command: Sequence[str]) -> bool:
+    """Return whether a command is the system's systemctl with an action that a rule can permit."""
+    program = Path(command[0])
+    if program.is_absolute() and str(program.parent) not in TOOL_PATH.split(os.pathsep):
+        return False
+    verb, *units = (*_iter_positional_arguments(command[1:]), "")
+    return _runs_systemctl(command) and verb in VERBS and any(units)
+
+
+def _runs_systemctl(command: Sequence[str]) -> bool:
+    return Path(command[0]).name == SYSTEMCTL and "--user" not in command
+
+
+def parse_grant(user: str, command: Sequence[str]) -> PolkitGrant:
+    """Return the permission that `user` needs for a systemctl command.
+
+    Raises:
+        ConflictError: The systemctl command is unsupported or names no unit.
+    """
+    args = command[1:]
     verb, *units = (*_iter_positional_arguments(args), "")
     if verb not in VERBS or not any(units):
         raise ConflictError(
@@ -136,8 +168,7 @@ def install_polkit_rule_for_hook(home: Path, hook: str, grant: PolkitGrant) -> P
                 hint=f"sudo certmesh --home {shlex.quote(str(home))} hook allow {hook}",
             )
         file = get_rule_file_path(home, hook)
-        if not file.parent.is_dir():
-            raise _build_polkit_unavailable_error(home, hook, grant)
+        require_rules_dir(grant, f"sudo certmesh --home {shlex.quote(str(home))} hook allow {hook}")
         canonical = PolkitGrant(
             grant.user, grant.verb, tuple(map(_resolve_canonical_unit_name, grant.units))
         )
@@ -152,20 +183,49 @@ def install_polkit_rule_for_hook(home: Path, hook: str, grant: PolkitGrant) -> P
     return canonical
 
 
-def _build_polkit_unavailable_error(home: Path, hook: str, grant: PolkitGrant) -> UnavailableError:
-    """Build the error for a missing rules directory: polkit is not installed or too old."""
+def require_rules_dir(grant: PolkitGrant, retry: str) -> None:
+    """Raise `UnavailableError` if polkit is not installed or too old. `retry` ends the hint."""
+    if _get_polkit_rules_dir().is_dir():
+        return
     if relocate_path_under_root(_get_alternate_root_dir(), OLDER_POLKIT).is_dir():
-        return UnavailableError(
+        raise UnavailableError(
             f"polkit is older than 0.106 and cannot let {grant.user} {grant.verb} only specific "
             "units; no rule was added",
             hint="use a systemd path unit instead, which needs no permission (see Hooks "
             "in docs/renewal.md)",
         )
-    return UnavailableError(
+    raise UnavailableError(
         f"polkit is not installed, so {grant.user} cannot {grant.verb} any unit",
-        hint="install polkitd (Fedora and Arch: polkit), then: sudo certmesh --home "
-        f"{shlex.quote(str(home))} hook allow {hook}",
+        hint=f"install polkitd (Fedora and Arch: polkit), then: {retry}",
     )
+
+
+def is_denied(grant: PolkitGrant) -> bool:
+    """Ask polkit, so that an administrator's own rules count. False if that cannot be done.
+
+    Only root may ask about a unit, and only on behalf of a running process.
+    """
+    with run_as_root_if_started_as_root() as is_root:
+        if not is_root or grant.user == "root" or not is_systemd_running():
+            return False
+        if (pkcheck := shutil.which("pkcheck", path=build_executable_search_path())) is None:
+            return True
+        try:
+            with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE, user=grant.user) as subject:
+                question = [pkcheck, "--action-id", ACTION, "--process", str(subject.pid)]
+                question += ["--detail", "verb", VERBS[grant.verb], "--detail", "unit"]
+                return any(
+                    _run_pkcheck([*question, _resolve_canonical_unit_name(unit)]) in PKCHECK_DENIED
+                    for unit in grant.units
+                )
+        except (KeyError, OSError, subprocess.TimeoutExpired):
+            return False
+
+
+def _run_pkcheck(command: list[str]) -> int:
+    return subprocess.run(  # noqa: S603 (an argument list, no shell)
+        command, capture_output=True, timeout=PKCHECK_TIMEOUT_S, check=False
+    ).returncode
 
 
 def remove_polkit_rule_for_hook(home: Path, hook: str) -> bool:

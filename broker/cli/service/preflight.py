@@ -9,11 +9,10 @@ from msgspec.structs import replace
 from broker.cli.context import CLIContext
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.node.system_tools import relocate_path_under_root
+from broker.cli.service import sandbox
+from broker.cli.service.control import awaits_conversion
 from broker.cli.service.unit import ACCOUNT, SystemdUnit, build_systemd_unit, is_systemd_running
 from broker.errors import ConflictError, SettingsError, UnavailableError
-
-HIDDEN_DIRECTORIES = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 (rejected, not used)
-"""Directories that ProtectHome and PrivateTmp hide from the system unit."""
 
 
 def run_preflight_checks_and_build_unit(
@@ -34,7 +33,8 @@ def run_preflight_checks_and_build_unit(
             hint=f"configure your init system to run: {ctx.format_command('up --foreground')}",
         )
     if system:
-        if unit.distro_package_unit_path.exists() and not (every_s or unit.timer_file.exists()):
+        has_work = every_s or unit.timer_file.exists() or awaits_conversion(unit)
+        if unit.distro_package_unit_path.exists() and not has_work:
             raise ConflictError(
                 f"{unit.distro_package_unit_path} is already provided by a package; nothing was "
                 "changed",
@@ -49,7 +49,7 @@ def run_preflight_checks_and_build_unit(
 
 def _check_unit_can_access_its_paths(unit: SystemdUnit) -> None:
     """Check that the system unit can access the home and that its user can run certmesh."""
-    if _is_hidden_from_system_unit(unit.home):
+    if sandbox.is_hidden(unit.home):
         raise SettingsError(
             f"{unit.home} is not accessible to system services",
             hint="move the node under /var/lib, or install it as a user service",
@@ -61,7 +61,7 @@ def _check_unit_can_access_its_paths(unit: SystemdUnit) -> None:
         interpreter.resolve(),
     ):
         display_path = Path("/") / path.relative_to(unit.root) if unit.root else path
-        if _is_hidden_from_system_unit(display_path) or not _is_world_executable(path):
+        if sandbox.is_hidden(display_path) or not is_world_executable(path):
             raise SettingsError(
                 f"the user {ACCOUNT} cannot run {display_path}",
                 hint="install certmesh where all users can read it, such as "
@@ -69,12 +69,7 @@ def _check_unit_can_access_its_paths(unit: SystemdUnit) -> None:
             )
 
 
-def _is_hidden_from_system_unit(path: Path) -> bool:
-    """Return whether the systemd unit's sandboxing would hide `path` from the node."""
-    return any(path.is_relative_to(hidden) for hidden in HIDDEN_DIRECTORIES)
-
-
-def _is_world_executable(program: Path) -> bool:
+def is_world_executable(program: Path) -> bool:
     """Return whether all users can execute `program` and traverse its parent directories."""
     try:
         return bool(program.stat().st_mode & stat.S_IXOTH) and all(
@@ -92,7 +87,8 @@ def _check_node_can_run_under_systemd(ctx: CLIContext, unit: SystemdUnit) -> Non
             "not do",
             hint="use contrib/systemd/certmesh-users.service, or remove [users]",
         )
-    if unit.installed is None and Supervisor(ctx.paths).find_process() is not None:
+    is_outside_systemd = unit.installed is None or awaits_conversion(unit)
+    if is_outside_systemd and Supervisor(ctx.paths).find_process() is not None:
         raise ConflictError(
             f"the node in {unit.home} is already running outside systemd",
             hint=f"run {ctx.format_command('down')}, then try again; systemd will start the node",

@@ -15,8 +15,8 @@ class UndoableStep(msgspec.Struct, frozen=True):
     """One reversible change. `undo` must also work if `do` failed partway."""
 
     description: str
-    do: Callable[[], None]
-    undo: Callable[[], None] = _no_op
+    do: Callable[[], object]
+    undo: Callable[[], object] = _no_op
 
 
 def apply_steps_or_roll_back(steps: Sequence[UndoableStep], warn: Callable[[str], None]) -> None:

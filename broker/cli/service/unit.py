@@ -75,6 +75,11 @@ class SystemdUnit(msgspec.Struct, frozen=True):
         return self._get_unit_file_directory() / self.name
 
     @property
+    def drop_in_dir(self) -> Path:
+        """The directory of the files that extend the unit."""
+        return self.file.with_name(f"{self.name}.d")
+
+    @property
     def distro_package_unit_path(self) -> Path:
         """The path at which a distribution package installs the unit."""
         return relocate_path_under_root(self.root, PACKAGE_UNIT_DIR) / self.name
@@ -137,7 +142,7 @@ class SystemdUnit(msgspec.Struct, frozen=True):
 
 def is_systemd_running() -> bool:
     """Return whether this host was booted with systemd."""
-    return Path(os.environ.get(ROOT_VARIABLE, "") + str(SYSTEMD_RUNTIME_DIR)).is_dir()
+    return os.path.isdir(os.environ.get(ROOT_VARIABLE, "") + str(SYSTEMD_RUNTIME_DIR))  # noqa: PTH112 (pathlib raises if access is denied)
 
 
 def build_systemd_unit(home: Path, *, system: bool) -> SystemdUnit:

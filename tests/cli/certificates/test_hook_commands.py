@@ -77,9 +77,40 @@ def test_hook_add_and_remove_dry_run_validate_but_change_nothing(
 @pytest.mark.skipif(os.geteuid() != 0, reason="hooks switch user only when run by root")
 def test_hook_add_as_root_warns_that_hook_runs_as_nobody(paths: Paths, certmesh: Certmesh) -> None:
     paths.settings.write_text("")
-    result = certmesh("hook", "add", "web", "--", "systemctl", "reload", "nginx")
+    result = certmesh("hook", "add", "web", "--", "true")
     assert "runs as nobody; use --user root" in result.err
     assert not certmesh("hook", "add", "own", "--user", "root", "--", "true").err
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="hooks switch user only when run by root")
+@pytest.mark.parametrize(
+    ("toml", "command", "user"),
+    [
+        ("", "systemctl reload nginx", "root"),
+        ("", "/usr/bin/systemctl kill -s HUP app", "root"),
+        ("", "/srv/systemctl reload nginx", None),
+        ("", "systemctl poweroff", None),
+        ('node.hook_user = "daemon"', "systemctl reload nginx", None),
+    ],
+)
+def test_hook_add_on_root_node_runs_only_a_plain_systemctl_command_as_root(
+    paths: Paths, certmesh: Certmesh, toml: str, command: str, user: str | None
+) -> None:
+    paths.settings.write_text(f"{toml}\n")
+    assert certmesh("hook", "add", "web", "--", *command.split()).status == Exit.OK
+    assert [hook.get("user") for hook in read_hooks_from_settings(paths)] == [user]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="hooks switch user only when run by root")
+@pytest.mark.parametrize("repair", ["allow web --yes", "add web -- systemctl restart nginx"])
+def test_systemctl_hook_that_runs_as_nobody_can_be_repaired(
+    paths: Paths, certmesh: Certmesh, repair: str
+) -> None:
+    paths.settings.write_text(
+        '[[hook]]\nname = "web"\ncommand = ["systemctl", "restart", "nginx"]\n'
+    )
+    assert certmesh("hook", *repair.split()).status == Exit.OK
+    assert [hook.get("user") for hook in read_hooks_from_settings(paths)] == ["root"]
 
 
 @pytest.mark.long

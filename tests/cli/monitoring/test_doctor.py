@@ -232,15 +232,12 @@ def test_doctor_reports_missing_and_failed_hooks(
     stopped_node_paths.settings.write_text(
         '[[hook]]\nname = "nginx"\ncommand = ["/no/such/program"]\n'
         '[[hook]]\nname = "db"\ncommand = ["true"]\n'
-        '[[hook]]\nname = "web"\ncommand = ["true"]\n'
     )
-    refused = "Failed to reload nginx.service: Interactive authentication required.\n"
     at = UnixSeconds(wall_clock_s() - 60)
     runs = [
         HookRun(at, "db", "renewed", 0, 0.1),
         HookRun(at, "db", "renewed", 1, 0.1, output="one\npermission denied\n"),
         HookRun(at, "removed", "renewed", 1, 0.1),
-        HookRun(at, "web", "renewed", 1, 0.1, output=refused),
     ]
     stopped_node_paths.hook_log_file.write_bytes(
         b"\n".join([*map(msgspec.json.encode, runs), b"{torn"])
@@ -249,8 +246,25 @@ def test_doctor_reports_missing_and_failed_hooks(
     assert finding["hook nginx"]["detail"] == "program not found: /no/such/program"
     assert finding["hook db"]["detail"].endswith('status 1, 60 s ago: "permission denied"')
     assert finding["hook db"]["hint"].endswith("hook test db")
-    assert finding["hook web"]["hint"].endswith("hook allow web")
     assert "hook removed" not in finding
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="hooks switch user only when run by root")
+def test_doctor_reports_hooks_that_cannot_run_before_they_fail(
+    stopped_node_paths: Paths, certmesh: Certmesh
+) -> None:
+    stopped_node_paths.settings.write_text(
+        '[[hook]]\nname = "web"\ncommand = ["systemctl", "reload", "nginx"]\n'
+        '[[hook]]\nname = "db"\ncommand = ["true"]\nuser = "no-such-user"\nretries = 2\n'
+    )
+    script = stopped_node_paths.home / "hooks.d/deploy/push"
+    script.parent.mkdir(mode=0o700, parents=True)
+    script.touch()
+    script.chmod(0o777)
+    finding = run_doctor_and_get_findings(certmesh)
+    assert finding["hook web"]["hint"].endswith("hook allow web")
+    assert finding["hook db"]["hint"].endswith("hook add db --replace --retries=2 -- true")
+    assert finding["hook deploy/push"]["hint"] == f"chmod go-w {script}"
 
 
 @pytest.mark.faults

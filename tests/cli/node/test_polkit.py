@@ -130,10 +130,18 @@ def test_rule_file_name_is_unique_per_resolved_node_home(tmp_path: Path) -> None
     assert len(files) == 2
 
 
+def test_systemctl_hook_for_root_gets_a_rule_instead_on_unprivileged_node(
+    paths: Paths, polkit_rules_dir: Path, certmesh: Certmesh
+) -> None:
+    assert certmesh("hook", "add", "web", "--user", "root", *RELOAD).status == Exit.OK
+    assert "user" not in paths.settings.read_text()
+    assert len(list(polkit_rules_dir.iterdir())) == 1
+
+
 def test_hook_for_another_user_is_rejected_on_unprivileged_node(
     paths: Paths, polkit_rules_dir: Path, certmesh: Certmesh
 ) -> None:
-    result = certmesh("hook", "add", "web", "--user", "root", *RELOAD)
+    result = certmesh("hook", "add", "web", "--user", "root", "--", "true")
     assert result.status == Exit.CONFLICT
     assert "run as nobody" in result.err
     assert not paths.settings.read_text()

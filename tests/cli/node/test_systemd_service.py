@@ -4,8 +4,10 @@ tests/packaging tests the unit file against a real systemd.
 """
 
 import os
+import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import msgspec
@@ -130,7 +132,11 @@ def test_service_install_chowns_root_owned_node_and_starts_it(
 
 @pytest.mark.parametrize("packaged", [False, True])
 def test_service_install_switches_between_timer_and_full_node(
-    fake_systemd_machine: FakeSystemdMachine, run_service_command: Certmesh, *, packaged: bool
+    fake_systemd_machine: FakeSystemdMachine,
+    run_service_command: Certmesh,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    packaged: bool,
 ) -> None:
     machine, timer = fake_systemd_machine, fake_systemd_machine.unit.with_suffix(".timer")
     machine.create_node()
@@ -139,6 +145,7 @@ def test_service_install_switches_between_timer_and_full_node(
         (machine.root / "usr/lib/systemd/system").mkdir(parents=True)
         machine.unit.rename(machine.root / "usr/lib/systemd/system/certmesh.service")
     full_node = machine.files()
+    monkeypatch.setattr("broker.cli.node.privileges._check_installation_readable", lambda *_: None)
 
     assert run_service_command("install", "--timer", "--every", "1h").status == Exit.OK
     service = machine.unit.read_text()
@@ -150,7 +157,11 @@ def test_service_install_switches_between_timer_and_full_node(
     assert machine.commands_run[-1].endswith("enable --now certmesh.timer")
     assert run_service_command("status", "--json").body["unit"] == "certmesh.timer"
 
+    assert (machine.home / "timer").read_text() == "3600\n"
+    assert (machine.home / "timer").stat().st_uid == UID
+
     assert run_service_command("install").status == Exit.OK
+    (machine.home / "timer").unlink()  # as the unit does when it starts
     assert machine.files() == full_node
     assert machine.commands_run[-1].endswith("enable --now certmesh.service")
 
@@ -163,6 +174,105 @@ def test_service_install_timer_without_systemd_prints_a_crontab_line(
     assert fields[0].endswith("-59/15")
     assert fields[-3:] == ["sync", "--every", "900s"]
     assert run_service_command("install", "--timer", "--every", "7m").status == Exit.USAGE
+    for every, pattern in (("1h", r"\d+ \* "), ("1d", r"\d+ \d+ "), ("6h", r"\d+ \d-23/6 ")):
+        line = run_service_command("install", "--timer", "--every", every, "--json").body["line"]
+        assert re.match(pattern, line)
+
+
+ROOT_HOOKS = """
+[[hook]]
+name = "web"
+command = ["systemctl", "reload", "nginx"]
+user = "root"
+retries = 2
+
+[[hook]]
+name = "mail"
+command = ["sudo", "-n", "systemctl", "restart", "postfix"]
+"""
+PRIVILEGED_HOOK = '[[hook]]\nname = "copy"\ncommand = ["true"]\nuser = "root"\n'
+
+
+@pytest.fixture
+def root_node(fake_systemd_machine: FakeSystemdMachine) -> FakeSystemdMachine:
+    """A machine with polkit, and a root node that has two systemctl hooks."""
+    fake_systemd_machine.create_node()
+    (fake_systemd_machine.home / "certmesh.toml").write_text(ROOT_HOOKS)
+    (fake_systemd_machine.root / "etc/polkit-1/rules.d").mkdir(parents=True)
+    (fake_systemd_machine.tools / "state").write_text("")
+    return fake_systemd_machine
+
+
+def read_hooks(machine: FakeSystemdMachine) -> list[dict[str, object]]:
+    return tomllib.loads((machine.home / "certmesh.toml").read_text())["hook"]
+
+
+def test_service_install_converts_systemctl_hooks(
+    root_node: FakeSystemdMachine, run_service_command: Certmesh
+) -> None:
+    before = root_node.files()
+    assert "certmesh may reload nginx" in run_service_command("install", "--dry-run").out
+    assert (root_node.files(), read_hooks(root_node)[0]["user"]) == (before, "root")
+
+    assert run_service_command("install").status == Exit.OK
+    assert read_hooks(root_node) == [
+        {"name": "web", "command": ["systemctl", "reload", "nginx"], "retries": 2},
+        {"name": "mail", "command": ["systemctl", "restart", "postfix"]},
+    ]
+    assert (root_node.home / "certmesh.toml").stat().st_uid == UID
+    for name, unit in (("web", "nginx"), ("mail", "postfix")):
+        rule = get_rule_file_path(root_node.home, name).read_text()
+        assert f'["{unit}.service"]' in rule
+        assert 'subject.user == "certmesh"' in rule
+
+
+def test_failed_service_install_restores_hooks_and_removes_their_rules(
+    root_node: FakeSystemdMachine, run_service_command: Certmesh
+) -> None:
+    before = root_node.files()
+    root_node.fail_on_argument("enable")
+    assert run_service_command("install").status == Exit.FAILED
+    assert root_node.files() == before
+    assert (root_node.home / "certmesh.toml").read_text() == ROOT_HOOKS
+
+
+def test_service_install_lists_privileged_hooks_until_told_to_run_them_unprivileged(
+    root_node: FakeSystemdMachine, run_service_command: Certmesh
+) -> None:
+    (root_node.home / "certmesh.toml").write_text(PRIVILEGED_HOOK)
+    (root_node.home / "hooks.d/deploy").mkdir(parents=True)
+    (root_node.home / "hooks.d/deploy/push").touch(0o755)
+    before = root_node.files()
+    for options in ((), ("--timer",), ("--dry-run",)):
+        refused = run_service_command("install", "--json", *options)
+        assert refused.status == Exit.CONFLICT
+        items = [line.partition(":")[0] for line in refused.body["hint"].splitlines()]
+        assert items == ["hook copy", "hook deploy/push"]
+    assert root_node.files() == before
+    assert run_service_command("install", "--unprivileged-hooks").status == Exit.OK
+    assert read_hooks(root_node) == [{"name": "copy", "command": ["true"]}]
+
+
+@pytest.mark.parametrize("command", ["/root/reload.sh", "sudo nginx", "systemctl reload nginx"])
+def test_service_install_refuses_hook_that_the_sandbox_or_missing_polkit_would_stop(
+    root_node: FakeSystemdMachine, run_service_command: Certmesh, command: str
+) -> None:
+    (root_node.root / "etc/polkit-1/rules.d").rmdir()
+    text = f'[[hook]]\nname = "web"\ncommand = {command.split()}\n'
+    (root_node.home / "certmesh.toml").write_text(text)
+    refused = run_service_command("install", "--unprivileged-hooks")
+    assert (refused.status, root_node.unit.exists()) == (Exit.CONFLICT, False)
+    assert "hook web: " in refused.err
+
+
+def test_service_install_grants_nothing_from_settings_that_the_node_could_write(
+    root_node: FakeSystemdMachine, run_service_command: Certmesh
+) -> None:
+    (root_node.tools / "account").touch()
+    (root_node.home / "certmesh.toml").write_text(ROOT_HOOKS.partition("user =")[0])
+    os.chown(root_node.home, UID, UID)
+    assert run_service_command("install").status == Exit.OK
+    assert not list((root_node.root / "etc/polkit-1/rules.d").iterdir())
 
 
 def test_service_install_dry_run_lists_steps_and_changes_nothing(
@@ -256,7 +366,7 @@ def test_service_uninstall_keeps_node_data(
     for rule in (get_rule_file_path(Path("/var/lib/certmesh"), "web"), others):
         rule.touch()
     assert run_service_command("uninstall").status == Exit.OK
-    assert list(rules.iterdir()) == [others]
+    assert len(list(rules.iterdir())) == 2, "the node's hooks still run as the same user"
     assert (fake_systemd_machine.home / "membership.json").exists()
     assert not fake_systemd_machine.unit.exists()
     assert not os.path.lexists(fake_systemd_machine.etc)
@@ -265,6 +375,8 @@ def test_service_uninstall_keeps_node_data(
         for line in fake_systemd_machine.commands_run
     )
     assert run_service_command("status").status == Exit.ATTENTION
+    run_service_command("uninstall", "--purge", "--yes", "--mesh", membership().mesh_name)
+    assert list(rules.iterdir()) == [others]
 
 
 def test_service_uninstall_purge_requires_mesh_name_even_with_yes(

@@ -37,7 +37,13 @@ from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.roster import GetHeartbeatPlan, HeartbeatPlan
 from broker.wire.signed_statements import SignedStatementGossip
-from broker.wire.timer import INTERVAL_VARIABLE, SyncParameters, SyncResult
+from broker.wire.timer import (
+    API_REQUEST_FILE,
+    INTERVAL_VARIABLE,
+    RUN_VARIABLE,
+    SyncParameters,
+    SyncResult,
+)
 from workers.shared.supervisord.child import run_in_process
 
 BROKER, RENEWAL, HEARTBEAT = "broker", "workers.renewal", "workers.heartbeat"
@@ -81,7 +87,10 @@ class TimerMemberRun:
             **os.environ,
             **ENVIRONMENT,
             INTERVAL_VARIABLE: str(parameters.every_s),
+            RUN_VARIABLE: os.path.realpath(paths.home),
         }
+        self._api_request = paths.run / API_REQUEST_FILE
+        self._api_request.unlink(missing_ok=True)
         self._log_path = paths.log / LOG_FILE
         self._log = LogFile(self._log_path, LOG_BYTES_MAX).fileno()
         self._children: dict[int, str] = {}
@@ -137,7 +146,7 @@ class TimerMemberRun:
         """Start the admin API and the workers that its requests need, and wait for the API."""
         for module in (HEARTBEAT, ROSTER_SYNC, RENEWAL):
             self._start(module)
-        console = self._start(CONSOLE)
+        console = self._start_console_once()
         while True:
             with socket.socket(socket.AF_UNIX) as probe:
                 if probe.connect_ex(str(self._paths.api_socket)) == 0:
@@ -145,6 +154,10 @@ class TimerMemberRun:
             if self._wait(console, POLL_INTERVAL_MS) is not None:
                 raise InternalError("the admin API did not start", hint=f"see {self._log_path}")
             self._raise_if_broker_exited_or_timed_out(CONSOLE)
+
+    def _start_console_once(self) -> int:
+        running = (pid for pid, module in self._children.items() if module == CONSOLE)
+        return next(running, 0) or self._start(CONSOLE)
 
     def _read_comparable_heartbeat_state(self) -> HeartbeatPlan:
         """Return the node state that the next heartbeat would report, to compare between passes.
@@ -183,6 +196,8 @@ class TimerMemberRun:
             pid = self._start(module, ONCE)
             while (status := self._wait(pid, CHECK_INTERVAL_MS)) is None:
                 self._raise_if_broker_exited_or_timed_out(module)
+                if self._api_request.exists():
+                    self._start_console_once()
         if status == Exit.OK:
             return ""
         reason = _read_last_failure(self._log_path, offset) or f"see {self._log_path}"

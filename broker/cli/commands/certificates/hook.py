@@ -9,25 +9,34 @@ import msgspec
 
 from broker.cli.api.client import quote_path_segment
 from broker.cli.context import CLIContext
+from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.node.settings_change import edit_settings, print_settings_change_notes
 from broker.cli.node.settings_file import (
     add_hook_table_to_toml,
     parse_toml,
+    read_settings_text,
     remove_hook_table_from_toml,
     replace_hook_table_in_toml,
     set_toml_key,
+    update_hook_table_in_toml,
 )
 from broker.cli.node.subprocesses import build_helper_crash_error, run_python_module_in_subprocess
+from broker.cli.node.system_tools import TOOL_PATH
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.probe_option import probe_option
+from broker.cli.service import hook_problems, sandbox
+from broker.cli.service.control import find_installed_systemd_unit
 from broker.cli.service.polkit import (
     check_hook_can_run_as_user,
     find_polkit_grant_for_command,
     get_rule_file_path,
     install_polkit_rule_for_hook,
+    is_grantable,
+    parse_grant,
     remove_polkit_rule_for_hook,
 )
+from broker.cli.service.unit import SystemdUnit
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.cli.user_files import expand_user_path
@@ -91,7 +100,7 @@ def list_(ctx: CLIContext) -> None:
     "--user",
     default="",
     help="Run as this user (default: the node's user; if that is root, [node] "
-    "hook_user, which defaults to nobody).",
+    "hook_user, which defaults to nobody). A systemctl COMMAND does not need this.",
 )
 @click.option(
     "--retries", type=click.IntRange(0, 10), default=0, help="Number of retries on failure."
@@ -112,11 +121,13 @@ def add(
     renewal, without a restart. A reload command also runs after each revocation, because services
     read the CRL only on reload.
 
-    If the node does not run as root, use sudo to also add a polkit rule that permits a systemctl
-    COMMAND.
+    With sudo, a COMMAND such as `systemctl reload nginx` works on every kind of node. A node that
+    runs as root runs it as root, and any other node gets a polkit rule for that action and unit.
     """
-    check_hook_can_run_as_user(ctx.settings, options["user"])
     command = (_make_program_path_absolute(command[0]), *command[1:])
+    if is_systemctl := is_grantable(command):
+        options["user"] = hook_problems.choose_user_for_systemctl(ctx.settings, options["user"])
+    check_hook_can_run_as_user(ctx.settings, options["user"])
     entry: dict[str, object] = {"name": name, "command": list(command)}
     timeout: Duration | None = options["timeout"]
     default_events = usual_events(command)
@@ -132,10 +143,11 @@ def add(
     entry |= {key: value for key, value in optional.items() if value}
     previous = next((hook for hook in ctx.settings.hook if hook.name == name), None)
     probes = options["probes"]
+    replace = options["replace"] or (is_systemctl and _differs_only_in_root_user(ctx, entry))
     change = edit_settings(
         ctx,
         lambda text: _add_probes(
-            _add_or_replace_hook_in_settings(text, entry, replace=options["replace"]), probes
+            _add_or_replace_hook_in_settings(text, entry, replace=replace), probes
         ),
         dry_run=dry_run,
         reload=bool(probes),
@@ -145,7 +157,7 @@ def add(
     _warn_about_closed_probe_ports(ctx, probes)
     if previous is not None and previous.command != command and not dry_run:
         _remove_polkit_rule(ctx, previous)
-    if os.geteuid() == 0 and not options["user"]:
+    if os.geteuid() == 0 and not options["user"] and ctx.settings.node.hook_user != "root":
         hook_user = ctx.settings.node.hook_user
         ctx.screen.print_note(
             f"the hook runs as {hook_user}; use --user root if it needs root privileges"
@@ -155,12 +167,26 @@ def add(
             ctx.screen.print_note(install_polkit_rule_for_hook(ctx.home, name, grant).description)
     except MeshError as error:  # the hook is already saved, so only warn
         ctx.screen.warn(f"{error.detail}: {error.hint}")
+    if not dry_run:
+        _warn_if_hook_cannot_run(ctx, _get_hook(ctx, name))
     outcome = "added" if previous is None else "updated"
     outcome = outcome if change.changed else "already exists with the same settings"
     message = f"hook {name} {outcome}; to test it: {ctx.format_command(f'hook test {name}')}"
     _print_hook_change_result(
         ctx, "hook-add", name, f"would add hook {name}" if dry_run else message, dry_run=dry_run
     )
+
+
+def _differs_only_in_root_user(ctx: CLIContext, entry: Mapping[str, object]) -> bool:
+    """Return whether the same line added this hook on another kind of node or an older version."""
+    tables = parse_toml(read_settings_text(ctx.settings_file), "settings").get("hook", [])
+    return any({"user": "root", **table} == {"user": "root", **entry} for table in tables)
+
+
+def _warn_if_hook_cannot_run(ctx: CLIContext, hook: HookSettings) -> None:
+    unit, is_timer = find_installed_systemd_unit(ctx.home), ctx.paths.timer.exists()
+    if problem := hook_problems.find_problem(ctx, ctx.settings, hook, unit, is_timer=is_timer):
+        ctx.screen.warn(f"the hook cannot run: {problem.reason}: {problem.hint}")
 
 
 def _add_or_replace_hook_in_settings(
@@ -241,19 +267,26 @@ def remove(ctx: CLIContext, *, name: str, dry_run: bool) -> int:
 @click.argument("name")
 @pass_session
 def allow_(ctx: CLIContext, *, name: str) -> int:
-    """Permit a hook's systemctl command on a non-root node.
+    """Permit a hook's systemctl command.
 
-    Requires root. Adds a polkit rule that allows this action on this unit. `hook add` does this
-    automatically when run as root.
+    Requires root. Adds a polkit rule that allows this action on this unit. If the node runs as
+    root, sets the hook's user to root instead. `hook add` does this automatically when run as root.
     """
-    grant = find_polkit_grant_for_command(ctx.settings, _get_hook(ctx, name).command)
+    entry, is_root_node = _get_hook(ctx, name), hook_problems.is_root_node(ctx.settings)
+    if is_root_node:
+        grant = parse_grant("root", entry.command) if is_grantable(entry.command) else None
+    else:
+        grant = find_polkit_grant_for_command(ctx.settings, entry.command)
     if grant is None:
-        raise ConflictError(f"hook {name} runs no systemctl command that needs a polkit rule")
+        raise ConflictError(f"hook {name} runs no systemctl command that needs a permission")
     # Confirm first: the node's user can write the settings, so an attacker may have changed them.
     if not ask_yes_no(ctx, f"{grant.description}. Allow it?"):
         ctx.screen.print_note("nothing was changed")
         return Exit.FAILED
-    applied = install_polkit_rule_for_hook(ctx.home, name, grant)
+    applied = grant if is_root_node else install_polkit_rule_for_hook(ctx.home, name, grant)
+    if entry.user != (user := "root" if is_root_node else ""):
+        values = {"user": user or None}
+        edit_settings(ctx, lambda text: update_hook_table_in_toml(text, name, values), reload=False)
     if ctx.json:
         payload = {"name": name, "verb": applied.verb, "units": list(applied.units)}
         ctx.screen.print_json("hook-allow", payload)
@@ -298,15 +331,19 @@ def _print_hook_change_result(
 def test(ctx: CLIContext, *, name: str) -> int:
     """Run a hook now with CERTMESH_DRY_RUN=1.
 
-    Use -v to show its user and environment. Exits with status 1 if the hook fails.
+    With sudo, it runs in the sandbox of the node's systemd unit, as it does after a renewal. Use -v
+    to show its user and environment. Exits with status 1 if the hook fails.
     """
-    paths = ctx.paths
+    paths, unit = ctx.paths, find_installed_systemd_unit(ctx.home)
+    has_shell_path = unit is None and not paths.timer.exists()
     process = run_python_module_in_subprocess(
         RENEWAL_MODULE,
         paths,
         str(paths.settings),
         "--test-hook",
         name,
+        environ=None if has_shell_path else {"PATH": TOOL_PATH},
+        root_prefix=_build_sandbox_prefix(ctx, unit),
         progress_text=f"running hook {name}",
     )
     if process.status == EXIT_UNKNOWN_HOOK:
@@ -324,6 +361,16 @@ def test(ctx: CLIContext, *, name: str) -> int:
             ctx.screen.print_label_value_pairs(sorted(outcome.environment.items()))
         ctx.screen.print_multiline(outcome.output)
     return Exit.OK if outcome.exit == 0 else Exit.FAILED
+
+
+def _build_sandbox_prefix(ctx: CLIContext, unit: SystemdUnit | None) -> list[str]:
+    if unit is None or not unit.system:
+        return []
+    with run_as_root_if_started_as_root() as is_root:
+        if is_root:
+            return sandbox.build_command_prefix(unit)
+    ctx.screen.warn(f"without sudo, this test does not run in the sandbox of {unit.name}")
+    return []
 
 
 @hook.command()

@@ -89,7 +89,7 @@ def create(
         ctx.screen.print_note(
             "the host that uses this invite replaces the existing member with that name"
         )
-    ctx.screen.print_note("on the new host, run:  certmesh join 'INVITE'")
+    ctx.screen.print_note("on the new host, run:  sudo certmesh join 'INVITE'")
     for warning in iter_reachability_warnings(created.places):
         ctx.screen.print_note(warning)
     warn_about_bridge_network(ctx)

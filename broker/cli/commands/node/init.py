@@ -50,6 +50,7 @@ from broker.cli.node.options import (
 )
 from broker.cli.node.subprocesses import run_broker_subcommand
 from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.service.control import reject_accidental_user_node
 from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import draw_qr
@@ -155,6 +156,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
 
     Exit status: 0 created or already exists, 3 created but the recovery kit could not be written.
     """
+    reject_accidental_user_node(ctx, "init NAME")
     node = _apply_node_name_from_environment(ctx, pop_node_options(options))
     ca_options = CAOptions(**{field: options[field] for field in CAOptions.__struct_fields__})
     if (

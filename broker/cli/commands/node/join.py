@@ -37,6 +37,7 @@ from broker.cli.node.subprocesses import (
     stream_json_from_helper_process,
 )
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
+from broker.cli.service.control import reject_accidental_user_node
 from broker.cli.terminal.prompt import (
     STDIN,
     ask_yes_no,
@@ -111,6 +112,7 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
 
     Exits with status 8 if approval is still pending; run the same command again to resume.
     """
+    reject_accidental_user_node(ctx, "join INVITE")
     options["invite"] = _read_piped_invite(ctx, options["invite"])
     if (membership := _find_existing_membership(ctx, options)) is not None:
         return _report_join_result(ctx, _build_already_joined_result(membership))

@@ -11,21 +11,30 @@ from broker.cli.commands.node.up import stop_node
 from broker.cli.context import CLIContext
 from broker.cli.node.confirm_mesh_destruction import confirm_mesh_name, load_own_membership
 from broker.cli.node.home import check_home_has_no_unrelated_files
-from broker.cli.node.privileges import ROOT
+from broker.cli.node.privileges import ROOT, switch_to_home_owner_temporarily
+from broker.cli.node.supervisor import Supervisor
 from broker.cli.node.system_tools import run_system_command
-from broker.cli.node.timer import DEFAULT_INTERVAL_S
+from broker.cli.node.timer import DEFAULT_INTERVAL_S, record_timer_run_and_interval
 from broker.cli.options import DURATION, CommandGroup, pass_session
+from broker.cli.service import conversion
 from broker.cli.service.control import find_installed_systemd_unit, get_systemd_unit_state
 from broker.cli.service.crontab import format_crontab_line
+from broker.cli.service.hook_problems import find_missing_program
 from broker.cli.service.install import build_install_steps, build_uninstall_steps
+from broker.cli.service.polkit import list_rule_files
 from broker.cli.service.preflight import run_preflight_checks_and_build_unit
 from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
+from broker.cli.ssh.conversion import convert_ssh
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.errors import ConflictError, MeshError
 from broker.runtime.duration import Duration
 from broker.runtime.exit_codes import Exit
+from broker.runtime.files import ensure_private_directory
+from broker.runtime.paths import resolve_node_paths
+from broker.runtime.settings import Settings
 
+CONVERTERS = (conversion.convert_hooks, convert_ssh)
 LINGER_HINT = (
     "the service runs only while you are logged in; to start it at boot: loginctl enable-linger"
 )
@@ -44,12 +53,22 @@ def service() -> None:
 @service.command(as_owner=False)
 @click.option("--timer", is_flag=True, help="Run a plain member from a timer instead.")
 @click.option("--every", type=DURATION, help="Interval for --timer (default: 15m).")
+@click.option(
+    "--unprivileged-hooks",
+    is_flag=True,
+    help="Run hooks that ran as root or another user as the user certmesh, instead of refusing.",
+)
 @dry_run_option
 @pass_session
-def install(ctx: CLIContext, *, timer: bool, every: Duration | None, dry_run: bool) -> int:
+def install(
+    ctx: CLIContext, *, timer: bool, every: Duration | None, unprivileged_hooks: bool, dry_run: bool
+) -> int:
     """Install and enable the systemd unit.
 
     Also starts the node if it is already set up. If a step fails, all earlier steps are undone.
+
+    A node that ran as root is converted to run as the user certmesh: its systemctl hooks get a
+    polkit rule. If anything would stop working, this command lists it and changes nothing.
 
     With --timer, no process runs between runs of `certmesh sync`, and revocations reach this host
     at its next run. Without systemd, this prints a crontab line.
@@ -62,26 +81,32 @@ def install(ctx: CLIContext, *, timer: bool, every: Duration | None, dry_run: bo
         every_s = every.s if every else DEFAULT_INTERVAL_S
         if not is_systemd_running():
             _print_crontab_line(ctx, every_s)
+            _warn_about_programs_outside_system_path(ctx)
+            if not dry_run and ctx.settings_file.exists():
+                _enter_timer_mode(ctx, every_s)
             return Exit.OK
     unit = run_preflight_checks_and_build_unit(ctx, system=system, every_s=every_s)
-    steps = build_install_steps(unit)
+    conversions = conversion.plan(ctx, unit, CONVERTERS, unprivileged_hooks=unprivileged_hooks)
+    steps = build_install_steps(unit, conversions)
     if not dry_run:
         apply_steps_or_roll_back(steps, ctx.screen.warn)
+        if timer:
+            _enter_timer_mode(ctx, every_s)
+    if not system:
+        _warn_about_programs_outside_system_path(ctx)
     _print_systemd_unit_change_steps(ctx, "install", unit, steps, dry_run=dry_run)
     if ctx.json:
         return Exit.OK
     if dry_run:
         ctx.screen.line()
         ctx.screen.print_multiline(unit.text)
-    elif ctx.settings_file.exists() and timer:
-        ctx.screen.line(f"next: {ctx.format_command(f'sync --every {every_s}s')}")
     elif ctx.settings_file.exists():
         ctx.screen.line(f"next: {ctx.format_command('status')}")
     else:
         ctx.screen.line(
             f"next: {ctx.format_command('init')} or {ctx.format_command('join INVITE')}"
         )
-        ctx.screen.line(f"then: {ctx.format_command('sync' if timer else 'up')}")
+        ctx.screen.line(f"then: {ctx.format_command('status' if timer else 'up')}")
     if not unit.system and not _is_linger_enabled():
         ctx.screen.print_note(LINGER_HINT)
     return Exit.OK
@@ -97,8 +122,9 @@ def install(ctx: CLIContext, *, timer: bool, every: Duration | None, dry_run: bo
 def uninstall(ctx: CLIContext, *, purge: bool, mesh: str, dry_run: bool) -> int:
     """Stop the node and remove its systemd unit.
 
-    The node's data is kept unless --purge is given. --purge deletes the keys, certificates, ledger
-    and local backups, and prompts for the mesh name. In scripts, use --mesh NAME --yes.
+    The node's data and the polkit rules of its hooks are kept unless --purge is given. --purge
+    deletes the keys, certificates, ledger and local backups, and prompts for the mesh name. In
+    scripts, use --mesh NAME --yes.
     """
     unit = build_systemd_unit(ctx.home, system=os.geteuid() == ROOT)
     if unit.system and unit.installed == unit.distro_package_unit_path:
@@ -109,6 +135,8 @@ def uninstall(ctx: CLIContext, *, purge: bool, mesh: str, dry_run: bool) -> int:
     steps = build_uninstall_steps(unit) if unit.installed is not None else []
     if purge and ctx.home.exists():
         check_home_has_no_unrelated_files(ctx.home)
+        rules = list_rule_files(unit.home) if unit.system else []
+        steps += [UndoableStep(f"remove {rule}", rule.unlink) for rule in rules]
         steps.append(UndoableStep(f"remove {ctx.home}", lambda: _purge_node_directories(ctx)))
         if not dry_run and not _confirm_purge(ctx, mesh):
             ctx.screen.print_note("nothing was changed")
@@ -152,6 +180,23 @@ def status(ctx: CLIContext) -> int:
         if not unit.system and not _is_linger_enabled():
             ctx.screen.print_note(LINGER_HINT)
     return Exit.OK if fields["state"] == "active" else Exit.ATTENTION
+
+
+def _enter_timer_mode(ctx: CLIContext, every_s: int) -> None:
+    """Record the mode before the first run, so that no command takes the node for a stopped one."""
+    with switch_to_home_owner_temporarily(ctx.home):
+        if not ctx.settings_file.exists():
+            paths = resolve_node_paths(ctx.settings_file, Settings())
+        elif Supervisor(paths := ctx.paths).find_process() is not None:
+            return  # the first run after `down` records it
+        ensure_private_directory(paths.data)
+        record_timer_run_and_interval(paths, every_s)
+
+
+def _warn_about_programs_outside_system_path(ctx: CLIContext) -> None:
+    for hook in ctx.settings.hook if ctx.settings_file.exists() else ():
+        if problem := find_missing_program(ctx, hook, has_shell_path=False):
+            ctx.screen.warn(f"hook {hook.name} cannot run: {problem.reason}: {problem.hint}")
 
 
 def _print_crontab_line(ctx: CLIContext, every_s: int) -> None:

@@ -1,16 +1,23 @@
 """`certmesh sync`: run the periodic work once on a member that keeps no processes running."""
 
 import contextlib
+import shlex
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
+from msgspec.structs import replace
 
 from broker.cli.context import CLIContext
 from broker.cli.node import timer
+from broker.cli.node.certificates import LeafSummary, read_leaf_summary
+from broker.cli.node.confirm_mesh_destruction import load_own_membership
+from broker.cli.node.hook_runs import describe_failure, read_runs, read_runs_of_current_hooks
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
-from broker.errors import ConflictError, SettingsError
-from broker.runtime.duration import Duration
+from broker.clock import wall_clock_s
+from broker.errors import ConflictError, MeshError, SettingsError
+from broker.runtime.duration import Duration, format_duration_floor
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
@@ -31,7 +38,8 @@ def sync(ctx: CLIContext, *, every: Duration | None) -> int:
     reach it at its next run. It prints nothing if nothing changed, and does nothing while the node
     is running. --timeout limits the run (default: 10m).
 
-    Exit status: 0 everything is current, 3 something needs attention, 4 no CA answered.
+    Exit status: 0 everything is current, 3 something needs attention (such as a failed hook or
+    deployment), 4 no CA answered.
     """
     check_node_can_run_from_timer(ctx, every)
     paths = ctx.paths
@@ -44,17 +52,28 @@ def sync(ctx: CLIContext, *, every: Duration | None) -> int:
             if ctx.is_interactive:
                 down = ctx.format_command("down")
                 ctx.screen.print_note(f"the node is running; for timer mode, first run {down}")
-            return _report(ctx, None, [])
+            _report(ctx, None, [])
+            return Exit.OK
         every_s = (
             every.s
             if every
             else timer.read_sync_timer_interval_s(paths) or timer.DEFAULT_INTERVAL_S
         )
         timer.record_timer_run_and_interval(paths, every_s)
-        before = _read_live_certificates_and_crl(paths)
+        before, started_at = _read_live_certificates_and_crl(paths), wall_clock_s()
         with timer.run_cycle(paths, SyncParameters(every_s, timeout_ms)) as result:
             after = _read_live_certificates_and_crl(paths)
-    return _report(ctx, result, sorted(path for path in after if after[path] != before.get(path)))
+    leaf = _read_own_certificate(ctx)
+    attention = (*_describe_failed_hooks(ctx, started_at), *_check_interval(leaf, every_s))
+    _report(
+        ctx,
+        replace(result, attention=(*result.attention, *attention)),
+        sorted(path for path in after if after[path] != before.get(path)),
+    )
+    # The CA rejects an expired certificate in the handshake, which looks like no answer.
+    if not result.reached and not (leaf and leaf.not_after < wall_clock_s()):
+        return Exit.UNREACHABLE
+    return Exit.ATTENTION if result.attention or attention else Exit.OK
 
 
 def check_node_can_run_from_timer(ctx: CLIContext, every: Duration | None) -> None:
@@ -86,11 +105,39 @@ def _read_live_certificates_and_crl(paths: Paths) -> dict[Path, bytes]:
     return contents
 
 
-def _report(ctx: CLIContext, result: SyncResult | None, changed: list[Path]) -> int:
-    """Print the outcome of `certmesh sync` and return the exit status.
+def _read_own_certificate(ctx: CLIContext) -> LeafSummary | None:
+    """Return the host certificate, or None if it is damaged, which the run itself reports."""
+    try:
+        host = load_own_membership(ctx).host
+        return read_leaf_summary(ctx.paths.certificates / host / "live" / "cert.pem")
+    except (OSError, MeshError):
+        return None
 
-    `result` is None if there was no run.
+
+def _check_interval(leaf: LeafSummary | None, every_s: int) -> Iterator[str]:
+    if leaf is not None and 0 < (left_s := leaf.not_after - wall_clock_s()) < every_s:
+        yield (
+            f"this host's certificate expires in {format_duration_floor(left_s)}, before the next "
+            f"run in {format_duration_floor(every_s)}: choose a shorter --every"
+        )
+
+
+def _describe_failed_hooks(ctx: CLIContext, started_at: int) -> Iterator[str]:
+    """Yield a warning for each hook whose last run failed. A test can clear it, but not cause it.
+
+    The command of a service certificate is reported only by the run in which it failed.
     """
+    current = read_runs_of_current_hooks(ctx.paths, ctx.settings)
+    recent = [run for run in read_runs(ctx.paths) if run.at >= started_at]
+    last = {run.hook: run for run in (*current, *recent) if not (run.dry_run and run.failed)}
+    for name, run in last.items():
+        if run.failed:
+            log = ctx.format_command(f"hook log --full {shlex.quote(name)}")
+            yield f"hook {name} {describe_failure(run)} on {run.event}: {log}"
+
+
+def _report(ctx: CLIContext, result: SyncResult | None, changed: list[Path]) -> None:
+    """Print the outcome of `certmesh sync`. `result` is None if there was no run."""
     attention = result.attention if result else ()
     if ctx.json:
         fields = {
@@ -105,6 +152,3 @@ def _report(ctx: CLIContext, result: SyncResult | None, changed: list[Path]) -> 
             ctx.screen.line(f"updated {file}")
         for warning in attention:
             ctx.screen.warn(warning)
-    if result is not None and not result.reached:
-        return Exit.UNREACHABLE
-    return Exit.ATTENTION if attention else Exit.OK

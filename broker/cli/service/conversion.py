@@ -1,0 +1,187 @@
+"""Keep a node's hooks and SSH setup working when it moves into the system unit.
+
+The unit runs the node as an unprivileged user in a sandbox. Each `Converter` examines
+one kind of item, changes nothing, and yields the steps that adapt it, or an `Obstacle`. A single
+obstacle refuses the installation. The steps run as root, after the account exists and before it
+owns the home.
+
+The settings of a node that was not root may have been written by an attacker, so they never lead
+to a new permission.
+"""
+
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from broker.cli.context import CLIContext
+from broker.cli.node.privileges import ROOT, get_directory_owner
+from broker.cli.node.settings_change import edit_settings
+from broker.cli.node.settings_file import update_hook_table_in_toml
+from broker.cli.node.system_tools import TOOL_PATH
+from broker.cli.service import hook_problems, polkit
+from broker.cli.service.preflight import is_world_executable
+from broker.cli.service.undoable_steps import UndoableStep
+from broker.cli.service.unit import ACCOUNT, SystemdUnit
+from broker.errors import ConflictError, UnavailableError
+from broker.runtime.files import write_atomic_keep_group_read
+from broker.runtime.hooks import STAGES, list_hook_executables
+from broker.runtime.settings import HookSettings
+
+UNPRIVILEGED_ADVICE = (
+    f"if it also works as {ACCOUNT} in the unit's sandbox, add --unprivileged-hooks; otherwise"
+)
+
+
+class Move(msgspec.Struct, frozen=True):
+    """A node's move into `unit`.
+
+    Attributes:
+        from_root: The node has run as root until now, so only root wrote its settings.
+        unprivileged_hooks: The operator accepts that hooks lose the user that they ran as.
+    """
+
+    ctx: CLIContext
+    unit: SystemdUnit
+    from_root: bool
+    unprivileged_hooks: bool
+
+
+class Obstacle(msgspec.Struct, frozen=True):
+    """An item that would stop working, and what the operator can do about it."""
+
+    item: str
+    reason: str
+    hint: str
+
+
+Converter = Callable[[Move], Iterator[UndoableStep | Obstacle]]
+
+
+def plan(
+    ctx: CLIContext, unit: SystemdUnit, converters: Sequence[Converter], *, unprivileged_hooks: bool
+) -> list[UndoableStep]:
+    """Return the steps that adapt the node to `unit`.
+
+    There are none between timer and resident mode, which share the user and the sandbox.
+
+    Raises:
+        ConflictError: Some items cannot be converted. The error lists all of them.
+    """
+    owner = get_directory_owner(ctx.home)
+    if not unit.system or owner is None or not ctx.settings_file.exists():
+        return []
+    if owner.uid != ROOT and unit.installed is not None:
+        return []
+    move = Move(ctx, unit, owner.uid == ROOT, unprivileged_hooks)
+    results = [result for convert in converters for result in convert(move)]
+    if obstacles := [result for result in results if isinstance(result, Obstacle)]:
+        raise ConflictError(
+            f"{unit.name} runs the node as the user {ACCOUNT} in a sandbox, where the following "
+            "would stop working; nothing was changed\n"
+            + "\n".join(f"{each.item}: {each.reason}" for each in obstacles),
+            hint="\n".join(f"{each.item}: {each.hint}" for each in obstacles),
+        )
+    return [result for result in results if isinstance(result, UndoableStep)]
+
+
+def convert_hooks(move: Move) -> Iterator[UndoableStep | Obstacle]:
+    """Give systemctl hooks a polkit rule, and check that the other hooks can still run."""
+    for hook in move.ctx.settings.hook:
+        command = _strip_sudo(hook.command)
+        if move.from_root and polkit.is_grantable(command):
+            if hook.user or command != hook.command:
+                yield _build_edit_hook_step(move.ctx, hook.name, command)
+            grant = polkit.parse_grant(ACCOUNT, command)
+            yield build_grant_step(move.ctx, f"hook {hook.name}", hook.name, grant)
+        else:
+            yield from _convert_hook_without_grant(move, hook)
+    yield from _convert_hook_files(move)
+
+
+def _convert_hook_without_grant(
+    move: Move, hook: HookSettings
+) -> Iterator[UndoableStep | Obstacle]:
+    ctx, item = move.ctx, f"hook {hook.name}"
+    program = shutil.which(hook.command[0], path=TOOL_PATH)
+    user = hook.user or ctx.settings.node.hook_user
+    loses_user = move.from_root and user not in {"", "nobody", ACCOUNT}
+    if loses_user and not move.unprivileged_hooks:
+        advice = f"{UNPRIVILEGED_ADVICE} {hook_problems.format_unit_advice(ctx, hook)}"
+        yield Obstacle(item, f"it runs as {user}", advice)
+    elif problem := (
+        hook_problems.find_sandbox_problem(ctx, hook)
+        or hook_problems.find_missing_program(ctx, hook, has_shell_path=False)
+    ):
+        yield Obstacle(item, problem.reason, problem.hint)
+    elif move.from_root and program and not _can_account_run(ctx, Path(program)):
+        hint = f"chmod o+rx {program}, and check the directories above it: namei -l {program}"
+        yield Obstacle(item, f"{ACCOUNT} may not run {program}", hint)
+    elif move.from_root and hook.user:
+        yield _build_edit_hook_step(ctx, hook.name, hook.command)
+    elif move.from_root:
+        yield _describe_new_user(item)
+
+
+def _convert_hook_files(move: Move) -> Iterator[UndoableStep | Obstacle]:
+    for stage in STAGES if move.from_root else ():
+        for name, file in list_hook_executables(move.ctx.home, stage):
+            if move.unprivileged_hooks:
+                yield _describe_new_user(f"hook {name}")
+                continue
+            add = move.ctx.format_command("hook add NAME -- systemctl start UNIT")
+            advice = (
+                f"{UNPRIVILEGED_ADVICE} move {file} to /usr/local/sbin, run it from a systemd unit "
+                f"({hook_problems.GUIDE}), then: {add}"
+            )
+            yield Obstacle(f"hook {name}", "it runs as root", advice)
+
+
+def _strip_sudo(command: tuple[str, ...]) -> tuple[str, ...]:
+    """Return `sudo [-n] COMMAND` as `COMMAND`."""
+    if Path(command[0]).name != "sudo":
+        return command
+    return (command[2:] if command[1:2] == ("-n",) else command[1:]) or command
+
+
+def _can_account_run(ctx: CLIContext, program: Path) -> bool:
+    return program.is_relative_to(ctx.home) or is_world_executable(program)
+
+
+def _describe_new_user(item: str) -> UndoableStep:
+    """Return a step that only reports the change, which the unit itself brings about."""
+    return UndoableStep(f"run {item} as {ACCOUNT} from now on", lambda: None)
+
+
+def _build_edit_hook_step(ctx: CLIContext, name: str, command: tuple[str, ...]) -> UndoableStep:
+    original = ctx.settings_file.read_bytes()
+
+    def edit() -> None:
+        values = {"user": None, "command": list(command)}
+        edit_settings(ctx, lambda text: update_hook_table_in_toml(text, name, values), reload=False)
+
+    return UndoableStep(
+        f"edit {ctx.settings_file} to run hook {name} as {ACCOUNT}",
+        edit,
+        lambda: write_atomic_keep_group_read(ctx.settings_file, original),
+    )
+
+
+def build_grant_step(
+    ctx: CLIContext, item: str, rule: str, grant: polkit.PolkitGrant
+) -> UndoableStep | Obstacle:
+    """Return the step that writes the polkit rule named `rule`, or an obstacle without polkit."""
+    try:
+        polkit.require_rules_dir(grant, retry="run this command again")
+    except UnavailableError as error:
+        return Obstacle(item, error.detail, error.hint)
+    file = polkit.get_rule_file_path(ctx.home, rule)
+    return UndoableStep(
+        f"add a polkit rule for {item}: {grant.description}",
+        partial(polkit.install_polkit_rule_for_hook, ctx.home, rule, grant),
+        partial(file.write_bytes, file.read_bytes())
+        if file.exists()
+        else partial(file.unlink, missing_ok=True),
+    )
