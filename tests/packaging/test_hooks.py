@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from broker.runtime.exit_codes import Exit
-from contrib.debian.build import lay_out, pack
 from tests.packaging import test_deb
 from tests.packaging.systemd_container import SystemdContainer, boot_container
 from tests.support import eventually
@@ -28,16 +27,16 @@ WRITABLE = b"[Service]\nReadWritePaths=/srv/out\n"
 
 
 @pytest.fixture
-def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContainer]:
+def machine(
+    tmp_path_factory: pytest.TempPathFactory, old_and_new_debs: tuple[bytes, bytes]
+) -> Iterator[SystemdContainer]:
     """A machine that runs `web.service`, with the package in /srv but not installed."""
     directory = tmp_path_factory.mktemp("machine")
-    lay_out(directory / "tree")
-    package = pack(directory / "tree", "1.0.0", directory, "none").read_bytes()
     (directory / "root").mkdir()
     with boot_container(directory / "root") as container:
         if container is None:
             pytest.skip("cannot start systemd in a namespace")
-        write_file(container, "/srv/certmesh.deb", package)
+        write_file(container, "/srv/certmesh.deb", old_and_new_debs[0])
         write_file(container, "/etc/systemd/system/web.service", WEB_UNIT)
         container.check_output("systemctl", "start", "web")
         yield container
