@@ -6,7 +6,6 @@ The schedule and reachability are held in memory. The journal gets a row only wh
 a different certificate, so a stable mesh writes nothing.
 """
 
-import hashlib
 from collections.abc import Iterator
 
 from broker.core.batch import Batch
@@ -17,7 +16,7 @@ from broker.errors import ConflictError, MalformedMessageError, NotFoundError
 from broker.guests.grants import require_active_guest
 from broker.guests.handlers import get_guest
 from broker.guests.served import (
-    build_observed_certificate_record,
+    choose_worst_observation,
     get_last_observed_certificate_state,
     get_latest_cert_issue_time_and_method,
 )
@@ -85,7 +84,12 @@ def change_guest_probes(
         )
     if targets != before:
         require_standbys_support_format_level(guests.node, "guest probes", SSH_LEVEL)
-        fact = GuestProbesChanged(guest.guest_id, guest.label, tuple(sorted(targets)))
+        has_new_schemes = any(t.startswith(("smtp:", "imap:", "ldap:")) for t in targets)
+        if has_new_schemes:
+            require_standbys_support_format_level(guests.node, "STARTTLS probe targets")
+        fact = GuestProbesChanged(
+            guest.guest_id, guest.label, tuple(sorted(targets)), has_new_schemes
+        )
         batch.append(fact, request.operator)
         update_probe_schedule(guests, batch, caller.now_ms)
     return get_guest(guests, batch, caller, GetGuest(guest.label))
@@ -181,13 +185,14 @@ def _record_guest_probe_result(
     row = next((r for r in ledger.list_probes_of_guest(guest_id) if r.target == target), None)
     if check is None or guest is None or row is None or not guests.node.is_active_primary:
         return  # the target was removed, or another node became the primary
-    fingerprint = hashlib.sha256(result.leaf).hexdigest()
-    if result.leaf and fingerprint != row.fingerprint:
+    answered, remark = any(not chain.key_type for chain in result.chains), ""
+    if answered:
+        record, _, remark = choose_worst_observation(guests, guest, row, result.chains, caller.now)
         limiter, quota_key = guests.core.write_limiter, ("probe", *key)
-        if check.is_running or limiter.try_acquire(quota_key, caller.now_ms, OBSERVATION_QUOTA):
-            batch.append(
-                build_observed_certificate_record(guests, guest, row, result.leaf), guests.node.host
-            )
+        if (record.fingerprint, record.subject) != (row.fingerprint, row.subject) and (
+            check.is_running or limiter.try_acquire(quota_key, caller.now_ms, OBSERVATION_QUOTA)
+        ):
+            batch.append(record, guests.node.host)
             row = next(r for r in ledger.list_probes_of_guest(guest_id) if r.target == target)
     state = get_last_observed_certificate_state(ledger, guest_id, row, caller.now)
     age_s = caller.now - get_latest_cert_issue_time_and_method(ledger, guest_id)[0] - BACKDATE_S
@@ -196,12 +201,12 @@ def _record_guest_probe_result(
 
     def update_probe_status_and_schedule() -> None:
         check.checked_at, check.is_running = caller.now, False
-        check.error = "" if result.leaf else result.error or "no answer"
-        check.lacks_intermediate = result.chain_length == 1
-        if result.leaf:
+        check.error = "" if answered else result.error or "no answer"
+        check.remark = remark
+        if answered:
             check.foreign_count = check.foreign_count + 1 if state == "foreign" else 0
             guests.probes.answered.add(key)
-        recheck_soon = awaits_new_certificate or (bool(result.leaf) and check.foreign_count == 1)
+        recheck_soon = awaits_new_certificate or (answered and check.foreign_count == 1)
         check.due_ms = caller.now_ms + (
             FAST_INTERVAL_MS if recheck_soon else int(INTERVAL_MS * jitter)
         )

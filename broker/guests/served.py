@@ -1,14 +1,18 @@
-"""Classify the certificate that a guest serves: current, stale, expired, revoked or foreign.
+"""Classify the certificate that a guest serves: see `PROBE_STATES`.
 
-Only the identity of a certificate is journaled. Its state is derived on every read, so it follows
-renewals, revocations and expiry without another check.
+Only the identity of a certificate and the fault in its chain are journaled. Its state is derived on
+every read, so it follows renewals, revocations and expiry without another check.
 """
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from cryptography import x509
+from msgspec.structs import replace
 
+from broker.authority.trust import read_trust_anchors_from_ledger
+from broker.certfiles import chain_check
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.guests.state import GuestState, ProbeTargetScheduleEntry
 from broker.ledger.guest_probes import GuestProbeRow
@@ -22,12 +26,58 @@ from broker.text import replace_unprintable, truncate
 from broker.units import UnixSeconds
 from broker.wire.facts_guests import GuestCertificateObserved
 from broker.wire.guests import PROBE_PROBLEMS, PROBE_STATES, GuestProbe
+from broker.wire.work import PresentedChain
 
 STALE_GRACE_S, ACME_STALE_GRACE_S = 86_400, 3_600
 """How long a new certificate may take to be installed, by hand or by an ACME client."""
 WARNINGS_SCANNED_MAX = 64
 SUBJECT_LENGTH_MAX = 120
-MISSING_INTERMEDIATE = "it sends no intermediate certificate, so clients may reject it"
+REMARK_LENGTH_MAX = 600
+
+
+class Observation(NamedTuple):
+    """The journal record for a chain that a target presented, its state, and any remark."""
+
+    record: GuestCertificateObserved
+    state: str
+    remark: str = ""
+
+
+def choose_worst_observation(
+    guests: GuestState,
+    guest: GuestRow,
+    last: GuestProbeRow,
+    chains: Sequence[PresentedChain],
+    now: UnixSeconds,
+) -> Observation:
+    """Judge the chains that a target presented, and return the worst.
+
+    A device may keep a foreign certificate for clients that insist on another key type, such as its
+    factory certificate. That is only remarked on.
+    """
+    anchors = read_trust_anchors_from_ledger(guests.authority)
+    roots = anchors.all if anchors else ()
+    has_several_addresses = len({chain.address for chain in chains}) > 1
+    judged, remarks = [], []
+    for chain in chains:
+        audience = f" to {chain.key_type} clients" if chain.key_type else ""
+        audience += f" at {chain.address}" if has_several_addresses else ""
+        record = build_observed_certificate_record(guests, guest, last, chain.certificates[0])
+        if record.serial and roots:
+            if problem := chain_check.find_chain_problem(chain.certificates, roots, now):
+                record = replace(record, subject=problem.detail)
+            elif chain_check.lacks_cross_certificate(chain.certificates, roots, now):
+                remarks.append(chain_check.MISSING_CROSS_CERTIFICATE)
+        state = get_last_observed_certificate_state(guests.ledger, guest.guest_id, record, now)
+        if state == "foreign" and chain.key_type:
+            remarks.append(f"it also serves a foreign certificate{audience}: {record.subject}")
+        else:
+            where = f"served{audience}" if audience and state != "served" else ""
+            judged.append(Observation(record, state, where))
+    # The fingerprint breaks ties, so that the order of the addresses causes no journal row.
+    worst = max(judged, key=lambda each: (PROBE_STATES.index(each.state), each.record.fingerprint))
+    remark = "; ".join(filter(None, dict.fromkeys((worst.remark, *remarks))))
+    return worst._replace(remark=truncate(remark, REMARK_LENGTH_MAX))
 
 
 def build_observed_certificate_record(
@@ -77,7 +127,7 @@ def _find_issuer_key_id(guests: GuestState, leaf: x509.Certificate, der: bytes) 
 
 
 def get_last_observed_certificate_state(
-    ledger: Ledger, guest_id: str, row: GuestProbeRow, now: UnixSeconds
+    ledger: Ledger, guest_id: str, row: GuestProbeRow | GuestCertificateObserved, now: UnixSeconds
 ) -> str:
     """Return the state of the certificate last seen at a target, even if it is down now."""
     if not row.serial:
@@ -87,6 +137,8 @@ def get_last_observed_certificate_state(
         return "revoked"
     if row.not_after < now:
         return "expired"
+    if row.subject:
+        return "untrusted"
     if known is not None:
         return "served" if known.state == "active" else "stale"
     return (
@@ -128,7 +180,8 @@ def iter_probe_warnings(ledger: Ledger, now: UnixSeconds) -> Iterator[str]:
             }:
                 yield (
                     f"guest {label} serves {PROBE_PROBLEMS[state]} at {row.target}: install its "
-                    f"newest certificate, then run certmesh guest probe {label}"
+                    f"newest {'full chain' if state == 'untrusted' else 'certificate'}, then run "
+                    f"certmesh guest probe {label}"
                 )
 
 
@@ -143,12 +196,11 @@ def describe_guest_probe_statuses(
     for row in guests.ledger.list_probes_of_guest(guest.guest_id) if guest.is_active else ():
         check = guests.probes.checks.get((guest.guest_id, row.target), ProbeTargetScheduleEntry())
         state = get_last_observed_certificate_state(guests.ledger, guest.guest_id, row, now)
-        detail = f"subject {row.subject}" if state == "foreign" else ""
+        cause = {"foreign": f"subject {row.subject}", "untrusted": row.subject}.get(state)
+        detail = "; ".join(filter(None, (cause, check.remark)))
         if check.error:
             last_seen = f"; last seen: {state}" if row.fingerprint else ""
             state, detail = "unreachable", f"{check.error}{last_seen}"
-        elif row.serial and check.lacks_intermediate:
-            detail = MISSING_INTERMEDIATE
         probes.append(
             GuestProbe(
                 target=row.target,

@@ -21,6 +21,7 @@ class ProbeTargetScheduleEntry(msgspec.Struct):
         is_requested: An operator asked for a check, which has not started yet.
         is_running: The requested check has started.
         error: Why the target did not answer.
+        remark: What else the answer showed, such as the address that has the problem.
         foreign_count: Consecutive answers with a certificate that was not issued to this guest.
     """
 
@@ -30,7 +31,7 @@ class ProbeTargetScheduleEntry(msgspec.Struct):
     is_running: bool = False
     checked_at: UnixSeconds | None = None
     error: str = ""
-    lacks_intermediate: bool = False
+    remark: str = ""
     foreign_count: int = 0
 
 

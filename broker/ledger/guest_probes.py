@@ -40,9 +40,10 @@ _NOT_CURRENT = f"""SELECT p.serial, CASE WHEN g.owner = '' THEN 'guest' ELSE 'se
     {_ACTIVE} AND p.serial <> '' AND NOT EXISTS (SELECT 1 FROM guest_certificates c
         WHERE c.serial = p.serial AND c.is_current = 1 AND c.revoked_at IS NULL
             AND c.not_after >= ?)"""
-_SUSPECT = f"""SELECT DISTINCT g.label, g.guest_id {_ACTIVE} AND p.was_own = 1 AND NOT EXISTS (
-    SELECT 1 FROM guest_certificates c
-    WHERE c.serial = p.serial AND c.is_current = 1 AND c.revoked_at IS NULL) ORDER BY 1 LIMIT ?"""
+_SUSPECT = f"""SELECT DISTINCT g.label, g.guest_id {_ACTIVE} AND p.was_own = 1
+    AND (p.subject <> '' OR NOT EXISTS (SELECT 1 FROM guest_certificates c
+        WHERE c.serial = p.serial AND c.is_current = 1 AND c.revoked_at IS NULL))
+    ORDER BY 1 LIMIT ?"""
 _BY_ISSUER = f"""SELECT g.label {_ACTIVE} AND p.issuer_key_id = ? AND p.not_after >= ?
     AND NOT EXISTS (SELECT 1 FROM guest_certificates c
         WHERE c.serial = p.serial AND c.revoked_at IS NOT NULL) ORDER BY g.label LIMIT ?"""
@@ -100,7 +101,7 @@ class GuestProbeQueries(InventoryQueries):
     def list_guests_not_serving_active_cert(self, limit: int) -> list[tuple[str, str]]:
         """Return (label, ID) of guests that no longer serve a current, unrevoked certificate.
 
-        One probe target that has stopped doing so is enough.
+        One probe target that has stopped doing so, or whose chain clients reject, is enough.
         """
         return [(row[0], row[1]) for row in self._fetch_all(_SUSPECT, (limit,))]
 

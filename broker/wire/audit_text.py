@@ -147,6 +147,11 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
         "guest {label} serves a foreign certificate at {target}",
     ),
     (
+        "guest.served",
+        lambda fields: bool(fields.get("subject")),
+        "guest {label} serves a chain that clients reject at {target}: {subject}",
+    ),
+    (
         "guest.probes_changed",
         lambda fields: not fields.get("targets"),
         "guest {label} is no longer probed",

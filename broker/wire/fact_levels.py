@@ -47,6 +47,7 @@ _TAG_LEVELS = {tag: level for level, tags in _RELEASED_TAGS.items() for tag in t
 FIELD_LEVELS: dict[str, dict[str, int]] = {
     "mesh.created": {"crl_url": SSH_LEVEL},
     "policy.changed": {"crl_url": SSH_LEVEL},
+    "guest.probes_changed": {"has_new_schemes": CURRENT_LEVEL},
 }
 """By tag, the fields added to a released record that a standby must not ignore, with their levels.
 

@@ -59,11 +59,15 @@ class GuestCertificateIssued(JournalRecord, frozen=True, tag="guest.certified"):
 
 
 class GuestProbesChanged(JournalRecord, frozen=True, tag="guest.probes_changed"):
-    """An operator changed the ports at which a guest is probed. `targets` is the complete list."""
+    """An operator changed the ports at which a guest is probed. `targets` is the complete list.
+
+    `has_new_schemes` is set if a target uses smtp, imap or ldap, which older releases cannot parse.
+    """
 
     guest_id: Hex
     label: Host
     targets: tuple[Text, ...]
+    has_new_schemes: bool = False
 
 
 class GuestCertificateObserved(JournalRecord, frozen=True, tag="guest.served"):
@@ -71,6 +75,7 @@ class GuestCertificateObserved(JournalRecord, frozen=True, tag="guest.served"):
 
     `fingerprint` is its SHA-256. The guest's own certificate has a `serial`, dates and an issuer;
     any other has only a `subject`. `was_own` is true once the port has served one of the guest's.
+    If the guest's own certificate has a `subject`, that says why clients reject its chain.
     """
 
     guest_id: Hex

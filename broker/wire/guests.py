@@ -16,10 +16,20 @@ KeyType = Literal["p256", "p384", "rsa2048", "rsa3072", "rsa4096"]
 MANUAL_ISSUE_METHODS = frozenset({"csr", "made"})
 """Values of `GuestCertified.way` for certificates that are installed manually."""
 
-PROBE_STATES = ("served", "unverified", "unreachable", "stale", "foreign", "revoked", "expired")
+PROBE_STATES = (
+    "served",
+    "unverified",
+    "unreachable",
+    "stale",
+    "untrusted",
+    "foreign",
+    "revoked",
+    "expired",
+)
 """The states of a probe target, from best to worst."""
 PROBE_PROBLEMS = {
     "stale": "a certificate that was replaced",
+    "untrusted": "its certificate in a chain that clients reject",
     "foreign": "a certificate that is not this guest's",
     "revoked": "a revoked certificate",
     "expired": "an expired certificate",

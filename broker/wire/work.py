@@ -4,6 +4,10 @@ A lease lasts for `ttl_ms` and has a fencing number. A result with a stale numbe
 write.
 """
 
+from typing import Annotated
+
+from msgspec import Meta
+
 from broker.wire.base import Body, Message, RedactedRepr, Reply, Request
 from broker.wire.challenges import ChallengeKind, Problem
 from broker.wire.ids import DER, Count, Hex, Host, LeaseId, ServedState, Term, Text, UnixSeconds
@@ -246,12 +250,27 @@ class ChallengeValidationResult(Message, frozen=True, tag="validated"):
     final: bool = False
 
 
+class PresentedChain(Body, frozen=True):
+    """The unverified certificates that one address presented, leaf first.
+
+    `key_type` is `RSA` or `ECDSA` if the client had to insist on that type to get them.
+    """
+
+    address: Text
+    certificates: Annotated[tuple[DER, ...], Meta(min_length=1, max_length=8)]
+    key_type: Text = ""
+
+
 class GuestProbeResult(Message, frozen=True, tag="guest-probed"):
-    """Result of `ProbeGuest`: the unverified leaf and the number of certificates, or an error."""
+    """Result of `ProbeGuest`: the chains that the target presented, or an error.
+
+    `leaf` and `chain_length` describe the first chain, for a broker of an earlier release.
+    """
 
     leaf: DER = b""
     chain_length: Count = 0
     error: Text = ""
+    chains: Annotated[tuple[PresentedChain, ...], Meta(max_length=8)] = ()
 
 
 WorkResult = (

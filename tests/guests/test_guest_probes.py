@@ -18,7 +18,7 @@ from broker.ledger.superseded_rows import find_superseded_rows
 from broker.pki.csr import parse_csr
 from broker.pki.profile import GuestProfile
 from broker.wire.base import Ack
-from broker.wire.fact_levels import GUESTS_LEVEL
+from broker.wire.fact_levels import GUESTS_LEVEL, SSH_LEVEL
 from broker.wire.guests import (
     ChangeGuestProbes,
     CheckGuestProbes,
@@ -35,6 +35,7 @@ from broker.wire.work import (
     GuestProbeResult,
     LeaseWork,
     LeaseWorkReply,
+    PresentedChain,
     ProbeGuest,
     ValidateChallenge,
 )
@@ -70,13 +71,17 @@ class Device:
 
     def __init__(self, mesh: InProcessMesh, lifetime_s: int = 0) -> None:
         self.mesh = mesh
+        self.intermediates: dict[bytes, tuple[bytes, ...]] = {}
+        self.also_serving: list[PresentedChain] = []
         self.serving = self.issue(lifetime_s)
         self.change(add=(TARGET,))
         assert self.check() == "served"
 
     def issue(self, lifetime_s: int = 0) -> bytes:
         request = IssueGuestCertificate("tv", make_csr("tv"), (NAME,), None, lifetime_s, "csr", "a")
-        return self.mesh.primary().ask(Service.CONSOLE, request, GuestCertificateIssued).issued.leaf
+        issued = self.mesh.primary().ask(Service.CONSOLE, request, GuestCertificateIssued).issued
+        self.intermediates[issued.leaf] = (issued.issuing,)
+        return issued.leaf
 
     def change(self, add: tuple[str, ...] = (), remove: tuple[str, ...] = ()) -> GuestView:
         request = ChangeGuestProbes("tv", add, remove, "ann")
@@ -85,6 +90,9 @@ class Device:
     def show(self) -> GuestView:
         return self.mesh.primary().ask(Service.CONSOLE, GetGuest("tv"), GuestView)
 
+    def present(self, leaf: bytes, address: str = "10.0.0.5", key_type: str = "") -> PresentedChain:
+        return PresentedChain(address, (leaf, *self.intermediates.get(leaf, ())), key_type)
+
     def run_validator(self) -> int:
         """Complete every due TLS probe as the validator worker would, and return the count."""
         broker, count = self.mesh.primary().broker, 0
@@ -92,7 +100,8 @@ class Device:
         while lease := broker.send(worker, LeaseWork(), LeaseWorkReply).lease:
             assert isinstance(lease.item, ProbeGuest)
             assert lease.item.server_name == NAME
-            result = GuestProbeResult(self.serving, 2) if self.serving else GuestProbeResult()
+            chains = (self.present(self.serving), *self.also_serving) if self.serving else ()
+            result = GuestProbeResult(chains=chains)
             broker.send(worker, CompleteWork(lease.lease_id, result), Ack)
             count += 1
         return count
@@ -176,6 +185,54 @@ def test_guest_serving_a_foreign_certificate_triggers_notification_after_two_pro
     tv.serving = own
     tv.wait(HOUR_MS)
     assert tv.list_events() == ["served.mismatch", "renewal.recovered"]
+
+
+def test_chain_that_clients_reject_is_reported_until_it_is_fixed(lone: InProcessMesh) -> None:
+    tv = Device(lone)
+    complete = tv.intermediates.pop(tv.serving)
+    tv.wait(HOUR_MS)
+    assert (tv.show().guest.served, tv.list_events()) == ("untrusted", ["served.mismatch"])
+    lone["atlas"].restart()
+    assert "no intermediate" in tv.show().probes[0].detail
+    assert len(tv.list_warnings()) == 1
+    tv.intermediates[tv.serving] = complete
+    assert (tv.check(), tv.list_warnings()) == ("served", [])
+
+
+@pytest.mark.parametrize(
+    ("address", "key_type", "detail"),
+    [("10.0.0.5", "RSA", "served to RSA clients"), ("10.0.0.6", "", "served at 10.0.0.6")],
+)
+def test_worst_certificate_of_a_target_decides_its_state(
+    lone: InProcessMesh, address: str, key_type: str, detail: str
+) -> None:
+    tv = Device(lone)
+    tv.also_serving = [tv.present(tv.serving, address, key_type)]
+    serial = tv.show().probes[0].serial
+    tv.serving = tv.issue()
+    lone["atlas"].ask(Service.CONSOLE, RevokeGuest("tv", "lost", "ann", serial), Ack)
+    assert (tv.check(), tv.show().probes[0].detail) == ("revoked", detail)
+
+
+def test_foreign_certificate_of_another_key_type_is_only_mentioned(lone: InProcessMesh) -> None:
+    tv = Device(lone)
+    tv.also_serving = [tv.present(forge(tv.serving), key_type="RSA")]
+    assert tv.check() == "served"
+    assert "foreign certificate to RSA clients" in tv.show().probes[0].detail
+
+
+def test_port_without_a_host_is_at_the_first_name_of_the_guest(lone: InProcessMesh) -> None:
+    tv = Device(lone)
+    view = tv.change(add=("smtp://587",), remove=("443",))
+    assert [probe.target for probe in view.probes] == [f"smtp://{NAME}:587"]
+
+
+def test_starttls_target_is_rejected_while_a_standby_cannot_parse_it(mesh: InProcessMesh) -> None:
+    mesh.levels["birch"] = SSH_LEVEL
+    mesh.run(1_000)
+    tv = Device(mesh)
+    with pytest.raises(ConflictError, match=r"birch .* STARTTLS"):
+        tv.change(add=(f"imap://{NAME}",))
 
 
 def test_factory_certificate_causes_no_alert_until_guest_has_served_a_mesh_certificate(
@@ -282,6 +339,7 @@ def test_probe_recognizes_a_guest_certificate_that_is_missing_from_the_ledger(
     )
     issuer = subsystems.authority.get_unlocked_issuer_or_raise()
     tv.serving = issuer.sign_guest_certificate(parse_csr(make_csr("tv")), profile)
+    tv.intermediates[tv.serving] = next(iter(tv.intermediates.values()))
     assert (tv.check(), tv.show().guest.not_after) == ("served", profile.not_after)
     assert tv.list_warnings() == []
 
@@ -363,4 +421,5 @@ def test_old_ca_is_not_retired_while_a_guest_still_serves_its_old_certificate(ho
         assert "certificates: tv;" in mesh.status().detail
         tv.serving = renewed
         assert tv.check() == "served"
+        assert "no cross-certificate" in tv.show().probes[0].detail
         mesh.run(120_000, until=lambda: mesh.status().phase == "none")

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from broker.certfiles.chain_check import NAME_LENGTH_MAX
 from tests.workers.small_ca import DOMAIN, SmallCA
 from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.logic import decide_deployment_outcome
 from workers.renewal.probe import (
-    NAME_LENGTH_MAX,
     ServedCertificate,
     TLSPortProber,
     fetch_served_certificate,
@@ -47,13 +47,15 @@ def run_tls_server(
         def accept_one_tls_connection() -> None:
             with contextlib.suppress(OSError):
                 connection, *_ = listener.accept()
+                listener.close()  # refuse the request for another key type
                 with context.wrap_socket(connection, server_side=True) as secured:
                     secured.recv(1)
 
+        port = listener.getsockname()[1]
         thread = threading.Thread(target=accept_one_tls_connection, daemon=True)
         thread.start()
         shown = f"[{address}]" if ":" in address else address
-        yield f"tcp://{shown}:{listener.getsockname()[1]}", serial, asked
+        yield f"tcp://{shown}:{port}", serial, asked
         thread.join(5)
 
 
@@ -61,7 +63,7 @@ def test_probe_port_returns_the_serial_of_the_served_certificate(
     ca: SmallCA, tmp_path: Path
 ) -> None:
     with run_tls_server(ca, tmp_path) as (target, serial, _):
-        assert fetch_served_certificate(target, APP) == ServedCertificate(serial)
+        assert fetch_served_certificate(target, APP).serial == serial
 
 
 def test_probe_port_sends_the_server_name_as_sni(ca: SmallCA, tmp_path: Path) -> None:
@@ -74,7 +76,7 @@ def test_probe_port_sends_the_server_name_as_sni(ca: SmallCA, tmp_path: Path) ->
 def test_probe_port_supports_ipv6_targets(ca: SmallCA, tmp_path: Path) -> None:
     with run_tls_server(ca, tmp_path, address="::1") as (target, serial, _):
         assert target.startswith("tcp://[::1]:")
-        assert fetch_served_certificate(target, APP) == ServedCertificate(serial)
+        assert fetch_served_certificate(target, APP).serial == serial
 
 
 def test_unrelated_certificate_is_reported_with_its_subject_and_issuer(
@@ -123,7 +125,7 @@ def test_prober_checks_every_port_and_names_the_one_serving_an_old_certificate()
     ["tcp://127.0.0.1:1", "udp://127.0.0.1:1", "127.0.0.1:443", "tcp://[::1", "tcp://h:99999"],
 )
 def test_probe_port_returns_empty_result_for_a_closed_or_invalid_target(target: str) -> None:
-    assert fetch_served_certificate(target, APP) == ServedCertificate()
+    assert fetch_served_certificate(target, APP).serial == ""
 
 
 def test_probe_port_returns_empty_result_for_a_non_tls_server() -> None:
@@ -137,10 +139,8 @@ def test_probe_port_returns_empty_result_for_a_non_tls_server() -> None:
 
         thread = threading.Thread(target=send_plaintext_smtp_greeting, daemon=True)
         thread.start()
-        assert (
-            fetch_served_certificate(f"tcp://127.0.0.1:{listener.getsockname()[1]}", APP)
-            == ServedCertificate()
-        )
+        seen = fetch_served_certificate(f"tcp://127.0.0.1:{listener.getsockname()[1]}", APP)
+        assert (seen.serial, "handshake failed" in seen.problem) == ("", True)
         thread.join(5)
 
 
@@ -163,6 +163,7 @@ def run_fake_postgresql_server(
         def answer_postgresql_ssl_request() -> None:
             with contextlib.suppress(OSError):
                 connection, *_ = listener.accept()
+                listener.close()  # refuse the request for another key type
                 with connection:
                     if connection.recv(8) == bytes.fromhex("0000000804d2162f"):
                         connection.sendall(answer)
@@ -180,11 +181,11 @@ def test_postgresql_probe_sends_ssl_request_before_the_handshake(
     ca: SmallCA, tmp_path: Path
 ) -> None:
     with run_fake_postgresql_server(ca, tmp_path, b"S") as (target, serial):
-        assert fetch_served_certificate(target, APP) == ServedCertificate(serial)
+        assert fetch_served_certificate(target, APP).serial == serial
 
 
 def test_postgresql_probe_returns_empty_result_if_tls_is_declined(
     ca: SmallCA, tmp_path: Path
 ) -> None:
     with run_fake_postgresql_server(ca, tmp_path, b"N") as (target, _):
-        assert fetch_served_certificate(target, APP) == ServedCertificate()
+        assert fetch_served_certificate(target, APP).serial == ""

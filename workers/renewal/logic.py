@@ -56,23 +56,97 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     at: int = 0
 
 
+class ServedCertificate(msgspec.Struct, frozen=True):
+    """A certificate that a port served. `serial` is empty if the port did not respond.
+
+    Attributes:
+        foreign_identity: The subject and issuer, if the certificate is not for the requested name.
+        problem: Why a client rejects it, or why the port did not respond.
+        remark: What only some clients will reject.
+        lacks_intermediate: The problem is that the service sends the leaf alone.
+        address: Where it was served, if the target has several addresses.
+        key_type: `RSA` or `ECDSA` if only clients that insist on this key type get it.
+        issuer: The issuer's name.
+        others: The other certificates of the same target.
+    """
+
+    serial: str = ""
+    foreign_identity: str = ""
+    problem: str = ""
+    remark: str = ""
+    lacks_intermediate: bool = False
+    address: str = ""
+    key_type: str = ""
+    issuer: str = ""
+    others: tuple["ServedCertificate", ...] = ()
+
+
 class ProbeResult(msgspec.Struct, frozen=True):
-    """The result of probing one port.
+    """The worst of what one port served.
 
     Attributes:
         served_serial: The serial that the port served, or "" if it did not respond.
         foreign_identity: The subject and issuer, if the certificate is not for this node.
+        problem: Why a client rejects the certificate, or why the port did not respond.
+        audience: Who gets this certificate if not everyone does, such as ` to RSA clients`.
+        remark: Something to tell the operator about a port that does serve the certificate.
+        rollback_helps: False if the fault lies in the service's configuration, so that the previous
+            certificate would fail in the same way.
     """
 
     target: str
     served_serial: str
     expected_serial: str
     foreign_identity: str = ""
+    problem: str = ""
+    audience: str = ""
+    remark: str = ""
+    rollback_helps: bool = True
 
     @property
     def served(self) -> bool:
-        """Whether the port serves the expected certificate."""
-        return self.served_serial == self.expected_serial
+        """Whether the port serves the expected certificate, and nothing that clients reject."""
+        return self.served_serial == self.expected_serial and not self.problem
+
+
+def judge_served_certificates(target: str, serial: str, first: ServedCertificate) -> ProbeResult:
+    """Return the worst result among the certificates of a target that should serve `serial`.
+
+    Each address must serve that certificate. It may serve a second one of another key type, which
+    is a fault only if clients reject it, and either they get it by default or our CA issued it.
+    """
+    seen = (first, *first.others)
+    expected = [each for each in seen if each.serial == serial]
+    is_deployed = any(not each.problem or each.lacks_intermediate for each in expected)
+    remarks = []
+    for each in sorted(seen, key=lambda each: not each.problem):
+        audience = f" to {each.key_type} clients" if each.key_type else ""
+        audience += f" at {each.address}" if each.address else ""
+        partner = next((ours for ours in expected if ours.address == each.address), None)
+        if partner is None and each.key_type:
+            continue  # the default certificate at this address is the one to report
+        if each is partner and not each.problem:
+            remarks += [f"{target}: {each.remark}"] if each.remark else []
+        elif partner is None or each is partner or _is_faulty_second_certificate(each, partner):
+            return ProbeResult(
+                target,
+                each.serial,
+                serial,
+                each.foreign_identity if each is not partner else "",
+                each.problem if partner is not None or not each.serial else "",
+                audience,
+                rollback_helps=not is_deployed,
+            )
+        else:
+            remarks.append(
+                f"{target} also serves serial {each.serial[:16]} from {each.issuer}{audience}"
+            )
+    return ProbeResult(target, serial, serial, remark="; ".join(dict.fromkeys(remarks)))
+
+
+def _is_faulty_second_certificate(second: ServedCertificate, ours: ServedCertificate) -> bool:
+    is_rejected = bool(second.problem or second.foreign_identity)
+    return is_rejected and (not second.key_type or second.issuer == ours.issuer)
 
 
 class DeploymentOutcome(msgspec.Struct, frozen=True):
@@ -99,10 +173,11 @@ def decide_deployment_outcome(
         )
     mismatches = [probe for probe in probes if not probe.served]
     if mismatches:
-        return DeploymentOutcome(
-            "stale", "; ".join(map(describe_served_certificate_mismatch, mismatches)), may_roll_back
-        )
-    return DeploymentOutcome("served" if probes else "installed", "", roll_back=False)
+        detail = "; ".join(map(describe_served_certificate_mismatch, mismatches))
+        rollback_helps = any(probe.rollback_helps for probe in mismatches)
+        return DeploymentOutcome("stale", detail, may_roll_back and rollback_helps)
+    remarks = "; ".join(probe.remark for probe in probes if probe.remark)
+    return DeploymentOutcome("served" if probes else "installed", remarks, roll_back=False)
 
 
 def can_roll_back_to(earlier: "LiveCertificate | None", attempts_ms: int, now: UnixSeconds) -> bool:
@@ -132,11 +207,19 @@ def describe_hook_failure(run: HookRun) -> str:
 
 def describe_served_certificate_mismatch(probe: ProbeResult) -> str:
     """Describe a port that does not serve the expected certificate, in one line."""
-    if not probe.served_serial:
-        return f"{probe.target} is not responding"
+    target, serial, audience = probe.target, probe.served_serial[:16], probe.audience
+    if not serial:
+        return f"{target} is not responding" + (f" ({probe.problem})" if probe.problem else "")
     if probe.foreign_identity:
-        return f"{probe.target} serves an unrelated certificate: {probe.foreign_identity}"
-    return f"{probe.target} still serves serial {probe.served_serial[:16]}"
+        return f"{target} serves an unrelated certificate{audience}: {probe.foreign_identity}"
+    if not probe.problem:
+        return f"{target} still serves serial {serial}{audience}"
+    if probe.served_serial == probe.expected_serial:
+        return f"{target} serves the certificate{audience}, but clients reject it: {probe.problem}"
+    return (
+        f"{target} also serves serial {serial}{audience}, and clients reject it: {probe.problem}; "
+        "remove that certificate from the service's configuration"
+    )
 
 
 def choose_issued_or_renewed_hook_event(before: object | None) -> HookEvent:

@@ -1,58 +1,49 @@
-"""Probes TLS ports to find out which certificate they serve.
+"""Probes TLS ports to find out whether clients get the deployed certificate, and accept it.
 
-A target is `tcp://HOST:PORT`, where HOST is a name, an IPv4 address or `[IPv6]`. The probe sends
-this node's server name as SNI to select the right virtual host. TLS starts immediately, or after
-the SSLRequest message for `postgresql://HOST:PORT`. Other STARTTLS protocols (SMTP, LDAP) are not
-supported. Check those from a hook instead.
-
-Only the serial is compared, to see whether the service reloaded. The chain was verified before
-installation, and any program could own the port, so the connection is not verified. Names from an
-unrelated certificate are sanitized and truncated before they are displayed.
+The probe sends the certificate's server name as SNI to select the right virtual host. Any program
+could own the port, so text from its certificates is sanitized and truncated before it is displayed.
 """
 
-from collections.abc import Callable, Sequence
+import socket
+from collections.abc import Callable, Container, Sequence
+from functools import partial
 from typing import Final
 
-import msgspec
-from cryptography import x509
+from msgspec.structs import replace
 
-from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
-from broker.clock import boottime_ms
+from broker.certfiles import chain_check
+from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans, load_third_party_certificate
+from broker.clock import boottime_ms, wall_clock_s
 from broker.runtime.probe_target import parse_tls_probe_target
-from broker.runtime.tls_probe import fetch_certificate_chain
-from broker.text import replace_unprintable
+from broker.runtime.tls_probe import Refusals, fetch_presented_chains
 from broker.units import Millis
+from broker.wire.work import PresentedChain
 from workers.renewal.hook import HookProcessWaiter
-from workers.renewal.logic import ProbeResult
+from workers.renewal.logic import ProbeResult, ServedCertificate, judge_served_certificates
 from workers.shared.peers.threaded_calls import WorkerShuttingDownError
 
 TIMEOUT_S: Final = 3.0
+TARGET_TIMEOUT_MS: Final = 10_000
+"""For all addresses and key types of one target."""
 WAIT_MS: Final = 10_000
 """How long a port may keep serving the old certificate while its service reloads."""
 
 RETRY_DELAY_MS: Final = 250
 
-PROBE_ERRORS: tuple[type[Exception], ...] = (OSError, *PARSE_ERRORS)
-NAME_LENGTH_MAX: Final = 60
-
-
-class ServedCertificate(msgspec.Struct, frozen=True):
-    """The certificate that a port served. `serial` is empty if the port did not respond.
-
-    `foreign_identity` holds the subject and issuer if the certificate is not for the requested
-    name.
-    """
-
-    serial: str = ""
-    foreign_identity: str = ""
-
+_refusals: Final[Refusals] = {}
+"""Shared by all probers, which may be created for a single probe."""
 
 ProbeFunction = Callable[[str, str], ServedCertificate]
 """Takes a target and a server name, and returns the certificate served there."""
 
 
 class TLSPortProber:
-    """Polls the configured ports until they serve the new certificate or the timeout expires."""
+    """Polls the configured ports until they serve the new certificate or the timeout expires.
+
+    Args:
+        roots: The DER roots that clients trust. Without any, chains are not verified.
+        revoked_serials: The serials, in hex, that are known to be revoked.
+    """
 
     def __init__(
         self,
@@ -60,10 +51,14 @@ class TLSPortProber:
         *,
         wait_ms: int = WAIT_MS,
         probe_function: ProbeFunction | None = None,
+        roots: Sequence[bytes] = (),
+        revoked_serials: Container[str] = (),
     ) -> None:
         self._waiter = waiter
         self._wait_ms = wait_ms
-        self._probe_function = probe_function or fetch_served_certificate
+        self._probe_function = probe_function or partial(
+            fetch_served_certificate, roots=roots, revoked_serials=revoked_serials
+        )
 
     def probe(self, targets: Sequence[str], serial: str, name: str) -> tuple[ProbeResult, ...]:
         """Poll each target until it serves `serial` or time runs out, and return the results.
@@ -89,7 +84,7 @@ class TLSPortProber:
 
     def get_max_probe_duration_ms(self, targets: Sequence[str]) -> int:
         """Return the maximum duration of `probe`."""
-        return self._wait_ms + len(targets) * int(2 * TIMEOUT_S * 1000) if targets else 0
+        return self._wait_ms + len(targets) * TARGET_TIMEOUT_MS if targets else 0
 
     def _poll_target_until_serial_served(
         self, target: str, serial: str, name: str, deadline_ms: Millis
@@ -103,30 +98,61 @@ class TLSPortProber:
             self._waiter.wait(RETRY_DELAY_MS)
 
     def _probe_target(self, target: str, serial: str, name: str) -> ProbeResult:
-        self._waiter.extend_heartbeat_deadline(int(2 * TIMEOUT_S * 1000))
-        served = self._probe_function(target, name)
-        return ProbeResult(target, served.serial, serial, served.foreign_identity)
+        self._waiter.extend_heartbeat_deadline(TARGET_TIMEOUT_MS)
+        return judge_served_certificates(target, serial, self._probe_function(target, name))
 
 
-def fetch_served_certificate(target: str, name: str) -> ServedCertificate:
-    """Return the certificate served for SNI `name`, or an empty result if TLS fails."""
+def fetch_served_certificate(
+    target: str, name: str, roots: Sequence[bytes] = (), revoked_serials: Container[str] = ()
+) -> ServedCertificate:
+    """Return the certificates served for SNI `name`, or a result without a serial if TLS fails."""
     try:
-        chain = fetch_certificate_chain(parse_tls_probe_target(target), name, TIMEOUT_S)
-        return _summarize_certificate(x509.load_der_x509_certificate(chain[0]), name)
-    except PROBE_ERRORS:
-        return ServedCertificate()
-
-
-def _summarize_certificate(leaf: x509.Certificate, name: str) -> ServedCertificate:
-    serial = format(leaf.serial_number, "x")
-    if not name or name in get_sans(leaf):
-        return ServedCertificate(serial)
-    subject, issuer = (
-        _format_distinguished_name(leaf.subject),
-        _format_distinguished_name(leaf.issuer),
+        parsed = parse_tls_probe_target(target)
+        found = socket.getaddrinfo(parsed.host, parsed.port, type=socket.SOCK_STREAM)
+    except ValueError as error:
+        return ServedCertificate(problem=str(error))
+    except OSError as error:
+        return ServedCertificate(problem=f"cannot resolve the host: {error.strerror}")
+    chains, error_text = fetch_presented_chains(
+        parsed,
+        list(dict.fromkeys(str(entry[4][0]) for entry in found)),
+        name,
+        timeout_s=TIMEOUT_S,
+        total_s=TARGET_TIMEOUT_MS / 1000,
+        refusals=_refusals,
     )
-    return ServedCertificate(serial, f"subject {subject}, issuer {issuer}")
+    if not chains:
+        return ServedCertificate(problem=error_text.removeprefix(f"{parsed.host}: "))
+    if len({chain.address for chain in chains}) == 1:
+        chains = tuple(replace(chain, address="") for chain in chains)
+    try:
+        first, *others = (_examine(chain, name, roots, revoked_serials) for chain in chains)
+    except PARSE_ERRORS:
+        return ServedCertificate(problem="it presented a malformed certificate")
+    return replace(first, others=tuple(others))
 
 
-def _format_distinguished_name(name: x509.Name) -> str:
-    return replace_unprintable(name.rfc4514_string())[:NAME_LENGTH_MAX] or "(empty)"
+def _examine(
+    chain: PresentedChain, name: str, roots: Sequence[bytes], revoked_serials: Container[str]
+) -> ServedCertificate:
+    certificates, now = chain.certificates, wall_clock_s()
+    leaf = load_third_party_certificate(certificates[0])
+    serial, issuer = format(leaf.serial_number, "x"), chain_check.format_name(leaf.issuer)
+    served = ServedCertificate(
+        serial, address=chain.address, key_type=chain.key_type, issuer=issuer
+    )
+    if name and {name, f"*.{name.partition('.')[2]}"}.isdisjoint(get_sans(leaf)):
+        subject = chain_check.format_name(leaf.subject)
+        served = replace(served, foreign_identity=f"subject {subject}, issuer {issuer}")
+    if serial in revoked_serials:
+        return replace(served, problem="it is revoked")
+    if not roots:
+        return served
+    if problem := chain_check.find_chain_problem(certificates, roots, now):
+        if problem.kind == "missing_intermediate":
+            detail = f"{problem.detail}; have the service load fullchain.pem"
+            return replace(served, problem=detail, lacks_intermediate=True)
+        return replace(served, problem=problem.detail)
+    if chain_check.lacks_cross_certificate(certificates, roots, now):
+        return replace(served, remark=chain_check.MISSING_CROSS_CERTIFICATE)
+    return served
