@@ -4,7 +4,9 @@ Accounts, packages and services are real inside it and leave no trace on the hos
 device nodes, and does not inherit a certmesh node or unit from the host.
 """
 
+import os
 import shutil
+import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,11 +14,35 @@ from pathlib import Path
 
 from tests.support import eventually
 
-BOOT_SCRIPT = """
+DISK_SCRIPT = """
 set -e
 mount -t tmpfs tmpfs "$1"
-mkdir "$1/upper" "$1/work" "$1/root"
+mkdir "$1/upper" "$1/work" "$1/root" "$1/cgroup"
 mount -t overlay overlay -o "lowerdir=/,upperdir=$1/upper,workdir=$1/work" "$1/root"
+cd "$1/root"
+rm -f usr/sbin/policy-rc.d  # container images use this to stop packages starting services
+rm -rf etc/certmesh* var/lib/certmesh etc/systemd/system/certmesh* etc/systemd/system/*/certmesh*
+printf '[Unit]\\nRequires=dbus.service\\n' > etc/systemd/system/lab.target
+# These would change the kernel, which the container shares.
+for unit in sysctl modules-load binfmt; do
+    ln -sf /dev/null "etc/systemd/system/systemd-$unit.service"
+done
+mkdir -p before
+mount -t cgroup2 cgroup2 "$1/cgroup"
+group=$(mktemp -d "$1/cgroup$(sed -n 's/^0:://p' /proc/self/cgroup)/certmesh-test.XXXXXX")
+echo "$group"
+read -r _ || true
+echo 1 > "$group/cgroup.kill" || true
+find "$group" -depth -type d -delete
+"""
+"""Holds the root file system across reboots, until its standard input is closed.
+
+Each container gets its own control group. Otherwise, stopping a unit in one container could kill
+the unit of the same name in another.
+"""
+JOIN_SCRIPT = 'echo $$ > "$(mktemp -d "$1/boot.XXXXXX")/cgroup.procs" && shift && exec "$@"'
+BOOT_SCRIPT = """
+set -e
 cd "$1/root"
 mount -t proc proc proc
 mount -t sysfs sysfs sys
@@ -31,10 +57,6 @@ ln -s pts/ptmx dev/ptmx
 mount -t tmpfs tmpfs run
 mount -t tmpfs tmpfs tmp
 ip link set lo up
-rm -f usr/sbin/policy-rc.d  # container images use this to stop packages starting services
-rm -rf etc/certmesh var/lib/certmesh etc/systemd/system/certmesh* etc/systemd/system/*/certmesh*
-printf '[Unit]\\nRequires=dbus.service\\n' > etc/systemd/system/lab.target
-mkdir -p before
 pivot_root . before
 umount -l /before
 mount --make-rshared /  # needed for systemd credentials; systemd skips this in a container
@@ -44,14 +66,55 @@ exec /lib/systemd/systemd --unit=lab.target
 NAMESPACES = ("--mount", "--pid", "--net", "--uts", "--ipc", "--cgroup")
 TOOLS = ("setpriv", "unshare", "nsenter", "ip", "pivot_root", "systemctl", "dbus-daemon")
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-BOOT_TIMEOUT_S = 60.0
+BOOT_TIMEOUT_S = 120.0
 
 
 class SystemdContainer:
-    """A running container. `pid` is the host PID of its systemd."""
+    """A container. `pid` is the host PID of its systemd, and changes with each boot."""
 
-    def __init__(self, pid: int) -> None:
-        self._enter = ["nsenter", f"--target={pid}", *NAMESPACES, "--root", "--wd=/"]
+    def __init__(self, mount_point: Path, disk_pid: int, cgroup: str) -> None:
+        # Kill the container if the test run is killed.
+        self._boot_line = ["setpriv", "--pdeathsig", "KILL", "nsenter", f"--target={disk_pid}"]
+        self._boot_line += ["--mount", "sh", "-c", JOIN_SCRIPT, "sh", cgroup, "unshare"]
+        self._boot_line += [*NAMESPACES, "--fork", "--kill-child", "--propagation", "private"]
+        self._boot_line += ["sh", "-c", BOOT_SCRIPT, "sh", str(mount_point)]
+        self._log = mount_point.parent / "boot.log"
+        self._starter: subprocess.Popen[bytes] | None = None
+        self.pid = 0
+
+    @property
+    def _enter(self) -> list[str]:
+        return ["nsenter", f"--target={self.pid}", *NAMESPACES, "--root", "--wd=/"]
+
+    def boot(self) -> bool:
+        """Start systemd and return whether it came up. A denied mount makes that fail."""
+        with self._log.open("ab") as log:
+            starter = self._starter = subprocess.Popen(
+                self._boot_line, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+
+        def boot_state() -> str:
+            if starter.poll() is not None:
+                return "ended"
+            self.pid = _find_systemd_pid(starter)
+            asked = self.run("systemctl", "is-system-running") if self.pid else None
+            return "up" if asked and asked.stdout.strip() in {"running", "degraded"} else ""
+
+        return eventually(boot_state, within_s=BOOT_TIMEOUT_S) == "up"
+
+    def power_off(self) -> None:
+        """Kill every process in the container. Its files stay, apart from /run and /tmp."""
+        if self._starter is not None:
+            if pid := _find_systemd_pid(self._starter):
+                os.kill(pid, signal.SIGKILL)  # `unshare` then waits for the others
+            else:
+                self._starter.kill()
+            self._starter.wait()
+
+    def reboot(self) -> None:
+        """Cut the power and boot again, with a new network namespace."""
+        self.power_off()
+        assert self.boot(), self._log.read_text()
 
     def run(self, *argv: str, given: bytes = b"") -> subprocess.CompletedProcess[str]:
         """Run a command as root in the container."""
@@ -86,34 +149,19 @@ def first_missing_tool() -> str:
 @contextmanager
 def boot_container(mount_point: Path) -> Iterator[SystemdContainer | None]:
     """Boot a container at `mount_point`. Yields None if namespaces or mounts are denied."""
-    # Kill the container if the test run is killed.
-    line = ["setpriv", "--pdeathsig", "KILL", "unshare", *NAMESPACES]
-    line += ["--fork", "--kill-child", "--propagation", "private"]
-    with (mount_point.parent / "boot.log").open("wb") as log:
-        starter = subprocess.Popen(
-            [*line, "sh", "-c", BOOT_SCRIPT, "sh", str(mount_point)],
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-        )
-    try:
-        yield SystemdContainer(_find_systemd_pid(starter)) if _wait_for_boot(starter) else None
-    finally:
-        starter.kill()
-        starter.wait()
-
-
-def _wait_for_boot(starter: subprocess.Popen[bytes]) -> bool:
-    """Wait for systemd and return whether it started. A denied mount makes startup fail."""
-
-    def boot_state() -> str:
-        if starter.poll() is not None:
-            return "ended"
-        pid = _find_systemd_pid(starter)
-        asked = SystemdContainer(pid).run("systemctl", "is-system-running") if pid else None
-        return "up" if asked and asked.stdout.strip() in {"running", "degraded"} else ""
-
-    return eventually(boot_state, within_s=BOOT_TIMEOUT_S) == "up"
+    line = ["unshare", "--mount", "--propagation", "private", "sh", "-c", DISK_SCRIPT, "sh"]
+    with (
+        (mount_point.parent / "boot.log").open("wb") as log,
+        subprocess.Popen(
+            [*line, str(mount_point)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
+        ) as disk,
+    ):
+        cgroup = disk.stdout.readline().decode().strip()
+        container = SystemdContainer(mount_point, disk.pid, cgroup)
+        try:
+            yield container if cgroup and container.boot() else None
+        finally:
+            container.power_off()
 
 
 def _find_systemd_pid(starter: subprocess.Popen[bytes]) -> int:
