@@ -18,6 +18,8 @@ def escape_for_terminal(text: str) -> str:
     A host named `ESC [2J` must not clear the screen when members are listed, and a right-to-left
     override must not make one name look like another.
     """
+    if text.isprintable():
+        return text
     return "".join(
         _escape_char(char) if unicodedata.category(char) in _UNSAFE_CATEGORIES else char
         for char in text

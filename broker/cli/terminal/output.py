@@ -1,11 +1,12 @@
 """Command output: results go to stdout, progress messages and warnings to stderr.
 
-Color never carries meaning on its own. rich is imported only when a table is printed, because it
-takes longer to import than everything else combined.
+Color never carries meaning on its own. rich is slow to import and to render, so it prints only
+the tables that need it.
 """
 
 import json
 import os
+import shutil
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -37,6 +38,9 @@ _STYLES: Mapping[str, str] = {
     **dict.fromkeys(("-", "closed", "superseded", "left", "skip"), "dim"),
 }
 _COLOR_NAMES = {name: name for name in ("green", "yellow", "red")}
+_COLUMN_GAP = "  "
+_RICH_VARIABLES = frozenset({"FORCE_COLOR", "TTY_COMPATIBLE"})
+"""Environment variables that change whether rich styles its output."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,11 +64,8 @@ class Screen:
 
     def print_status_line(self, status: str, rest: str) -> None:
         """Print a line that starts with a status word, colored if color is enabled."""
-        style = _STYLES.get(status, "").split()
-        if style and self._should_use_color():
-            status = click.style(
-                status, fg=_COLOR_NAMES.get(style[-1]), bold="bold" in style, dim="dim" in style
-            )
+        if self._should_use_color():
+            status = _apply_style(status, _STYLES.get(status, ""))
         sys.stdout.write(f"{status}{escape_for_terminal(rest)}".rstrip() + "\n")
 
     def print_multiline(self, text: str) -> None:
@@ -90,6 +91,45 @@ class Screen:
 
     def print_table(self, headings: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
         """Print a table. Cells are treated as plain text, never as markup."""
+        rows = list(rows)
+        lines = self._format_simple_table(headings, rows)
+        if lines is None:
+            self._print_table_with_rich(headings, rows)
+        else:
+            sys.stdout.write("".join(f"{line.rstrip()}\n" for line in lines))
+
+    def _format_simple_table(
+        self, headings: Sequence[str], rows: Sequence[Sequence[str]]
+    ) -> list[str] | None:
+        """Return the lines, or None if cells must be folded or may have wide characters."""
+        has_color, on_terminal = self._should_use_color(), sys.stdout.isatty()
+        if (on_terminal and not has_color) or _RICH_VARIABLES & os.environ.keys():
+            return None  # without color, rich still uses bold and dim
+        cells = [list(headings), *([escape_for_terminal(text) for text in row] for row in rows)]
+        if not all(
+            len(row) == len(headings) and "".join(row).replace("…", "").isascii() for row in cells
+        ):
+            return None
+        widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+        columns = shutil.get_terminal_size().columns if on_terminal else PIPE_COLUMNS
+        if sum(widths) + len(_COLUMN_GAP) * len(widths) > columns:
+            return None
+
+        def format_cell(text: str, width: int, *, is_heading: bool) -> str:
+            style = "bold" if is_heading else _STYLES.get(text, "")
+            return _apply_style(text, style if has_color else "") + " " * (width - len(text))
+
+        return [
+            _COLUMN_GAP.join(
+                format_cell(text, width, is_heading=number == 0)
+                for text, width in zip(row, widths, strict=True)
+            )
+            for number, row in enumerate(cells)
+        ]
+
+    def _print_table_with_rich(
+        self, headings: Sequence[str], rows: Iterable[Sequence[str]]
+    ) -> None:
         from rich.table import Table  # noqa: PLC0415 (slow import, needed only for tables)
 
         on_terminal = sys.stdout.isatty()
@@ -123,6 +163,19 @@ class Screen:
             highlight=False,
             emoji=False,
         )
+
+
+def _apply_style(text: str, style: str) -> str:
+    """Return `text` with the escape codes for a style in rich's notation, such as `bold red`."""
+    if not style:
+        return text
+    words = style.split()
+    return click.style(
+        text,
+        fg=_COLOR_NAMES.get(words[-1]),
+        bold="bold" in words or None,
+        dim="dim" in words or None,
+    )
 
 
 def _make_literal_table_cell(text: str) -> "Text":
