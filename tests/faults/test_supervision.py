@@ -14,7 +14,7 @@ from typing import Any, Self
 
 import pytest
 
-from broker.cli.api.client import UnixConnection
+from broker.cli.api.event_stream import UnixConnection
 from broker.wire.operator_names import OPERATOR_HEADER
 from tests.faults.crashable_node import CrashableNode
 from tests.support import assert_stays_true, eventually

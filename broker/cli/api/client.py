@@ -5,7 +5,6 @@ Responses are decoded into the broker's reply structs, and error responses are r
 `MeshError`.
 """
 
-import http.client
 import shlex
 import socket
 import threading
@@ -16,6 +15,7 @@ from urllib.parse import quote
 import msgspec
 
 from broker import errors
+from broker.cli.api import exchange
 from broker.cli.terminal.progress import show_progress
 from broker.clock import boottime_ms
 from broker.wire.mesh_api import ProblemDocument
@@ -36,20 +36,6 @@ R = TypeVar("R", bound=msgspec.Struct)
 
 class ConnectionClosedError(errors.UnavailableError):
     """The node accepted the connection but closed it without responding."""
-
-
-class UnixConnection(http.client.HTTPConnection):
-    """HTTP over a Unix socket."""
-
-    def __init__(self, path: Path, timeout_s: float) -> None:
-        super().__init__("localhost", timeout=timeout_s)
-        self._path = path
-
-    def connect(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
-        """Connect to the Unix socket."""
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.sock.settimeout(self.timeout)
-        self.sock.connect(str(self._path))
 
 
 class APIClient:
@@ -78,13 +64,13 @@ class APIClient:
         self._unreachable_error = unreachable_error
         self._operator = validate_operator_name(operator) if operator else ""
 
-    def create_connection(self, timeout_s: float) -> http.client.HTTPConnection:
-        """Create a connection. It connects on its first request."""
-        return UnixConnection(self._path, timeout_s)
+    def connect(self, timeout_s: float) -> socket.socket:
+        """Connect to the API."""
+        return connect_unix_socket(self._path, timeout_s)
 
-    def build_auth_headers(self) -> dict[str, str]:
-        """Return the authentication headers. A Unix socket needs none: it has peer credentials."""
-        return {}
+    def build_headers(self) -> dict[str, str]:
+        """Return the headers for this transport. A Unix socket has peer credentials, not tokens."""
+        return {"Host": "localhost"}
 
     @property
     def curl_arguments(self) -> str:
@@ -152,20 +138,17 @@ class APIClient:
     def _send_once(
         self, method: str, path: str, body: msgspec.Struct | None
     ) -> tuple[int, bytes, str]:
-        connection = self.create_connection(self._timeout_ms / 1000)
         content = b"" if body is None else msgspec.json.encode(body)
-        headers: dict[str, str | bytes] = {
-            "Accept": "application/json",
-            **self.build_auth_headers(),
-        }
+        headers = {"Accept": "application/json", **self.build_headers()}
         if content:
             headers["Content-Type"] = "application/json"
         if self._operator:
-            headers[OPERATOR_HEADER] = self._operator.encode()
+            headers[OPERATOR_HEADER] = self._operator
         try:
-            connection.request(method, path, body=content or None, headers=headers)
-            response = connection.getresponse()
-            raw = response.read(RESPONSE_BYTES_MAX + 1)
+            request = exchange.encode_request(method, path, headers, content)
+            with self.connect(self._timeout_ms / 1000) as connection:
+                connection.sendall(request)
+                response = exchange.read_response(connection, RESPONSE_BYTES_MAX)
         except PermissionError:
             raise errors.ForbiddenError(
                 f"{self._path} belongs to another user",
@@ -182,15 +165,24 @@ class APIClient:
                 hint="the node is shutting down or has too many connections; the "
                 "outcome is unknown",
             ) from None
-        except (OSError, http.client.HTTPException):
+        except (OSError, exchange.InvalidHTTPError):
             raise self._unreachable_error from None
-        finally:
-            connection.close()
-        if len(raw) > RESPONSE_BYTES_MAX:
+        if len(response.body) > RESPONSE_BYTES_MAX:
             raise errors.OversizedMessageError(
                 f"the response to {path} exceeds {RESPONSE_BYTES_MAX} bytes"
             )
-        return response.status, raw, response.headers.get("Retry-After", "")
+        return response.status, response.body, response.headers.get("retry-after", "")
+
+
+def connect_unix_socket(path: Path, timeout_s: float) -> socket.socket:
+    connection = socket.socket(socket.AF_UNIX)
+    try:
+        connection.settimeout(timeout_s)
+        connection.connect(str(path))
+    except OSError:
+        connection.close()
+        raise
+    return connection
 
 
 def quote_path_segment(text: str) -> str:

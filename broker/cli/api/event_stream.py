@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from broker.cli.api.client import OK_STATUSES, UnixConnection, build_error_from_response
+from broker.cli.api.client import OK_STATUSES, build_error_from_response, connect_unix_socket
 from broker.clock import boottime_ms
 from broker.errors import MalformedMessageError, MeshError
 from broker.wire.audit import AuditLogEntry
@@ -19,6 +19,18 @@ from broker.wire.audit import AuditLogEntry
 READ_TIMEOUT_S = 30.0
 """The server sends an event or a keep-alive at least every ten seconds."""
 LINE_BYTES_MAX = 1024 * 1024
+
+
+class UnixConnection(http.client.HTTPConnection):
+    """HTTP over a Unix socket."""
+
+    def __init__(self, path: Path, timeout_s: float) -> None:
+        super().__init__("localhost")
+        self._path, self._timeout_s = path, timeout_s
+
+    def connect(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+        """Connect to the Unix socket."""
+        self.sock = connect_unix_socket(self._path, self._timeout_s)
 
 
 def stream_new_journal_entries(

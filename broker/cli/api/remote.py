@@ -1,8 +1,8 @@
 """API clients for `--node` (another socket, or a loopback port) and `--print-request`."""
 
-import http.client
 import os
 import shlex
+import socket
 import sys
 from pathlib import Path
 from typing import TypeVar
@@ -33,11 +33,13 @@ class TCPAPIClient(APIClient):
         super().__init__(Path(), timeout_ms, _build_unreachable_error(f"{host}:{port}"))
         self._address, self._token_file = address, token_file
 
-    def create_connection(self, timeout_s: float) -> http.client.HTTPConnection:  # type: ignore[explicit-override]  # typing.override is 3.12
-        return http.client.HTTPConnection(*self._address, timeout=timeout_s)
+    @override
+    def connect(self, timeout_s: float) -> socket.socket:
+        return socket.create_connection(self._address, timeout_s)
 
-    def build_auth_headers(self) -> dict[str, str]:  # type: ignore[explicit-override]  # typing.override is 3.12
-        """Return an Authorization header with the API token.
+    @override
+    def build_headers(self) -> dict[str, str]:
+        """Return the Host header, and an Authorization header with the API token.
 
         Raises:
             BadCredentialError: The token file cannot be read.
@@ -52,7 +54,9 @@ class TCPAPIClient(APIClient):
                 f"cannot read the token in {self._token_file}: {reason}",
                 hint="create a token on that node: certmesh token create",
             ) from None
-        return {"Authorization": f"Bearer {token}"}
+        host, port = self._address
+        authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        return {"Host": authority, "Authorization": f"Bearer {token}"}
 
     @property
     def curl_arguments(self) -> str:  # type: ignore[explicit-override]  # typing.override is 3.12
