@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import get_args
 
+from broker.cli import cached_completion
 from broker.cli.cached_help import GENERATED_DIR, WIDTHS
 from broker.election.inputs import ElectionTiming, LastPrimaryContact
 from broker.election.phases import ROLES, TRANSITIONS, Phase, TransitionReason
@@ -21,6 +22,7 @@ from broker.wire.messages import AnyEvent, AnyRequest
 from broker.wire.profiles import PROFILES
 from tests import monitoring, reference
 from tests.allowed import ALLOWED, EVERYONE
+from tests.completions import render_completion_table
 from tests.markdown_tables import (
     get_docstring_first_line,
     read_enum_member_docstring,
@@ -200,3 +202,4 @@ if __name__ == "__main__":
         document.write_text(regenerate_doc_page(document.read_text()))
     for columns in WIDTHS:
         Path(GENERATED_DIR, f"help-{columns}.txt").write_text(render_root_help(columns))
+    Path(cached_completion.TABLE).write_text(render_completion_table())

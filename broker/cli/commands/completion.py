@@ -3,11 +3,10 @@
 import click
 from click.shell_completion import get_completion_class
 
+from broker.cli.cached_completion import COMPLETE_ENV_VAR
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 
-COMPLETE_ENV_VAR = "_CERTMESH_COMPLETE"
-"""Environment variable that triggers completion. Click derives it from the program name."""
 INSTALL_PATHS = {
     "bash": "~/.local/share/bash-completion/completions/certmesh",
     "zsh": "_certmesh in a directory on $fpath",

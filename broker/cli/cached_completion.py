@@ -1,0 +1,57 @@
+"""Complete command and option names from a table, without importing click or any command.
+
+Each line of the table has the words before the cursor, one completion and its summary, separated
+by tabs. `python -m tests.documents` generates it, and a test checks that the results are click's.
+Click completes everything else, such as the values of options.
+"""
+
+import contextlib
+import os
+
+from broker.cli.cached_help import GENERATED_DIR, STDOUT
+
+TABLE = f"{GENERATED_DIR}/completions.tsv"
+COMPLETE_ENV_VAR = "_CERTMESH_COMPLETE"
+"""Environment variable that triggers completion. Click derives it from the program name."""
+_FORMATS = {
+    "bash_complete": lambda name, _: f"plain,{name}",
+    "zsh_complete": lambda name, summary: f"plain\n{name}\n{summary or '_'}",
+    "fish_complete": lambda name, summary: f"plain,{name}\t{summary}".rstrip("\t"),
+}
+
+
+def print_cached_completion() -> bool:
+    """Print the completions if the shell asks for some that are in the table; return whether so."""
+    text = complete_from_table(
+        os.environ.get(COMPLETE_ENV_VAR, ""),
+        os.environ.get("COMP_WORDS", ""),
+        os.environ.get("COMP_CWORD", ""),
+    )
+    if text:
+        with contextlib.suppress(BrokenPipeError):
+            os.write(STDOUT, f"{text}\n".encode())
+    return bool(text)
+
+
+def complete_from_table(instruction: str, line: str, cursor: str) -> str:
+    """Return the completions in the shell's format, or "" if the table has none.
+
+    `cursor` is the index of the current word, except that fish passes the word itself.
+    """
+    if instruction not in _FORMATS or any(char in line for char in "\"'\\"):
+        return ""
+    words = line.split()
+    if instruction == "fish_complete":
+        before, started = words[1:-1] if words[-1:] == [cursor] else words[1:], cursor
+    elif cursor.isdecimal():
+        before, started = words[1 : int(cursor)], "".join(words[int(cursor) :][:1])
+    else:
+        return ""
+    prefix = f"{' '.join(before)}\t{started}"
+    with open(TABLE, encoding="utf-8") as table:  # noqa: PTH123 (pathlib takes 4 ms)
+        rows = [row.rstrip("\n").split("\t") for row in table if row.startswith(prefix)]
+    return "\n".join(
+        _FORMATS[instruction](name, summary)
+        for _, name, summary in rows
+        if started or not name.startswith("-")
+    )

@@ -1,0 +1,43 @@
+"""Renders the table of command and option names that shell completion reads."""
+
+from collections.abc import Iterator
+
+import click
+from click.shell_completion import BashComplete
+
+from broker.cli.cached_completion import COMPLETE_ENV_VAR
+from broker.cli.root_command import root
+
+HELP_NAMES = ("-h", "--help")
+
+
+def walk_commands(
+    command: click.Command = root, words: tuple[str, ...] = ()
+) -> Iterator[tuple[tuple[str, ...], click.Command]]:
+    """Yield every command with the words that select it."""
+    yield words, command
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            child = command.get_command(context, name)
+            assert child is not None
+            yield from walk_commands(child, (*words, name))
+
+
+def reset_help_options() -> None:
+    """Drop the help options that click cached, perhaps for a context that had no `-h`."""
+    for _, command in walk_commands():
+        command._help_option = None
+
+
+def render_completion_table() -> str:
+    reset_help_options()
+    completer = BashComplete(root, {}, "certmesh", COMPLETE_ENV_VAR)
+    rows = []
+    for words, command in walk_commands():
+        for started in ("", "-") if isinstance(command, click.Group) else ("-",):
+            help_names = iter(HELP_NAMES)  # click takes these two from a set, in random order
+            for item in completer.get_completions(list(words), started):
+                name = next(help_names) if item.value in HELP_NAMES else item.value
+                rows.append(f"{' '.join(words)}\t{name}\t{item.help or ''}\n")
+    return "".join(rows)
