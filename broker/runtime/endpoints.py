@@ -8,6 +8,8 @@ because they need a zone ID, which differs on each machine.
 import ipaddress
 from collections.abc import Iterable, Sequence
 
+from broker.wire.hostname import is_dns_name, normalize_dns_name
+
 WILDCARD_ADDRESSES = frozenset({"0.0.0.0", "::", ""})  # noqa: S104 (compared, not bound)
 WILDCARD_IPV4 = "0.0.0.0"  # noqa: S104 (compared, not bound)
 ADVERTISED_MAX = 4
@@ -33,13 +35,14 @@ def choose_advertised_addresses(
     """Return the addresses that this node advertises to its peers.
 
     Args:
-        configured: `node.addresses`. Used unchanged, because a router may forward them here.
+        configured: `node.addresses`. They need not be local, because a router may forward them
+            here. Malformed ones are left out; `certmesh doctor` reports them.
         listeners: `listen.mesh` and `listen.enroll`. If bound to specific addresses, only those are
             advertised.
         detected: The machine's addresses, used if the node listens on a wildcard address.
     """
-    if configured:
-        return tuple(configured)
+    if usable := tuple(filter(is_host_or_address, configured)):
+        return usable
     hosts = [split_host_and_port(listener)[0] for listener in listeners if listener]
     if specific := dict.fromkeys(host for host in hosts if host not in WILDCARD_ADDRESSES):
         return tuple(specific)
@@ -67,6 +70,12 @@ def choose_addresses_to_record_for_peer(offered: Sequence[str], source: str) -> 
 def filter_ip_literals(addresses: Iterable[str]) -> tuple[str, ...]:
     """Return only the IP address literals, leaving out host names."""
     return tuple(address for address in addresses if _is_ip_literal(address))
+
+
+def is_host_or_address(text: str) -> bool:
+    """Return whether `text` is an IP address, or a name that a resolver could look up."""
+    # Container names may have underscores.
+    return _is_ip_literal(text) or is_dns_name(normalize_dns_name(text.replace("_", "x")))
 
 
 def _is_ip_literal(text: str) -> bool:

@@ -13,6 +13,7 @@ import tomllib
 import zlib
 from collections.abc import Mapping
 from ipaddress import ip_address
+from operator import attrgetter
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args, get_type_hints
 from urllib.parse import urlsplit
@@ -29,6 +30,7 @@ from broker.runtime.settings_validation import (
     validate_database_url,
     validate_notify_settings,
 )
+from broker.runtime.settings_values import ADDRESS_LISTS, iter_unusable_items, parse_setting_text
 from broker.runtime.toml_parsing import parse_lenient_toml, read_toml_text
 from broker.runtime.users import UserAccountSettings
 
@@ -416,9 +418,6 @@ class Settings(SettingsSection, frozen=True):
     ssh: SSHSettings = SSHSettings()
 
 
-QUOTES = ('"', "'")
-
-
 def load_settings(path: Path, environ: Mapping[str, str] | None = None) -> Settings:
     """Load the settings file and apply environment overrides.
 
@@ -437,7 +436,39 @@ def load_settings(path: Path, environ: Mapping[str, str] | None = None) -> Setti
         ) from None
     except tomllib.TOMLDecodeError as error:
         raise SettingsError(f"{path}: {error}", hint="fix the syntax error in the file") from None
-    return parse_settings(apply_environment_overrides(raw, environ or os.environ), str(path))
+    return parse_settings_with_environment(raw, environ or os.environ, str(path))
+
+
+def parse_settings_with_environment(
+    raw: dict[str, Any], environ: Mapping[str, str], source: str
+) -> Settings:
+    """Validate parsed TOML with the environment's overrides. An error names its own source."""
+    merged = apply_environment_overrides(raw, environ)
+    try:
+        return parse_settings(merged, source)
+    except SettingsError as error:
+        variables = sorted(environ.keys() & _map_variables_to_settings().keys())
+        for variable in variables:
+            others = {name: environ[name] for name in variables if name != variable}
+            if _find_error(apply_environment_overrides(raw, others), source) != error.detail:
+                reason = error.detail.removeprefix(f"{source}: ")
+                raise _build_variable_error(variable, reason) from None
+        raise
+
+
+def _find_error(raw: Mapping[str, Any], source: str) -> str:
+    try:
+        parse_settings(raw, source)
+    except SettingsError as error:
+        return error.detail
+    return ""
+
+
+def _build_variable_error(variable: str, reason: object) -> SettingsError:
+    return SettingsError(
+        f"environment variable {variable}: {reason}",
+        hint=f"correct or unset {variable}; it overrides certmesh.toml",
+    )
 
 
 def parse_settings(raw: Mapping[str, Any], source: str) -> Settings:
@@ -464,35 +495,44 @@ def _decode_duration(kind: type, value: object) -> object:
 
 
 def apply_environment_overrides(raw: dict[str, Any], environ: Mapping[str, str]) -> dict[str, Any]:
-    """Apply environment overrides such as `CERTMESH_LOG_LEVEL=debug` to the parsed file."""
+    """Apply environment overrides such as `CERTMESH_LOG_LEVEL=debug` to the parsed file.
+
+    Raises:
+        SettingsError: A variable's text is not a value of the setting's type.
+    """
     merged = {key: dict(value) if isinstance(value, dict) else value for key, value in raw.items()}
-    for section, key, kind in _list_env_overridable_settings():
-        text = environ.get(f"CERTMESH_{section.upper()}_{key.upper()}")
+    for variable, name in _map_variables_to_settings().items():
+        section, _, key = name.partition(".")
         # Leave a value that is not a table unchanged, for validation to report.
-        if text is not None and isinstance(merged.setdefault(section, {}), dict):
-            merged[section][key] = _parse_env_value(text, kind)
+        if variable in environ and isinstance(merged.setdefault(section, {}), dict):
+            try:
+                value = parse_setting_text(name, get_setting_types()[name], environ[variable])
+            except ValueError as error:
+                raise _build_variable_error(variable, error) from None
+            merged[section][key] = value
     return merged
 
 
 @functools.cache
-def _list_env_overridable_settings() -> tuple[tuple[str, str, object], ...]:
-    """Return the section, key and type of each overridable setting. Cached: it takes about 1 ms."""
-    sections = get_type_hints(Settings).items()
-    return tuple(
-        (section, key, field)
-        for section, kind in sections
+def get_setting_types() -> Mapping[str, object]:
+    """Return the type of each `section.key`, except hooks. Cached: it takes about 1 ms."""
+    return {
+        f"{section}.{key}": field
+        for section, kind in get_type_hints(Settings).items()
         if isinstance(kind, type) and issubclass(kind, SettingsSection)
-        for key, field in get_type_hints(kind, include_extras=False).items()
-    )
+        for key, field in get_type_hints(kind).items()
+    }
 
 
-def _parse_env_value(text: str, kind: object) -> object:
-    """Parse an environment value, stripping the quotes and newlines that env files leave in."""
-    text = text.strip()
-    if kind is Duration or kind is str or str in map(type, get_args(kind)):
-        is_quoted = len(text) > 1 and text[0] in QUOTES and text[0] == text[-1]
-        return text[1:-1] if is_quoted else text
-    try:
-        return parse_lenient_toml(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError:
-        return text
+@functools.cache
+def _map_variables_to_settings() -> Mapping[str, str]:
+    return {f"CERTMESH_{name.replace('.', '_').upper()}": name for name in get_setting_types()}
+
+
+def check_address_lists(settings: Settings, source: str) -> None:
+    """Raise `SettingsError` for an unusable address, which does not prevent loading the file."""
+    for name in ADDRESS_LISTS:
+        for problem in iter_unusable_items(name, attrgetter(name)(settings)):
+            raise SettingsError(
+                f"{source}: {name}: {problem}", hint=f"certmesh config set {name} ADDRESS,..."
+            )

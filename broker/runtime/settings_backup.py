@@ -12,6 +12,7 @@ from pathlib import Path
 from broker.errors import SettingsError
 from broker.runtime.files import write_atomic_keep_group_read
 from broker.runtime.settings import Settings, apply_environment_overrides, parse_settings
+from broker.runtime.settings_storage import write_settings_file
 from broker.runtime.toml_parsing import parse_lenient_toml, read_settings_bytes, read_toml_text
 
 
@@ -32,11 +33,12 @@ def restore_empty_settings_from_backup(file: Path) -> bool:
     """Restore an empty settings file from its backup copy; return whether it was restored.
 
     Raises:
-        OSError: The file could not be written.
+        OSError: The copy could not be read.
+        SettingsError: The file could not be written.
     """
     if not file.exists() or file.stat().st_size or not get_settings_backup_path(file).exists():
         return False
-    write_atomic_keep_group_read(file, get_settings_backup_path(file).read_bytes())
+    write_settings_file(file, get_settings_backup_path(file).read_bytes())
     return True
 
 
@@ -47,11 +49,12 @@ def load_valid_part_of_settings(file: Path) -> Settings:
     """
     for source in (file, get_settings_backup_path(file)):
         try:
-            raw = apply_environment_overrides(
-                parse_lenient_toml(read_toml_text(source)), os.environ
-            )
+            raw = parse_lenient_toml(read_toml_text(source))
         except (OSError, tomllib.TOMLDecodeError):
             continue
+        for variable, text in os.environ.items():
+            with contextlib.suppress(SettingsError):
+                raw = apply_environment_overrides(raw, {variable: text})
         valid = {name: _drop_invalid_keys(name, section) for name, section in raw.items()}
         return parse_settings({name: kept for name, kept in valid.items() if kept}, str(source))
     return Settings()

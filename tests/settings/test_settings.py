@@ -158,7 +158,7 @@ def test_environment_can_set_string_number_boolean_list_and_duration(tmp_path: P
 
 
 def test_invalid_environment_value_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match=r"\$\.discovery\.mdns"):
+    with pytest.raises(SettingsError, match="CERTMESH_DISCOVERY_MDNS"):
         load_settings(_write_settings_file(tmp_path, ""), {"CERTMESH_DISCOVERY_MDNS": "perhaps"})
 
 

@@ -5,14 +5,21 @@ from pathlib import Path
 
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.errors import MeshError
+from broker.errors import MeshError, SettingsError
+from broker.runtime.settings import check_address_lists
 
 NAME = "settings"
 
 
 def check_settings_file(node: DoctorContext) -> Iterator[Finding]:
     """Validate the settings file in the same way as the node's processes."""
-    yield evaluate_settings_file(node.cli.settings_file, node.settings_error)
+    try:
+        if node.settings_error is None:
+            check_address_lists(node.settings, str(node.cli.settings_file))
+    except SettingsError as error:
+        yield Finding(NAME, "warn", error.detail, error.hint)
+    else:
+        yield evaluate_settings_file(node.cli.settings_file, node.settings_error)
 
 
 def evaluate_settings_file(file: Path, error: MeshError | None) -> Finding:

@@ -8,7 +8,6 @@ import contextlib
 import errno
 import os
 import shlex
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -25,10 +24,11 @@ from broker.cli.node.settings_file import (
 )
 from broker.cli.node.supervisord_conf import SUPERVISORD_CONF, write_supervisord_conf
 from broker.errors import ConflictError, MeshExistsError, SettingsError
-from broker.runtime.files import ensure_private_directory, write_atomic
+from broker.runtime.files import ensure_private_directory
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import Settings, load_settings, parse_settings
-from broker.runtime.toml_parsing import parse_lenient_toml
+from broker.runtime.settings import Settings, get_setting_types, load_settings, parse_settings
+from broker.runtime.settings_storage import write_settings_file
+from broker.runtime.settings_values import parse_setting_text
 
 PRIVATE_UMASK = 0o077
 HEADER = """\
@@ -68,7 +68,7 @@ class NodeHome(msgspec.Struct):
         if self.original_settings is None:
             self.paths.settings.unlink(missing_ok=True)
         elif self.paths.settings.read_bytes() != self.original_settings:
-            write_atomic(self.paths.settings, self.original_settings)
+            write_settings_file(self.paths.settings, self.original_settings)
         for path in self.created_files:
             path.unlink(missing_ok=True)
         for directory in (self.paths.run, self.paths.log, self.paths.home):
@@ -110,7 +110,7 @@ def prepare_node_home_directory(
     for directory in (home, paths.run, paths.log, paths.data):
         ensure_private_directory(directory)
     if not original_content or text != original_text:
-        write_atomic(file, text.encode())
+        write_settings_file(file, text.encode())
     prepared = NodeHome(
         paths=paths, settings=load_settings(file), original_settings=original_content
     )
@@ -167,10 +167,11 @@ def check_not_enrolled(home: Path) -> None:
 
 
 def parse_setting_options(options: tuple[str, ...]) -> dict[tuple[str, str], Any]:
-    """Parse `--setting section.key=value` options. Values are TOML or unquoted strings.
+    """Parse `--setting section.key=value` options. Values are read as by `config set`.
 
     Raises:
         click.UsageError: An option is malformed.
+        SettingsError: A value does not have the type of its setting.
     """
     requested: dict[tuple[str, str], Any] = {}
     for option in options:
@@ -178,15 +179,13 @@ def parse_setting_options(options: tuple[str, ...]) -> dict[tuple[str, str], Any
         section, dot, key = name.strip().partition(".")
         if not (equals and dot and section.isidentifier() and key.isidentifier()):
             raise click.UsageError(f'--setting must be section.key=value, not "{option}"')
-        requested[section, key] = _parse_setting_value(value.strip())
+        name = f"{section}.{key}"
+        try:  # an unknown key is reported when the settings are validated
+            kind = get_setting_types().get(name, str)
+            requested[section, key] = parse_setting_text(name, kind, value)
+        except ValueError as error:
+            raise SettingsError(f"--setting {name}: {error}", hint="correct the value") from None
     return requested
-
-
-def _parse_setting_value(text: str) -> Any:
-    try:
-        return parse_lenient_toml(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError:
-        return text
 
 
 def _add_missing_settings_to_toml(

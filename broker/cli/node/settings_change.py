@@ -32,10 +32,10 @@ from broker.cli.node.settings_file import (
 )
 from broker.cli.node.supervisor import Supervisor
 from broker.errors import ConflictError, MeshError, SettingsError
-from broker.runtime.files import write_atomic_keep_group_read
 from broker.runtime.paths import resolve_node_paths
-from broker.runtime.settings import Settings, apply_environment_overrides, parse_settings
+from broker.runtime.settings import Settings, parse_settings, parse_settings_with_environment
 from broker.runtime.settings_backup import back_up_settings
+from broker.runtime.settings_storage import write_settings_file
 
 
 class SettingsChange(msgspec.Struct, frozen=True):
@@ -135,8 +135,7 @@ def print_settings_change_notes(ctx: CLIContext, change: SettingsChange) -> None
 
 def parse_settings_text(text: str, file: Path) -> Settings:
     """Return the settings that the node would load from `text`, or raise `SettingsError`."""
-    raw = apply_environment_overrides(parse_toml(text, str(file)), os.environ)
-    return parse_settings(raw, str(file))
+    return parse_settings_with_environment(parse_toml(text, str(file)), os.environ, str(file))
 
 
 @contextlib.contextmanager
@@ -154,13 +153,13 @@ def _parse_new_settings(text: str, file: Path, *, was_valid: bool) -> Settings:
     try:
         # Check the file alone too, since an environment variable can hide an invalid value.
         parse_settings(parse_toml(text, str(file)), str(file))
-        return parse_settings_text(text, file)
     except SettingsError as error:
         advice = "correct the value" if was_valid else f"correct every error in {file} at once"
         raise SettingsError(
             error.detail.removeprefix(f"{file}: "),
             hint=f"{advice} and try again; nothing was changed",
         ) from None
+    return parse_settings_text(text, file)
 
 
 def _check_data_and_socket_paths_stay_valid(ctx: CLIContext, old: Settings, new: Settings) -> None:
@@ -193,14 +192,8 @@ def _plan_reload_for_new_settings(
 
 
 def _write_settings(ctx: CLIContext, text: str) -> None:
-    try:
-        # `up` treats an empty file as damage from a power failure.
-        write_atomic_keep_group_read(ctx.settings_file, (text or "\n").encode())
-    except OSError as error:
-        raise SettingsError(
-            f"cannot write {ctx.settings_file}: {error.strerror}",
-            hint=f"check the free space and permissions of {ctx.home}",
-        ) from None
+    # `up` treats an empty file as damage from a power failure.
+    write_settings_file(ctx.settings_file, (text or "\n").encode())
     ctx.invalidate_settings()
 
 

@@ -75,6 +75,8 @@ def test_set_keeps_comments_and_parses_values_by_type(file: Path, certmesh: Cert
         ("unset log.levl", Exit.USAGE),
         ("set backup.keep=3 backup.every=soon", Exit.SETTINGS),
         ("set backup.keep {a=1}", Exit.SETTINGS),
+        ("set node.addresses 10.77.0.11/24", Exit.SETTINGS),
+        ("set discovery.mdns perhaps", Exit.SETTINGS),
         ("set listen.acme 7646", Exit.SETTINGS),
         ("set policy.leaf_lifetime 9d", Exit.CONFLICT),
         ("set node.name other", Exit.CONFLICT),
@@ -88,6 +90,14 @@ def test_rejected_change_leaves_the_file_alone(
 ) -> None:
     assert certmesh("config", *line.split()).status == expected
     assert file.read_text() == ORIGINAL
+
+
+def test_misread_address_is_reported_and_set_repairs_it(file: Path, certmesh: Certmesh) -> None:
+    file.write_text('[node]\naddresses = ["[10.77.0.11]"]\n')
+    assert certmesh("config", "validate").status == Exit.SETTINGS
+    assert certmesh("config", "set", "node.addresses", "[10.77.0.11,", "nas]").status == Exit.OK
+    assert load_settings(file).node.addresses == ("10.77.0.11", "nas")
+    assert certmesh("config", "validate").status == Exit.OK
 
 
 def test_port_of_another_program_is_refused_on_a_running_node(

@@ -27,6 +27,7 @@ from broker.runtime.settings import (
     HookSettings,
     Settings,
     apply_environment_overrides,
+    check_address_lists,
     parse_settings,
 )
 from broker.wire.hostname import consists_of_dns_labels
@@ -133,7 +134,8 @@ def validate(ctx: CLIContext, *, trial: tuple[str, ...]) -> None:
     """
     settings = _load_effective_settings(ctx, parse_setting_options(trial))
     resolve_node_paths(ctx.settings_file, settings)
-    # Not checked on loading, because a node that has joined starts whatever this says.
+    # Not checked on loading, because a node that has joined starts whatever these say.
+    check_address_lists(settings, str(ctx.settings_file))
     if settings.node.name and not consists_of_dns_labels(settings.node.name.lower()):
         raise SettingsError(
             f"{ctx.settings_file}: node.name {settings.node.name[:64]!r} is not a valid host name",
@@ -178,7 +180,8 @@ def init_(ctx: CLIContext, *, dry_run: bool) -> None:
         )
     if not dry_run:
         ensure_private_directory(file.parent)
-        write_atomic(file, text.encode())
+        if not is_unchanged:
+            write_atomic(file, text.encode())
     if ctx.json:
         payload = {"file": str(file), "dry_run": dry_run}
         ctx.screen.print_json("config-init", payload | ({"text": text} if dry_run else {}))

@@ -2,9 +2,8 @@
 
 import difflib
 import os
-import tomllib
 from collections.abc import Mapping
-from typing import Literal, get_args, get_origin, get_type_hints
+from typing import get_origin
 
 import click
 
@@ -14,9 +13,8 @@ from broker.cli.node.settings_file import format_toml_value, parse_toml, read_se
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.errors import ConflictError, SettingsError
 from broker.runtime import openssh
-from broker.runtime.duration import Duration
-from broker.runtime.settings import Settings
-from broker.runtime.toml_parsing import parse_lenient_toml
+from broker.runtime.settings import get_setting_types
+from broker.runtime.settings_values import InvalidChoiceError, parse_setting_text
 from broker.wire.hostname import consists_of_dns_labels
 
 dry_run_option = click.option("--dry-run", is_flag=True, help="Validate without changing anything.")
@@ -30,7 +28,7 @@ def set_(ctx: CLIContext, *, words: tuple[str, ...], dry_run: bool) -> None:
     """Change settings and apply them to the running node.
 
     KEY is SECTION.NAME, as `certmesh config show` prints it. Separate the items of a list with
-    commas. Comments in certmesh.toml are kept, and an invalid value changes nothing.
+    commas or spaces. Comments in certmesh.toml are kept, and an invalid value changes nothing.
     """
     values = {name: _parse_value(name, text) for name, text in _parse_key_value_arguments(words)}
     _reject_settings_managed_by_other_commands(ctx, values)
@@ -63,6 +61,10 @@ def _parse_key_value_arguments(words: tuple[str, ...]) -> list[tuple[str, str]]:
             return [(name, value)]
         case (name, "=", value):
             return [(name, value)]
+        case (name, *items) if (
+            len(items) > 1 and get_origin(get_setting_types().get(name)) is tuple
+        ):
+            return [(name, " ".join(items))]  # the shell splits ["a", "b"] into two words
         case _ if all("=" in word for word in words):
             return [(word.partition("=")[0].strip(), word.partition("=")[2]) for word in words]
         case _:
@@ -71,12 +73,7 @@ def _parse_key_value_arguments(words: tuple[str, ...]) -> list[tuple[str, str]]:
 
 def _get_setting_type(name: str) -> object:
     """Return the type of `section.key`, or raise a usage error that suggests similar keys."""
-    types = {
-        f"{section}.{key}": kind
-        for section, struct in get_type_hints(Settings).items()
-        if section != "hook"
-        for key, kind in get_type_hints(struct).items()
-    }
+    types = get_setting_types()
     if name in types:
         return types[name]
     if name.partition(".")[0] == "hook":
@@ -89,27 +86,20 @@ def _get_setting_type(name: str) -> object:
 
 def _parse_value(name: str, text: str) -> object:
     """Parse a value by the setting's type, so that `log.level debug` needs no TOML quotes."""
-    kind, text = _get_setting_type(name), text.strip()
     try:
         text.encode()
-        literal = parse_lenient_toml(f"value = {text}")["value"]
+        value = parse_setting_text(name, _get_setting_type(name), text)
     except UnicodeEncodeError:
         raise click.UsageError(f"the value of {name} is not valid UTF-8") from None
-    except tomllib.TOMLDecodeError:
-        literal = text
-    if name == "node.name" and text and not consists_of_dns_labels(str(literal).lower()):
+    except InvalidChoiceError as error:
+        raise click.UsageError(f"{name}: {error}") from None
+    except ValueError as error:
+        raise SettingsError(
+            f"{name}: {error}", hint="correct the value and try again; nothing was changed"
+        ) from None
+    if name == "node.name" and value and not consists_of_dns_labels(str(value).lower()):
         raise click.UsageError("node.name may contain only letters, digits and hyphens")
-    if get_origin(kind) is tuple:
-        if isinstance(literal, list) and all(isinstance(item, str) for item in literal):
-            return literal
-        return [item.strip() for item in text.split(",") if item.strip()]
-    if get_origin(kind) is Literal and literal not in get_args(kind):
-        choices = ", ".join(filter(None, get_args(kind)))
-        if text:
-            raise click.UsageError(f'{name} must be one of {choices}, not "{text}"')
-    if kind in (str, Duration) or str in map(type, get_args(kind)):
-        return literal if isinstance(literal, str) else text
-    return literal if isinstance(literal, (bool, int, float)) else text
+    return value
 
 
 def _reject_settings_managed_by_other_commands(

@@ -16,7 +16,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
-from broker.runtime.files import write_atomic
+from broker.runtime.settings_storage import write_settings_file
 from broker.runtime.settings_validation import validate_database_url
 from broker.wire.cross_sign_and_migrate import LedgerMigrationParams, LedgerMigrationResult
 from broker.wire.failover import StandbyListView
@@ -112,7 +112,7 @@ def _point_settings_at_new_database(ctx: CLIContext, address: str) -> None:
     text = remove_toml_key(read_settings_text(paths.settings), "broker", "database")
     if address:
         text = add_toml_key(text, "broker", "database", address)
-    write_atomic(paths.settings, text.encode())
+    write_settings_file(paths.settings, text.encode())
     if address:
         paths.ledger.rename(paths.ledger.with_name(f"{paths.ledger.name}.migrated"))
 
