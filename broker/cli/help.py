@@ -79,6 +79,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "notify add": (
         "notify add ntfy https://ntfy.example.org/certmesh --secret-file token.txt",
         "notify add ntfy http://192.168.1.20:9000/certmesh --allow-http",
+        "notify add slack https://hooks.slack.com/services/T000/B000/XXXX",
         "notify add smtp smtp://mail.example.org:587 --from ca@example.org --to me@example.org",
     ),
     "events": ("events --follow",),

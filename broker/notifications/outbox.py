@@ -3,7 +3,7 @@
 Each `[notify]` target is a separate queue. Its notifications are leased to the notify worker one at
 a time, oldest first. A failed notification backs off (30 s, doubling up to an hour) while later
 ones go ahead, and the failing target is paused briefly. After a day of failures the notification is
-dropped and logged.
+dropped and logged. A target that refuses a notification for good is not asked again.
 
 Delivery is at least once, even after a crash: an entry is marked as sent in the same commit that
 ends its lease.
@@ -80,10 +80,12 @@ def make_notification_builder(
 
 
 def queue_notification(
-    notifications: NotificationState, batch: Batch, notice: Notification
+    notifications: NotificationState, batch: Batch, notice: Notification, only_target: str = ""
 ) -> None:
-    """Queue a notification for every configured target."""
-    targets = notifications.settings.notify.configured_target_names
+    """Queue a notification for every configured target, or for one."""
+    targets = (
+        (only_target,) if only_target else notifications.settings.notify.configured_target_names
+    )
     batch.run_unreplicated_ledger_write(lambda ledger: ledger.enqueue_notification(notice, targets))
     dropped: list[OutboxRow] = []
     batch.run_unreplicated_ledger_write(
@@ -147,7 +149,7 @@ def iter_due_notifications(notifications: NotificationState, caller: Caller) -> 
         for entry in entries:
             notice = entry.notice
             retry_at_ms = cursor.retry_at_ms.get((notice.notice_id, target), 0)
-            if target in entry.tries and retry_at_ms <= caller.now_ms:
+            if target in entry.pending_targets and retry_at_ms <= caller.now_ms:
                 yield (
                     ("notify", target),
                     SendNotification(notifications.node.host, notice, (target,)),
@@ -164,7 +166,7 @@ def compute_next_poll_delay_ms(notifications: NotificationState, caller: Caller)
             cursor.retry_at_ms.get((entry.notice.notice_id, target), 0),
         )
         for entry in _list_pending_outbox_entries(notifications)
-        for target in entry.tries
+        for target in entry.pending_targets
         if not notifications.processes.leases.is_item_leased(("notify", target))
     ]
     soonest = min(due_times_ms, default=caller.now_ms + POLL_DELAY_MS_MAX) - caller.now_ms
@@ -192,8 +194,13 @@ def record_delivery_result(
     )
     delivered = frozenset(sent.taken) & frozenset(item.waiting)
     entry = previous.copy_with_delivery_attempt_result(
-        delivered, item.waiting, sanitize_line(sent.detail, ERROR_LENGTH_MAX)
+        delivered,
+        item.waiting,
+        sanitize_line(sent.detail, ERROR_LENGTH_MAX),
+        permanent=sent.permanent,
     )
+    if sent.permanent:
+        _log_dropped_notification(batch, entry, f"{', '.join(item.waiting)} refused it")
     if previous in notifications.cursor.unwritten:
         batch.after_commit.append(lambda: setattr(notifications.cursor, "unwritten", (entry,)))
     else:
@@ -211,7 +218,7 @@ def _back_off_failed_targets(
     cursor = notifications.cursor
     for target in item.waiting:
         failures, _ = entry.tries.get(target, (0, ""))
-        if failures:
+        if target in entry.pending_targets:
             cursor.retry_at_ms[(entry.notice.notice_id, target)] = from_ms + compute_retry_delay_ms(
                 failures
             )
@@ -304,17 +311,18 @@ def send_test_notification(
     """Queue a test notification.
 
     Raises:
-        NotFoundError: No notification target is configured.
+        NotFoundError: No notification target is configured, or not the requested one.
     """
-    if not notifications.settings.notify.configured_target_names:
+    names = notifications.settings.notify.configured_target_names
+    if not names or request.target not in {"", *names}:
         raise NotFoundError(
-            "no notification target is configured under [notify] in certmesh.toml",
-            hint="set notify.webhook, notify.ntfy or notify.smtp, then certmesh down, certmesh up",
+            f"no {request.target[:64] or 'notification'} target is configured",
+            hint="add one with certmesh notify add",
         )
     notice = make_notification_builder(notifications, caller.now).build_test_notification(
         generate_notification_id(notifications), request.operator
     )
-    queue_notification(notifications, batch, notice)
+    queue_notification(notifications, batch, notice, request.target)
     # Unpause the targets, so that an operator who just fixed one gets an immediate result.
     batch.after_commit.append(notifications.cursor.paused_until_ms.clear)
     return _build_notification_list_view(notifications, 1 + LISTED_WITH_TEST)

@@ -24,11 +24,11 @@ from msgspec import Meta
 from broker.errors import SettingsError
 from broker.runtime.duration import Duration
 from broker.runtime.hooks import DEFAULT_EVENTS, HookEvent, fill_in_default_hook_events
+from broker.runtime.notify_targets import OPTION_KEYS, NotifyTarget
 from broker.runtime.probe_target import parse_tls_probe_target
 from broker.runtime.settings_validation import (
     SettingsSection,
     validate_database_url,
-    validate_notify_settings,
 )
 from broker.runtime.settings_values import ADDRESS_LISTS, iter_unusable_items, parse_setting_text
 from broker.runtime.toml_parsing import parse_lenient_toml, read_toml_text
@@ -241,6 +241,8 @@ NotificationEvent = Literal[
     "ssh.expiring",
 ]
 NOTIFICATION_EVENTS: tuple[NotificationEvent, ...] = get_args(NotificationEvent)
+NOTIFY_TIMEOUT_MS = range(100, 40_001)
+"""Shorter than a notification's lease, so that the lease outlasts the wait for a target."""
 
 
 class NotifySettings(SettingsSection, frozen=True):
@@ -248,8 +250,12 @@ class NotifySettings(SettingsSection, frozen=True):
 
     `webhook` receives a JSON object by POST, and `ntfy` a short text message in the format of
     ntfy.sh. `smtp` is `smtp://host:port` (STARTTLS if offered, and required for a login),
-    `smtps://host:port`, or `smtp+plain://host:port` for a relay on this machine. `allow_http`
-    permits http:// URLs on the LAN.
+    `smtps://host:port`, or `smtp+plain://host:port` for a relay on this machine. `slack`, `discord`
+    and `teams` are webhook URLs of those services, and `gotify` is the URL of a Gotify server.
+
+    A target's own `_ca_file` adds to the system's and the mesh's CAs, and its `_allow_http` permits
+    http:// on the LAN. `allow_http` applies to all targets. `ca_file` replaces the system's and the
+    mesh's CAs for every target without a CA file of its own.
     """
 
     webhook: str = ""
@@ -265,25 +271,62 @@ class NotifySettings(SettingsSection, frozen=True):
     on: tuple[NotificationEvent, ...] = NOTIFICATION_EVENTS
     timeout: Duration = Duration.parse("10s")
     allow_http: bool = False
+    webhook_ca_file: str = ""
+    webhook_allow_http: bool = False
+    ntfy_user: str = ""
+    ntfy_ca_file: str = ""
+    ntfy_allow_http: bool = False
+    smtp_ca_file: str = ""
+    slack: str = ""
+    slack_ca_file: str = ""
+    slack_allow_http: bool = False
+    discord: str = ""
+    teams: str = ""
+    gotify: str = ""
+    gotify_token_file: str = ""
+    gotify_ca_file: str = ""
+    gotify_allow_http: bool = False
 
     def __post_init__(self) -> None:
-        validate_notify_settings(self)
+        if self.timeout.ms not in NOTIFY_TIMEOUT_MS:
+            raise ValueError("timeout must be between 100 ms and 40 s")
+        for kind, keys in OPTION_KEYS.items():
+            for option, key in keys.items():
+                is_orphan = getattr(self, key) and not getattr(self, kind)
+                if is_orphan and option not in {"ca_file", "allow_http"}:
+                    raise ValueError(f"{key} requires {kind}")
+        for target in self.targets.values():
+            target.validate()
 
     @property
     def configured_target_names(self) -> tuple[str, ...]:
         """The names of the configured targets."""
-        urls = {"webhook": self.webhook, "ntfy": self.ntfy, "smtp": self.smtp}
-        return tuple(name for name, address in urls.items() if address)
+        return tuple(kind for kind in OPTION_KEYS if getattr(self, kind))
+
+    @property
+    def targets(self) -> dict[str, NotifyTarget]:
+        """The configured targets by name, each with all options that apply to it."""
+        return {kind: self._build_target(kind) for kind in self.configured_target_names}
+
+    def _build_target(self, kind: str) -> NotifyTarget:
+        options = {option: getattr(self, key) for option, key in OPTION_KEYS[kind].items()}
+        if self.allow_http:
+            options["allow_http"] = True
+        if self.ca_file and not options.get("ca_file"):
+            options |= {"ca_file": self.ca_file, "trusts_only_ca_file": True}
+        return NotifyTarget(kind, getattr(self, kind), **options)
 
     @property
     def recipients_checksum(self) -> str:
         """A checksum of the notification targets and events, or "" if there are no targets.
 
         Two hosts have the same checksum if they send the same events to the same recipients. The
-        redundancy events are left out, so that it matches that of a release without them.
+        redundancy events and unused chat services are left out, so that it matches that of a
+        release without them.
         """
         events = sorted(event for event in self.on if not event.startswith("redundancy."))
-        recipients = (self.webhook, self.ntfy, self.smtp, sorted(self.smtp_to), events)
+        chats = filter(None, (self.slack, self.discord, self.teams, self.gotify))
+        recipients = (self.webhook, self.ntfy, self.smtp, sorted(self.smtp_to), events, *chats)
         return (
             f"{zlib.crc32(repr(recipients).encode()):08x}" if self.configured_target_names else ""
         )

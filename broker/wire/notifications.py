@@ -1,4 +1,4 @@
-"""Messages about notifications, which are sent by webhook, ntfy or email."""
+"""Messages about notifications, which are sent to webhooks, chat services or by email."""
 
 from typing import Literal
 
@@ -109,6 +109,10 @@ class NotificationsView(Reply, frozen=True, tag="notices-view"):
 
 
 class SendTestNotification(Request, frozen=True, tag="send-test-notice"):
-    """Send a test notification. The reply is a `NotificationsView` that includes it."""
+    """Send a test notification. The reply is a `NotificationsView` that includes it.
+
+    It goes to `target`, or to all targets if that is empty.
+    """
 
     operator: Text
+    target: Text = ""

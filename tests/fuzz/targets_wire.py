@@ -58,7 +58,8 @@ from tests.fuzz.scratch import write_scratch_file
 from tests.fuzz.target import FuzzTarget
 from tests.wire.golden import load_golden_encodings
 from tests.wire.sample_messages import make_sample_message
-from workers.notify.logic import NotificationSendError, check_http_status_is_success
+from workers.notify.logic import NotificationSendError
+from workers.notify.responses import check_http_response
 from workers.roster_sync.logic import check_trust_bundle_format
 from workers.shared.peers.transport import decode_json_response, parse_error_response
 
@@ -196,7 +197,7 @@ def _fuzz_retry_after_header(data: bytes) -> None:
     parse_error_response(429, msgspec.json.encode(make_sample_message(ProblemDocument)), text)
     build_error_from_response(429, msgspec.json.encode(make_sample_message(ProblemDocument)), text)
     with contextlib.suppress(NotificationSendError):
-        check_http_status_is_success(429, text)
+        check_http_response(429, text, data, 0)
 
 
 def _fuzz_zap_request(data: bytes) -> None:

@@ -46,10 +46,10 @@ from tests.workers.test_failover_mdns_thread import (
 from workers.approval.logic import describe_join_request, format_approval_prompt
 from workers.console.service import build_admin_api_routes
 from workers.failover.mdns_thread import MDNSThread
+from workers.notify.chat import build_webhook_body
 from workers.notify.logic import (
     build_ntfy_headers,
     encode_http_header_value,
-    encode_webhook_body,
     format_email_body_lines,
     format_push_notification_body,
 )
@@ -274,7 +274,7 @@ MAIL = NotifySettings(smtp="smtp://127.0.0.1:25", smtp_from="a@b.example", smtp_
 
 
 def test_notification_cannot_inject_mail_headers() -> None:
-    sent = build_notification_email(NOTIFICATION, MAIL).as_bytes(policy=SMTP)
+    sent = build_notification_email(NOTIFICATION, MAIL.targets["smtp"]).as_bytes(policy=SMTP)
     read = message_from_bytes(sent)
     assert read["Bcc"] is None
     assert read["To"] == "c@d.example"
@@ -290,7 +290,7 @@ def test_notification_cannot_inject_ntfy_headers() -> None:
     assert find_injected_lines(format_push_notification_body(NOTIFICATION)) == []
     assert find_control_characters(format_push_notification_body(NOTIFICATION)) == set()
     assert encode_http_header_value(HOSTILE).isprintable()
-    assert not set(encode_webhook_body(NOTIFICATION)) & set(range(0x20))
+    assert not set(msgspec.json.encode(build_webhook_body(NOTIFICATION))) & set(range(0x20))
 
 
 def test_problem_document_has_no_raw_control_characters() -> None:

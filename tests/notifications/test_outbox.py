@@ -305,3 +305,31 @@ def _settings_with_notify_targets(node: InProcessNode, **notify: str) -> Any:
     return msgspec.structs.replace(
         settings, notify=msgspec.structs.replace(settings.notify, **targets)
     )
+
+
+def test_permanent_refusal_is_shown_and_not_retried_even_after_a_restart(home: Path) -> None:
+    with mesh_with_notifications(home, notify=WEBHOOK_AND_NTFY) as mesh:
+        atlas = mesh["atlas"]
+        send_test_notification(atlas)
+        worker = atlas.broker.register_worker(Service.NOTIFY)
+        lease, _ = _require_notification_lease(atlas, worker)
+        report_notification_delivery(atlas, worker, lease, detail="no_service", permanent=True)
+        atlas.restart()
+        worker = atlas.broker.register_worker(Service.NOTIFY)
+        lease, item = _require_notification_lease(atlas, worker)
+        assert (item.waiting, claim_next_notification_to_send(atlas, worker)) == (("ntfy",), None)
+        report_notification_delivery(atlas, worker, lease, "ntfy")
+        entry = get_newest_notification(atlas)
+        assert (entry.state, entry.last_error) == ("dropped", "webhook: no_service")
+        send_test_notification(atlas)
+        assert _require_notification_lease(atlas, worker)[1].waiting == ("webhook",)
+
+
+def test_test_notification_can_go_to_one_target(home: Path) -> None:
+    with mesh_with_notifications(home, notify=WEBHOOK_AND_NTFY) as mesh:
+        atlas = mesh["atlas"]
+        view = atlas.ask(Service.CONSOLE, SendTestNotification("ann", "ntfy"), NotificationsView)
+        assert get_newest_notification(atlas).waiting == ("ntfy",)
+        assert view.notices[0].notice == get_newest_notification(atlas).notice
+        with pytest.raises(NotFoundError):
+            atlas.ask(Service.CONSOLE, SendTestNotification("ann", "slack"), NotificationsView)

@@ -47,7 +47,7 @@ def test_webhook_ntfy_and_smtp_targets_can_be_combined() -> None:
         ),
         ({"webhook_secret_file": "x"}, "requires webhook"),
         ({"ntfy_token_file": "x"}, "requires ntfy"),
-        ({"smtp_to": ["ops@example.org"]}, "require smtp"),
+        ({"smtp_to": ["ops@example.org"]}, "requires smtp"),
         ({"smtp": "smtp://mail"}, "requires smtp_from and smtp_to"),
         ({"smtp": "mail:25", **MAIL}, "smtp"),
         ({"smtp": "smtp://mail/x", **MAIL}, "smtp://HOST:PORT"),

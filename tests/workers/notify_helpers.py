@@ -10,6 +10,8 @@ from broker.runtime.settings import NotifySettings, parse_settings
 from broker.units import UnixSeconds
 from broker.wire.notifications import Notification
 from tests.workers.fake_node import CannedResponse, RecordedRequest
+from workers.notify.targets import build_senders
+from workers.shared.peers.abortable_sockets import OpenSockets
 
 NOTICE = Notification(
     notice_id="0a" * 16,
@@ -29,6 +31,12 @@ NOTICE = Notification(
 def make_notify_settings(**settings: Any) -> NotifySettings:
     """Return a parsed `[notify]` section with these settings."""
     return parse_settings({"notify": {"timeout": "5s", **settings}}, "test settings").notify
+
+
+def deliver(notify: NotifySettings, paths: Paths, notice: Notification = NOTICE) -> str:
+    """Send a notification to the only target in `notify`."""
+    (sender,) = build_senders(notify, paths).values()
+    return sender.deliver(notice, OpenSockets())
 
 
 def write_secret_file(paths: Paths, name: str, secret: bytes, mode: int = 0o600) -> None:

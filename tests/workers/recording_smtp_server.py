@@ -43,6 +43,7 @@ class SMTPServerOptions:
     implicit: ssl.SSLContext | None = None
     greeting: bytes = b"220 sink"
     mail: bytes = b"250 ok"
+    auth: bytes = b"PLAIN"
     hangs: bool = False
     refused: tuple[str, ...] = ()
     released: threading.Event = field(default_factory=threading.Event)
@@ -130,12 +131,17 @@ class _SMTPSessionHandler(socketserver.BaseRequestHandler):
         command = command_line[:8].upper()
         if command.startswith("EHLO"):
             offers = [b"250-STARTTLS"] if self.manner.starttls and not self.secure else []
-            self._send_lines(b"250-sink", *offers, b"250 AUTH PLAIN")
+            self._send_lines(b"250-sink", *offers, b"250 AUTH " + self.manner.auth)
         elif command == "STARTTLS" and self.manner.starttls:
             self._send_lines(b"220 go")
             self._start_tls(self.manner.starttls)
-        elif command.startswith("AUTH PLA"):
-            self.login = base64.b64decode(command_line.split()[2]).decode().replace("\0", "|")
+        elif command.startswith("AUTH "):
+            if self.manner.auth == b"LOGIN":
+                self.login = f"|{self._read_challenge_answer()}|{self._read_challenge_answer()}"
+            elif initial := command_line.split()[2:]:
+                self.login = base64.b64decode(initial[0]).decode().replace("\0", "|")
+            else:
+                self.login = self._read_challenge_answer().replace("\0", "|")
             self.server.sink.logins.append(self.login)
             self._send_lines(b"235 ok")
         elif command.startswith("MAIL FRO"):
@@ -150,6 +156,10 @@ class _SMTPSessionHandler(socketserver.BaseRequestHandler):
         else:
             self._send_lines(b"221 bye" if command == "QUIT" else b"250 ok")
         return command != "QUIT"
+
+    def _read_challenge_answer(self) -> str:
+        self._send_lines(b"334 ")
+        return base64.b64decode(self.lines.readline()).decode()
 
     def _receive_message_body(self) -> None:
         self._send_lines(b"354 go")

@@ -1,11 +1,10 @@
 """Prompt text, answer parsing and decider selection in the approval worker."""
 
-from pathlib import Path
-
 import msgspec
 import pytest
 
 from broker.errors import SettingsError
+from broker.runtime.paths import Paths
 from broker.runtime.settings import ApprovalSettings
 from broker.wire.operator_names import is_operator_an_identified_person
 from broker.wire.work import RequestApproval
@@ -90,16 +89,12 @@ def test_missing_or_unknown_decider_option_is_rejected(argv: list[str]) -> None:
         extract_decider_option(argv)
 
 
-def test_make_decider_selects_by_name_and_defaults_to_deny() -> None:
+def test_make_decider_selects_by_name_and_defaults_to_deny(paths: Paths) -> None:
+    assert isinstance(make_approval_decider("prompt", ApprovalSettings(), paths), PromptDecider)
     assert isinstance(
-        make_approval_decider("prompt", ApprovalSettings(), Path("/nowhere")), PromptDecider
+        make_approval_decider("queue", ApprovalSettings(), paths), LeavePendingDecider
     )
-    assert isinstance(
-        make_approval_decider("queue", ApprovalSettings(), Path("/nowhere")), LeavePendingDecider
-    )
-    assert isinstance(
-        make_approval_decider("anything", ApprovalSettings(), Path("/nowhere")), DenyAllDecider
-    )
+    assert isinstance(make_approval_decider("anything", ApprovalSettings(), paths), DenyAllDecider)
 
 
 def test_operator_name_ignores_logname_and_user_variables(

@@ -122,7 +122,7 @@ def webhook_harness(paths: Paths, settings: Settings, ca: SmallCA) -> Iterator[W
         receiver = WebhookConfig(
             url=f"{server.url}/hook",
             secret=SECRET,
-            context=build_external_client_tls_context(ca_file),
+            get_context=lambda: build_external_client_tls_context(ca_file),
             timeout_ms=5000,
             retries=2,
             total_ms=20_000,
@@ -425,21 +425,21 @@ def test_secret_file_owned_by_another_user_is_rejected(home: Path) -> None:
         read_secret_file(path, "approval.webhook_secret_file")
 
 
-def test_missing_or_empty_secret_file_is_rejected(home: Path) -> None:
+def test_missing_or_empty_secret_file_is_rejected(home: Path, paths: Paths) -> None:
     settings = make_webhook_decider_settings().approval
     with pytest.raises(SettingsError, match="cannot read"):
-        load_webhook_config(settings, home)
+        load_webhook_config(settings, paths)
     path = home / "hook.secret"
     path.touch(0o600)
     with pytest.raises(SettingsError, match="length of 0 bytes"):
-        load_webhook_config(settings, home)
+        load_webhook_config(settings, paths)
     path.write_bytes(SECRET)
-    receiver = load_webhook_config(settings, home)
+    receiver = load_webhook_config(settings, paths)
     assert receiver.secret == SECRET
     assert SECRET.decode() not in repr(receiver)
     with pytest.raises(SettingsError, match="webhook_ca_file"):
         load_webhook_config(
-            make_webhook_decider_settings(webhook_ca_file="none.pem").approval, home
+            make_webhook_decider_settings(webhook_ca_file="none.pem").approval, paths
         )
 
 

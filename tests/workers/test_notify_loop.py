@@ -309,3 +309,17 @@ def test_target_error_is_reported_until_a_send_succeeds(paths: Paths) -> None:
 
 def _make_empty_response(status: int = 204) -> CannedResponse:
     return CannedResponse(b"", status)
+
+
+def test_burst_is_spaced_out_and_a_permanent_refusal_is_reported(paths: Paths) -> None:
+    arrivals_ms = []
+
+    def refuse(_: object) -> CannedResponse:
+        arrivals_ms.append(boottime_ms())
+        return CannedResponse(b"gone", 410)
+
+    harness = NotifyHarness(paths, make_notification_job("teams"), make_notification_job("teams"))
+    with PlainHTTPServer(refuse) as server:
+        harness.run_iteration(make_settings_with_notify(teams=server.url))
+    assert arrivals_ms[1] - arrivals_ms[0] >= 250  # a lower bound, which load cannot break
+    assert [sent.permanent for sent in harness.get_results_by_lease_id().values()] == [True, True]

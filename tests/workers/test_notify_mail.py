@@ -8,12 +8,10 @@ import pytest
 
 from broker.errors import SettingsError
 from broker.runtime.paths import Paths
-from tests.workers.notify_helpers import NOTICE, make_notify_settings, write_secret_file
+from tests.workers.notify_helpers import NOTICE, deliver, make_notify_settings, write_secret_file
 from tests.workers.recording_smtp_server import RecordingSMTPServer, make_server_tls_context
 from tests.workers.small_ca import SmallCA, certificate_der_to_pem
 from workers.notify.logic import NotificationSendError
-from workers.notify.mail import MailTarget
-from workers.shared.peers.abortable_sockets import OpenSockets
 
 ADDRESSES = {"smtp_from": "certmesh@example.org", "smtp_to": ["ops@example.org", "ann@example.org"]}
 LOGIN = {"smtp_user": "certmesh", "smtp_password_file": "mail.password"}
@@ -35,7 +33,7 @@ def ca_file_settings(paths: Paths, ca: SmallCA) -> dict[str, str]:
 def test_plain_smtp_mail_has_subject_message_id_and_suggested_command(paths: Paths) -> None:
     with RecordingSMTPServer() as sink:
         notify = make_notify_settings(smtp=f"smtp+plain://{sink.address}", **ADDRESSES)
-        assert MailTarget(notify, paths.home).deliver(NOTICE, OpenSockets()) == ""
+        assert deliver(notify, paths) == ""
         (mail,) = sink.mails
     assert mail.recipients == ["ops@example.org", "ann@example.org"]
     assert "Subject: [certmesh home] nas rolled its renewal back" in mail.text
@@ -52,7 +50,7 @@ def test_starttls_is_used_for_login_when_offered(
         notify = make_notify_settings(
             smtp=f"smtp://{sink.address}", **ADDRESSES, **LOGIN, **ca_file_settings
         )
-        MailTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+        deliver(notify, paths)
         (mail,) = sink.mails
     assert (mail.secure, mail.login) == (True, "|certmesh|hunter2")
 
@@ -64,7 +62,7 @@ def test_smtps_uses_implicit_tls(
         notify = make_notify_settings(
             smtp=f"smtps://{sink.address}", **ADDRESSES, **ca_file_settings
         )
-        MailTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+        deliver(notify, paths)
         assert sink.mails[0].secure
 
 
@@ -74,7 +72,7 @@ def test_password_is_not_sent_if_the_server_offers_no_starttls(paths: Paths) -> 
     with RecordingSMTPServer() as sink:
         notify = make_notify_settings(smtp=f"smtp://{sink.address}", **ADDRESSES, **LOGIN)
         with pytest.raises(NotificationSendError, match="does not offer STARTTLS"):
-            MailTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+            deliver(notify, paths)
         assert (sink.mails, sink.logins) == ([], [])
 
 
@@ -90,7 +88,7 @@ def test_no_mail_is_sent_to_a_server_with_an_untrusted_certificate(
             smtp=f"{kind}://{sink.address}", **ADDRESSES, **ca_file_settings
         )
         with pytest.raises(NotificationSendError, match="not trusted"):
-            MailTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+            deliver(notify, paths)
         assert sink.mails == []
 
 
@@ -101,7 +99,7 @@ def test_no_mail_is_sent_if_the_certificate_does_not_match_the_host_name(
         address = sink.address.replace("127.0.0.1", "localhost")
         notify = make_notify_settings(smtp=f"smtps://{address}", **ADDRESSES, **ca_file_settings)
         with pytest.raises(NotificationSendError):
-            MailTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+            deliver(notify, paths)
         assert sink.mails == []
 
 
@@ -109,17 +107,14 @@ def test_smtp_rejection_is_reported_without_control_characters(paths: Paths) -> 
     with RecordingSMTPServer(mail=b"554 \x1b[2Jno spam") as sink:
         notify = make_notify_settings(smtp=f"smtp+plain://{sink.address}", **ADDRESSES)
         with pytest.raises(NotificationSendError) as found:
-            MailTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+            deliver(notify, paths)
     assert found.value.detail == "server replied 554:  [2Jno spam"
 
 
 def test_mail_is_delivered_if_only_some_recipients_are_rejected(paths: Paths) -> None:
     with RecordingSMTPServer(refused=("ann@",)) as sink:
         notify = make_notify_settings(smtp=f"smtp+plain://{sink.address}", **ADDRESSES)
-        assert (
-            MailTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
-            == "rejected recipients: ann@example.org"
-        )
+        assert deliver(notify, paths) == "rejected recipients: ann@example.org"
         assert sink.mails[0].recipients == ["ops@example.org"]
 
 
@@ -127,7 +122,7 @@ def test_delivery_fails_if_all_recipients_are_rejected(paths: Paths) -> None:
     with RecordingSMTPServer(refused=("example",)) as sink:
         notify = make_notify_settings(smtp=f"smtp+plain://{sink.address}", **ADDRESSES)
         with pytest.raises(NotificationSendError, match="all recipients"):
-            MailTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+            deliver(notify, paths)
 
 
 def test_non_ascii_text_is_encoded_for_7bit_servers(paths: Paths) -> None:
@@ -135,7 +130,7 @@ def test_non_ascii_text_is_encoded_for_7bit_servers(paths: Paths) -> None:
     notice = msgspec.structs.replace(NOTICE, summary="für\u2026", detail="Grüße von nas")
     with RecordingSMTPServer() as sink:
         notify = make_notify_settings(smtp=f"smtp+plain://{sink.address}", **ADDRESSES)
-        MailTarget(notify, paths.home).deliver(notice, OpenSockets())
+        deliver(notify, paths, notice)
         (mail,) = sink.mails
     assert mail.text.isascii()
     read = message_from_string(mail.text, policy=SMTP)
@@ -150,7 +145,7 @@ def test_newlines_in_a_notification_cannot_inject_headers_or_smtp_commands(paths
     )
     with RecordingSMTPServer() as sink:
         notify = make_notify_settings(smtp=f"smtp+plain://{sink.address}", **ADDRESSES)
-        MailTarget(notify, paths.home).deliver(hostile, OpenSockets())
+        deliver(notify, paths, hostile)
         (mail,) = sink.mails
     head = mail.text.partition("\r\n\r\n")[0]
     assert not [line for line in head.splitlines() if line.startswith("Bcc")]
@@ -164,11 +159,11 @@ def test_delivery_times_out_if_the_server_sends_no_greeting(paths: Paths) -> Non
             smtp=f"smtp+plain://{sink.address}", timeout="300ms", **ADDRESSES
         )
         with pytest.raises(NotificationSendError, match="timed out"):
-            MailTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+            deliver(notify, paths)
 
 
 def test_world_readable_password_file_is_rejected(paths: Paths) -> None:
     write_secret_file(paths, "mail.password", b"hunter2", 0o644)
     notify = make_notify_settings(smtp="smtp://127.0.0.1:9", **ADDRESSES, **LOGIN)
     with pytest.raises(SettingsError, match="smtp_password_file"):
-        MailTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+        deliver(notify, paths)

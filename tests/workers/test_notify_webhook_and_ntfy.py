@@ -16,12 +16,13 @@ from tests.workers.fake_node import CannedResponse, FakeNode, RecordedRequest
 from tests.workers.notify_helpers import (
     NOTICE,
     PlainHTTPServer,
+    deliver,
     make_notify_settings,
     write_secret_file,
 )
 from tests.workers.small_ca import SmallCA, certificate_der_to_pem
 from workers.notify.logic import NotificationSendError
-from workers.notify.webhook import NtfyTarget, WebhookTarget, describe_request_error
+from workers.notify.webhook import describe_request_error
 from workers.shared.peers.abortable_sockets import OpenSockets
 from workers.shared.peers.external_post import (
     build_external_client_tls_context,
@@ -63,7 +64,7 @@ def test_webhook_posts_the_notification_as_json_over_verified_tls(
         notify = make_notify_settings(
             webhook=f"{server.url}/hook", ca_file=write_ca_file(paths, ca)
         )
-        assert WebhookTarget(notify, paths.home).deliver(NOTICE, OpenSockets()) == ""
+        assert deliver(notify, paths) == ""
         (request,) = server.requests_for_path("/hook")
     payload = json.loads(request.body)
     assert (payload["schema"], payload["at"]) == ("certmesh.notice/1", "2026-11-23T13:20:00Z")
@@ -77,7 +78,7 @@ def test_webhook_with_a_secret_signs_timestamp_and_body(paths: Paths) -> None:
     write_secret_file(paths, "hook.secret", SECRET)
     with PlainHTTPServer() as server:
         notify = make_notify_settings(webhook=server.url, webhook_secret_file="hook.secret")
-        WebhookTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+        deliver(notify, paths)
         (request,) = server.visits
     timestamp = request.headers["X-Certmesh-Timestamp"]
     assert abs(int(timestamp) - wall_clock_s()) < 30
@@ -92,7 +93,7 @@ def test_webhook_sends_nothing_to_an_untrusted_server(paths: Paths, ca: SmallCA)
             webhook=f"{server.url}/hook", ca_file=write_ca_file(paths, SmallCA())
         )
         with pytest.raises(NotificationSendError, match="not trusted"):
-            WebhookTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+            deliver(notify, paths)
         assert server.requests_for_path("/hook") == []
 
 
@@ -102,7 +103,7 @@ def test_webhook_secret_file_readable_by_others_is_rejected(paths: Paths, mode: 
     with PlainHTTPServer() as server:
         notify = make_notify_settings(webhook=server.url, webhook_secret_file="hook.secret")
         with pytest.raises(SettingsError, match="accessible to other users"):
-            WebhookTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+            deliver(notify, paths)
         assert server.visits == []
 
 
@@ -114,9 +115,7 @@ def test_webhook_fails_on_non_2xx_status_and_follows_no_redirect(paths: Paths, s
             PlainHTTPServer(lambda _: page) as server,
             pytest.raises(NotificationSendError, match=f"status {status}"),
         ):
-            WebhookTarget(make_notify_settings(webhook=server.url), paths.home).deliver(
-                NOTICE, OpenSockets()
-            )
+            deliver(make_notify_settings(webhook=server.url), paths)
         assert other.visits == []
 
 
@@ -125,9 +124,7 @@ def test_webhook_retry_after_is_parsed_and_capped_at_one_hour(paths: Paths) -> N
         page = CannedResponse(b"", 429, {"Retry-After": text})
         with PlainHTTPServer(make_fixed_response_handler(page)) as server:
             with pytest.raises(NotificationSendError) as found:
-                WebhookTarget(make_notify_settings(webhook=server.url), paths.home).deliver(
-                    NOTICE, OpenSockets()
-                )
+                deliver(make_notify_settings(webhook=server.url), paths)
             assert found.value.retry_after_ms == wait_ms
 
 
@@ -136,9 +133,7 @@ def test_oversized_webhook_response_fails_the_delivery(paths: Paths) -> None:
         PlainHTTPServer(lambda _: CannedResponse(b"x" * 200_000)) as server,
         pytest.raises(NotificationSendError, match="larger than"),
     ):
-        WebhookTarget(make_notify_settings(webhook=server.url), paths.home).deliver(
-            NOTICE, OpenSockets()
-        )
+        deliver(make_notify_settings(webhook=server.url), paths)
 
 
 def test_connection_refused_error_omits_the_webhook_path(paths: Paths) -> None:
@@ -146,7 +141,7 @@ def test_connection_refused_error_omits_the_webhook_path(paths: Paths) -> None:
     with PlainHTTPServer() as server:
         url = f"{server.url}/T0K3N"
     with pytest.raises(NotificationSendError) as found:
-        WebhookTarget(make_notify_settings(webhook=url), paths.home).deliver(NOTICE, OpenSockets())
+        deliver(make_notify_settings(webhook=url), paths)
     assert found.value.detail == "connection refused"
 
 
@@ -164,9 +159,7 @@ def test_webhook_ignores_proxy_environment_variables(
     with PlainHTTPServer() as proxy, PlainHTTPServer() as server:
         for name in ("http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"):
             monkeypatch.setenv(name, proxy.url)
-        WebhookTarget(make_notify_settings(webhook=server.url), paths.home).deliver(
-            NOTICE, OpenSockets()
-        )
+        deliver(make_notify_settings(webhook=server.url), paths)
         assert (len(proxy.visits), len(server.visits)) == (0, 1)
 
 
@@ -193,13 +186,11 @@ def test_plain_http_sends_nothing_if_the_name_leads_to_a_public_address(
     module = "workers.shared.peers"
     monkeypatch.setattr(f"{module}.external_post.is_loopback", lambda _host: False)
     with PlainHTTPServer() as server:
-        target = WebhookTarget(
-            make_notify_settings(webhook=server.url, allow_http=True), paths.home
-        )
-        target.deliver(NOTICE, OpenSockets())
+        notify = make_notify_settings(webhook=server.url, allow_http=True)
+        deliver(notify, paths)
         monkeypatch.setattr(f"{module}.abortable_sockets.is_public_address", lambda _host: True)
         with pytest.raises(NotificationSendError, match="not on the LAN"):
-            target.deliver(NOTICE, OpenSockets())
+            deliver(notify, paths)
         assert len(server.visits) == 1
 
 
@@ -207,7 +198,7 @@ def test_ntfy_request_has_title_priority_tags_and_token(paths: Paths) -> None:
     write_secret_file(paths, "ntfy.token", b"tk_abc")
     with PlainHTTPServer() as server:
         notify = make_notify_settings(ntfy=f"{server.url}/ops", ntfy_token_file="ntfy.token")
-        NtfyTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+        deliver(notify, paths)
         (request,) = server.visits
     assert request.headers["Title"] == f"[certmesh home] {NOTICE.summary}"
     assert (request.headers["Priority"], request.headers["Tags"]) == ("4", "warning")
@@ -217,12 +208,8 @@ def test_ntfy_request_has_title_priority_tags_and_token(paths: Paths) -> None:
 
 def test_control_characters_in_a_notification_cannot_inject_http_headers(paths: Paths) -> None:
     with PlainHTTPServer() as server:
-        NtfyTarget(make_notify_settings(ntfy=server.url), paths.home).deliver(
-            MALICIOUS_NOTIFICATION, OpenSockets()
-        )
-        WebhookTarget(make_notify_settings(webhook=server.url), paths.home).deliver(
-            MALICIOUS_NOTIFICATION, OpenSockets()
-        )
+        deliver(make_notify_settings(ntfy=server.url), paths, MALICIOUS_NOTIFICATION)
+        deliver(make_notify_settings(webhook=server.url), paths, MALICIOUS_NOTIFICATION)
         ntfy, webhook = server.visits
     assert not {"X-Evil", "Bcc"} & {*ntfy.headers, *webhook.headers}
     assert ntfy.headers["Title"].startswith("=?UTF-8?B?")
@@ -238,5 +225,5 @@ def test_ntfy_token_with_a_line_break_is_rejected(paths: Paths) -> None:
     with PlainHTTPServer() as server:
         notify = make_notify_settings(ntfy=server.url, ntfy_token_file="ntfy.token")
         with pytest.raises(NotificationSendError, match="does not contain a valid token"):
-            NtfyTarget(notify, paths.home).deliver(NOTICE, OpenSockets())
+            deliver(notify, paths)
         assert server.visits == []

@@ -1,9 +1,9 @@
 """Create the decider selected by the settings or by `--decider`."""
 
 from collections.abc import Sequence
-from pathlib import Path
 
 from broker.errors import MalformedMessageError, SettingsError
+from broker.runtime.paths import Paths
 from broker.runtime.settings import ApprovalSettings
 from broker.wire.operator_names import format_operator
 from workers.approval.decider import ApprovalDecider, DenyAllDecider, LeavePendingDecider
@@ -31,10 +31,10 @@ def extract_decider_option(argv: Sequence[str]) -> tuple[str, list[str]]:
     return name, rest[:index] + rest[index + 2 :]
 
 
-def make_approval_decider(name: str, settings: ApprovalSettings, home: Path) -> ApprovalDecider:
+def make_approval_decider(name: str, settings: ApprovalSettings, paths: Paths) -> ApprovalDecider:
     """Create the approval backend called `name`. An unknown name denies every request.
 
-    Relative file names in `settings` are resolved against `home`.
+    Relative file names in `settings` are resolved against the home directory.
 
     Raises:
         SettingsError: The webhook is not configured, or its secret is unusable.
@@ -47,7 +47,7 @@ def make_approval_decider(name: str, settings: ApprovalSettings, home: Path) -> 
         case "queue":
             return LeavePendingDecider()
         case "webhook":
-            return _make_webhook_decider(settings, home)
+            return _make_webhook_decider(settings, paths)
         case _:
             return DenyAllDecider()
 
@@ -70,7 +70,7 @@ def resolve_operator_name(configured: str) -> str:
         raise SettingsError(f"approval.operator: {error.detail}", hint=error.hint) from None
 
 
-def _make_webhook_decider(settings: ApprovalSettings, home: Path) -> ApprovalDecider:
+def _make_webhook_decider(settings: ApprovalSettings, paths: Paths) -> ApprovalDecider:
     if not settings.webhook:
         raise SettingsError(
             "the webhook decider requires approval.webhook, which is not set",
@@ -79,4 +79,4 @@ def _make_webhook_decider(settings: ApprovalSettings, home: Path) -> ApprovalDec
     # Imported lazily so that other deciders do not pay the memory cost of `requests`.
     from workers.approval.webhook import WebhookDecider, load_webhook_config  # noqa: PLC0415
 
-    return WebhookDecider(load_webhook_config(settings, home))
+    return WebhookDecider(load_webhook_config(settings, paths))

@@ -3,7 +3,7 @@
 import contextlib
 import secrets
 import ssl
-from pathlib import Path
+from collections.abc import Callable
 
 import msgspec
 import requests
@@ -12,6 +12,7 @@ from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import MalformedMessageError, MeshError, PeerUnreachableError, SettingsError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.runtime.paths import Paths
 from broker.runtime.secret_file import read_secret_file
 from broker.runtime.settings import ApprovalSettings
 from broker.wire.base import RedactedRepr
@@ -27,6 +28,7 @@ from workers.approval.webhook_protocol import (
 from workers.shared.peers.abortable_sockets import OpenSockets
 from workers.shared.peers.external_post import (
     ExternalResponse,
+    build_default_trust_tls_context,
     build_external_client_tls_context,
     open_session_to_external_server,
     post_to_external_server,
@@ -92,23 +94,23 @@ class WebhookConfig(RedactedRepr, msgspec.Struct, frozen=True):
 
     url: str
     secret: bytes
-    context: ssl.SSLContext
+    get_context: Callable[[], ssl.SSLContext]
     timeout_ms: int
     retries: int
     total_ms: int
     backoff_ms: int = BACKOFF_MS_MIN
 
 
-def load_webhook_config(settings: ApprovalSettings, home: Path) -> WebhookConfig:
-    """Build the webhook configuration. Relative file names are resolved against `home`.
+def load_webhook_config(settings: ApprovalSettings, paths: Paths) -> WebhookConfig:
+    """Build the webhook configuration. A CA file replaces the system's and the mesh's CAs.
 
     Raises:
         SettingsError: The secret is missing, too short or readable by others, or the CA file is
             invalid.
     """
-    ca_file = home / settings.webhook_ca_file if settings.webhook_ca_file else None
+    ca_file = paths.home / settings.webhook_ca_file if settings.webhook_ca_file else None
     try:
-        context = build_external_client_tls_context(ca_file)
+        pinned = build_external_client_tls_context(ca_file) if ca_file else None
     except OSError as error:
         raise SettingsError(
             f"approval.webhook_ca_file: cannot load {ca_file}: {error}",
@@ -116,8 +118,8 @@ def load_webhook_config(settings: ApprovalSettings, home: Path) -> WebhookConfig
         ) from None
     return WebhookConfig(
         url=settings.webhook,
-        secret=read_secret_file(home / settings.webhook_secret_file, SECRET_FILE_SETTING),
-        context=context,
+        secret=read_secret_file(paths.home / settings.webhook_secret_file, SECRET_FILE_SETTING),
+        get_context=lambda: pinned or build_default_trust_tls_context(paths),
         timeout_ms=settings.webhook_timeout.ms,
         retries=settings.webhook_retries,
         total_ms=settings.timeout.ms,
@@ -171,7 +173,9 @@ class WebhookDecider:
             item, config.secret, secrets.token_hex(NONCE_BYTES), wall_clock_s()
         )
         try:
-            reply = post_webhook_request(waiter, config.context, config.url, request, timeout_ms)
+            reply = post_webhook_request(
+                waiter, config.get_context(), config.url, request, timeout_ms
+            )
         except WorkerShuttingDownError:
             return None
         signature = reply.headers.get(SIGNATURE_HEADER.lower(), "")

@@ -28,4 +28,12 @@ NOTIFICATION_ROUTES = (
         reply=NotificationsView,
         scope="admin",
     ),
+    Route(
+        method="POST",
+        path="/v1/notices/test/{target}",
+        summary="Send a test notification to one target under [notify].",
+        build_request=make_broker_request_builder(SendTestNotification),
+        reply=NotificationsView,
+        scope="admin",
+    ),
 )

@@ -3,10 +3,11 @@
 import sys
 
 from broker.runtime.privileges import RequiredPrivileges
+from broker.runtime.settings import NotifySettings
 from workers.notify.loop import NotifyLoop
 from workers.shared.loop import run_worker
 
-FILE_SETTINGS = ("webhook_secret_file", "ntfy_token_file", "smtp_password_file", "ca_file")
+FILE_SETTINGS = tuple(name for name in NotifySettings.__struct_fields__ if name.endswith("_file"))
 
 
 def main() -> int:

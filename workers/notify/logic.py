@@ -1,4 +1,4 @@
-"""Sans-IO formatting of notifications for each target, and checking of HTTP responses.
+"""Sans-IO formatting of notifications as email and push messages.
 
 Text that originates from a host is reduced to one printable line before it is used in a header or a
 subject.
@@ -8,20 +8,18 @@ import base64
 from collections.abc import Mapping
 from types import MappingProxyType
 
-import msgspec
-
 from broker.runtime.formatting import format_rfc3339
 from broker.text import replace_unprintable, truncate
 from broker.wire.notifications import Notification, Severity
 
-SCHEMA = "certmesh.notice/1"
 IDLE = "idle (no targets are configured in [notify])"
 TITLE_LENGTH_MAX = 200
 BODY_LENGTH_MAX = 3_000
 """ntfy turns messages longer than 4,096 bytes into attachments."""
-RETRY_S_MAX = 3_600
-RETRY_DIGITS_MAX = 9
-OK = range(200, 300)
+SEND_INTERVAL_MS: Mapping[str, int] = MappingProxyType(
+    {"slack": 1_000, "discord": 2_000, "teams": 250}
+)
+"""The pause after each message that keeps a burst within the service's rate limit."""
 
 _PRIORITY: Mapping[Severity, str] = MappingProxyType({"info": "3", "warning": "4", "error": "5"})
 _TAGS: Mapping[Severity, str] = MappingProxyType(
@@ -30,12 +28,13 @@ _TAGS: Mapping[Severity, str] = MappingProxyType(
 
 
 class NotificationSendError(Exception):
-    """A target did not accept a notification. Carries the reason and the requested retry delay."""
+    """A target did not accept a notification. `permanent` means that a retry cannot help."""
 
-    def __init__(self, detail: str, retry_after_ms: int = 0) -> None:
+    def __init__(self, detail: str, retry_after_ms: int = 0, *, permanent: bool = False) -> None:
         super().__init__(detail)
         self.detail = detail
         self.retry_after_ms = retry_after_ms
+        self.permanent = permanent
 
 
 def to_single_line(text: str, limit: int) -> str:
@@ -90,23 +89,3 @@ def encode_http_header_value(text: str) -> str:
     if text.isascii() and text.isprintable():
         return text
     return f"=?UTF-8?B?{base64.b64encode(text.encode()).decode()}?="
-
-
-def encode_webhook_body(notice: Notification) -> bytes:
-    """Serialize a notification as JSON, with its timestamp in RFC 3339 format."""
-    fields = msgspec.structs.asdict(notice)
-    return msgspec.json.encode({"schema": SCHEMA, **fields, "at": format_rfc3339(notice.at)})
-
-
-def check_http_status_is_success(status: int, retry_after: str) -> None:
-    """Check that the HTTP status is 2xx.
-
-    Raises: NotificationSendError: Any other status. Redirects are not followed, because the
-    operator did not configure their destination.
-    """
-    if status in OK:
-        return
-    digits = retry_after if retry_after.isascii() and retry_after.isdigit() else "0"
-    # Truncate first: a header can hold more digits than int() accepts.
-    wait_s = min(int(digits[:RETRY_DIGITS_MAX]), RETRY_S_MAX)
-    raise NotificationSendError(f"returned HTTP status {status}", wait_s * 1000)

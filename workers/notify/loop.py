@@ -5,13 +5,12 @@ Each send runs in a thread and is aborted at its deadline. Meanwhile the process
 worker heartbeats and responds to stop signals.
 """
 
-from collections.abc import Callable
 from contextlib import closing
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.clock import boottime_ms
 from broker.errors import MeshError
@@ -23,44 +22,41 @@ from broker.wire import work as wire
 from broker.wire.base import Ack, Event
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
-from workers.notify.logic import IDLE, NotificationSendError
+from workers.notify.logic import IDLE, SEND_INTERVAL_MS, NotificationSendError
 from workers.shared.loop import IterationResult, WorkerContext
 
 if TYPE_CHECKING:
-    from workers.notify.targets import NotificationTarget
+    from workers.notify.targets import Sender
     from workers.shared.peers.threaded_calls import ThreadedCalls
 
 PERIOD_MS = 60_000
 RELEASE_TIMEOUT_MS = 300
 DETAIL_LENGTH_MAX = 300
-UNREPORTED_MAX = 1_024
-"""Enough for a full outbox (256 notifications) times three kinds of target."""
-
-TargetFactory = Callable[[NotifySettings, Path], "dict[str, NotificationTarget]"]
+UNREPORTED_MAX = 2_048
+"""Enough for a full outbox (256 notifications) for every kind of target."""
 
 
 class SendAttempt(msgspec.Struct):
-    """A notification that is being sent to one target."""
+    """A notification that is being sent to one target, or is waiting for the target's pause."""
 
     lease: wire.Lease
     item: wire.SendNotification
     target: str
+    started: bool = False
 
 
 class NotifyLoop:
-    """The notify worker's loop. Tests pass `build` to replace the targets."""
+    """The notify worker's loop."""
 
     service = Service.NOTIFY
     wake_events: tuple[type[Event], ...] = (WorkAvailable,)
     period_ms = PERIOD_MS
 
-    def __init__(
-        self, settings: Settings, paths: Paths, build: TargetFactory | None = None
-    ) -> None:
+    def __init__(self, settings: Settings, paths: Paths) -> None:
         self._notify = settings.notify
-        self._home = paths.home
-        self._build = build or _load_notification_targets
-        self._targets: dict[str, NotificationTarget] = {}
+        self._paths = paths
+        self._senders: dict[str, Sender] = {}
+        self._next_send_ms: dict[str, int] = {}
         self._failing: dict[str, str] = {}
         self._unreported: dict[tuple[str, str], wire.NotificationResult] = {}
 
@@ -80,43 +76,48 @@ class NotifyLoop:
         """Keep one send in progress per target. Return the delay until the next iteration."""
         attempts: dict[int, SendAttempt] = {}
         while True:
-            next_ms = self._start_sending_due_notifications(ctx, calls, attempts)
+            next_ms = self._lease_due_notifications(ctx, attempts)
             if ctx.stopping():
                 for lease_id in attempts:
                     ctx.ask(wire.ReleaseLease(lease_id), Ack, timeout_ms=RELEASE_TIMEOUT_MS)
                 return next_ms
             if not attempts:
                 return next_ms
-            deadline_ms = calls.get_earliest_deadline_ms()
-            assert deadline_ms is not None, "every attempt has a deadline"
-            ctx.wait(max(0, deadline_ms - boottime_ms()), calls.wakeup.fileno())
+            for attempt in attempts.values():
+                self._start_unless_paused(calls, attempt)
+            wake_times_ms = [
+                calls.get_earliest_deadline_ms(),
+                *(self._next_send_ms[a.target] for a in attempts.values() if not a.started),
+            ]
+            wake_ms = min(time_ms for time_ms in wake_times_ms if time_ms is not None)
+            ctx.wait(max(0, wake_ms - boottime_ms()), calls.wakeup.fileno())
             for lease_id, answer in calls.collect_finished().items():
                 attempt = attempts.pop(lease_id)
-                self._log_and_report_send_result(
-                    ctx, attempt, _to_notification_result(attempt.target, answer)
-                )
+                target = self._notify.targets[attempt.target]
+                interval_ms = SEND_INTERVAL_MS.get(target.kind, 0)
+                self._next_send_ms[attempt.target] = boottime_ms() + interval_ms
+                sent = _to_notification_result(attempt.target, answer)
+                if not sent.taken and target.likely_mistake:
+                    sent = replace(sent, detail=f"{target.likely_mistake} ({sent.detail})")
+                self._log_and_report_send_result(ctx, attempt, sent)
 
-    def _start_sending_due_notifications(
-        self, ctx: WorkerContext, calls: "ThreadedCalls[int, str]", attempts: dict[int, SendAttempt]
-    ) -> int:
-        """Lease and start all due notifications. Return the delay until the broker has more."""
+    def _lease_due_notifications(self, ctx: WorkerContext, attempts: dict[int, SendAttempt]) -> int:
+        """Lease all due notifications. Return the delay until the broker has more."""
         while len(attempts) < len(self._notify.configured_target_names) and not ctx.stopping():
             answer = ctx.ask(wire.LeaseWork(), wire.LeaseWorkReply)
             if answer.lease is None:
                 return answer.next_in_ms
-            attempt = self._start_sending_notification(ctx, calls, answer.lease)
+            attempt = self._prepare_attempt(ctx, answer.lease)
             if attempt is not None:
                 attempts[answer.lease.lease_id] = attempt
         return 0
 
-    def _start_sending_notification(
-        self, ctx: WorkerContext, calls: "ThreadedCalls[int, str]", lease: wire.Lease
-    ) -> SendAttempt | None:
+    def _prepare_attempt(self, ctx: WorkerContext, lease: wire.Lease) -> SendAttempt | None:
         item = lease.item
         # Build the targets on first use, so that an idle process does not import HTTP and TLS.
-        self._targets = self._targets or self._build(self._notify, self._home)
+        self._senders = self._senders or _load_senders(self._notify, self._paths)
         waiting = item.waiting if isinstance(item, wire.SendNotification) else ()
-        configured = [name for name in waiting if name in self._targets]
+        configured = [name for name in waiting if name in self._senders]
         if not isinstance(item, wire.SendNotification) or not configured:
             failure = wire.WorkFailed(
                 "the target is not configured in this process; the settings have changed"
@@ -127,12 +128,16 @@ class NotifyLoop:
         if unreported is not None:
             self._report_send_result_to_broker(ctx, lease, item, configured[0], unreported)
             return None
+        return SendAttempt(lease, item, configured[0])
+
+    def _start_unless_paused(self, calls: "ThreadedCalls[int, str]", attempt: SendAttempt) -> None:
         from workers.shared.peers.abortable_sockets import OpenSockets  # noqa: PLC0415 (HTTP and TLS cost 12 MB)
 
-        sockets = OpenSockets()
-        deliver = partial(self._targets[configured[0]].deliver, item.notice, sockets)
-        calls.start(lease.lease_id, sockets, deliver, self._notify.timeout.ms)
-        return SendAttempt(lease, item, configured[0])
+        if attempt.started or boottime_ms() < self._next_send_ms.get(attempt.target, 0):
+            return
+        sockets, attempt.started = OpenSockets(), True
+        deliver = partial(self._senders[attempt.target].deliver, attempt.item.notice, sockets)
+        calls.start(attempt.lease.lease_id, sockets, deliver, self._notify.timeout.ms)
 
     def _log_and_report_send_result(
         self, ctx: WorkerContext, attempt: SendAttempt, sent: wire.NotificationResult
@@ -186,7 +191,9 @@ class NotifyLoop:
 def _to_notification_result(target: str, answer: str | Exception) -> wire.NotificationResult:
     """Convert the return value or exception of a send to a `NotificationResult`."""
     if isinstance(answer, NotificationSendError):
-        return wire.NotificationResult((), answer.detail[:DETAIL_LENGTH_MAX], answer.retry_after_ms)
+        return wire.NotificationResult(
+            (), answer.detail[:DETAIL_LENGTH_MAX], answer.retry_after_ms, answer.permanent
+        )
     if isinstance(answer, MeshError):
         hint = f" ({answer.hint})" if answer.hint else ""
         return wire.NotificationResult((), f"{answer.detail}{hint}"[:DETAIL_LENGTH_MAX])
@@ -195,9 +202,7 @@ def _to_notification_result(target: str, answer: str | Exception) -> wire.Notifi
     return wire.NotificationResult((target,), answer[:DETAIL_LENGTH_MAX])
 
 
-def _load_notification_targets(
-    notify: NotifySettings, home: Path
-) -> "dict[str, NotificationTarget]":
-    from workers.notify.targets import build_notification_targets  # noqa: PLC0415 (costs 12 MB, so loaded on first use)
+def _load_senders(notify: NotifySettings, paths: Paths) -> "dict[str, Sender]":
+    from workers.notify.targets import build_senders  # noqa: PLC0415 (costs 12 MB, so loaded on first use)
 
-    return build_notification_targets(notify, home)
+    return build_senders(notify, paths)

@@ -5,43 +5,45 @@ uses implicit TLS. `smtp+plain://` is meant for a relay on this machine. A messa
 Message-ID across retries.
 """
 
+import base64
 import contextlib
 import smtplib
 import ssl
 from collections.abc import Iterator
 from email.message import EmailMessage
 from email.utils import formatdate
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import msgspec
 
-from broker.runtime.secret_file import read_secret_file
-from broker.runtime.settings import NotifySettings
+from broker.runtime.notify_targets import NotifyTarget
+from broker.runtime.paths import Paths
 from broker.wire.notifications import Notification
+from workers.notify import credentials
 from workers.notify.logic import (
     NotificationSendError,
     format_email_body_lines,
     format_notification_title,
     to_single_line,
 )
-from workers.notify.webhook import build_tls_context
 from workers.shared.peers.abortable_sockets import OpenSockets
 
 PORTS = {"smtp": 25, "smtps": 465, "smtp+plain": 25}
-PASSWORD_BYTES_MIN = 1
+AUTH_CONTINUE, AUTH_ACCEPTED = 334, 235
+PERMANENT = range(500, 600)
+"""Replies after which the same request should not be repeated (RFC 5321, section 4.2.1)."""
 REPLY_LENGTH_MAX = 160
 TIMED_OUT = "timed out"
 
 
-def build_notification_email(notice: Notification, notify: NotifySettings) -> EmailMessage:
+def build_notification_email(notice: Notification, target: NotifyTarget) -> EmailMessage:
     """Build the email for a notification. Header values cannot contain line breaks."""
     mail = EmailMessage()
-    mail["From"] = notify.smtp_from
-    mail["To"] = ", ".join(notify.smtp_to)
+    mail["From"] = target.sender
+    mail["To"] = ", ".join(target.recipients)
     mail["Subject"] = format_notification_title(notice)
     mail["Date"] = formatdate(notice.at)
-    mail["Message-ID"] = f"<{notice.notice_id}@{_get_sender_domain(notify)}>"
+    mail["Message-ID"] = f"<{notice.notice_id}@{_get_sender_domain(target)}>"
     mail["Auto-Submitted"] = "auto-generated"
     mail["X-Certmesh-Event"] = notice.event
     text = "\n".join(format_email_body_lines(notice)) + "\n"
@@ -50,12 +52,12 @@ def build_notification_email(notice: Notification, notify: NotifySettings) -> Em
     return mail
 
 
-class MailTarget(msgspec.Struct, frozen=True):
-    """Sends notifications by email. The password file is read on every send."""
+class MailSender(msgspec.Struct, frozen=True):
+    """Sends notifications by email."""
 
-    notify: NotifySettings
-    home: Path
-    name: str = "smtp"
+    target: NotifyTarget
+    paths: Paths
+    timeout_s: float
 
     def deliver(self, notice: Notification, sockets: OpenSockets) -> str:
         """Send the email.
@@ -64,36 +66,28 @@ class MailTarget(msgspec.Struct, frozen=True):
         The server is unreachable or accepted no recipient. SettingsError: The password file is
         unusable.
         """
-        password = self._read_smtp_password()
+        password = credentials.read_secret(self.target, self.paths) if self.target.user else b""
         try:
             with self._connect_to_smtp_server(sockets) as smtp:
-                if self.notify.smtp_user:
-                    smtp.login(self.notify.smtp_user, password)
-                refused = smtp.send_message(build_notification_email(notice, self.notify))
+                if self.target.user:
+                    _log_in(smtp, self.target.user.encode(), password)
+                refused = smtp.send_message(build_notification_email(notice, self.target))
         except smtplib.SMTPException as error:
-            raise NotificationSendError(_format_smtp_error(error)) from None
+            raise _convert_smtp_error(error) from None
         except TimeoutError:
             raise NotificationSendError(TIMED_OUT) from None
-        except ssl.SSLCertVerificationError:
-            raise NotificationSendError(
-                "server certificate is not trusted (see notify.ca_file)"
-            ) from None
+        except ssl.SSLCertVerificationError as error:
+            detail = credentials.describe_certificate_error(self.target, error)
+            raise NotificationSendError(detail) from None
         except OSError as error:
             raise NotificationSendError(f"unreachable: {error.strerror or error}") from None
         return f"rejected recipients: {', '.join(refused)}" if refused else ""
 
-    def _read_smtp_password(self) -> str:
-        if not self.notify.smtp_user:
-            return ""
-        path = self.home / self.notify.smtp_password_file
-        secret = read_secret_file(path, "notify.smtp_password_file", PASSWORD_BYTES_MIN)
-        return secret.decode(errors="replace")
-
     @contextlib.contextmanager
     def _connect_to_smtp_server(self, sockets: OpenSockets) -> Iterator[smtplib.SMTP]:
-        parts = urlsplit(self.notify.smtp)
-        timeout_s, name = self.notify.timeout.seconds, _get_sender_domain(self.notify)
-        context = build_tls_context(self.notify, self.home)
+        parts = urlsplit(self.target.url)
+        timeout_s, name = self.timeout_s, _get_sender_domain(self.target)
+        context = credentials.build_tls_context(self.target, self.paths)
         smtp = (
             smtplib.SMTP_SSL(local_hostname=name, timeout=timeout_s, context=context)
             if parts.scheme == "smtps"
@@ -121,24 +115,50 @@ class MailTarget(msgspec.Struct, frozen=True):
         if smtp.has_extn("starttls"):
             smtp.starttls(context=context)
             smtp.ehlo()
-        elif self.notify.smtp_user:
+        elif self.target.user:
             raise NotificationSendError(
                 "server does not offer STARTTLS; refusing to send the password in cleartext"
             )
 
 
-def _get_sender_domain(notify: NotifySettings) -> str:
-    return notify.smtp_from.rpartition("@")[2]
+def _get_sender_domain(target: NotifyTarget) -> str:
+    return target.sender.rpartition("@")[2]
 
 
-def _format_smtp_error(error: smtplib.SMTPException) -> str:
-    """Format an SMTP error as one line."""
+def _log_in(smtp: smtplib.SMTP, user: bytes, password: bytes) -> None:
+    """Authenticate. smtplib handles only ASCII, although RFC 4616 specifies UTF-8."""
+    if (user + password).isascii():
+        smtp.login(user.decode(), password.decode())
+        return
+    offered = smtp.esmtp_features.get("auth", "").upper().split()
+    if "PLAIN" in offered:
+        mechanism, answers = "PLAIN", [b"\0" + user + b"\0" + password]
+    elif "LOGIN" in offered:
+        mechanism, answers = "LOGIN", [user, password]
+    else:
+        raise NotificationSendError("server offers neither AUTH PLAIN nor AUTH LOGIN")
+    code, reply = smtp.docmd("AUTH", mechanism)
+    while code == AUTH_CONTINUE and answers:
+        code, reply = smtp.docmd(base64.b64encode(answers.pop(0)).decode())
+    if code != AUTH_ACCEPTED:
+        raise smtplib.SMTPAuthenticationError(code, reply)
+
+
+def _convert_smtp_error(error: smtplib.SMTPException) -> NotificationSendError:
     if isinstance(error, smtplib.SMTPRecipientsRefused):
-        return "server rejected all recipients"
+        # The lowest code is a temporary one if there is any.
+        return _convert_reply(
+            "server rejected all recipients with", *min(error.recipients.values())
+        )
     if isinstance(error, smtplib.SMTPResponseException):
-        raw = error.smtp_error
-        text = raw.decode(errors="replace") if isinstance(raw, bytes) else str(raw)
-        return to_single_line(f"server replied {error.smtp_code}: {text}", REPLY_LENGTH_MAX)
+        return _convert_reply("server replied", error.smtp_code, error.smtp_error)
     if "timed out" in str(error):  # smtplib wraps socket errors
-        return TIMED_OUT
-    return to_single_line(f"SMTP error ({type(error).__name__}): {error}", REPLY_LENGTH_MAX)
+        return NotificationSendError(TIMED_OUT)
+    detail = f"SMTP error ({type(error).__name__}): {error}"
+    return NotificationSendError(to_single_line(detail, REPLY_LENGTH_MAX))
+
+
+def _convert_reply(prefix: str, code: int, reply: bytes | str) -> NotificationSendError:
+    text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
+    detail = to_single_line(f"{prefix} {code}: {text}", REPLY_LENGTH_MAX)
+    return NotificationSendError(detail, permanent=code in PERMANENT)

@@ -1,17 +1,17 @@
-"""Builds the configured notification targets. Imported on first use to save memory."""
+"""Builds a sender for each configured target. Imported on first use to save memory."""
 
-from pathlib import Path
 from typing import Protocol
 
+from broker.runtime.paths import Paths
 from broker.runtime.settings import NotifySettings
 from broker.wire.notifications import Notification
-from workers.notify.mail import MailTarget
-from workers.notify.webhook import NtfyTarget, WebhookTarget
+from workers.notify.mail import MailSender
+from workers.notify.webhook import HTTPSender
 from workers.shared.peers.abortable_sockets import OpenSockets
 
 
-class NotificationTarget(Protocol):
-    """A destination for notifications."""
+class Sender(Protocol):
+    """Sends notifications to one target."""
 
     def deliver(self, notice: Notification, sockets: OpenSockets) -> str:
         """Send a notification, possibly blocking.
@@ -23,11 +23,11 @@ class NotificationTarget(Protocol):
         ...
 
 
-def build_notification_targets(notify: NotifySettings, home: Path) -> dict[str, NotificationTarget]:
-    """Return the configured targets by name. File paths are relative to `home`."""
-    targets: dict[str, NotificationTarget] = {
-        "webhook": WebhookTarget(notify, home),
-        "ntfy": NtfyTarget(notify, home),
-        "smtp": MailTarget(notify, home),
+def build_senders(notify: NotifySettings, paths: Paths) -> dict[str, Sender]:
+    """Return the senders by target name."""
+    return {
+        name: (MailSender if target.kind == "smtp" else HTTPSender)(
+            target, paths, notify.timeout.seconds
+        )
+        for name, target in notify.targets.items()
     }
-    return {name: targets[name] for name in notify.configured_target_names}

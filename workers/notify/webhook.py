@@ -1,31 +1,31 @@
-"""HTTP notification targets: a generic webhook (signed JSON) and ntfy (short text)."""
+"""HTTP notification targets: the signed webhook, ntfy and the chat services."""
 
+import base64
 import contextlib
 import hashlib
 import hmac
 import ssl
-from collections.abc import Mapping
-from pathlib import Path
+from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
 import requests
 
 from broker.clock import wall_clock_s
 from broker.errors import MalformedMessageError
-from broker.runtime.secret_file import read_secret_file
-from broker.runtime.settings import NotifySettings
+from broker.runtime.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token
+from broker.runtime.paths import Paths
+from broker.runtime.secret_file import SECRET_BYTES_MIN
 from broker.units import UnixSeconds
 from broker.wire.notifications import Notification
+from workers.notify import chat, credentials
 from workers.notify.logic import (
     NotificationSendError,
     build_ntfy_headers,
-    check_http_status_is_success,
-    encode_webhook_body,
     format_push_notification_body,
 )
+from workers.notify.responses import check_http_response
 from workers.shared.peers.abortable_sockets import OpenSockets
 from workers.shared.peers.external_post import (
-    build_external_client_tls_context,
     open_session_to_external_server,
     post_to_external_server,
 )
@@ -34,7 +34,8 @@ TIMESTAMP_HEADER = "X-Certmesh-Timestamp"
 SIGNATURE_HEADER = "X-Certmesh-Signature"
 NOTICE_HEADER = "X-Certmesh-Notice"
 SIGNATURE_PREFIX = "v1="
-TOKEN_BYTES_MIN = 4
+URL_SECRET_LENGTH_MIN = 12
+"""A shorter segment of a URL's path is taken to be an ordinary word."""
 
 _SIGNATURE_CONTEXT = b"certmesh-notice-v1"
 
@@ -50,43 +51,92 @@ def sign_notification(secret: bytes, timestamp: str, body: bytes) -> str:
     return hmac.new(secret, text, hashlib.sha256).hexdigest()
 
 
-class WebhookTarget(msgspec.Struct, frozen=True):
-    """Posts notifications as JSON, signed if a secret is set. The secret is read on every send."""
+class HTTPSender(msgspec.Struct, frozen=True):
+    """Posts notifications to a target in the format of its kind."""
 
-    notify: NotifySettings
-    home: Path
-    name: str = "webhook"
-
-    def deliver(self, notice: Notification, sockets: OpenSockets) -> str:
-        """Post the notification and return "". Raises the same errors as `_post_notification`."""
-        body = encode_webhook_body(notice)
-        headers = {"Content-Type": "application/json", NOTICE_HEADER: notice.notice_id}
-        if self.notify.webhook_secret_file:
-            path = self.home / self.notify.webhook_secret_file
-            secret = read_secret_file(path, "notify.webhook_secret_file")
-            headers |= build_signature_headers(secret, body, wall_clock_s())
-        _post_notification(self, self.notify.webhook, body, headers, sockets)
-        return ""
-
-
-class NtfyTarget(msgspec.Struct, frozen=True):
-    """Posts notifications to ntfy as text, with the title, priority and tags in headers."""
-
-    notify: NotifySettings
-    home: Path
-    name: str = "ntfy"
+    target: NotifyTarget
+    paths: Paths
+    timeout_s: float
 
     def deliver(self, notice: Notification, sockets: OpenSockets) -> str:
-        """Post the notification and return "". Raises the same errors as `_post_notification`."""
-        headers = {"Content-Type": "text/plain; charset=utf-8", **build_ntfy_headers(notice)}
-        if self.notify.ntfy_token_file:
-            path = self.home / self.notify.ntfy_token_file
-            token = read_secret_file(path, "notify.ntfy_token_file", TOKEN_BYTES_MIN)
-            headers["Authorization"] = f"Bearer {_decode_bearer_token(token)}"
-        _post_notification(
-            self, self.notify.ntfy, format_push_notification_body(notice).encode(), headers, sockets
-        )
+        """Post the notification and return "".
+
+        Raises:
+            NotificationSendError: The target is unreachable or refused the notification.
+            SettingsError: The secret file is unusable.
+        """
+        target = self.target
+        if target.kind == "ntfy":
+            body = format_push_notification_body(notice).encode()
+            headers = {"Content-Type": "text/plain; charset=utf-8", **build_ntfy_headers(notice)}
+        else:
+            body = msgspec.json.encode(chat.BODY_BUILDERS[target.kind](notice))
+            headers = {"Content-Type": "application/json", NOTICE_HEADER: notice.notice_id}
+        authentication = self._build_authentication_headers(body)
+        url, context = _build_post_url(target), credentials.build_tls_context(target, self.paths)
+        try:
+            session = open_session_to_external_server(
+                context, url, sockets, allow_http=target.allow_http
+            )
+            with contextlib.closing(session):
+                reply = post_to_external_server(
+                    session, url, body, headers | authentication, self.timeout_s
+                )
+        except requests.RequestException as error:
+            if rejection := _find_certificate_error(error):
+                detail = credentials.describe_certificate_error(target, rejection)
+                raise NotificationSendError(detail) from None
+            raise NotificationSendError(describe_request_error(error)) from None
+        except MalformedMessageError as error:
+            raise NotificationSendError(error.detail) from None
+        # Error pages may repeat the request, and the reason is logged.
+        tokens = [value.rpartition(" ")[2] for value in authentication.values()]
+        secrets = (*_list_url_secrets(target.url), *tokens)
+        retry_after = reply.headers.get("retry-after", "")
+        check_http_response(reply.status, retry_after, reply.body, wall_clock_s(), secrets)
         return ""
+
+    def _build_authentication_headers(self, body: bytes) -> dict[str, str]:
+        target = self.target
+        if not target.secret_file:
+            return {}
+        if target.kind == "webhook":
+            secret = credentials.read_secret(target, self.paths, SECRET_BYTES_MIN)
+            return build_signature_headers(secret, body, wall_clock_s())
+        secret = credentials.read_secret(target, self.paths)
+        if target.user:
+            login = base64.b64encode(target.user.encode() + b":" + secret)
+            return {"Authorization": f"Basic {login.decode()}"}
+        token = secret.decode(errors="replace").strip()
+        if not is_valid_token(token):
+            key = OPTION_KEYS[target.kind]["secret_file"]
+            raise NotificationSendError(f"notify.{key} does not contain a valid token")
+        if target.kind == "gotify":
+            return {"X-Gotify-Key": token}
+        return {"Authorization": f"Bearer {token}"}
+
+
+def _build_post_url(target: NotifyTarget) -> str:
+    parts = urlsplit(target.url)
+    if target.kind == "gotify":
+        path = parts.path.rstrip("/").removesuffix("/message")
+        return parts._replace(path=f"{path}/message").geturl()
+    if target.kind == "discord" and "wait" not in dict(parse_qsl(parts.query)):
+        # Otherwise Discord reports success even if it did not save the message.
+        return parts._replace(query=f"{parts.query}&wait=true".lstrip("&")).geturl()
+    return target.url
+
+
+def _list_url_secrets(url: str) -> list[str]:
+    parts = urlsplit(url)
+    words = [*parts.path.split("/"), *(value for _, value in parse_qsl(parts.query))]
+    return [parts.path, parts.query, *(w for w in words if len(w) >= URL_SECRET_LENGTH_MIN)]
+
+
+def _find_certificate_error(error: BaseException | None) -> ssl.SSLCertVerificationError | None:
+    while error is not None and not isinstance(error, ssl.SSLCertVerificationError):
+        error = error.__context__
+    return error
 
 
 def build_signature_headers(secret: bytes, body: bytes, now: UnixSeconds) -> dict[str, str]:
@@ -96,61 +146,10 @@ def build_signature_headers(secret: bytes, body: bytes, now: UnixSeconds) -> dic
     return {TIMESTAMP_HEADER: timestamp, SIGNATURE_HEADER: signature}
 
 
-def build_tls_context(notify: NotifySettings, home: Path) -> ssl.SSLContext:
-    """Build the TLS client context from `notify.ca_file`, or from the system trust store.
-
-    Raises: NotificationSendError: The CA file is unusable.
-    """
-    ca_file = home / notify.ca_file if notify.ca_file else None
-    try:
-        return build_external_client_tls_context(ca_file)
-    except OSError as error:
-        raise NotificationSendError(f"notify.ca_file: cannot load {ca_file}: {error}") from None
-
-
-def _decode_bearer_token(token: bytes) -> str:
-    """Decode a bearer token for use in a header.
-
-    Raises: NotificationSendError: The token is not printable ASCII.
-    """
-    text = token.decode("ascii", errors="replace").strip()
-    if not text.isascii() or not text.isprintable():
-        raise NotificationSendError("notify.ntfy_token_file does not contain a valid token")
-    return text
-
-
-def _post_notification(
-    target: WebhookTarget | NtfyTarget,
-    url: str,
-    body: bytes,
-    headers: Mapping[str, str],
-    sockets: OpenSockets,
-) -> None:
-    """Send the POST request and check the response status.
-
-    Raises: NotificationSendError: The target is unreachable, timed out or rejected the
-    notification.
-    """
-    notify = target.notify
-    context = build_tls_context(notify, target.home)
-    try:
-        session = open_session_to_external_server(
-            context, url, sockets, allow_http=notify.allow_http
-        )
-        with contextlib.closing(session):
-            reply = post_to_external_server(session, url, body, headers, notify.timeout.seconds)
-    except requests.RequestException as error:
-        raise NotificationSendError(describe_request_error(error)) from None
-    except MalformedMessageError as error:
-        raise NotificationSendError(error.detail) from None
-    check_http_status_is_success(reply.status, reply.headers.get("retry-after", ""))
-
-
 def describe_request_error(error: requests.RequestException) -> str:
     """Describe a failed request without including the URL, whose path may be a secret."""
     text = str(error)
     for marker, description in (
-        ("CERTIFICATE_VERIFY_FAILED", "server certificate is not trusted (see notify.ca_file)"),
         ("to a public address", "the host is not on the LAN; use https://"),
         ("timed out", "timed out"),
         ("refused", "connection refused"),

@@ -132,9 +132,7 @@ def _scan_node_files(paths: Paths, settings: Settings) -> Iterator[FileOwnerAndM
         yield from _scan_directory(top, paths, skip=tops - {top})
     secret_files = (
         settings.approval.webhook_secret_file,
-        settings.notify.webhook_secret_file,
-        settings.notify.ntfy_token_file,
-        settings.notify.smtp_password_file,
+        *(target.secret_file for target in settings.notify.targets.values()),
     )
     for name in filter(None, secret_files):
         path = Path(name)

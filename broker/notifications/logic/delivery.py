@@ -27,6 +27,8 @@ ERROR_LENGTH_MAX = 300
 
 TargetAttempts = tuple[int, str]
 """The number of failed attempts at a target, and the last error."""
+REFUSED = -1
+"""Takes the place of the number of attempts once a target has refused for good."""
 
 
 class OutboxEntry(msgspec.Struct, frozen=True):
@@ -37,6 +39,11 @@ class OutboxEntry(msgspec.Struct, frozen=True):
     state: str
     attempts: int
     tries: Mapping[str, TargetAttempts]
+
+    @property
+    def pending_targets(self) -> tuple[str, ...]:
+        """The targets that are still to be tried."""
+        return tuple(name for name, (failures, _) in self.tries.items() if failures != REFUSED)
 
     @property
     def line(self) -> NotificationOutboxEntry:
@@ -54,23 +61,33 @@ class OutboxEntry(msgspec.Struct, frozen=True):
         )
 
     def copy_with_delivery_attempt_result(
-        self, delivered: Collection[str], tried: Collection[str], error: str
+        self,
+        delivered: Collection[str],
+        tried: Collection[str],
+        error: str,
+        *,
+        permanent: bool = False,
     ) -> "OutboxEntry":
         """Return the entry updated with the result of an attempt at the targets in `tried`."""
         pending = {
-            name: (attempt[0] + 1, error[:ERROR_LENGTH_MAX] or "not delivered")
+            name: (
+                REFUSED if permanent else attempt[0] + 1,
+                error[:ERROR_LENGTH_MAX] or "not delivered",
+            )
             if name in tried
             else attempt
             for name, attempt in self.tries.items()
             if name not in delivered
         }
-        state = "waiting" if pending else "sent"
-        return replace(self, attempts=self.attempts + 1, tries=pending, state=state)
+        entry = replace(self, attempts=self.attempts + 1, tries=pending)
+        state = "waiting" if entry.pending_targets else "dropped" if pending else "sent"
+        return replace(entry, state=state)
 
     def copy_without_targets(self, removed: Collection[str]) -> "OutboxEntry":
         """Return the entry without the given targets, which are no longer configured."""
         pending = {name: attempt for name, attempt in self.tries.items() if name not in removed}
-        return replace(self, tries=pending, state="waiting" if pending else "dropped")
+        entry = replace(self, tries=pending)
+        return replace(entry, state="waiting" if entry.pending_targets else "dropped")
 
     def is_expired(self, now: UnixSeconds) -> bool:
         """Return whether to stop retrying this notification because it is too old.

@@ -5,6 +5,7 @@ Plain HTTP is allowed only to loopback. Proxy and CA settings in the environment
 Redirects are not followed. The response size is bounded.
 """
 
+import contextlib
 import ssl
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,8 +15,10 @@ import msgspec
 import requests
 from requests.adapters import HTTPAdapter
 
-from broker.errors import FileRejectedError, MalformedMessageError
+from broker.errors import FileRejectedError, MalformedMessageError, NoMeshError
+from broker.runtime.paths import Paths
 from broker.runtime.settings_validation import is_loopback
+from workers.shared.membership import load_membership
 from workers.shared.peers.abortable_sockets import OpenSockets
 from workers.shared.peers.transport import open_https_session, reject_compressed_response
 
@@ -46,6 +49,23 @@ def build_external_client_tls_context(ca_file: Path | None) -> ssl.SSLContext:
         context = ssl.create_default_context(cadata=_convert_to_pem(ca_file))
     # Many external servers still support only TLS 1.2.
     context.minimum_version = ssl.TLSVersion.TLSv1_2
+    return context
+
+
+def build_default_trust_tls_context(paths: Paths, ca_file: Path | None = None) -> ssl.SSLContext:
+    """Return a context that trusts the system store, the mesh's current roots and `ca_file`.
+
+    The roots change in a rollover, so build a context for each request. Raises like
+    `build_external_client_tls_context`.
+    """
+    context = build_external_client_tls_context(ca_file)
+    if ca_file is not None:
+        context.load_default_certs()
+    # A damaged data directory must not keep the alert about it from a public server.
+    with contextlib.suppress(NoMeshError, OSError):
+        if membership := load_membership(paths):
+            roots = (membership.root_pem, *membership.other_roots)
+            context.load_verify_locations(cadata="\n".join(roots))
     return context
 
 

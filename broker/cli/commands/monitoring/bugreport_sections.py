@@ -17,6 +17,7 @@ from broker.cli.doctor.runner import run_checks
 from broker.cli.node.settings_file import format_toml_value, iter_section_values
 from broker.cli.terminal.json_output import to_json_value
 from broker.errors import MeshError
+from broker.runtime.notify_targets import OPTION_KEYS
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.wire.node import StatusView, WorkersView
@@ -25,7 +26,9 @@ LOG_BYTES_MAX = 512 * 1024
 FILES_MAX = 5000
 SECRET_BYTES_MAX = 65_536
 PRIVATE_KEY_FILES = ("key.pem", "privkey.pem", "combined.pem")
-_SENSITIVE_SETTINGS = frozenset({"webhook", "ntfy", "smtp_user", "command", "database"})
+_SENSITIVE_SETTINGS = frozenset(
+    {*OPTION_KEYS.keys() - {"smtp"}, "smtp_user", "ntfy_user", "command", "database"}
+)
 """Settings that may embed a secret, such as a URL path or a hook argument.
 
 Only the host or program name is reported.
@@ -59,13 +62,11 @@ def read_node_secrets(paths: Paths, settings: Settings) -> Iterator[bytes]:
     """Yield this node's secret values, which must be redacted from the report."""
     secret_files = (
         settings.approval.webhook_secret_file,
-        settings.notify.webhook_secret_file,
-        settings.notify.ntfy_token_file,
-        settings.notify.smtp_password_file,
+        *(target.secret_file for target in settings.notify.targets.values()),
     )
     keys = [file for name in PRIVATE_KEY_FILES for file in paths.certificates.rglob(name)]
     credentials = paths.ca_unlock_secret_file.parent.glob("*")
-    for file in (*map(Path, filter(None, secret_files)), *keys, *credentials):
+    for file in (*(paths.home / name for name in secret_files if name), *keys, *credentials):
         try:
             with file.open("rb") as opened:
                 yield opened.read(SECRET_BYTES_MAX)
@@ -94,7 +95,8 @@ def _redact_setting(key: str, value: Any) -> Any:
     if isinstance(value, list):
         return [value[0], *("..." for _ in value[1:])]
     scheme, separator, rest = str(value).partition("://")
-    return f"{scheme}://{rest.partition('/')[0].rpartition('@')[2]}/..." if separator else "..."
+    host = rest.partition("/")[0].rpartition("@")[2].partition("?")[0]
+    return f"{scheme}://{host}/..." if separator else "..."
 
 
 def _render_doctor_findings_json(doctor: DoctorContext) -> str:

@@ -2,20 +2,17 @@
 
 import click
 
+from broker.cli.commands.monitoring.notify_delivery import send_test_notification
 from broker.cli.commands.monitoring.notify_targets import add, remove
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import wall_clock_s
 from broker.errors import NotFoundError
 from broker.runtime.duration import format_age
 from broker.runtime.exit_codes import Exit
-from broker.wire.notifications import NotificationOutboxEntry, NotificationsView
-
-TIMEOUT_MARGIN_MS = 5_000
-"""Added to the delivery timeout to allow for the broker and the notify worker."""
-NOT_ATTEMPTED_MESSAGE = "no delivery attempt yet; is the notify process running?"
+from broker.runtime.notify_targets import OPTION_KEYS
+from broker.wire.notifications import NotificationsView
 
 
 @click.group(cls=CommandGroup, commands=(add, remove))
@@ -59,35 +56,17 @@ def list_(ctx: CLIContext, *, limit: int) -> None:
 
 
 @notify.command()
+@click.argument("kind", required=False, type=click.Choice(tuple(OPTION_KEYS)))
 @pass_session
-def test(ctx: CLIContext) -> int:
+def test(ctx: CLIContext, *, kind: str | None) -> int:
     """Send a test notification and wait for delivery. Exits with status 1 if any target fails."""
-    timeout_ms = ctx.get_timeout_ms_or_default(ctx.settings.notify.timeout.ms + TIMEOUT_MARGIN_MS)
     try:
-        posted = ctx.create_api_client().post("/v1/notices/test", NotificationsView)
+        notice_id, results = send_test_notification(ctx, kind or "")
     except NotFoundError as error:
         raise click.UsageError(f"{error.detail}: {error.hint}") from None
-    notice_id = posted.notices[0].notice.notice_id
-    latest = posted.notices[0]
-
-    def poll_notification_delivery() -> NotificationOutboxEntry | None:
-        nonlocal latest
-        view = ctx.create_api_client().get("/v1/notices?limit=100", NotificationsView)
-        latest = next((n for n in view.notices if n.notice.notice_id == notice_id), latest)
-        return latest if latest.state != "waiting" or all(latest.errors) else None
-
-    poll_until_result_or_timeout(poll_notification_delivery, timeout_ms)
-    reasons = dict(zip(latest.waiting, latest.errors, strict=True))
-    failures = {name: reasons[name] or NOT_ATTEMPTED_MESSAGE for name in reasons}
     if ctx.json:
-        targets = [
-            {"target": name, "taken": name not in failures, "detail": failures.get(name, "")}
-            for name in posted.targets
-        ]
+        targets = [to_json_value(result) for result in results]
         ctx.screen.print_json("notify-test", {"notice_id": notice_id, "targets": targets})
     else:
-        rows = [
-            (n, f"fail: {failures[n]}" if n in failures else "delivered") for n in posted.targets
-        ]
-        ctx.screen.print_table(("TARGET", "RESULT"), rows)
-    return Exit.FAILED if failures else Exit.OK
+        ctx.screen.print_table(("TARGET", "RESULT"), [(r.target, r.describe()) for r in results])
+    return Exit.OK if all(result.taken for result in results) else Exit.FAILED

@@ -1,32 +1,32 @@
 """`certmesh notify add` and `remove`: configure where alerts go."""
 
+import contextlib
 import os
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 import click
+import msgspec
 
+from broker.cli.commands.monitoring.notify_delivery import DeliveryResult, send_test_notification
 from broker.cli.context import CLIContext
 from broker.cli.node.settings_change import change_settings, print_settings_change_notes
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
-from broker.cli.user_files import expand_user_path
-from broker.errors import ConflictError, StorageError
+from broker.errors import ConflictError, MeshError, StorageError
 from broker.runtime.files import write_atomic
+from broker.runtime.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token
 from broker.runtime.secret_file import SECRET_BYTES_MIN
 from broker.runtime.users import get_account_for_program
 from broker.wire.ids import Service
 
-SECRET_KEYS = {
-    "ntfy": "ntfy_token_file",
-    "webhook": "webhook_secret_file",
-    "smtp": "smtp_password_file",
-}
-MAIL_KEYS = ("smtp_from", "smtp_to", "smtp_user")
+_FLAGS = {"sender": "--from", "recipients": "--to"}
+"""The options whose flag does not follow from their name."""
 
-kind_argument = click.argument("kind", type=click.Choice(tuple(SECRET_KEYS)))
+kind_argument = click.argument("kind", type=click.Choice(tuple(OPTION_KEYS)))
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -35,41 +35,72 @@ kind_argument = click.argument("kind", type=click.Choice(tuple(SECRET_KEYS)))
 @click.option(
     "--secret-file",
     metavar="FILE",
-    help="Read the ntfy token, webhook signing secret or SMTP password from FILE (- for stdin). "
+    help="Read the token, password or webhook signing secret from FILE (- for stdin). "
     "The node keeps a private copy.",
 )
-@click.option("--from", "smtp_from", metavar="ADDRESS", help="Sender of the email.")
-@click.option("--to", "smtp_to", multiple=True, metavar="ADDRESS", help="Recipient. Repeatable.")
-@click.option("--user", "smtp_user", metavar="NAME", help="SMTP login name.")
-@click.option("--ca-file", metavar="FILE", help="Verify all targets with these CA certificates.")
+@click.option("--from", "sender", metavar="ADDRESS", help="Sender of the email.")
+@click.option("--to", "recipients", multiple=True, metavar="ADDRESS", help="Recipient. Repeatable.")
+@click.option("--user", metavar="NAME", help="Login name for SMTP or ntfy.")
+@click.option(
+    "--ca-file",
+    metavar="FILE",
+    help="Trust these CA certificates for this target, besides the system's and the mesh's. "
+    "The node keeps a copy.",
+)
 @click.option(
     "--allow-http", is_flag=True, help="Allow http:// on the LAN. Alerts and tokens go unencrypted."
 )
 @click.option("--replace", is_flag=True, help="Replace the existing target of this kind.")
+@click.option("--no-test", is_flag=True, help="Do not send a test notification.")
 @pass_session
-def add(ctx: CLIContext, /, kind: str, url: str, *, replace: bool, **options: Any) -> None:
-    """Send alerts to ntfy, a webhook or email.
+def add(
+    ctx: CLIContext, /, kind: str, url: str, *, replace: bool, no_test: bool, **options: Any
+) -> None:
+    """Send alerts to a chat service, a push service, a webhook or email.
+
+    A running node sends a test to a new or changed target. If the test fails, the target is kept
+    and the exit status is still 0; scripts can check with `certmesh notify test KIND`.
 
     A node has one target of each kind. Add the same targets on each standby, so that alerts
     continue after a failover.
     """
     if getattr(ctx.settings.notify, kind) not in ("", url) and not replace:
         raise ConflictError(f"a different {kind} target exists", hint="add --replace to replace it")
-    values = _build_notification_target_settings(ctx, kind, url, options)
+    target = _build_target(ctx, kind, url, options)
+    values = {f"notify.{kind}": url} | {
+        f"notify.{key}": getattr(target, option) or None
+        for option, key in OPTION_KEYS[kind].items()
+    }
     change_settings(ctx, values, dry_run=True)  # validate before asking for or storing a secret
-    if values[f"notify.{SECRET_KEYS[kind]}"]:
-        _store_secret(ctx, kind, options["secret_file"])
-    change = change_settings(ctx, values)
-    if not values[f"notify.{SECRET_KEYS[kind]}"]:
-        _get_secret_path(ctx, kind).unlink(missing_ok=True)
-    if ctx.json:
-        ctx.screen.print_json("notify-add", {"target": kind, "changed": change.changed})
-    else:  # the URL's path may be a secret
-        ctx.screen.line(
-            f"alerts go to {kind} at {urlsplit(url).hostname}; to test it: "
-            f"{ctx.format_command('notify test')}"
-        )
+    secret_path, ca_path = _get_file_paths(ctx, kind)
+    files = {
+        ca_path: _read_ca_file(ctx, options["ca_file"]) if target.ca_file else None,
+        secret_path: _read_secret(ctx, target, options["secret_file"])
+        if target.secret_file
+        else None,
+    }
+    with _replace_files(ctx, files) as have_files_changed:
+        change = change_settings(ctx, values)
+    if not ctx.json:  # the URL's path may be a secret
+        ctx.screen.line(f"alerts go to {kind} at {urlsplit(url).hostname}")
     print_settings_change_notes(ctx, change)
+    is_test_due = change.reload is not None and (change.changed or have_files_changed)
+    result = _send_test(ctx, kind) if is_test_due and not no_test else None
+    if ctx.json:
+        test = result and msgspec.to_builtins(result)
+        ctx.screen.print_json(
+            "notify-add", {"target": kind, "changed": change.changed, "test": test}
+        )
+    test_command = ctx.format_command(f"notify test {kind}")
+    if result is None:
+        if target.likely_mistake:
+            ctx.screen.warn(target.likely_mistake)
+        ctx.screen.print_note(f"no test was sent; to send one: {test_command}")
+    elif not result.taken:
+        ctx.screen.warn(f"the target is saved, but the test failed: {result.detail}")
+        ctx.screen.print_note(f"add it again with --replace, or fix the receiver: {test_command}")
+    elif not ctx.json:
+        ctx.screen.line(f"test notification {result.describe()}")
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -77,9 +108,10 @@ def add(ctx: CLIContext, /, kind: str, url: str, *, replace: bool, **options: An
 @pass_session
 def remove(ctx: CLIContext, *, kind: str) -> None:
     """Stop sending alerts to a target."""
-    keys = (kind, SECRET_KEYS[kind], *(MAIL_KEYS if kind == "smtp" else ()))
+    keys = (kind, *OPTION_KEYS[kind].values())
     change = change_settings(ctx, {f"notify.{key}": None for key in keys})
-    _get_secret_path(ctx, kind).unlink(missing_ok=True)
+    for path in _get_file_paths(ctx, kind):
+        path.unlink(missing_ok=True)
     if ctx.json:
         ctx.screen.print_json("notify-remove", {"target": kind, "changed": change.changed})
     else:
@@ -89,48 +121,87 @@ def remove(ctx: CLIContext, *, kind: str) -> None:
     print_settings_change_notes(ctx, change)
 
 
-def _build_notification_target_settings(
-    ctx: CLIContext, kind: str, url: str, options: dict[str, Any]
-) -> dict[str, object]:
-    """Return every setting of the target, with None for those to remove."""
-    has_secret = options["secret_file"] or options["smtp_user"]
-    values: dict[str, object] = {
-        kind: url,
-        SECRET_KEYS[kind]: _get_secret_path(ctx, kind).name if has_secret else None,
-    }
+def _build_target(ctx: CLIContext, kind: str, url: str, options: dict[str, Any]) -> NotifyTarget:
+    """Return the target as it will be stored, with the names of the node's own file copies."""
+    given = {option: value for option, value in options.items() if value}
     if kind == "smtp":
-        if not options["smtp_from"] or not options["smtp_to"]:
+        given.pop("allow_http", None)  # has no effect, but scripts may pass it for every kind
+        if not options["sender"] or not options["recipients"]:
             raise click.UsageError("smtp requires --from and --to")
-        if options["secret_file"] and not options["smtp_user"]:
+        if options["secret_file"] and not options["user"]:
             raise click.UsageError("--secret-file requires --user")
-        values |= {key: options[key] or None for key in MAIL_KEYS}
-    elif any(options[key] for key in MAIL_KEYS):
-        raise click.UsageError("--from, --to and --user are only for smtp")
-    if options["allow_http"]:
-        values["allow_http"] = True
+    for option in sorted(given.keys() - OPTION_KEYS[kind].keys()):
+        flag = _FLAGS.get(option, f"--{option.replace('_', '-')}")
+        kinds = ", ".join(name for name, keys in OPTION_KEYS.items() if option in keys)
+        raise click.UsageError(f"{flag} is only for {kinds}")
+    secret_path, ca_path = _get_file_paths(ctx, kind)
+    needs_token = kind == "gotify" and not NotifyTarget(kind, url).has_token_in_url
+    if options["secret_file"] or options["user"] or needs_token:
+        given["secret_file"] = secret_path.name
     if options["ca_file"]:
-        read_cert_key_or_csr_file(ctx, options["ca_file"], lambda contents: contents.chain())
-        values["ca_file"] = str(expand_user_path(options["ca_file"]).absolute())
-    return {f"notify.{key}": value for key, value in values.items()}
+        given["ca_file"] = ca_path.name
+    return NotifyTarget(kind, url, **given)
 
 
-def _get_secret_path(ctx: CLIContext, kind: str) -> Path:
-    return ctx.home / f"notify-{kind}.secret"
+def _get_file_paths(ctx: CLIContext, kind: str) -> tuple[Path, Path]:
+    """Return where the secret and the CA file are copied, so that the node can always read them."""
+    return ctx.home / f"notify-{kind}.secret", ctx.home / f"notify-{kind}-ca.pem"
 
 
-def _store_secret(ctx: CLIContext, kind: str, source: str | None) -> None:
-    """Copy the secret into the home directory, where the notify process can always read it."""
+def _read_ca_file(ctx: CLIContext, source: str) -> bytes:
+    import ssl  # noqa: PLC0415 (rarely needed)
+
+    chain = read_cert_key_or_csr_file(ctx, source, lambda contents: contents.chain())
+    return "".join(map(ssl.DER_cert_to_PEM_cert, chain)).encode()
+
+
+def _read_secret(ctx: CLIContext, target: NotifyTarget, source: str | None) -> bytes:
     if source:
         secret = read_secret_from_file_or_stdin(source)
     else:
-        secret = ask_secret(ctx, "SMTP password", "--secret-file")
-    if kind == "webhook" and len(secret.encode()) < SECRET_BYTES_MIN:
-        raise click.UsageError(f"the webhook secret must have at least {SECRET_BYTES_MIN} bytes")
-    path, users = _get_secret_path(ctx, kind), ctx.settings.users
+        question = f"Password for {target.user}" if target.user else "Application token"
+        secret = ask_secret(ctx, question, "--secret-file")
+    if target.kind == "webhook":
+        if len(secret.encode()) < SECRET_BYTES_MIN:
+            raise click.UsageError(
+                f"the webhook secret must have at least {SECRET_BYTES_MIN} bytes"
+            )
+    elif not target.user and not is_valid_token(secret.strip()):
+        advice = "; for a password, add --user" if target.kind == "ntfy" else ""
+        raise click.UsageError(f"a token must have at least 4 printable ASCII characters{advice}")
+    return f"{secret}\n".encode()
+
+
+@contextlib.contextmanager
+def _replace_files(ctx: CLIContext, files: Mapping[Path, bytes | None]) -> Iterator[bool]:
+    """Write or delete files, and undo that if the block fails. Yield whether any has changed."""
+    previous = {path: path.read_bytes() if path.exists() else None for path in files}
     try:
-        write_atomic(path, f"{secret}\n".encode())
-        if users.uses_separate_accounts:
-            uid = get_account_for_program(users, Service.NOTIFY).uid
-            os.chown(path, uid, -1, follow_symlinks=False)
-    except OSError as error:
-        raise StorageError(f"cannot write {path}: {error.strerror}") from None
+        _write_files(ctx, files)
+        yield previous != files
+    except BaseException:
+        _write_files(ctx, previous)
+        raise
+
+
+def _write_files(ctx: CLIContext, files: Mapping[Path, bytes | None]) -> None:
+    users = ctx.settings.users
+    for path, content in files.items():
+        try:
+            if content is None:
+                path.unlink(missing_ok=True)
+                continue
+            write_atomic(path, content)
+            if users.uses_separate_accounts:
+                uid = get_account_for_program(users, Service.NOTIFY).uid
+                os.chown(path, uid, -1, follow_symlinks=False)
+        except OSError as error:
+            raise StorageError(f"cannot write {path}: {error.strerror}") from None
+
+
+def _send_test(ctx: CLIContext, kind: str) -> DeliveryResult:
+    try:
+        _, (result,) = send_test_notification(ctx, kind)
+    except MeshError as error:
+        return DeliveryResult(kind, taken=False, detail=error.detail)
+    return result

@@ -1,0 +1,102 @@
+"""`certmesh notify add` keeps options with their target, and tests it without failing scripts."""
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from broker.cli.commands.monitoring import notify_targets
+from broker.cli.commands.monitoring.bugreport_sections import render_redacted_settings
+from broker.cli.node import settings_change
+from broker.cli.node.reload import ReloadResult
+from broker.errors import SettingsError
+from broker.runtime.exit_codes import Exit
+from broker.runtime.paths import Paths
+from broker.runtime.settings import load_settings
+from tests.cli.cli_runner import Certmesh
+from tests.cli.fake_console import FakeConsole
+from tests.cli.monitoring.test_notify import (
+    LIST,
+    make_notification_entry,
+    make_notification_listing,
+)
+from tests.workers.small_ca import SmallCA
+
+SLACK = ("notify", "add", "slack", "https://hooks.example.org/services/T0K3N")
+TEST = "/v1/notices/test/slack"
+
+
+@pytest.fixture
+def running(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make settings changes report that a running node applied them."""
+    reload = ReloadResult(**dict.fromkeys(ReloadResult.__struct_fields__, ()))
+    monkeypatch.setattr(
+        notify_targets,
+        "change_settings",
+        lambda *args, **kw: replace(settings_change.change_settings(*args, **kw), reload=reload),
+    )
+
+
+@pytest.mark.usefixtures("running", "member_home")
+@pytest.mark.parametrize("errors", [{}, {"slack": "returned HTTP status 404: no_service"}])
+def test_new_target_is_tested_once_and_kept_whatever_the_result(
+    console: FakeConsole, certmesh: Certmesh, errors: dict[str, str]
+) -> None:
+    listing = make_notification_listing(
+        make_notification_entry(7, "dropped" if errors else "sent", **errors)
+    )
+    console.answer("POST", TEST, listing)
+    console.answer("GET", LIST, listing)
+    result = certmesh(*SLACK, "--json")
+    assert (result.status, result.body["test"]["taken"]) == (Exit.OK, not errors)
+    assert ("no_service" in result.err) == bool(errors)
+    again = certmesh(*SLACK, "--json").body
+    assert (again["changed"], again["test"]) == (False, None)
+    assert certmesh(*SLACK, "--allow-http", "--no-test", "--json").body["test"] is None
+    assert certmesh("notify", "test", "slack").status == (Exit.FAILED if errors else Exit.OK)
+
+
+@pytest.mark.usefixtures("running", "member_home")
+def test_add_succeeds_if_the_node_does_not_answer(certmesh: Certmesh) -> None:
+    result = certmesh(*SLACK, "--json")
+    assert (result.status, result.body["test"]["taken"]) == (Exit.OK, False)
+
+
+def test_options_stay_with_their_target(
+    member_home: Paths, certmesh: Certmesh, tmp_path: Path
+) -> None:
+    root = SmallCA().root_pem
+    (source := tmp_path / "root.pem").write_text(root, encoding="utf-16")
+    result = certmesh(*SLACK, "--ca-file", str(source), "--allow-http", "--json")
+    assert (result.status, result.body["test"]) == (Exit.OK, None)
+    source.unlink()
+    assert certmesh("notify", "add", "ntfy", "http://10.0.0.9/x").status == Exit.SETTINGS
+    assert certmesh("notify", "add", "gotify", "https://push.lan?token=T0K3N").status == Exit.OK
+    settings = load_settings(member_home.settings)
+    copy = member_home.home / settings.notify.targets["slack"].ca_file
+    assert (copy.read_text(), settings.notify.targets["gotify"].ca_file) == (root, "")
+    assert "T0K3N" not in render_redacted_settings(settings)
+    assert certmesh("notify", "remove", "slack").status == Exit.OK
+    assert (copy.exists(), "slack" in member_home.settings.read_text()) == (False, False)
+
+
+def test_failed_change_keeps_the_previous_secret(
+    member_home: Paths, certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add = ("notify", "add", "ntfy", "--secret-file", "-", "--replace")
+    assert certmesh(*add, "https://a.lan/x", typed="grün\n").status == Exit.USAGE
+    assert certmesh(*add, "https://a.lan/x", "--user", "ann", typed="grün\n").status == Exit.OK
+
+    def fail(*_: object) -> None:
+        raise SettingsError("read-only")
+
+    monkeypatch.setattr(settings_change, "write_settings_file", fail)
+    assert certmesh(*add, "https://b.lan/x", typed="tk_other\n").status == Exit.SETTINGS
+    assert (member_home.home / "notify-ntfy.secret").read_text() == "grün\n"
+
+
+@pytest.mark.usefixtures("member_home")
+def test_smtp_on_port_465_suggests_smtps(certmesh: Certmesh) -> None:
+    addresses = ("--from", "ca@example.org", "--to", "ops@example.org")
+    result = certmesh("notify", "add", "smtp", "smtp://mail.lan:465", *addresses)
+    assert (result.status, "smtps://mail.lan:465" in result.err) == (Exit.OK, True)
