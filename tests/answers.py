@@ -147,7 +147,7 @@ ANSWERS: dict[str, Shape] = {
         None,
         {"at": str, "program": str, "level": str, "message": str, "fields": dict[str, Any]},
     ),
-    "notify-add": (None, {"target": str, "changed": bool}),
+    "notify-add": (None, {"target": str, "changed": bool, "test": TARGET | None}),
     "notify-remove": (None, {"target": str, "changed": bool}),
     "cert-inspect": (None, {"items": list[Description]}),
     "config-set": (None, SETTINGS_CHANGE),

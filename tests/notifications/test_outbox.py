@@ -233,7 +233,7 @@ def test_sending_a_test_notification_without_targets_raises_not_found(home: Path
         pytest.raises(NotFoundError, match="no notification target") as result,
     ):
         send_test_notification(mesh["atlas"])
-    assert "notify.webhook" in result.value.hint
+    assert "notify add" in result.value.hint
 
 
 def test_manual_test_notification_is_sent_even_while_the_target_is_in_backoff(home: Path) -> None:

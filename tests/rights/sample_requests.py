@@ -11,7 +11,13 @@ import msgspec
 from tests.wire.sample_messages import make_sample_message
 from workers.shared.httpserver.routes import Route
 
-PATH_VALUES = {"{host}": "nobody", "{id}": "beef", "{name}": "x", "{serial}": "beef"}
+PATH_VALUES = {
+    "{host}": "nobody",
+    "{target}": "x",
+    "{id}": "beef",
+    "{name}": "x",
+    "{serial}": "beef",
+}
 """These values match no existing object, so an authorized request changes nothing."""
 
 BODIES: dict[str, Any] = {

@@ -336,7 +336,7 @@ def test_nothing_is_sent_to_receiver_with_untrusted_certificate(
     other = paths.home / "other-ca.pem"
     other.write_bytes(certificate_der_to_pem(SmallCA("evil").root))
 
-    foreign = {"context": build_external_client_tls_context(other), "retries": 0}
+    foreign = {"get_context": lambda: build_external_client_tls_context(other), "retries": 0}
     assert (
         webhook_harness.decide(webhook_harness.fake_receiver.signed_responder(YES), **foreign)
         == DEFERRED

@@ -72,6 +72,7 @@ KEY_EXPOSING_ROUTES = (
 )
 """Routes that hand out a CA key, a way to unlock one, or the right to request either."""
 PATH_PARAMETER_VALUES = {
+    "{target}": "ntfy",
     "{host}": "nas",
     "{id}": "beef",
     "{name}": "x",

@@ -288,7 +288,7 @@ def test_unreadable_secret_file_fails_only_its_own_target(paths: Paths) -> None:
         )
         harness.run_iteration(settings)
     results = harness.get_results_by_lease_id()
-    assert "cannot read" in results[1].detail
+    assert "missing.secret is missing" in results[1].detail
     assert results[2] == NotificationResult(("ntfy",))
 
 
