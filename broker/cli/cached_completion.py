@@ -14,9 +14,9 @@ TABLE = f"{GENERATED_DIR}/completions.tsv"
 COMPLETE_ENV_VAR = "_CERTMESH_COMPLETE"
 """Environment variable that triggers completion. Click derives it from the program name."""
 _FORMATS = {
-    "bash_complete": lambda name, _: f"plain,{name}",
-    "zsh_complete": lambda name, summary: f"plain\n{name}\n{summary or '_'}",
-    "fish_complete": lambda name, summary: f"plain,{name}\t{summary}".rstrip("\t"),
+    "bash_complete": "plain,{name}",
+    "zsh_complete": "plain\n{name}\n{summary}",
+    "fish_complete": "plain,{name}\t{summary}",
 }
 
 
@@ -50,8 +50,9 @@ def complete_from_table(instruction: str, line: str, cursor: str) -> str:
     prefix = f"{' '.join(before)}\t{started}"
     with open(TABLE, encoding="utf-8") as table:  # noqa: PTH123 (pathlib takes 4 ms)
         rows = [row.rstrip("\n").split("\t") for row in table if row.startswith(prefix)]
+    no_summary = "_" if instruction == "zsh_complete" else ""
     return "\n".join(
-        _FORMATS[instruction](name, summary)
+        _FORMATS[instruction].format(name=name, summary=summary or no_summary).rstrip("\t")
         for _, name, summary in rows
         if started or not name.startswith("-")
     )
