@@ -1,6 +1,6 @@
 #!/bin/sh
 # Downloads the programs that the tests run (nginx, HAProxy, Caddy, Mosquitto, pgbouncer, avahi, Ansible,
-# ACME clients, other CAs, TLS libraries, OpenSSH and promtool) into ./.services from this machine's package sources. Traefik comes
+# ACME clients, other CAs, TLS libraries, OpenSSH, pkilint and promtool) into ./.services from this machine's package sources. Traefik comes
 # from conda-forge if micromamba is installed, and step-ca is built if Go is.
 # Nothing is installed system-wide. A program that is unavailable is reported, and its tests are skipped.
 set -eu
@@ -55,6 +55,8 @@ cd "$place"
     echo "cannot fetch ansible-core" >&2
 "${PYTHON:-python3}" -m venv "$place/certbot" && "$place/certbot/bin/pip" install -q certbot &&
     ln -s "$place/certbot/bin/certbot" "$place/usr/bin/certbot" || echo "cannot fetch certbot" >&2
+"${PYTHON:-python3}" -m venv "$place/pkilint" && "$place/pkilint/bin/pip" install -q pkilint==0.13.3 ||
+    echo "cannot fetch pkilint" >&2
 # Keep micromamba's cache here too, so that it is removed afterwards.
 export MAMBA_ROOT_PREFIX="$place/mamba"
 { micromamba create -y -p "$place/conda" -c conda-forge traefik &&

@@ -5,6 +5,7 @@ from broker.authority.revocation_memory import (
     list_revoked_serials_missing_from_journal,
     remember_expired_serials,
 )
+from broker.authority.root_crls import list_former_root_crls
 from broker.authority.ssh_trust import build_ssh_trust_anchors_for_bundle
 from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
@@ -199,6 +200,7 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
             authority.ledger, node.mesh_view.revocations.omitted, valid_at
         ),
         ssh=build_ssh_trust_anchors_for_bundle(node),
+        former_root_crls=list_former_root_crls(authority),
     )
 
 

@@ -14,6 +14,7 @@ from broker.authority.revocation_memory import (
     list_revoked_serials_missing_from_journal,
     require_crl_keeps_revocations,
 )
+from broker.authority.root_crls import find_root_crl
 from broker.authority.state import AuthorityState
 from broker.authority.trust import (
     list_trusted_issuing_certs,
@@ -21,7 +22,7 @@ from broker.authority.trust import (
     unlock_inactive_ca_issuer,
 )
 from broker.core.batch import Batch
-from broker.errors import BundleRejectedError, MeshError
+from broker.errors import BundleRejectedError
 from broker.ledger.ledger import Ledger
 from broker.node.clock import is_clock_too_skewed_to_issue
 from broker.pki.authority import compute_sha256_fingerprint, pem_to_der
@@ -31,9 +32,8 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import UnixSeconds
 from broker.wire.base import Body
-from broker.wire.codec import decode_journal_record, decode_untagged_struct, encode_untagged_struct
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.enrollment import CRLInstalled, InstallCRL
-from broker.wire.facts import MeshCreated
 from broker.wire.ids import Hex
 from broker.wire.roster import SignedTrustBundle
 
@@ -116,7 +116,11 @@ def get_or_sign_crls(authority: AuthorityState, batch: Batch, now: UnixSeconds) 
         _choose_crl_this_update(stored, now),
         _list_recently_superseded_crls(stored, now),
     )
-    revoked = [(int(serial, 16), at) for serial, at in _list_crl_entries(authority, now)]
+    # thisUpdate is backdated, and no entry may be later. Only test certificates are dated at it.
+    revoked = [
+        (int(serial, 16), min(at, this_update - 1))
+        for serial, at in _list_crl_entries(authority, now)
+    ]
     numbers = (0, number, *(old_number for old_number, _ in replaced))
     pin = compute_sha256_fingerprint(authority.keys.issuer.root_der)
     revoked += [
@@ -137,7 +141,9 @@ def get_or_sign_crls(authority: AuthorityState, batch: Batch, now: UnixSeconds) 
         crl=crl,
         term=term,
         next_update=next_update,
-        root_crl=_find_root_crl(authority, stored, _get_pinned_root_der(authority)),
+        root_crl=find_root_crl(
+            authority, _get_pinned_root_der(authority), stored.root_crl if stored else b""
+        ),
         signer=signer,
         others=_build_inactive_rollover_ca_crls(authority, number, validity, revoked),
         replaced=replaced,
@@ -295,7 +301,7 @@ def _build_inactive_rollover_ca_crls(
         return ()
     issuer = unlock_inactive_ca_issuer(authority)
     root_crls = [
-        _find_root_crl(authority, None, root)
+        find_root_crl(authority, root)
         for root in read_trust_anchors_from_membership(membership).others
     ]
     if issuer is None:
@@ -352,24 +358,6 @@ def _is_newer_crl(stored: StoredCRL, fetched: VerifiedCRL, source: str) -> bool:
             "certmesh status",
         )
     return fetched.number > stored.number
-
-
-def _find_root_crl(authority: AuthorityState, stored: StoredCRL | None, root: bytes) -> bytes:
-    """Return a root's CRL, from the journal or from the fetched copy."""
-    rows = authority.ledger.list_audit_rows(0, 1)
-    first = decode_journal_record(rows[0].payload) if rows else None
-    candidates = (
-        first.root_crl if isinstance(first, MeshCreated) else b"",
-        *(row.root_crl for row in authority.ledger.rollovers()),
-        stored.root_crl if stored is not None else b"",
-    )
-    for der in candidates:
-        try:
-            if der and verify_crl(der, root, None) is not None:
-                return der
-        except (ValueError, MeshError):
-            continue
-    return b""
 
 
 def _get_pinned_root_der(authority: AuthorityState) -> bytes:

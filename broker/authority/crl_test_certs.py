@@ -79,6 +79,7 @@ def issue_revoked_test_certificates(
                 mesh_id=mesh.mesh_id,
                 member_id=subject.member_id,
                 wildcards=mesh.policy.wildcards,
+                crl_url=mesh.policy.crl_url,
             ),
         )
         for number in (crls.number, 0)

@@ -141,7 +141,8 @@ def create_next_ca(
     sealed = _add_root_key_to_sealed_keys(sealed, created, params, sealer, unlocked.slot_id)
     store_inactive_ca(paths.authority, StoredCA(created.root, created.issuing, sealed))
     serial = make_serial_from_random_bytes(random_bytes(SERIAL_BYTES))
-    cross = cross_sign_root(created.root, vault.root, old_key, serial) if old_key else b""
+    crl_url = params.profile.crl_url
+    cross = cross_sign_root(created.root, vault.root, old_key, serial, crl_url) if old_key else b""
     return NextCAResult(
         RolloverStarted(
             root=created.root,

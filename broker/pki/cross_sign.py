@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_der_private_key
 
+from broker.certfiles.ca_certificate import build_crl_distribution_point
 from broker.certfiles.pem import split_concatenated_der
 from broker.certfiles.x509_fields import load_third_party_certificate
 from broker.pki.authority import build_ca_key_usage
@@ -61,10 +62,13 @@ def find_earliest_not_after(der: bytes) -> int:
     return int(min(cert.not_valid_after_utc for cert in certificates).timestamp())
 
 
-def cross_sign_root(next_root: bytes, root: bytes, root_key: bytes, serial: int) -> bytes:
+def cross_sign_root(
+    next_root: bytes, root: bytes, root_key: bytes, serial: int, crl_url: str = ""
+) -> bytes:
     """Cross-sign `next_root` with the old root and return the certificate as DER.
 
-    `root` is the old root's certificate and `root_key` its PKCS #8 key.
+    `root` is the old root's certificate and `root_key` its PKCS #8 key. With `crl_url`, the result
+    names the old root's CRL, for clients that check every certificate below their root.
 
     Raises:
         ValueError: The key does not match the old root.
@@ -73,7 +77,7 @@ def cross_sign_root(next_root: bytes, root: bytes, root_key: bytes, serial: int)
     key = load_root_key(issuer, root_key)
     public = subject.public_key()
     assert isinstance(public, ec.EllipticCurvePublicKey), "mesh roots always have EC keys"
-    authority = x509.AuthorityKeyIdentifier(get_subject_key_identifier(root), None, None)
+    root_id = get_subject_key_identifier(root)
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject.subject)
@@ -87,8 +91,11 @@ def cross_sign_root(next_root: bytes, root: bytes, root_key: bytes, serial: int)
         .add_extension(
             x509.SubjectKeyIdentifier(get_subject_key_identifier(next_root)), critical=False
         )
-        .add_extension(authority, critical=False)
+        .add_extension(x509.AuthorityKeyIdentifier(root_id, None, None), critical=False)
     )
+    if crl_url:
+        point = build_crl_distribution_point(crl_url, root_id)
+        builder = builder.add_extension(point, critical=False)
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.DER)
 
 

@@ -375,7 +375,10 @@ def _issue_cross_certificate(
     key: SignerKey,
     not_after: datetime,
 ) -> bytes:
-    """Issue a serverAuth-only cross-certificate with `subject`'s name, key and extensions."""
+    """Issue a serverAuth-only cross-certificate with `subject`'s name, key and extensions.
+
+    It has no CRL distribution point, because only the external CA can publish that CRL.
+    """
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject.subject)
@@ -392,10 +395,11 @@ def _issue_cross_certificate(
         ):
             builder = builder.add_extension(extension.value, critical=extension.critical)
     builder = builder.add_extension(SERVER_AUTH_ONLY, critical=False)
+    # RFC 5280 4.2.1.1 requires an authority key identifier even if an old root states none.
     issuer_key_id = _get_extension(issuer, x509.SubjectKeyIdentifier)
-    if issuer_key_id is not None:
-        authority_key_id = x509.AuthorityKeyIdentifier(issuer_key_id.digest, None, None)
-        builder = builder.add_extension(authority_key_id, critical=False)
+    issuer_key_id = issuer_key_id or x509.SubjectKeyIdentifier.from_public_key(key.public_key())
+    authority_key_id = x509.AuthorityKeyIdentifier(issuer_key_id.digest, None, None)
+    builder = builder.add_extension(authority_key_id, critical=False)
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.DER)
 
 

@@ -50,7 +50,7 @@ def get_ca_certificates_and_crls(
     next_root = next((other for other in anchors.others if is_newer_certificate(other, root)), b"")
     if crls is None:
         return wire.CACertificatesAndCRLsReply(root, issuing, b"", 0, next_root=next_root)
-    omitted_bytes = 0
+    bundle, omitted_bytes = roster.node.mesh_view.bundle, 0
     if len(crls.crl) + sum(map(len, crls.others)) > PART_BYTES:
         omitted_bytes = len(_encode_crls(crls))
     return wire.CACertificatesAndCRLsReply(
@@ -64,6 +64,7 @@ def get_ca_certificates_and_crls(
         next_update=UnixSeconds(crls.next_update),
         other_lists=() if omitted_bytes else crls.others,
         left_out=omitted_bytes,
+        former_root_crls=bundle.former_root_crls if bundle is not None else (),
     )
 
 

@@ -188,7 +188,8 @@ class CACertificatesAndCRLsReply(Reply, frozen=True, tag="trust-answer"):
     `this_update` and `next_update` are those of `crl`, or null without one. `other_lists` holds the
     other CA's CRLs during a rollover. `next_root` is the announced root that does not sign yet; it
     is empty outside a rollover and after the switch. CRLs that do not fit into one reply are
-    omitted, and `left_out` gives the number of bytes to fetch in chunks.
+    omitted, and `left_out` gives the number of bytes to fetch in chunks. `former_root_crls` are
+    the CRLs of earlier roots, which their cross-certificates refer to.
     """
 
     root: DER
@@ -201,6 +202,7 @@ class CACertificatesAndCRLsReply(Reply, frozen=True, tag="trust-answer"):
     other_lists: Annotated[tuple[bytes, ...], Meta(max_length=4)] = ()
     next_root: DER = b""
     left_out: Count = 0
+    former_root_crls: tuple[DER, ...] = ()
 
 
 CRLS_BYTES_MAX = 12_000_000

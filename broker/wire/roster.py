@@ -157,6 +157,9 @@ class KeyHolder(Body, frozen=True):
     endpoint: NodeEndpoint
 
 
+FORMER_ROOTS_MAX = 8
+
+
 @with_schema_name("BundleBody")
 class TrustBundleContents(Body, frozen=True):
     """The trust bundle: the roster data that every node needs, signed with the issuing key.
@@ -167,6 +170,7 @@ class TrustBundleContents(Body, frozen=True):
     active members that carry a former name. `serial_expiries` has the expiry of each of the revoked
     and then the outgrown serials, and is null from earlier releases. `other_revocations` names
     everything else that was revoked, as `KIND:ID`. `ssh` is null until SSH is first used.
+    `former_root_crls` are the CRLs of earlier roots, which their cross-certificates refer to.
     """
 
     mesh_id: ids.Hex
@@ -182,6 +186,7 @@ class TrustBundleContents(Body, frozen=True):
     serial_expiries: tuple[ids.Count, ...] | None = None
     other_revocations: tuple[ids.Text, ...] = ()
     ssh: SSHAnchors | None = None
+    former_root_crls: Annotated[tuple[ids.DER, ...], Meta(max_length=FORMER_ROOTS_MAX)] = ()
 
 
 BUNDLE_LABEL = b"certmesh bundle 1\x00"

@@ -6,13 +6,14 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from broker.clock import wall_clock_s
 from broker.errors import BundleRejectedError
 from broker.pki.authority import der_to_pem
-from broker.pki.crl import sign_crl
+from broker.pki.crl import list_crl_serials, sign_crl
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,
@@ -150,6 +151,19 @@ def test_crl_this_update_strictly_increases_and_stays_in_past(
     assert first is not None
     assert times == [first, first + 1, first + 2]
     assert first + 2 < now, "a client with a slightly slow clock must accept the CRL"
+
+
+@pytest.mark.parametrize("age_s", [0, 60])
+def test_revocation_is_dated_before_this_update_and_not_taken_for_a_test_entry(
+    three_node_mesh: InProcessMesh, age_s: int
+) -> None:
+    serial = three_node_mesh["cedar"].peer.serial
+    revoke_member(three_node_mesh, "cedar")
+    three_node_mesh.clock.advance(age_s * 1000)
+    der = get_ca_certificates_and_crls(three_node_mesh, "atlas").crl
+    crl = x509.load_der_x509_crl(der)
+    assert max(entry.revocation_date_utc for entry in crl) <= crl.last_update_utc
+    assert list_crl_serials(der, skip_tests=True) == {f"{int(serial, 16):x}"}
 
 
 def test_crl_is_not_future_dated_after_clock_is_set_back(three_node_mesh: InProcessMesh) -> None:

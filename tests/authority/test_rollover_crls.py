@@ -6,8 +6,10 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from broker.certfiles.describe import describe_certificate
 from broker.clock import wall_clock_s
 from broker.errors import BundleRejectedError
+from broker.pki.authority import der_to_pem
 from broker.pki.crl import sign_crl
 from broker.pki.issuer import Issuer
 from broker.wire.enrollment import (
@@ -17,10 +19,20 @@ from broker.wire.enrollment import (
     InstallCRL,
 )
 from broker.wire.ids import Service
+from tests.authority.test_intermediate_reissue import switch_over_to_borea
 from tests.authority.test_rollover import start_rollover, wait_until_old_ca_is_retired
+from tests.certfiles.openssl_helpers import run_command_in_directory
+from tests.mesh.ca_lifetime_helpers import (
+    get_stored_ca,
+    issue_server_certificate,
+    reissue_intermediate,
+)
 from tests.mesh.in_process_mesh import InProcessNode, install_fake_clock
 from tests.mesh.rollover_mesh import RolloverMesh
+from workers.gateway.trust_page.content import TrustPageContent, TrustPageInputs
 from workers.shared.certificates.pem import encode_crl_pem
+
+CRL_URL = "http://ca.home.arpa:7647"
 
 
 @pytest.fixture
@@ -47,6 +59,36 @@ def test_crls_of_both_cas_and_both_roots_are_served_during_rollover(
     assert get_crl_issuer_names(fetch_served_trust_material(mesh["borea"])) == both, fetched
     wait_until_old_ca_is_retired(mesh)
     assert len(get_primary_crl_issuer_names(mesh)) == 2
+
+
+@pytest.mark.long
+def test_client_with_only_the_old_root_finds_every_crl_after_retirement_and_failover(
+    mesh: RolloverMesh, tmp_path: Path
+) -> None:
+    old_root = get_stored_ca(mesh["atlas"]).root
+    reissue_intermediate(mesh["atlas"], crl_url=CRL_URL)
+    start_rollover(mesh)
+    mesh.finish()
+    wait_until_old_ca_is_retired(mesh)
+    switch_over_to_borea(mesh)
+    issued = issue_server_certificate(mesh["borea"], "web", "web.home.arpa")
+    install_crls(mesh["pi"], fetch_served_trust_material(mesh["borea"]))
+    mesh.restart_node(mesh["pi"])
+    chain = [issued.leaf, issued.issuing, issued.cross]
+    (tmp_path / "root.pem").write_text(der_to_pem(old_root))
+    (tmp_path / "chain.pem").write_text("".join(map(der_to_pem, chain)))
+    urls = [describe_certificate(x509.load_der_x509_certificate(der)).crl_urls[0] for der in chain]
+    for host in ("borea", "pi"):
+        trust = fetch_served_trust_material(mesh[host])
+        files = TrustPageContent(TrustPageInputs(trust, "home", (), b"", CRL_URL, "")).files
+        crls = (files[url.removeprefix(CRL_URL)].body for url in urls)
+        (tmp_path / "crls.pem").write_text("".join(map(encode_crl_pem, crls)))
+        output = run_command_in_directory(
+            tmp_path,
+            f"openssl verify -attime {wall_clock_s()} -crl_check_all -CRLfile crls.pem "
+            "-trusted root.pem -untrusted chain.pem chain.pem",
+        )
+        assert output == b"chain.pem: OK\n"
 
 
 @pytest.mark.long

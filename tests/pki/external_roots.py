@@ -12,6 +12,10 @@ ROOT_KINDS = {
     "P-384, any length": ("ec -pkeyopt ec_paramgen_curve:secp384r1", "CA:TRUE"),
     "one below": ("ec -pkeyopt ec_paramgen_curve:prime256v1", "CA:TRUE,pathlen:1"),
     "none below": ("rsa:2048", "CA:TRUE,pathlen:0"),
+    "no key identifier": (
+        "rsa:2048",
+        "CA:TRUE -addext subjectKeyIdentifier=none -addext authorityKeyIdentifier=none",
+    ),
 }
 
 
