@@ -9,6 +9,7 @@ import socket
 import ssl
 import urllib.parse
 from collections.abc import Iterator
+from urllib.parse import urljoin
 
 import click
 import msgspec
@@ -149,7 +150,7 @@ def test_every_download_contains_the_pinned_root(site: Site) -> None:
 def test_crls_are_served_by_key_identifier_with_etag_revalidation(site: Site) -> None:
     path = f"/crl/{get_key_id(site.ca.issuing)}.crl"
     first = site.ask(path)
-    assert (first.body, first.headers["Cache-Control"]) == (site.trust.crl, "no-cache")
+    assert (first.body, first.headers["Cache-Control"]) == (site.trust.crl, "max-age=3600")
     assert site.ask(f"/crl/{get_key_id(site.ca.root)}.crl").body == site.ca.root_crl
     cached = {"If-None-Match": first.headers["ETag"]}
     assert site.ask(path, **cached).status == 304
@@ -180,6 +181,27 @@ def test_rollover_offers_both_roots_and_all_four_crls(site: Site) -> None:
         old.root,
     ]
     assert site.ask("/next/root.crt").status == 404
+
+
+def test_crl_of_a_retired_root_is_still_served(site: Site) -> None:
+    retired = create_ca(generation=2)
+    site.trust = replace(site.trust, former_root_crls=(retired.root_crl,))
+    assert site.ask(f"/crl/{get_key_id(retired.root)}.crl").body == retired.root_crl
+
+
+def test_links_work_below_a_proxy_prefix_and_each_root_has_its_own_file_name(site: Site) -> None:
+    new = create_ca(generation=2)
+    site.trust = replace(site.trust, next_root=new.root)
+    site.set_roots(site.ca.root, new.root)
+    page, base = site.ask("/").body.decode(), "https://proxy.home.arpa/ca/"
+    links = {urljoin(base, link) for link in re.findall(r'href="([^":]+)"', page)}
+    assert len(links) == 6
+    assert all(link.startswith(base) for link in links)
+    assert {site.ask(f"/{link.removeprefix(base)}").status for link in links} == {200}
+    copies = re.findall(r"sudo cp (\S+) (\S+)", page)
+    assert len({target for _, target in copies}) == 2
+    for (source, _), path in zip(copies, ("/root.pem", "/next/root.pem"), strict=True):
+        assert f'filename="{source}"' in site.ask(path).headers["Content-Disposition"]
 
 
 def test_other_paths_and_methods_are_refused(site: Site) -> None:

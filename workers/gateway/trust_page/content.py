@@ -30,6 +30,9 @@ from workers.shared.httpserver.routes import HTTPResponse
 
 OWN_CHAIN_LENGTH = 2
 """A leaf and its intermediate. Further certificates lead to an imported root."""
+CRL_HEADERS = {"Cache-Control": "max-age=3600"}
+"""Without `max-age` and an ETag, Windows keeps a CRL until its nextUpdate, which is months away."""
+FILE_NAME_DIGITS = 8
 _PLATFORM_BY_AGENT = {
     "iPhone": "ios",
     "iPad": "ios",
@@ -61,6 +64,7 @@ class DownloadableRootCertificate(msgspec.Struct, frozen=True):
     """A root certificate on the page. `permitted` is empty if it has no name constraints."""
 
     directory: str
+    file_stem: str
     name: str
     fingerprints: RootFingerprints
     permitted: tuple[str, ...]
@@ -124,13 +128,13 @@ class TrustPageContent:
     def _build_root_downloads(self) -> dict[str, HTTPResponse]:
         downloads = {}
         for directory, root in self._roots.items():
-            prefix = f"certmesh{directory.replace('/', '-')}"
             for name, form in ROOT_FILES.items():
                 disposition = "inline" if form == "mobileconfig" else "attachment"
+                file_name = _build_file_stem(root) + Path(name).suffix
                 downloads[directory + name] = _build_file_response(
                     encode_root_certificate(root, form, self.source.mesh_name),
                     MEDIA_TYPES[form],
-                    {"Content-Disposition": f'{disposition}; filename="{prefix}{name}"'},
+                    {"Content-Disposition": f'{disposition}; filename="{file_name}"'},
                 )
         return downloads
 
@@ -138,25 +142,34 @@ class TrustPageContent:
 def _build_crl_downloads(trust: CACertificatesAndCRLsReply) -> dict[str, HTTPResponse]:
     """Return each CRL under the key identifier of its issuer."""
     downloads = {}
-    for der in filter(None, (*trust.other_lists, trust.root_crl, trust.crl)):
+    for der in filter(
+        None, (*trust.former_root_crls, *trust.other_lists, trust.root_crl, trust.crl)
+    ):
         extensions = x509.load_der_x509_crl(der).extensions
         key_id = extensions.get_extension_for_class(
             x509.AuthorityKeyIdentifier
         ).value.key_identifier
-        downloads[f"/crl/{(key_id or b'').hex()}.crl"] = _build_file_response(der, CRL_TYPE, {})
+        downloads[f"/crl/{(key_id or b'').hex()}.crl"] = _build_file_response(
+            der, CRL_TYPE, CRL_HEADERS
+        )
     return downloads
 
 
 def _build_file_response(content: bytes, media: str, headers: Mapping[str, str]) -> HTTPResponse:
     etag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
-    return HTTPResponse(content, 200, media, {**headers, "ETag": etag, "Cache-Control": "no-cache"})
+    return HTTPResponse(content, 200, media, {"ETag": etag, "Cache-Control": "no-cache", **headers})
+
+
+def _build_file_stem(root: bytes) -> str:
+    """Return a name that differs for each root, so that installing one never replaces another."""
+    return f"certmesh-root-{compute_root_fingerprints(root).sha256[:FILE_NAME_DIGITS]}"
 
 
 def _build_downloadable_root(directory: str, root: bytes) -> DownloadableRootCertificate:
     name = get_common_name(x509.load_der_x509_certificate(root).subject)
     fingerprints = compute_root_fingerprints(root)
     return DownloadableRootCertificate(
-        directory, name, fingerprints, tuple(_list_constraints(root))
+        directory, _build_file_stem(root), name, fingerprints, tuple(_list_constraints(root))
     )
 
 
