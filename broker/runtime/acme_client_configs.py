@@ -21,7 +21,8 @@ from broker.wire.challenges import WILDCARD_PREFIX
 from broker.wire.hostname import looks_like_ip_address
 
 CA_BUNDLE_PATH = "/etc/ssl/certmesh-bundle.pem"
-CERTBOT_DROP_IN_PATH = "/etc/systemd/system/certbot.service.d/certmesh.conf"
+CERTBOT_UNITS = ("certbot", "certbot-renew", "snap.certbot.renew")
+"""The service that renews certificates: on Debian, on Fedora and Arch, and in the snap."""
 PLACEHOLDER_LABEL = "NAME"
 LOCAL_EMAIL = "root@localhost"
 PLACEHOLDER_EMAIL = "admin@example.org"
@@ -152,8 +153,11 @@ def _render_certbot_config(setup: ACMEClientConfigParams) -> list[str]:
             f"{CA_BUNDLE_PATH} "
             ">/dev/null"
         ),
-        f"sudo install -d {CERTBOT_DROP_IN_PATH.rpartition('/')[0]}",
-        f"echo '[Service]\nEnvironment={environment}' | sudo tee {CERTBOT_DROP_IN_PATH} >/dev/null",
+        f"for unit in {' '.join(CERTBOT_UNITS)}; do",
+        "  sudo install -d /etc/systemd/system/$unit.service.d",
+        f"  printf '[Service]\\nEnvironment={environment}\\n' |",
+        "    sudo tee /etc/systemd/system/$unit.service.d/certmesh.conf >/dev/null",
+        "done",
         "sudo systemctl daemon-reload",
         f"sudo {environment} certbot certonly -n --agree-tos --register-unsafely-without-email \\",
         f"  --server {setup.ca_address.directory_url} \\",

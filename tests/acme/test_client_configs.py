@@ -130,3 +130,14 @@ def test_client_config_uses_the_public_url_as_acme_directory_if_one_is_set(clien
 def test_invalid_public_url_is_rejected(url: str) -> None:
     with pytest.raises(SettingsError, match="url must"):
         parse_settings({"acme": {"url": url}}, "test")
+
+
+def test_certbot_script_configures_the_renewal_service_of_each_package(tmp_path: Path) -> None:
+    script = render_client_file("certbot", SETUP)
+    loop = script[script.index("for unit") : script.index("systemctl daemon-reload")]
+    subprocess.run(["sh", "-ec", loop.replace("/etc/systemd/system", str(tmp_path))], check=True)
+    for unit in ("certbot", "certbot-renew", "snap.certbot.renew"):
+        assert (tmp_path / f"{unit}.service.d/certmesh.conf").read_text().splitlines() == [
+            "[Service]",
+            "Environment=REQUESTS_CA_BUNDLE=/etc/ssl/certmesh-bundle.pem",
+        ]
