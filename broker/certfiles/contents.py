@@ -1,6 +1,7 @@
 """The parsed contents of a PKI file, with accessors that report what is missing or ambiguous."""
 
 import warnings
+from typing import Literal
 
 import msgspec
 from cryptography import x509
@@ -11,13 +12,22 @@ from cryptography.hazmat.primitives.serialization import (
     load_der_private_key,
 )
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
+from broker.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
 from broker.errors import FileRejectedError
 from broker.wire.base import RedactedRepr
 
 
 class PasswordNeededError(FileRejectedError):
     """The requested object is encrypted and no password was supplied."""
+
+
+class FileEntry(RedactedRepr, msgspec.Struct, frozen=True):
+    """One object in a file. An `other` or `damaged` one has a PEM label, if any, and an error."""
+
+    kind: Literal["certificate", "key", "encrypted key", "csr", "crl", "other", "damaged"]
+    der: bytes = b""
+    label: str = ""
+    error: FileRejectedError | None = None
 
 
 class PKIFileContents(RedactedRepr, msgspec.Struct, frozen=True):
@@ -31,6 +41,9 @@ class PKIFileContents(RedactedRepr, msgspec.Struct, frozen=True):
         crls: Certificate revocation lists.
         has_encrypted_key: The file contains a private key that could not be decrypted.
         is_encrypted: The whole file is encrypted (PKCS #12), so its contents are unknown.
+        entries: Everything in the file, in its order and with duplicates.
+        is_ordered: Software reads the certificates as a chain, in the file's order. It does not for
+            PKCS #7, PKCS #12 or an OpenVPN profile.
     """
 
     name: str
@@ -40,6 +53,8 @@ class PKIFileContents(RedactedRepr, msgspec.Struct, frozen=True):
     crls: tuple[bytes, ...] = ()
     has_encrypted_key: bool = False
     is_encrypted: bool = False
+    entries: tuple[FileEntry, ...] = ()
+    is_ordered: bool = True
 
     def request(self) -> bytes:
         """Return the file's CSR.
@@ -129,7 +144,9 @@ class PKIFileContents(RedactedRepr, msgspec.Struct, frozen=True):
         names += ["a private key"] * (len(self.keys) + self.has_encrypted_key) + ["a CSR"] * len(
             self.requests
         )
-        return ", ".join(names + ["a CRL"] * len(self.crls)) or "nothing"
+        names += ["a CRL"] * len(self.crls)
+        names += [f"a block labeled {entry.label}" for entry in self.entries if entry.label]
+        return ", ".join(names) or "nothing"
 
 
 def format_subject(certificate: bytes) -> str:
@@ -142,10 +159,10 @@ def format_subject(certificate: bytes) -> str:
 
 def is_ca_certificate(certificate: bytes) -> bool:
     """Return whether basic constraints mark the certificate as a CA (never true for X.509 v1)."""
-    parsed = x509.load_der_x509_certificate(certificate)
+    parsed = load_third_party_certificate(certificate)
     try:
         return parsed.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
-    except (ValueError, x509.ExtensionNotFound):
+    except PARSE_ERRORS:
         return False
 
 
@@ -156,22 +173,23 @@ def sort_leaf_first(certificates: list[x509.Certificate]) -> list[x509.Certifica
     while remaining:
         # Start with a certificate that issued none of the remaining ones. In a cycle, take the
         # first.
-        leaves = [
+        leaves = (
             candidate
             for candidate in remaining
-            if not any(_is_issuer_of(candidate, other) for other in remaining if other != candidate)
-        ]
-        current: x509.Certificate | None = (leaves or remaining)[0]
+            if not any(is_issuer_of(candidate, other) for other in remaining if other != candidate)
+        )
+        current: x509.Certificate | None = next(leaves, remaining[0])
         while current is not None:
             ordered.append(current)
             remaining.remove(current)
             current = next(
-                (candidate for candidate in remaining if _is_issuer_of(candidate, current)), None
+                (candidate for candidate in remaining if is_issuer_of(candidate, current)), None
             )
     return ordered
 
 
-def _is_issuer_of(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+def is_issuer_of(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+    """Return whether `issuer` signed `certificate`."""
     if certificate.issuer != issuer.subject:
         return False
     try:

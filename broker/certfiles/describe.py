@@ -3,7 +3,6 @@
 import hashlib
 import re
 import warnings
-from collections.abc import Iterator
 from typing import TypeVar
 
 import msgspec
@@ -14,8 +13,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_der_priv
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec.structs import replace
 
-from broker.certfiles.contents import PKIFileContents, is_ca_certificate
+from broker.certfiles import objections
+from broker.certfiles.contents import FileEntry, PKIFileContents, is_ca_certificate
 from broker.certfiles.csr_fields import read_csr_fields
+from broker.certfiles.pem import OPENSSH_KEY_LABEL
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
 from broker.errors import FileRejectedError
 from broker.units import UnixSeconds
@@ -47,58 +48,96 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     from_this_mesh: bool | None = None
     note: str = ""
     problem: str = ""
+    fingerprint: str = ""
 
 
 def describe_file(
     contents: PKIFileContents, mesh_files: tuple[bytes, bytes] | None, now: int
 ) -> list[Description]:
-    """Describe everything in a file. `mesh_files` are the node's CA certificates and CRLs as PEM.
+    """Describe everything in a file, in its order.
+
+    `mesh_files` are the node's CA certificates and CRLs as PEM.
 
     Raises:
         PasswordNeededError: The whole file is encrypted.
-        FileRejectedError: An object is malformed.
+        FileRejectedError: Nothing in the file can be parsed.
     """
     if contents.is_encrypted:
         contents.chain()
+    if all(
+        entry.kind == "damaged" and entry.label != OPENSSH_KEY_LABEL for entry in contents.entries
+    ):
+        errors = filter(None, (entry.error for entry in contents.entries))
+        raise next(errors, FileRejectedError(f"{contents.name} contains no certificate"))
+    # cryptography parses lazily, and warns about serial numbers and lengths on each access.
+    with warnings.catch_warnings(action="ignore"):
+        certificates = {
+            index: x509.load_der_x509_certificate(entry.der)
+            for index, entry in enumerate(contents.entries)
+            if entry.kind == "certificate"
+        }
+        chain = list(certificates.values())
+        items = [_describe_entry(entry, chain, mesh_files) for entry in contents.entries]
+        faults = objections.find_in_order(chain) if contents.is_ordered else {}
+    for position, (index, certificate) in enumerate(certificates.items()):
+        items[index] = _add_problems(items[index], faults.get(position, ""))
+        if certificate in chain[:position]:
+            items[index] = replace(items[index], note="a duplicate of an earlier certificate")
+    return [flag_validity(item, now) for item in items]
+
+
+def _describe_entry(
+    entry: FileEntry, certificates: list[x509.Certificate], mesh_files: tuple[bytes, bytes] | None
+) -> Description:
     try:
-        return [
-            _flag_if_expired_or_not_yet_valid(item, now)
-            for item in _describe_pki_objects(contents, mesh_files)
-        ]
+        match entry.kind:
+            case "certificate":
+                certificate = x509.load_der_x509_certificate(entry.der)
+                item = describe_certificate(certificate)
+                if mesh_files:
+                    item = _annotate_with_mesh_issuer_and_revocation(item, certificate, *mesh_files)
+                return _add_problems(item, *objections.find_in_certificate(certificate))
+            case "key":
+                return _describe_private_key(entry.der, certificates)
+            case "csr":
+                return describe_csr(entry.der)
+            case "crl":
+                return describe_crl(x509.load_der_x509_crl(entry.der))
+            case _:
+                return _describe_unread_entry(entry)
     except PARSE_ERRORS as error:
-        raise FileRejectedError(f"{contents.name} is malformed: {error}") from None
+        return Description(kind="damaged block", note=entry.kind, problem=f"malformed: {error}")
 
 
-def _describe_pki_objects(
-    contents: PKIFileContents, mesh_files: tuple[bytes, bytes] | None
-) -> Iterator[Description]:
-    certificates = [x509.load_der_x509_certificate(der) for der in contents.certificates]
-    for certificate in certificates:
-        item = describe_certificate(certificate)
-        yield (
-            _annotate_with_mesh_issuer_and_revocation(item, certificate, *mesh_files)
-            if mesh_files
-            else item
-        )
-    for der in contents.keys:
-        key = load_der_private_key(der, password=None).public_key()
-        owner = next((each for each in certificates if each.public_key() == key), None)
-        note = f"belongs to the certificate with serial {owner.serial_number:x}" if owner else ""
-        problem = "matches no certificate in this file" if certificates and not owner else ""
-        yield Description(
-            kind="private key", key=describe_public_key(key), note=note, problem=problem
-        )
-    if contents.has_encrypted_key:
-        yield Description(kind="private key", note="encrypted")
-    yield from map(describe_csr, contents.requests)
-    yield from (describe_crl(x509.load_der_x509_crl(der)) for der in contents.crls)
+def _describe_unread_entry(entry: FileEntry) -> Description:
+    if entry.error is None:
+        return Description(kind="private key", note="encrypted")
+    if entry.label == OPENSSH_KEY_LABEL:
+        return Description(kind="SSH private key", note="its .pub file has the details")
+    if entry.kind == "other":
+        return Description(kind="other block", note=entry.label)
+    problem = f"{entry.error.detail}; {entry.error.hint}"
+    return Description(kind="damaged block", note=entry.label, problem=problem)
 
 
-def _flag_if_expired_or_not_yet_valid(item: Description, now: int) -> Description:
+def _describe_private_key(der: bytes, certificates: list[x509.Certificate]) -> Description:
+    key = load_der_private_key(der, password=None).public_key()
+    owner = next((each for each in certificates if _read_public_key(each) == key), None)
+    note = f"belongs to the certificate with serial {owner.serial_number:x}" if owner else ""
+    problem = "matches no certificate in this file" if certificates and not owner else ""
+    return Description(kind="private key", key=describe_public_key(key), note=note, problem=problem)
+
+
+def _add_problems(item: Description, *problems: str) -> Description:
+    return replace(item, problem="; ".join(filter(None, (item.problem, *problems))))
+
+
+def flag_validity(item: Description, now: int) -> Description:
+    """Add a problem if the object has expired or is not yet valid."""
     if item.not_after is not None and item.not_after < now:
-        return replace(item, problem=item.problem or "expired")
+        return _add_problems(item, "expired")
     if item.not_before is not None and now < item.not_before:
-        return replace(item, problem=item.problem or "not yet valid")
+        return _add_problems(item, "not yet valid")
     return item
 
 
@@ -143,11 +182,16 @@ def describe_certificate(certificate: x509.Certificate) -> Description:
     der = certificate.public_bytes(Encoding.DER)
     usages = _get_extension(certificate, x509.ExtendedKeyUsage) or ()
     points = _get_extension(certificate, x509.CRLDistributionPoints) or ()
+    sans = _get_extension(certificate, x509.SubjectAlternativeName) or ()
+    other_kinds = (x509.RFC822Name, x509.UniformResourceIdentifier)
     return Description(
         kind="CA certificate" if is_ca_certificate(der) else "certificate",
         subject=certificate.subject.rfc4514_string(),
         issuer=certificate.issuer.rfc4514_string(),
-        names=get_sans(certificate),
+        names=(
+            *get_sans(certificate),
+            *(san.value for san in sans if isinstance(san, other_kinds)),
+        ),
         permitted=tuple(list_permitted_names(certificate)),
         usage=tuple(_USAGES.get(usage, usage.dotted_string) for usage in usages),
         key=_describe_subject_public_key(certificate),
@@ -193,10 +237,15 @@ def describe_public_key(key: object) -> str:
 
 
 def _describe_subject_public_key(holder: x509.Certificate | x509.CertificateSigningRequest) -> str:
+    key = _read_public_key(holder)
+    return "unsupported" if key is None else describe_public_key(key)
+
+
+def _read_public_key(holder: x509.Certificate | x509.CertificateSigningRequest) -> object | None:
     try:
-        return describe_public_key(holder.public_key())
+        return holder.public_key()
     except PARSE_ERRORS:
-        return "unsupported"
+        return None
 
 
 def _get_extension(certificate: x509.Certificate, kind: type[E]) -> E | None:

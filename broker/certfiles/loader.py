@@ -2,6 +2,7 @@
 
 import warnings
 from collections.abc import Callable
+from typing import Literal
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
@@ -15,10 +16,15 @@ from cryptography.hazmat.primitives.serialization import (
     pkcs12,
 )
 
-from broker.certfiles.contents import PKIFileContents, sort_leaf_first
+from broker.certfiles.contents import FileEntry, PKIFileContents, sort_leaf_first
 from broker.certfiles.csr_fields import read_csr_fields
 from broker.certfiles.kdf_cost import ITERATIONS_MAX, count_kdf_iterations
-from broker.certfiles.pem import PEMOrDERBlock, parse_pem_or_der_blocks, split_off_first_der_object
+from broker.certfiles.pem import (
+    PEMOrDERBlock,
+    decode_leniently,
+    parse_pem_or_der_blocks,
+    split_off_first_der_object,
+)
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.errors import FileRejectedError
 
@@ -29,14 +35,21 @@ PKCS12_CONTENT_OID = bytes.fromhex("06092a864886f70d010701")
 PKCS12_HEADER_BYTES = 48
 
 
-def load_pki_file(content: bytes, name: str, password: str | None = None) -> PKIFileContents:
-    """Parse all certificates, private keys, CSRs and CRLs in a file.
+class _NameEncodingError(FileRejectedError):
+    """A certificate's subject or issuer cannot be decoded."""
+
+
+def load_pki_file(
+    content: bytes, name: str, password: str | None = None, *, keep_damaged: bool = False
+) -> PKIFileContents:
+    """Parse all certificates, private keys, CSRs and CRLs in a file. Other PEM blocks are skipped.
 
     Args:
         content: The file's bytes. Read up to `FILE_BYTES_MAX + 1` so that oversize is detected.
         name: The file name for error messages.
         password: Decrypts encrypted objects. If None, they are skipped and flagged in the result,
             so a caller that needs only the certificate needs no password.
+        keep_damaged: List a block that cannot be parsed in `entries`, instead of failing.
 
     Raises:
         FileRejectedError: The file is empty, too large, unrecognized or corrupt, or the password is
@@ -51,8 +64,14 @@ def load_pki_file(content: bytes, name: str, password: str | None = None) -> PKI
         # Ignore deprecation warnings about serial numbers and lengths; callers validate what they
         # use.
         for block in parse_pem_or_der_blocks(content, name):
-            builder.add_block(block)
-        return builder.build()
+            error = builder.add_block(block)
+            if error is None:
+                continue
+            if not (block.is_foreign or keep_damaged):
+                raise error
+            kind: Literal["other", "damaged"] = "other" if block.is_foreign else "damaged"
+            builder.entries.append(FileEntry(kind, label=block.label, error=error))
+        return builder.build(is_openvpn_profile="<cert>" in decode_leniently(content))
 
 
 class _ContentsBuilder:
@@ -61,32 +80,35 @@ class _ContentsBuilder:
     def __init__(self, name: str, password: bytes | None) -> None:
         self.name = name
         self.password = password
-        self.has_encrypted_key = False
+        self.is_container = False
         self.is_encrypted = False
         self.iterations = 0
         self.certificates: list[x509.Certificate] = []
-        self.keys: list[bytes] = []
-        self.requests: list[bytes] = []
-        self.crls: list[bytes] = []
+        self.entries: list[FileEntry] = []
 
-    def build(self) -> PKIFileContents:
+    def build(self, *, is_openvpn_profile: bool) -> PKIFileContents:
         ordered = sort_leaf_first(self.certificates)
         return PKIFileContents(
             name=self.name,
             certificates=tuple(certificate.public_bytes(Encoding.DER) for certificate in ordered),
-            keys=tuple(self.keys),
-            requests=tuple(self.requests),
-            crls=tuple(self.crls),
-            has_encrypted_key=self.has_encrypted_key,
+            keys=self._select("key"),
+            requests=self._select("csr"),
+            crls=self._select("crl"),
+            has_encrypted_key=bool(self._select("encrypted key")),
             is_encrypted=self.is_encrypted,
+            entries=tuple(self.entries),
+            is_ordered=not (self.is_container or is_openvpn_profile),
         )
 
-    def add_block(self, block: PEMOrDERBlock) -> None:
-        if block.encrypted_pem:
-            self._load_and_add_private_key(
-                lambda password: load_pem_private_key(block.encrypted_pem, password)
-            )
-            return
+    def _select(self, kind: str) -> tuple[bytes, ...]:
+        return tuple(entry.der for entry in self.entries if entry.kind == kind)
+
+    def add_block(self, block: PEMOrDERBlock) -> FileRejectedError | None:
+        """Add the block's objects, or return why it cannot be parsed."""
+        if block.error is not None:
+            return block.error
+        if block.encrypted_pem and _try_parse(self._add_legacy_pem_key, block.encrypted_pem):
+            return None
         # An OpenSSL TRUSTED CERTIFICATE has trailing data.
         der, _ = split_off_first_der_object(block.der)
         parsers = (
@@ -97,9 +119,12 @@ class _ContentsBuilder:
             self._add_pkcs7,
             self._add_pkcs12,
         )
-        if der and any(_try_parse(parser, der) for parser in parsers):
-            return
-        raise FileRejectedError(
+        try:
+            if der and any(_try_parse(parser, der) for parser in parsers):
+                return None
+        except _NameEncodingError as error:
+            return error
+        return FileRejectedError(
             f"cannot parse the {block.label or 'data'} in {self.name} as a certificate, key, CSR "
             "or CRL",
             hint="export it again as PEM or PKCS #12",
@@ -117,14 +142,15 @@ class _ContentsBuilder:
 
     def _add_csr(self, der: bytes) -> None:
         read_csr_fields(der)
-        self.requests.append(der)
+        self.entries.append(FileEntry("csr", der))
 
     def _add_crl(self, der: bytes) -> None:
         x509.load_der_x509_crl(der)
-        self.crls.append(der)
+        self.entries.append(FileEntry("crl", der))
 
     def _add_pkcs7(self, der: bytes) -> None:
         self._append_certificates(pkcs7.load_der_pkcs7_certificates(der))
+        self.is_container = True
 
     def _append_certificates(self, certificates: list[x509.Certificate]) -> None:
         for certificate in certificates:
@@ -133,14 +159,20 @@ class _ContentsBuilder:
             except PARSE_ERRORS:
                 raise self._build_name_encoding_error() from None
         self.certificates += certificates
+        self.entries += [
+            FileEntry("certificate", each.public_bytes(Encoding.DER)) for each in certificates
+        ]
 
     def _build_name_encoding_error(self) -> FileRejectedError:
-        return FileRejectedError(
+        return _NameEncodingError(
             f"a certificate in {self.name} has a subject or issuer with an invalid string "
             "encoding, such as an underscore in a PrintableString or Latin-1 in a T61String",
             hint="it cannot be used; to see the encodings: openssl x509 -noout -subject "
             "-issuer -nameopt show_type -in FILE",
         )
+
+    def _add_legacy_pem_key(self, pem: bytes) -> None:
+        self._load_and_add_private_key(lambda password: load_pem_private_key(pem, password))
 
     def _add_der_key(self, der: bytes) -> None:
         self._enforce_kdf_iteration_limit(der)  # also covers PKCS #12, which is tried afterwards
@@ -160,7 +192,7 @@ class _ContentsBuilder:
             key = load(None)
         except TypeError:  # cryptography raises this for an encrypted key
             if self.password is None:
-                self.has_encrypted_key = True
+                self.entries.append(FileEntry("encrypted key"))
                 return
             key = self._decrypt_key(load)
         self._append_key_as_pkcs8(key)
@@ -180,17 +212,19 @@ class _ContentsBuilder:
                 store = pkcs12.load_pkcs12(der, password)
             except ValueError:
                 continue
-            if store.key is not None:
-                self._append_key_as_pkcs8(store.key)
             entries = [store.cert, *store.additional_certs]
             self._append_certificates([entry.certificate for entry in entries if entry is not None])
+            if store.key is not None:
+                self._append_key_as_pkcs8(store.key)
+            self.is_container = True
             return
         if self.password is not None:
             raise self._build_wrong_password_error()
         self.is_encrypted = True
 
     def _append_key_as_pkcs8(self, key: PrivateKeyTypes) -> None:
-        self.keys.append(key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption()))
+        der = key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
+        self.entries.append(FileEntry("key", der))
 
     def _build_wrong_password_error(self) -> FileRejectedError:
         return FileRejectedError(

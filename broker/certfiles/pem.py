@@ -6,7 +6,6 @@ decoded unambiguously; otherwise the error explains how to get an intact copy.
 
 import binascii
 import re
-from collections.abc import Iterator
 from textwrap import wrap
 
 import msgspec
@@ -20,7 +19,11 @@ LINE_LENGTH = 64
 SEQUENCE = 0x30
 LONG_FORM = 0x80
 LENGTH_OCTETS_MAX = 4
+BLOCKS_MAX = 4_096
+OPENSSH_KEY_LABEL = "OPENSSH PRIVATE KEY"
 
+_LABEL = re.compile(rf"([\w #./]{{1,48}}){DASHES}", re.ASCII)
+_PKI_LABEL = re.compile(r"CERTIFICATE|PRIVATE KEY$|CRL|PKCS|CMS")
 _CHANGED_DASHES = re.compile("[\u2010-\u2015\u2212\u2500]-*\\s*BEGIN ")
 _IGNORED_CHARACTERS = {ord(sign): None for sign in "\u200b\ufeff>"}
 """Zero-width characters from web pages and the `>` of quoted mail. Neither is valid base64."""
@@ -40,7 +43,11 @@ _UNSUPPORTED_FORMATS = (
         "a PuTTY key",
         "export it from PuTTY as an OpenSSH key, then convert it to PKCS #8",
     ),
-    (b"ssh-", "an SSH public key", "specify an X.509 certificate, private key or CSR"),
+    (
+        (b"ssh-", b"ecdsa-sha2-", b"sk-"),
+        "an SSH key or certificate",
+        "specify an X.509 certificate, private key or CSR",
+    ),
     (b"<", "a web page or XML", "download the raw file, logging in first if the site requires it"),
 )
 
@@ -52,22 +59,32 @@ class PEMOrDERBlock(RedactedRepr, msgspec.Struct, frozen=True):
         label: The PEM label; empty for DER.
         der: The DER object, possibly followed by trailing data.
         encrypted_pem: For a key with legacy PEM encryption, the whole block in normalized form.
+        error: Why the block could not be decoded.
     """
 
     label: str
     der: bytes
     encrypted_pem: bytes = b""
+    error: FileRejectedError | None = None
+
+    @property
+    def is_foreign(self) -> bool:
+        """Whether the label announces something other than a certificate, key, CSR or CRL."""
+        return bool(self.label) and not _PKI_LABEL.search(self.label)
 
 
 def parse_pem_or_der_blocks(content: bytes, name: str) -> list[PEMOrDERBlock]:
     """Split a file into its PEM blocks or DER objects.
 
     Raises:
-        FileRejectedError: The file contains none, or its encoding is corrupt.
+        FileRejectedError: The file contains none. A damaged PEM block only has its `error` set.
     """
-    text = _decode_text(content)
+    text = decode_leniently(content)
     if BEGIN in text:
-        return list(_parse_pem_blocks(text, name))
+        _, *sections = text.split(BEGIN)
+        if len(sections) > BLOCKS_MAX:
+            raise FileRejectedError(f"{name} contains more than {BLOCKS_MAX} PEM blocks")
+        return [_parse_pem_section(section, name) for section in sections]
     if _CHANGED_DASHES.search(text):
         raise FileRejectedError(
             f"the dashes in the PEM header of {name} were altered, probably by a mail client or "
@@ -110,7 +127,7 @@ def split_concatenated_der(der: bytes) -> tuple[bytes, ...]:
     return tuple(objects)
 
 
-def _decode_text(content: bytes) -> str:
+def decode_leniently(content: bytes) -> str:
     """Decode a file, falling back to Latin-1: text around PEM blocks may use any encoding."""
     try:
         return decode_text(content)
@@ -118,23 +135,25 @@ def _decode_text(content: bytes) -> str:
         return content.decode("latin-1")
 
 
-def _parse_pem_blocks(text: str, name: str) -> Iterator[PEMOrDERBlock]:
-    start = text.find(BEGIN)
-    while start >= 0:
-        end = text.find(END, start)
-        if end < 0:
-            raise FileRejectedError(
-                f"{name} is truncated: a PEM block has no END line",
-                hint="copy it again, including the -----END line",
-            )
-        label, _, body = text[start + len(BEGIN) : end].partition(DASHES)
-        if not label.endswith(" PARAMETERS"):
-            yield _parse_pem_block(label, body, name)
-        start = text.find(BEGIN, end)
+def _parse_pem_section(section: str, name: str) -> PEMOrDERBlock:
+    """Parse the text between one BEGIN and the next."""
+    # Without its closing dashes, the label would run into the body, which may be a private key.
+    label = match[1] if (match := _LABEL.match(section)) else ""
+    block, has_end, _ = section.partition(END)
+    try:
+        if has_end:
+            return _parse_pem_block(label, block.partition(DASHES)[2], name)
+    except FileRejectedError as error:
+        return PEMOrDERBlock(label, b"", error=error)
+    truncated = FileRejectedError(
+        f"{name} is truncated: a PEM block has no END line",
+        hint="copy it again, including the -----END line",
+    )
+    return PEMOrDERBlock(label, b"", error=truncated)
 
 
 def _parse_pem_block(label: str, body: str, name: str) -> PEMOrDERBlock:
-    if label == "OPENSSH PRIVATE KEY":
+    if label == OPENSSH_KEY_LABEL:
         raise FileRejectedError(
             f"{name} contains a key in OpenSSH format",
             hint="convert a copy of it: ssh-keygen -p -m PKCS8 -f COPY",
@@ -155,7 +174,7 @@ def _decode_base64(body: str, label: str, name: str) -> bytes:
         return binascii.a2b_base64(_strip_non_base64(body), strict_mode=True)
     except ValueError:
         raise FileRejectedError(
-            f"the {label} block in {name} is not valid base64",
+            f"the {label or 'PEM'} block in {name} is not valid base64",
             hint="copy the original file instead of pasting its text",
         ) from None
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 import msgspec
 
+from broker.cli.file_extensions import require_format_fits
 from broker.cli.node.subprocesses import run_broker_subcommand
 from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
 from broker.cli.terminal.prompt import PromptOptions
@@ -83,6 +84,7 @@ def check_csr_file_can_be_created(file: str) -> Path | None:
     """
     if not file:
         return None
+    require_format_fits(file, "csr")
     path = check_new_file_can_be_created(file, "request")
     check_new_file_can_be_created(str(get_openssl_extensions_path(path)), "request")
     return path

@@ -41,14 +41,27 @@ def read_cert_key_or_csr_file(
         click.UsageError: The file is unreadable, or a password is needed and there is no terminal.
         FileRejectedError: The file does not contain the requested object.
     """
+    return open_pki_file(prompts, read_file_or_stdin(source), select, password=password, flag=flag)
+
+
+def open_pki_file(
+    prompts: PromptOptions,
+    file: tuple[bytes, str],
+    select: "Callable[[PKIFileContents], T]",
+    *,
+    password: str,
+    flag: str,
+    keep_damaged: bool = False,
+) -> T:
+    """Like `read_cert_key_or_csr_file`, for the result of `read_file_or_stdin`."""
     # These imports take 0.1 s, which other commands in the same group should not pay.
     from broker.certfiles.contents import PasswordNeededError  # noqa: PLC0415
-    from broker.certfiles.loader import FILE_BYTES_MAX, load_pki_file  # noqa: PLC0415
+    from broker.certfiles.loader import load_pki_file  # noqa: PLC0415
 
-    content, name = _read_file_or_stdin(source, FILE_BYTES_MAX)
+    content, name = file
 
     def load_with_password(secret: str | None) -> T:
-        return select(load_pki_file(content, name, secret))
+        return select(load_pki_file(content, name, secret, keep_damaged=keep_damaged))
 
     try:
         return load_with_password(read_secret_from_file_or_stdin(password) if password else None)
@@ -56,12 +69,15 @@ def read_cert_key_or_csr_file(
         return load_with_password(ask_secret(prompts, f"Password for {name}", flag))
 
 
-def _read_file_or_stdin(source: str, bytes_max: int) -> tuple[bytes, str]:
+def read_file_or_stdin(source: str) -> tuple[bytes, str]:
+    """Return a file's content, up to one byte past the size limit, and its name for messages."""
+    from broker.certfiles.loader import FILE_BYTES_MAX  # noqa: PLC0415 (slow import)
+
     if source == STDIN:
-        return sys.stdin.buffer.read(bytes_max + 1), "standard input"
+        return sys.stdin.buffer.read(FILE_BYTES_MAX + 1), "standard input"
     path = expand_user_path(source)
     try:
         with open_file_as_invoking_user(path) as file:
-            return file.read(bytes_max + 1), path.name
+            return file.read(FILE_BYTES_MAX + 1), path.name
     except OSError as error:
         raise click.UsageError(f"cannot read {path}: {error.strerror}") from None

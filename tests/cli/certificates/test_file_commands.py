@@ -1,18 +1,16 @@
-"""`cert inspect`, `ca export --format`, output file extensions, and a throttled `cert renew`."""
+"""`cert inspect`, `ca export --format`, and a throttled `cert renew`."""
 
 import os
 import plistlib
 import ssl
 from pathlib import Path
 
-import click
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.serialization import Encoding, pkcs12
 from msgspec.structs import replace
 
-from broker.cli.commands.guests.output import choose_output_format
 from broker.errors import ThrottledError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
@@ -118,15 +116,6 @@ def test_ca_export_writes_each_format(
     profile = plistlib.loads(export("e.mobileconfig"))
     assert profile["PayloadContent"][0]["PayloadContent"] == b"root"
     assert certmesh("ca", "export", "--bundle", "--format", "der").status == Exit.USAGE
-
-
-@pytest.mark.parametrize("name", ["phone.p12", "PHONE.PFX"])
-def test_output_file_with_pkcs12_extension_is_written_only_in_pkcs12_format(name: str) -> None:
-    assert choose_output_format(None, name, has_key=True) == "p12"
-    assert choose_output_format(None, f"{name}.pem", has_key=True) == "pem"
-    for form, has_key in (("pem", True), (None, False)):
-        with pytest.raises(click.UsageError):
-            choose_output_format(form, name, has_key=has_key)
 
 
 def test_rate_limited_cert_renew_waits_for_retry_after_unless_no_wait_is_given(

@@ -9,6 +9,7 @@ import click
 
 from broker.certfiles.root_formats import RootFormat, encode_root_certificate
 from broker.cli.context import CLIContext
+from broker.cli.file_extensions import require_format_fits
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.user_files import expand_user_path, switch_to_user_who_can_replace_file
 from broker.errors import ConflictError, StorageError
@@ -50,6 +51,7 @@ def export(
         raise click.UsageError(
             f"{'--bundle' if bundle else '--crl'} does not fit in {form} format; use --format pem"
         )
+    require_format_fits(output, ("crl" if form == "pem" else "der-crl") if crl else form)
     if form != "pem" and not output and (ctx.json or sys.stdout.isatty()):
         raise click.UsageError(f"--format {form} requires -o FILE")
     trust = ctx.create_api_client().get("/v1/ca/trust", CACertificatesAndCRLsReply)

@@ -1,16 +1,21 @@
 """`certmesh cert inspect`: show what a certificate, key, CSR or CRL file contains."""
 
+from typing import TYPE_CHECKING
+
 import click
 
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
+from broker.cli.terminal.pki_input import open_pki_file, read_file_or_stdin
 from broker.clock import wall_clock_s
 from broker.errors import MeshError
 from broker.runtime.duration import format_time_left
 from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import format_rfc3339, group_digits
+
+if TYPE_CHECKING:
+    from broker.certfiles.describe import Description
 
 
 @click.command("inspect", cls=CommandWithGlobalOptions)
@@ -20,20 +25,13 @@ from broker.runtime.formatting import format_rfc3339, group_digits
 def inspect_file(ctx: CLIContext, *, file: str, password_file: str) -> int:
     """Show the certificates, keys, CSRs and CRLs in a file.
 
-    FILE is PEM, DER, PKCS #7 or PKCS #12, or - for stdin. Private keys are never printed. On a
-    node, this also shows whether the mesh issued or revoked each certificate. Exits with status 3
-    if something has expired, is not yet valid or was revoked.
+    FILE is PEM, DER, PKCS #7, PKCS #12, an OpenSSH key or certificate, or - for stdin. Objects are
+    shown in the file's order, and private keys are never printed. On a node, this also shows
+    whether the mesh issued or revoked each X.509 certificate. Exits with status 3 if there is a
+    problem, such as an expired or revoked certificate, a weak key or a chain in the wrong order.
     """
-    from broker.certfiles.describe import describe_file  # noqa: PLC0415 (slow import)
-
-    now, mesh_files = wall_clock_s(), _read_mesh_trust_files(ctx)
-    items = read_cert_key_or_csr_file(
-        ctx,
-        file,
-        lambda contents: describe_file(contents, mesh_files, now),
-        password=password_file,
-        flag="--password-file",
-    )
+    now = wall_clock_s()
+    items = _describe(ctx, file, password_file, now)
     if ctx.json:
         ctx.screen.print_json("cert-inspect", {"items": [to_json_value(item) for item in items]})
     for index, item in enumerate(() if ctx.json else items):
@@ -49,6 +47,7 @@ def inspect_file(ctx: CLIContext, *, file: str, password_file: str) -> int:
             "valid from": format_rfc3339(item.not_before) if item.not_before else "",
             "valid until": f"{format_rfc3339(until)}{left}" if until else "",
             "key": item.key,
+            "fingerprint": item.fingerprint,
             "serial": item.serial,
             "CRL": ", ".join(item.crl_urls),
             "entries": "" if item.entries is None else str(item.entries),
@@ -61,6 +60,25 @@ def inspect_file(ctx: CLIContext, *, file: str, password_file: str) -> int:
             ctx.screen.line()
         ctx.screen.print_label_value_pairs(row for row in rows.items() if row[1])
     return Exit.ATTENTION if any(item.problem for item in items) else Exit.OK
+
+
+def _describe(ctx: CLIContext, source: str, password_file: str, now: int) -> "list[Description]":
+    from broker.certfiles import describe, describe_ssh, loader, pem  # noqa: PLC0415 (slow import)
+
+    content, name = read_file_or_stdin(source)
+    text = pem.decode_leniently(content)
+    is_ssh = len(content) <= loader.FILE_BYTES_MAX and pem.BEGIN not in text
+    if is_ssh and (items := describe_ssh.describe_ssh_keys(text, now)):
+        return items
+    mesh_files = _read_mesh_trust_files(ctx)
+    return open_pki_file(
+        ctx,
+        (content, name),
+        lambda contents: describe.describe_file(contents, mesh_files, now),
+        password=password_file,
+        flag="--password-file",
+        keep_damaged=True,
+    )
 
 
 def _read_mesh_trust_files(ctx: CLIContext) -> tuple[bytes, bytes] | None:

@@ -15,13 +15,12 @@ from broker.cli.commands.guests.invite import invite
 from broker.cli.commands.guests.output import (
     CRL_NOTE,
     below_option,
-    choose_output_format,
+    choose_output_files,
     compromised_option,
     format_granted_names,
     format_renewal_method,
     read_input_file,
     reason_option,
-    resolve_output_paths,
     write_certificate_output_files,
 )
 from broker.cli.commands.guests.probe import (
@@ -58,13 +57,10 @@ OUTPUT_FORMATS: tuple[certificate_formats.OutputFormat, ...] = get_args(
 )
 SIGN_FORMATS = tuple(form for form in OUTPUT_FORMATS if form != "p12")
 KEY_TYPES: tuple[certificate_formats.KeyType, ...] = get_args(certificate_formats.KeyType)
-SUFFIXES: dict[certificate_formats.OutputFormat, tuple[str, ...]] = {
-    "pem": (".pem",),
-    "der": (".der", ".key.der"),
-    "p7b": (".p7b",),
-    "split": (".key", ".crt", ".chain.crt"),
-    "p12": (".p12",),
-}
+JAVA_PASSWORD_WARNING = (
+    "Java cannot open a PKCS #12 file whose password has non-ASCII characters, and reports a wrong "
+    "password; for Java, use an ASCII password"
+)
 ACCOUNT_DIGITS_SHOWN = 12
 LIFETIME_SHORTFALL_NOTICE_S = 86_400
 
@@ -131,11 +127,9 @@ def sign(  # noqa: PLR0913 (one parameter per option)
     The certificate contains the names given with --name. Names in the CSR are only compared with
     them. A GUEST that already has a certificate keeps its names.
     """
-    form = choose_output_format(form, output, has_key=False)
+    form, paths = choose_output_files(form, output, label, has_key=False)
     request = load_pki_file(read_input_file(csr), csr).request()
     csr_names = names_in(request)
-    suffixes = tuple(suffix for suffix in SUFFIXES[form] if "key" not in suffix)
-    paths = resolve_output_paths(output, label, suffixes)
     params = IssueGuestCertificateBody(request, names, use, lifetime.s if lifetime else 0)
     result = _request_certificate(ctx, label, params, csr_names)
     issued = replace(result.issued, cross=b"") if short_chain else result.issued
@@ -180,7 +174,8 @@ def _request_certificate(
     "--format",
     "form",
     type=click.Choice(OUTPUT_FORMATS),
-    help="Output format (default: p12 if FILE ends in .p12 or .pfx, otherwise pem).",
+    help="Output format (default: p12 for a FILE ending in .p12, .pfx or .jks, split for .crt or "
+    ".cer, der for .der, otherwise pem).",
 )
 @click.option(
     "--modern", is_flag=True, help="Use modern p12 encryption (not supported by Apple devices)."
@@ -213,11 +208,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
     Use this for devices that cannot create a CSR. The private key is stored only in the output
     file.
     """
-    form = choose_output_format(form, output, has_key=True)
-    if form == "p7b":
-        raise click.UsageError(
-            "the p7b format cannot hold a private key; use p12, pem, der or split"
-        )
+    form, paths = choose_output_files(form, output, label, has_key=True)
     if form != "p12" and (modern or password_file):
         raise click.UsageError("--modern and --password-file require --format p12")
     password = (
@@ -225,7 +216,6 @@ def make(  # noqa: PLR0913 (one parameter per option)
         if password_file
         else certificate_formats.generate_pkcs12_password()
     )
-    paths = resolve_output_paths(output, label, SUFFIXES[form])
     key = certificate_formats.generate_key(kind or "p256")
     params = IssueGuestCertificateBody(
         certificate_formats.build_csr(key, label), names, use, lifetime.s if lifetime else 0, "made"
@@ -239,6 +229,8 @@ def make(  # noqa: PLR0913 (one parameter per option)
         if form == "p12"
         else certificate_formats.build_output_files(form, issued, key),
     )
+    if not password.isascii():
+        result = replace(result, warnings=(*result.warnings, JAVA_PASSWORD_WARNING))
     generated_password = password if form == "p12" and not password_file else ""
     if ctx.json:
         _print_issued_certificate_json(

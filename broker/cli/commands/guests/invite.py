@@ -16,6 +16,7 @@ from broker.cli.commands.guests.output import (
 )
 from broker.cli.commands.guests.probe import add_or_suggest_probes, guest_probe_option
 from broker.cli.context import CLIContext
+from broker.cli.file_extensions import require_format_fits
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.errors import ConflictError
@@ -77,6 +78,7 @@ def invite(
     """
     if output and client is None:
         raise click.UsageError("--output requires --for CLIENT")
+    require_format_fits(output, "text")
     paths = resolve_output_paths(output, label, ("",)) if output else ()
     invitation = ctx.create_api_client().post(
         f"/v1/guests/{quote_path_segment(label)}/invitation",

@@ -8,6 +8,7 @@ import click
 
 from broker.certfiles.certificate_formats import OutputFile, OutputFormat
 from broker.certfiles.loader import FILE_BYTES_MAX
+from broker.cli.file_extensions import FORMATS, get_extension, require_format_fits
 from broker.cli.user_files import (
     expand_user_path,
     open_file_as_invoking_user,
@@ -42,27 +43,58 @@ def format_granted_names(names: Sequence[str], domains: Sequence[str]) -> list[s
 
 
 SECRET_MODE, PUBLIC_MODE = 0o600, 0o644
+CERTIFICATE_EXTENSIONS = (".crt", ".cer", ".cert")
+SUFFIXES: dict[OutputFormat, tuple[str, ...]] = {
+    "pem": (".pem",),
+    "der": (".der", ".key.der"),
+    "p7b": (".p7b",),
+    "split": (".key", ".crt", ".chain.crt"),
+    "p12": (".p12",),
+}
+"""The files of each format, in the order of `build_output_files`."""
 
 
-def choose_output_format(form: OutputFormat | None, output: str, *, has_key: bool) -> OutputFormat:
-    """Return the requested format, or the one that the output file's extension promises.
+def choose_output_files(
+    form: OutputFormat | None, output: str, label: str, *, has_key: bool
+) -> tuple[OutputFormat, tuple[Path, ...]]:
+    """Return the format, which by default follows the extension of `output`, and its files.
+
+    If `--format` asks for several files, `output` is the prefix of their names. If the extension
+    does, `output` is the certificate, and the other files are named after it.
 
     Raises:
-        click.UsageError: The file would be named like PKCS #12 without being one.
+        click.UsageError: The extension promises a different format.
+        ConflictError: A file already exists.
     """
-    suffix = Path(output).suffix.lower()
-    if suffix in (".p12", ".pfx"):
-        if not has_key:
-            raise click.UsageError(
-                f"a {suffix} file needs the private key, which a CSR does not include; use "
-                "-o FILE.pem, or certmesh guest make"
-            )
-        if form not in (None, "p12"):
-            raise click.UsageError(f"--format {form} cannot be written to a {suffix} file")
-        return "p12"
-    if form is None and suffix == ".p7b":
-        return "p7b"
-    return form or ("der" if suffix == ".der" and not has_key else "pem")
+    extension = get_extension(output)
+    is_pkcs12_name = FORMATS.get(extension) == ["p12"]
+    if is_pkcs12_name and not has_key:
+        raise click.UsageError(
+            f"a {extension} file needs the private key, which a CSR does not include; use "
+            "-o FILE.pem, or certmesh guest make"
+        )
+    chosen = form or _infer_format(extension, has_key=has_key)
+    if chosen == "p7b" and has_key:
+        raise click.UsageError(
+            "the p7b format cannot hold a private key; use p12, pem, der or split"
+        )
+    suffixes = [suffix for suffix in SUFFIXES[chosen] if has_key or "key" not in suffix]
+    if len(suffixes) == 1 or is_pkcs12_name:
+        is_key_file = has_key and chosen == "pem" and extension == ".key"
+        require_format_fits(
+            output, "key" if is_key_file else "pem" if chosen == "split" else chosen
+        )
+    elif form is None:
+        output, typed = output[: -len(extension)], output[-len(extension) :]
+        suffixes = [typed if suffix in (".crt", ".der") else suffix for suffix in suffixes]
+    return chosen, resolve_output_paths(output, label, suffixes)
+
+
+def _infer_format(extension: str, *, has_key: bool) -> OutputFormat:
+    if has_key and extension in CERTIFICATE_EXTENSIONS:
+        return "split"  # people pass such files on, so the private key goes elsewhere
+    promised = FORMATS.get(extension) or ["pem"]
+    return next((form for form in SUFFIXES if form == promised[0]), "pem")
 
 
 def resolve_output_paths(output: str, label: str, suffixes: Sequence[str]) -> tuple[Path, ...]:

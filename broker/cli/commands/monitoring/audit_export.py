@@ -14,6 +14,7 @@ from typing import IO
 
 import msgspec
 
+from broker.cli.file_extensions import require_format_fits
 from broker.cli.user_files import (
     open_file_as_invoking_user,
     switch_to_user_who_can_create_file,
@@ -56,6 +57,7 @@ def open_export_output(path: Path | None) -> Iterator[IO[bytes]]:
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
         return
+    require_format_fits(path, "jsonl")
     staged = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW

@@ -12,6 +12,7 @@ from broker.cli.commands.monitoring.bugreport_sections import (
 from broker.cli.commands.monitoring.redaction import redact_secrets
 from broker.cli.context import CLIContext
 from broker.cli.doctor.context import DoctorContext
+from broker.cli.file_extensions import require_format_fits
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.progress import show_progress
 from broker.cli.user_files import expand_user_path, switch_to_user_who_can_create_file
@@ -45,6 +46,7 @@ def bugreport(ctx: CLIContext, *, output: str) -> None:
     """
     now = wall_clock_s()
     timestamp = format_rfc3339(now).translate(str.maketrans("", "", "-:"))
+    require_format_fits(output, "tar.gz")
     file = expand_user_path(output or f"certmesh-report-{timestamp}.tar.gz")
     doctor = DoctorContext(ctx)
     with show_progress("collecting diagnostics"):

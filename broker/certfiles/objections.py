@@ -1,0 +1,68 @@
+"""Find what TLS servers and clients would object to in the certificates of a file."""
+
+from collections.abc import Iterator, Sequence
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from broker.certfiles.contents import format_subject, is_ca_certificate, is_issuer_of
+from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
+
+RSA_BITS_MIN = 2_048
+WEAK_HASHES = frozenset({"md5", "sha1"})
+
+
+def find_in_certificate(certificate: x509.Certificate) -> Iterator[str]:
+    """Yield the reasons for which clients reject a certificate, whatever its chain."""
+    try:
+        extensions = {type(each.value): each.value for each in certificate.extensions}
+    except PARSE_ERRORS:
+        extensions = {}
+        yield "its extensions are malformed"
+    is_server = ExtendedKeyUsageOID.SERVER_AUTH in extensions.get(x509.ExtendedKeyUsage, ())
+    if is_server and not _is_ca(certificate) and not get_sans(certificate):
+        yield "it has no subject alternative name, and browsers ignore the common name"
+    try:
+        key, digest = certificate.public_key(), certificate.signature_hash_algorithm
+    except PARSE_ERRORS:
+        return
+    if isinstance(key, rsa.RSAPublicKey) and key.key_size < RSA_BITS_MIN:
+        yield f"clients reject RSA keys shorter than {RSA_BITS_MIN} bits"
+    # Clients do not verify a root's signature on itself.
+    if digest and digest.name in WEAK_HASHES and certificate.issuer != certificate.subject:
+        yield f"clients reject its {digest.name.upper()} signature"
+
+
+def find_in_order(certificates: Sequence[x509.Certificate]) -> dict[int, str]:
+    """Return the faults of a server's chain file, by position (RFC 8446 4.4.2).
+
+    A file is taken for a chain if it has one end-entity certificate and at least one CA.
+    """
+    leaves = list(dict.fromkeys(each for each in certificates if not _is_ca(each)))
+    # A version 1 root has no basic constraints.
+    leaves = [each for each in leaves if each.issuer != each.subject]
+    others = [each for each in certificates if each not in leaves]
+    if len(leaves) != 1 or not others:
+        return {}
+    leaf = leaves[0]
+    issuer = next((each for each in others if is_issuer_of(each, leaf)), None)
+    position, faults = certificates.index(leaf), {}
+    if position:
+        faults[0] = f"servers use the first certificate as their own; put {_name(leaf)} first"
+    if issuer is None:
+        faults[position] = "none of the other certificates in this file issued it"
+    elif not position and issuer != others[0]:
+        faults[certificates.index(others[0])] = (
+            f"some clients need the chain in order; put {_name(issuer)} before this certificate"
+        )
+    return faults
+
+
+def _is_ca(certificate: x509.Certificate) -> bool:
+    return is_ca_certificate(certificate.public_bytes(Encoding.DER))
+
+
+def _name(certificate: x509.Certificate) -> str:
+    return format_subject(certificate.public_bytes(Encoding.DER))
