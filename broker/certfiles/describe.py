@@ -77,8 +77,9 @@ def describe_file(
             if entry.kind == "certificate"
         }
         chain = list(certificates.values())
-        items = [_describe_entry(entry, chain, mesh_files) for entry in contents.entries]
-        faults = objections.find_in_order(chain) if contents.is_ordered else {}
+        mesh_cas, mesh_crls = _load_mesh_files(mesh_files)
+        items = [_describe_entry(entry, chain, mesh_cas, mesh_crls) for entry in contents.entries]
+        faults = objections.find_in_chain(chain, mesh_cas, now) if contents.is_ordered else {}
     for position, (index, certificate) in enumerate(certificates.items()):
         items[index] = _add_problems(items[index], faults.get(position, ""))
         if certificate in chain[:position]:
@@ -86,16 +87,33 @@ def describe_file(
     return [flag_validity(item, now) for item in items]
 
 
+def _load_mesh_files(
+    mesh_files: tuple[bytes, bytes] | None,
+) -> tuple[list[x509.Certificate], list[x509.CertificateRevocationList]]:
+    """Parse the node's CA certificates and CRLs. If they are damaged, the mesh is unknown."""
+    ca_pem, crl_pem = mesh_files or (b"", b"")
+    try:
+        crls = [x509.load_pem_x509_crl(block) for block in _CRL_PEM.findall(crl_pem)]
+        return x509.load_pem_x509_certificates(ca_pem), crls
+    except PARSE_ERRORS:
+        return [], []
+
+
 def _describe_entry(
-    entry: FileEntry, certificates: list[x509.Certificate], mesh_files: tuple[bytes, bytes] | None
+    entry: FileEntry,
+    certificates: list[x509.Certificate],
+    mesh_cas: list[x509.Certificate],
+    mesh_crls: list[x509.CertificateRevocationList],
 ) -> Description:
     try:
         match entry.kind:
             case "certificate":
                 certificate = x509.load_der_x509_certificate(entry.der)
                 item = describe_certificate(certificate)
-                if mesh_files:
-                    item = _annotate_with_mesh_issuer_and_revocation(item, certificate, *mesh_files)
+                if mesh_cas:
+                    item = _annotate_with_mesh_issuer_and_revocation(
+                        item, certificate, mesh_cas, mesh_crls
+                    )
                 return _add_problems(item, *objections.find_in_certificate(certificate))
             case "key":
                 return _describe_private_key(entry.der, certificates)
@@ -142,14 +160,16 @@ def flag_validity(item: Description, now: int) -> Description:
 
 
 def _annotate_with_mesh_issuer_and_revocation(
-    item: Description, certificate: x509.Certificate, ca_pem: bytes, crl_pem: bytes
+    item: Description,
+    certificate: x509.Certificate,
+    cas: list[x509.Certificate],
+    crls: list[x509.CertificateRevocationList],
 ) -> Description:
-    for issuer in x509.load_pem_x509_certificates(ca_pem):
+    for issuer in cas:
         try:
             certificate.verify_directly_issued_by(issuer)
         except (InvalidSignature, ValueError, TypeError):
             continue
-        crls = map(x509.load_pem_x509_crl, _CRL_PEM.findall(crl_pem))
         is_revoked = any(
             crl.get_revoked_certificate_by_serial_number(certificate.serial_number) is not None
             for crl in crls

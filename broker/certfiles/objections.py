@@ -7,6 +7,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from broker.certfiles.chain_check import find_chain_problem
 from broker.certfiles.contents import format_subject, is_ca_certificate, is_issuer_of
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
 
@@ -35,10 +36,13 @@ def find_in_certificate(certificate: x509.Certificate) -> Iterator[str]:
         yield f"clients reject its {digest.name.upper()} signature"
 
 
-def find_in_order(certificates: Sequence[x509.Certificate]) -> dict[int, str]:
+def find_in_chain(
+    certificates: Sequence[x509.Certificate], known_cas: Sequence[x509.Certificate], now: int
+) -> dict[int, str]:
     """Return the faults of a server's chain file, by position (RFC 8446 4.4.2).
 
-    A file is taken for a chain if it has one end-entity certificate and at least one CA.
+    A file is taken for a chain if it has one end-entity certificate and at least one CA. The path
+    is validated if its root is in the file or among `known_cas`.
     """
     leaves = list(dict.fromkeys(each for each in certificates if not _is_ca(each)))
     # A version 1 root has no basic constraints.
@@ -57,12 +61,22 @@ def find_in_order(certificates: Sequence[x509.Certificate]) -> dict[int, str]:
         faults[certificates.index(others[0])] = (
             f"some clients need the chain in order; put {_name(issuer)} before this certificate"
         )
+    roots = [each for each in (*others, *known_cas) if each.issuer == each.subject]
+    chain, anchors = ([_to_der(each) for each in group] for group in ([leaf, *others], roots))
+    problem = find_chain_problem(chain, anchors, now) if roots else None
+    # The other kinds are reported elsewhere, or need not matter to the file's own clients.
+    if problem is not None and problem.kind == "name_constraints":
+        faults[position] = problem.detail
     return faults
 
 
+def _to_der(certificate: x509.Certificate) -> bytes:
+    return certificate.public_bytes(Encoding.DER)
+
+
 def _is_ca(certificate: x509.Certificate) -> bool:
-    return is_ca_certificate(certificate.public_bytes(Encoding.DER))
+    return is_ca_certificate(_to_der(certificate))
 
 
 def _name(certificate: x509.Certificate) -> str:
-    return format_subject(certificate.public_bytes(Encoding.DER))
+    return format_subject(_to_der(certificate))

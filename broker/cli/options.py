@@ -1,6 +1,7 @@
 """The global options, which are accepted before or after any subcommand."""
 
 import os
+import warnings
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
@@ -183,6 +184,8 @@ class CommandWithGlobalOptions(click.Command):
 
     def invoke(self, ctx: click.Context) -> Any:  # type: ignore[explicit-override]  # typing.override is 3.12
         """Run the command, converting a `MeshError` to an error message and exit status."""
+        # Libraries warn about oddities in users' files, with source lines. `python -W` still works.
+        warnings.filterwarnings("ignore", category=UserWarning, append=True)
         cli = ctx.ensure_object(CLIContext)
         cli.run_timer_member = _run_timer_member
         cli.tolerates_invalid_settings = get_command_words(ctx) in TOLERATE_INVALID_SETTINGS

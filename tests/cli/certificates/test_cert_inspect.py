@@ -19,7 +19,8 @@ SERVER = "-addext extendedKeyUsage=serverAuth -CA middle -CAkey middle.key"
 SAN = "-addext subjectAltName=DNS:nas.home.arpa,email:ann@example.org"
 CERTIFICATES = {
     "root": f"{EC} {CA} -set_serial 0",
-    "middle": f"{EC} {CA} -CA root -CAkey root.key",
+    "middle": f"{EC} {CA} -CA root -CAkey root.key -addext nameConstraints=permitted;DNS:home.arpa",
+    "outside": f"{EC} {SERVER} -addext subjectAltName=DNS:nas.lan",
     "leaf": f"{EC} {SERVER} {SAN}",
     "nameless": f"{EC} {SERVER}",
     "sha1": f"{EC} {SERVER} {SAN} -sha1",
@@ -72,6 +73,7 @@ def inspect(parts: Path, certmesh: Certmesh) -> Inspect:
         ("leaf root middle", [1]),
         ("leaf root", [0]),
         ("root middle tag leaf leaf.key static", []),
+        ("outside middle root", [0]),
         ("nameless middle", [0]),
         ("sha1 middle", [0]),
         ("short middle", [0]),
