@@ -34,6 +34,7 @@ from broker.failover.post_restore import load_post_restore_state
 from broker.failover.role import restore_election_from_saved_state
 from broker.failover.state import FailoverState
 from broker.failover.takeover import run_periodic_failover_tasks
+from broker.guests.service_requests import grant_approved_names
 from broker.guests.state import GuestState
 from broker.ledger.ledger import Ledger
 from broker.node.addresses import load_saved_advertised_addresses, refresh_advertised_addresses
@@ -128,6 +129,7 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
     enrollment = EnrollmentState(*common, core, node, processes, authority, audit)
     renewal = RenewalState(*common, core, node, processes, authority, failover)
     guests = GuestState(*common, core, node, authority, enrollment)
+    enrollment.grant_service_names = partial(grant_approved_names, guests)
     roster = RosterState(
         *common, core, node, authority, failover, replication, audit, enrollment, renewal
     )

@@ -1,4 +1,4 @@
-"""The approval queue: enrollment requests that wait for an operator's decision."""
+"""The approval queue: requests of hosts, ACME clients and services that await a decision."""
 
 from collections.abc import Iterator
 
@@ -26,6 +26,7 @@ from broker.processes.state import Candidate, LeasableWorkCallbacks
 from broker.runtime.wordlist import load_wordlist as wordlist
 from broker.units import UnixSeconds
 from broker.wire.approval import (
+    SERVICE_METHOD,
     ApprovalListView,
     ApprovalView,
     DecideApproval,
@@ -83,7 +84,7 @@ def approve_or_deny_join_request(
     enrollment.node.require_active_primary_role()
     enrollment.node.require_no_other_primary_possible(caller.now_ms)
     row = _get_approval_or_raise(enrollment, request.approval_id)
-    record_approval_decision(enrollment, batch, caller.now, row, request)
+    record_approval_decision(enrollment, batch, caller, row, request)
     return ApprovalView(
         _convert_row_to_approval_request(_get_approval_or_raise(enrollment, row.approval_id))
     )
@@ -92,23 +93,35 @@ def approve_or_deny_join_request(
 def record_approval_decision(
     enrollment: EnrollmentState,
     batch: Batch,
-    now: UnixSeconds,
+    caller: Caller,
     row: ApprovalRow,
     decision: DecideApproval,
 ) -> None:
-    """Journal the decision on a pending request.
+    """Journal the decision on a pending request. Approving a service's request grants its names.
 
     Raises:
-        ConflictError: The request already has the opposite decision.
+        ConflictError: The request already has the opposite decision, or it is a service's and the
+            approval does not say so.
         ApprovalExpiredError: The request has expired.
     """
-    if row.state == "expired" or (row.state == "pending" and row.expires_at <= now):
-        raise ApprovalExpiredError(f"the request for {row.host} has expired", hint="join again")
+    if row.state == "expired" or (row.state == "pending" and row.expires_at <= caller.now):
+        hint = "certmesh approval list" if row.method == SERVICE_METHOD else "join again"
+        raise ApprovalExpiredError(f"the request for {row.host} has expired", hint=hint)
     if row.state != "pending":
         is_same_decision = (row.state in {"approved", "issued"}) == decision.approve
         if is_same_decision:
             return
         raise ConflictError(f"the request for {row.host} is already {row.state}")
+    if decision.approve and row.method == SERVICE_METHOD:
+        if decision.method != SERVICE_METHOD:
+            raise ConflictError(
+                f"this request asks for the names of the service {row.host} on {row.source}, but "
+                "the approval is not one for a service",
+                hint=f'add "method": "{SERVICE_METHOD}" to the body, or run certmesh approval '
+                f"approve {row.approval_id}",
+            )
+        assert enrollment.grant_service_names is not None
+        enrollment.grant_service_names(batch, caller, row, decision.operator)
     enrollment.deferred_by.pop(row.approval_id, None)
     if decision.approve:
         granted = ApprovalGranted(row.approval_id, decision.operator, decision.reason)
@@ -197,19 +210,23 @@ def _apply_approval_worker_verdict(
     item, node = grant.item, enrollment.node
     if not isinstance(item, RequestApproval) or not isinstance(result, ApprovalResult):
         raise make_wrong_result_type_error(result)
-    if result.approve is None:
+    is_meant_for_a_join = item.method == SERVICE_METHOD != result.method
+    if result.approve is None or (result.approve and is_meant_for_a_join):
         enrollment.deferred_by.setdefault(item.approval_id, set()).add(caller.identity)
         return
     mesh = node.require_active_primary_role()
     node.require_no_other_primary_possible(caller.now_ms)
-    if result.approve and not can_operator_approve_requests(mesh.policy, result.operator):
-        # Do not offer it to this worker again: it would return the same decision.
-        enrollment.deferred_by.setdefault(item.approval_id, set()).add(caller.identity)
-        raise make_operator_name_required_error()
     row = enrollment.ledger.approval(item.approval_id)
+    if row is not None and row.state == "pending":
+        # If the decision fails, do not offer it to this worker again: it would return the same one.
+        enrollment.deferred_by.setdefault(item.approval_id, set()).add(caller.identity)
+    if result.approve and not can_operator_approve_requests(mesh.policy, result.operator):
+        raise make_operator_name_required_error()
     if row is not None:
-        decision = DecideApproval(item.approval_id, result.approve, result.operator, result.reason)
-        record_approval_decision(enrollment, batch, caller.now, row, decision)
+        decision = DecideApproval(
+            item.approval_id, result.approve, result.operator, result.reason, result.method
+        )
+        record_approval_decision(enrollment, batch, caller, row, decision)
 
 
 TTL_S_MAX = 366 * 86_400

@@ -47,7 +47,7 @@ def check_approval_queue_has_room(
         )
     if len(from_source) >= PENDING_PER_SOURCE_MAX:
         raise ThrottledError(
-            f"{len(from_source)} requests from this address are already pending",
+            f"{len(from_source)} requests from {source} are already pending",
             hint=HINT,
             retry_after_ms=RETRY_MS,
         )

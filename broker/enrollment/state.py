@@ -1,12 +1,17 @@
 """In-memory state of the enrollment subsystem."""
 
+from collections.abc import Callable
+
 import msgspec
 
 from broker.audit.state import AuditState
 from broker.authority.state import AuthorityState
+from broker.core.batch import Batch
+from broker.core.caller import Caller
 from broker.core.logic.lockout import FailedAttemptLimiter
 from broker.core.state import CoreState
 from broker.core.subsystem import Subsystem
+from broker.ledger.rows import ApprovalRow
 from broker.node.state import NodeState
 from broker.processes.state import ProcessRegistry
 
@@ -17,6 +22,8 @@ class EnrollmentState(Subsystem):
     Attributes:
         bad_tokens: Failed API token attempts, by source address.
         deferred_by: By approval ID, the workers that deferred the decision to an operator.
+        grant_service_names: Carries out an operator's approval of a service's names. The guest
+            subsystem, which depends on this one, provides it.
     """
 
     core: CoreState
@@ -28,3 +35,4 @@ class EnrollmentState(Subsystem):
         default_factory=lambda: FailedAttemptLimiter(20, 60_000)
     )
     deferred_by: dict[str, set[bytes]] = msgspec.field(default_factory=dict)
+    grant_service_names: Callable[[Batch, Caller, ApprovalRow, str], None] | None = None

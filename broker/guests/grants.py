@@ -49,8 +49,25 @@ def create_guest(
         NameNotAllowedError: A name violates the policy or is in use.
         WithheldError: Another primary may exist and could grant the same name.
     """
-    mesh = guests.node.require_active_primary_role()
+    guests.node.require_active_primary_role()
     guests.node.require_no_other_primary_possible(caller.now_ms)
+    guest = build_new_guest(guests, caller, params)
+    fact = GuestCreated(
+        guest_id=guest.guest_id,
+        label=guest.label,
+        names=guest.names,
+        use=guest.use,
+        lifetime_s=guest.lifetime_s,
+        owner=guest.owner,
+        below=guest.below,
+    )
+    batch.append(fact, operator)
+    return guest
+
+
+def build_new_guest(guests: GuestState, caller: Caller, params: NewGuestParams) -> GuestRow:
+    """Return the row that `create_guest` would register, after checking its label and names."""
+    mesh = guests.node.require_active_primary_role()
     label = require_available_guest_label(guests, params.label)
     names = tuple(dict.fromkeys(canonicalize_sans(params.names)))
     if not names and params.use == "client":
@@ -71,16 +88,6 @@ def create_guest(
         created_at=caller.now,
     )
     check_names_allowed_and_unused(guests, guest, (*guest.names, *guest.below), caller.now)
-    fact = GuestCreated(
-        guest_id=guest.guest_id,
-        label=label,
-        names=names,
-        use=guest.use,
-        lifetime_s=guest.lifetime_s,
-        owner=guest.owner,
-        below=guest.below,
-    )
-    batch.append(fact, operator)
     return guest
 
 
@@ -119,13 +126,20 @@ def update_guest_names_and_lifetime(
         *(d for d in below if d not in before.below),
     )
     if added:
-        mesh = guests.node.require_active_primary_role()
-        require_sans_allowed(mesh.policy, mesh.domain, (*names, *below))
-        check_names_allowed_and_unused(guests, changed, added, caller.now)
+        check_added_names(guests, caller, changed, added)
     # Removing a name revokes the certificates that have it.
     fact = GuestNamesChanged(changed.guest_id, changed.label, names, lifetime_s, below)
     record_revocation(guests.ledger, batch, fact, operator)
     return changed
+
+
+def check_added_names(
+    guests: GuestState, caller: Caller, changed: GuestRow, added: tuple[str, ...]
+) -> None:
+    """Raise `NameNotAllowedError` unless a guest may have `added`, which `changed` includes."""
+    mesh = guests.node.require_active_primary_role()
+    require_sans_allowed(mesh.policy, mesh.domain, (*changed.names, *changed.below))
+    check_names_allowed_and_unused(guests, changed, added, caller.now)
 
 
 def _check_lifetime_within_apple_limit(lifetime_s: int) -> int:

@@ -19,6 +19,7 @@ from broker.errors import (
 from broker.guests.grants import NewGuestParams, create_guest, update_guest_names_and_lifetime
 from broker.guests.handlers import get_guest
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
+from broker.guests.service_requests import require_names_granted
 from broker.guests.state import GuestState
 from broker.node.peer_auth import authorize_requesting_member
 from broker.pki.csr import parse_csr
@@ -79,12 +80,15 @@ def sign_service_csr(
     """Sign a service's CSR for the member that owns the service.
 
     Raises:
-        NotFoundError: The service was not granted to this member.
+        ApprovalPendingError: The request has new names, which await an operator's decision.
+        ApprovalDeniedError: An operator denied those names.
+        NotFoundError: The service was not granted to this member, and the request has no names.
         RenewalNotDueError: The request was conditional, and the names have not changed.
         ThrottledError: The service exceeded its issuance quota.
     """
     guests.node.require_active_primary_role()
     member = authorize_requesting_member(guests.node, batch, caller, request.peer)
+    require_names_granted(guests, batch, caller, member, request)
     guest = guests.ledger.find_active_guest_by_label(request.label)
     if guest is None or guest.owner != member.member_id:
         raise NotFoundError(

@@ -57,6 +57,7 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.ssh.health import find_expiring_user_certificates
 from broker.units import Millis, UnixSeconds
+from broker.wire.approval import SERVICE_METHOD
 from broker.wire.codec import decode_journal_record
 from broker.wire.facts import (
     ACMEAccountBoundToGuest,
@@ -82,6 +83,10 @@ SEEN_BY_PRIMARY: frozenset[NoticeEvent] = frozenset(
     {"member.expiring", "member.expired", "hook.failed", "served.mismatch"}
 )
 """Alerts that the primary detects from heartbeats. Only the member may see its renewal errors."""
+APPROVAL_KINDS = {
+    BY_ACME: "ACME client registration",
+    SERVICE_METHOD: "service certificate request",
+}
 APPROVAL_ALERT_DELAY_S = 2
 """Delay before an approval raises an alert, so that automatic deciders can answer first."""
 
@@ -468,7 +473,7 @@ def _record_pending_approval_alerts(
     capacity = alerts.ALERTS_PER_EVENT_MAX - ledger.count_alerts("approval.pending")
     new_rows = [row for row in rows if row[0] not in known]
     for approval_id, host, source, at, method in new_rows[:capacity]:
-        kind = "ACME client registration" if method == BY_ACME else "join request"
+        kind = APPROVAL_KINDS.get(method, "join request")
         detail = alerts.sanitize_line(f"{kind} from {source}", alerts.DETAIL_LENGTH_MAX)
         when = UnixSeconds(at)
         _save_alert(batch, alerts.Alert("approval.pending", approval_id, host, when, detail=detail))

@@ -6,6 +6,9 @@ from broker.wire.ids import Count, Hex, Host, Text, UnixSeconds
 WITHIN_POLICY_NOTE = "source and names are inside the policy"
 """The note on a request that raises no policy concerns."""
 
+SERVICE_METHOD = "service"
+"""The `method` of a member's request for the names of a service, which is then the `host`."""
+
 
 @with_schema_name("Approval")
 class JoinApprovalRequest(Body, frozen=True):
@@ -57,9 +60,13 @@ class GetApproval(Request, frozen=True, tag="get-approval"):
 
 
 class DecideApproval(Request, frozen=True, tag="decide-approval"):
-    """Approve or deny a request on behalf of the authenticated `operator`."""
+    """Approve or deny a request on behalf of the authenticated `operator`.
+
+    To approve a request whose method is `service`, `method` must say so.
+    """
 
     approval_id: Hex
     approve: bool
     operator: Text
     reason: Text = ""
+    method: Text = ""

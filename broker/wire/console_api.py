@@ -68,9 +68,14 @@ class SetEnrollmentOpenBody(Body, frozen=True):
 
 @with_schema_name("ReasonBody")
 class ApprovalDecisionBody(Body, frozen=True):
-    """Body of POST /v1/approvals/{id}/approve and /deny."""
+    """Body of POST /v1/approvals/{id}/approve and /deny.
+
+    To approve a request whose method is `service`, `method` must say so. A script that was written
+    for joining hosts thus cannot grant names to a service.
+    """
 
     reason: Text = ""
+    method: Text = ""
 
 
 @with_schema_name("RevokeBody")

@@ -206,11 +206,15 @@ class WorkFailed(Message, frozen=True, tag="failed"):
 
 
 class ApprovalResult(Message, frozen=True, tag="decided"):
-    """Result of `RequestApproval`. If `approve` is None, the request is left for an operator."""
+    """Result of `RequestApproval`. If `approve` is None, the request is left for an operator.
+
+    So is a request whose method is `service`, if an approval does not repeat that in `method`.
+    """
 
     approve: bool | None
     operator: Text
     reason: Text
+    method: Text = ""
 
 
 class RunHooksResult(Message, frozen=True, tag="hooks-ran"):

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from broker.errors import ForbiddenError, LeaseLostError, NotPrimaryError
 from broker.runtime.duration import Duration
@@ -257,6 +258,18 @@ def test_answering_yes_approves_the_join_and_records_the_operator(
     assert approval_harness.get_reported_decision() == ApprovalResult(
         approve=True, operator="anna", reason=""
     )
+
+
+def test_answering_yes_approves_the_request_of_a_service_as_such(
+    approval_harness: ApprovalHarness, terminal_user: TerminalUser
+) -> None:
+    approval_harness.items = [replace(ITEM, method="service", words=())]
+    typing = terminal_user.answer_when_prompted("yes\n")
+
+    approval_harness.run_iteration(make_prompting_approval_loop(terminal_user))
+
+    typing.join()
+    assert approval_harness.get_reported_decision() == ApprovalResult(True, "anna", "", "service")
 
 
 def test_answering_no_denies_the_join_and_records_the_operator(

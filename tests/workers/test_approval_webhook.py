@@ -158,6 +158,15 @@ def test_signed_defer_reply_leaves_the_join_request_pending(
     )
 
 
+@pytest.mark.parametrize("echo", [{}, {"method": "service"}])
+def test_approval_is_for_a_service_only_if_the_webhook_says_so(
+    webhook_harness: WebhookHarness, echo: dict[str, str]
+) -> None:
+    reply = {"decision": "approve", "operator": "inventory", **echo}
+    result = webhook_harness.decide(webhook_harness.fake_receiver.signed_responder(reply))
+    assert (result.approve, result.method) == (True, echo.get("method", ""))
+
+
 def test_unsigned_http_202_leaves_request_pending(webhook_harness: WebhookHarness) -> None:
     assert webhook_harness.decide(lambda _: CannedResponse(b"", 202)) == DEFERRED
     assert len(webhook_harness.received_requests) == 1

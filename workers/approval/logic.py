@@ -5,6 +5,7 @@ cannot inject terminal control sequences.
 """
 
 from broker.text import replace_unprintable, truncate
+from broker.wire.approval import SERVICE_METHOD
 from broker.wire.work import ApprovalResult, RequestApproval
 
 AUTO_DENY_REASON = "enrollment auto-denied (no interactive console to approve)"
@@ -20,29 +21,33 @@ def sanitize_text(text: str, limit: int = 200) -> str:
 
 
 def describe_join_request(item: RequestApproval) -> str:
-    """Describe a join request for the operator."""
-    rows = (
-        ("host", item.host),
-        ("names", ", ".join(item.sans) or "none requested"),
-        ("source", item.source or "unknown"),
-        ("credential", item.method),
-        ("key", item.key_fingerprint),
-        ("words", "  ".join(item.words)),
-        ("note", item.note or "none"),
-    )
+    """Describe the request of a joining host, an ACME client or a service for the operator."""
+    if item.method == SERVICE_METHOD:
+        title = "A member requests names for a service:"
+        # One row for each name, because the operator must see all that an approval grants.
+        rows = [("service", item.host), ("member", item.source), *(("name", n) for n in item.sans)]
+    else:
+        is_acme = item.method == "acme"
+        title = (
+            "Certificate request (ACME):" if is_acme else "A host is requesting to join the mesh:"
+        )
+        rows = [
+            ("host", item.host),
+            ("names", ", ".join(item.sans) or "none requested"),
+            ("source", item.source or "unknown"),
+            ("credential", item.method),
+            ("key", item.key_fingerprint),
+            ("words", "  ".join(item.words)),
+        ]
+    rows.append(("note", item.note or "none"))
     lines = [f"  {name:<11}{sanitize_text(value, VALUE_LENGTH_MAX)}" for name, value in rows]
-    is_acme = item.method == "acme"
-    title = "Certificate request (ACME):" if is_acme else "A host is requesting to join the mesh:"
     return "\n".join(["", title, *lines, ""])
 
 
-def format_approval_prompt(host: str, timeout_s: int) -> str:
-    """Return the yes/no prompt for a join request."""
-    return (
-        f"Check that the requester shows the same four words.\nApprove {sanitize_text(host)}? "
-        "yes "
-        f"or no ({timeout_s} s): "
-    )
+def format_approval_prompt(host: str, timeout_s: int, *, has_words: bool = True) -> str:
+    """Return the yes/no prompt for a request."""
+    advice = "Check that the requester shows the same four words.\n" if has_words else ""
+    return f"{advice}Approve {sanitize_text(host)}? yes or no ({timeout_s} s): "
 
 
 def parse_yes_no(line: str) -> bool | None:
@@ -57,8 +62,10 @@ def make_denial(reason: str, operator: str = "") -> ApprovalResult:
     return ApprovalResult(approve=False, operator=operator, reason=reason[:1024])
 
 
-def make_approval(operator: str) -> ApprovalResult:
-    return ApprovalResult(approve=True, operator=operator, reason="")
+def make_approval(operator: str, method: str = "") -> ApprovalResult:
+    """Return an approval. It applies to a service's request only if `method` says so."""
+    method = SERVICE_METHOD if method == SERVICE_METHOD else ""
+    return ApprovalResult(approve=True, operator=operator, reason="", method=method)
 
 
 def make_leave_pending_result() -> ApprovalResult:

@@ -49,7 +49,7 @@ class PromptDecider:
         with terminal:
             try:
                 self._show_prompt(terminal, item)
-                return self._wait_for_answer(terminal, waiter)
+                return self._wait_for_answer(terminal, waiter, item.method)
             except TerminalGoneError:
                 return make_denial(
                     "the terminal was closed before the operator answered", self._operator
@@ -62,9 +62,13 @@ class PromptDecider:
         terminal.write(describe_join_request(item))
         # Input typed before the request was displayed must not count as the answer.
         terminal.discard_input()
-        terminal.write(format_approval_prompt(item.host, self._timeout.s))
+        terminal.write(
+            format_approval_prompt(item.host, self._timeout.s, has_words=bool(item.words))
+        )
 
-    def _wait_for_answer(self, terminal: Terminal, waiter: "Waiter") -> ApprovalResult | None:
+    def _wait_for_answer(
+        self, terminal: Terminal, waiter: "Waiter", method: str
+    ) -> ApprovalResult | None:
         deadline_ms = boottime_ms() + self._timeout.ms
         while (left_ms := deadline_ms - boottime_ms()) > 0:
             if waiter.stopping():
@@ -74,7 +78,7 @@ class PromptDecider:
             line = terminal.read_line()
             answer = None if line is None else parse_yes_no(line)
             if answer:
-                return make_approval(self._operator)
+                return make_approval(self._operator, method)
             if answer is False:
                 return make_denial("denied by the operator", self._operator)
             if line is not None:

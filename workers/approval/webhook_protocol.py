@@ -57,11 +57,15 @@ class WebhookRequestBody(msgspec.Struct, frozen=True):
 
 
 class WebhookResponseBody(msgspec.Struct, frozen=True):
-    """The JSON body of a webhook response. An approval or denial must name the operator."""
+    """The JSON body of a webhook response. An approval or denial must name the operator.
+
+    An approval of a service's request must repeat its `method`, and otherwise counts as `defer`.
+    """
 
     decision: Literal["approve", "deny", "defer"]
     operator: str = ""
     reason: str = ""
+    method: str = ""
 
 
 class SignedRequest(msgspec.Struct, frozen=True):
@@ -145,5 +149,5 @@ def _convert_to_approval_result(answer: WebhookResponseBody) -> ApprovalResult:
         return make_leave_pending_result()
     operator = f"{validate_operator_name(answer.operator)} (by webhook)"
     if answer.decision == "approve":
-        return make_approval(operator)
+        return make_approval(operator, answer.method)
     return make_denial(sanitize_text(answer.reason, 1000), operator)

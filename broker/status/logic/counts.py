@@ -12,6 +12,7 @@ import msgspec
 from broker.runtime.metrics import MetricsRecorder
 from broker.units import Millis
 from broker.wire import facts
+from broker.wire.approval import SERVICE_METHOD
 from broker.wire.base import ErrorReply, Request
 from broker.wire.enrollment import JoinMeshRequest
 from broker.wire.ids import Role
@@ -96,7 +97,7 @@ def iter_counters_for_journal_record(fact: facts.AnyFact) -> Iterator[Series]:
             yield Metric.REVOKED_TOTAL, (cause,)
         case facts.MemberJoined(method=method):
             yield Metric.JOINS_TOTAL, (method, "joined")
-        case facts.ApprovalRequested(method=method):
+        case facts.ApprovalRequested(method=method) if method != SERVICE_METHOD:
             yield Metric.JOINS_TOTAL, (method, "pending")
         case facts.FailoverPromoted(cause=cause):
             yield Metric.FAILOVERS_TOTAL, (cause,)

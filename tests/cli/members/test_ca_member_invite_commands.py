@@ -285,7 +285,7 @@ def test_approve_by_host_requires_exactly_one_pending_request(
     console.answer("GET", "/v1/approvals?state=pending", ApprovalListView((pending,)))
     console.answer("POST", f"/v1/approvals/{pending.approval_id}/approve", ApprovalView(pending))
     assert certmesh("approval", "approve", "pi", "--reason", "mine").status == Exit.OK
-    assert json.loads(console.asked[-1].body) == {"reason": "mine"}
+    assert json.loads(console.asked[-1].body) == {"reason": "mine", "method": "totp"}
 
 
 def test_approval_list_shows_verification_words(console: FakeConsole, certmesh: Certmesh) -> None:
@@ -307,12 +307,28 @@ def test_approval_of_an_acme_client_is_shown_as_a_certificate_request(
     assert "Certificate request (ACME)" in certmesh("approval", "show", "a1b2").out
 
 
+def test_request_of_a_service_shows_its_names_and_is_approved_as_such(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    request = msgspec.structs.replace(approval(), method="service", source="nas", words=())
+    path = f"/v1/approvals/{request.approval_id}"
+    for query in ("", "?state=pending"):
+        console.answer("GET", f"/v1/approvals{query}", ApprovalListView((request,)))
+    console.answer("GET", path, ApprovalView(request))
+    approved = msgspec.structs.replace(request, state="approved")
+    console.answer("POST", f"{path}/approve", ApprovalView(approved))
+    assert "(service) for pi.home.internal" in certmesh("approval", "list").err
+    assert "words" not in certmesh("approval", "show", "a1b2").out
+    assert "pi.home.internal" in certmesh("approval", "approve", "a1b2").err
+    assert json.loads(console.asked[-1].body)["method"] == "service"
+
+
 def test_approval_deny_sends_reason(console: FakeConsole, certmesh: Certmesh) -> None:
     pending = approval()
     console.answer("GET", "/v1/approvals?state=pending", ApprovalListView((pending,)))
     console.answer("POST", f"/v1/approvals/{pending.approval_id}/deny", ApprovalView(pending))
     assert certmesh("approval", "deny", "a1b2", "--reason", "who?").status == Exit.OK
-    assert json.loads(console.asked[-1].body) == {"reason": "who?"}
+    assert json.loads(console.asked[-1].body) == {"reason": "who?", "method": "totp"}
 
 
 @pytest.mark.parametrize(("verb", "is_open"), [("open", True), ("close", False)])

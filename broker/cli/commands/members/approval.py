@@ -1,4 +1,4 @@
-"""`certmesh approval`: approve or deny requests from joining hosts and ACME clients.
+"""`certmesh approval`: approve or deny requests from joining hosts, ACME clients and services.
 
 A four-word verification phrase is shown on both machines. Only the host that owns the key being
 certified can show the same phrase.
@@ -16,15 +16,19 @@ from broker.clock import wall_clock_s
 from broker.errors import NotFoundError
 from broker.runtime.duration import format_age, format_due_in
 from broker.runtime.formatting import group_digits, short_id
-from broker.wire.approval import ApprovalListView, ApprovalView, JoinApprovalRequest
+from broker.wire.approval import SERVICE_METHOD, ApprovalListView, ApprovalView, JoinApprovalRequest
 from broker.wire.console_api import ApprovalDecisionBody
 
-ACME_REQUEST = "Certificate request (ACME)"
+REQUEST_KINDS = {
+    "acme": "Certificate request (ACME)",
+    SERVICE_METHOD: "Certificate request (service)",
+}
+"""By method, the requests that are not from a joining host."""
 
 
 @click.group(cls=CommandGroup)
 def approval() -> None:
-    """Approve or deny join and ACME requests."""
+    """Approve or deny join, ACME and service requests."""
 
 
 @approval.command("list")
@@ -53,7 +57,7 @@ def _print_join_requests(ctx: CLIContext, *, every: bool) -> None:
                 (
                     short_id(entry.approval_id),
                     entry.host,
-                    "  ".join(entry.words),
+                    "  ".join(entry.words) or "-",
                     entry.source,
                     entry.state,
                     format_age(entry.requested_at, now),
@@ -64,9 +68,9 @@ def _print_join_requests(ctx: CLIContext, *, every: bool) -> None:
         for entry in view.approvals:
             if entry.state != "pending":
                 continue
-            if entry.method == "acme":
+            if kind := REQUEST_KINDS.get(entry.method):
                 names = ", ".join(entry.sans)
-                ctx.screen.print_note(f"{entry.host}: {ACME_REQUEST} for {names}; {entry.note}")
+                ctx.screen.print_note(f"{entry.host}: {kind} for {names}; {entry.note}")
             elif entry.note:
                 ctx.screen.print_note(f"{entry.host}: {entry.note}")
 
@@ -80,7 +84,7 @@ def show(ctx: CLIContext, *, approval_id: str) -> None:
     ID can be a request ID, a prefix of one, or a host name.
     """
     api = ctx.create_api_client()
-    resolved_id = _resolve_approval_id(api, approval_id, "")
+    resolved_id = _find_request(api, approval_id, "").approval_id
     view = api.get(f"/v1/approvals/{quote_path_segment(resolved_id)}", ApprovalView)
     if ctx.json:
         ctx.screen.print_json("approval-show", to_json_value(view))
@@ -92,14 +96,14 @@ def show(ctx: CLIContext, *, approval_id: str) -> None:
 
 def _build_approval_summary_rows(request: JoinApprovalRequest, now: int) -> list[tuple[str, str]]:
     decision = f"{request.state} by {request.operator}" if request.operator else request.state
-    is_acme = request.method == "acme"
+    kind, is_service = REQUEST_KINDS.get(request.method), request.method == SERVICE_METHOD
     return [
-        *([("request", ACME_REQUEST)] if is_acme else ()),
-        ("guest" if is_acme else "host", request.host),
-        ("words", "  ".join(request.words)),
+        *([("request", kind)] if kind else ()),
+        ("service" if is_service else "guest" if kind else "host", request.host),
+        *(() if is_service else [("words", "  ".join(request.words))]),
         ("names", ", ".join(request.sans) or "-"),
-        ("from", request.source if is_acme else f"{request.source} ({request.method})"),
-        ("key", group_digits(request.key_fingerprint)),
+        ("from", request.source if kind else f"{request.source} ({request.method})"),
+        *(() if is_service else [("key", group_digits(request.key_fingerprint))]),
         ("requested", format_age(request.requested_at, now)),
         (
             "expires in",
@@ -117,8 +121,9 @@ def _build_approval_summary_rows(request: JoinApprovalRequest, now: int) -> list
 def approve(ctx: CLIContext, *, approval_id: str, reason: str) -> None:
     """Approve a request.
 
-    First check that the joining host or the ACME client shows the same verification phrase. ID can
-    be a request ID, a prefix of one, or a host name.
+    First check that the joining host or the ACME client shows the same verification phrase. A
+    service has none, so check its member and its names. ID can be a request ID, a prefix of one, or
+    the name of a host or service.
     """
     _approve_or_deny_join_request(ctx, approval_id, "approve", reason)
 
@@ -138,19 +143,22 @@ def _approve_or_deny_join_request(
     ctx: CLIContext, approval_id: str, verdict: str, reason: str
 ) -> None:
     api = ctx.create_api_client()
-    resolved_id = _find_pending_or_latest_join_request_id(api, approval_id)
-    path = f"/v1/approvals/{quote_path_segment(resolved_id)}/{verdict}"
-    view = api.post(path, ApprovalView, ApprovalDecisionBody(reason=reason))
+    request = _find_pending_or_latest_request(api, approval_id)
+    path, method = f"/v1/approvals/{quote_path_segment(request.approval_id)}", request.method
+    view = api.post(f"{path}/{verdict}", ApprovalView, ApprovalDecisionBody(reason, method))
     if ctx.json:
         ctx.screen.print_json(f"approval-{verdict}", to_json_value(view))
     else:
         ctx.screen.line(f"{view.approval.host}: {view.approval.state}")
         if view.approval.method == "acme" and view.approval.state == "approved":
             ctx.screen.print_note("the ACME client gets its certificate at its next attempt")
+        elif method == SERVICE_METHOD and view.approval.state == "approved":
+            member, names = view.approval.source, ", ".join(view.approval.sans)
+            ctx.screen.print_note(f"{member} gets a certificate for {names} at its next attempt")
 
 
-def _find_pending_or_latest_join_request_id(api: APIClient, id_or_host: str) -> str:
-    """Return the ID of the matching pending join request, or else of the latest decided one.
+def _find_pending_or_latest_request(api: APIClient, id_or_host: str) -> JoinApprovalRequest:
+    """Return the matching pending request, or else the latest decided one.
 
     The fallback makes it safe to repeat a decision.
 
@@ -159,7 +167,7 @@ def _find_pending_or_latest_join_request_id(api: APIClient, id_or_host: str) -> 
         ConflictError: Several pending requests match.
     """
     try:
-        return _resolve_approval_id(api, id_or_host, "?state=pending")
+        return _find_request(api, id_or_host, "?state=pending")
     except NotFoundError:
         requests = api.get("/v1/approvals", ApprovalListView).approvals
         decided = [
@@ -169,12 +177,13 @@ def _find_pending_or_latest_join_request_id(api: APIClient, id_or_host: str) -> 
         ]
         if not decided:
             raise
-        return max(decided, key=lambda entry: entry.requested_at).approval_id
+        return max(decided, key=lambda entry: entry.requested_at)
 
 
-def _resolve_approval_id(api: APIClient, id_or_host: str, query: str) -> str:
+def _find_request(api: APIClient, id_or_host: str, query: str) -> JoinApprovalRequest:
     requests = api.get(f"/v1/approvals{query}", ApprovalListView).approvals
     candidates = [(entry.approval_id, entry.host) for entry in requests]
-    return resolve_id_from_prefix_or_host(
+    resolved_id = resolve_id_from_prefix_or_host(
         id_or_host, candidates, "pending request" if query else "request"
     )
+    return next(entry for entry in requests if entry.approval_id == resolved_id)

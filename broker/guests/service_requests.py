@@ -1,0 +1,214 @@
+"""Requests from members for the names of their services, which an operator approves.
+
+A request is a row in the approval queue: `host` is the service, `source` the member, and `sans` the
+names that are missing. Approving it grants the names in the same transaction, so an approved row
+authorizes nothing later, and a name that an operator removes stays removed.
+"""
+
+import hashlib
+import shlex
+
+from msgspec.structs import replace
+
+from broker.core.batch import Batch
+from broker.core.caller import Caller
+from broker.core.logic.write_limits import RateQuota
+from broker.enrollment.approvals import NOTE_LENGTH_MAX, TTL_S_MAX
+from broker.enrollment.logic import check_approval_queue_has_room
+from broker.errors import (
+    ApprovalDeniedError,
+    ApprovalPendingError,
+    ConflictError,
+    NotFoundError,
+    ThrottledError,
+)
+from broker.guests import grants
+from broker.guests.state import GuestState
+from broker.ledger.rows import ApprovalRow, GuestRow, MemberRow
+from broker.policy.names import canonicalize_sans, make_tls_server_name
+from broker.policy.rules import WILDCARD_PREFIX
+from broker.runtime.formatting import short_id
+from broker.text import truncate
+from broker.units import UnixSeconds
+from broker.wire.approval import SERVICE_METHOD
+from broker.wire.base import Body
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
+from broker.wire.events import WorkAvailable
+from broker.wire.facts import ApprovalExpired, ApprovalRequested
+from broker.wire.guests import GuestUse, IssueServiceCertificate
+from broker.wire.ids import Service
+
+REQUEST_QUOTA = RateQuota(16, 600_000)
+"""New requests per member. It limits the journal rows if a decider denies each one at once."""
+NAMES_TEXT_LENGTH_MAX = 400
+
+
+class ServiceRequest(Body, frozen=True):
+    """What a request asks for besides names. It takes the place of the CSR in the approval row."""
+
+    member_id: str
+    use: GuestUse
+
+
+def require_names_granted(
+    guests: GuestState,
+    batch: Batch,
+    caller: Caller,
+    member: MemberRow,
+    request: IssueServiceCertificate,
+) -> None:
+    """Return if the member's service has all the requested names, and otherwise ask for them.
+
+    Raises:
+        ApprovalPendingError: An operator has not decided yet.
+        ApprovalDeniedError: The request was denied, and has not reached its expiry since.
+        ConflictError: The label belongs to another holder.
+        NameNotAllowedError: A name violates the policy or is in use.
+        ThrottledError: The member has made too many requests.
+    """
+    names = tuple(dict.fromkeys(canonicalize_sans(request.names)))
+    if not names and request.use != "client":
+        return
+    guest = _find_service_of_member(guests, request.label, member)
+    if not names and guest is None:
+        domain = guests.node.require_active_primary_role().domain
+        names = (make_tls_server_name(request.label, domain),)
+    missing = tuple(name for name in names if guest is None or name not in guest.names)
+    service = ServiceRequest(member.member_id, guest.use if guest else request.use or "server")
+    key = hashlib.sha256(encode_untagged_struct(service) + "\n".join(sorted(names)).encode())
+    row = guests.ledger.find_approval_by_host_and_key(request.label, key.hexdigest())
+    if not missing:
+        if row is not None and row.state == "pending":  # an operator granted them directly
+            guests.enrollment.deferred_by.pop(row.approval_id, None)
+            batch.append(ApprovalExpired(row.approval_id), "broker")
+        return
+    if row is None or row.state not in {"pending", "denied"} or row.expires_at <= caller.now:
+        _check_grantable(guests, caller, request.label, service, guest, missing)
+        _check_member_may_ask(guests, caller, member)
+        ttl_s = min(guests.settings.enrollment.approval_ttl.s, TTL_S_MAX)
+        fact = ApprovalRequested(
+            approval_id=guests.core.random_bytes(8).hex(),
+            host=request.label,
+            sans=missing,
+            csr=encode_untagged_struct(service),
+            key_hash=key.hexdigest(),
+            ticket_hash="",
+            method=SERVICE_METHOD,
+            source=member.host,
+            words=(),
+            addresses=(),
+            mesh_port=0,
+            enroll_port=0,
+            expires_at=UnixSeconds(caller.now + ttl_s),
+            note=_build_note(member.host, service.use, missing),
+        )
+        batch.append(fact, member.host)
+        batch.publish(WorkAvailable(Service.APPROVAL))
+        raise _make_pending_error(fact)
+    raise _make_pending_error(row) if row.state == "pending" else _make_denial(row, guest)
+
+
+def grant_approved_names(
+    guests: GuestState, batch: Batch, caller: Caller, row: ApprovalRow, operator: str
+) -> None:
+    """Grant the names of a request that is being approved. Nothing is written if that fails.
+
+    Raises:
+        NotFoundError: The member has left or was revoked.
+        ConflictError: The label now belongs to another holder.
+        NameNotAllowedError: A name now violates the policy or is in use.
+    """
+    service = decode_untagged_struct(row.csr, ServiceRequest)
+    member = guests.ledger.member(service.member_id)
+    if member is None or member.state != "active":
+        raise NotFoundError(
+            f"{row.source}, which made this request, is no longer a member",
+            hint=f"certmesh approval deny {short_id(row.approval_id)}",
+        )
+    guest = _find_service_of_member(guests, row.host, member)
+    if guest is None:
+        params = _build_service_params(guests, row.host, service, row.sans)
+        grants.create_guest(guests, batch, caller, params, operator)
+    elif not set(row.sans) <= set(guest.names):
+        changed = replace(guest, names=(*guest.names, *row.sans))
+        grants.update_guest_names_and_lifetime(guests, batch, caller, changed, operator)
+
+
+def _find_service_of_member(guests: GuestState, label: str, member: MemberRow) -> GuestRow | None:
+    guest = guests.ledger.find_active_guest_by_label(label)
+    if guest is not None and guest.owner != member.member_id:
+        raise ConflictError(
+            f"the label {label} is in use by another guest or service",
+            hint="choose another name for the service",
+        )
+    return guest
+
+
+def _build_service_params(
+    guests: GuestState, label: str, service: ServiceRequest, names: tuple[str, ...]
+) -> grants.NewGuestParams:
+    lifetime_s = guests.node.require_active_primary_role().policy.leaf_lifetime_s
+    return grants.NewGuestParams(label, names, service.use, lifetime_s, owner=service.member_id)
+
+
+def _check_grantable(
+    guests: GuestState,
+    caller: Caller,
+    label: str,
+    service: ServiceRequest,
+    guest: GuestRow | None,
+    missing: tuple[str, ...],
+) -> None:
+    """Refuse what no operator could approve."""
+    if guest is None:
+        params = _build_service_params(guests, label, service, missing)
+        grants.build_new_guest(guests, caller, params)
+    else:
+        changed = replace(guest, names=(*guest.names, *missing))
+        grants.check_added_names(guests, caller, changed, missing)
+
+
+def _check_member_may_ask(guests: GuestState, caller: Caller, member: MemberRow) -> None:
+    # A member may have several requests for one service. Replacing the earlier one instead would
+    # let it change the names between an operator's `approval show` and `approval approve SERVICE`.
+    pending = guests.ledger.list_pending_approval_sources_and_hosts()
+    check_approval_queue_has_room(pending, member.host, host="")
+    quota_key = ("service request", member.member_id)
+    if not guests.core.write_limiter.try_acquire(quota_key, caller.now_ms, REQUEST_QUOTA):
+        raise ThrottledError(
+            f"rate limit exceeded: {member.host} asked for the names of {REQUEST_QUOTA.burst} "
+            "services in a short time",
+            hint=f"on the CA: certmesh guest grant SERVICE --to {member.host} --name NAME",
+            retry_after_ms=REQUEST_QUOTA.every_ms,
+        )
+
+
+def _build_note(host: str, use: GuestUse, names: tuple[str, ...]) -> str:
+    note = f"approving lets the member {host} obtain {use} certificates for these names"
+    if domains := [n.removeprefix(WILDCARD_PREFIX) for n in names if n.startswith(WILDCARD_PREFIX)]:
+        note += f"; a wildcard covers every host directly under {', '.join(domains)}"
+    return note[:NOTE_LENGTH_MAX]
+
+
+def _make_pending_error(request: ApprovalRow | ApprovalRequested) -> ApprovalPendingError:
+    names = truncate(", ".join(request.sans), NAMES_TEXT_LENGTH_MAX)
+    return ApprovalPendingError(
+        f"service {request.host} on {request.source} is waiting for approval of {names}",
+        hint=f"on the CA: certmesh approval approve {short_id(request.approval_id)}",
+    )
+
+
+def _make_denial(row: ApprovalRow, guest: GuestRow | None) -> ApprovalDeniedError:
+    command, option = (
+        (f"names {row.host}", "--add")
+        if guest
+        else (f"grant {row.host} --to {row.source}", "--name")
+    )
+    if not guest and decode_untagged_struct(row.csr, ServiceRequest).use == "client":
+        command += " --use client"
+    options = " ".join(f"{option} {shlex.quote(name)}" for name in row.sans)
+    reason = f": {truncate(row.reason, NAMES_TEXT_LENGTH_MAX)}" if row.reason else ""
+    return ApprovalDeniedError(
+        f"{row.operator or 'the CA'} denied the names of service {row.host}{reason}",
+        hint=f"to grant them after all, on the CA: certmesh guest {command} {options}",
+    )
