@@ -6,6 +6,11 @@ Only the primary reports mesh-wide metrics, so that they are not counted twice.
 import functools
 from collections.abc import Iterator
 
+from broker.authority.cross_certificate_status import (
+    find_last_expiring_external_chain,
+    get_cross_signed_chain_cutoff_time,
+)
+from broker.authority.expiry_dates import get_local_ca_and_crl_expiry_dates
 from broker.backup.schedule import get_last_backup_time
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -192,11 +197,19 @@ def collect_journal_and_backup_metrics(
 
 def _collect_guest_metrics(status: StatusState, now: UnixSeconds) -> Iterator[MetricSample]:
     yield make_metric_sample(Metric.GUESTS, status.ledger.count_guests())
-    expiries: dict[str, int] = {}
-    for row in list_certificates_in_use(status.node, now, GUESTS_MAX):
-        expiries.setdefault(row.holder, row.not_after)
-    for label, not_after in expiries.items():
-        yield make_metric_sample(Metric.GUEST_NOT_AFTER_TIMESTAMP_SECONDS, not_after, label)
+    rows = list_certificates_in_use(status.node, now, GUESTS_MAX)
+    for label, row in {row.holder: row for row in reversed(rows)}.items():
+        yield make_metric_sample(Metric.GUEST_NOT_AFTER_TIMESTAMP_SECONDS, row.not_after, label)
+        yield make_metric_sample(Metric.GUEST_NOT_BEFORE_TIMESTAMP_SECONDS, row.not_before, label)
+
+
+def _collect_crl_and_cross_signature_metrics(status: StatusState) -> Iterator[MetricSample]:
+    dates = get_local_ca_and_crl_expiry_dates(status.authority)
+    if crl_expiries := [at for at in (dates.crl, dates.root_crl) if at]:
+        yield make_metric_sample(Metric.CRL_NEXT_UPDATE_TIMESTAMP_SECONDS, min(crl_expiries))
+    if chain := find_last_expiring_external_chain(status.authority):
+        until = get_cross_signed_chain_cutoff_time(status.authority, chain)
+        yield make_metric_sample(Metric.CROSS_SIGNATURE_USABLE_UNTIL_TIMESTAMP_SECONDS, until)
 
 
 def _collect_ssh_metrics(status: StatusState, now: UnixSeconds) -> Iterator[MetricSample]:
@@ -207,8 +220,12 @@ def _collect_ssh_metrics(status: StatusState, now: UnixSeconds) -> Iterator[Metr
     )
     for usage in ("host", "user"):
         rows = ssh.list_active_ssh_certificates(status.node, usage, now)
-        for holder, at in {row.holder: row.not_after for row in reversed(rows)}.items():
-            yield make_metric_sample(Metric.SSH_NOT_AFTER_TIMESTAMP_SECONDS, at, usage, holder)
+        for holder, row in {row.holder: row for row in reversed(rows)}.items():
+            for metric, at in (
+                (Metric.SSH_NOT_AFTER_TIMESTAMP_SECONDS, row.not_after),
+                (Metric.SSH_NOT_BEFORE_TIMESTAMP_SECONDS, row.not_before),
+            ):
+                yield make_metric_sample(metric, at, usage, holder)
 
 
 def _collect_deployment_metrics(status: StatusState, now: UnixSeconds) -> Iterator[MetricSample]:
@@ -310,6 +327,7 @@ def _collect_metrics_from_ledger(
         *collect_journal_and_backup_metrics(status, caller),
         *collect_mesh_metrics(status, hosts, caller.now),
         *_collect_deployment_metrics(status, now),
+        *_collect_crl_and_cross_signature_metrics(status),
         *collect_outage_tolerance_metrics(status, now),
         *collect_queue_depth_metrics(status, now),
     )

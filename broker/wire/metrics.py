@@ -136,6 +136,24 @@ class Metric(Enum):
         "Expiry of an SSH host or user certificate in use, for those that expire first.",
         ("usage", "holder"),
     )
+    GUEST_NOT_BEFORE_TIMESTAMP_SECONDS = (
+        "gauge",
+        "Start of validity of the guest certificate whose expiry is reported.",
+        ("guest",),
+    )
+    SSH_NOT_BEFORE_TIMESTAMP_SECONDS = (
+        "gauge",
+        "Start of validity of the SSH certificate whose expiry is reported.",
+        ("usage", "holder"),
+    )
+    CROSS_SIGNATURE_USABLE_UNTIL_TIMESTAMP_SECONDS = (
+        "gauge",
+        "Time until which new certificates chain to an external root; absent if there is none.",
+    )
+    CRL_NEXT_UPDATE_TIMESTAMP_SECONDS = (
+        "gauge",
+        "Expiry of the first of this node's CRLs to expire.",
+    )
     SSH_HOSTS_FAILING = "gauge", "Members on which SSH needs attention. Absent until SSH is used."
     DEPLOYMENTS_FAILING = (
         "gauge",

@@ -22,11 +22,21 @@ from broker.wire.roster import RevocationAnswer, RevokeMember
 from broker.wire.watchdog import OverdueProcessesView, ReportProcesses, SupervisedProcessEntry
 from tests.enrollment.test_join import current_totp_code
 from tests.mesh.backup_helpers import take_backup
+from tests.mesh.cross_signing_helpers import (
+    cross_sign_with_external_root,
+    install_cross_certificates,
+)
 from tests.mesh.deferred_replies import wait_for_deferred_reply
-from tests.mesh.failover_helpers import MakeMesh, stop_primary_and_await_failover
+from tests.mesh.failover_helpers import (
+    MakeMesh,
+    install_expiring_crl,
+    stop_primary_and_await_failover,
+)
 from tests.mesh.in_process_broker import InProcessBroker, make_csr, make_join_request
 from tests.mesh.in_process_mesh import PLACEHOLDER_PEER, InProcessMesh, InProcessNode
+from tests.mesh.notification_helpers import mesh_with_notifications
 from tests.metrics_helpers import Samples, asserts_metrics_change, get_metric_value, scrape_metrics
+from tests.pki.external_roots import make_external_root
 from tests.ssh.helpers import make_ssh_public_key, sign_user
 
 Pair = tuple[Samples, Samples]
@@ -65,7 +75,11 @@ def test_heartbeat_updates_member_presence_metrics(make_mesh: MakeMesh) -> Pair:
     return before, scrape_metrics(mesh["atlas"].broker)
 
 
-@asserts_metrics_change(Metric.GUESTS, Metric.GUEST_NOT_AFTER_TIMESTAMP_SECONDS)
+@asserts_metrics_change(
+    Metric.GUESTS,
+    Metric.GUEST_NOT_AFTER_TIMESTAMP_SECONDS,
+    Metric.GUEST_NOT_BEFORE_TIMESTAMP_SECONDS,
+)
 def test_guest_certificate_updates_guest_metrics(make_mesh: MakeMesh) -> Pair:
     broker = make_mesh()["atlas"].broker
     before = scrape_metrics(broker)
@@ -75,7 +89,11 @@ def test_guest_certificate_updates_guest_metrics(make_mesh: MakeMesh) -> Pair:
     return before, scrape_metrics(broker)
 
 
-@asserts_metrics_change(Metric.SSH_HOSTS_FAILING, Metric.SSH_NOT_AFTER_TIMESTAMP_SECONDS)
+@asserts_metrics_change(
+    Metric.SSH_HOSTS_FAILING,
+    Metric.SSH_NOT_AFTER_TIMESTAMP_SECONDS,
+    Metric.SSH_NOT_BEFORE_TIMESTAMP_SECONDS,
+)
 def test_ssh_certificate_adds_the_ssh_metrics(make_mesh: MakeMesh) -> Pair:
     atlas = make_mesh()["atlas"]
     before = scrape_metrics(atlas.broker)
@@ -117,6 +135,27 @@ def test_becoming_key_holder_adds_ca_metrics(make_mesh: MakeMesh) -> Pair:
     before = scrape_metrics(mesh["birch"].broker)
     mesh.nominate_standby("birch")
     return before, scrape_metrics(mesh["birch"].broker)
+
+
+@asserts_metrics_change(Metric.CRL_NEXT_UPDATE_TIMESTAMP_SECONDS)
+def test_member_reports_the_expiry_of_its_own_crl(home: Path) -> Pair:
+    with mesh_with_notifications(home, "birch") as mesh:
+        before = scrape_metrics(mesh["birch"].broker)
+        until = install_expiring_crl(mesh, "birch", 86_400)
+        after = scrape_metrics(mesh["birch"].broker)
+    assert get_metric_value(after, Metric.CRL_NEXT_UPDATE_TIMESTAMP_SECONDS) == until
+    return before, after
+
+
+@pytest.mark.long
+@asserts_metrics_change(Metric.CROSS_SIGNATURE_USABLE_UNTIL_TIMESTAMP_SECONDS)
+def test_cross_signing_adds_its_expiry(home: Path, tmp_path: Path) -> Pair:
+    root = make_external_root(tmp_path, "RSA, any length")
+    with mesh_with_notifications(home) as mesh:
+        broker = mesh["atlas"].broker
+        before = scrape_metrics(broker)
+        install_cross_certificates(broker, cross_sign_with_external_root(broker, root), root)
+        return before, scrape_metrics(broker)
 
 
 @asserts_metrics_change(Metric.REPLICA_LAG_EVENTS)
