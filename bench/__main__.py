@@ -8,6 +8,7 @@ from types import FrameType
 
 from bench import (
     acme,
+    command_cost,
     cost_by_mesh_size,
     failover,
     gateway_mtls_throughput,
@@ -30,6 +31,8 @@ BENCHMARKS = {
     "refusals": rejected_joins.measure_rejected_join_cost,
     "pool": startup_and_recovery.measure_startup_and_recovery,
     "weight": resource_usage.measure_node_resource_usage,
+    "aged": resource_usage.measure_usage_after_renewals_and_handover,
+    "commands": command_cost.measure_command_cost,
     "timer": timer_member.measure_timer_member,
     "failover": failover.measure_replication_and_failover,
     "renewing": renewal_latency.measure_renewal_latency,
@@ -40,7 +43,7 @@ BENCHMARKS = {
 }
 FAILURES = (OSError, RuntimeError, TypeError, subprocess.SubprocessError)
 """Errors that fail one benchmark: a timeout, a crashed process or an error reply."""
-BENCHMARK_TIMEOUT_S = 900
+BENCHMARK_TIMEOUT_S = 1200
 """Timeout for one benchmark. The remaining benchmarks still run."""
 
 

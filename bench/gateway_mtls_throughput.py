@@ -122,10 +122,14 @@ def _wait_for_gateway_port() -> None:
 
 @contextlib.contextmanager
 def open_member_connections(
-    paths: Paths, members: Sequence[FakeMemberState], number: int
+    paths: Paths,
+    members: Sequence[FakeMemberState],
+    number: int,
+    gateway: tuple[str, int] = ("127.0.0.1", PORT),
 ) -> Iterator[list[HTTPSClient]]:
     """Connect each member from its own address, because the gateway rate-limits by address."""
     membership = msgspec.json.decode(paths.membership.read_bytes(), type=Membership)
+    address, port = gateway
     with contextlib.ExitStack() as stack:
         callers = []
         for index, member in enumerate(members):
@@ -134,7 +138,7 @@ def open_member_connections(
                 Path(pair.name).write_bytes(member.chain + member.key)
                 context.load_cert_chain(pair.name)
             source = f"127.0.{number + 1}.{index + 1}"
-            caller = connect_https_client(PORT, context, membership.server_name, source)
+            caller = connect_https_client(port, context, membership.server_name, source, address)
             stack.enter_context(caller.tls_socket)
             callers.append(caller)
         yield callers

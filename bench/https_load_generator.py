@@ -53,9 +53,11 @@ def _decode_chunked_body(body: bytes) -> Iterator[bytes]:
         body = rest[length + 2 :]
 
 
-def connect_https_client(port: int, context: ssl.SSLContext, name: str, source: str) -> HTTPSClient:
+def connect_https_client(
+    port: int, context: ssl.SSLContext, name: str, source: str, address: str = "127.0.0.1"
+) -> HTTPSClient:
     """Connect to a loopback port from the given source address."""
-    plain = socket.create_connection(("127.0.0.1", port), 10, (source, 0))
+    plain = socket.create_connection((address, port), 10, (source, 0))
     return HTTPSClient(context.wrap_socket(plain, server_hostname=name))
 
 

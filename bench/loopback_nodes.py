@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import signal
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -15,12 +16,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+import msgspec
+
 from bench.standalone_broker import RawBrokerClient
 from broker.runtime.paths import Paths, resolve_node_paths
 from broker.runtime.settings import load_settings
 from broker.wire.ids import Service
 from broker.wire.messages import AnyReply
-from broker.wire.node import GetNode, NodeView
+from broker.wire.node import GetNode, Membership, NodeView
+from tests.workers.fake_members import FakeMembers, FakeMemberState
 
 CERTMESH = [sys.executable, "-m", "broker.cli"]
 T = TypeVar("T")
@@ -70,9 +74,19 @@ class BenchNode:
         """Connect to this node's broker."""
         return RawBrokerClient(self.paths, service)
 
+    def read_supervisord_pid(self) -> int:
+        return int((self.paths.run / "supervisord.pid").read_text())
+
+    def enroll_stand_in_members(self, count: int) -> list[FakeMemberState]:
+        """Enroll members that run no node, and return their keys and certificates."""
+        membership = msgspec.json.decode(self.paths.membership.read_bytes(), type=Membership)
+        with FakeMembers(ssl.PEM_cert_to_DER_cert(membership.root_pem)) as stand_in:
+            stand_in.join(self.paths, [f"m{number:05d}" for number in range(count)])
+            return list(stand_in.members.values())
+
     def kill_all_processes(self) -> None:
         """Kill supervisord and all its children, simulating a power failure."""
-        pid = int((self.paths.run / "supervisord.pid").read_text())
+        pid = self.read_supervisord_pid()
         children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         for victim in (pid, *map(int, children)):
             with contextlib.suppress(ProcessLookupError):
@@ -141,9 +155,9 @@ def primary_with_one_member_at_a_time() -> Iterator[tuple[BenchNode, Iterator[Be
 
 
 @contextlib.contextmanager
-def running_primary_and_member() -> Iterator[list[BenchNode]]:
+def running_primary_and_member(*settings: str) -> Iterator[list[BenchNode]]:
     """Run a primary and a member with default settings, except that they stay on loopback."""
-    options = _build_setup_cli_options(("discovery.mdns=false", 'listen.metrics=""'))
+    options = _build_setup_cli_options(("discovery.mdns=false", 'listen.metrics=""', *settings))
     with _create_temporary_nodes("atlas", "birch") as (atlas, birch):
         _create_mesh_and_start_node(atlas, options)
         _join_and_start_node(atlas, birch, options)

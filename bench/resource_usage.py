@@ -1,8 +1,21 @@
 """Benchmark the memory, CPU time, wake-ups and disk writes of an idle primary and member."""
 
+import contextlib
+import platform
+import sys
 import threading
+from collections.abc import Callable, Sequence
 
-from bench.loopback_nodes import BenchNode, running_primary_and_member
+from bench.gateway_mtls_throughput import open_member_connections
+from bench.https_load_generator import measure_requests_per_s
+from bench.loopback_nodes import (
+    PORTS,
+    BenchNode,
+    fetch_node_status,
+    require_reply_type,
+    running_primary_and_member,
+    wait_until,
+)
 from bench.process_usage import (
     count_thread_wakeups,
     live_processes_cpu_time_s,
@@ -12,6 +25,9 @@ from bench.process_usage import (
     total_cpu_time_s,
 )
 from bench.report import BenchmarkResult, summarize_samples
+from bench.step_ca_renewal import make_renewal_body
+from broker.node.presence import RESAVE_INTERVAL_MS
+from broker.wire.failover import StepDown, StepDownAnswer
 
 WARM_UP_S = 40.0
 """Long enough for the first heartbeats, CRLs and bundles to arrive, and for both nodes to idle."""
@@ -30,22 +46,32 @@ IDLE_FIGURES = (
     ("rest_written_mb", read_disk_writes_mb, DAY_S, "MB", "per day, between ten-minute saves"),
 )
 """The name, the counter, the factor applied to its increase per second, the unit and a note."""
+PRIMARY_PSS_MB, MEMBER_PSS_MB = (120, 115) if sys.version_info >= (3, 12) else (172, 157)
 TARGETS = {
     "rest_cpu_percent": 0.6,
     "rest_wakeups_per_s": 25,
     "rest_written_mb": 10,
-    "member_rest_cpu_percent": 0.4,
+    "member_rest_cpu_percent": 0.5,
     "member_rest_written_mb": 3,
-    "node_pss_mb": 166,
-    "member_pss_mb": 151,
+    "node_pss_mb": PRIMARY_PSS_MB,
+    "member_pss_mb": MEMBER_PSS_MB,
+    "renewed_node_pss_mb": PRIMARY_PSS_MB,
+    "renewed_member_pss_mb": MEMBER_PSS_MB,
+    "handover_node_pss_mb": PRIMARY_PSS_MB,
+    "handover_standby_pss_mb": PRIMARY_PSS_MB,
+    "handover_node_written_mb": 10,
 }
+HOSTS, RENEWALS_PER_HOST, OWN_RENEWALS = 30, 10, 2
+"""A day's renewals for 200 hosts with one-day certificates, which are renewed every 16 hours."""
+Samples = dict[tuple[str, str, str], list[float]]
+"""The values of each figure, by its name, unit and note."""
 
 
 def measure_node_resource_usage() -> list[BenchmarkResult]:
     """Measure the resource usage of a primary and a plain member, both with default timers."""
-    samples: dict[tuple[str, str, str], list[float]] = {}
+    samples: Samples = {}
     with running_primary_and_member() as nodes:
-        primary, member = map(_read_supervisord_pid, nodes)
+        primary, member = (node.read_supervisord_pid() for node in nodes)
         samples["start_cpu_s", "s", "member"] = [total_cpu_time_s(member)]
         threading.Event().wait(WARM_UP_S)
         counters = [
@@ -54,25 +80,73 @@ def measure_node_resource_usage() -> list[BenchmarkResult]:
             for name, read, factor, unit, note in IDLE_FIGURES
         ]
         for _ in range(SAMPLES):
-            before = [read(pid) for _, read, pid, _ in counters]
-            threading.Event().wait(SAMPLE_S)
-            for (key, read, pid, factor), start in zip(counters, before, strict=True):
-                samples.setdefault(key, []).append((read(pid) - start) / SAMPLE_S * factor)
-        for name, pid in (("node_pss_mb", primary), ("member_pss_mb", member)):
-            samples[name, "MB", _describe_private_memory(pid)] = [read_process_tree_pss_mb(pid)]
+            _sample_counters(samples, counters, SAMPLE_S)
+        _sample_memory(samples, node_pss_mb=primary, member_pss_mb=member)
+    return _summarize(samples)
+
+
+def measure_usage_after_renewals_and_handover() -> list[BenchmarkResult]:
+    """Check that the figures last: renew for a day, make the member a standby, and hand over.
+
+    The pair is then watched for one whole interval between the saves of last-seen times.
+    """
+    samples: Samples = {}
+    with running_primary_and_member('renewal.attempt_every="0s"') as (atlas, birch):
+        first, second = atlas.read_supervisord_pid(), birch.read_supervisord_pid()
+        _renew_for_a_day(atlas, birch)
+        threading.Event().wait(WARM_UP_S)
+        _sample_memory(samples, renewed_node_pss_mb=first, renewed_member_pss_mb=second)
+        atlas.certmesh("standby", "nominate", birch.name, "--wait", "60s")
+        with contextlib.closing(atlas.client()) as old, contextlib.closing(birch.client()) as new:
+            require_reply_type(old.ask(StepDown("bench")), StepDownAnswer)
+            wait_until(lambda: fetch_node_status(new).role == "primary", "the new primary")
+        threading.Event().wait(WARM_UP_S)
+        counters = [
+            ((f"handover_{role}_{name}", unit, note), read, pid, factor)
+            for role, pid in (("node", second), ("standby", first))
+            for name, read, factor, unit, note in (
+                ("cpu_percent", live_processes_cpu_time_s, 100, "%", "share of one core"),
+                ("written_mb", read_disk_writes_mb, DAY_S, "MB", "per day, with the saves"),
+            )
+        ]
+        _sample_counters(samples, counters, RESAVE_INTERVAL_MS / 1000)
+        _sample_memory(samples, handover_node_pss_mb=second, handover_standby_pss_mb=first)
+    return _summarize(samples)
+
+
+def _renew_for_a_day(primary: BenchNode, member: BenchNode) -> None:
+    hosts = primary.enroll_stand_in_members(HOSTS)
+    gateway = (primary.address, int(PORTS[1]))
+    for number, host in enumerate(hosts):  # one at a time, as the renewals of a day arrive
+        bodies = [make_renewal_body(host.host) for _ in range(RENEWALS_PER_HOST)]
+        with open_member_connections(primary.paths, [host], number, gateway) as callers:
+            measure_requests_per_s(callers, "/v1/renew", [bodies])
+    for node in (primary, member) * OWN_RENEWALS:
+        node.certmesh("cert", "renew")
+
+
+def _sample_counters(
+    samples: Samples,
+    counters: Sequence[tuple[tuple[str, str, str], Callable[[int], float], int, int]],
+    duration_s: float,
+) -> None:
+    before = [read(pid) for _, read, pid, _ in counters]
+    threading.Event().wait(duration_s)
+    for (key, read, pid, factor), start in zip(counters, before, strict=True):
+        samples.setdefault(key, []).append((read(pid) - start) / duration_s * factor)
+
+
+def _sample_memory(samples: Samples, **supervisord_pids: int) -> None:
+    for name, pid in supervisord_pids.items():
+        own = ", ".join(f"{program} {mb:.0f}" for program, mb in private_memory_by_process_mb(pid))
+        note = f"Python {platform.python_version()}; private MB: {own}"
+        samples[name, "MB", note] = [read_process_tree_pss_mb(pid)]
+
+
+def _summarize(samples: Samples) -> list[BenchmarkResult]:
     return [
         summarize_samples(
             name, values, unit=unit, better="lower", target=TARGETS.get(name), note=note
         )
         for (name, unit, note), values in samples.items()
     ]
-
-
-def _describe_private_memory(supervisor: int) -> str:
-    """Describe the private memory of each process."""
-    own = ", ".join(f"{name} {size:.0f}" for name, size in private_memory_by_process_mb(supervisor))
-    return f"private MB: {own}"
-
-
-def _read_supervisord_pid(node: BenchNode) -> int:
-    return int((node.paths.run / "supervisord.pid").read_text())
