@@ -10,12 +10,12 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.dispatch import Dispatcher, DispatchHooks
 from broker.core.handler import RequestHandler
-from broker.failover.role import write_last_tick_time_to_disk
 from broker.handlers import bind_handlers_to_subsystem_state
 from broker.node.standby_levels import require_replicable
 from broker.processes.caller_authorization import authorize_request, identify_caller
 from broker.processes.logic.peer_credentials import ServiceUIDAllowlist
 from broker.replication.long_poll import send_new_entries_to_long_polls
+from broker.runtime import last_tick
 from broker.status.logic.counts import iter_counters_for_journal_record, iter_counters_for_request
 from broker.subsystems import Subsystems
 from broker.wire.base import Request
@@ -55,9 +55,7 @@ def build_dispatcher(
                 subsystems.audit.witnesses.forget_head_reported_by_member(fact.member_id)
             elif isinstance(fact, FailoverPromoted | StandbyReady):
                 # This node can be replaced from now on, and may crash before its next tick.
-                write_last_tick_time_to_disk(
-                    subsystems.core.paths.broker_runtime_dir, boottime_ms()
-                )
+                last_tick.record(subsystems.core.paths.broker_runtime_dir, boottime_ms())
         send_new_entries_to_long_polls(subsystems.replication, wall_clock_s())
 
     return Dispatcher(

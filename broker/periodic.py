@@ -22,7 +22,6 @@ from broker.failover.role import (
     restore_election_from_saved_state,
     save_election_state_with_heartbeat,
     sync_role_with_roster,
-    write_last_tick_time_to_disk,
 )
 from broker.failover.rollback import cancel_rollback_recovery_if_superseded
 from broker.failover.takeover import get_failover_deadline_ms, run_periodic_failover_tasks
@@ -41,6 +40,7 @@ from broker.renewal.rate_limit import save_renewal_rate_limit_state
 from broker.replication.long_poll import reply_to_expired_long_polls
 from broker.replication.orphans import merge_own_unreplicated_entries
 from broker.roster.heartbeat import prune_departed_members
+from broker.runtime import last_tick
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.ssh.authority import publish_ssh_keys_of_next_ca
@@ -152,6 +152,7 @@ class PeriodicTasks:
 
     def flush_state_before_exit(self, batch: Batch, now: UnixSeconds) -> None:
         """Flush buffered state before the broker exits."""
+        last_tick.flush(self._subsystems.core.paths.broker_runtime_dir)
         self._save_heartbeat_state(batch)
         save_failed_auth_attempt_counts(self._subsystems.core, batch, now)
 
@@ -162,7 +163,7 @@ class PeriodicTasks:
     def _run_slow_tasks(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:
         subsystems = self._subsystems
         if can_be_replaced_as_primary(subsystems.failover):
-            write_last_tick_time_to_disk(subsystems.core.paths.broker_runtime_dir, now_ms)
+            last_tick.record(subsystems.core.paths.broker_runtime_dir, now_ms)
         check_and_log_clock_skew(subsystems.node, now, now_ms)
         clear_backoff_if_cert_became_valid(subsystems.renewal, now)
         expire_undecided_join_requests(subsystems.enrollment, batch, now)

@@ -4,13 +4,9 @@ A node gets the CA key before it becomes a standby, and deletes the key when a v
 that role.
 
 A broker that restarts quickly keeps its role, but one that was down for more than half the grace
-period may have been replaced. The `awake` file records the last tick. It is valid only for the
-current boot, so it needs no fsync, and only a primary that has a standby needs to write it.
+period may have been replaced. `broker.runtime.last_tick` records the last tick, which only a
+primary that has a standby needs to do.
 """
-
-import contextlib
-import os
-from pathlib import Path
 
 import msgspec
 
@@ -27,25 +23,13 @@ from broker.election.phases import Phase, PhaseChangedEffect, TransitionReason
 from broker.election.standby_progress import StandbyProgressTracker
 from broker.errors import LedgerDamagedError, MeshError
 from broker.failover.state import FailoverState
-from broker.runtime.boot_id import boot_id
+from broker.runtime import last_tick
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import CALockStateChanged, RoleChanged, RosterSyncRequested
 from broker.wire.work import RenewMember, RequestApproval
-
-LAST_TICK_FILE, LAST_TICK_DIGITS = "awake", 16
-
-
-def read_downtime_ms(run: Path, now_ms: Millis) -> int | None:
-    """Return the time since the broker's last tick, or None after a reboot or if unknown."""
-    try:
-        boot, text = (run / LAST_TICK_FILE).read_text(encoding="ascii").split()
-        seen_ms = int(text)
-    except (OSError, ValueError):
-        return None
-    return now_ms - seen_ms if boot == boot_id() and seen_ms <= now_ms else None
 
 
 def can_be_replaced_as_primary(failover: FailoverState) -> bool:
@@ -58,21 +42,6 @@ def is_primary_suspected_down(failover: FailoverState) -> bool:
     """Return whether this node is a standby that no longer hears from the primary."""
     election = failover.node.election
     return election is not None and election.phase is Phase.SUSPECTING
-
-
-def write_last_tick_time_to_disk(run: Path, now_ms: Millis) -> None:
-    """Write the time of this tick to disk, so that the next start can measure the downtime.
-
-    If the write fails, the next start checks with the other nodes that this one was not replaced.
-    The record has a fixed length and is overwritten in place, because truncating the file would
-    force a disk write each time.
-    """
-    with contextlib.suppress(OSError):
-        descriptor = os.open(run / LAST_TICK_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            os.write(descriptor, f"{boot_id()} {now_ms:>{LAST_TICK_DIGITS}}".encode())
-        finally:
-            os.close(descriptor)
 
 
 LOCAL_ELECTION = "election"
@@ -110,7 +79,7 @@ def restore_election_from_saved_state(failover: FailoverState, now_ms: Millis) -
         witnesses=settings.witnesses,
         lone_pair=settings.lone_pair,
     )
-    downtime_ms = read_downtime_ms(failover.paths.broker_runtime_dir, now_ms)
+    downtime_ms = last_tick.read_downtime_ms(failover.paths.broker_runtime_dir, now_ms)
     election_class = LeasedElection if failover.ledger.is_shared else Election
     election = election_class(
         failover.node.host, config, _load_election_state(failover), now_ms, downtime_ms

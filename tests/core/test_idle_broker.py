@@ -4,10 +4,10 @@ from pathlib import Path
 
 from broker.clock import boottime_ms, wall_clock_s
 from broker.core.loop import BUSY_MS, TICK_MS, BrokerLoop
-from broker.failover.role import LAST_TICK_FILE
 from broker.node.presence import RESAVE_INTERVAL_MS
 from broker.periodic import IDLE_INTERVAL_MS_MAX
 from broker.roster.members import get_revocation_propagation
+from broker.runtime import last_tick
 from broker.wire.enrollment import CreateInvite
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
@@ -126,7 +126,7 @@ def test_last_tick_file_is_written_only_by_a_primary_that_has_a_standby(
         return [
             host
             for host, node in mesh.nodes.items()
-            if (node.broker.paths.broker_runtime_dir / LAST_TICK_FILE).exists()
+            if (node.broker.paths.broker_runtime_dir / last_tick.FILE_NAME).exists()
         ]
 
     assert list_recording_hosts() == []

@@ -4,7 +4,7 @@ import pytest
 
 from broker.clock import boottime_ms
 from broker.errors import NotPrimaryError
-from broker.failover.role import LAST_TICK_FILE
+from broker.runtime import last_tick
 from broker.wire.base import Ack
 from broker.wire.enrollment import CreateInvite, InviteListView, InviteView, ListInvites
 from broker.wire.ids import Service
@@ -27,7 +27,7 @@ def restart_node_after_power_failure(node: InProcessNode, *, locked: bool = Fals
     """Restart a node as after a power failure; with `locked`, its CA key needs a passphrase."""
 
     def remove_volatile_files() -> None:
-        (node.broker.paths.run / LAST_TICK_FILE).unlink(missing_ok=True)
+        (node.broker.paths.run / last_tick.FILE_NAME).unlink(missing_ok=True)
         if locked:
             node.broker.paths.ca_unlock_secret_file.unlink(missing_ok=True)
 

@@ -1,8 +1,9 @@
-"""Heap sharing on a real node: what `doctor` reports, and turning it off."""
+"""The memory that a real node's processes share, what `doctor` reports, and turning it off."""
 
 import json
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -48,3 +49,16 @@ def test_doctor_reports_sharing_until_the_node_restarts_without_it(node: RealNod
     node.certmesh("restart")
     assert node.read_supervisord_pid() != supervisord
     assert get_memory_finding(node)["state"] == "skip"
+
+
+def test_only_the_broker_inherits_the_page_with_its_last_tick(node: RealNode) -> None:
+    """A worker that could write the page could hide the broker's downtime."""
+
+    def list_shared_anonymous_inodes(pid: int) -> list[str]:
+        mappings = (line.split() for line in Path(f"/proc/{pid}/maps").read_text().splitlines())
+        return [fields[4] for fields in mappings if "/dev/zero" in fields]
+
+    (page,) = list_shared_anonymous_inodes(node.read_supervisord_pid())
+    pids = node.get_program_pids()
+    holders = [name for name, pid in pids.items() if page in list_shared_anonymous_inodes(pid)]
+    assert holders == ["broker"]

@@ -11,6 +11,7 @@ from functools import partial
 
 from supervisor import supervisord
 
+from broker.runtime import last_tick
 from broker.runtime.heap_sharing import HeapSharing
 from workers.shared.supervisord import heap
 from workers.shared.supervisord.preload import (
@@ -31,6 +32,7 @@ def main() -> None:
     sharing = heap.freeze_existing_objects(share=share and bool(preloaded.programs))
     if share and not preloaded.programs:
         sharing = HeapSharing.NOT_PRELOADED
+    last_tick.shared_page.map()
     supervisord.ServerOptions = partial(PreloadingServerOptions, preloaded, sharing)
     supervisord.main()
 

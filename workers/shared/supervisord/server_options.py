@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from supervisor.options import ServerOptions
 
+from broker.runtime import last_tick
 from broker.runtime.heap_sharing import RPC_NAMESPACE, HeapSharing
 from workers.shared.supervisord import heap
 from workers.shared.supervisord.child import (
@@ -52,5 +53,7 @@ class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # superviso
         module = parse_python_dash_m_module_name(filename, argv)
         is_preloaded = self._is_preload_current and module in self._preloaded.programs
         if is_preloaded and has_same_python_env(env):
+            if module != "broker":
+                last_tick.shared_page.unmap()
             run_in_process(module, argv, env)
         super().execve(filename, argv, env)
