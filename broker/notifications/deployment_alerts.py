@@ -16,7 +16,7 @@ from broker.node.state import NodeState
 from broker.notifications.logic import alerts
 from broker.notifications.outbox import is_notification_enabled_for_event
 from broker.notifications.state import NotificationState
-from broker.roster.deployments import list_services
+from broker.roster.deployments import judge_report, list_services
 from broker.units import UnixSeconds
 from broker.wire.deployments import Deployment
 from broker.wire.notifications import NoticeEvent
@@ -86,12 +86,11 @@ def _evaluate(
     report = node.deployments.find_report(member_id, entry.name)
     assert report is not None
     events: list[NoticeEvent] = ["member.expired"] if entry.state == "expired" else []
-    if report.step == "issue":
-        events.append("renewal.failed")
-    elif report.state == "stale":
+    state = judge_report(report)
+    if state == "failed":
+        events.append("renewal.failed" if report.step == "issue" else "hook.failed")
+    elif state == "stale":
         events.append("served.mismatch")
-    elif report.state == "failed" or report.step:
-        events.append("hook.failed")
     text = f"the {entry.step} step failed: {entry.detail}" if entry.step else entry.detail
     detail = alerts.sanitize_line(text, alerts.DETAIL_LENGTH_MAX)
     about = alerts.format_service_subject(member_id, entry.name)

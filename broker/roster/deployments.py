@@ -211,13 +211,25 @@ def _describe_host_failure(member: MemberListEntry, now: UnixSeconds) -> str:
     return f"{member.host} serves an old certificate ({detail})"
 
 
+def judge_report(report: DeploymentReport) -> DeploymentState:
+    """Return the state of a service, apart from expiry.
+
+    A report gives the result of the last deployment, and adds a detail for anything else that is
+    wrong. A service that has no certificate yet, or that has not loaded its first, is only waiting.
+    """
+    if not report.detail or report.state in {"failed", "stale"}:
+        return report.state
+    is_new = report.state == "unknown" and report.step == "issue"
+    is_not_started = report.state == "installed" and report.step in {"reload", "probe"}
+    if is_new or is_not_started or not report.step:
+        return "waiting"
+    return "stale" if report.step == "probe" else "failed"
+
+
 def _describe_service(host: str, report: DeploymentReport, now: UnixSeconds) -> Deployment:
-    state: DeploymentState = report.state
-    if report.not_after is not None and report.not_after <= now:
-        state = "expired"
-    elif report.detail and state in {"unknown", "installed"} and not report.step:
-        state = "waiting"
-    problem = _describe_service_problem(report, state, now)
+    is_expired = report.not_after is not None and report.not_after <= now
+    state: DeploymentState = "expired" if is_expired else judge_report(report)
+    problem = _describe_service_problem(report, now)
     command = "list" if state == "waiting" else f"renew {shlex.quote(report.label)}"
     return Deployment(
         host=host,
@@ -237,20 +249,16 @@ def _describe_service(host: str, report: DeploymentReport, now: UnixSeconds) -> 
     )
 
 
-def _describe_service_problem(
-    report: DeploymentReport, state: DeploymentState, now: UnixSeconds
-) -> str:
+def _describe_service_problem(report: DeploymentReport, now: UnixSeconds) -> str:
     """Return the rest of a sentence about a service, or "" if it needs no attention."""
-    reason = f" ({truncate(report.detail, REASON_LENGTH_MAX)})" if report.detail else ""
-    if state == "waiting":
-        return f"is waiting{reason}"
-    if report.state == "stale":
-        failure = f"does not serve its new certificate{reason}"
-    elif report.step:
-        failure = f"failed at the {report.step} step{reason}"
-    else:
-        failure = f"needs attention{reason}" if reason or report.state == "failed" else ""
-    if state == "expired":
+    failure = {
+        "waiting": "is waiting",
+        "stale": "does not serve its new certificate",
+        "failed": f"failed at the {report.step} step" if report.step else "failed",
+    }.get(judge_report(report), "")
+    if report.detail:
+        failure += f" ({truncate(report.detail, REASON_LENGTH_MAX)})"
+    if report.not_after is not None and report.not_after <= now:
         expiry = f"uses a certificate that expired {format_age(report.not_after, now)}"
         return f"{failure} and {expiry}" if failure else expiry
     if failure and report.not_after is not None:

@@ -79,6 +79,22 @@ tests:
           - labels: 'ALERTS{alertname="CertmeshOldCertificateServed", alertstate="firing", host="nas", severity="warning"}'
             value: 1
 
+  - name: a failed service that two nodes report, and one that is only waiting
+    interval: 1m
+    input_series:
+      - series: 'certmesh_deployment_failing{instance="ca", host="nas", kind="service", name="wiki", state="failed", step="reload"}'
+        values: "1x10"
+      - series: 'certmesh_deployment_failing{instance="nas", host="nas", kind="service", name="wiki", state="failed", step="reload"}'
+        values: "1x10"
+      - series: 'certmesh_deployment_failing{instance="ca", host="nas", kind="service", name="db", state="waiting", step="issue"}'
+        values: "1x10"
+    promql_expr_test:
+      - expr: ALERTS{alertname="CertmeshDeploymentFailing", alertstate="firing"}
+        eval_time: 8m
+        exp_samples:
+          - labels: 'ALERTS{alertname="CertmeshDeploymentFailing", alertstate="firing", host="nas", kind="service", name="wiki", severity="warning"}'
+            value: 1
+
   - name: the primary fails and a standby later takes over
     interval: 1m
     input_series:

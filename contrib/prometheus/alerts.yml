@@ -52,6 +52,18 @@ groups:
             {{ $labels.host }} to find the failed hook, and `certmesh cert check HOST:PORT` to see
             which certificate a port serves.
 
+      - alert: CertmeshDeploymentFailing
+        # Host certificates have the rule above. A waiting service has not been in use yet.
+        expr: max by (host, kind, name) (certmesh_deployment_failing{kind!="host", state!="waiting"}) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The deployment of {{ $labels.name }} on {{ $labels.host }} is failing"
+          description: >-
+            A service or sshd does not use a current certificate. Run `certmesh status` on
+            {{ $labels.host }} to see the step that failed and the reason.
+
       - alert: CertmeshNoPrimary
         expr: max(certmesh_is_primary) == 0 or absent(certmesh_is_primary)
         for: 2m

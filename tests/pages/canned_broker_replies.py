@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from broker.errors import NotFoundError
 from broker.policy.rules import apply_policy_patch, list_changed_policy_fields
+from broker.roster.deployments import describe_host
 from broker.units import UnixSeconds
 from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.approval import (
@@ -24,6 +25,7 @@ from broker.wire.audit import AuditLogEntry, AuditView, ListAudit, VerifyAudit
 from broker.wire.authority import GetCAInfo
 from broker.wire.backup import ListBackups
 from broker.wire.base import Ack, Reply, Request
+from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,
     CreateInvite,
@@ -43,7 +45,7 @@ from broker.wire.failover import (
     StandbyListEntry,
     StandbyListView,
 )
-from broker.wire.guests import GetGuest, GuestsView, ListGuests
+from broker.wire.guests import GetGuest, GuestsView, GuestView, ListGuests
 from broker.wire.ids import Role
 from broker.wire.inventory import (
     CertificateListEntry,
@@ -85,6 +87,18 @@ from tests.pages.sample_views import make_audit_row, make_member_id
 
 HOURS = 3600
 PAST_ROWS = 1828
+SERVICES = (
+    Deployment(
+        "mail",
+        "service",
+        "postfix",
+        "served",
+        not_after=UnixSeconds(NOW + 20 * DAY_S),
+        place="/etc/postfix/tls",
+        probes=("smtp://localhost:25",),
+    ),
+    Deployment("mail", "ssh", "ssh", "served", not_after=UnixSeconds(NOW + 17 * DAY_S)),
+)
 
 
 def make_member_expiring_in(host: str, days: float, **changed: object) -> MemberListEntry:
@@ -98,6 +112,7 @@ def make_member_expiring_in(host: str, days: float, **changed: object) -> Member
         "not_after": end,
         "renew_at": UnixSeconds(end - 10 * DAY_S),
         "survives_until": end,
+        "serving_until": end,
         "last_seen_at": UnixSeconds(NOW - 4),
         "joined_at": UnixSeconds(NOW - 90 * DAY_S),
         "sans": (f"{host}.home.internal",),
@@ -165,6 +180,8 @@ class SampleMesh:
     )
     rows: list[AuditLogEntry] = field(default_factory=sample_audit_log)
     invites: list[InviteView] = field(default_factory=list)
+    guest_view: GuestView = PRINTER_VIEW
+    services: tuple[Deployment, ...] = SERVICES
     is_open: bool = True
     restarts: list[PendingProcessRestart] = field(default_factory=list)
     policy: Policy = views.POLICY
@@ -179,8 +196,9 @@ class SampleMesh:
             GetMember: self._get_member,
             GetRevocationPropagation: lambda request: self._make_revocation_reply(request.host),
             ListGuests: lambda _request: GuestsView(GUESTS, len(GUESTS)),
-            GetGuest: lambda _request: PRINTER_VIEW,
+            GetGuest: lambda _request: self.guest_view,
             ListCertificates: self._list_certificates,
+            ListDeployments: self._list_deployments,
             RevokeCertificate: lambda _request: CertificateRevocation(self.list_inventory()[0]),
             ListBackups: lambda _request: views.backups(),
             NominateStandby: lambda _request: Ack(),
@@ -236,8 +254,17 @@ class SampleMesh:
                 f"certmesh hook log, on {one.host}"
                 for one in active
                 if one.delivery == "stale"
+            )
+            + tuple(entry.warning for entry in self.services if entry.problem),
+            deployments=tuple(
+                e for e in self._list_deployments(ListDeployments()).deployments if e.problem
             ),
         )
+
+    def _list_deployments(self, request: ListDeployments) -> DeploymentsView:
+        hosts = [describe_host(one, NOW) for one in self.members if one.state != "revoked"]
+        entries = sorted((*hosts, *self.services), key=lambda entry: entry.host)
+        return DeploymentsView(tuple(e for e in entries if request.host in {"", e.host}))
 
     def _list_members(self, request: ListMembers) -> MembersView:
         active = [one for one in self.members if one.state != "revoked"]

@@ -23,6 +23,7 @@ WIDE, NARROW = (1366, 860), (390, 780)
 PAGES = (
     *("/", "/certificates", "/guests", "/processes", "/approvals", "/continuity"),
     *(
+        "/deployments",
         "/hooks",
         "/audit",
         "/settings",

@@ -50,6 +50,7 @@ PAGES = {
     "/processes": "heartbeat is slow to respond",
     "/approvals": "is waiting to join",
     "/continuity": "nas takes over",
+    "/deployments": "1 deployment needs attention",
     "/hooks": "mail failed on the last run",
     "/audit": "Audit log:",
     "/settings": "Hosts can join",
@@ -187,8 +188,8 @@ def test_restarting_the_console_process_first_warns_that_it_logs_the_user_out(pa
 
 @pytest.mark.long
 def test_hooks_page_starts_hook_test(page: Page, dashboard_server: RunningDashboard) -> None:
-    navigate_to_path(page, "/hooks")
-    expect(page.locator("#elsewhere")).to_contain_text("certmesh hook test NAME on pi-4")
+    navigate_to_path(page, "/deployments")
+    page.get_by_role("link", name="Hooks on atlas").click()
     page.get_by_role("button", name="Test mail").click()
     page.wait_for_url("**/hooks")
     assert dashboard_server.broker.received_requests(StartHookTest) == [
@@ -469,7 +470,7 @@ def test_member_dashboard_shows_local_pages_and_points_to_primary(
     dashboard_server.serve_sample_mesh(SampleMeshSeenByMember())
     navigate_to_path(page, "/")
     expect(page.locator("#self")).to_contain_text("run certmesh open on atlas")
-    assert page.locator("nav a").all_inner_texts() == ["Overview", "Processes", "Hooks"]
+    assert page.locator("nav a").all_inner_texts() == ["Overview", "Deployments", "Processes"]
     assert not page.locator("#map").count()
     navigate_to_path(page, "/certificates")
     expect(page.locator("main")).to_contain_text("certmesh open on atlas")
@@ -505,8 +506,23 @@ def test_long_hook_output_is_truncated_on_overview(
     navigate_to_path(page, "/")
     warning = page.locator(".warnings li").last
     assert len(warning.inner_text()) < 320
-    warning.get_by_role("link", name="Hooks").click()
-    page.wait_for_url("**/hooks")
+    expect(warning).to_contain_text("certmesh hook log on pi-4")
+
+
+@pytest.mark.long
+def test_failed_service_shows_on_every_page_that_lists_it(
+    page: Page, dashboard_server: RunningDashboard
+) -> None:
+    mesh = dashboard_server.mesh
+    problem = f"service printer on mail failed at the reload step ({XSS_PAYLOAD})"
+    failed = replace(mesh.services[0], name="printer", state="failed", step="reload")
+    mesh.services = (replace(failed, detail=XSS_PAYLOAD, problem=problem),)
+    mesh.guest_view = replace(mesh.guest_view, guest=replace(mesh.guest_view.guest, owner="mail"))
+    for path in ("/", "/deployments", "/members/mail", "/guests/printer"):
+        navigate_to_path(page, path)
+        expect(page.locator(".headline")).to_contain_text(problem)
+        assert "good" not in (page.locator(".headline").get_attribute("class") or "")
+    expect(page.locator("#deployments .tag.bad")).to_have_text("reload failed")
 
 
 @pytest.mark.long

@@ -45,6 +45,7 @@ from tests.mesh.notification_helpers import (
     run_notification_checks,
 )
 
+pytestmark = pytest.mark.long
 HOUR_S = 3_600
 
 
@@ -65,7 +66,8 @@ def issue(mesh: InProcessMesh, host: str = "nas", label: str = "wiki") -> Deploy
 
 
 def fail(deployed: DeploymentReport, step: Any = "reload") -> DeploymentReport:
-    state: Any = "stale" if step == "probe" else "failed"
+    # A failed request leaves the state of the last deployment as it was.
+    state: Any = {"issue": deployed.state, "probe": "stale"}.get(step, "failed")
     return replace(deployed, state=state, step=step, detail="no such unit")
 
 
@@ -102,6 +104,7 @@ def get_plan(node: InProcessNode) -> HeartbeatPlan:
     return node.ask(Service.HEARTBEAT, GetHeartbeatPlan(), HeartbeatPlan)
 
 
+@pytest.mark.smoke
 def test_each_failed_step_and_its_recovery_show_in_every_view(mesh: InProcessMesh) -> None:
     atlas, nas, deployed = mesh["atlas"], mesh["nas"], issue(mesh)
     events = {
@@ -111,12 +114,11 @@ def test_each_failed_step_and_its_recovery_show_in_every_view(mesh: InProcessMes
         "probe": "served.mismatch",
     }
     for step, event in events.items():
-        failed = fail(deployed, step)
-        report(mesh, failed)
+        report(mesh, fail(deployed, step))
         for node in (atlas, nas):
             [warning] = list_warnings(node)
             assert "no such unit" in warning
-            labels = ("nas", "service", "wiki", failed.state, step)
+            labels = ("nas", "service", "wiki", "stale" if step == "probe" else "failed", step)
             assert read_metric(node, Metric.DEPLOYMENT_FAILING) == {labels: 1}
         assert (run_doctor(atlas), run_doctor(nas)) == (["warn"], ["fail"])
         notice = list_notifications(atlas)[-1]
@@ -157,11 +159,15 @@ def test_expiry_follows_the_deployed_certificate_of_a_silent_host(mesh: InProces
 
 
 def test_waiting_service_needs_attention_but_raises_no_alert(mesh: InProcessMesh) -> None:
-    report(mesh, DeploymentReport("wiki", "unknown", detail="its names await approval"))
-    assert list_states(mesh["atlas"]) == {"wiki": "waiting"}
-    assert len(list_warnings(mesh["atlas"])) == 1
-    assert run_doctor(mesh["nas"]) == ["warn"]
-    assert list_notifications(mesh["atlas"]) == []
+    for waiting in (
+        DeploymentReport("wiki", "unknown", "issue", "its names await approval"),
+        DeploymentReport("wiki", "installed", "probe", "the port is closed"),
+    ):
+        report(mesh, waiting)
+        assert list_states(mesh["atlas"]) == {"wiki": "waiting"}
+        assert len(list_warnings(mesh["atlas"])) == 1
+        assert run_doctor(mesh["nas"]) == ["warn"]
+        assert list_notifications(mesh["atlas"]) == []
 
 
 def test_removed_service_stops_failing_without_a_recovery(mesh: InProcessMesh) -> None:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from broker.wire import roster as wire
 from broker.wire.authority import CAInfoView, GetCAInfo
+from broker.wire.deployments import DeploymentsView, ListDeployments
 from broker.wire.guests import (
     GetGuestCertificateChain,
     GuestCertificateChain,
@@ -149,7 +150,17 @@ async def _build_member_page_context(request: HTTPRequest, broker: BrokerRequest
         if is_revoked
         else None
     )
-    return {"member": view.member, "certificates": view.certificates, "reach": revocation_status}
+    listed = (
+        DeploymentsView(())
+        if is_revoked
+        else await broker.ask(ListDeployments(view.member.host), DeploymentsView)
+    )
+    return {
+        "member": view.member,
+        "certificates": view.certificates,
+        "reach": revocation_status,
+        "deployments": listed.deployments,
+    }
 
 
 CERTIFICATES = DashboardPageSpec(

@@ -1,5 +1,6 @@
 """The list of guests, and the page of a single guest."""
 
+from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments
 from broker.wire.guests import GetGuest, GuestsView, GuestView, ListGuests
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import (
@@ -26,7 +27,17 @@ async def _build_guests_page_context(request: HTTPRequest, broker: BrokerRequest
 
 async def _build_guest_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
     view = await broker.ask(validate_request(GetGuest(request.parameters["name"])), GuestView)
-    return {"view": view, "guest": view.guest}
+    return {"view": view, "guest": view.guest, "deployment": await _find_deployment(view, broker)}
+
+
+async def _find_deployment(view: GuestView, broker: BrokerRequester) -> Deployment | None:
+    """Return the deployment of a guest that is a member's service."""
+    guest = view.guest
+    if not guest.owner or guest.state != "active":
+        return None
+    listed = await broker.ask(ListDeployments(guest.owner), DeploymentsView)
+    services = (entry for entry in listed.deployments if entry.kind == "service")
+    return next((entry for entry in services if entry.name == guest.label), None)
 
 
 GUESTS = DashboardPageSpec(

@@ -1,6 +1,7 @@
 """The overview page: current health, the hosts and recent events."""
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
@@ -52,12 +53,14 @@ def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
         rows = (await broker.ask(ListAudit(limit=EVENTS_READ), AuditView)).rows
         events = build_event_feed_entries(rows, status.members)
         active = (member for member in status.members if member.state != "revoked")
+        troubled = {entry.host for entry in status.deployments if entry.problem}
         return {
             "status": status,
             "concerns": collect_health_problems(status, tick_ms),
             "headline": build_status_headline(status, tick_ms, rows),
             "successor": find_next_primary(status.standbys)[0],
-            "hosts": sorted(active, key=_host_display_sort_key)[:HOSTS_SHOWN],
+            "hosts": sorted(active, key=partial(_host_display_sort_key, troubled))[:HOSTS_SHOWN],
+            "troubled": troubled,
             "ring": compute_mesh_map_layout(status),
             "events": collapse_repeated_denials(events, status.now)[:EVENTS_SHOWN],
         }
@@ -67,12 +70,16 @@ def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
     )
 
 
-def _host_display_sort_key(member: MemberListEntry) -> tuple[bool, bool, bool, bool, str]:
+def _host_display_sort_key(
+    troubled: set[str], member: MemberListEntry
+) -> tuple[bool, bool, bool, bool, str]:
     """Sort key: the primary, the standbys, hosts with a problem, offline hosts, all others."""
     return (
         member.role != "primary",
         member.role != "standby",
-        member.delivery not in ("expired", "failed", "stale") and not member.last_error,
+        member.delivery not in ("expired", "failed", "stale")
+        and not member.last_error
+        and member.host not in troubled,
         member.state != "away",
         member.host,
     )

@@ -27,6 +27,7 @@ from workers.console.site.certificates import (
     MEMBER,
     REVOKE_CERTIFICATE,
 )
+from workers.console.site.deployments import DEPLOYMENTS
 from workers.console.site.failover import ADD_STANDBY, FAILOVER_PAGE
 from workers.console.site.forms import build_form_routes, decode_form
 from workers.console.site.guests import GUEST, GUESTS
@@ -89,6 +90,7 @@ class DashboardSite:
         self._pages = (
             build_overview_page_spec(self._tick_ms),
             CERTIFICATES,
+            DEPLOYMENTS,
             GUESTS,
             APPROVALS,
             FAILOVER_PAGE,

@@ -154,7 +154,8 @@ def _print_status(ctx: CLIContext, view: StatusView, concerns: tuple[str, ...]) 
 def _format_deployment_row(entry: Deployment, now: int) -> tuple[str, ...]:
     """Format a deployment. As in the member table, capitals mark what needs attention."""
     state: str = "on disk" if entry.state == "installed" else entry.state
-    notes = ", ".join(filter(None, (entry.step, "host is away" if entry.offline else "")))
+    step = entry.step if entry.state != "waiting" else ""
+    notes = ", ".join(filter(None, (step, "host is away" if entry.offline else "")))
     state = (state.upper() if entry.problem else state) + (f" ({notes})" if notes else "")
     left = "-" if entry.not_after is None else format_time_left(entry.not_after, now)
     return (entry.name, entry.host, state, left)
