@@ -389,6 +389,17 @@ def test_failing_ssh_host_and_expiring_user_certificate_each_cause_a_warning_and
         ]
 
 
+@pytest.mark.long
+def test_ssh_recovery_is_notified(home: Path) -> None:
+    with mesh_with_notifications(home, "cedar") as mesh:
+        certify_host(mesh, "cedar", KEY)
+        for report in (SSHHostReport("failed", "disk full"), SSHHostReport("served")):
+            report_ssh(mesh["cedar"], report)
+            mesh.run(10_000)
+        events = [("ssh.failing", "cedar"), ("renewal.recovered", "cedar")]
+        assert list_notified_events(mesh["atlas"]) == events
+
+
 def test_revoked_ssh_serial_is_dropped_after_expiry_but_revoked_key_is_kept(
     make_mesh: MakeMesh,
 ) -> None:
