@@ -49,6 +49,7 @@ from broker.roster import (
 )
 from broker.ssh import authority as ssh_authority
 from broker.ssh import hosts as ssh_hosts
+from broker.ssh import revocation as ssh_revocation
 from broker.ssh import users as ssh_users
 from broker.status import compliance, metrics
 from broker.status import node as status_node
@@ -87,6 +88,7 @@ HANDLERS = collect_declared_handlers(
     service_certs,
     ssh_authority,
     ssh_hosts,
+    ssh_revocation,
     ssh_users,
     guest_downloads,
     bundle,

@@ -43,7 +43,7 @@ from broker.roster.heartbeat import prune_departed_members
 from broker.runtime import last_tick
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from broker.ssh.authority import publish_ssh_keys_of_next_ca
+from broker.ssh.authority import update_published_ssh_ca_keys
 from broker.status.metrics import count_next_page_of_members
 from broker.status.unreadable_ledger_status import refresh_ca_outage_tolerance_cache
 from broker.subsystems import Subsystems
@@ -175,7 +175,7 @@ class PeriodicTasks:
         cancel_rollback_recovery_if_superseded(subsystems.failover, batch, now_ms)
         resume_as_primary_if_poll_allows(subsystems.failover, batch, now_ms)
         start_backup_if_due(subsystems.backups, now_ms, now)
-        publish_ssh_keys_of_next_ca(subsystems.roster, batch)
+        update_published_ssh_ca_keys(subsystems.roster, batch)
         retire_old_ca_if_unused(subsystems.authority, batch, now_ms, now)
         record_persistent_head_mismatches(subsystems.audit, batch, now_ms)
         start_archiving_if_due(subsystems.audit, now_ms, now)

@@ -221,6 +221,7 @@ ANSWERS: dict[str, Shape] = {
     "ssh-sign": (ssh.SSHUserCertificate, {"file": str}),
     "ssh-list": (ssh.SSHCertificatesView, {}),
     "ssh-revoke": (ssh.SSHRevocationAnswer, {}),
+    "ssh-revoke-ca": (ssh.SSHCARevocationAnswer, {"dry_run": bool}),
     "ssh-export": (None, {"what": str, "base64": str}),
     "hook-list": (console_api.HooksView, {}),
     "hook-add": (None, {"name": str} | DRY),

@@ -12,7 +12,13 @@ from broker.core.batch import Batch
 from broker.errors import MeshError, StorageError
 from broker.ledger.rows import RolloverRow
 from broker.node.clock import is_clock_too_skewed_to_issue
-from broker.node.logic.revocations import BUNDLE_REVOKED_MAX, keep_newest_revocations
+from broker.node.logic.revocations import (
+    MEMBER_KIND,
+    OUTGROWN_LIST,
+    SERIALS_LIST,
+    get_list_limit,
+    keep_newest_revocations,
+)
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.bundle import sign_bundle
 from broker.pki.cross_sign import find_earliest_not_after
@@ -184,6 +190,15 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
     # A grossly wrong clock can make every certificate look expired, so include expired ones too.
     valid_at = 0 if is_clock_too_skewed_to_issue(node, now) else now
     revoked, outgrown = _list_revoked_and_pre_rename_serials(authority, valid_at)
+    others, incomplete = list_non_serial_revocation_ids(
+        authority.ledger, node.mesh_view.revocations.omitted, valid_at
+    )
+    members = dict.fromkeys(authority.ledger.revoked_members(), 0)
+    lists = {SERIALS_LIST: revoked, OUTGROWN_LIST: outgrown, MEMBER_KIND: members}
+    incomplete += [name for name, ids in lists.items() if len(ids) > get_list_limit(name)]
+    revoked, outgrown, members = (
+        keep_newest_revocations(ids, get_list_limit(name)) for name, ids in lists.items()
+    )
     return TrustBundleContents(
         mesh_id=mesh.mesh_id,
         pin=mesh.pin,
@@ -191,16 +206,15 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
         bundle_sequence=node.get_last_bundle_change_sequence(),
         key_holders=node.get_roster_summary().key_holders,
         revoked_serials=tuple(revoked),
-        revoked_members=tuple(authority.ledger.revoked_members())[-BUNDLE_REVOKED_MAX:],
+        revoked_members=tuple(members),
         roots=other_chain[:1],
         issuers=other_chain[1:],
         outgrown_serials=tuple(outgrown),
         serial_expiries=(*revoked.values(), *outgrown.values()),
-        other_revocations=list_non_serial_revocation_ids(
-            authority.ledger, node.mesh_view.revocations.omitted, valid_at
-        ),
+        other_revocations=others,
         ssh=build_ssh_trust_anchors_for_bundle(node),
         former_root_crls=list_former_root_crls(authority),
+        incomplete=tuple(dict.fromkeys(incomplete)),
     )
 
 
@@ -209,7 +223,7 @@ def _list_revoked_and_pre_rename_serials(
 ) -> tuple[dict[Hex, int], dict[Hex, int]]:
     """Return the revoked serials and those that a member's rename invalidated ("outgrown").
 
-    Both map serials to their expiry and keep only the newest. The revoked serials include those
+    Both map serials to their expiry with the newest last. The revoked serials include those
     that this node knows of but the journal lacks.
     """
     by_kind = authority.ledger.get_revoked_expiries_by_kind(valid_at)
@@ -220,9 +234,7 @@ def _list_revoked_and_pre_rename_serials(
     for expiries in by_kind.values():
         revoked.update(expiries)
     outgrown = {serial: at for serial, at in renamed.items() if serial not in by_kind["serial"]}
-    return keep_newest_revocations(revoked, BUNDLE_REVOKED_MAX), keep_newest_revocations(
-        outgrown, BUNDLE_REVOKED_MAX
-    )
+    return revoked, outgrown
 
 
 def get_chain_of_other_rollover_ca(row: RolloverRow, pin: Hex) -> tuple[bytes, ...]:

@@ -24,6 +24,10 @@ MISSED_HEARTBEATS_MAX = 3
 HOSTS_IN_STATUS_MAX = 200
 HOSTS_IN_ERROR_MAX = 10
 """Maximum number of hosts named in an error message; the status lists all of them."""
+OFFLINE_SSH_HOSTS_ADVICE = (
+    "start each offline SSH host and run there: sudo certmesh ssh enable; if you can log in to "
+    "them without a certificate: certmesh ca rollover finish --force"
+)
 
 
 class RolloverStep(StrEnum):
@@ -217,6 +221,16 @@ def check_rollover_can_finish(
             "; ".join(parts),
             hint=f"{prerequisite or 'retry later'}; if a host is permanently offline: certmesh "
             "member revoke HOST, certmesh standby remove HOST",
+        )
+
+
+def check_no_ssh_host_is_cut_off(offline: tuple[Host, ...]) -> None:
+    """Raise `ConflictError` if there are offline SSH hosts that do not trust the next CA."""
+    if offline:
+        raise ConflictError(
+            f"SSH on {_format_truncated_host_list(offline)} (offline) does not trust the next CA, "
+            "and would refuse its certificates",
+            hint=OFFLINE_SSH_HOSTS_ADVICE,
         )
 
 

@@ -9,6 +9,7 @@ an outdated standby gets in the way of as few revocations as possible.
 
 from collections.abc import Iterable, Mapping
 
+from broker.authority.revocation_limits import require_room
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.errors import ConflictError, CSRRejectedError
 from broker.ledger.inventory import (
@@ -25,6 +26,7 @@ from broker.units import UnixSeconds
 from broker.wire.events import BundleChanged
 from broker.wire.facts import AnyFact, CertificateRevoked, GuestRevoked, MemberRevoked, SSHRevoked
 from broker.wire.facts_revocation import KEY_COMPROMISE_REASON, is_key_compromise
+from broker.wire.ssh_formats import format_fingerprint
 from broker.wire.ssh_trust import RevokedSSHSerial, SSHUsage
 
 RECOVERY_ACTOR = "recovery"
@@ -35,11 +37,18 @@ class CannotRevokeOwnCertificateError(ConflictError):
     """The primary cannot revoke the certificate that it uses itself."""
 
 
-def record_revocation(ledger: Ledger, batch: Batch, fact: AnyFact, actor: str) -> None:
+def record_revocation(
+    ledger: Ledger, batch: Batch, fact: AnyFact, actor: str, *, may_overfill: bool = False
+) -> None:
     """Append a revocation to the journal and announce that the trust bundle has changed.
 
     If it blocks a key, the other certificates for that key are revoked too.
+
+    Raises:
+        RevocationListFullError: Hosts could not be told of it. A recovery is never refused.
     """
+    if not may_overfill and actor != RECOVERY_ACTOR:
+        require_room(ledger, fact, batch.now)
     batch.append(fact, actor)
     if isinstance(fact, MemberRevoked) and fact.cause == "revoked" and actor != RECOVERY_ACTOR:
         _revoke_ssh_host_keys(ledger, batch, fact, actor)
@@ -49,13 +58,12 @@ def record_revocation(ledger: Ledger, batch: Batch, fact: AnyFact, actor: str) -
 
 
 def _revoke_ssh_host_keys(ledger: Ledger, batch: Batch, member: MemberRevoked, actor: str) -> None:
-    """Revoke a revoked member's SSH host keys, which clients that know them would still accept.
+    """Revoke the SSH host keys that a member proved to have; clients may know any of them.
 
     A member that leaves or rejoins keeps its keys. A recovery cannot tell those cases apart, and
     finds the revoked keys in the bundle instead.
     """
-    keys = {row.key_hash: None for row in ledger.list_ssh_certificates_of_holder(member.member_id)}
-    if keys:
+    if keys := ledger.list_proven_ssh_host_keys(member.member_id):
         fact = SSHRevoked("host", member.host, member.reason, tuple(keys))
         batch.append(fact, actor, any_level=True)
 
@@ -67,12 +75,14 @@ def build_certificate_revocation_record(ledger: Ledger, row: InventoryRow, reaso
 
     Raises:
         CannotRevokeOwnCertificateError: The primary uses this certificate.
+        ConflictError: It is for a compromised SSH host key that may be another host's.
     """
     if row.kind in GUEST_KINDS:
         return GuestRevoked(row.holder_id, row.holder, reason, row.serial)
     if row.kind in SSH_KINDS:
         usage: SSHUsage = "host" if row.kind == "ssh-host" else "user"
         if is_key_compromise(reason):
+            _require_own_host_key(ledger, row)
             return SSHRevoked(usage, row.holder, reason, keys=(row.key_hash,))
         serials = (RevokedSSHSerial(row.serial, row.not_after),)
         return SSHRevoked(usage, row.holder, reason, serials=serials)
@@ -89,6 +99,17 @@ def build_certificate_revocation_record(ledger: Ledger, row: InventoryRow, reaso
     return CertificateRevoked(
         row.serial, row.not_after, reason, row.key_hash, row.holder, row.names
     )
+
+
+def _require_own_host_key(ledger: Ledger, row: InventoryRow) -> None:
+    member_id = row.holder_id.removeprefix("ssh:")
+    if row.kind == "ssh-host" and row.key_hash not in ledger.list_proven_ssh_host_keys(member_id):
+        fingerprint = format_fingerprint(row.key_hash)
+        raise ConflictError(
+            f"{row.holder} never proved that the host key {fingerprint} is its own",
+            hint=f"omit --compromised; or, if no other host uses that key: certmesh ssh revoke "
+            f"--host --key {fingerprint}",
+        )
 
 
 def build_inventory_row_for_unknown_serial(

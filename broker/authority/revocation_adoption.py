@@ -16,6 +16,7 @@ from broker.authority.revocation_kinds import (
     find_name_removals_already_in_journal,
     reapply_revocation,
 )
+from broker.authority.revocation_limits import NOUNS
 from broker.authority.revocation_memory import save_remembered_revocations
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.ledger.inventory import CertificateFilter, InventoryRow
@@ -89,6 +90,9 @@ def apply_revocations_from_evidence(
     repeated = find_name_removals_already_in_journal(ledger, added, revocations.REMEMBERED_MAX)
     if unrecorded := len(added - repeated):
         descriptions.append(f"{unrecorded} other item(s) that this ledger cannot record")
+    if any(descriptions) and evidence.incomplete:
+        nouns = ", ".join(sorted(NOUNS.get(name, name) for name in evidence.incomplete))
+        descriptions.insert(0, f"not all {nouns} (the trust bundle was full; check them yourself)")
     updated = revocations.RememberedRevocations(
         omitted=revocations.keep_newest_revocations(omitted),
         departed=revocations.select_expired_revocations(memory.departed, now),

@@ -8,7 +8,6 @@ import hashlib
 import re
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from itertools import filterfalse
 from typing import NamedTuple, get_args
 
 from broker.authority import ssh_trust
@@ -17,8 +16,8 @@ from broker.core.batch import Batch
 from broker.ledger.inventory import GUEST_KINDS, CertificateFilter
 from broker.ledger.ledger import Ledger
 from broker.node.logic.revocations import (
-    BUNDLE_OTHERS_MAX,
     MEMBER_KIND,
+    get_list_limit,
     make_key,
     parse_revocation_key_expiry,
 )
@@ -45,7 +44,7 @@ class RevocationKind(NamedTuple):
     """How to list and to reapply one kind of revocation.
 
     Attributes:
-        list_ids: Given a limit, returns the IDs of the newest revocations, newest first.
+        list_ids: Given a limit, returns that many IDs, starting with those that a bundle must keep.
         plan: Given an ID and a reason, returns what revokes it, or None if the ledger does not know
             the ID or has revoked it already.
     """
@@ -168,6 +167,16 @@ def _plan_reapplying_ssh_revocation(
     return Reapplication(fact, f"SSH {usage} certificate {fact.serials[0].serial}")
 
 
+def _plan_reapplying_ssh_label_revocation(
+    ledger: Ledger, identifier: str, reason: str
+) -> Reapplication | None:
+    parsed = ssh_trust.parse_label_id(identifier)
+    if parsed is None or ledger.has_ssh_label_revocation(*parsed):
+        return None
+    fact = facts.SSHLabelRevoked(*parsed, reason, recovered=True)
+    return Reapplication(fact, f"SSH user {fact.label}")
+
+
 KINDS: Mapping[str, RevocationKind] = {
     MEMBER_KIND: RevocationKind(Ledger.list_revoked_member_ids, _plan_reapplying_member_revocation),
     "guest": RevocationKind(Ledger.list_revoked_guest_ids, _plan_reapplying_guest_revocation),
@@ -177,6 +186,9 @@ KINDS: Mapping[str, RevocationKind] = {
     ),
     "key": RevocationKind(Ledger.list_compromised_key_hashes, _plan_reapplying_key_compromise),
     "token": RevocationKind(Ledger.list_revoked_token_ids, _plan_reapplying_token_revocation),
+    "ssh-user-label": RevocationKind(
+        ssh_trust.list_revoked_label_ids, _plan_reapplying_ssh_label_revocation
+    ),
     **{
         f"ssh-{usage}-{what}": RevocationKind(
             partial(list_ids, usage), partial(_plan_reapplying_ssh_revocation, usage)
@@ -193,26 +205,31 @@ KINDS: Mapping[str, RevocationKind] = {
 
 def list_non_serial_revocation_ids(
     ledger: Ledger, inherited: Iterable[str], valid_at: int
-) -> tuple[str, ...]:
+) -> tuple[tuple[str, ...], list[str]]:
     """Return the `kind:ID` strings for a trust bundle's revocations other than X.509 serials.
 
-    They fill `other_revocations`. `inherited` lists those that the journal lacks.
+    They fill `other_revocations`. `inherited` lists those that the journal lacks. The second
+    result names the lists that were cut.
 
     The journal's own members are left out, because a bundle has a field for them.
     """
     inherited_by_kind: dict[str, list[str]] = {}
     for key in inherited:
         inherited_by_kind.setdefault(key.partition(":")[0], []).append(key)
-    keys: list[str] = []
+    keys, incomplete = list[str](), list[str]()
     for name, kind in KINDS.items():
-        ids = () if name == MEMBER_KIND else kind.list_ids(ledger, BUNDLE_OTHERS_MAX)
-        prefix = make_key(name, "")
-        newest_first = [prefix + one for one in ids] + inherited_by_kind.get(name, [])
-        keys += newest_first[:BUNDLE_OTHERS_MAX]
-    expired = {
-        key for key in keys if "@" in key and 0 < parse_revocation_key_expiry(key) < valid_at
-    }
-    return tuple(filterfalse(expired.__contains__, dict.fromkeys(keys)))
+        limit, prefix = get_list_limit(name), make_key(name, "")
+        ids = () if name == MEMBER_KIND else kind.list_ids(ledger, limit + 1)
+        candidates = dict.fromkeys([prefix + one for one in ids] + inherited_by_kind.get(name, []))
+        live = [
+            k
+            for k in candidates
+            if "@" not in k or not 0 < parse_revocation_key_expiry(k) < valid_at
+        ]
+        keys += live[:limit]
+        if len(live) > limit:
+            incomplete.append(name)
+    return tuple(keys), incomplete
 
 
 def reapply_revocation(ledger: Ledger, batch: Batch, key: str, reason: str) -> str:

@@ -159,5 +159,5 @@ def discard_acknowledged_revocation_proof(
     bundle = node.mesh_view.bundle
     adopted_in = (answer.term, answer.bundle_sequence)
     if bundle is not None and (bundle.head.term, bundle.bundle_sequence) == adopted_in:
-        memory = revocations.forget_revocation_proof(node.mesh_view.revocations, proof)
+        memory = revocations.forget_revocation_proof(node.mesh_view.revocations, proof, bundle)
         save_remembered_revocations(node, batch, memory)

@@ -34,8 +34,10 @@ from broker.authority.rollover_readiness import (
     list_standbys_without_next_ca_key,
 )
 from broker.authority.ssh_rollover import (
+    describe_old_ssh_ca,
     format_rollover_advice_for_ssh_hosts,
-    list_ssh_users_and_hosts_on_old_ca,
+    list_holders_relying_on_ca,
+    list_offline_ssh_hosts_lacking_next_ca,
 )
 from broker.authority.state import AuthorityState
 from broker.authority.trust import sync_trusted_roots_and_notify_workers
@@ -165,7 +167,8 @@ def finish_rollover(
     endpoint. They are revoked, and the reply reports how many.
 
     Raises:
-        ConflictError: An online member lacks the next root, or a key holder lacks the next key.
+        ConflictError: An online member lacks the next root, a key holder lacks the next key, or an
+            offline SSH host does not trust the next CA.
     """
     authority.node.require_active_primary_role()
     authority.get_unlocked_issuer_or_raise()
@@ -183,6 +186,10 @@ def finish_rollover(
         lacking,
         advice or format_rollover_advice_for_ssh_hosts(authority, row, readiness),
     )
+    if not request.force:
+        phases.check_no_ssh_host_is_cut_off(
+            list_offline_ssh_hosts_lacking_next_ca(authority.node, row, readiness, caller.now)
+        )
     rows = authority.ledger.invites(INVITES_MAX)
     invites = tuple(
         row.invite_id for row in rows if row.state == "open" and row.expires_at > caller.now
@@ -249,7 +256,7 @@ def retire_old_ca_if_unused(
     if not trust.scan_cursor and (
         authority.ledger.find_host_with_cert_issued_before(row.switched_sequence, now)
         or format_guests_on_old_ca(authority, row, now)
-        or list_ssh_users_and_hosts_on_old_ca(authority, row, now)
+        or list_holders_relying_on_ca(authority.node, row.retiring_pin, now)
     ):
         return
     has_old_certificates, trust.scan_cursor = find_member_on_old_ca(
@@ -398,10 +405,11 @@ def _build_rollover_view(
         if row.phase == "trusting" and authority.node.is_active_primary
         else ()
     )
+    ssh_away = list_offline_ssh_hosts_lacking_next_ca(authority.node, row, readiness, now)
     progress = (
         explain_why_old_ca_is_not_retired(authority, row, now)
         if row.phase == "switched"
-        else _describe_rollover_progress(authority, row, readiness, lacking)
+        else _describe_rollover_progress(authority, row, readiness, lacking, ssh_away)
     )
     return RolloverView(
         phase=_get_rollover_phase(authority),
@@ -415,6 +423,8 @@ def _build_rollover_view(
         standbys_lacking=lacking,
         detail=detail or progress,
         outside=_describe_impact_on_external_clients(authority, row),
+        ssh_away=ssh_away[: phases.HOSTS_IN_STATUS_MAX],
+        ssh=describe_old_ssh_ca(authority.node, row),
     )
 
 
@@ -434,6 +444,7 @@ def _describe_rollover_progress(
     row: RolloverRow,
     readiness: RolloverReadiness,
     lacking: tuple[Host, ...],
+    ssh_away: tuple[Host, ...],
 ) -> Text:
     if authority.node.is_active_primary and not has_ca_key(authority, row.pin):
         return (
@@ -451,4 +462,5 @@ def _describe_rollover_progress(
             "members receive the next root with the next bundle, and their services at the next "
             "renewal"
         )
-    return "all online members trust the next root: certmesh ca rollover finish"
+    is_ready = "all online members trust the next root: certmesh ca rollover finish"
+    return phases.OFFLINE_SSH_HOSTS_ADVICE if ssh_away else is_ready

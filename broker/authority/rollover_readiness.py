@@ -8,7 +8,7 @@ from broker.authority import logic
 from broker.authority.machine_key import find_standbys_with_unverified_key
 from broker.authority.ssh_rollover import (
     does_member_ssh_config_trust_ca,
-    list_ssh_users_and_hosts_on_old_ca,
+    list_holders_relying_on_ca,
 )
 from broker.authority.state import AuthorityState
 from broker.authority.trust import get_locally_trusted_root_fingerprints
@@ -162,7 +162,7 @@ def explain_why_old_ca_is_not_retired(
             f"the old CA stays trusted while these guests use its certificates: {guests}; renew "
             "them: certmesh guest list"
         )
-    if labels := list_ssh_users_and_hosts_on_old_ca(authority, row, now):
+    if labels := list_holders_relying_on_ca(authority.node, row.retiring_pin, now):
         return (
             "the old CA stays trusted while its SSH certificates are in use "
             f"({', '.join(labels[:GUESTS_LISTED_MAX])}); sign users' keys again: certmesh ssh sign"

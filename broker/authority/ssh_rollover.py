@@ -3,11 +3,12 @@
 from itertools import islice
 
 from broker.authority.logic import RolloverReadiness
+from broker.authority.ssh_trust import is_ssh_ca_key_revoked
 from broker.authority.state import AuthorityState
 from broker.ledger.rows import RolloverRow
 from broker.ledger.ssh import SSHCertificateRow
 from broker.node.state import NodeState
-from broker.wire.ssh_trust import SSHHostReport
+from broker.wire.ssh_trust import SSHHostReport, SSHUsage
 
 HOSTS_LISTED_MAX = 3
 
@@ -42,16 +43,52 @@ def format_rollover_advice_for_ssh_hosts(
     )
 
 
-def list_ssh_users_and_hosts_on_old_ca(
-    authority: AuthorityState, row: RolloverRow, now: int
-) -> list[str]:
-    """Return the users and hosts that would be refused if hosts stopped trusting the old CA."""
-    rows = authority.ledger.list_valid_ssh_certificates(row.retiring_pin, now)
-    return list(
-        dict.fromkeys(
-            row.label for row in rows if _may_ssh_certificate_be_in_use(authority.node, row)
-        )
+def list_offline_ssh_hosts_lacking_next_ca(
+    node: NodeState, row: RolloverRow, readiness: RolloverReadiness, now: int
+) -> tuple[str, ...]:
+    """Return the offline hosts that a switch to the next CA would cut off.
+
+    Unlike the X.509 roots, they cannot catch up by themselves: only root can change SSH trust. A
+    host that has a certificate but was never heard from, as after a restore, counts too.
+    """
+    if row.phase != "trusting" or not readiness.offline_not_ready:
+        return ()
+    offline = set(readiness.offline_not_ready)
+    return tuple(
+        host
+        for member_id, host in node.ledger.list_active_member_ids_and_hosts()
+        if host in offline and not _is_ready_for_ca(node, member_id, row.pin, now)
     )
+
+
+def _is_ready_for_ca(node: NodeState, member_id: str, pin: str, now: int) -> bool:
+    if node.presence.get(member_id) is not None:
+        return does_member_ssh_config_trust_ca(node, member_id, pin)
+    return not any(r.is_valid(now) for r in node.ledger.list_ssh_certificates_of_holder(member_id))
+
+
+def describe_old_ssh_ca(node: NodeState, row: RolloverRow) -> str:
+    """After the switch, say how to end the old SSH CA's access; "" if it has none."""
+    ledger, pin = node.ledger, row.retiring_pin
+    if row.phase != "switched" or pin not in ledger.list_ssh_authorities():
+        return ""
+    if is_ssh_ca_key_revoked(ledger, pin, "host"):
+        return ""
+    return (
+        "hosts still accept the old SSH CA; sign users' keys again, then end its access: certmesh "
+        "ssh revoke-ca"
+    )
+
+
+def list_holders_relying_on_ca(
+    node: NodeState, pin: str, now: int, usage: SSHUsage | None = None
+) -> list[str]:
+    """Return the users and hosts that would be refused if the SSH CA `pin` were not trusted."""
+    rows = node.ledger.list_valid_ssh_certificates(pin, now)
+    in_use = (
+        r for r in rows if usage in {None, r.usage} and _may_ssh_certificate_be_in_use(node, r)
+    )
+    return list(dict.fromkeys(row.label for row in in_use))
 
 
 def _may_ssh_certificate_be_in_use(node: NodeState, row: SSHCertificateRow) -> bool:

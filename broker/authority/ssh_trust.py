@@ -1,21 +1,29 @@
 """Write SSH data into a trust bundle, and read it back.
 
 Revocations travel in `other_revocations`, so nodes keep those that a later bundle drops and prove
-them to the primary. Their forms are `ssh-USAGE-key:HASH` and `ssh-USAGE-cert:SERIAL@EXPIRY`.
+them to the primary. Their forms are `ssh-USAGE-key:HASH`, `ssh-USAGE-cert:SERIAL@EXPIRY` and
+`ssh-user-label:LABEL:LAST_SERIAL`. Each revoked member's key ID is on the host KRL as well.
 """
 
 import re
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from broker.ledger.ledger import Ledger
+from broker.node.logic.revocations import MEMBER_KIND
 from broker.node.state import NodeState
+from broker.pki import ssh_identities
 from broker.units import UnixSeconds
 from broker.wire.facts_ssh import SSHRevoked
 from broker.wire.roster import TrustBundleContents
+from broker.wire.ssh import NAME_PATTERN
+from broker.wire.ssh_formats import hash_ca_key
 from broker.wire.ssh_trust import RevokedSSHSerial, SSHAnchors, SSHRevocations, SSHTrust, SSHUsage
 
 _KEY = re.compile(r"[0-9a-f]{64}")
 _CERTIFICATE = re.compile(r"([0-9a-f]{16})@([0-9]{1,12})")
+_LABEL = re.compile(rf"({NAME_PATTERN}):([89a-f][0-9a-f]{{15}})")
 
 
 def build_ssh_trust_anchors_for_bundle(node: NodeState) -> SSHAnchors | None:
@@ -24,12 +32,44 @@ def build_ssh_trust_anchors_for_bundle(node: NodeState) -> SSHAnchors | None:
         return None
     mesh, rollover = node.require_active_primary_role(), node.rollover()
     pins = (mesh.pin,) if rollover is None else (rollover.retiring_pin, rollover.pin)
-    authorities = tuple(published[pin] for pin in pins if pin in published)
+    authorities = tuple(
+        published[pin]
+        for pin in pins
+        if pin in published and (pin == mesh.pin or not has_ssh_ca_ended(node.ledger, pin))
+    )
     return SSHAnchors(authorities, mesh.policy.names, mesh.policy.networks)
 
 
+def is_ssh_ca_key_revoked(ledger: Ledger, pin: str, usage: SSHUsage) -> bool:
+    ca = ledger.list_ssh_authorities().get(pin)
+    if ca is None:
+        return False
+    return ledger.is_ssh_key_revoked(
+        usage, hash_ca_key(ca.host_ca if usage == "host" else ca.user_ca)
+    )
+
+
+def has_ssh_ca_ended(ledger: Ledger, pin: str) -> bool:
+    """Return whether hosts need no longer trust either SSH key of a replaced CA."""
+    return ledger.is_ssh_authority_retired(pin) or is_ssh_ca_key_revoked(ledger, pin, "host")
+
+
 def list_revoked_key_ids(usage: SSHUsage, ledger: Ledger, limit: int) -> list[str]:
-    return list(ledger.list_ssh_revocations(usage, 0).keys[::-1][:limit])
+    """Return revoked CA keys and then the oldest others, so that a full list readmits nobody."""
+    authorities = ledger.list_ssh_authorities().values()
+    ca_keys = {hash_ca_key(key) for ca in authorities for key in (ca.host_ca, ca.user_ca)}
+    keys = ledger.list_ssh_revocations(usage, 0).keys
+    return sorted(keys, key=lambda key: key not in ca_keys)[:limit]
+
+
+def list_revoked_label_ids(ledger: Ledger, limit: int) -> list[str]:
+    """Return `label:last_serial` for the oldest `limit` revocations of labels."""
+    return [f"{row.label}:{row.last_serial}" for row in ledger.list_ssh_label_revocations()[:limit]]
+
+
+def parse_label_id(identifier: str) -> tuple[str, str] | None:
+    match = _LABEL.fullmatch(identifier)
+    return None if match is None else (match[1], match[2])
 
 
 def list_revoked_certificate_ids(usage: SSHUsage, ledger: Ledger, limit: int) -> list[str]:
@@ -42,8 +82,10 @@ def build_ssh_revocation_record_if_missing(
     usage: SSHUsage, ledger: Ledger, identifier: str, reason: str
 ) -> SSHRevoked | None:
     """Return the record that repeats a lost SSH revocation, or None if the ledger has it."""
-    parsed, listed = _parse_ssh_revocation_ids([identifier]), ledger.list_ssh_revocations(usage, 0)
-    if set(parsed.keys) <= set(listed.keys) and set(parsed.serials) <= set(listed.serials):
+    parsed = _parse_ssh_revocation_ids([identifier])
+    if all(ledger.is_ssh_key_revoked(usage, key) for key in parsed.keys) and all(
+        ledger.is_ssh_serial_listed(usage, entry.serial) for entry in parsed.serials
+    ):
         return None
     return SSHRevoked(usage, "", reason, parsed.keys, parsed.serials)
 
@@ -53,11 +95,20 @@ def get_ssh_ca_keys_and_revocations(
 ) -> SSHTrust:
     """Return a trust bundle's SSH CA keys and revocations, plus remembered ones that it omits."""
     keys = (*node.mesh_view.revocations.omitted, *(bundle.other_revocations if bundle else ()))
-    hosts, users = (
-        _parse_ssh_revocation_ids(
-            key.partition(":")[2] for key in keys if key.startswith(f"ssh-{usage}-")
-        )
-        for usage in ("host", "user")
+
+    def list_ids(prefix: str) -> list[str]:
+        return [key.partition(":")[2] for key in keys if key.startswith(prefix)]
+
+    members = {*list_ids(f"{MEMBER_KIND}:"), *(bundle.revoked_members if bundle else ())}
+    hosts = replace(
+        _parse_ssh_revocation_ids(list_ids("ssh-host-")),
+        key_ids=tuple(map(ssh_identities.make_host_key_id, sorted(members))),
+    )
+    labels = dict(sorted(filter(None, map(parse_label_id, list_ids("ssh-user-label:")))))
+    users = replace(
+        _parse_ssh_revocation_ids(list_ids("ssh-user-")),
+        key_ids=tuple(labels),
+        ranges=tuple(map(ssh_identities.get_revoked_range, labels.values())),
     )
     return SSHTrust(bundle.ssh if bundle and bundle.ssh else SSHAnchors(), hosts, users)
 

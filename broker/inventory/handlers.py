@@ -13,6 +13,7 @@ from broker.authority.revocation import (
     format_revocation_reason,
     record_revocation,
 )
+from broker.authority.revocation_limits import require_room
 from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.authority.state import AuthorityState
 from broker.authority.trust import list_trusted_issuing_certs
@@ -135,9 +136,10 @@ def revoke_certificate(
     ledger = authority.ledger
     reason = format_revocation_reason(request.reason, compromised=request.compromised)
     row = _find_or_build_inventory_row(authority, request, caller.now)
-    if row.kind == "ssh-user" and request.operator.startswith("token:"):
+    if row.kind == "ssh-user" and request.by_token_or_session:
         raise ForbiddenError(
-            "an API token cannot revoke SSH access", hint=f"certmesh ssh revoke {row.holder}"
+            "an API token or a dashboard session cannot revoke SSH access",
+            hint=f"certmesh ssh revoke {row.holder}",
         )
     same_key: list[InventoryRow] = []
     if is_key_compromise(reason) and not ledger.is_key_compromised(row.key_hash):
@@ -155,6 +157,8 @@ def revoke_certificate(
     ]
     for fact in (*facts, *implied):
         require_replicable(authority.node, fact)
+    for fact in facts:
+        require_room(ledger, fact, caller.now)
     if not request.dry_run:
         for fact in facts:
             record_revocation(ledger, batch, fact, request.operator)

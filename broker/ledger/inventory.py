@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from broker.ledger.sql_common import decode_string_list_column
-from broker.ledger.ssh import CERTIFICATES_WITH_REVOCATIONS, REVOKED_AT
+from broker.ledger.ssh import CERTIFICATES_WITH_REVOCATIONS, REVOCATION_REASON, REVOKED_AT
 from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
 from broker.wire.inventory import get_renewal_method
@@ -41,7 +41,7 @@ SOURCES: dict[tuple[str, ...], str] = {
     SSH_KINDS: f"""SELECT c.serial, 'ssh-' || c.usage AS kind, 'ssh:' || c.holder_id AS holder_id,
             c.label AS holder, c.key_hash, c.names, c.not_before, c.not_after,
             CASE WHEN c.usage = 'host' THEN 'member' ELSE 'manual' END AS way, c.is_current,
-            {REVOKED_AT} AS revoked_at, coalesce(k.reason, s.reason, m.reason, '') AS reason,
+            {REVOKED_AT} AS revoked_at, {REVOCATION_REASON} AS reason,
             c.sequence
         FROM {CERTIFICATES_WITH_REVOCATIONS}""",  # noqa: S608 (constant SQL)
     ("unknown",): """SELECT r.serial, 'unknown' AS kind, '' AS holder_id, r.holder, r.key_hash,

@@ -3,11 +3,15 @@
 Each list has the newest `limit` revocations, newest first.
 """
 
+from collections.abc import Collection
+
 from broker.ledger.transactions import Store
 
 _GUESTS = """SELECT guest_id FROM guests WHERE revoked_at IS NOT NULL
     ORDER BY revoked_at DESC, sequence DESC LIMIT ?"""
-_ACCOUNTS = "SELECT account_id FROM acme_accounts WHERE ended <> 0 ORDER BY sequence DESC LIMIT ?"
+_ACCOUNTS = """SELECT a.account_id FROM acme_accounts a WHERE a.ended <> 0
+    ORDER BY coalesce((SELECT max(h.sequence) FROM holder_changes h
+        WHERE h.holder_id = a.account_id), a.sequence) DESC LIMIT ?"""
 _MEMBERS = "SELECT member_id FROM revocations ORDER BY sequence DESC LIMIT ?"
 _KEYS = "SELECT key_hash FROM compromised_keys ORDER BY revoked_at DESC, key_hash LIMIT ?"
 _NAMES = """SELECT guest_id, name, at FROM guest_name_changes WHERE removed = 1
@@ -15,6 +19,9 @@ _NAMES = """SELECT guest_id, name, at FROM guest_name_changes WHERE removed = 1
 _GRANTED_AFTER = """SELECT 1 FROM guest_name_changes
     WHERE guest_id = ? AND name = ? AND at > ? AND removed = 0 LIMIT 1"""
 _TOKENS = "SELECT token_id FROM token_revocations ORDER BY sequence DESC LIMIT ?"
+_EVENTS_SINCE_BACKUP = """SELECT event, count(*) FROM journal WHERE sequence > coalesce((
+        SELECT sequence FROM journal WHERE event = 'backup.created' ORDER BY sequence DESC LIMIT 1
+    ), 0) GROUP BY event"""
 
 
 class RevocationQueries(Store):
@@ -43,6 +50,11 @@ class RevocationQueries(Store):
     def get_last_restore_or_rollback_time(self) -> int:
         """Return when a primary last resumed after a restore or a rollback, or 0 if none has."""
         return self._fetch_int("SELECT coalesce(max(recovered_at), 0) FROM promotions")
+
+    def count_events_since_last_backup(self, events: Collection[str]) -> int:
+        """Count the journal rows of these kinds, and all merged ones, since the last backup."""
+        counts = self._fetch_all(_EVENTS_SINCE_BACKUP)
+        return sum(count for event, count in counts if event in events or event == "merge.adopted")
 
     def _fetch_ids(self, statement: str, limit: int) -> list[str]:
         return [row[0] for row in self._fetch_all(statement, (limit,))]

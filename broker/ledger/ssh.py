@@ -1,7 +1,7 @@
 """The tables of SSH CA keys, certificates and revocations.
 
-A certificate is revoked if its key, its serial or its member is. Queries work that out with joins,
-so a revocation wins in whatever order a merge applies the records.
+A certificate is revoked if its key, its serial, its label, its member or its CA key is. Queries
+work that out with joins, so a revocation wins in whatever order a merge applies the records.
 """
 
 from typing import Any, NamedTuple
@@ -19,10 +19,14 @@ from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
 from broker.wire.facts_ssh import (
     SSHAuthorityPublished,
+    SSHAuthorityRetired,
     SSHHostCertified,
+    SSHHostKeysProven,
+    SSHLabelRevoked,
     SSHRevoked,
     SSHUserCertified,
 )
+from broker.wire.ssh_formats import hash_ca_key
 from broker.wire.ssh_trust import RevokedSSHSerial, SSHAuthority, SSHRevocations, SSHUsage
 
 _INSERT_CERTIFICATE = """INSERT INTO ssh_certificates (sequence, serial, usage, holder_id, label,
@@ -37,8 +41,15 @@ _INSERT_REVOCATION = "INSERT INTO ssh_revocations VALUES (?, ?, ?, ?, ?, ?) ON C
 CERTIFICATES_WITH_REVOCATIONS = """ssh_certificates c
     LEFT JOIN ssh_revocations k ON k.usage = c.usage AND k.item = c.key_hash
     LEFT JOIN ssh_revocations s ON s.usage = c.usage AND s.item = c.serial
-    LEFT JOIN revocations m ON m.member_id = c.holder_id"""
-REVOKED_AT = "coalesce(k.at, s.at, m.revoked_at)"
+    LEFT JOIN revocations m ON m.member_id = c.holder_id
+    LEFT JOIN ssh_label_revocations l ON c.usage = 'user' AND l.label = c.label
+        AND l.last_serial = (SELECT min(e.last_serial) FROM ssh_label_revocations e
+            WHERE e.label = c.label AND e.last_serial >= c.serial)
+    LEFT JOIN ssh_authorities a ON a.pin = c.pin
+    LEFT JOIN ssh_revocations ca ON ca.usage = c.usage
+        AND ca.item = CASE WHEN c.usage = 'host' THEN a.host_hash ELSE a.user_hash END"""
+REVOKED_AT = "coalesce(k.at, s.at, m.revoked_at, l.at, ca.at)"
+REVOCATION_REASON = "coalesce(k.reason, s.reason, m.reason, l.reason, ca.reason, '')"
 _SELECT = f"""SELECT c.sequence, c.serial, c.usage, c.holder_id, c.label, c.key_hash, c.names,
     c.not_before, c.not_after, c.pin, c.is_current, {REVOKED_AT}
     FROM {CERTIFICATES_WITH_REVOCATIONS}"""  # noqa: S608 (constant SQL)
@@ -47,6 +58,21 @@ _REVOKED = """SELECT item, not_after, sequence FROM ssh_revocations
     UNION ALL SELECT c.serial, c.not_after, m.sequence FROM ssh_certificates c
         JOIN revocations m ON m.member_id = c.holder_id WHERE c.usage = ?1 AND c.not_after >= ?2
     ORDER BY 3, 1"""
+_IS_SERIAL_LISTED = """SELECT 1 FROM ssh_revocations WHERE usage = ?1 AND item = ?2
+    UNION ALL SELECT 1 FROM ssh_certificates c JOIN revocations m ON m.member_id = c.holder_id
+        WHERE c.usage = ?1 AND c.serial = ?2"""
+_LABELS = "SELECT label, last_serial, term, at FROM ssh_label_revocations"
+_KEY_OWNERS = """SELECT m.member_id, m.host FROM ssh_host_keys k
+    JOIN members m ON m.member_id = k.member_id WHERE k.key_hash = ? AND m.state = 'active'"""
+
+
+class SSHLabelRevocationRow(NamedTuple):
+    """See `SSHLabelRevoked`. `term` is 0 unless an operator asked this journal's primary for it."""
+
+    label: str
+    last_serial: str
+    term: int
+    at: int
 
 
 class SSHCertificateRow(NamedTuple):
@@ -78,9 +104,28 @@ def apply_ssh_authority_published(
     keys. The primary derives and publishes them itself.
     """
     if not ctx.adopted:
-        row = (fact.pin, fact.host_ca, fact.user_ca)
-        db.execute("INSERT INTO ssh_authorities VALUES (?, ?, ?)", row)
+        keys = (fact.host_ca, fact.user_ca)
+        row = (fact.pin, *keys, *map(hash_ca_key, keys))
+        db.execute("INSERT INTO ssh_authorities VALUES (?, ?, ?, ?, ?, 0)", row)
         mark_trust_bundle_changed(db, ctx.sequence)
+
+
+def apply_ssh_authority_retired(
+    db: Connection, fact: SSHAuthorityRetired, ctx: JournalRowContext
+) -> None:
+    """Retire a CA's SSH keys. A merged record is ignored: it rests on another primary's view."""
+    if not ctx.adopted:
+        db.execute("UPDATE ssh_authorities SET retired = 1 WHERE pin = ?", (fact.pin,))
+        mark_trust_bundle_changed(db, ctx.sequence)
+
+
+def apply_ssh_host_keys_proven(
+    db: Connection, fact: SSHHostKeysProven, _ctx: JournalRowContext
+) -> None:
+    for key in fact.keys:
+        db.execute(
+            "INSERT INTO ssh_host_keys VALUES (?, ?) ON CONFLICT DO NOTHING", (fact.member_id, key)
+        )
 
 
 def apply_ssh_certificate_issued(
@@ -120,6 +165,15 @@ def apply_ssh_revoked(db: Connection, fact: SSHRevoked, ctx: JournalRowContext) 
     mark_trust_bundle_changed(db, ctx.sequence)
 
 
+def apply_ssh_label_revoked(db: Connection, fact: SSHLabelRevoked, ctx: JournalRowContext) -> None:
+    term = 0 if ctx.adopted or fact.recovered else ctx.term
+    db.execute(
+        "INSERT INTO ssh_label_revocations VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING",
+        (fact.label, fact.last_serial, ctx.sequence, term, ctx.at, fact.reason),
+    )
+    mark_trust_bundle_changed(db, ctx.sequence)
+
+
 def mark_bundle_changed_if_ssh_in_use(db: Connection, ctx: JournalRowContext) -> None:
     """After a policy change, mark the trust bundle for re-signing if SSH is in use.
 
@@ -146,6 +200,41 @@ class SSHQueries(Store):
     def is_ssh_key_revoked(self, usage: SSHUsage, key_hash: str) -> bool:
         statement = "SELECT count(*) FROM ssh_revocations WHERE usage = ? AND item = ?"
         return bool(self._fetch_int(statement, (usage, key_hash)))
+
+    def is_ssh_serial_listed(self, usage: SSHUsage, serial: str) -> bool:
+        """Return whether `list_ssh_revocations` has this serial, or had it until it expired."""
+        return self._fetch_one(_IS_SERIAL_LISTED, (usage, serial)) is not None
+
+    def has_ssh_revocations(self) -> bool:
+        statement = "SELECT 1 FROM ssh_revocations UNION ALL SELECT 1 FROM ssh_label_revocations"
+        return self._fetch_one(f"{statement} LIMIT 1") is not None
+
+    def is_ssh_authority_retired(self, pin: str) -> bool:
+        statement = "SELECT count(*) FROM ssh_authorities WHERE pin = ? AND retired = 1"
+        return bool(self._fetch_int(statement, (pin,)))
+
+    def list_ssh_label_revocations(self) -> list[SSHLabelRevocationRow]:
+        """Return every revocation of a label, oldest first."""
+        return [
+            SSHLabelRevocationRow(*row) for row in self._fetch_all(f"{_LABELS} ORDER BY sequence")
+        ]
+
+    def get_last_ssh_label_revocation(self, label: str) -> SSHLabelRevocationRow | None:
+        """Return the revocation of this label that covers all others."""
+        row = self._fetch_one(f"{_LABELS} WHERE label = ? ORDER BY 2 DESC LIMIT 1", (label,))
+        return None if row is None else SSHLabelRevocationRow(*row)
+
+    def has_ssh_label_revocation(self, label: str, last_serial: str) -> bool:
+        statement = f"{_LABELS} WHERE label = ? AND last_serial = ?"
+        return self._fetch_one(statement, (label, last_serial)) is not None
+
+    def list_proven_ssh_host_keys(self, member_id: str) -> list[str]:
+        statement = "SELECT key_hash FROM ssh_host_keys WHERE member_id = ? ORDER BY 1"
+        return [row[0] for row in self._fetch_all(statement, (member_id,))]
+
+    def list_ssh_host_key_owners(self, key_hash: str) -> dict[str, str]:
+        """Return the host names, by ID, of the active members that proved they have this key."""
+        return dict(self._fetch_all(_KEY_OWNERS, (key_hash,)))
 
     def list_ssh_certificates_of_holder(self, holder_id: str) -> list[SSHCertificateRow]:
         """Return the certificates of a member, or of a user's key."""

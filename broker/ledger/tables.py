@@ -41,6 +41,8 @@ PROJECTION_TABLES = (
     "ssh_authorities",
     "ssh_certificates",
     "ssh_revocations",
+    "ssh_label_revocations",
+    "ssh_host_keys",
     "guests",
     "guest_revocations",
     "guest_names",
@@ -327,7 +329,10 @@ PROJECTIONS: tuple[str, ...] = (
     """CREATE TABLE ssh_authorities (
         pin TEXT PRIMARY KEY,
         host_ca TEXT NOT NULL,
-        user_ca TEXT NOT NULL
+        user_ca TEXT NOT NULL,
+        host_hash TEXT NOT NULL,
+        user_hash TEXT NOT NULL,
+        retired INTEGER NOT NULL DEFAULT 0
     ) STRICT, WITHOUT ROWID""",
     # `holder_id` is the member's ID for a host, and the key hash for a user.
     """CREATE TABLE ssh_certificates (
@@ -355,6 +360,23 @@ PROJECTIONS: tuple[str, ...] = (
         reason TEXT NOT NULL,
         PRIMARY KEY (usage, item)
     ) STRICT, WITHOUT ROWID""",
+    # `term` is 0 for a revocation that was merged or recovered.
+    """CREATE TABLE ssh_label_revocations (
+        label TEXT NOT NULL,
+        last_serial TEXT NOT NULL,
+        sequence INTEGER NOT NULL,
+        term INTEGER NOT NULL,
+        at INTEGER NOT NULL,
+        reason TEXT NOT NULL,
+        PRIMARY KEY (label, last_serial)
+    ) STRICT, WITHOUT ROWID""",
+    # The host keys that a member has proved to be its own.
+    """CREATE TABLE ssh_host_keys (
+        member_id TEXT NOT NULL,
+        key_hash TEXT NOT NULL,
+        PRIMARY KEY (member_id, key_hash)
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX ssh_host_keys_by_key ON ssh_host_keys (key_hash)",
     """CREATE TABLE guests (
         guest_id TEXT PRIMARY KEY,
         sequence INTEGER NOT NULL,

@@ -24,6 +24,7 @@ from broker.wire.expiry_dates import find_earliest_expiry
 from broker.wire.facts import MemberRevoked
 from broker.wire.ids import Service
 from broker.wire.node import MemberListEntry
+from broker.wire.ssh_formats import format_fingerprint
 
 HOSTS_MAX = 200
 """Maximum number of host names in each list of a reply."""
@@ -251,7 +252,10 @@ def _build_revocation_report(
         and member.joined_at <= restored_at
         and caller.now <= restored_at + mesh.policy.leaf_lifetime_s
     )
+    ssh_keys, unproven_ssh_keys = _list_ssh_host_keys(roster, member)
     return wire.RevocationAnswer(
+        ssh_keys=ssh_keys,
+        unproven_ssh_keys=unproven_ssh_keys,
         restored_at=restored_at if may_lack_serials else None,
         host=member.host,
         member_id=member.member_id,
@@ -267,6 +271,24 @@ def _build_revocation_report(
         standbys_durable=durable,
         lacking=enforcement.lacking,
         away=enforcement.away,
+    )
+
+
+def _list_ssh_host_keys(
+    roster: RosterState, member: MemberRow
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the fingerprints of the keys that end with a member, and of those it only claimed."""
+    ledger = roster.ledger
+    proven = ledger.list_proven_ssh_host_keys(member.member_id)
+    claimed = {row.key_hash for row in ledger.list_ssh_certificates_of_holder(member.member_id)}
+    revoked = {key for key in (*proven, *claimed) if ledger.is_ssh_key_revoked("host", key)}
+    if member.state == "active":
+        revoked.update(proven)
+    unproven = (
+        key for key in claimed - {*revoked, *proven} if not ledger.list_ssh_host_key_owners(key)
+    )
+    return tuple(sorted(map(format_fingerprint, revoked))), tuple(
+        sorted(map(format_fingerprint, unproven))
     )
 
 

@@ -6,11 +6,18 @@ from broker.authority.issue import (
     make_serial_from_random_bytes,
 )
 from broker.authority.revocation import record_revocation
-from broker.authority.ssh_trust import get_ssh_ca_keys_and_revocations
+from broker.authority.ssh_rollover import list_holders_relying_on_ca
+from broker.authority.ssh_trust import (
+    get_ssh_ca_keys_and_revocations,
+    has_ssh_ca_ended,
+    is_ssh_ca_key_revoked,
+)
 from broker.authority.trust import unlock_inactive_ca_issuer
+from broker.certfiles.ssh_proof import format_subject
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
+from broker.errors import ConflictError
 from broker.ledger.ssh import SSHCertificateRow
 from broker.node.standby_levels import (
     list_standbys_below_format_level,
@@ -22,10 +29,15 @@ from broker.pki.ssh import get_ssh_ca_public_key
 from broker.roster.state import RosterState
 from broker.wire.events import BundleChanged, WorkAvailable
 from broker.wire.fact_levels import SSH_LEVEL
-from broker.wire.facts_ssh import SSHAuthorityPublished, SSHRevoked
+from broker.wire.facts_ssh import (
+    SSHAuthorityPublished,
+    SSHAuthorityRetired,
+    SSHLabelRevoked,
+    SSHRevoked,
+)
 from broker.wire.ids import Service
 from broker.wire.ssh import GetSSHTrust, SSHTrustView
-from broker.wire.ssh_trust import RevokedSSHSerial
+from broker.wire.ssh_trust import RevokedSSHSerial, SSHAuthority, SSHUsage
 
 ACTOR = "broker"
 SERIAL_BYTES = 8
@@ -38,13 +50,15 @@ def get_ssh_trust_view(
     """Return the SSH CA keys and revocations. Any node can answer, from its verified bundle."""
     _, bundle = get_or_sign_trust_bundle(roster.authority, batch, caller.now)
     trust = get_ssh_ca_keys_and_revocations(roster.node, bundle)
+    membership = roster.node.membership
+    subject = format_subject(membership.mesh_id, roster.node.host) if membership else ""
     if bundle is None:
-        return SSHTrustView(trust, "", 0, 0)
-    return SSHTrustView(trust, bundle.pin, bundle.head.term, bundle.bundle_sequence)
+        return SSHTrustView(trust, "", 0, 0, subject)
+    return SSHTrustView(trust, bundle.pin, bundle.head.term, bundle.bundle_sequence, subject)
 
 
 def prepare_ssh_ca_for_signing(
-    roster: RosterState, batch: Batch, caller: Caller
+    roster: RosterState, batch: Batch, caller: Caller, usage: SSHUsage
 ) -> tuple[Issuer, str]:
     """Check that the CA can sign SSH certificates; return its issuer and root fingerprint.
 
@@ -53,7 +67,13 @@ def prepare_ssh_ca_for_signing(
     issuer = roster.authority.get_unlocked_issuer_or_raise()
     check_clock_accurate_enough_to_sign(roster.authority, caller)
     publish_ssh_ca_keys_in_bundle(roster, batch)
-    return issuer, compute_sha256_fingerprint(issuer.root_der)
+    pin = compute_sha256_fingerprint(issuer.root_der)
+    if is_ssh_ca_key_revoked(roster.ledger, pin, usage):
+        raise ConflictError(
+            f"the SSH {usage} CA key is revoked, so its certificates would be refused",
+            hint="replace the CA: certmesh ca rollover start, then certmesh ca rollover finish",
+        )
+    return issuer, pin
 
 
 def generate_ssh_certificate_serial(roster: RosterState) -> str:
@@ -63,18 +83,29 @@ def generate_ssh_certificate_serial(roster: RosterState) -> str:
 def publish_ssh_ca_keys_in_bundle(roster: RosterState, batch: Batch) -> None:
     """Add any missing SSH CA keys to the trust bundle. A rollover has keys for both CAs."""
     require_standbys_support_format_level(roster.node, "SSH certificates", SSH_LEVEL)
+    for ca in derive_unpublished_ssh_ca_keys(roster).values():
+        batch.append(SSHAuthorityPublished(ca.pin, ca.host_ca, ca.user_ca), ACTOR)
+        batch.publish(BundleChanged(roster.ledger.get_last_bundle_change_sequence()))
+
+
+def derive_unpublished_ssh_ca_keys(roster: RosterState) -> dict[str, SSHAuthority]:
+    """Return, by pin, the SSH keys of the unlocked CAs that the ledger does not have."""
     published, rollover = roster.ledger.list_ssh_authorities(), roster.node.rollover()
     issuers = [roster.authority.keys.issuer]
     if rollover is not None and not {rollover.pin, rollover.retiring_pin} <= published.keys():
         issuers.append(unlock_inactive_ca_issuer(roster.authority))
-    for issuer in filter(None, issuers):
-        if (pin := compute_sha256_fingerprint(issuer.root_der)) not in published:
-            keys = get_ssh_ca_public_key(issuer, "host"), get_ssh_ca_public_key(issuer, "user")
-            batch.append(SSHAuthorityPublished(pin, *keys), ACTOR)
-            batch.publish(BundleChanged(roster.ledger.get_last_bundle_change_sequence()))
+    return {
+        pin: SSHAuthority(
+            pin, get_ssh_ca_public_key(issuer, "host"), get_ssh_ca_public_key(issuer, "user")
+        )
+        for issuer in filter(None, issuers)
+        if (pin := compute_sha256_fingerprint(issuer.root_der)) not in published
+    }
 
 
-def record_ssh_revocation(roster: RosterState, batch: Batch, fact: SSHRevoked, actor: str) -> None:
+def record_ssh_revocation(
+    roster: RosterState, batch: Batch, fact: SSHRevoked | SSHLabelRevoked, actor: str
+) -> None:
     """Journal an SSH revocation, and wake the renewal worker to report it as enforced here."""
     publish_ssh_ca_keys_in_bundle(roster, batch)
     record_revocation(roster.ledger, batch, fact, actor)
@@ -91,12 +122,29 @@ def revoke_outdated_ssh_certificates(
         record_ssh_revocation(roster, batch, fact, actor)
 
 
-def publish_ssh_keys_of_next_ca(roster: RosterState, batch: Batch) -> None:
-    """During a rollover, publish the next CA's SSH keys if the mesh uses SSH."""
-    node = roster.node
-    if not node.is_active_primary or node.rollover() is None:
+def update_published_ssh_ca_keys(roster: RosterState, batch: Batch) -> None:
+    """If the mesh uses SSH, publish the keys of a next CA and retire those of a replaced one.
+
+    A ledger with SSH revocations but no keys was restored from a backup that predates them.
+    """
+    node, ledger = roster.node, roster.ledger
+    if not node.is_active_primary:
         return
-    if roster.ledger.list_ssh_authorities() and not list_standbys_below_format_level(
-        node, SSH_LEVEL
+    rollover, bundle = node.rollover(), node.mesh_view.bundle
+    if rollover is None and (bundle is None or bundle.ssh or not bundle.other_revocations):
+        return  # the usual case needs no query
+    published = ledger.list_ssh_authorities()
+    is_due = rollover is not None if published else ledger.has_ssh_revocations()
+    if not is_due or list_standbys_below_format_level(node, SSH_LEVEL):
+        return
+    publish_ssh_ca_keys_in_bundle(roster, batch)
+    if rollover is None or rollover.phase != "switched" or list_standbys_below_format_level(node):
+        return
+    pin = rollover.retiring_pin
+    if (
+        pin in published
+        and not has_ssh_ca_ended(ledger, pin)
+        and not list_holders_relying_on_ca(node, pin, batch.now)
     ):
-        publish_ssh_ca_keys_in_bundle(roster, batch)
+        batch.append(SSHAuthorityRetired(pin), ACTOR)
+        batch.publish(BundleChanged(ledger.get_last_bundle_change_sequence()))

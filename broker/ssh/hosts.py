@@ -1,8 +1,11 @@
 """Certify members' SSH host keys. The CA chooses the names and decides when renewal is due."""
 
+from contextlib import suppress
+
 from broker.authority.issue import get_dns_name_shared_by_ca_nodes
 from broker.certfiles.ssh import SSHPublicKey, parse_public_key
-from broker.core.batch import Batch
+from broker.certfiles.ssh_proof import format_subject, verify_proof
+from broker.core.batch import Batch, StandbyTooOldError
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError
@@ -11,6 +14,7 @@ from broker.ledger.ssh import SSHCertificateRow
 from broker.node.peer_auth import authorize_requesting_member
 from broker.pki.profile import parse_ip_san
 from broker.pki.ssh import SSHProfile, sign_ssh_certificate
+from broker.pki.ssh_identities import make_host_key_id
 from broker.policy.renewal_schedule import BACKDATE_S
 from broker.policy.rules import find_disallowed_sans
 from broker.roster.state import RosterState
@@ -20,7 +24,7 @@ from broker.ssh.authority import (
     revoke_outdated_ssh_certificates,
 )
 from broker.units import UnixSeconds
-from broker.wire.facts_ssh import SSHHostCertified
+from broker.wire.facts_ssh import SSHHostCertified, SSHHostKeysProven
 from broker.wire.ids import Service
 from broker.wire.ssh import CertifySSHHost, SSHHostCertificate
 
@@ -28,6 +32,8 @@ LIFETIME_S_MIN = 7 * 86_400
 RENEW_AT_FRACTION = 2 / 3
 UNEXPIRED_MAX = 32
 """Limit on a member's unexpired certificates, so that it cannot flood the journal or the KRLs."""
+PROVEN_KEYS_MAX = 32
+"""Limit on the keys that are revoked along with a member, for the same reason."""
 NEW_KEYS_HINT = (
     "create new host keys: rm /etc/ssh/ssh_host_*_key*; ssh-keygen -A; certmesh ssh enable"
 )
@@ -45,12 +51,15 @@ def certify_ssh_host(
     """
     mesh = roster.node.require_active_primary_role()
     member = authorize_requesting_member(roster.node, batch, caller, request.peer)
-    issuer, pin = prepare_ssh_ca_for_signing(roster, batch, caller)
+    issuer, pin = prepare_ssh_ca_for_signing(roster, batch, caller, "host")
     if not request.public_key:
         return SSHHostCertificate("")
     key = parse_public_key(request.public_key, "the host key")
     principals = _choose_principals(roster, mesh, member)
-    _reject_revoked_or_duplicate_host_key(roster, member, key, caller.now)
+    subject = format_subject(mesh.mesh_id, member.host)
+    proven = set(filter(None, (verify_proof(proof, subject) for proof in request.proofs)))
+    _reject_revoked_or_duplicate_host_key(roster, member, key, proven, caller.now)
+    _record_proven_keys(roster, batch, member, proven)
     rows = roster.ledger.list_ssh_certificates_of_holder(member.member_id)
     valid = [row for row in rows if row.is_valid(caller.now)]
     outdated = [
@@ -75,7 +84,8 @@ def certify_ssh_host(
     not_before = UnixSeconds(caller.now - BACKDATE_S)
     not_after = UnixSeconds(caller.now + max(mesh.policy.leaf_lifetime_s, LIFETIME_S_MIN))
     fields = (generate_ssh_certificate_serial(roster), principals, not_before, not_after)
-    certificate = sign_ssh_certificate(issuer, key, SSHProfile("host", member.host, *fields))
+    profile = SSHProfile("host", make_host_key_id(member.member_id), *fields)
+    certificate = sign_ssh_certificate(issuer, key, profile)
     fact = SSHHostCertified(member.member_id, member.host, key.key_hash, *fields, pin, certificate)
     batch.append(fact, member.host)
     return SSHHostCertificate(certificate, needs_confirmation=bool(outdated))
@@ -103,16 +113,35 @@ def _is_loopback(name: str) -> bool:
 
 
 def _reject_revoked_or_duplicate_host_key(
-    roster: RosterState, member: MemberRow, key: SSHPublicKey, now: int
+    roster: RosterState, member: MemberRow, key: SSHPublicKey, proven: set[str], now: int
 ) -> None:
-    if roster.ledger.is_ssh_key_revoked("host", key.key_hash):
+    """Refuse a key that is revoked or another member's. A proof outranks a mere claim."""
+    ledger = roster.ledger
+    if ledger.is_ssh_key_revoked("host", key.key_hash):
         raise ConflictError(f"the SSH host key of {member.host} is revoked", hint=NEW_KEYS_HINT)
-    for row in roster.ledger.list_ssh_host_certificates_for_key(key.key_hash):
-        if row.holder_id != member.member_id and row.is_valid(now):
-            raise ConflictError(
-                f"{member.host} has the same SSH host key as {row.label}, as a cloned VM would",
-                hint=NEW_KEYS_HINT,
-            )
+    owners = ledger.list_ssh_host_key_owners(key.key_hash)
+    if member.member_id in owners:
+        return
+    if key.key_hash not in proven:
+        rows = ledger.list_ssh_host_certificates_for_key(key.key_hash)
+        owners |= {row.holder_id: row.label for row in rows if row.is_valid(now)}
+        owners.pop(member.member_id, None)
+    if owners:
+        raise ConflictError(
+            f"{member.host} has the same SSH host key as {min(owners.values())}, as a cloned "
+            "VM would",
+            hint=NEW_KEYS_HINT,
+        )
+
+
+def _record_proven_keys(
+    roster: RosterState, batch: Batch, member: MemberRow, proven: set[str]
+) -> None:
+    """Journal newly proven keys. If a standby is too old for that, the host's next request does."""
+    known = roster.ledger.list_proven_ssh_host_keys(member.member_id)
+    if new := sorted(proven.difference(known))[: max(0, PROVEN_KEYS_MAX - len(known))]:
+        with suppress(StandbyTooOldError):
+            batch.append(SSHHostKeysProven(member.member_id, member.host, tuple(new)), member.host)
 
 
 def _is_renewal_due(mesh: MeshRow, row: SSHCertificateRow, now: int) -> bool:

@@ -1,24 +1,22 @@
-"""Operator requests to sign, list and revoke SSH certificates."""
+"""Operator requests to sign and list SSH certificates."""
 
 import re
 
+from broker.authority.revocation_limits import require_room
 from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.certfiles.ssh import NEW_KEY_HINT, parse_public_key
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.errors import ConflictError, MalformedMessageError, NameNotAllowedError, NotFoundError
+from broker.errors import ConflictError, NameNotAllowedError
 from broker.ledger.ssh import SSHCertificateRow
-from broker.node.logic.revocations import BUNDLE_OTHERS_MAX
-from broker.node.presence import compute_possibly_online_timeout_s
+from broker.pki import ssh_identities
 from broker.pki.ssh import SSHProfile, sign_ssh_certificate
 from broker.policy.renewal_schedule import BACKDATE_S
-from broker.roster.members import HOSTS_MAX
 from broker.roster.state import RosterState
 from broker.ssh.authority import (
     generate_ssh_certificate_serial,
     prepare_ssh_ca_for_signing,
-    record_ssh_revocation,
     revoke_outdated_ssh_certificates,
 )
 from broker.units import UnixSeconds
@@ -26,6 +24,7 @@ from broker.wire import ssh as wire
 from broker.wire.facts_ssh import SSHRevoked, SSHUserCertified
 from broker.wire.ids import Service
 from broker.wire.ssh_formats import format_fingerprint
+from broker.wire.ssh_trust import RevokedSSHSerial
 
 PAGE_MAX = 40
 """A host certificate can have 16 KB of names, and a reply must stay below 1 MiB."""
@@ -63,12 +62,13 @@ def sign_ssh_user_key(
         )
     outdated = [r for r in earlier if r.is_valid(caller.now) and not set(r.principals) <= {*roles}]
     if outdated:
-        listed = roster.ledger.list_ssh_revocations("user", caller.now).serials
-        _check_bundle_ssh_revocation_limit(len(listed) + len(outdated), "certificates")
-    issuer, pin = prepare_ssh_ca_for_signing(roster, batch, caller)
+        serials = tuple(RevokedSSHSerial(row.serial, row.not_after) for row in outdated)
+        require_room(roster.ledger, SSHRevoked("user", label, "", serials=serials), caller.now)
+    issuer, pin = prepare_ssh_ca_for_signing(roster, batch, caller, "user")
     period = (UnixSeconds(caller.now - BACKDATE_S), UnixSeconds(caller.now + request.lifetime_s))
-    fields = (generate_ssh_certificate_serial(roster), roles, *period)
-    certificate = sign_ssh_certificate(issuer, key, SSHProfile("user", label, *fields))
+    key_id, serial = choose_key_id_and_serial(roster, label, caller.now)
+    fields = (serial, roles, *period)
+    certificate = sign_ssh_certificate(issuer, key, SSHProfile("user", key_id, *fields))
     batch.append(SSHUserCertified(label, key.key_hash, *fields, pin), request.operator)
     revoke_outdated_ssh_certificates(
         roster, batch, outdated, "a role was removed", request.operator
@@ -77,6 +77,20 @@ def sign_ssh_user_key(
     return wire.SSHUserCertificate(
         certificate, _build_ssh_certificate_entry(roster, row, caller), len(outdated)
     )
+
+
+def choose_key_id_and_serial(roster: RosterState, label: str, now: int) -> tuple[str, str]:
+    """Return what identifies a new user certificate, clear of any revocation of its label."""
+    revoked = roster.ledger.get_last_ssh_label_revocation(label)
+    if revoked is None:
+        return label, generate_ssh_certificate_serial(roster)
+    used = (
+        revoked.last_serial,
+        *(r.serial for r in roster.ledger.list_ssh_user_certificates(label)),
+    )
+    (random_byte,) = roster.core.random_bytes(1)
+    serial = ssh_identities.choose_readmitted_serial(label, now, used, random_byte)
+    return ssh_identities.make_readmitted_key_id(label), serial
 
 
 @handler(by=Service.CONSOLE, reads=True)
@@ -103,96 +117,3 @@ def _build_ssh_certificate_entry(
         state="revoked" if row.is_revoked else "active" if row.is_valid(caller.now) else "expired",
         report=None if row.is_revoked else get_member_ssh_status_report(roster.node, row.holder_id),
     )
-
-
-@handler(by=Service.CONSOLE, remembered=True, decision=True)
-def revoke_ssh_user(
-    roster: RosterState, batch: Batch, caller: Caller, request: wire.RevokeSSHUser
-) -> wire.SSHRevocationAnswer:
-    """Permanently revoke user keys, and report which hosts enforce that.
-
-    Raises:
-        NotFoundError: No user key has this label.
-        ConflictError: The trust bundle cannot list any more revoked keys.
-    """
-    roster.node.require_active_primary_role()
-    ledger, keys = roster.ledger, _find_keys_to_revoke(roster, request)
-    new = tuple(key for key in keys if not ledger.is_ssh_key_revoked("user", key))
-    if new:
-        listed = ledger.list_ssh_revocations("user", caller.now).keys
-        _check_bundle_ssh_revocation_limit(len(listed) + len(new), "keys")
-    if new and not request.dry_run:
-        known = ledger.list_ssh_certificates_of_holder(new[0])
-        label = request.label or (known[-1].label if known else format_fingerprint(new[0]))
-        fact = SSHRevoked("user", label, request.reason, new)
-        record_ssh_revocation(roster, batch, fact, request.operator)
-    version = (
-        ledger.term,
-        ledger.get_last_bundle_change_sequence() + (request.dry_run and bool(new)),
-    )
-    fingerprints = tuple(map(format_fingerprint, keys))
-    return wire.SSHRevocationAnswer(
-        fingerprints, not new, *_summarize_krl_enforcement(roster, version, caller)
-    )
-
-
-def _find_keys_to_revoke(roster: RosterState, request: wire.RevokeSSHUser) -> tuple[str, ...]:
-    ledger = roster.ledger
-    if bool(request.label) == bool(request.key_hash):
-        raise MalformedMessageError("specify either a label or a key")
-    if request.key_hash:
-        return (request.key_hash,)
-    rows = ledger.list_ssh_user_certificates(request.label)
-    if not rows:
-        is_member = ledger.member_by_host(request.label) is not None
-        raise NotFoundError(
-            f"no SSH user key has the label {request.label[:80]!r}",
-            hint=f"to revoke the host and its keys: certmesh member revoke {request.label}"
-            if is_member
-            else "see certmesh ssh list, or name the key: certmesh ssh revoke --key FILE",
-        )
-    return tuple(dict.fromkeys(row.key_hash for row in rows))
-
-
-def _check_bundle_ssh_revocation_limit(count: int, what: str) -> None:
-    if count > BUNDLE_OTHERS_MAX:
-        raise ConflictError(
-            f"the trust bundle cannot list more than {BUNDLE_OTHERS_MAX} revoked SSH user {what}",
-            hint="stop accepting the role on the hosts (certmesh ssh enable --allow), and sign "
-            "the other users' keys for a new role",
-        )
-
-
-def _summarize_krl_enforcement(
-    roster: RosterState, version: tuple[int, int], caller: Caller
-) -> tuple[int, tuple[str, ...], tuple[str, ...]]:
-    """Report which SSH hosts have a key revocation list (KRL) at least as new as `version`.
-
-    `version` is (term, sequence). Only hosts that accept user certificates count.
-
-    Returns:
-        The number of hosts that are up to date, then the outdated hosts that are online, then those
-        that are offline. A host with a valid certificate but no report, as after a restore, counts
-        as offline.
-    """
-    node, enforcing, online, offline = roster.node, 0, list[str](), list[str]()
-    online_since = caller.now - compute_possibly_online_timeout_s(node)
-    for member_id, host in roster.ledger.list_active_member_ids_and_hosts():
-        report, presence = (
-            get_member_ssh_status_report(node, member_id),
-            node.presence.get(member_id),
-        )
-        if report is None:
-            rows = roster.ledger.list_ssh_certificates_of_holder(member_id)
-            if any(row.is_valid(caller.now) for row in rows):
-                offline.append(host)
-            continue
-        if not report.accepts_users:
-            continue
-        if (report.krl_term, report.krl_sequence) >= version:
-            enforcing += 1
-        elif host == node.host or (presence is not None and presence.seen_at >= online_since):
-            online.append(host)
-        else:
-            offline.append(host)
-    return enforcing, tuple(sorted(online)[:HOSTS_MAX]), tuple(sorted(offline)[:HOSTS_MAX])

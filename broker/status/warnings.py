@@ -16,6 +16,7 @@ from broker.authority.expiry_dates import (
     format_crl_expiry_warning,
     get_local_ca_and_crl_expiry_dates,
 )
+from broker.authority.revocation_limits import iter_limit_warnings
 from broker.authority.unlock import describe_unlock_credential_problem
 from broker.backup.schedule import build_backup_warning
 from broker.core.caller import Caller
@@ -118,6 +119,7 @@ def collect_warnings(
             islice(iter_probe_warnings(status.ledger, caller.now), PROBLEMS_PER_KIND_MAX)
         )
     warnings.extend(iter_ssh_warnings(status.node, caller.now))
+    warnings.extend(iter_limit_warnings(status.node, caller.now))
     if outage is not None:
         warnings.extend(_collect_outage_tolerance_warnings(outage, warnings))
     if len(warnings) > WARNINGS_MAX:

@@ -74,7 +74,10 @@ from broker.wire.facts_guests import (
 from broker.wire.facts_revocation import CertificateRevoked
 from broker.wire.facts_ssh import (
     SSHAuthorityPublished,
+    SSHAuthorityRetired,
     SSHHostCertified,
+    SSHHostKeysProven,
+    SSHLabelRevoked,
     SSHRevoked,
     SSHUserCertified,
 )
@@ -161,7 +164,10 @@ __all__ = [
     "RolloverStarted",
     "RootCrossSigned",
     "SSHAuthorityPublished",
+    "SSHAuthorityRetired",
     "SSHHostCertified",
+    "SSHHostKeysProven",
+    "SSHLabelRevoked",
     "SSHRevoked",
     "SSHUserCertified",
     "StandbyNominated",
@@ -374,6 +380,9 @@ AnyFact = (
     | SSHHostCertified
     | SSHUserCertified
     | SSHRevoked
+    | SSHAuthorityRetired
+    | SSHHostKeysProven
+    | SSHLabelRevoked
     | GuestCreated
     | GuestNamesChanged
     | GuestRevoked

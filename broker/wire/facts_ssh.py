@@ -54,3 +54,30 @@ class SSHRevoked(JournalRecord, frozen=True, tag="ssh.revoked"):
     reason: Text
     keys: tuple[KeyHash, ...] = ()
     serials: tuple[RevokedSSHSerial, ...] = ()
+
+
+class SSHLabelRevoked(JournalRecord, frozen=True, tag="ssh.label_revoked"):
+    """Every user certificate signed for a label so far was revoked, whether recorded or not.
+
+    See `broker.pki.ssh_identities` for `last_serial`. `recovered` is set if this record repeats one
+    that the journal had lost.
+    """
+
+    label: Host
+    last_serial: Serial
+    reason: Text
+    recovered: bool = False
+
+
+class SSHHostKeysProven(JournalRecord, frozen=True, tag="ssh.host_keys_proven"):
+    """A member proved that it has these host keys, so they are revoked if it is."""
+
+    member_id: Hex
+    host: Host
+    keys: tuple[KeyHash, ...]
+
+
+class SSHAuthorityRetired(JournalRecord, frozen=True, tag="ssh.authority_retired"):
+    """The SSH CA keys of the replaced CA `pin` were no longer needed and left the trust bundle."""
+
+    pin: Hex

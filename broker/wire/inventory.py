@@ -69,6 +69,7 @@ class RevokeCertificate(Request, frozen=True, tag="revoke-certificate"):
     compromised: bool = False
     certificate: DER = b""
     dry_run: bool = False
+    by_token_or_session: bool = False
 
 
 class RevokeCertificateBody(Body, frozen=True):

@@ -48,19 +48,22 @@ class GetRollover(Request, frozen=True, tag="get-rollover"):
 
 
 class FinishRolloverBody(Body, frozen=True):
-    """Body of POST /v1/ca/rollover/finish."""
+    """Body of POST /v1/ca/rollover/finish. `force` does not wait for offline SSH hosts."""
 
     dry_run: bool = False
+    force: bool = False
 
 
 class FinishRollover(Request, frozen=True, tag="finish-rollover"):
     """Switch signing to the next CA.
 
-    This fails while an online member lacks the new root or a standby lacks the new key.
+    This fails while an online member lacks the new root or a standby lacks the new key. Without
+    `force`, it also fails while an offline SSH host does not trust the new CA.
     """
 
     operator: Text
     dry_run: bool = False
+    force: bool = False
 
 
 class AbortRollover(Request, frozen=True, tag="abort-rollover"):
@@ -74,7 +77,8 @@ class RolloverView(Reply, frozen=True, tag="rollover-view"):
 
     `lacking` lists online members that do not trust the next root yet or, after the switch, still
     serve a certificate from the old CA. `away` lists offline members. `outside` describes the
-    effect on clients that are not members.
+    effect on clients that are not members. `ssh_away` are the offline SSH hosts that `finish` waits
+    for, and `ssh` says what remains to be done about the old SSH CA.
     """
 
     phase: RolloverPhase
@@ -88,3 +92,5 @@ class RolloverView(Reply, frozen=True, tag="rollover-view"):
     standbys_lacking: tuple[Host, ...] = ()
     detail: Text = ""
     outside: Text = ""
+    ssh_away: tuple[Host, ...] = ()
+    ssh: Text = ""

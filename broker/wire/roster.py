@@ -95,7 +95,9 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
 
     `standbys_durable` of `standbys` have it on disk. `lacking` lists online nodes that do not have
     it yet, and `away` lists offline nodes, up to 200 each. `restored_at` is set if the CA was
-    restored or rolled back so recently that `serials` may be incomplete.
+    restored or rolled back so recently that `serials` may be incomplete. `ssh_keys` are the
+    fingerprints of the SSH host keys that are revoked with the member. `unproven_ssh_keys` are not
+    revoked, because the member never proved that they are its own.
     """
 
     host: ids.Host
@@ -109,6 +111,8 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
     lacking: tuple[ids.Host, ...] = ()
     away: tuple[ids.Host, ...] = ()
     restored_at: ids.UnixSeconds | None = None
+    ssh_keys: tuple[ids.Text, ...] = ()
+    unproven_ssh_keys: tuple[ids.Text, ...] = ()
 
 
 class GetRevocationPropagation(Request, frozen=True, tag="get-reach"):
@@ -171,6 +175,7 @@ class TrustBundleContents(Body, frozen=True):
     and then the outgrown serials, and is null from earlier releases. `other_revocations` names
     everything else that was revoked, as `KIND:ID`. `ssh` is null until SSH is first used.
     `former_root_crls` are the CRLs of earlier roots, which their cross-certificates refer to.
+    `incomplete` names the lists that were cut at their limit, and is null from earlier releases.
     """
 
     mesh_id: ids.Hex
@@ -187,6 +192,7 @@ class TrustBundleContents(Body, frozen=True):
     other_revocations: tuple[ids.Text, ...] = ()
     ssh: SSHAnchors | None = None
     former_root_crls: Annotated[tuple[ids.DER, ...], Meta(max_length=FORMER_ROOTS_MAX)] = ()
+    incomplete: tuple[ids.Text, ...] | None = None
 
 
 BUNDLE_LABEL = b"certmesh bundle 1\x00"

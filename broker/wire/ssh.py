@@ -8,9 +8,17 @@ from broker.wire import ids
 from broker.wire.base import Body, Reply, Request
 from broker.wire.policy import LifetimeS
 from broker.wire.roster import AuthenticatedPeer
-from broker.wire.ssh_trust import KeyHash, OpenSSHLine, SSHHostReport, SSHTrust, SSHUsage
+from broker.wire.ssh_trust import (
+    KeyHash,
+    OpenSSHLine,
+    SSHHostKeyProofs,
+    SSHHostReport,
+    SSHTrust,
+    SSHUsage,
+)
 
 USER_LIFETIME_S = 90 * 86_400
+USER_LIFETIME_S_MAX = 366 * 86_400
 ROLES_MAX = 32
 NAME_PATTERN = r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}"
 """Matches a label, role or account. None of these characters is special to OpenSSH."""
@@ -23,12 +31,16 @@ class GetSSHTrust(Request, frozen=True, tag="get-ssh-trust"):
 
 
 class SSHTrustView(Reply, frozen=True, tag="ssh-trust-view"):
-    """This node's SSH trust data, with the pin and version of its bundle (empty and 0 if none)."""
+    """This node's SSH trust data, with the pin and version of its bundle (empty and 0 if none).
+
+    `proof_subject` is what this node's host keys sign to prove that they are its own.
+    """
 
     trust: SSHTrust
     pin: ids.Hex
     term: ids.Term
     bundle_sequence: ids.Sequence
+    proof_subject: ids.Text = ""
 
 
 class SSHHostKeyBody(Body, frozen=True):
@@ -36,6 +48,7 @@ class SSHHostKeyBody(Body, frozen=True):
 
     public_key: OpenSSHLine
     served_serial: ids.Hex = ""
+    proofs: SSHHostKeyProofs = ()
 
 
 class CertifySSHHost(Request, frozen=True, tag="certify-ssh-host"):
@@ -43,11 +56,13 @@ class CertifySSHHost(Request, frozen=True, tag="certify-ssh-host"):
 
     A member without an SSH server sends no key, which only has the CA publish its SSH keys.
     `served_serial` confirms a deployment, after which outdated certificates are revoked.
+    `proofs` cover all of sshd's host keys. Only a proven key is revoked along with the member.
     """
 
     public_key: OpenSSHLine
     served_serial: ids.Hex = ""
     peer: AuthenticatedPeer | None = None
+    proofs: SSHHostKeyProofs = ()
 
 
 class SSHHostCertificate(Reply, frozen=True, tag="ssh-host-certificate"):
@@ -115,29 +130,42 @@ class SSHCertificatesView(Reply, frozen=True, tag="ssh-certificates-view"):
 
 
 class RevokeSSHUserBody(Body, frozen=True):
-    """Body of POST /v1/ssh/revoke. Exactly one of `label` and `key_hash` must be set."""
+    """Body of POST /v1/ssh/revoke. Exactly one of `label` and `key_hash` must be set.
+
+    `force` accepts a label that the ledger does not know. `host_key` says that `key_hash` is that
+    of a host key.
+    """
 
     label: ids.Text = ""
     key_hash: KeyHash | None = None
     reason: ids.Text = ""
     dry_run: bool = False
+    force: bool = False
+    host_key: bool = False
 
 
 class RevokeSSHUser(Request, frozen=True, tag="revoke-ssh-user"):
-    """Permanently revoke all user keys with a label, or one key. Idempotent."""
+    """Permanently revoke a label's certificates and keys, or one key. Idempotent."""
 
     label: ids.Text
     key_hash: KeyHash | None
     reason: ids.Text
     dry_run: bool
     operator: ids.Text
+    force: bool = False
+    host_key: bool = False
 
 
 class SSHRevocationAnswer(Reply, frozen=True, tag="ssh-revocation-answer"):
-    """Revoked user keys, and how many of the hosts that accept user certificates enforce that.
+    """Revoked keys, and how many of the hosts that accept user certificates enforce that.
 
-    `lacking` lists online hosts that do not enforce it yet, and `away` offline ones, up to 200
-    each. `already` means that all keys had been revoked before.
+    The other hosts are named, up to 200 of each kind. Those in `lacking` are online but do not have
+    the revocation yet, and those in `away` are offline. In `ignoring`, sshd does not check our
+    list, and in `unverified` it is not known whether it does.
+
+    `already` means that all of it had been revoked before. `covers_keys` says that the hosts' lists
+    have the keys, and `covers_label` that they also end the label's unrecorded certificates;
+    `obstacle` says why not. `restored_at` is set if the ledger may have lost some of the keys.
     """
 
     fingerprints: tuple[ids.Text, ...]
@@ -145,3 +173,38 @@ class SSHRevocationAnswer(Reply, frozen=True, tag="ssh-revocation-answer"):
     enforced_by: ids.Count
     lacking: tuple[ids.Host, ...]
     away: tuple[ids.Host, ...]
+    unverified: tuple[ids.Host, ...] = ()
+    ignoring: tuple[ids.Host, ...] = ()
+    covers_keys: bool = True
+    covers_label: bool = False
+    obstacle: ids.Text = ""
+    restored_at: ids.UnixSeconds | None = None
+
+
+class RevokeSSHCABody(Body, frozen=True):
+    """Body of POST /v1/ssh/revoke-ca. `current` also revokes the user CA key that is in use."""
+
+    current: bool = False
+    reason: ids.Text = ""
+    dry_run: bool = False
+
+
+class RevokeSSHCA(Request, frozen=True, tag="revoke-ssh-ca"):
+    """Permanently revoke the SSH keys of every CA that was replaced. Idempotent."""
+
+    current: bool
+    reason: ids.Text
+    dry_run: bool
+    operator: ids.Text
+
+
+class SSHCARevocationAnswer(Reply, frozen=True, tag="ssh-ca-revocation-answer"):
+    """Revoked SSH CA keys.
+
+    `holders` are the users and hosts whose newest certificate ends with this request. `stranded`
+    are the hosts that trust no other user CA, where no certificate can log in afterward.
+    """
+
+    revocation: SSHRevocationAnswer
+    holders: tuple[ids.Host, ...]
+    stranded: tuple[ids.Host, ...]

@@ -12,8 +12,10 @@ from broker.wire.ssh_trust import SSHAnchors, SSHRevocations
 
 # From OpenSSH's PROTOCOL.krl.
 KRL_MAGIC = b"SSHKRL\n\0"
-SECTION_CERTIFICATES, SECTION_SHA256, SERIAL_LIST = b"\x01", b"\x05", b"\x20"
+SECTION_CERTIFICATES, SECTION_SHA256 = b"\x01", b"\x05"
+SERIAL_LIST, SERIAL_RANGE, KEY_IDS = b"\x20", b"\x21", b"\x23"
 
+SSH_PORT = 22
 SHORT_NAMES = "*,!*.*,!*:*"
 """Matches names without a dot, except for IPv6 addresses."""
 NO_LETTERS = tuple(f"!*{letter}*" for letter in string.ascii_lowercase)
@@ -24,15 +26,24 @@ def encode_krl(revoked: SSHRevocations) -> bytes:
     """Return a key revocation list. Equal contents give equal bytes, so files can be compared."""
     # Format 1, then the KRL's version, date and flags, a reserved string and a comment.
     krl = KRL_MAGIC + struct.pack(">IQQQ", 1, 0, 0, 0) + _string(b"") + _string(b"certmesh")
-    # Serial 0 would make OpenSSH reject the file, and with it every key.
-    if serials := b"".join(sorted({bytes.fromhex(s.serial) for s in revoked.serials} - {bytes(8)})):
+    if certificates := b"".join(_encode_certificate_subsections(revoked)):
         # An empty CA key matches every CA. The second string is reserved.
-        section = _string(b"") + _string(b"") + SERIAL_LIST + _string(serials)
-        krl += SECTION_CERTIFICATES + _string(section)
+        krl += SECTION_CERTIFICATES + _string(_string(b"") + _string(b"") + certificates)
     if revoked.keys:
         hashes = b"".join(_string(bytes.fromhex(key)) for key in sorted(set(revoked.keys)))
         krl += SECTION_SHA256 + _string(hashes)
     return krl
+
+
+def _encode_certificate_subsections(revoked: SSHRevocations) -> Iterator[bytes]:
+    # Serial 0 or a reversed range would make OpenSSH reject the file, and with it every key.
+    if serials := b"".join(sorted({bytes.fromhex(s.serial) for s in revoked.serials} - {bytes(8)})):
+        yield SERIAL_LIST + _string(serials)
+    for first, last in sorted({(int(r.first, 16), int(r.last, 16)) for r in revoked.ranges}):
+        if 0 < first <= last:
+            yield SERIAL_RANGE + _string(struct.pack(">QQ", first, last))
+    if key_ids := b"".join(_string(key_id.encode()) for key_id in sorted(set(revoked.key_ids))):
+        yield KEY_IDS + _string(key_ids)
 
 
 def _string(data: bytes) -> bytes:
@@ -48,6 +59,11 @@ def format_ssh_ca_public_key(key: str) -> str:
 def hash_public_key(line: str) -> str:
     """Return the hex SHA-256 hash of the key in a well-formed OpenSSH public key line."""
     return hashlib.sha256(base64.b64decode(line.split()[1])).hexdigest()
+
+
+def hash_ca_key(key: str) -> str:
+    """Return the key hash of a `CAPublicKey`."""
+    return hash_public_key(format_ssh_ca_public_key(key))
 
 
 def format_fingerprint(key_hash: str) -> str:
@@ -83,13 +99,25 @@ def _iter_address_patterns(networks: Iterable[str]) -> Iterator[str]:
             yield ".".join((*parts[:octets], "*")[: len(parts)])
 
 
-def format_known_hosts(anchors: SSHAnchors) -> str:
-    """Return the `known_hosts` lines that trust the host CAs."""
+def format_known_hosts(anchors: SSHAnchors, ports: Iterable[int] = ()) -> str:
+    """Return the `known_hosts` lines that trust the host CAs, on port 22 and on `ports`.
+
+    OpenSSH applies the lines for port 22 to every port, but Go's client does not.
+    """
+    plain = list_known_hosts_patterns(anchors)
+    others = [_add_port(line, port) for port in sorted({*ports} - {SSH_PORT}) for line in plain]
     return "".join(
         f"@cert-authority {patterns} {format_ssh_ca_public_key(ca.host_ca)} "
         f"certmesh-{ca.pin[:16]}\n"
         for ca in anchors.authorities
-        for patterns in list_known_hosts_patterns(anchors)
+        for patterns in (*plain, *others)
+    )
+
+
+def _add_port(patterns: str, port: int) -> str:
+    return ",".join(
+        f"![{pattern[1:]}]:{port}" if pattern.startswith("!") else f"[{pattern}]:{port}"
+        for pattern in patterns.split(",")
     )
 
 

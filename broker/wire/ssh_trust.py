@@ -44,27 +44,50 @@ class RevokedSSHSerial(Body, frozen=True):
     not_after: ids.UnixSeconds
 
 
+class SSHSerialRange(Body, frozen=True):
+    """The serials from `first` to `last`, inclusive."""
+
+    first: Serial
+    last: Serial
+
+
 class SSHRevocations(Body, frozen=True):
-    """The contents of a key revocation list (KRL). Keys are revoked forever."""
+    """The contents of a key revocation list (KRL). Only `serials` ever leave it.
+
+    `key_ids` and `ranges` revoke all certificates of a member or a person.
+    """
 
     keys: tuple[KeyHash, ...] = ()
     serials: tuple[RevokedSSHSerial, ...] = ()
+    key_ids: tuple[ids.Text, ...] = ()
+    ranges: tuple[SSHSerialRange, ...] = ()
 
     def __bool__(self) -> bool:
         """Return whether anything is revoked."""
-        return bool(self.keys or self.serials)
+        return bool(self.keys or self.serials or self.key_ids or self.ranges)
 
 
 class SSHTrust(Body, frozen=True):
     """The SSH data that a node has verified.
 
-    Host and user revocations are separate. A member does not prove that it has its host key, so it
-    could otherwise submit an administrator's key and have that revoked along with itself.
+    Host and user revocations are separate. Nothing that a member submits as its host key can
+    therefore affect a user.
     """
 
     anchors: SSHAnchors = SSHAnchors()
     hosts: SSHRevocations = SSHRevocations()
     users: SSHRevocations = SSHRevocations()
+
+
+class SSHHostKeyProof(Body, frozen=True):
+    """A host key and its signature, in base64, over `SSHTrustView.proof_subject`."""
+
+    public_key: Annotated[str, Meta(max_length=4_096)]
+    signature: Annotated[str, Meta(max_length=4_096)]
+
+
+HOST_KEYS_MAX = 8
+SSHHostKeyProofs = Annotated[tuple[SSHHostKeyProof, ...], Meta(max_length=HOST_KEYS_MAX)]
 
 
 class SSHHostReport(Body, frozen=True):

@@ -60,7 +60,7 @@ from broker.wire.roster import (
     RenameMember,
     RevokeMember,
 )
-from broker.wire.ssh import RevokeSSHUser, SignSSHUserKey
+from broker.wire.ssh import RevokeSSHCA, RevokeSSHUser, SignSSHUserKey
 from broker.wire.tokens import CreateToken, RevokeToken
 from broker.wire.work import CompleteWork, LeaseWork, LeaseWorkReply, RenewMember, WorkFailed
 from tests.faults.standalone_broker import PASSPHRASE, BrokerHome
@@ -295,6 +295,7 @@ CASES: dict[type[Request], RetryCase] = {
     SignSSHUserKey: _make_console_retry_case(
         lambda _: SignSSHUserKey("ann", make_ssh_public_key(), ("admins",), 3600, OPERATOR)
     ),
+    RevokeSSHCA: _make_console_retry_case(lambda _: RevokeSSHCA(True, "stolen", False, OPERATOR)),
     RevokeSSHUser: _make_console_retry_case(
         lambda _: RevokeSSHUser("", KEY, "lost", False, OPERATOR)
     ),

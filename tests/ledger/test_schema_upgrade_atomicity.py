@@ -29,7 +29,7 @@ from tests.ledger.old_schema_versions import (
 
 PRESERVED_TABLES = ("journal", "head", "local", "requests", "presence")
 KILLS = 25
-SCHEMA_DIGEST = "12a3d8c051eaa63d"
+SCHEMA_DIGEST = "3230a049408f5e5e"
 """The SHA-256 prefix of the current version's schema statements."""
 
 

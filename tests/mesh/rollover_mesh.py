@@ -232,9 +232,9 @@ class RolloverMesh(InProcessMesh):
             answers.extend(entry.reply for entry in outgoing)
         return bool(answers)
 
-    def finish(self, *, dry_run: bool = False) -> RolloverView:
+    def finish(self, *, dry_run: bool = False, force: bool = False) -> RolloverView:
         """Finish the rollover at the primary."""
-        request = FinishRollover("ann", dry_run=dry_run)
+        request = FinishRollover("ann", dry_run=dry_run, force=force)
         return self.primary().ask(Service.CONSOLE, request, RolloverView)
 
     def abort_rollover(self) -> RolloverView:

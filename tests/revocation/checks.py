@@ -3,24 +3,25 @@
 from collections import Counter
 from contextlib import suppress
 
-from broker.certfiles.ssh import encode_public_key
-from broker.errors import MeshError
+from broker.authority.revocation_limits import NOUNS
+from broker.errors import MeshError, WithheldError
+from broker.node.logic.revocations import is_enforced_list
 from broker.wire.guests import GuestsView, ListGuests
 from broker.wire.ids import Service
 from broker.wire.inventory import CertificateListEntry, CertificatesView, ListCertificates
 from broker.wire.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.ssh_formats import hash_public_key
+from broker.wire.ssh_trust import SSHRevocations, SSHTrust
 from tests.mesh.in_process_mesh import InProcessNode
-from tests.revocation.holders import KINDS, Certificate, Holder
+from tests.revocation.holders import KINDS, ROUTER_KEY, Certificate, Holder, hash_key
 from tests.revocation.model import Run, generate_key
-from tests.ssh.helpers import get_trust
+from tests.ssh.helpers import get_trust, is_refused
 
 
 def check_all(run: Run) -> None:
     """Check every revocation invariant at the end of a run.
 
-    The last check issues certificates, so the run cannot continue afterward.
+    The last checks issue certificates, so the run cannot continue afterward.
     """
     primary = run.cluster.primary()
     revoked = run.cluster.read_crl(primary.host)
@@ -33,8 +34,10 @@ def check_all(run: Run) -> None:
         and (certificate.serial in inventory or not certificate.may_be_lost)
     ]
     check_seen_revocations_are_on_every_crl(run)
-    check_withdrawn_certificates_are_revoked(run, revoked, {c.serial for _, c in recorded})
+    if not _is_recovery_list_cut(run):
+        check_withdrawn_certificates_are_revoked(run, revoked, {c.serial for _, c in recorded})
     check_withdrawn_ssh_certificates_are_on_every_krl(run)
+    check_incomplete_ssh_lists_are_reported(run)
     check_no_name_has_two_holders([(h, c) for h, c in recorded if c.serial not in revoked])
     for _, certificate in recorded:
         assert certificate.serial in inventory, f"{certificate.serial} is not in the inventory"
@@ -45,7 +48,13 @@ def check_all(run: Run) -> None:
     for node in run.cluster.list_running():
         if node.role != "member":
             check_all_views_count_the_same(node)
-    check_nothing_withdrawn_is_certified(run)
+    check_ssh_revocations_hit_nobody_else(run)
+    if not run.cut_lists:
+        check_nothing_withdrawn_is_certified(run)
+
+
+def _is_recovery_list_cut(run: Run) -> bool:
+    return not all(map(is_enforced_list, run.cut_lists))
 
 
 def check_seen_revocations_are_on_every_crl(run: Run) -> None:
@@ -76,21 +85,70 @@ def check_withdrawn_certificates_are_revoked(run: Run, revoked: set[str], kept: 
                 )
 
 
+def _get_krl(trust: SSHTrust, holder: Holder) -> SSHRevocations:
+    return trust.users if holder.kind == "ssh-user" else trust.hosts
+
+
+def _list_ssh_certificates(run: Run) -> list[tuple[Holder, Certificate]]:
+    return [(holder, c) for holder in run.holders for c in holder.certificates if c.openssh]
+
+
+def _is_ssh_list_cut(run: Run, holder: Holder) -> bool:
+    prefix = "ssh-user-" if holder.kind == "ssh-user" else "ssh-host-"
+    return any(name.startswith(prefix) for name in run.cut_lists)
+
+
 def check_withdrawn_ssh_certificates_are_on_every_krl(run: Run) -> None:
-    """Check that each node's SSH key revocation list (KRL) has every revoked key or serial."""
+    """Check that every node refuses each revoked SSH certificate, even one that the ledger lost.
+
+    Only a list that was declared incomplete excuses a gap, and never for a member or a CA.
+    """
     for node in run.cluster.list_running():
         trust = get_trust(node)
-        krls = {"ssh-host": trust.hosts, "ssh-user": trust.users}
-        for promise in (p for p in run.promises if p.holder.kind in krls):
-            krl = krls[promise.holder.kind]
-            listed = {*krl.keys, *(entry.serial for entry in krl.serials)}
-            for certificate in filter(promise.withdrawal.covers, promise.holder.certificates):
-                key_hash = hash_public_key(encode_public_key(certificate.key.public_key()))
-                if certificate.serial in promise.known:
-                    assert listed & {certificate.serial, key_hash}, (
-                        f"the KRL of {node.host} lacks {certificate.serial} after withdrawing "
-                        f"{promise.withdrawal.what}"
-                    )
+        for promise in (p for p in run.promises if not KINDS[p.holder.kind].is_x509):
+            holder, withdrawal = promise.holder, promise.withdrawal
+            krl, is_cut = _get_krl(trust, holder), _is_ssh_list_cut(run, holder)
+            if is_cut and withdrawal.what not in {"member", "CA"}:
+                continue
+            for certificate in filter(withdrawal.covers, holder.certificates):
+                assert is_refused(krl, certificate.openssh), (
+                    f"{node.host} accepts {certificate.serial} after withdrawing {withdrawal.what}"
+                )
+                is_proven = holder.kind == "ssh-host" and certificate.serial in promise.known
+                if is_proven and withdrawal.what == "member" and not is_cut:
+                    assert hash_key(certificate.key) in krl.keys, f"{node.host} accepts a host key"
+
+
+def check_member_readmits_nobody(run: Run) -> None:
+    """Check that cedar still refuses every SSH certificate it once did, even with full lists."""
+    trust = get_trust(run.cluster["cedar"])
+    refused = {
+        certificate.openssh
+        for holder, certificate in _list_ssh_certificates(run)
+        if is_refused(_get_krl(trust, holder), certificate.openssh)
+    }
+    assert refused >= run.refused_by_cedar, "cedar accepts a certificate that it used to refuse"
+    run.refused_by_cedar = refused
+
+
+def check_ssh_revocations_hit_nobody_else(run: Run) -> None:
+    """Check that a claimed key stays valid, and that a revoked person can be given access again."""
+    primary = run.cluster.primary()
+    issued = []
+    for holder in (h for h in run.holders if h.kind == "ssh-user"):
+        with suppress(WithheldError):
+            issued.append(KINDS[holder.kind].obtain(primary, holder, generate_key()))
+    trust = get_trust(primary)
+    assert hash_key(ROUTER_KEY) not in trust.hosts.keys, "a member got another host's key revoked"
+    assert not any(is_refused(trust.users, certificate.openssh) for certificate in issued)
+
+
+def check_incomplete_ssh_lists_are_reported(run: Run) -> None:
+    primary = run.cluster.primary()
+    warnings = primary.ask(Service.CONSOLE, GetStatus(), StatusView).warnings
+    for name in primary.broker.subsystems.node.mesh_view.bundle.incomplete:
+        if is_enforced_list(name):
+            assert any(f"{NOUNS[name]} and omits" in text for text in warnings), name
 
 
 def check_nothing_withdrawn_is_certified(run: Run) -> None:

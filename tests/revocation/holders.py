@@ -12,8 +12,10 @@ from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
+from msgspec.structs import replace
 
 from broker.certfiles.ssh import encode_public_key, parse_certificate
+from broker.clock import wall_clock_s
 from broker.errors import NotFoundError
 from broker.wire import acme, guests, ssh
 from broker.wire.base import Ack
@@ -22,6 +24,7 @@ from broker.wire.ids import Service
 from broker.wire.inventory import CertificateRevocation, RevokeCertificate
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
 from broker.wire.roster import AuthenticatedPeer, RevocationAnswer, RevokeMember
+from broker.wire.ssh_formats import hash_public_key
 from tests.mesh.in_process_broker import (
     get_issued_certificate,
     make_csr,
@@ -29,9 +32,11 @@ from tests.mesh.in_process_broker import (
     peer_from_certificate,
 )
 from tests.mesh.in_process_mesh import InProcessNode
-from tests.ssh.helpers import revoke_user, sign_user
+from tests.ssh.helpers import prove_key, revoke_user, sign_user
 
 Key = ec.EllipticCurvePrivateKey
+ROUTER_KEY = ec.generate_private_key(ec.SECP256R1())
+"""The SSH host key of a machine outside the mesh, whose public half any member can read."""
 Origin = tuple[int, str]
 """The number of the event during which something happened, and the node that did it."""
 
@@ -65,6 +70,8 @@ class Certificate:
     der: bytes
     may_be_lost: bool = False
     origin: Origin = (0, "")
+    openssh: str = ""
+    issued_at: int = field(default_factory=wall_clock_s)
 
 
 @dataclass(frozen=True)
@@ -269,7 +276,11 @@ def _renew_service(node: InProcessNode, holder: Holder, key: Key) -> Certificate
 def _describe_ssh(line: str, key: Key) -> Certificate:
     certificate = parse_certificate(line)
     assert certificate is not None
-    return Certificate(certificate.serial, (), key, b"")
+    return Certificate(certificate.serial, (), key, b"", openssh=line)
+
+
+def hash_key(key: Key) -> str:
+    return hash_public_key(encode_public_key(key.public_key()))
 
 
 def _sign_ssh_user(node: InProcessNode, holder: Holder, key: Key) -> Certificate:
@@ -277,19 +288,43 @@ def _sign_ssh_user(node: InProcessNode, holder: Holder, key: Key) -> Certificate
     return _describe_ssh(answer.certificate, key)
 
 
-def _certify_ssh_host(node: InProcessNode, holder: Holder, key: Key) -> Certificate:
+def _certify_ssh_host(
+    node: InProcessNode, holder: Holder, key: Key, signer: Key | None = None
+) -> Certificate:
     assert holder.owner is not None
-    request = ssh.CertifySSHHost(encode_public_key(key.public_key()), "", holder.owner.credential)
+    line = encode_public_key(key.public_key())
+    proof = replace(prove_key(node, holder.owner.label, signer or key), public_key=line)
+    request = ssh.CertifySSHHost(line, "", holder.owner.credential, (proof,))
     return _describe_ssh(
         node.ask(Service.GATEWAY, request, ssh.SSHHostCertificate).certificate, key
     )
 
 
+def _claim_router_key(node: InProcessNode, holder: Holder, key: Key) -> Certificate:
+    return _certify_ssh_host(node, holder, ROUTER_KEY, signer=key)
+
+
+def _revoke_owner(node: InProcessNode, holder: Holder) -> Withdrawal:
+    assert holder.owner is not None
+    return _revoke_member(node, holder.owner)
+
+
 def _revoke_ssh_label(node: InProcessNode, holder: Holder) -> Withdrawal:
+    """Revoke a person. That covers lost certificates too, unless the answer says otherwise."""
     rows = node.broker.ledger.list_ssh_user_certificates(holder.label)
-    revoke_user(node, holder.label)
-    known = [c for c in holder.certificates if c.serial in {row.serial for row in rows}]
-    return Withdrawal("label", known.__contains__, _always, known[-1].key)
+    recorded = {(row.serial, row.key_hash) for row in rows}
+    answer = revoke_user(node, holder.label, force=True)
+    known = [c for c in holder.certificates if (c.serial, hash_key(c.key)) in recorded]
+    earlier = [
+        c
+        for c in holder.certificates
+        # A primary that has nothing to add cannot know what a rival has signed meanwhile.
+        if c.issued_at < wall_clock_s() and not (answer.already and c.origin[1] != node.host)
+    ]
+    covered = [*known, *(earlier if answer.covers_label else ())]
+    if known and answer.covers_keys:
+        return Withdrawal("label", covered.__contains__, _always, known[-1].key)
+    return Withdrawal("label", covered.__contains__)
 
 
 def _make_ssh_kind(
@@ -313,6 +348,7 @@ KINDS: Mapping[str, HolderKind] = {
     "guest": HolderKind(_create_guest, _sign_csr, _OF_GUESTS),
     "acme": HolderKind(_invite_client, _order, (*_OF_GUESTS, _deactivate_account)),
     "service": HolderKind(_grant_service, _renew_service, _OF_GUESTS, has_owner=True),
-    "ssh-user": _make_ssh_kind(_sign_ssh_user, _revoke_ssh_label),
-    "ssh-host": _make_ssh_kind(_certify_ssh_host, has_owner=True),
+    "ssh-user": _make_ssh_kind(_sign_ssh_user, _revoke_ssh_label, _revoke_ssh_label),
+    "ssh-host": _make_ssh_kind(_certify_ssh_host, _revoke_owner, has_owner=True),
+    "ssh-impostor": _make_ssh_kind(_claim_router_key, _revoke_owner, has_owner=True),
 }

@@ -24,6 +24,7 @@ from tests.mesh.backup_helpers import take_backup
 from tests.mesh.in_process_mesh import InProcessNode
 from tests.revocation.cluster import Cluster
 from tests.revocation.holders import KINDS, Certificate, Holder, Key, Origin, Withdrawal, add_name
+from tests.ssh.helpers import revoke_ca
 
 NAMES = tuple(f"name{number}.home.arpa" for number in range(3 * len(KINDS) + 2))
 WITNESS_MODES = ("normal", "behind NAT", "earlier release", "away", "away, earlier release")
@@ -55,13 +56,18 @@ class Promise:
 
 @dataclass
 class Run:
-    """The cluster and expected state for one seed. `trace` logs steps for failure reports."""
+    """The cluster and expected state for one seed. `trace` logs steps for failure reports.
+
+    `cut_lists` names the lists that any bundle has declared incomplete.
+    """
 
     cluster: Cluster
     rng: random.Random
     holders: list[Holder] = field(default_factory=list)
     promises: list[Promise] = field(default_factory=list)
     trace: list[str] = field(default_factory=list)
+    cut_lists: set[str] = field(default_factory=set)
+    refused_by_cedar: set[str] = field(default_factory=set)
     labels: int = 0
     events: int = 0
     _witnessed: JournalHead | None = None
@@ -138,6 +144,8 @@ class Run:
         withdrawal = self.rng.choice(KINDS[holder.kind].withdrawals)(node, holder)
         self.trace.append(f"{node.host}: withdraw {withdrawal.what} from {holder.label}")
         is_member = withdrawal.what == "member"
+        if is_member:
+            holder = holder.owner or holder
         for other in self.holders:
             if other is holder or (is_member and other.owner is holder):
                 known = (c.serial for c in other.certificates if ledger.find_certificate(c.serial))
@@ -261,6 +269,7 @@ class Run:
         cluster["cedar"].down = "away" in mode
         if "earlier release" in mode:
             cluster.released.add("cedar")
+            self.refused_by_cedar.clear()  # it remembers nothing
         if mode == "behind NAT":
             cluster.block_inbound_connections("cedar")
         return renewed
@@ -286,13 +295,27 @@ class Run:
         cluster.start()
         self.operate(cluster.primary(), 2)
         cluster.run(40_000, until=self._try_to_finish_rollover)
+        old = {holder: list(holder.certificates) for holder in self.holders}
         self.operate(cluster.primary(), 2)
+        if self.rng.random() < 0.5:
+            self._revoke_old_ssh_ca(old)
         cluster.run(2_000)
         cluster.renewing = False
 
+    def _revoke_old_ssh_ca(self, old: dict[Holder, list[Certificate]]) -> None:
+        primary = self.cluster.primary()
+        revoke_ca(primary)
+        self.trace.append(f"{primary.host}: revoke the old SSH CA")
+        origin = (self.events, primary.host)
+        self.promises += [
+            Promise(holder, Withdrawal("CA", certificates.__contains__), frozenset(), origin)
+            for holder, certificates in old.items()
+            if not KINDS[holder.kind].is_x509
+        ]
+
     def _try_to_finish_rollover(self) -> bool:
         try:
-            self.cluster.finish()
+            self.cluster.finish(force=True)  # the SSH hosts never send a heartbeat
         except MeshError:
             return False
         return True

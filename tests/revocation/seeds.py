@@ -8,11 +8,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.mesh.in_process_mesh import install_fake_clock
-from tests.revocation.checks import check_all
+from tests.revocation.checks import check_all, check_member_readmits_nobody
 from tests.revocation.cluster import Cluster, shortened_limits
+from tests.revocation.limits import limit_lists
 from tests.revocation.model import Run
 
 EVENTS_PER_SEED = (1, 1, 1, 2, 3)
+LIST_LIMITS = (1_000, 1, 1_000, 1_000, 2)
+"""Two seeds in five run with lists so short that they fill up."""
 MEMORY = Path("/dev/shm")  # noqa: S108 (the name created inside is random)
 
 
@@ -41,7 +44,8 @@ def open_seed_runner() -> Iterator[Callable[[int], None]]:
             run = template.copy_to(cluster, random.Random(seed))
             cluster.seed_randomness(random.Random(f"IDs {seed}").randbytes)
             try:
-                _play(run)
+                with limit_lists(LIST_LIMITS[seed // 2 % len(LIST_LIMITS)], run.cut_lists):
+                    _play(run)
             except Exception as error:
                 error.add_note("\n".join((f"seed {seed}:", *run.trace)))
                 raise
@@ -59,5 +63,6 @@ def _play(run: Run) -> None:
         run.trace.append(f"-- {event.__name__}")
         event()
         run.cluster.settle()
+        check_member_readmits_nobody(run)
     run.report_without_proof()
     check_all(run)

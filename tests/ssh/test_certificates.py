@@ -3,9 +3,10 @@
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
 
-from broker.clock import wall_clock_s
+from broker.certfiles.ssh import parse_certificate
 from broker.errors import (
     ConflictError,
     ForbiddenError,
@@ -14,7 +15,6 @@ from broker.errors import (
     WithheldError,
 )
 from broker.ledger.superseded_rows import find_superseded_rows
-from broker.ssh import users
 from broker.ssh.hosts import UNEXPIRED_MAX
 from broker.wire.base import Ack
 from broker.wire.fact_levels import GUESTS_LEVEL
@@ -27,7 +27,6 @@ from broker.wire.inventory import (
 )
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
-from broker.wire.renewal import ReportOwnCertificate
 from broker.wire.roster import LeaveMesh, MemberView, RenameMember, RevocationAnswer, RevokeMember
 from broker.wire.ssh import CertifySSHHost, SignSSHUserKey, SSHHostCertificate, SSHUserCertificate
 from broker.wire.ssh_formats import hash_public_key
@@ -49,7 +48,15 @@ from tests.mesh.notification_helpers import (
     mesh_with_notifications,
 )
 from tests.mesh.rollover_mesh import RolloverMesh
-from tests.ssh.helpers import certify_host, get_trust, make_ssh_public_key, revoke_user, sign_user
+from tests.ssh.helpers import (
+    certify_host,
+    certify_own_keys,
+    get_trust,
+    make_ssh_public_key,
+    report_ssh,
+    revoke_user,
+    sign_user,
+)
 
 DAY_MS = 86_400_000
 KEY, OTHER_KEY = make_ssh_public_key(), make_ssh_public_key()
@@ -57,12 +64,6 @@ KEY, OTHER_KEY = make_ssh_public_key(), make_ssh_public_key()
 
 def list_serials(revoked: SSHRevocations) -> list[str]:
     return [entry.serial for entry in revoked.serials]
-
-
-def report_ssh(node: InProcessNode, report: SSHHostReport | None) -> None:
-    own = node.broker.subsystems.node.own_certificate
-    fields = (own.serial, wall_clock_s(), node.peer.not_after, "installed", "", own.roots)
-    node.ask(Service.RENEWAL, ReportOwnCertificate(True, *fields, ssh=report), Ack)
 
 
 def test_ssh_host_certificate_has_the_hosts_names_and_is_reused_until_renewal_is_due(
@@ -98,7 +99,8 @@ def test_ssh_certificate_for_old_host_name_is_revoked_once_the_new_one_is_served
 def test_revoking_a_member_revokes_its_host_key_but_leaving_does_not(make_mesh: MakeMesh) -> None:
     mesh = make_mesh("birch", "cedar")
     atlas = mesh["atlas"]
-    left, revoked = certify_host(mesh, "birch", KEY), certify_host(mesh, "cedar", OTHER_KEY)
+    keys = {host: Ed25519PrivateKey.generate() for host in ("birch", "cedar")}
+    left, revoked = (parse_certificate(certify_own_keys(mesh, *pair)) for pair in keys.items())
     atlas.ask(Service.GATEWAY, LeaveMesh(mesh["birch"].peer), Ack)
     atlas.ask(Service.CONSOLE, RevokeMember("cedar", "stolen", "ann"), RevocationAnswer)
     trust = get_trust(atlas)
@@ -108,8 +110,8 @@ def test_revoking_a_member_revokes_its_host_key_but_leaving_does_not(make_mesh: 
     assert not trust.users
     mesh.join("birch", 4)
     with pytest.raises(ConflictError, match="revoked"):
-        certify_host(mesh, "birch", OTHER_KEY)
-    assert certify_host(mesh, "birch", KEY).serial != left.serial
+        certify_own_keys(mesh, "birch", keys["cedar"])
+    assert parse_certificate(certify_own_keys(mesh, "birch", keys["birch"])).serial != left.serial
 
 
 def test_unexpired_ssh_host_certificates_per_member_are_limited(make_mesh: MakeMesh) -> None:
@@ -120,9 +122,7 @@ def test_unexpired_ssh_host_certificates_per_member_are_limited(make_mesh: MakeM
         certify_host(mesh, "atlas", KEY)
 
 
-def test_ssh_user_key_signing_enforces_label_role_and_revocation_rules(
-    make_mesh: MakeMesh, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ssh_user_key_signing_enforces_label_role_and_revocation_rules(make_mesh: MakeMesh) -> None:
     atlas = make_mesh()["atlas"]
     narrow = sign_user(atlas, "alice", KEY, "ci")
     wide = sign_user(atlas, "alice", KEY, "ci", "admins")
@@ -141,9 +141,6 @@ def test_ssh_user_key_signing_enforces_label_role_and_revocation_rules(
     assert set(get_trust(atlas).users.keys) == {hash_public_key(KEY), hash_public_key(OTHER_KEY)}
     with pytest.raises(ConflictError, match="revoked"):
         sign_user(atlas, "alice", KEY)
-    monkeypatch.setattr(users, "BUNDLE_OTHERS_MAX", 2)
-    with pytest.raises(ConflictError, match="bundle"):
-        revoke_user(atlas, key_hash="ab" * 32)
 
 
 def test_policy_change_updates_the_networks_in_the_ssh_trust_anchors(make_mesh: MakeMesh) -> None:
@@ -317,7 +314,11 @@ def test_ssh_certificates_are_listed_and_revocable_but_never_appear_on_the_x509_
         ("ssh-user", "alice", "manual"),
     }
     with pytest.raises(ForbiddenError):
-        atlas.ask(Service.CONSOLE, RevokeCertificate(serial, "", "token:ci"), CertificateRevocation)
+        atlas.ask(
+            Service.CONSOLE,
+            RevokeCertificate(serial, "", "ann", by_token_or_session=True),
+            CertificateRevocation,
+        )
     for request in (
         RevokeCertificate(host.serial, "", "ann"),
         RevokeCertificate(serial, "", "ann", compromised=True),

@@ -11,6 +11,7 @@ from broker.errors import BadCredentialError
 from broker.units import Millis
 from broker.wire.approval import DecideApproval
 from broker.wire.failover import NominateStandby, TriggerRosterSync
+from broker.wire.inventory import RevokeCertificate
 from broker.wire.policy import SetPolicy
 from broker.wire.renewal import StartHookTest
 from broker.wire.watchdog import RestartProcess
@@ -105,6 +106,17 @@ def test_post_with_session_cookie_requires_same_origin(
     )
     (request,) = live_dashboard.broker.received_requests(DecideApproval)
     assert request.operator == live_dashboard.operator_name
+
+
+def test_broker_is_told_that_a_revocation_comes_from_a_session(
+    live_dashboard: RunningDashboard, logged_in_session: requests.Session
+) -> None:
+    """The broker then refuses to revoke an SSH user, as `POST /v1/ssh/revoke` does."""
+    base = get_dashboard_base_url(live_dashboard)
+    url = f"{base}/v1/certificates/4a/revoke"
+    logged_in_session.post(url, json={"compromised": True}, headers={"Origin": base}, timeout=30)
+    (request,) = live_dashboard.broker.received_requests(RevokeCertificate)
+    assert request.by_token_or_session
 
 
 def test_session_is_limited_to_its_scopes_and_cannot_use_ca_key_routes(

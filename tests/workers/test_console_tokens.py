@@ -22,6 +22,7 @@ from broker.wire.base import Ack
 from broker.wire.enrollment import CreateInvite, InviteView
 from broker.wire.failover import RemoveStandby, TriggerRosterSync
 from broker.wire.ids import Service
+from broker.wire.inventory import RevokeCertificate
 from broker.wire.invite import decode_invite
 from broker.wire.node import GetNode
 from broker.wire.roster import ListMembers
@@ -235,6 +236,19 @@ def test_token_name_is_recorded_as_operator_even_if_a_header_names_another(
     assert dashboard_harness.broker.received_requests(RemoveStandby) == [
         RemoveStandby("nas", "token:grafana")
     ]
+
+
+def test_broker_is_told_that_a_revocation_comes_from_a_token(
+    dashboard_harness: DashboardHarness,
+) -> None:
+    dashboard_harness.broker.answers[RevokeCertificate] = lambda _request: Ack()
+    url, headers = (
+        f"{dashboard_harness.url}/v1/certificates/4a/revoke",
+        {"Authorization": f"Bearer {TOKEN}"},
+    )
+    requests.post(url, json={}, headers=headers, timeout=30)
+    (request,) = dashboard_harness.broker.received_requests(RevokeCertificate)
+    assert request.by_token_or_session
 
 
 def test_plaintext_token_is_never_sent_to_the_broker(dashboard_harness: DashboardHarness) -> None:

@@ -118,7 +118,10 @@ class APITokenAuthenticator:
             f"token {view.name}", view.scopes, credentials.scope, "certmesh token create NAME"
         )
         return replace(
-            caller, operator=f"token:{view.name}", lacks_admin_scope="admin" not in view.scopes
+            caller,
+            operator=f"token:{view.name}",
+            lacks_admin_scope="admin" not in view.scopes,
+            is_token_or_session=True,
         )
 
     async def _look_up_token(self, token_hash: str, source: str) -> TokenView:
@@ -186,5 +189,6 @@ class DashboardAuthenticator:
             source=caller.source,
             operator=session.operator,
             lacks_admin_scope="admin" not in session.scopes,
+            is_token_or_session=True,
             session=session,
         )

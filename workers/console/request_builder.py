@@ -20,10 +20,10 @@ def make_broker_request_builder(
     """Return a function that builds a `request_type` from an HTTP request.
 
     Fields are filled by name from the route's body struct, the path parameters and `constants`,
-    with later sources taking precedence. `operator` and `own_guests_only` are set last and always
-    come from the authenticated caller, so a client cannot supply them. The query string is never
-    read, because it may contain undeclared parameters. Every body field must exist in
-    `request_type`.
+    with later sources taking precedence. `operator`, `own_guests_only` and `by_token_or_session`
+    are set last and always come from the authenticated caller, so a client cannot supply them. The
+    query string is never read, because it may contain undeclared parameters. Every body field must
+    exist in `request_type`.
 
     Args:
         request_type: The broker request to build.
@@ -42,6 +42,8 @@ def make_broker_request_builder(
             fields["operator"] = request.caller.operator
         if "own_guests_only" in request_type.__struct_fields__:
             fields["own_guests_only"] = request.caller.lacks_admin_scope
+        if "by_token_or_session" in request_type.__struct_fields__:
+            fields["by_token_or_session"] = request.caller.is_token_or_session
         return request_type(**fields)
 
     return build_broker_request

@@ -36,10 +36,19 @@ SSH_ROUTES = (
     Route(
         method="POST",
         path="/v1/ssh/revoke",
-        summary="Permanently revoke a user's SSH keys, and report which hosts enforce that.",
+        summary="Permanently revoke an SSH user or key, and report which hosts enforce that.",
         body=wire.RevokeSSHUserBody,
         build_request=make_broker_request_builder(wire.RevokeSSHUser),
         reply=wire.SSHRevocationAnswer,
+        scope="uid",
+    ),
+    Route(
+        method="POST",
+        path="/v1/ssh/revoke-ca",
+        summary="Permanently revoke the SSH keys of replaced CAs. Supports dry_run.",
+        body=wire.RevokeSSHCABody,
+        build_request=make_broker_request_builder(wire.RevokeSSHCA),
+        reply=wire.SSHCARevocationAnswer,
         scope="uid",
     ),
 )

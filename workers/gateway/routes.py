@@ -145,7 +145,7 @@ def _build_renew_service_certificate_request(request: HTTPRequest) -> IssueServi
 
 def _build_certify_ssh_host_request(request: HTTPRequest) -> CertifySSHHost:
     body = request.get_typed_body(SSHHostKeyBody)
-    return CertifySSHHost(body.public_key, body.served_serial, request.peer)
+    return CertifySSHHost(body.public_key, body.served_serial, request.peer, body.proofs)
 
 
 def _build_renew_expired_certificate_request(request: HTTPRequest) -> RenewExpiredCertificate:

@@ -5,6 +5,7 @@ A revocation is identified by a key: a certificate's serial, or `KIND:ID` for an
 `NO_EXPIRY` if it has none or an earlier release did not state it.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from itertools import chain, islice, repeat
 
@@ -25,12 +26,17 @@ Nodes authorize peers by the bundle's list of key holders, so a member that was 
 still rejected. The CRL stays complete.
 """
 BUNDLE_OTHERS_MAX = 1_000
-"""Maximum number of revocations of each other kind in a bundle; the newest are kept."""
+"""Maximum number of revocations of each other kind in a bundle.
+
+See `broker.authority.revocation_limits`.
+"""
 REMEMBERED_MAX = 20_000
 PROOFS_MAX = 8
 EXPIRY_MARGIN_S = 300
 """A certificate this close to its expiry may already have expired by the primary's clock."""
 MEMBER_KIND = "member"
+SERIALS_LIST, OUTGROWN_LIST = "serial", "outgrown"
+"""The names of a bundle's two lists of serials. Every other list is named after its kind."""
 
 
 class StoredRevocationProof(Body, frozen=True):
@@ -64,11 +70,12 @@ class RevocationEvidence(msgspec.Struct):
     """Revocations collected from verified trust bundles and CRLs.
 
     `bare` are the serials whose source does not say whether their holder was revoked too: a CRL, or
-    a bundle of an earlier release.
+    a bundle of an earlier release. `incomplete` names the lists that a bundle had cut.
     """
 
     revocations: dict[str, int] = msgspec.field(default_factory=dict)
     bare: set[str] = msgspec.field(default_factory=set)
+    incomplete: set[str] = msgspec.field(default_factory=set)
 
     def add(self, revocations: Revocations, *, is_bare: bool = False) -> None:
         for key, expiry in revocations.items():
@@ -80,6 +87,7 @@ class RevocationEvidence(msgspec.Struct):
         if body.serial_expiries is None:
             self.add(dict.fromkeys(body.revoked_serials, NO_EXPIRY), is_bare=True)
         self.add(list_revocations_in_bundle(body))
+        self.incomplete.update(find_incomplete_lists(body))
 
 
 def make_key(kind: str, identifier: str) -> str:
@@ -88,6 +96,20 @@ def make_key(kind: str, identifier: str) -> str:
 
 def is_serial_revocation_key(key: str) -> bool:
     return ":" not in key
+
+
+def get_list_name(key: str) -> str:
+    return SERIALS_LIST if is_serial_revocation_key(key) else key.partition(":")[0]
+
+
+def get_list_limit(name: str) -> int:
+    is_long = name in {SERIALS_LIST, OUTGROWN_LIST, MEMBER_KIND}
+    return BUNDLE_REVOKED_MAX if is_long else BUNDLE_OTHERS_MAX
+
+
+def is_enforced_list(name: str) -> bool:
+    """Return whether hosts enforce this list and have no other source for it."""
+    return name.startswith("ssh-")
 
 
 def parse_revocation_key_expiry(key: str) -> int:
@@ -119,14 +141,17 @@ def list_revocations_in_bundle(body: TrustBundleContents) -> dict[str, int]:
     }
 
 
-def bundle_lists_all_revocations(body: TrustBundleContents) -> bool:
-    """Return whether a bundle lists every revocation, each serial with its expiry."""
-    longest = max(map(len, (body.revoked_serials, body.outgrown_serials, body.revoked_members)))
-    return (
-        body.serial_expiries is not None
-        and longest < BUNDLE_REVOKED_MAX
-        and len(body.other_revocations) < BUNDLE_OTHERS_MAX
-    )
+def find_incomplete_lists(body: TrustBundleContents) -> tuple[str, ...]:
+    """Return the lists that a bundle has cut; for an earlier release, those that are full."""
+    if body.incomplete is not None:
+        return body.incomplete
+    lengths = {
+        **Counter(map(get_list_name, body.other_revocations)),
+        SERIALS_LIST: len(body.revoked_serials),
+        OUTGROWN_LIST: len(body.outgrown_serials),
+    }
+    lengths[MEMBER_KIND] = len(body.revoked_members)
+    return tuple(name for name, length in lengths.items() if length >= get_list_limit(name))
 
 
 def remember_revocations_missing_from_bundle(
@@ -140,16 +165,24 @@ def remember_revocations_missing_from_bundle(
     """Update the remembered revocations when trust bundle `offered` replaces `installed`.
 
     A revocation that the new bundle drops is remembered, with the old bundle as proof, unless it
-    has expired. Within a term, a bundle that is full or from an earlier release drops revocations
-    routinely, so nothing is reported.
+    has expired. Within a term, a full list or a bundle of an earlier release drops revocations
+    routinely, so nothing is reported. That never applies to a list that hosts enforce.
     """
     listed = list_revocations_in_bundle(offered)
     dropped = {k: at for k, at in list_revocations_in_bundle(installed).items() if k not in listed}
-    is_routine = offered.head.term == installed.head.term and not (
-        installed.serial_expiries is not None and bundle_lists_all_revocations(offered)
-    )
+    cut = {
+        SERIALS_LIST if name == OUTGROWN_LIST else name for name in find_incomplete_lists(offered)
+    }
+    is_earlier_release = installed.serial_expiries is None or offered.serial_expiries is None
+
+    def is_routine(name: str) -> bool:
+        is_same_term = offered.head.term == installed.head.term
+        return is_same_term and (is_earlier_release or name in cut) and not is_enforced_list(name)
+
     lost = {
-        k: at for k, at in dropped.items() if not (is_routine or has_revocation_expired(at, now))
+        k: at
+        for k, at in dropped.items()
+        if not (is_routine(get_list_name(k)) or has_revocation_expired(at, now))
     }
     departed = {
         k: at or EXPIRED
@@ -173,7 +206,7 @@ def remember_revocations_missing_from_bundle(
     pins = set(trusted_pins)
     for kept in memory.proofs:
         if kept.pin not in pins:  # the CA was retired, so its signature proves nothing any more
-            memory = forget_revocation_proof(memory, kept.proof, expire=True)
+            memory = forget_revocation_proof(memory, kept.proof, offered, expire=True)
     return memory
 
 
@@ -189,13 +222,20 @@ def remember_revocations_with_proof(
 
 
 def forget_revocation_proof(
-    memory: RememberedRevocations, proof: RevocationProof, *, expire: bool = False
+    memory: RememberedRevocations,
+    proof: RevocationProof,
+    bundle: TrustBundleContents,
+    *,
+    expire: bool = False,
 ) -> RememberedRevocations:
     """Forget a kept trust bundle or CRL, and the revocations that it proves.
 
     The serials move to `departed`, because CRLs must still list a serial with a known expiry.
+    What hosts enforce is kept if the installed `bundle` has no room for it.
     """
-    keys = {key for kept in memory.proofs if kept.proof == proof for key in kept.keys}
+    full = set(filter(is_enforced_list, find_incomplete_lists(bundle)))
+    proven = (key for kept in memory.proofs if kept.proof == proof for key in kept.keys)
+    keys = {key for key in proven if get_list_name(key) not in full}
     departed = {
         key: EXPIRED if expire else at or EXPIRED
         for key, at in memory.omitted.items()
@@ -223,7 +263,8 @@ def find_serials_next_crl_must_list(
     if bundle is None:
         return {}
     known = memory.departed | memory.omitted | list_revocations_in_bundle(bundle)
-    is_complete = bundle_lists_all_revocations(bundle)
+    is_cut = bool({SERIALS_LIST, OUTGROWN_LIST} & set(find_incomplete_lists(bundle)))
+    is_complete = bundle.serial_expiries is not None and not is_cut
     expiries = ((s, known.get(s, NO_EXPIRY)) for s in serials if s in known or is_complete)
     return {
         serial: at

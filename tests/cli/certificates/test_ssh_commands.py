@@ -1,10 +1,20 @@
 """The output of `certmesh ssh` against a fake console."""
 
+from pathlib import Path
+
+import pytest
 from msgspec.structs import replace
 
 from broker.units import UnixSeconds
-from broker.wire.ssh import SSHCertificateEntry, SSHCertificatesView, SSHRevocationAnswer
-from broker.wire.ssh_trust import SSHHostReport
+from broker.wire.ssh import (
+    SSHCARevocationAnswer,
+    SSHCertificateEntry,
+    SSHCertificatesView,
+    SSHRevocationAnswer,
+    SSHTrustView,
+)
+from broker.wire.ssh_formats import encode_krl
+from broker.wire.ssh_trust import SSHAnchors, SSHAuthority, SSHHostReport, SSHRevocations, SSHTrust
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole
 
@@ -28,3 +38,61 @@ def test_ssh_revoke_prints_the_key_fingerprint_and_its_user_label(
 ) -> None:
     console.answer("POST", "/v1/ssh/revoke", SSHRevocationAnswer(("SHA256:a",), False, 1, (), ()))
     assert "revoked SHA256:a of alice" in certmesh("ssh", "revoke", "alice", "--yes").out
+
+
+@pytest.mark.parametrize(
+    ("fields", "status", "expected"),
+    [
+        ({"unverified": ("nas",)}, 0, "enforced by 1 of 2 hosts"),
+        ({"ignoring": ("nas",)}, 8, "not enforced"),
+        ({"covers_keys": False, "obstacle": "no room"}, 3, "lacks SHA256:a: no room"),
+        ({"covers_label": False, "obstacle": "old standby"}, 0, "old standby"),
+        ({"restored_at": 1_700_000_000}, 0, "ssh revoke --key FILE"),
+    ],
+)
+def test_ssh_revoke_says_what_is_not_enforced(
+    console: FakeConsole, certmesh: Certmesh, fields: dict[str, object], status: int, expected: str
+) -> None:
+    answer = SSHRevocationAnswer(("SHA256:a",), False, 1, (), (), covers_label=True)
+    console.answer("POST", "/v1/ssh/revoke", replace(answer, **fields))
+    result = certmesh("ssh", "revoke", "alice", "--yes")
+    assert result.status == status
+    assert expected in " ".join((result.out + result.err).split())
+
+
+def test_revoke_ca_names_who_loses_access_and_needs_confirmation(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    revocation = SSHRevocationAnswer(("SHA256:a",), False, 1, (), ())
+    answer = SSHCARevocationAnswer(revocation, ("alice",), ("nas",))
+    console.answer("POST", "/v1/ssh/revoke-ca", answer)
+    refused = certmesh("ssh", "revoke-ca")
+    assert refused.status != 0
+    assert "alice" in refused.err
+    assert "nas" in refused.err
+    assert certmesh("ssh", "revoke-ca", "--dry-run").out == "would revoke the SSH CA key SHA256:a\n"
+    assert certmesh("ssh", "revoke-ca", "--yes", "--json").body["holders"] == ["alice"]
+
+
+def test_export_writes_a_valid_list_without_ca_keys_and_keeps_the_file_on_error(
+    console: FakeConsole, certmesh: Certmesh, tmp_path: Path
+) -> None:
+    trust, file = SSHTrust(users=SSHRevocations(("ab" * 32,))), tmp_path / "users.krl"
+    console.answer("GET", "/v1/ssh/trust", SSHTrustView(trust, "aa", 1, 1))
+    assert certmesh("ssh", "export", "user-krl", "-o", str(file)).status == 0
+    assert certmesh("ssh", "export", "user-ca", "-o", str(file)).status != 0
+    assert file.read_bytes() == encode_krl(trust.users)
+
+
+def test_export_adds_known_hosts_patterns_for_another_port(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    anchors = SSHAnchors((SSHAuthority("aa", "ab" * 32, "cd" * 32),), ("home.arpa",))
+    console.answer("GET", "/v1/ssh/trust", SSHTrustView(SSHTrust(anchors), "aa", 1, 1))
+    lines = certmesh("ssh", "export", "known-hosts", "--port", "2222", "--port", "22").out
+    assert [line.split()[1] for line in lines.splitlines()] == [
+        "home.arpa,*.home.arpa",
+        "*,!*.*,!*:*",
+        "[home.arpa]:2222,[*.home.arpa]:2222",
+        "[*]:2222,![*.*]:2222,![*:*]:2222",
+    ]

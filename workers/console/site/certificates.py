@@ -119,7 +119,11 @@ async def search_certificates(
 async def _preview_revocation(request: HTTPRequest, broker: BrokerRequester) -> Content:
     """Return the page context for a dry run of revoking a certificate."""
     preview = RevokeCertificate(
-        request.parameters["serial"], "", request.caller.operator, dry_run=True
+        request.parameters["serial"],
+        "",
+        request.caller.operator,
+        dry_run=True,
+        by_token_or_session=request.caller.is_token_or_session,
     )
     return {"preview": await broker.ask(validate_request(preview), CertificateRevocation)}
 

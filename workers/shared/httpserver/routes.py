@@ -67,7 +67,8 @@ class Caller(msgspec.Struct, frozen=True):
     """The client as authenticated by the transport: an address, a certificate or a local user.
 
     `account` is set for a shared local account, whose user must supply an operator name.
-    `lacks_admin_scope` is set for an API token or session with only narrower scopes.
+    `is_token_or_session` is set for an API token or a browser session, and `lacks_admin_scope` if
+    it has only narrower scopes.
     """
 
     source: str
@@ -75,6 +76,7 @@ class Caller(msgspec.Struct, frozen=True):
     operator: str = ""
     account: str = ""
     lacks_admin_scope: bool = False
+    is_token_or_session: bool = False
 
 
 def apply_client_supplied_operator_name(caller: Caller, claimed: str) -> Caller:

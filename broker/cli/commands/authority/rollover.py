@@ -120,13 +120,16 @@ def status(ctx: CLIContext, *, wait: Duration | None) -> int:
 
 
 def _is_rollover_blocked(view: RolloverView) -> bool:
-    return bool(view.lacking or view.standbys_lacking)
+    return bool(view.lacking or view.standbys_lacking or view.ssh_away)
 
 
 @rollover.command()
 @click.option("--dry-run", is_flag=True, help="Show what would happen without changing anything.")
+@click.option(
+    "--force", is_flag=True, help="Do not wait for offline SSH hosts; new certificates fail there."
+)
 @pass_session
-def finish(ctx: CLIContext, *, dry_run: bool) -> int:
+def finish(ctx: CLIContext, *, dry_run: bool, force: bool) -> int:
     """Start issuing certificates from the new CA.
 
     All members renew. The old root is removed once no member needs it.
@@ -135,7 +138,7 @@ def finish(ctx: CLIContext, *, dry_run: bool) -> int:
         ctx, "Switch to the new CA? All members will renew now, and unused invites will be revoked."
     ):
         return Exit.FAILED
-    body = FinishRolloverBody(dry_run=dry_run)
+    body = FinishRolloverBody(dry_run=dry_run, force=force)
     api = ctx.create_api_client(STEP_TIMEOUT_MS)
     result = run_ignoring_already_done_error(
         ctx.screen, lambda: api.post(f"{ROLLOVER_ROUTE}/finish", RolloverView, body)
@@ -199,12 +202,15 @@ def _build_rollover_summary_rows(view: RolloverView) -> list[tuple[str, str]]:
     for label, hosts in (
         ("waiting for", view.lacking),
         ("offline", view.away),
+        ("SSH offline", view.ssh_away),
         ("standbys", view.standbys_lacking),
     ):
         if hosts:
             rows.append((label, _format_truncated_host_list(hosts)))
     if view.outside:
         rows.append(("elsewhere", view.outside))
+    if view.ssh:
+        rows.append(("SSH", view.ssh))
     return [*rows, ("", view.detail)] if view.detail else rows
 
 

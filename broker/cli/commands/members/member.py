@@ -143,8 +143,16 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
     count_text = f"{len(answer.serials)} certificate{'s' if len(answer.serials) != 1 else ''}"
     verb = "revoked" if revoked is None or not dry_run else "would be revoked"
     ctx.screen.line(f"{answer.host} {verb}: {count_text} ({', '.join(answer.serials) or '-'})")
+    for fingerprint in answer.ssh_keys:
+        ctx.screen.line(f"SSH host key {fingerprint} {verb}")
     if not dry_run:
         print_revocation_enforcement(ctx, answer)
+    for fingerprint in answer.unproven_ssh_keys:
+        command = ctx.format_command(f"ssh revoke --host --key {fingerprint}")
+        ctx.screen.print_note(
+            f"an SSH host key is not revoked, because {answer.host} never proved that it is its "
+            f"own; if no other host uses it: {command}"
+        )
     if answer.restored_at is not None:
         ctx.screen.print_note(
             f"the CA was restored or rolled back on {format_rfc3339(answer.restored_at)[:10]}; a "

@@ -1,0 +1,192 @@
+"""`certmesh ssh revoke` and `ssh revoke-ca`."""
+
+import base64
+import re
+from collections.abc import Callable
+
+import click
+from msgspec.structs import replace
+
+from broker.certfiles.ssh import compute_ssh_key_hash_for_revocation
+from broker.cli.context import CLIContext
+from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
+from broker.cli.ssh import inputs
+from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.cli.terminal.prompt import ask_yes_no
+from broker.runtime.duration import Duration
+from broker.runtime.exit_codes import Exit
+from broker.runtime.formatting import format_date
+from broker.wire import ssh as wire
+
+_REASON_OPTION = click.option("--reason", default="", help="Reason to record in the audit log.")
+_WAIT_OPTION = click.option(
+    "--wait", type=DURATION, default="15s", help="Wait for the hosts (default: 15s)."
+)
+
+
+@click.command(cls=CommandWithGlobalOptions)
+@click.argument("label", default="")
+@click.option(
+    "--key", default="", metavar="FILE", help="A key, certificate or SHA256: fingerprint."
+)
+@click.option("--host", is_flag=True, help="The key is a host key, which clients must refuse.")
+@click.option("--force", is_flag=True, help="Revoke LABEL even if the CA has no record of it.")
+@_REASON_OPTION
+@_WAIT_OPTION
+@pass_session
+def revoke(
+    ctx: CLIContext, *, label: str, key: str, host: bool, force: bool, reason: str, wait: Duration
+) -> int:
+    """Permanently revoke all certificates and keys of a user, or one key.
+
+    Exits with status 8 if an online host does not enforce the revocation yet, and with 3 if the
+    revocation list had no room for the keys. Run the command again to check.
+    """
+    if bool(label) == bool(key):
+        raise click.UsageError("specify either LABEL or --key")
+    if host and label:
+        raise click.UsageError(
+            f"--host needs --key; to revoke a host: certmesh member revoke {label}"
+        )
+    key_hash = None
+    if re.fullmatch(r"SHA256:[A-Za-z0-9+/]{43}", key):
+        key_hash = base64.b64decode(key.removeprefix("SHA256:") + "=").hex()
+    elif key:
+        key_hash = compute_ssh_key_hash_for_revocation(inputs.read_key_file(key), key)
+    api = ctx.create_api_client()
+
+    def send(*, dry_run: bool) -> wire.SSHRevocationAnswer:
+        body = wire.RevokeSSHUserBody(label, key_hash, reason, dry_run, force, host)
+        return api.post("/v1/ssh/revoke", wire.SSHRevocationAnswer, body)
+
+    plan = send(dry_run=True)
+    if not plan.already and not ask_yes_no(ctx, _format_question(plan, label, host=host)):
+        ctx.screen.print_note("nothing was revoked")
+        return Exit.FAILED
+    # Repeating a label's revocation extends it to certificates that the CA may have lost since.
+    send(dry_run=False)
+    answer = replace(_wait_for_hosts(lambda: send(dry_run=True), wait), already=plan.already)
+    if ctx.json:
+        ctx.screen.print_json("ssh-revoke", to_json_value(answer))
+    else:
+        _print_revocation(ctx, answer, label, host=host)
+    return _get_exit_status(answer)
+
+
+def _format_question(plan: wire.SSHRevocationAnswer, label: str, *, host: bool) -> str:
+    keys = ", ".join(plan.fingerprints)
+    if host:
+        return f"Permanently revoke {keys}? Members will refuse every host that uses this key."
+    if not label:
+        return f"Permanently revoke {keys}, even where authorized_keys lists it?"
+    if not keys:
+        return f"The CA has no record of {label}. Revoke any certificate with that label?"
+    return f"Permanently revoke the certificates of {label}, and {keys} even in authorized_keys?"
+
+
+def _wait_for_hosts(
+    check: Callable[[], wire.SSHRevocationAnswer], wait: Duration
+) -> wire.SSHRevocationAnswer:
+    poll_until_result_or_timeout(lambda: not check().lacking or None, wait.ms)
+    return check()
+
+
+def _get_exit_status(answer: wire.SSHRevocationAnswer) -> int:
+    if answer.lacking or answer.ignoring:
+        return Exit.WAITING
+    return Exit.OK if answer.covers_keys else Exit.ATTENTION
+
+
+def _print_revocation(
+    ctx: CLIContext, answer: wire.SSHRevocationAnswer, label: str, *, host: bool
+) -> None:
+    screen, verb = ctx.screen, "already revoked" if answer.already else "revoked"
+    if answer.covers_label:
+        screen.line(f"{verb} every certificate signed for {label} so far")
+    for fingerprint in answer.fingerprints if answer.covers_keys else ():
+        screen.line(f"{verb} {fingerprint}{f' of {label}' if label else ''}")
+    if not answer.covers_keys:
+        keys = ", ".join(answer.fingerprints)
+        screen.warn(f"the revocation list lacks {keys}: {answer.obstacle or 'it is full'}")
+    elif label and not answer.covers_label:
+        why = answer.obstacle or "the list of labels is full"
+        screen.warn(f"only the keys that the CA has a record of are revoked: {why}")
+    if host:
+        screen.print_note("members with SSH enabled refuse this key once they have the revocation")
+        return
+    if answer.covers_keys or answer.covers_label:
+        _print_enforcement(ctx, answer)
+    if answer.covers_keys and answer.fingerprints:
+        screen.print_note("enforcing hosts also refuse these keys in authorized_keys")
+    screen.print_note("open sessions are not ended")
+    if answer.restored_at is not None:
+        screen.print_note(
+            f"the CA was restored or rolled back on {format_date(answer.restored_at)}; a key "
+            "that it lost then still works in authorized_keys: "
+            f"{ctx.format_command('ssh revoke --key FILE')}"
+        )
+
+
+def _print_enforcement(ctx: CLIContext, answer: wire.SSHRevocationAnswer) -> None:
+    others = {
+        "not yet": answer.lacking,
+        "not enforced (sshd does not check the list; run certmesh doctor there)": answer.ignoring,
+        "not verified (the node cannot inspect sshd, or needs an upgrade)": answer.unverified,
+        "not known (offline, on a timer or not reporting)": answer.away,
+    }
+    total = answer.enforced_by + sum(map(len, others.values()))
+    ctx.screen.line(f"enforced by {answer.enforced_by} of {total} hosts that accept certificates")
+    for state, hosts in others.items():
+        if hosts:
+            ctx.screen.line(f"{state}: {', '.join(hosts)}")
+
+
+@click.command("revoke-ca", cls=CommandWithGlobalOptions)
+@click.option(
+    "--current",
+    is_flag=True,
+    help="Also revoke the user CA in use. No certificate can log in until the CA is replaced.",
+)
+@click.option("--dry-run", is_flag=True, help="Show who would lose access.")
+@_REASON_OPTION
+@_WAIT_OPTION
+@pass_session
+def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wait: Duration) -> int:
+    """Permanently end the access of every SSH CA that a rollover has replaced.
+
+    Hosts refuse its certificates within seconds, without another `ssh enable`. X.509 certificates
+    are not affected. Exits with status 8 if an online host does not enforce this yet.
+    """
+    api = ctx.create_api_client()
+
+    def send(*, dry_run: bool) -> wire.SSHCARevocationAnswer:
+        body = wire.RevokeSSHCABody(current, reason, dry_run)
+        return api.post("/v1/ssh/revoke-ca", wire.SSHCARevocationAnswer, body)
+
+    answer = send(dry_run=True)
+    already = answer.revocation.already
+    if answer.holders:
+        ctx.screen.warn(f"the newest certificates of {', '.join(answer.holders)} will be refused")
+    if answer.stranded:
+        ctx.screen.warn(
+            f"no certificate can log in to {', '.join(answer.stranded)} until root runs certmesh "
+            "ssh enable there to trust a new CA; make sure that you have another way in"
+        )
+    if not dry_run:
+        if not already and not ask_yes_no(ctx, "Permanently revoke the SSH CA keys?"):
+            ctx.screen.print_note("nothing was revoked")
+            return Exit.FAILED
+        send(dry_run=False)
+        enforced = _wait_for_hosts(lambda: send(dry_run=True).revocation, wait)
+        answer = replace(answer, revocation=replace(enforced, already=already))
+    if ctx.json:
+        ctx.screen.print_json("ssh-revoke-ca", to_json_value(answer) | {"dry_run": dry_run})
+    else:
+        verb = "already revoked" if already else "would revoke" if dry_run else "revoked"
+        for fingerprint in answer.revocation.fingerprints:
+            ctx.screen.line(f"{verb} the SSH CA key {fingerprint}")
+        if not dry_run:
+            _print_enforcement(ctx, answer.revocation)
+            ctx.screen.print_note("open sessions are not ended")
+    return Exit.OK if dry_run else _get_exit_status(answer.revocation)

@@ -1,0 +1,68 @@
+"""Work out from the hosts' reports which of them enforce a revocation of SSH users."""
+
+from typing import Literal, NamedTuple
+
+from broker.authority.ssh_rollover import get_member_ssh_status_report
+from broker.node.presence import compute_possibly_online_timeout_s
+from broker.node.state import NodeState
+from broker.roster.members import HOSTS_MAX
+from broker.wire.ssh_trust import SSHHostReport
+
+_State = Literal["enforcing", "lacking", "away", "unverified", "ignoring", "unaffected"]
+
+
+class Enforcement(NamedTuple):
+    """See `SSHRevocationAnswer`."""
+
+    enforced_by: int = 0
+    lacking: tuple[str, ...] = ()
+    away: tuple[str, ...] = ()
+    unverified: tuple[str, ...] = ()
+    ignoring: tuple[str, ...] = ()
+
+
+def summarize(node: NodeState, version: tuple[int, int], now: int) -> Enforcement:
+    """Group the hosts by whether sshd checks a user KRL as new as `version` (term, sequence)."""
+    hosts: dict[_State, list[str]] = {}
+    timeout_s = compute_possibly_online_timeout_s(node)
+    for member_id, host in node.ledger.list_active_member_ids_and_hosts():
+        report, presence = (
+            get_member_ssh_status_report(node, member_id),
+            node.presence.get(member_id),
+        )
+        if report is None:
+            # A host with a certificate may not have reported yet, as after a restore.
+            rows = node.ledger.list_ssh_certificates_of_holder(member_id)
+            if any(row.is_valid(now) for row in rows):
+                hosts.setdefault("away", []).append(host)
+            continue
+        silent_s = now - presence.seen_at if presence is not None and host != node.host else 0
+        state = _classify(
+            report,
+            version,
+            is_online=silent_s <= timeout_s,
+            is_recent=silent_s <= node.presence.get_timeout_s(member_id, timeout_s),
+        )
+        hosts.setdefault(state, []).append(host)
+    named: tuple[_State, ...] = ("lacking", "away", "unverified", "ignoring")
+    return Enforcement(
+        len(hosts.get("enforcing", ())),
+        *(tuple(sorted(hosts.get(state, ()))[:HOSTS_MAX]) for state in named),
+    )
+
+
+def _classify(
+    report: SSHHostReport, version: tuple[int, int], *, is_online: bool, is_recent: bool
+) -> _State:
+    """Classify one host. A timer member is not online between runs, but its report is recent."""
+    has_list = (report.krl_term, report.krl_sequence) >= version
+    if not report.accepts_users and report.uses_user_ca != "yes":
+        # A report from before the revocation may also predate an `ssh enable --allow`.
+        return "lacking" if is_online and not has_list else "unaffected"
+    if not is_recent:
+        return "away"
+    if report.uses_user_krl == "no":
+        return "ignoring"
+    if not has_list:
+        return "lacking" if is_online else "away"
+    return "enforcing" if report.uses_user_krl == "yes" else "unverified"
