@@ -4,8 +4,10 @@ import contextlib
 import json
 import os
 import pwd
+import shlex
 import signal
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -107,6 +109,46 @@ def test_timer_member_renews_learns_revocations_and_follows_a_failover(nodes):
     pi.certmesh("down")
     birch.certmesh("down")
     assert pi.run("sync").returncode == Exit.UNREACHABLE
+
+
+def test_hook_can_query_the_run_that_started_it_and_its_failure_is_reported(tmp_path):
+    with contextlib.ExitStack() as stack:
+        atlas = RealNode.create(PORT + 4, GRACE)
+        stack.callback(atlas.stop_and_delete)
+        atlas.certmesh("up")
+        user = f'node.hook_user="{pwd.getpwuid(os.geteuid()).pw_name}"'
+        pi = atlas.enroll_new_node("pi", "127.0.0.3", GRACE, user)
+        stack.callback(pi.stop_and_delete)
+        pi.certmesh("sync", "--timeout", "3m")
+
+        own = shlex.join((sys.executable, "-m", "broker.cli", "--home", str(pi.home)))
+        shown, status, broken = tmp_path / "shown", tmp_path / "status", tmp_path / "broken"
+        script = f"{own} cert show >{shown}; {own} sync; echo $? >{status}; test ! -e {broken}"
+        add = ("hook", "add", "note", "--event", "crl_changed", "--timeout", "2m")
+        assert pi.run(*add, "--", "sh", "-c", script).returncode == 0
+        broken.touch()
+        atlas.certmesh("guest", "make", "phone", "--use", "client", "-o", str(tmp_path / "p.pem"))
+        atlas.certmesh("guest", "revoke", "phone", "--yes")
+        failed = pi.run("sync")
+        assert failed.returncode == Exit.ATTENTION
+        assert any(line.startswith("hook note ") for line in json.loads(failed.stdout)["attention"])
+        assert "pi.local" in shown.read_text()
+        assert int(status.read_text()) == Exit.CONFLICT
+
+        broken.unlink()
+        assert sync(pi)["attention"] == []
+
+
+def test_sync_warns_about_a_certificate_that_does_not_last_until_the_next_run():
+    with contextlib.ExitStack() as stack:
+        atlas = RealNode.create(PORT + 6, GRACE)
+        stack.callback(atlas.stop_and_delete)
+        atlas.certmesh("up")
+        atlas.certmesh("ca", "policy", "set", "leaf_lifetime=12h", "outage_budget=1h", "--yes")
+        pi = atlas.enroll_new_node("pi", "127.0.0.3", GRACE)
+        stack.callback(pi.stop_and_delete)
+        assert pi.run("sync", "--every", "1d").returncode == Exit.ATTENTION
+        assert pi.run("sync", "--every", "1h").returncode == Exit.OK
 
 
 def read_revoked_serials(node):
