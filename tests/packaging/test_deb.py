@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from contrib.debian.build import SYSTEM_PYTHON
+from contrib.debian.build import SYSTEM_PYTHON, lay_out, pack
 from tests.packaging.systemd_container import SystemdContainer, boot_container, first_missing_tool
 from tests.postgres_cluster import BINARIES
 from tests.services.doc_examples import read_doc_code_blocks
@@ -54,6 +54,15 @@ as() { setpriv --reuid=postgres --regid=postgres --clear-groups "$@"; }
 as "$1/initdb" --pgdata=/srv/pg/data --auth=trust --locale=C --encoding=UTF8 --no-sync
 as "$1/pg_ctl" -D /srv/pg/data -l /srv/pg/log -o "-k /srv/pg -c listen_addresses=" start
 """
+
+
+@pytest.fixture(scope="module")
+def old_and_new_debs(tmp_path_factory: pytest.TempPathFactory) -> tuple[bytes, bytes]:
+    """The package in two versions, older first."""
+    directory = tmp_path_factory.mktemp("deb")
+    lay_out(directory / "tree")
+    made = [pack(directory / "tree", release, directory, "none") for release in ("1.0.0", "1.0.1")]
+    return made[0].read_bytes(), made[1].read_bytes()
 
 
 @pytest.fixture(scope="module")

@@ -2,20 +2,23 @@
 
 import json
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from broker.runtime.exit_codes import Exit
-from tests.packaging import test_deb
-from tests.packaging.systemd_container import SystemdContainer, boot_container
+from tests.packaging.debian_host import (
+    boot_host,
+    build_package,
+    install_debian_packages,
+    needs_debian_host,
+    run_json,
+)
+from tests.packaging.systemd_container import SystemdContainer
 from tests.support import eventually
 
-pytestmark = [
-    *test_deb.pytestmark,
-    pytest.mark.long,
-    pytest.mark.skipif(not test_deb.POLKIT.exists(), reason="polkitd is not installed"),
-]
+pytestmark = [*needs_debian_host, pytest.mark.long]
 WEB_UNIT = b"""[Service]
 Type=oneshot
 RemainAfterExit=yes
@@ -27,16 +30,11 @@ WRITABLE = b"[Service]\nReadWritePaths=/srv/out\n"
 
 
 @pytest.fixture
-def machine(
-    tmp_path_factory: pytest.TempPathFactory, old_and_new_debs: tuple[bytes, bytes]
-) -> Iterator[SystemdContainer]:
+def machine(tmp_path: Path) -> Iterator[SystemdContainer]:
     """A machine that runs `web.service`, with the package in /srv but not installed."""
-    directory = tmp_path_factory.mktemp("machine")
-    (directory / "root").mkdir()
-    with boot_container(directory / "root") as container:
-        if container is None:
-            pytest.skip("cannot start systemd in a namespace")
-        write_file(container, "/srv/certmesh.deb", old_and_new_debs[0])
+    with boot_host(tmp_path) as container:
+        install_debian_packages(container, "polkitd")
+        write_file(container, "/srv/certmesh.deb", build_package())
         write_file(container, "/etc/systemd/system/web.service", WEB_UNIT)
         container.check_output("systemctl", "start", "web")
         yield container
@@ -48,8 +46,8 @@ def write_file(machine: SystemdContainer, path: str, content: bytes) -> None:
 
 def check_hook(machine: SystemdContainer, name: str) -> dict[str, Any]:
     """Return what `doctor` says about a hook."""
-    checks = json.loads(machine.run("certmesh", "doctor", "--json").stdout)["checks"]
-    return next(check for check in checks if check["name"] == f"hook {name}")
+    checks = run_json(machine, "certmesh", "doctor")["findings"]
+    return next(check for check in checks if check["check"] == f"hook {name}")
 
 
 def assert_renewal_reloads_web(machine: SystemdContainer) -> None:
@@ -68,7 +66,10 @@ def test_hook_keeps_working_from_root_node_to_package(machine: SystemdContainer)
     run("install", "-d", "-m", "777", "/srv/out")
 
     # The package leaves a root node as it is.
-    assert "service install" in machine.run("dpkg", "--install", "/srv/certmesh.deb").stderr
+    assert (
+        "service install"
+        in machine.run("dpkg", "--force-unsafe-io", "--install", "/srv/certmesh.deb").stderr
+    )
     assert machine.run("systemctl", "is-enabled", "certmesh").stdout.strip() == "disabled"
     run("certmesh", "up", "--timeout", "3m")
     assert_renewal_reloads_web(machine)
@@ -101,7 +102,7 @@ def test_timer_member_converted_from_root_works_before_its_first_run(
     machine: SystemdContainer,
 ) -> None:
     run = machine.check_output
-    run("dpkg", "--install", "/srv/certmesh.deb")
+    run("dpkg", "--force-unsafe-io", "--install", "/srv/certmesh.deb")
     primary = ("certmesh", "--home", "/srv/atlas", "--operator", "ann")
     settings = ("--setting", 'listen.metrics=""', "--setting", 'renewal.attempt_every="1s"')
     run(*primary, "init", "home", "--node-name", "atlas", "--listen", "127.0.0.2", *settings)
@@ -116,7 +117,7 @@ def test_timer_member_converted_from_root_works_before_its_first_run(
     run("chown", "root:", "/var/lib/certmesh")
     run(*join)
     run(*RELOAD_HOOK)
-    run("certmesh", "hook", "add", "show", "--", "certmesh", "cert", "show")
+    run("certmesh", "hook", "add", "list", "--", "certmesh", "hook", "list")
 
     run("certmesh", "service", "install", "--timer", "--every", "1d")
     run("systemctl", "stop", "certmesh.timer")
@@ -126,4 +127,4 @@ def test_timer_member_converted_from_root_works_before_its_first_run(
     run("rm", "-f", "/srv/reloads")
     run("systemctl", "start", "certmesh")  # fails unless every hook succeeds
     assert machine.path_exists("/srv/reloads")
-    assert "one.home.arpa" in run("certmesh", "hook", "test", "show")
+    assert "systemctl reload web" in run("certmesh", "hook", "test", "list")
