@@ -9,12 +9,15 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
 from broker.cli.service.polkit import get_rule_file_path
 from broker.cli.service.unit import ROOT_VARIABLE
+from broker.cli.ssh.install import POLKIT_RULE
+from broker.runtime import openssh
 from broker.runtime.exit_codes import Exit
 from tests.cli.cli_runner import COMMAND, Certmesh, CommandResult
 from tests.cli.sample_views import membership
@@ -263,6 +266,22 @@ def test_service_install_refuses_hook_that_the_sandbox_or_missing_polkit_would_s
     refused = run_service_command("install", "--unprivileged-hooks")
     assert (refused.status, root_node.unit.exists()) == (Exit.CONFLICT, False)
     assert "hook web: " in refused.err
+
+
+def test_service_install_lets_the_unit_keep_ssh_certificates_current(
+    root_node: FakeSystemdMachine, run_service_command: Certmesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    live = root_node.root / "etc/ssh/certmesh/live"
+    live.mkdir(parents=True)
+    server = SimpleNamespace(unit="ssh.service")
+    setup = SimpleNamespace(home=os.path.realpath(root_node.home), server=server)
+    monkeypatch.setattr(openssh, "load_ssh_setup", lambda: setup)
+    monkeypatch.setattr(openssh, "LIVE_DIR", live)
+    monkeypatch.setattr(openssh, "LOCK_FILE", live / ".lock")
+    assert run_service_command("install").status == Exit.OK
+    assert live.stat().st_uid == UID
+    assert "ReadWritePaths=" in Path(f"{root_node.unit}.d/50-ssh.conf").read_text()
+    assert '"ssh.service"' in get_rule_file_path(root_node.home, POLKIT_RULE).read_text()
 
 
 def test_service_install_grants_nothing_from_settings_that_the_node_could_write(

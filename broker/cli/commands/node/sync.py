@@ -73,7 +73,7 @@ def sync(ctx: CLIContext, *, every: Duration | None) -> int:
     # The CA rejects an expired certificate in the handshake, which looks like no answer.
     if not result.reached and not (leaf and leaf.not_after < wall_clock_s()):
         return Exit.UNREACHABLE
-    return Exit.ATTENTION if result.attention or attention else Exit.OK
+    return Exit.ATTENTION if result.attention or attention or not result.reached else Exit.OK
 
 
 def check_node_can_run_from_timer(ctx: CLIContext, every: Duration | None) -> None:
