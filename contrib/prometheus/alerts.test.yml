@@ -26,6 +26,68 @@ tests:
                 Only 20% of its lifetime remains and it has not been renewed. Start the host if it is
                 off. Otherwise run `certmesh cert renew` on it and check the output.
 
+  - name: every other kind of expiry, next to certificates that have enough time left
+    interval: 5m
+    input_series:
+      - series: 'certmesh_ca_not_after_timestamp_seconds{instance="ca", kind="issuer"}'
+        values: "6912000+0x9" # day 80
+      - series: 'certmesh_ca_not_after_timestamp_seconds{instance="ca", kind="root"}'
+        values: "77760000+0x9" # day 900
+      - series: 'certmesh_cross_signature_usable_until_timestamp_seconds{instance="ca"}'
+        values: "1728000+0x9" # day 20
+      - series: 'certmesh_crl_next_update_timestamp_seconds{instance="ca"}'
+        values: "172800+0x9" # day 2
+      - series: 'certmesh_crl_next_update_timestamp_seconds{instance="nas"}'
+        values: "4320000+0x9" # day 50
+      - series: 'certmesh_guest_not_before_timestamp_seconds{instance="ca", guest="late"}'
+        values: "-6912000+0x9" # day -80
+      - series: 'certmesh_guest_not_after_timestamp_seconds{instance="ca", guest="late"}'
+        values: "864000+0x9" # day 10
+      - series: 'certmesh_guest_not_before_timestamp_seconds{instance="ca", guest="short-lived"}'
+        values: "-86400+0x9" # day -1
+      - series: 'certmesh_guest_not_after_timestamp_seconds{instance="ca", guest="short-lived"}'
+        values: "172800+0x9" # day 2
+      - series: 'certmesh_guest_not_before_timestamp_seconds{instance="ca", guest="long-lived"}'
+        values: "-60480000+0x9" # day -700
+      - series: 'certmesh_guest_not_after_timestamp_seconds{instance="ca", guest="long-lived"}'
+        values: "5184000+0x9" # day 60
+      - series: 'certmesh_ssh_not_before_timestamp_seconds{instance="ca", usage="user", holder="ann"}'
+        values: "-6912000+0x9" # day -80
+      - series: 'certmesh_ssh_not_after_timestamp_seconds{instance="ca", usage="user", holder="ann"}'
+        values: "864000+0x9" # day 10
+      - series: 'certmesh_ssh_not_before_timestamp_seconds{instance="ca", usage="user", holder="visitor"}'
+        values: "-518400+0x9" # day -6
+      - series: 'certmesh_ssh_not_after_timestamp_seconds{instance="ca", usage="user", holder="visitor"}'
+        values: "86400+0x9" # day 1
+      - series: 'certmesh_ssh_not_before_timestamp_seconds{instance="ca", usage="host", holder="nas"}'
+        values: "-518400+0x9" # day -6
+      - series: 'certmesh_ssh_not_after_timestamp_seconds{instance="ca", usage="host", holder="nas"}'
+        values: "86400+0x9" # day 1
+      - series: 'certmesh_ssh_not_before_timestamp_seconds{instance="ca", usage="host", holder="pi"}'
+        values: "-1728000+0x9" # day -20
+      - series: 'certmesh_ssh_not_after_timestamp_seconds{instance="ca", usage="host", holder="pi"}'
+        values: "864000+0x9" # day 10
+      - series: 'certmesh_ssh_hosts_failing{instance="ca"}'
+        values: "2x9"
+    promql_expr_test:
+      - expr: ALERTS{alertname=~".*Expiring|CertmeshSSHHostsFailing", alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - labels: 'ALERTS{alertname="CertmeshCAExpiring", alertstate="firing", kind="issuer", severity="warning"}'
+            value: 1
+          - labels: 'ALERTS{alertname="CertmeshCrossSignatureExpiring", alertstate="firing", severity="warning"}'
+            value: 1
+          - labels: 'ALERTS{alertname="CertmeshCRLExpiring", alertstate="firing", instance="ca", severity="critical"}'
+            value: 1
+          - labels: 'ALERTS{alertname="CertmeshGuestCertificateExpiring", alertstate="firing", guest="late", severity="warning"}'
+            value: 1
+          - labels: 'ALERTS{alertname="CertmeshSSHCertificateExpiring", alertstate="firing", usage="user", holder="ann", severity="warning"}'
+            value: 1
+          - labels: 'ALERTS{alertname="CertmeshSSHCertificateExpiring", alertstate="firing", usage="host", holder="nas", severity="warning"}'
+            value: 1
+          - labels: 'ALERTS{alertname="CertmeshSSHHostsFailing", alertstate="firing", severity="warning"}'
+            value: 1
+
   - name: all renewals fail for six hours on one node, and only some on another
     interval: 10m
     input_series:

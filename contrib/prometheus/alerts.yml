@@ -26,6 +26,89 @@ groups:
             Only {{ $value | humanizePercentage }} of its lifetime remains and it has not been renewed.
             Start the host if it is off. Otherwise run `certmesh cert renew` on it and check the output.
 
+      - alert: CertmeshCAExpiring
+        # The maximum, because a standby may not have received a renewed certificate yet.
+        expr: max by (kind) (certmesh_ca_not_after_timestamp_seconds) - time() < 90 * 86400
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The CA's {{ $labels.kind }} certificate expires within 90 days"
+          description: >-
+            Every issued certificate expires with it. Run `certmesh status` on the primary, which
+            shows the command that renews or replaces it.
+
+      - alert: CertmeshCrossSignatureExpiring
+        expr: max(certmesh_cross_signature_usable_until_timestamp_seconds) - time() < 30 * 86400
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cross-signature by the external root ends within 30 days"
+          description: >-
+            Devices that trust only the external root will reject new certificates. Run
+            `certmesh status` on the primary, which shows how to renew or replace it.
+
+      - alert: CertmeshCRLExpiring
+        expr: certmesh_crl_next_update_timestamp_seconds - time() < 3 * 86400
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The CRL at {{ $labels.instance }} expires within three days"
+          description: >-
+            Services that check an expired CRL reject all certificates. Run `certmesh status` on that
+            node to see whether it reaches the primary and whether the CA is locked.
+
+      - alert: CertmeshGuestCertificateExpiring
+        # Less than 30 days and a fifth of the lifetime. ACME clients renew well before that.
+        expr: |
+          min by (guest) (
+            certmesh_guest_not_after_timestamp_seconds - time() < clamp_max(
+              (certmesh_guest_not_after_timestamp_seconds - certmesh_guest_not_before_timestamp_seconds) / 5,
+              30 * 86400
+            )
+          )
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The certificate of guest {{ $labels.guest }} expires soon"
+          description: >-
+            It has not been replaced, or the old one is still in use. Run
+            `certmesh guest show {{ $labels.guest }}` on the primary.
+
+      - alert: CertmeshSSHCertificateExpiring
+        # Less than 14 days and a fifth of the lifetime. A user certificate for up to a week is meant to expire.
+        expr: |
+          min by (usage, holder) (
+            certmesh_ssh_not_after_timestamp_seconds - time() < clamp_max(
+              (certmesh_ssh_not_after_timestamp_seconds - certmesh_ssh_not_before_timestamp_seconds) / 5,
+              14 * 86400
+            )
+            unless
+            certmesh_ssh_not_after_timestamp_seconds{usage="user"} - certmesh_ssh_not_before_timestamp_seconds < 7.1 * 86400
+          )
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The SSH {{ $labels.usage }} certificate of {{ $labels.holder }} expires soon"
+          description: >-
+            For a user, sign the key again with `certmesh ssh sign`. For a host, run `certmesh status`
+            on it to see why the certificate was not renewed.
+
+      - alert: CertmeshSSHHostsFailing
+        expr: max(certmesh_ssh_hosts_failing) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "SSH needs attention on {{ $value }} hosts"
+          description: >-
+            Clients may get host key prompts, and these hosts may miss revocations. Run
+            `certmesh status` on the primary to see the hosts and the reasons.
+
       - alert: CertmeshRenewalFailing
         expr: |
           sum by (instance) (increase(certmesh_renewals_total{result="failed"}[2h])) > 0
