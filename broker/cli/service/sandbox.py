@@ -12,9 +12,13 @@ HIDDEN_DIRECTORIES = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa
 
 _LIFECYCLE_SETTING = re.compile(
     r"Exec(Start|Stop|Reload|Condition)|Type=|Restart|RemainAfterExit|PIDFile|Notify|Watchdog"
-    r"|Standard(Input|Output|Error)|SuccessExitStatus|RuntimeDirectory|Sockets"
+    r"|Standard(Input|Output|Error)|SuccessExitStatus|Sockets"
+    r"|(Runtime|State|Cache|Logs|Configuration)Directory"
 )
-"""Settings that belong to the node's own process. A copy would remove its RuntimeDirectory."""
+"""Settings that belong to the node's own process.
+
+For a second unit, systemd would reset the owners in the node's directories, or remove them.
+"""
 
 
 def is_hidden(path: Path) -> bool:
