@@ -8,7 +8,7 @@ from broker.wire import ids
 from broker.wire.base import Body, Reply, Request
 
 DEPLOYMENTS_MAX = 64
-"""Limit on the service certificates of one node, so that a report always lists all of them."""
+"""Limit on the service certificates in one report. Those that need attention come first."""
 
 DeploymentStep = Literal["", "issue", "copy", "reload", "probe"]
 """The step at which a deployment failed, or empty.

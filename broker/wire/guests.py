@@ -284,42 +284,6 @@ class RenewServiceBody(Body, frozen=True):
     use: GuestUse | None = None
 
 
-SERVICE_ERROR_FILE = "trouble"
-"""Name of the file, next to a service's certificates, that holds its last renewal error."""
-
-
-class ServiceCertificateConfig(Body, frozen=True):
-    """The configuration of one service certificate, written by `certmesh cert add`.
-
-    Attributes:
-        label: The service name, which is also its guest label at the CA.
-        command: The command that makes the service load a new certificate.
-        run_as: The user that runs the command, as in `hook.user`.
-        place: A directory that receives copies of the files, or empty for none.
-        owner: The owner of the copies as USER[:GROUP], or empty for the node's user.
-        group_readable: Whether the owner's group may read the copies.
-        crl_reload: Whether the command also runs for a new CRL. None means that it does if the
-            files are copied or the command is a reload.
-        key: The kind of key to generate.
-        dns_common_name: See `RenewServiceBody`.
-        probes: Ports that must serve a new certificate within `probe_wait_ms`.
-        hook_timeout_ms: How long the command may run.
-    """
-
-    label: Host
-    command: tuple[Text, ...] = ()
-    run_as: Text = ""
-    place: Text = ""
-    owner: Text = ""
-    group_readable: bool = False
-    crl_reload: bool | None = None
-    key: KeyType = "p256"
-    dns_common_name: bool = False
-    probes: tuple[Text, ...] = ()
-    probe_wait_ms: Count = 10_000
-    hook_timeout_ms: Count = 30_000
-
-
 @with_schema_name("GuestBody")
 class IssueGuestCertificateBody(Body, frozen=True):
     """Body of POST /v1/guests/{name}/certificate.

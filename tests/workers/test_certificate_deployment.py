@@ -286,10 +286,10 @@ def test_deployment_goes_from_stale_to_served_once_the_port_serves_new_certifica
     )
     result = deploy_new_certificate(deployer, ca)
     assert (result.state, deployer.build_deployment_report().state) == ("stale", "stale")
-    deployer.reprobe_ports_serving_old_cert()
+    deployer.check_ports()
     assert deployer.build_deployment_report().state == "stale"
     served[0] = result.serial
-    deployer.reprobe_ports_serving_old_cert()
+    deployer.check_ports()
     assert deployer.build_deployment_report().state == "served"
 
 

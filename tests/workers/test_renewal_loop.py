@@ -14,6 +14,7 @@ import msgspec
 import pytest
 from cryptography import x509
 
+from broker.deploy.service import ServiceCertificateConfig, read_status
 from broker.errors import (
     BusyError,
     DeadlineError,
@@ -31,7 +32,6 @@ from broker.units import UnixSeconds
 from broker.wire.base import Ack, Request
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.events import CALockStateChanged, RoleChanged, WorkAvailable
-from broker.wire.guests import SERVICE_ERROR_FILE, ServiceCertificateConfig
 from broker.wire.ids import Service
 from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.mesh_api import (
@@ -476,7 +476,7 @@ def test_service_certificate_error_distinguishes_outdated_primary_from_missing_g
         mesh = msgspec.structs.replace(view.mesh, primary=atlas.endpoint())
         broker.answers[GetNode] = lambda _: msgspec.structs.replace(view, mesh=mesh)
         run_one_renewal_iteration(paths)
-    assert advice in (directory / "wiki" / SERVICE_ERROR_FILE).read_text()
+    assert advice in read_status(directory, "wiki").report.detail
 
 
 @pytest.mark.parametrize("busy", [BusyError, ThrottledError, RenewalInProgressError])

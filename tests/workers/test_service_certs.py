@@ -2,6 +2,7 @@
 
 import os
 import pwd
+import secrets
 import stat
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 
 from broker.cli.node.certificates import read_last_deployment_result, read_leaf_summary
 from broker.clock import wall_clock_s
+from broker.deploy.service import ServiceCertificateConfig, read_status
 from broker.errors import NotFoundError, RenewalNotDueError
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.pki.csr import parse_csr
@@ -20,8 +22,9 @@ from broker.runtime.paths import Paths
 from broker.runtime.service_files import SERVICES_DIR
 from broker.runtime.settings import Settings
 from broker.units import UnixSeconds
+from broker.wire.deployments import DeploymentReport
 from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.guests import SERVICE_ERROR_FILE, RenewServiceBody, ServiceCertificateConfig
+from broker.wire.guests import RenewServiceBody
 from tests.cli.sample_views import membership
 from tests.mesh.in_process_mesh import FakeClock, install_fake_clock
 from tests.pki.factories import create_test_ca, make_issuer_for_ca
@@ -88,9 +91,7 @@ class ServiceCertHarness:
 
     def add(self, **what: object) -> str:
         """Do what `certmesh cert add` does, and return the error of the next iteration."""
-        (self.directory / "wiki").mkdir(exist_ok=True)
-        (self.directory / "wiki" / SERVICE_ERROR_FILE).write_bytes(b"")
-        self.configure(**what)
+        self.configure(request_id=secrets.token_hex(4), **what)
         return self.renew_due_and_get_error(new_process=True)
 
     def replace_crl(self, text: str) -> None:
@@ -109,9 +110,13 @@ class ServiceCertHarness:
         """Renew due services and return the recorded error. `new_process` simulates a restart."""
         if new_process:
             self.services = self._make()
-        self.services.renew_due_certificates(self.sign_service_csr)
-        error_file = self.directory / "wiki" / SERVICE_ERROR_FILE
-        return error_file.read_text() if error_file.exists() else ""
+        self.services.maintain(self.sign_service_csr)
+        return read_status(self.directory, "wiki").report.detail
+
+    @property
+    def report(self) -> DeploymentReport:
+        """What the node tells its broker about the service."""
+        return next(r for r in self.services.list_reports() if r.label == "wiki")
 
 
 @pytest.fixture
@@ -181,15 +186,15 @@ def test_changed_service_config_is_applied_without_a_new_certificate(
     assert harness.renew_due_and_get_error() == ""
     tls = home / "tls"
     tls.mkdir()
-    harness.configure(place=str(tls), command=("/bin/sh", "-c", f"echo >> {home}/runs"))
-    (harness.directory / "wiki" / SERVICE_ERROR_FILE).touch()
+    command = ("/bin/sh", "-c", f"echo >> {home}/runs")
+    harness.configure(place=str(tls), command=command, request_id="second")
     assert [
         harness.renew_due_and_get_error(new_process=True),
         harness.renew_due_and_get_error(new_process=True),
     ] == ["", ""]
     assert (tls / "key.pem").exists()
     assert ((home / "runs").read_text(), harness.sign_count) == ("\n", 1)
-    assert not (harness.directory / "wiki" / SERVICE_ERROR_FILE).exists()
+    assert read_status(harness.directory, "wiki").request_id == "second"
 
 
 def test_ca_rollover_renews_a_service_certificate_only_once(
@@ -223,7 +228,7 @@ def test_service_removed_during_renewal_is_skipped(
         removed.unlink()
         return harness.sign_service_csr(label, body)
 
-    harness.services.renew_due_certificates(remove_service_then_sign)
+    harness.services.maintain(remove_service_then_sign)
     assert harness.sign_count == 1
 
 

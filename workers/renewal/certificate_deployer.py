@@ -1,5 +1,8 @@
 """Deploys a certificate: install it, run the hooks, probe the ports, and roll back on failure.
 
+The host certificate and every service certificate go through this code. They differ only in their
+hooks and their `ProbePolicy`.
+
 A certificate that failed to deploy stays on disk and is retried before a new one is requested. A
 deployment that was interrupted by a kill or shutdown is completed at the next start. To detect
 this, `delivery.json` records the last completed deployment. If it does not name the live
@@ -11,6 +14,7 @@ import fcntl
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -19,9 +23,11 @@ from broker.errors import CSRRejectedError, MalformedMessageError, MeshError, No
 from broker.runtime.files import ensure_private_directory, replace_file_without_fsync
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.runtime.probe_target import choose_server_name
 from broker.runtime.settings import RenewalSettings
 from broker.units import UnixSeconds
 from broker.wire.console_api import HookRun
+from broker.wire.deployments import DeploymentStep
 from broker.wire.ids import ServedState
 from broker.wire.json_files import decode_json
 from broker.wire.renewal import ReportOwnCertificate
@@ -34,11 +40,13 @@ from workers.renewal.logic import (
     ProbeResult,
     can_roll_back_to,
     choose_issued_or_renewed_hook_event,
-    decide_deployment_outcome,
     describe_hook_failure,
+    describe_hook_failures,
+    find_failed_step,
     format_deployment_status_message,
 )
 from workers.renewal.probe import TLSPortProber
+from workers.renewal.probe_policy import ProbePolicy
 from workers.renewal.reusable_certificate import (
     CertificateDeploymentRequirements,
     find_newer_undeployed_certificate,
@@ -62,12 +70,28 @@ ROOTS_MAX = 4
 """Maximum number of roots in a report. A node trusts at most two."""
 
 
+class CertificateInUse(NamedTuple):
+    """The certificate that a service has loaded. Its files may no longer be in the store."""
+
+    serial: str
+    not_after: UnixSeconds
+
+
+class _Attempt(msgspec.Struct, frozen=True):
+    """A deployment in progress, the version to roll back to, and the record from before it."""
+
+    live: LiveCertificate
+    event: HookEvent
+    previous: str
+    earlier: DeploymentRecord | None
+
+
 class CertificateDeployer(msgspec.Struct):
-    """Deploys the certificates of one host.
+    """Deploys the certificates of one host or service.
 
     Attributes:
-        policy: The `[renewal]` settings.
-        server_name: The SNI name for probes.
+        policy: The `[renewal]` settings, with the probes of this certificate.
+        server_name: The SNI name for probes. If empty, each target gets one of the SANs.
     """
 
     store: CertificateStore
@@ -75,7 +99,9 @@ class CertificateDeployer(msgspec.Struct):
     prober: TLSPortProber
     policy: RenewalSettings
     server_name: str
+    probing: ProbePolicy = ProbePolicy()
     _logged_damage: str = ""
+    _checked_ms: int | None = None
 
     def install_and_deploy(
         self, leaf: bytes, issuing: bytes, *roots: bytes, cross: bytes = b""
@@ -142,10 +168,6 @@ class CertificateDeployer(msgspec.Struct):
                 live, event, "" if is_live or before is None else before.version
             )
 
-    def delete_deployment_record(self) -> None:
-        """Delete the deployment record, so that hooks run again after their settings changed."""
-        self._deployment_record_path.unlink(missing_ok=True)
-
     def resume_interrupted_deployment(self) -> None:
         """Finish an interrupted deployment, whose hooks may not have run."""
         live = self.store.load_live_certificate()
@@ -186,55 +208,83 @@ class CertificateDeployer(msgspec.Struct):
         self._logged_damage = detail
         return repair is not None and bool(repair.version)
 
-    def reprobe_ports_serving_old_cert(self) -> None:
-        """Probe again the ports that still served the old certificate after a deployment.
+    def check_ports(self) -> None:
+        """Probe the ports again if that is due, so that the recorded state stays true.
 
-        If all of them now serve the new one, the state changes from `stale` to `served`.
+        This also concludes a deployment whose ports were still within their time to switch.
         """
-        live, record = self.store.load_live_certificate(), self.read_live_cert_deployment_record()
-        if live is None or record is None or record.state != "stale":
+        if not self.policy.probe:
             return
-        probes = self.prober.probe_each_target_once(
-            self.policy.probe, live.serial, self.server_name
-        )
-        if probes and all(probe.served for probe in probes):
-            self._write_deployment_record(DeploymentRecord(live.serial, "served"))
+        live, record = self.store.load_live_certificate(), self.read_live_cert_deployment_record()
+        if live is None or record is None or not self._is_port_check_due(record):
+            return
+        # Give a port that was fine the time to come back from a restart.
+        probes = self._probe(live, wait=record.state == "served" and not self.probing.is_device)
+        self._checked_ms = boottime_ms()
+        if self._read_deployment_record() != record:
+            return  # another worker has deployed a certificate in the meantime
+        if not record.is_probing:
+            self._record_port_check(live, record, probes)
+        elif all(probe.served for probe in probes) or (
+            abs(wall_clock_s() - record.at) * 1000 >= self.probing.slow_wait_ms
+        ):
+            attempt = _Attempt(live, "renewed", record.roll_back_to, record)
+            self._conclude(attempt, (), probes, self.probing.slow_wait_ms)
 
-    def record_delayed_probe_results(
-        self, live: LiveCertificate, probes: Sequence[ProbeResult]
-    ) -> DeploymentRecord:
-        """Finish a deployment by recording the TLS probes that the caller ran after its hooks.
+    def _is_port_check_due(self, record: DeploymentRecord) -> bool:
+        interval_ms = self.probing.get_check_interval_ms(record, wall_clock_s(), boottime_ms())
+        if interval_ms is None:
+            return False
+        return self._checked_ms is None or boottime_ms() - self._checked_ms >= interval_ms
 
-        Rolls back only if a port still serves the previous certificate.
-        """
-        previous = self.store.version(self.store.get_previous_version_name())
-        probes = [  # the previous certificate is not unrelated, even if it has other names
-            msgspec.structs.replace(probe, foreign_identity="")
-            if previous is not None and probe.served_serial == previous.serial
-            else probe
-            for probe in probes
-        ]
-        may_roll_back = (
-            self.policy.rollback
-            and previous is not None
-            and any(probe.served_serial == previous.serial for probe in probes)
-            and can_roll_back_to(previous, self.policy.backoff_max.ms, wall_clock_s())
-        )
-        outcome = decide_deployment_outcome((), probes, may_roll_back=may_roll_back)
-        restored, error_text = None, ""
-        if outcome.roll_back and previous is not None:
-            self.hooks.clear_finished_hook_attempts()
-            restored, error_text = self._roll_back_to_previous_certificate(
-                previous.version, live, "renewed", ()
-            )
-        detail = format_deployment_status_message(
-            outcome, restored.serial if restored else "", error_text
-        )
-        record = DeploymentRecord((restored or live).serial, outcome.state, detail)
-        self._write_deployment_record(record)
-        if outcome.state == "stale":
+    def _record_port_check(
+        self, live: LiveCertificate, record: DeploymentRecord, probes: Sequence[ProbeResult]
+    ) -> None:
+        state, detail = self.probing.judge_port_check(record, probes)
+        if (state, detail) == (record.state, record.detail):
+            return
+        in_use = live if state == "served" else self._find_certificate_in_use(record)
+        step: DeploymentStep = "probe" if detail and state != "served" else ""
+        self._write_deployment_record(_build_record(live, in_use, state, detail, step))
+        if step:
             log(EventName.CERTIFICATE_SERVED_MISMATCH, host=live.host, detail=detail)
-        return record
+
+    def _probe(self, live: LiveCertificate, *, wait: bool) -> list[ProbeResult]:
+        targets_by_name: dict[str, list[str]] = {}
+        for target in self.policy.probe:
+            name = self.server_name or choose_server_name(target, live.sans)
+            targets_by_name.setdefault(name, []).append(target)
+        probe = self.prober.probe if wait else self.prober.probe_each_target_once
+        return [
+            result
+            for name, targets in targets_by_name.items()
+            for result in probe(targets, live.serial, name)
+        ]
+
+    def describe_state(self) -> DeploymentRecord | None:
+        """Return the record of the last deployment, with the certificate that is in use."""
+        record = self._read_deployment_record()
+        if record is None or record.in_use_until is not None:
+            return record
+        in_use = self._find_certificate_in_use(record)
+        return msgspec.structs.replace(
+            record,
+            in_use=in_use.serial if in_use else "",
+            in_use_until=in_use.not_after if in_use else None,
+        )
+
+    def _find_certificate_in_use(self, record: DeploymentRecord | None) -> CertificateInUse | None:
+        """Return the certificate that the service last loaded, according to `record`."""
+        if record is None:
+            return None
+        if record.in_use_until is not None:
+            return CertificateInUse(record.in_use, record.in_use_until)
+        if record.step or record.is_probing:
+            return None
+        # An earlier release wrote the record.
+        versions = map(self.store.version, reversed(self.store.list_version_names()))
+        version = next((v for v in versions if v and v.serial == record.serial), None)
+        return CertificateInUse(version.serial, version.not_after) if version else None
 
     def build_deployment_report(self) -> ReportOwnCertificate:
         """Build the report of this node's deployed certificate and its deployment state.
@@ -266,14 +316,10 @@ class CertificateDeployer(msgspec.Struct):
             damage=damage,
         )
 
-    def run_hooks_for_event(self, event: str) -> str:
-        """Run the hooks for a node event. Return a description of the failures, or ""."""
-        runs = self.hooks.run(
-            "deploy", event, build_hook_environment(self.store, self.store.load_live_certificate())
-        )
-        return "; ".join(map(describe_hook_failure, _filter_failed_hook_runs(runs)))[
-            :DETAIL_LENGTH_MAX
-        ]
+    def run_hooks_for_event(self, event: str) -> list[HookRun]:
+        """Run the hooks for a node event, and return the runs that failed."""
+        environment = build_hook_environment(self.store, self.store.load_live_certificate())
+        return _filter_failed_hook_runs(self.hooks.run("deploy", event, environment))
 
     def dry_run_hook(self, name: str) -> DryRunHookResult:
         """Run one hook with CERTMESH_DRY_RUN=1 and return its result.
@@ -302,7 +348,7 @@ class CertificateDeployer(msgspec.Struct):
         failures = _filter_failed_hook_runs(runs)
         if failures:
             raise CSRRejectedError(
-                f"certificate not installed: {'; '.join(map(describe_hook_failure, failures))}",
+                f"certificate not installed: {describe_hook_failures(failures)}",
                 hint="fix or remove the hook in hooks.d/pre",
             )
 
@@ -310,34 +356,70 @@ class CertificateDeployer(msgspec.Struct):
         self, live: LiveCertificate, event: HookEvent, previous: str
     ) -> InstallResult:
         """Run the hooks and probes for the live certificate, and roll back if they fail."""
+        attempt = _Attempt(live, event, previous, self._read_deployment_record())
         started_ms = boottime_ms()
         runs = self.hooks.run("deploy", event, build_hook_environment(self.store, live))
         hook_ms = boottime_ms() - started_ms if runs else 0
-        failures = _filter_failed_hook_runs(runs)
-        probes = (
-            () if failures else self.prober.probe(self.policy.probe, live.serial, self.server_name)
-        )
-        previous_certificate = self.store.version(previous)
-        took_ms = boottime_ms() - started_ms
+        failures, is_slow = _filter_failed_hook_runs(runs), bool(self.probing.slow_wait_ms)
+        probes = [] if failures else self._probe(live, wait=not is_slow)
+        self._checked_ms = boottime_ms()
+        if is_slow and not all(probe.served for probe in probes):
+            in_use = self._find_certificate_in_use(attempt.earlier)
+            record = _build_record(live, in_use, "installed", "", "")
+            record = msgspec.structs.replace(record, is_probing=True, roll_back_to=previous)
+            self._write_deployment_record(record)
+        else:
+            record = self._conclude(attempt, failures, probes, boottime_ms() - started_ms)
+        return InstallResult(live.serial, record.state, record.detail, hook_ms)
+
+    def _conclude(
+        self,
+        attempt: _Attempt,
+        failures: Sequence[HookRun],
+        probes: Sequence[ProbeResult],
+        took_ms: int,
+    ) -> DeploymentRecord:
+        """Roll back if the hooks or probes call for it, run the post hooks, and record it."""
+        live, previous = attempt.live, self.store.version(attempt.previous)
+        probes = [  # the previous certificate is not unrelated, even if it has other names
+            msgspec.structs.replace(probe, foreign_identity="")
+            if previous is not None and probe.served_serial == previous.serial
+            else probe
+            for probe in probes
+        ]
         attempts_ms = ROLLBACK_MARGIN_ATTEMPTS * (self.policy.attempt_every.ms + took_ms)
         may_roll_back = self.policy.rollback and can_roll_back_to(
-            previous_certificate, attempts_ms, wall_clock_s()
+            previous, attempts_ms, wall_clock_s()
         )
-        outcome = decide_deployment_outcome(failures, probes, may_roll_back=may_roll_back)
+        outcome = self.probing.decide_outcome(
+            failures,
+            probes,
+            previous.serial if previous is not None and may_roll_back else "",
+            was_served=attempt.earlier is not None and attempt.earlier.state == "served",
+        )
         restored, error_text = None, ""
         if outcome.roll_back:
             restored, error_text = self._roll_back_to_previous_certificate(
-                previous, live, event, failures
+                attempt.previous, live, attempt.event, failures
             )
-        error_text = error_text or self._run_post_hooks(event, restored or live)
+        error_text = error_text or self._run_post_hooks(attempt.event, restored or live)
         detail = format_deployment_status_message(
             outcome, restored.serial if restored else "", error_text
         )
-        state = "failed" if restored else outcome.state
-        self._write_deployment_record(DeploymentRecord((restored or live).serial, state, detail))
+        state = "failed" if restored and self.probing.is_strict else outcome.state
+        in_use = self._find_certificate_in_use(attempt.earlier)
+        record = _build_record(
+            restored or live,
+            in_use if state in RETRYABLE_STATES else live,
+            state,
+            detail,
+            find_failed_step(failures, probes),
+        )
+        record = msgspec.structs.replace(record, is_final=bool(restored or error_text or failures))
+        self._write_deployment_record(record)
         if outcome.state == "stale":
             log(EventName.CERTIFICATE_SERVED_MISMATCH, host=live.host, detail=detail)
-        return InstallResult(serial=live.serial, state=state, detail=detail, hook_ms=hook_ms)
+        return record
 
     def _roll_back_to_previous_certificate(
         self,
@@ -380,7 +462,7 @@ class CertificateDeployer(msgspec.Struct):
         # A failed post hook is reported but causes no rollback, because the certificate is
         # deployed.
         runs = self.hooks.run("post", event, build_hook_environment(self.store, live))
-        return "; ".join(map(describe_hook_failure, _filter_failed_hook_runs(runs)))
+        return describe_hook_failures(_filter_failed_hook_runs(runs))
 
     def _load_last_deployed_certificate(
         self,
@@ -440,6 +522,19 @@ class CertificateDeployer(msgspec.Struct):
             yield True
         finally:
             os.close(descriptor)
+
+
+def _build_record(
+    live: LiveCertificate,
+    in_use: LiveCertificate | CertificateInUse | None,
+    state: ServedState,
+    detail: str,
+    step: DeploymentStep,
+) -> DeploymentRecord:
+    serial, not_after = (in_use.serial, in_use.not_after) if in_use else ("", None)
+    return DeploymentRecord(
+        live.serial, state, detail[:DETAIL_LENGTH_MAX], 0, step, serial, not_after
+    )
 
 
 def _filter_failed_hook_runs(runs: Sequence[HookRun]) -> list[HookRun]:

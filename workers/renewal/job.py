@@ -33,11 +33,13 @@ from workers.renewal.lease_renewer import LeaseRenewer
 from workers.renewal.logic import (
     PENDING_REUSE_S,
     compute_max_work_item_duration_ms,
+    describe_hook_failures,
     get_issuer_endpoint,
 )
 from workers.renewal.probe import TLSPortProber
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.service_certs import ServiceCertManager
+from workers.shared.certificates.crl_lookup import CRL_FILE, RevokedSerials
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate
@@ -106,15 +108,28 @@ class LocalRenewalRunner(msgspec.Struct):
         the certificate and hooks can be slow.
         """
         repaired = self.deployer.repair_live_certificate(self.roots)
-        self.deployer.reprobe_ports_serving_old_cert()
         self._report_to_broker()
         if first or repaired:
             self.deployer.resume_interrupted_deployment()
-        if self.services is not None:
-            self.services.renew_due_certificates(self._request_service_certificate)
+
+    def maintain_deployments(self) -> int | None:
+        """Check what the ports serve, renew the service certificates, and report any change.
+
+        Only one worker of a node does this. Return the delay after which a service needs it again,
+        if that is short.
+        """
+        before = self.deployer.describe_state()
+        self.deployer.check_ports()
+        if self.deployer.describe_state() != before:
+            self._report_to_broker()
+        if self.services is None:
+            return None
+        return self.services.maintain(self._request_service_certificate, self._report_to_broker)
 
     def _report_to_broker(self) -> None:
         report = self.deployer.build_deployment_report()
+        if self.services is not None:
+            report = msgspec.structs.replace(report, deployments=self.services.list_reports())
         if self.ctx.settings.ssh.enabled:
             report = msgspec.structs.replace(
                 report, ssh=self._ssh.report if self._ssh else UNCHECKED
@@ -151,7 +166,13 @@ class LocalRenewalRunner(msgspec.Struct):
         """Request a new certificate for one of this node's services."""
         if self.ctx.node().role == "primary":
             request = IssueServiceCertificate(
-                label, body.csr, None, body.dns_common_name, body.unless_names_match
+                label,
+                body.csr,
+                None,
+                body.dns_common_name,
+                body.unless_names_match,
+                body.names,
+                body.use,
             )
             return self.ctx.ask(request, RenewalAnswer).issued
         primary, path = self._get_primary_endpoint(), f"/v1/services/{label}/renew"
@@ -189,7 +210,8 @@ class LocalRenewalRunner(msgspec.Struct):
             case wire.InstallCertificate():
                 return self._install_pushed_certificate(lease.item)
             case wire.RunHooks():
-                return wire.RunHooksResult(self.deployer.run_hooks_for_event(lease.item.event))
+                failures = self.deployer.run_hooks_for_event(lease.item.event)
+                return wire.RunHooksResult(describe_hook_failures(failures))
             case wire.DryRunHook():
                 return self.deployer.dry_run_hook(lease.item.hook)
             case (
@@ -270,7 +292,7 @@ class LocalRenewalRunner(msgspec.Struct):
             roots=self.roots,
             sans=item.sans,
             renew_at=item.renew_at,
-            crl_file=self.ctx.paths.trust / "crl.pem",
+            crl_file=self.ctx.paths.trust / CRL_FILE,
             max_age_s=PENDING_REUSE_S if item.fresh else 0,
         )
         return self.deployer.find_undeployed_certificate(criteria, wall_clock_s())
@@ -369,10 +391,13 @@ def build_local_renewal_runner(ctx: WorkerContext, membership: Membership) -> Lo
     settings, paths = ctx.settings, ctx.paths
     lease_renewer = LeaseRenewer(ctx)
     waiter = LeaseExtendingWaiter(ctx, lease_renewer)
+    roots = load_trusted_roots(membership)
     deployer = CertificateDeployer(
         store=CertificateStore(paths.certificates, membership.host, settings.renewal.keep_versions),
         hooks=HookSet(paths, settings, waiter, ctx.client.meter),
-        prober=TLSPortProber(waiter),
+        prober=TLSPortProber(
+            waiter, roots=roots, revoked_serials=RevokedSerials(paths.trust / CRL_FILE)
+        ),
         policy=settings.renewal,
         server_name=membership.server_name,
     )
@@ -382,7 +407,7 @@ def build_local_renewal_runner(ctx: WorkerContext, membership: Membership) -> Lo
         open_peers=make_peer_session_factory(settings.renewal.peer_timeout.seconds),
         deployer=deployer,
         lease_renewer=lease_renewer,
-        roots=load_trusted_roots(membership),
+        roots=roots,
         call_ms=settings.renewal.peer_timeout.ms,
         services=ServiceCertManager(paths, settings, membership, waiter, ctx.client.meter),
     )

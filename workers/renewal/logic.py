@@ -13,6 +13,7 @@ import msgspec
 from broker.errors import NotPrimaryError
 from broker.text import replace_unprintable
 from broker.wire.console_api import CRLState, HookRun
+from broker.wire.deployments import DeploymentStep
 from broker.wire.ids import Hex, ServedState, Text, UnixSeconds
 from broker.wire.node import NodeEndpoint
 from broker.wire.work import (
@@ -48,12 +49,33 @@ LINE_LENGTH_MAX = 200
 
 
 class DeploymentRecord(msgspec.Struct, frozen=True):
-    """The result of the last deployment, stored next to the certificate versions."""
+    """The result of the last deployment, stored next to the certificate versions.
+
+    Attributes:
+        serial: The live certificate.
+        step: The step that failed, if any.
+        in_use: The certificate that the service last loaded. It is older than the live one if the
+            deployment failed and could not be rolled back.
+        is_final: A hook failed or the deployment was rolled back, which no later probe changes.
+        is_probing: The ports still have time to switch. If they do not, `roll_back_to` is restored.
+    """
 
     serial: Hex
     state: ServedState
     detail: Text = ""
     at: int = 0
+    step: DeploymentStep = ""
+    in_use: Hex = ""
+    in_use_until: UnixSeconds | None = None
+    is_final: bool = False
+    is_probing: bool = False
+    roll_back_to: str = ""
+
+
+class FailedStep(HookRun, frozen=True):
+    """A failed copy or unit reload, in the place of a hook's run. `output` describes it in full."""
+
+    step: DeploymentStep = ""
 
 
 class ServedCertificate(msgspec.Struct, frozen=True):
@@ -168,9 +190,7 @@ def decide_deployment_outcome(
         may_roll_back: A usable previous certificate exists and rollback is enabled.
     """
     if failures:
-        return DeploymentOutcome(
-            "failed", "; ".join(map(describe_hook_failure, failures)), may_roll_back
-        )
+        return DeploymentOutcome("failed", describe_hook_failures(failures), may_roll_back)
     mismatches = [probe for probe in probes if not probe.served]
     if mismatches:
         detail = "; ".join(map(describe_served_certificate_mismatch, mismatches))
@@ -199,10 +219,23 @@ def can_roll_back_to(earlier: "LiveCertificate | None", attempts_ms: int, now: U
 
 def describe_hook_failure(run: HookRun) -> str:
     """Describe a failed hook in one line, including its last line of output."""
+    if isinstance(run, FailedStep):
+        return replace_unprintable(run.output)
     reason = "timed out" if run.timed_out else f"exited with status {run.exit}"
     lines = [line for line in run.output.splitlines() if line.strip()]
     last = f': "{replace_unprintable(lines[-1].strip()[:LINE_LENGTH_MAX])}"' if lines else ""
     return f"hook {run.hook} {reason}{last}"
+
+
+def describe_hook_failures(failures: Sequence[HookRun]) -> str:
+    return "; ".join(map(describe_hook_failure, failures))[:DETAIL_LENGTH_MAX]
+
+
+def find_failed_step(failures: Sequence[HookRun], probes: Sequence[ProbeResult]) -> DeploymentStep:
+    """Return the step at which a deployment failed, or "". A hook counts as the reload."""
+    if failures:
+        return failures[0].step if isinstance(failures[0], FailedStep) else "reload"
+    return "" if all(probe.served for probe in probes) else "probe"
 
 
 def describe_served_certificate_mismatch(probe: ProbeResult) -> str:

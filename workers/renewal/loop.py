@@ -93,12 +93,11 @@ class RenewalLoop:
                 # Let the lock owner take this node's own items first: it already has a connection.
                 ctx.wait(NON_OWNER_DELAY_MS)
             next_in_ms = self._process_work_items(ctx, membership)
-            if (
-                ctx.settings.ssh.enabled
-                and self._job is not None
-                and self._owner_lock.try_acquire_or_keep_lock()
-            ):
-                self._job.update_krls_and_renew_ssh_certificate()
+            if self._job is not None and self._owner_lock.try_acquire_or_keep_lock():
+                if ctx.settings.ssh.enabled:
+                    self._job.update_krls_and_renew_ssh_certificate()
+                if (soon_ms := self._job.maintain_deployments()) is not None:
+                    next_in_ms = min(next_in_ms, soon_ms)
         except WorkerShuttingDownError:
             # Interrupted work is completed at the next start.
             return IterationResult(state="stopping")

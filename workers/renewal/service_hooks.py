@@ -1,11 +1,10 @@
-"""The deployment steps of a service certificate: copy its files, then run its command.
+"""The deployment steps of a service certificate: copy its files, reload its unit, run its command.
 
 The same steps deliver a changed CRL or CA certificate. A file next to the service's certificates
 records which ones it has, so a change that happens while the node is down is not missed.
 """
 
 import contextlib
-import errno
 import hashlib
 import os
 from collections.abc import Mapping
@@ -14,29 +13,25 @@ from pathlib import Path
 from typing_extensions import override
 
 from broker.clock import wall_clock_s
+from broker.deploy import steps
+from broker.deploy.messages import DeployRequest, DeployResult
+from broker.deploy.service import ServiceCertificateConfig
 from broker.runtime.duration import Duration
 from broker.runtime.files import replace_file_without_fsync
 from broker.runtime.hooks import Stage, get_default_hook_events
 from broker.runtime.metrics import MetricsRecorder
 from broker.runtime.paths import Paths
-from broker.runtime.service_files import (
-    CERTIFICATE_FILES,
-    SERVICES_DIR,
-    TRUST_FILES,
-    resolve_owner_to_uid_and_gid,
-)
+from broker.runtime.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
 from broker.runtime.settings import HookSettings, Settings
-from broker.runtime.unsafe_dirs import open_directory_safely, read_file_in_untrusted_directory
 from broker.wire.console_api import HookRun
-from broker.wire.guests import ServiceCertificateConfig
+from workers.renewal import helper_client
 from workers.renewal.hook import HookCommand, HookProcessWaiter
 from workers.renewal.hookset import DIRECTORY_EVENTS, HookSet, build_hook_command
-
-_PEM_FOOTER = b"-----END CERTIFICATE-----"
+from workers.renewal.logic import FailedStep
 
 
 class ServiceHooks(HookSet):
-    """Copies a service's certificate, CA and CRL files into place, and runs its command."""
+    """Copies a service's certificate, CA and CRL files into place, and makes it load them."""
 
     def __init__(
         self,
@@ -59,28 +54,55 @@ class ServiceHooks(HookSet):
             return ""
         return "ca_changed" if delivered and delivered[0] != current[0] else "crl_changed"
 
+    def stat_directory(self) -> str:
+        """Return a text that changes when a file in the service's directory is replaced or deleted.
+
+        This needs no access to the directory itself, which the node usually lacks.
+        """
+        try:
+            status = os.stat(self._config.place)  # noqa: PTH116 (runs often)
+        except OSError as error:
+            return f"error {error.errno}"
+        return f"{status.st_ino} {status.st_ctime_ns}"
+
+    def are_copies_current(self, live: Path) -> bool:
+        """Return whether the service's directory has the files of the version in `live`."""
+        files = _read_certificate_files(live)
+        if not self.find_pending_ca_or_crl_change_event():
+            files |= self._read_ca_and_crl_files()
+        return not self._send(DeployRequest(self._config.label, files, verify=True)).step
+
     @override
     def run(
         self, stage: Stage, event: str, environment: Mapping[str, str], *, retry: bool = True
     ) -> list[HookRun]:
         if stage != "deploy":
             return []
-        is_deployment, trust_files = event in DIRECTORY_EVENTS, self._read_ca_and_crl_files()
-        try:
-            if self._has_ca_file_from_another_ca(trust_files):
-                trust_files = {}
-            live = Path(environment["CERTMESH_LIVE_DIR"])
-            names = CERTIFICATE_FILES if is_deployment else ()
-            self._copy_files({name: (live / name).read_bytes() for name in names} | trust_files)
-        except (OSError, LookupError) as error:
-            return [self._describe_copy_failure(error, event, environment["CERTMESH_SERIAL"])]
+        label, trust_files = self._config.label, self._read_ca_and_crl_files()
+        is_deployment = event in DIRECTORY_EVENTS
+        live = Path(environment["CERTMESH_LIVE_DIR"])
+        files = (_read_certificate_files(live) if is_deployment else {}) | trust_files
+        reload = is_deployment or self._should_reload_on_crl_change()
+        result = self._send(
+            DeployRequest(label, files, reload, keep_foreign_ca=not self._read_record())
+        )
+        if result.step:
+            at, detail = wall_clock_s(), result.detail
+            return [FailedStep(at, label, event, 1, 0.0, output=detail, step=result.step)]
+        has_trust_files = bool(trust_files) and not result.kept_foreign_ca
         runs = []
-        if is_deployment or (trust_files and self._should_reload_on_crl_change()):
+        if is_deployment or (has_trust_files and reload):
             runs = super().run(stage, event, environment, retry=retry)
         # A failed deployment is retried as a whole.
-        if trust_files and (is_deployment or not any(run.failed for run in runs)):
+        if has_trust_files and (is_deployment or not any(run.failed for run in runs)):
             replace_file_without_fsync(self._record, " ".join(_digest(trust_files)).encode())
         return runs
+
+    def _send(self, request: DeployRequest) -> DeployResult:
+        config = self._config
+        if config.helper:
+            return helper_client.send(config.helper, request, config.hook_timeout_ms, self._waiter)
+        return steps.run(config.destination, request)
 
     @override
     def _list_hook_commands(self, stage: Stage, event: str | None) -> list[HookCommand]:
@@ -105,7 +127,8 @@ class ServiceHooks(HookSet):
         config = self._config
         if config.crl_reload is not None:
             return config.crl_reload
-        return bool(config.place) or "crl_changed" in get_default_hook_events(config.command)
+        is_reload = "crl_changed" in get_default_hook_events(config.command)
+        return bool(config.place or config.unit) or is_reload
 
     def _read_record(self) -> list[str]:
         try:
@@ -124,65 +147,10 @@ class ServiceHooks(HookSet):
                 files[name] = (self._paths.trust / name).read_bytes()
         return files
 
-    def _has_ca_file_from_another_ca(self, trust_files: Mapping[str, bytes]) -> bool:
-        """Return whether the operator keeps another CA's `ca.pem` in the service's directory.
 
-        Earlier releases did not write that file, so it and its `crl.pem` must be left alone.
-        """
-        if not self._config.place or self._read_record():
-            return False
-        existing = read_file_in_untrusted_directory(Path(self._config.place), "ca.pem")
-        ours = _split_certificates(trust_files.get("ca.pem", b""))
-        return bool(existing) and ours.isdisjoint(_split_certificates(existing))
-
-    def _copy_files(self, files: Mapping[str, bytes]) -> None:
-        """Write `files` to the service's configured directory, with its owner and permissions.
-
-        The service's user may control the directory and its parents, so that user's symlinks are
-        never followed and existing files are never written to.
-
-        Raises:
-            OSError: The directory does not exist, or this process may not change file ownership.
-            LookupError: The owner does not exist.
-        """
-        if not self._config.place:
-            return
-        owner = resolve_owner_to_uid_and_gid(self._config.owner)
-        private_mode = 0o640 if self._config.group_readable else 0o600
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-        directory_fd = open_directory_safely(Path(self._config.place))
-        try:
-            for name, content in files.items():
-                temp_name = f".{name}.new"
-                with contextlib.suppress(FileNotFoundError):
-                    os.unlink(temp_name, dir_fd=directory_fd)
-                with os.fdopen(os.open(temp_name, flags, 0o600, dir_fd=directory_fd), "wb") as file:
-                    # Group, mode, owner: the wrong group never has access, and a process that has
-                    # given a file away may lack the capability to change its mode.
-                    os.fchown(file.fileno(), -1, owner[1])
-                    os.fchmod(file.fileno(), 0o644 if name in TRUST_FILES else private_mode)
-                    os.fchown(file.fileno(), *owner)
-                    file.write(content)
-                    file.flush()
-                    os.fsync(file.fileno())
-                os.rename(temp_name, name, src_dir_fd=directory_fd, dst_dir_fd=directory_fd)
-            os.fsync(directory_fd)
-        finally:
-            os.close(directory_fd)
-
-    def _describe_copy_failure(self, error: Exception, event: str, serial: str) -> HookRun:
-        config = self._config
-        message = f"cannot copy the files for {config.owner or 'the service'}: {error}"
-        if isinstance(error, OSError) and error.errno == errno.EROFS:
-            message += f"; systemctl edit certmesh: [Service] ReadWritePaths={config.place}"
-        name = f"files of {config.label}"
-        return HookRun(wall_clock_s(), name, event, 1, 0.0, output=message, serial=serial)
+def _read_certificate_files(live: Path) -> dict[str, bytes]:
+    return {name: (live / name).read_bytes() for name in CERTIFICATE_FILES}
 
 
 def _digest(trust_files: Mapping[str, bytes]) -> list[str]:
     return [hashlib.sha256(trust_files.get(name, b"")).hexdigest() for name in TRUST_FILES]
-
-
-def _split_certificates(pem: bytes) -> set[bytes]:
-    blocks = pem.split(_PEM_FOOTER)[:-1]
-    return {b"".join(block.rpartition(b"-----")[2].split()) for block in blocks}

@@ -120,6 +120,7 @@ class Delivery(msgspec.Struct, frozen=True):
     serial: str = ""
     state: str = "unknown"
     detail: str = ""
+    is_final: bool = False
 
 
 class Version(msgspec.Struct, frozen=True):

@@ -90,7 +90,7 @@ def plan(
 def convert_hooks(move: Move) -> Iterator[UndoableStep | Obstacle]:
     """Give systemctl hooks a polkit rule, and check that the other hooks can still run."""
     for hook in move.ctx.settings.hook:
-        command = _strip_sudo(hook.command)
+        command = strip_sudo(hook.command)
         if move.from_root and polkit.is_grantable(command):
             if hook.user or command != hook.command:
                 yield _build_edit_hook_step(move.ctx, hook.name, command)
@@ -105,20 +105,13 @@ def _convert_hook_without_grant(
     move: Move, hook: HookSettings
 ) -> Iterator[UndoableStep | Obstacle]:
     ctx, item = move.ctx, f"hook {hook.name}"
-    program = shutil.which(hook.command[0], path=TOOL_PATH)
     user = hook.user or ctx.settings.node.hook_user
     loses_user = move.from_root and user not in {"", "nobody", ACCOUNT}
     if loses_user and not move.unprivileged_hooks:
         advice = f"{UNPRIVILEGED_ADVICE} {hook_problems.format_unit_advice(ctx, hook)}"
         yield Obstacle(item, f"it runs as {user}", advice)
-    elif problem := (
-        hook_problems.find_sandbox_problem(ctx, hook)
-        or hook_problems.find_missing_program(ctx, hook, has_shell_path=False)
-    ):
+    elif problem := find_program_problem(move, hook):
         yield Obstacle(item, problem.reason, problem.hint)
-    elif move.from_root and program and not _can_account_run(ctx, Path(program)):
-        hint = f"chmod o+rx {program}, and check the directories above it: namei -l {program}"
-        yield Obstacle(item, f"{ACCOUNT} may not run {program}", hint)
     elif move.from_root and hook.user:
         yield _build_edit_hook_step(ctx, hook.name, hook.command)
     elif move.from_root:
@@ -139,11 +132,23 @@ def _convert_hook_files(move: Move) -> Iterator[UndoableStep | Obstacle]:
             yield Obstacle(f"hook {name}", "it runs as root", advice)
 
 
-def _strip_sudo(command: tuple[str, ...]) -> tuple[str, ...]:
+def strip_sudo(command: tuple[str, ...]) -> tuple[str, ...]:
     """Return `sudo [-n] COMMAND` as `COMMAND`."""
     if Path(command[0]).name != "sudo":
         return command
     return (command[2:] if command[1:2] == ("-n",) else command[1:]) or command
+
+
+def find_program_problem(move: Move, hook: HookSettings) -> hook_problems.HookProblem | None:
+    """Return why the unit could not start a hook's program, or None."""
+    ctx, program = move.ctx, shutil.which(hook.command[0], path=TOOL_PATH)
+    problem = hook_problems.find_sandbox_problem(ctx, hook) or hook_problems.find_missing_program(
+        ctx, hook, has_shell_path=False
+    )
+    if problem is None and move.from_root and program and not _can_account_run(ctx, Path(program)):
+        hint = f"chmod o+rx {program}, and check the directories above it: namei -l {program}"
+        return hook_problems.HookProblem(f"{ACCOUNT} may not run {program}", hint)
+    return problem
 
 
 def _can_account_run(ctx: CLIContext, program: Path) -> bool:

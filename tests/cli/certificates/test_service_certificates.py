@@ -9,12 +9,15 @@ import pytest
 from click.testing import CliRunner, Result
 
 from broker.cli.root_command import root
+from broker.cli.service.unit import ROOT_VARIABLE
+from broker.deploy import files
+from broker.deploy.service import STATUS_FILE, ServiceCertificateConfig, ServiceStatus, read_config
 from broker.errors import NotPrimaryError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.runtime.service_files import SERVICES_DIR
 from broker.wire.console_api import CertificateView
-from broker.wire.guests import SERVICE_ERROR_FILE, ServiceCertificateConfig
+from broker.wire.deployments import DeploymentReport
 from broker.wire.json_files import decode_json
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole, running_fake_console
@@ -44,10 +47,10 @@ def service_certificates_dir(paths: Paths, console: FakeConsole) -> Path:
 
 def run_cli_command(home: Path, *words: str) -> Result:
     """Run a CLI command in-process."""
-    return CliRunner().invoke(root, ["--home", str(home), "--yes", "--timeout", "1s", *words])
+    return CliRunner().invoke(root, ["--home", str(home), "--yes", "--timeout", "100ms", *words])
 
 
-def test_cert_add_on_member_saves_config_and_prints_grant_command(
+def test_cert_add_on_member_has_the_node_request_the_names(
     home: Path, console: FakeConsole, service_certificates_dir: Path
 ) -> None:
     console.set_error_reply("POST", GRANT, NotPrimaryError("this is a member"))
@@ -65,22 +68,55 @@ def test_cert_add_on_member_saves_config_and_prints_grant_command(
         "-x",
     )
     assert done.exit_code == Exit.CONFLICT
-    assert f"certmesh guest grant wiki --to {HOST} --name wiki.home.arpa" in " ".join(
-        done.output.split()
-    )
     config = decode_json(
         (service_certificates_dir / "wiki.json").read_bytes(), ServiceCertificateConfig
     )
     assert (config.label, config.command) == ("wiki", ("reload", "-x"))
+    assert config.names == ("wiki.home.arpa",)
     assert config.probes == ("tcp://127.0.0.1:443", "tcp://wiki:8443")
 
 
-def test_cert_add_requires_existing_target_directory(
+def test_cert_add_creates_the_directory_and_cert_remove_deletes_it(
     home: Path, service_certificates_dir: Path
 ) -> None:
-    done = run_cli_command(home, "cert", "add", "wiki", "--to", str(home / "tls"))
-    assert "install -d" in done.output
-    assert run_cli_command(home, "cert", "add", "wiki", "--user", "nobody").exit_code == Exit.USAGE
+    place = home / "ssl" / "wiki"
+    run_cli_command(home, "cert", "add", "wiki", "--to", str(place))
+    config = read_config(service_certificates_dir, "wiki")
+    files.write(config.destination, "wiki", {"key.pem": b"secret"})
+    assert (place.stat().st_mode & 0o777, place.parent.stat().st_mode & 0o777) == (0o700, 0o755)
+    run_cli_command(home, "cert", "add", "wiki", "--to", str(place), "--key", "p384")
+    assert run_cli_command(home, "cert", "remove", "wiki").exit_code == Exit.OK
+    assert not place.parent.exists()
+
+
+@pytest.mark.parametrize(("exists", "options"), [(True, ()), (False, ("--keep-files",))])
+def test_cert_remove_keeps_copies_on_request_and_in_the_operators_directory(
+    home: Path, service_certificates_dir: Path, *, exists: bool, options: tuple[str, ...]
+) -> None:
+    if exists:
+        (home / "tls").mkdir()
+    run_cli_command(home, "cert", "add", "wiki", "--to", str(home / "tls"))
+    files.write(
+        read_config(service_certificates_dir, "wiki").destination, "wiki", {"key.pem": b"k"}
+    )
+    assert run_cli_command(home, "cert", "remove", "wiki", *options).exit_code == Exit.OK
+    assert (home / "tls" / "key.pem").exists()
+    assert list(service_certificates_dir.iterdir()) == []
+
+
+def test_cert_add_refuses_to_reload_a_unit_without_systemd(
+    home: Path, service_certificates_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(ROOT_VARIABLE, str(home))
+    done = run_cli_command(home, "cert", "add", "wiki", "--reload", "wiki")
+    assert (done.exit_code, service_certificates_dir.exists()) == (Exit.CONFLICT, False)
+
+
+def test_cert_renew_rejects_an_unknown_service(
+    certmesh: Certmesh, service_certificates_dir: Path
+) -> None:
+    for label in ("wiki", "../wiki"):
+        assert certmesh("--json", "cert", "renew", label).body["code"] == "not_found"
     assert not service_certificates_dir.exists()
 
 
@@ -92,7 +128,8 @@ def test_cert_list_shows_errors_and_cert_remove_deletes_key(
     (service_certificates_dir / "wiki.json").write_bytes(
         msgspec.json.encode(ServiceCertificateConfig("wiki"))
     )
-    (service_certificates_dir / "wiki" / SERVICE_ERROR_FILE).write_text("not granted")
+    status = ServiceStatus(DeploymentReport("wiki", "unknown", "issue", "not granted"))
+    (service_certificates_dir / "wiki" / STATUS_FILE).write_bytes(msgspec.json.encode(status))
     (service_certificates_dir / "wiki" / "key.pem").write_text("secret")
     done = run_cli_command(home, "cert", "list")
     assert done.exit_code == Exit.ATTENTION
@@ -153,9 +190,14 @@ def test_corrupt_file_of_another_service_breaks_neither_add_nor_list(
     "options",
     [
         "--group-readable",
+        "--user nobody",
+        "--pkcs12",
+        "--for gopher",
+        "--for nginx --to /srv/a;b",
+        "--reload nginx;id",
         "--to / --user no-such-user",
         "--to / --user 1:no-such-group",
-        "--probe printer",
+        "--probe printer:https",
         "--probe-wait 1m",
         "--probe tcp://printer:443 --probe-wait 6m",
         "--hook-timeout 0s -- true",

@@ -1,5 +1,6 @@
 """Looks up serials in the local CRL file, which was verified when it was written."""
 
+import functools
 from pathlib import Path
 
 from cryptography import x509
@@ -12,8 +13,23 @@ CRL_FILE = "crl.pem"
 _PEM_FOOTER = b"-----END X509 CRL-----"
 
 
+class RevokedSerials:
+    """The serials, in hex, that a CRL file lists at the time of each lookup."""
+
+    def __init__(self, crl_file: Path) -> None:
+        self._crl_file = crl_file
+
+    def __contains__(self, serial: object) -> bool:
+        return is_serial_revoked(self._crl_file, int(str(serial), 16))
+
+
 def is_serial_revoked(crl_file: Path, serial: int) -> bool:
     """Return whether any CRL in the file lists the serial. A missing file revokes nothing."""
+    return _look_up(crl_file, get_crl_file_inode_and_mtime(crl_file), serial)
+
+
+@functools.lru_cache(maxsize=256)
+def _look_up(crl_file: Path, _version: str, serial: int) -> bool:
     try:
         text = crl_file.read_bytes()
     except OSError:

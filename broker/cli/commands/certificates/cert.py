@@ -10,7 +10,8 @@ import msgspec
 from broker.cli.api.client import APIClient
 from broker.cli.commands.certificates.inspect_file import inspect_file
 from broker.cli.commands.certificates.inventory import list_, revoke
-from broker.cli.commands.certificates.service_certs import add, remove
+from broker.cli.commands.certificates.service_add import add
+from broker.cli.commands.certificates.service_certs import remove, renew_service
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import (
     LeafSummary,
@@ -137,15 +138,18 @@ def _build_certificate_summary_rows(view: CertificateView, now: int) -> list[tup
 
 
 @cert.command()
+@click.argument("service", required=False)
 @click.option("--wait/--no-wait", default=True, help="Wait for the new certificate (default).")
 @click.option("--dry-run", is_flag=True, help="Show what would be renewed.")
 @pass_session
-def renew(ctx: CLIContext, *, wait: bool, dry_run: bool) -> None:
-    """Renew this host's certificate now, even if it is not due.
+def renew(ctx: CLIContext, *, service: str | None, wait: bool, dry_run: bool) -> int:
+    """Renew this host's certificate, or a service's, even if it is not due.
 
-    Generates a new key, runs the hooks and probes the service. If the last attempt was less than
-    renewal.attempt_every ago, this waits for its turn.
+    Generates a new key, deploys the certificate and probes the ports. If the host's last attempt
+    was less than renewal.attempt_every ago, this waits for its turn.
     """
+    if service is not None:
+        return renew_service(ctx, service, wait=wait, dry_run=dry_run)
     api = ctx.create_api_client()
     before = api.get(CERTIFICATE_ROUTE, CertificateView)
     after = before
@@ -168,6 +172,7 @@ def renew(ctx: CLIContext, *, wait: bool, dry_run: bool) -> None:
         ctx.screen.line(f"{after.host} renewed: {serials}, {after.served}")
     else:
         ctx.screen.line(f"requested renewal of {before.host}")
+    return Exit.OK
 
 
 def _request_renewal(

@@ -1,53 +1,219 @@
-"""Checks of the directory that `cert add --to` copies a service's files into."""
+"""Prepare and remove what a service's deployment needs: its directory, and root's help."""
 
 import os
+import pwd
 import shlex
+import stat
 from collections.abc import Collection, Sequence
+from functools import partial
 from pathlib import Path
 
 import click
 from cryptography import x509
+from msgspec.structs import replace
 
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.cli.node.system_tools import run_system_command
+from broker.cli.service import root_helper
 from broker.cli.service.polkit import get_hook_user_name
-from broker.errors import ConflictError, NotFoundError
-from broker.runtime.service_files import (
-    CERTIFICATE_FILES,
-    TRUST_FILES,
-    UNCHANGED_ID,
-    resolve_owner_to_uid_and_gid,
-)
+from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
+from broker.cli.service.unit import build_systemd_unit, is_systemd_running
+from broker.deploy import files
+from broker.deploy.messages import Destination
+from broker.deploy.service import ServiceCertificateConfig
+from broker.errors import ConflictError, ForbiddenError, NotFoundError, StorageError
+from broker.runtime.service_files import UNCHANGED_ID, resolve_owner_to_uid_and_gid
 from broker.runtime.unsafe_dirs import read_file_in_untrusted_directory
-from broker.wire.guests import ServiceCertificateConfig
 
 _READ_ERRORS: tuple[type[Exception], ...] = (OSError, *PARSE_ERRORS)
 
 
-def check_certificate_copy_directory(ctx: CLIContext, config: ServiceCertificateConfig) -> None:
-    """Check that the directory exists, and that this node can give files to their owner."""
+def plan(
+    ctx: CLIContext, config: ServiceCertificateConfig, previous: ServiceCertificateConfig | None
+) -> tuple[ServiceCertificateConfig, list[UndoableStep]]:
+    """Return the completed configuration, and the steps for `apply` that prepare this host for it.
+
+    The node can write `previous`, so nothing in it decides what root does.
+    """
     try:
-        uid, _ = resolve_owner_to_uid_and_gid(config.owner)
+        resolve_owner_to_uid_and_gid(config.owner)
     except LookupError as error:
-        raise click.UsageError(f"--user: {error}; for a container, use UID[:GID]") from None
-    renewal_user = get_hook_user_name(ctx.settings)
-    if renewal_user and uid not in {UNCHANGED_ID, resolve_owner_to_uid_and_gid(renewal_user)[0]}:
-        raise ConflictError(
-            f"renewals on this node run as {renewal_user}, which cannot chown files to "
-            f"{config.owner}",
-            hint="use --group-readable and add the service to that user's group, or make COMMAND "
-            "start a unit that copies the files; see PostgreSQL in docs/renewal.md",
+        hint = "install the service first, or for a container use --user UID[:GID]"
+        raise click.UsageError(f"{error}; {hint}") from None
+    node_user = get_hook_user_name(ctx.settings)
+    is_confined = bool(node_user) or ctx.settings.users.uses_separate_accounts
+    with run_as_root_if_started_as_root() as is_root:
+        helper = root_helper.find(ctx.home) if is_root else None
+        recorded = helper.read_description(config.label) if helper else None
+        if is_root and is_systemd_running() and (config.unit or (config.place and is_confined)):
+            return _plan_with_helper(ctx, config, recorded, node_user or "root")
+    _check_node_can_deploy_alone(config, node_user, is_root=is_root)
+    earlier = previous.destination if previous and not previous.helper else None
+    config = replace(config, created=_find_directory_to_create(config.place, earlier))
+    steps = _build_directory_steps(config.destination, as_root=not node_user)
+    if helper and recorded:
+        steps.append(
+            UndoableStep("remove its description", partial(helper.remove_description, config.label))
         )
+    return config, steps
+
+
+def apply(ctx: CLIContext, steps: Sequence[UndoableStep]) -> None:
+    """Run the steps from `plan`. If one fails, the earlier ones are undone."""
+    try:
+        with run_as_root_if_started_as_root():
+            apply_steps_or_roll_back(steps, ctx.screen.warn)
+    except OSError as error:
+        raise StorageError(f"cannot set up the deployment: {error}; nothing was changed") from None
+
+
+def _plan_with_helper(
+    ctx: CLIContext, config: ServiceCertificateConfig, recorded: Destination | None, node_user: str
+) -> tuple[ServiceCertificateConfig, list[UndoableStep]]:
+    if config.unit:
+        _check_unit_exists(config.unit)
+    root_helper.check_user_cannot_change_program(node_user)
+    helper = root_helper.RootHelper(build_systemd_unit(ctx.home, system=True))
+    created = _find_directory_to_create(config.place, recorded)
+    config = replace(config, created=created, helper=helper.socket)
+    destination = replace(config.destination, owner=config.owner or node_user)
+    steps = helper.build_install_steps(node_user, {config.label: destination})
+    return config, [*_build_directory_steps(destination, as_root=True), *steps]
+
+
+def _check_unit_exists(unit: str) -> None:
+    state = run_system_command(["systemctl", "show", "--property=LoadState", "--value", "--", unit])
+    if state.strip() == "not-found":
+        raise NotFoundError(
+            f"this host has no systemd unit {unit}",
+            hint="install the service first, or name its unit with --reload UNIT",
+        )
+
+
+def _check_node_can_deploy_alone(
+    config: ServiceCertificateConfig, node_user: str, *, is_root: bool
+) -> None:
+    """Refuse what only the root helper could do, and say why it is not available."""
+    if config.unit and not is_systemd_running():
+        raise ConflictError(
+            f"systemd is not running on this host, so --reload {config.unit} cannot work",
+            hint="omit --reload, and end the line with the command that reloads the service: "
+            "-- COMMAND",
+        )
+    as_system = (
+        "repeat the command with sudo on a node that runs as a system service (see docs/install.md)"
+    )
+    if config.unit:
+        raise ForbiddenError(
+            f"only root can let this node reload {config.unit}",
+            hint=f"{as_system}; for a user service, use: -- systemctl --user reload "
+            f"{shlex.quote(config.unit)}",
+        )
+    if not node_user or not config.place:
+        return
+    uid, gid = resolve_owner_to_uid_and_gid(config.owner)
+    own_uid, own_gid = resolve_owner_to_uid_and_gid(node_user)
+    groups = {UNCHANGED_ID, own_gid, os.getegid(), *os.getgroups()}
+    is_own_user = os.geteuid() == own_uid
+    if uid not in {UNCHANGED_ID, own_uid} or (is_own_user and gid not in groups):
+        raise ForbiddenError(
+            f"this node runs as {node_user}, who cannot give files to {config.owner}",
+            hint="omit --user and use --group-readable" if is_root else as_system,
+        )
+    place = Path(config.place)
+    nearest = next(path for path in (place, *place.parents) if os.path.exists(path))  # noqa: PTH110 (never raises)
+    if is_own_user and not os.access(nearest, os.W_OK | os.X_OK, effective_ids=True):
+        create = shlex.join(("sudo", "install", "-d", "-m", "750", "-o", node_user, config.place))
+        raise ForbiddenError(
+            f"this node runs as {node_user}, who cannot write to {nearest}",
+            hint=f"choose another directory, or give it this one: {create}",
+        )
+
+
+def _find_directory_to_create(place: str, earlier: Destination | None) -> str:
+    """Return the topmost directory that exists only for this service, or ""."""
+    if earlier is not None and earlier.directory == place and earlier.created:
+        return earlier.created
+    if not place:
+        return ""
+    if os.path.lexists(place) and not os.path.isdir(place):  # noqa: PTH112 (never raises)
+        raise ConflictError(f"{place} is not a directory", hint="give a directory with --to")
+    paths = (*reversed(Path(place).parents), Path(place))
+    return next((str(path) for path in paths if not os.path.lexists(path)), "")
+
+
+def _build_directory_steps(destination: Destination, *, as_root: bool) -> list[UndoableStep]:
+    """Return the step that creates the directory. A node that is not root creates its own."""
+    if not as_root or not destination.created or os.path.lexists(destination.directory):
+        return []
+    create, remove = (partial(act, destination) for act in (files.create_directory, files.remove))
+    return [UndoableStep(f"create {destination.directory}", create, remove)]
+
+
+def find_access_problem(config: ServiceCertificateConfig) -> str:
+    """Return why the owner of the files cannot reach them, and what to do, or ""."""
+    user, _, group = config.owner.partition(":")
+    uid, gid = resolve_owner_to_uid_and_gid(config.owner)
+    if not config.place or uid == 0 or not (user or group) or (user or group).isdecimal():
+        return ""  # numbers are a container's, which sees only the mounted directory
+    groups = {gid, *(os.getgrouplist(user, pwd.getpwnam(user).pw_gid) if user else ())}
+    place = Path(config.place)
     with run_as_root_if_started_as_root():
-        if not Path(config.place).is_dir():
-            user, _, group = config.owner.partition(":")
-            words = ["install", "-d", "-m", "750" if config.group_readable else "700"]
-            words += ["-o", owner] if (owner := user or renewal_user) else []
-            words += ["-g", group] if group else []
-            raise NotFoundError(
-                f"directory {config.place} does not exist", hint=shlex.join((*words, config.place))
-            )
+        for path in (*reversed(place.parents), place):
+            try:
+                status = path.stat()
+            except OSError:
+                return ""
+            bit = stat.S_IXGRP if status.st_gid in groups else stat.S_IXOTH
+            if not status.st_mode & (stat.S_IXUSR if status.st_uid == uid else bit):
+                fix = shlex.join(("sudo", "chmod", "a+x", str(path)))
+                return f"{user or group} cannot enter {path}; choose another --to, or run: {fix}"
+    return ""
+
+
+def undo(
+    ctx: CLIContext, label: str, config: ServiceCertificateConfig | None, *, keep: bool
+) -> str:
+    """Remove a service's description and, unless `keep`, its files. Return their directory if so.
+
+    Files in a directory that the operator made stay if they serve only a COMMAND, because that may
+    have other uses for them.
+    """
+    with run_as_root_if_started_as_root() as is_root:
+        helper = root_helper.find(ctx.home)
+        recorded = helper.read_description(label) if helper else None
+        if helper and recorded:
+            if not is_root:
+                raise ForbiddenError(
+                    f"root deploys the files of {label}, so only root can remove it",
+                    hint=f"sudo {ctx.format_command(f'cert remove {label}')}",
+                )
+            removed = _remove_files(recorded, keep=keep)
+            helper.remove_description(label)
+            return removed
+    # This runs as the node's user, who wrote `config`.
+    return _remove_files(config.destination, keep=keep) if config and not config.helper else ""
+
+
+def has_own_files(destination: Destination) -> bool:
+    """Return whether `cert remove` deletes the copies."""
+    is_managed = destination.created or destination.unit or destination.pkcs12
+    return bool(destination.directory and is_managed)
+
+
+def _remove_files(destination: Destination, *, keep: bool) -> str:
+    if keep or not has_own_files(destination):
+        return ""
+    try:
+        files.remove(destination)
+    except OSError as error:
+        raise StorageError(
+            f"cannot delete the files in {destination.directory}: {error.strerror or error}",
+            hint="repair the directory, or add --keep-files",
+        ) from None
+    return destination.directory
 
 
 def read_regular_file_with_size_limit(path: Path) -> bytes:
@@ -84,9 +250,7 @@ def require_no_unrelated_files_overwritten(
             raise ConflictError(
                 f"the service {others[0]} already uses the directory {place}", hint=hint
             )
-        found = [
-            name for name in (*CERTIFICATE_FILES, *TRUST_FILES) if os.path.lexists(place / name)
-        ]
+        found = [n for n in files.list_names(config.destination) if os.path.lexists(place / n)]
         if (
             found
             and not users

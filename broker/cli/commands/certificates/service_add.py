@@ -1,0 +1,293 @@
+"""`certmesh cert add`: give a service its own certificate, and deploy it."""
+
+import os
+import re
+import shlex
+from collections.abc import Iterable
+from ipaddress import ip_address
+from typing import Any, get_args
+
+import click
+from msgspec.structs import replace
+
+from broker.cli.api.client import APIClient, quote_path_segment
+from broker.cli.commands.certificates import destination, presets
+from broker.cli.commands.certificates.service_certs import (
+    ServiceFiles,
+    build_incomplete_error,
+    check_label,
+)
+from broker.cli.context import CLIContext
+from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
+from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
+from broker.cli.probe_option import probe_option
+from broker.cli.service import hook_problems, polkit
+from broker.cli.user_files import expand_user_path
+from broker.deploy.files import KEYSTORE, KEYSTORE_PASSWORD
+from broker.deploy.service import ServiceCertificateConfig, ServiceStatus
+from broker.errors import ConflictError, MeshError, NotPrimaryError
+from broker.runtime.exit_codes import Exit
+from broker.runtime.formatting import format_rfc3339
+from broker.wire.guests import AuthorizeServiceCertificateBody, GuestView, KeyType
+from broker.wire.hostname import normalize_dns_name
+
+WAIT_MS_MAX = 300_000
+_UNIT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.@\\-]{0,254}")
+_REQUIRED_WITH = (
+    ("owner", "--user", ("place",), "--to DIR"),
+    ("group_readable", "--group-readable", ("place",), "--to DIR"),
+    ("pkcs12", "--pkcs12", ("place",), "--to DIR"),
+    ("probe_wait", "--probe-wait", ("probes",), "--probe TARGET"),
+    ("hook_timeout", "--hook-timeout", ("command", "unit"), "--reload UNIT or a COMMAND"),
+    ("crl_reload", "--crl-reload", ("command", "unit"), "--reload UNIT or a COMMAND"),
+)
+
+
+@click.command("add", cls=CommandWithGlobalOptions)
+@click.argument("label", metavar="SERVICE")
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@click.option("--name", "names", multiple=True, metavar="NAME", help="Name to include. Repeatable.")
+@click.option(
+    "--for",
+    "preset",
+    type=click.Choice(tuple(presets.load())),
+    help="Use this program's usual directory, owner, unit and port, and print its configuration.",
+)
+@click.option(
+    "--use", type=click.Choice(("server", "client")), help="Certificate usage (default: server)."
+)
+@click.option(
+    "--to",
+    "place",
+    default="",
+    metavar="DIR",
+    help="Copy the certificate, key, CA and CRL to DIR, which is created if needed.",
+)
+@click.option(
+    "--user",
+    "owner",
+    default="",
+    metavar="USER[:GROUP]",
+    help="Owner of the copies, by name or number.",
+)
+@click.option("--group-readable", is_flag=True, help="Let the group read the copies, even the key.")
+@click.option("--pkcs12", is_flag=True, help=f"Also write {KEYSTORE} and its password, for Java.")
+@click.option(
+    "--reload",
+    "unit",
+    default="",
+    metavar="UNIT",
+    help="Reload this systemd unit after each renewal, or restart it if it cannot reload.",
+)
+@click.option("--run-as", default="", help="Run COMMAND as this user, like `hook add --user`.")
+@click.option(
+    "--crl-reload/--no-crl-reload",
+    default=None,
+    help="Also reload for a new CRL (default: with --to or --reload, or if COMMAND is a reload).",
+)
+@click.option(
+    "--key", type=click.Choice(get_args(KeyType)), default="p256", help="Key type (default: p256)."
+)
+@click.option(
+    "--dns-common-name",
+    is_flag=True,
+    help="Use the first DNS name as the common name, for devices that check nothing else.",
+)
+@probe_option("Keep checking that this port serves the certificate. Repeatable.")
+@click.option(
+    "--probe-wait", type=DURATION, help="How long the port may take (default: 10s, at most 5m)."
+)
+@click.option(
+    "--hook-timeout", type=DURATION, help="How long the reload may take (default: 30s, at most 5m)."
+)
+@pass_session
+def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
+    """Give a service or a device its own certificate, and keep it deployed.
+
+    Example:  sudo certmesh cert add web --name web.home.arpa --for nginx
+
+    Without --for, name the directory, owner, unit and port with --to, --user, --reload and --probe,
+    or give a COMMAND that makes the service load the files. Except on the primary, new names wait
+    for an operator's approval. Repeat the command to replace its options.
+
+    Exits with status 3 if the files are in place but a port does not serve them yet.
+    """
+    if preset:
+        presets.load()[preset].fill_in(options)
+    config = _build_config(ctx, options)
+    api = ctx.create_api_client()
+    service = ServiceFiles.open(ctx, api, config.label)
+    previous, before = service.read_config(), service.read_leaf()
+    config, steps = destination.plan(ctx, config, previous)
+    if config.place:
+        host_dir = ctx.paths.certificates / service.host
+        destination.require_no_unrelated_files_overwritten(
+            config, config.names, service.list_configs(), host_dir
+        )
+    is_granted = not config.names or _try_grant_names(api, config)
+    destination.apply(ctx, steps)
+    _update_polkit_rule(ctx, config, previous)
+    config = service.submit(replace(config, names=() if is_granted else config.names))
+    status = service.wait(ctx, config)
+    leaf = _require_deployed(ctx, service, config, status, tuple(options["names"]))
+    assert status is not None
+    report = status.report
+    setup = presets.load()[preset].format_setup(config, leaf.names) if preset else ""
+    if ctx.json:
+        payload = {"service": config.label, "not_after": format_rfc3339(leaf.not_after)}
+        payload |= {"files": report.place, "served": report.state, "setup": setup}
+        ctx.screen.print_json("cert-add", payload)
+    else:
+        _print_result(ctx, service, config, status, leaf, is_new=leaf != before)
+    _warn_about_copies(ctx, config, previous)
+    if setup and report.detail and not ctx.json:
+        ctx.screen.print_note(
+            f"{preset} does not serve it yet. Paste these lines, then check: "
+            f"{ctx.format_command('status')}\n"
+        )
+        ctx.screen.print_multiline(setup)
+    elif report.detail:
+        ctx.screen.warn(report.detail)
+    return Exit.ATTENTION if report.detail else Exit.OK
+
+
+def _build_config(ctx: CLIContext, options: dict[str, Any]) -> ServiceCertificateConfig:
+    """Validate the options of `cert add` against each other."""
+    check_label(options["label"])
+    for name, option, alternatives, usage in _REQUIRED_WITH:
+        if options[name] and not any(options[needed] for needed in alternatives):
+            raise click.UsageError(f"{option} requires {usage}")
+    if options["unit"] and not _UNIT.fullmatch(options["unit"]):
+        raise click.UsageError(
+            f"--reload takes the name of one systemd unit, not {options['unit']!r}; put a command "
+            "at the end, after --"
+        )
+    for name in ("probe_wait", "hook_timeout"):
+        if (duration := options.pop(name)) is not None:
+            if not 0 < duration.ms <= WAIT_MS_MAX:
+                raise click.UsageError(f"--{name.replace('_', '-')} must be between 1ms and 5m")
+            options[f"{name}_ms"] = duration.ms
+    if options["place"]:
+        options["place"] = os.path.abspath(expand_user_path(options["place"]))  # noqa: PTH100 (do not resolve symlinks)
+    options["names"] = tuple(map(_normalize_name, options["names"]))
+    if options["command"] and polkit.is_grantable(options["command"]):
+        options["run_as"] = hook_problems.choose_user_for_systemctl(ctx.settings, options["run_as"])
+    polkit.check_hook_can_run_as_user(ctx.settings, options["run_as"])
+    return ServiceCertificateConfig(**options)
+
+
+def _normalize_name(name: str) -> str:
+    try:
+        return str(ip_address(name))
+    except ValueError:
+        return normalize_dns_name(name)
+
+
+def _try_grant_names(api: APIClient, config: ServiceCertificateConfig) -> bool:
+    """Grant names to a service of this host. Return False if this node is not the primary."""
+    body = AuthorizeServiceCertificateBody(config.names, config.use)
+    try:
+        api.post(f"/v1/guests/{quote_path_segment(config.label)}/grant", GuestView, body)
+    except NotPrimaryError:
+        return False
+    return True
+
+
+def _update_polkit_rule(
+    ctx: CLIContext, config: ServiceCertificateConfig, previous: ServiceCertificateConfig | None
+) -> None:
+    """Add a polkit rule if the service's command needs one, as `hook add` does."""
+    if previous is not None and previous.command not in {(), config.command}:
+        polkit.remove_polkit_rule_for_hook(ctx.home, config.label)
+    if not config.command:
+        return
+    try:
+        if grant := polkit.find_polkit_grant_for_command(ctx.settings, config.command):
+            applied = polkit.install_polkit_rule_for_hook(ctx.home, config.label, grant)
+            ctx.screen.print_note(applied.description)
+    except MeshError as error:
+        ctx.screen.warn(f"{error.detail}; sudo certmesh cert add --reload UNIT needs no rule")
+
+
+def _require_deployed(
+    ctx: CLIContext,
+    service: ServiceFiles,
+    config: ServiceCertificateConfig,
+    status: ServiceStatus | None,
+    names: tuple[str, ...],
+) -> LeafSummary:
+    """Return the live certificate if it has all names and only a port may still lack it."""
+    label, leaf = config.label, service.read_leaf()
+    if leaf is None:
+        raise build_incomplete_error(ctx, f"{label} has no certificate yet", status)
+    if status is None or not _is_in_place(service, config, status):
+        raise build_incomplete_error(ctx, f"the certificate of {label} is not deployed", status)
+    if missing := [name for name in names if name not in leaf.names]:
+        summary = f"the certificate of {label} lacks {', '.join(missing)}"
+        if status.awaits_approval or status.report.step == "issue":
+            raise build_incomplete_error(ctx, summary, status)
+        raise ConflictError(
+            summary,
+            hint=f"run on the primary: certmesh guest names {label} "
+            f"{_format_repeated_option('--add', missing)}; then repeat this command",
+        )
+    if status.report.step == "issue":
+        raise build_incomplete_error(ctx, f"the certificate of {label} was not renewed", status)
+    return leaf
+
+
+def _is_in_place(
+    service: ServiceFiles, config: ServiceCertificateConfig, status: ServiceStatus
+) -> bool:
+    """Return whether the files were copied and loaded, whether or not a port serves them yet.
+
+    A distribution's service often serves a placeholder certificate until it is configured.
+    """
+    report = status.report
+    if report.state == "stale":
+        return bool(config.unit) and not read_last_deployment_result(service.path).is_final
+    return report.state in {"served", "installed"}
+
+
+def _format_repeated_option(option: str, values: Iterable[str]) -> str:
+    return " ".join(f"{option} {shlex.quote(value)}" for value in values)
+
+
+def _print_result(
+    ctx: CLIContext,
+    service: ServiceFiles,
+    config: ServiceCertificateConfig,
+    status: ServiceStatus,
+    leaf: LeafSummary,
+    *,
+    is_new: bool,
+) -> None:
+    label, names, report = config.label, ", ".join(leaf.names), status.report
+    ctx.screen.line(
+        f"issued a certificate for {label}: {names}"
+        if is_new
+        else f"{label} keeps its certificate: {names}"
+    )
+    ctx.screen.line(f"the files are in {report.place}; this node renews them automatically")
+    if config.pkcs12:
+        ctx.screen.line(f"{KEYSTORE} has the alias {label}; its password is in {KEYSTORE_PASSWORD}")
+    if report.state == "served":
+        ctx.screen.line(f"verified at {', '.join(config.probes)}")
+        if remark := read_last_deployment_result(service.path).detail:
+            ctx.screen.print_note(remark)
+    elif not config.probes and (config.unit or config.command):
+        ctx.screen.print_note("to check that the service really serves it, add --probe PORT")
+
+
+def _warn_about_copies(
+    ctx: CLIContext, config: ServiceCertificateConfig, previous: ServiceCertificateConfig | None
+) -> None:
+    if previous is not None and previous.place not in {"", config.place}:
+        ctx.screen.warn(f"the copies in {previous.place}, including the key, are no longer renewed")
+    if config.helper and config.group_readable and not config.owner:
+        ctx.screen.warn(
+            "the key is readable by the node's own group, which other services may share; to "
+            "give it to this service alone, use --user USER or --user :GROUP"
+        )
+    if problem := destination.find_access_problem(config):
+        ctx.screen.warn(problem)

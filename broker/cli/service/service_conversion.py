@@ -1,0 +1,76 @@
+"""Keep a node's service certificates deployed when it moves into the system unit."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.cli.node.confirm_mesh_destruction import load_own_membership
+from broker.cli.service import conversion, polkit
+from broker.cli.service.conversion import Move, Obstacle
+from broker.cli.service.root_helper import RootHelper
+from broker.cli.service.undoable_steps import UndoableStep
+from broker.cli.service.unit import ACCOUNT
+from broker.deploy.messages import Destination
+from broker.deploy.service import ServiceCertificateConfig, read_config
+from broker.runtime.files import write_atomic_keep_group_read
+from broker.runtime.service_files import find_service_certificates_directory
+from broker.runtime.settings import HookSettings
+
+
+def convert_services(move: Move) -> Iterator[UndoableStep | Obstacle]:
+    """Hand the copies to the root helper, and treat each COMMAND like a hook."""
+    ctx, helper = move.ctx, RootHelper(move.unit)
+    if not ctx.paths.membership.exists():
+        return
+    directory = find_service_certificates_directory(ctx.paths, load_own_membership(ctx).host)
+    destinations: dict[str, Destination] = {}
+    for file in sorted(directory.glob("*.json")):
+        if (original := read_config(directory, file.stem)) is None:
+            continue  # it does not work now either, and `cert list` says so
+        config, item = original, f"service {original.label}"
+        if move.from_root and (config.place or config.unit):
+            destinations[config.label] = replace(config.destination, owner=config.owner or "root")
+            config = replace(config, helper=helper.socket)
+        elif config.place and not config.helper and not Path(config.place).is_relative_to(ctx.home):
+            repeat = f"sudo {ctx.format_command(f'cert add {config.label}')}"
+            hint = f"start the node, and repeat {repeat} with its options"
+            yield Obstacle(item, f"the unit may not write to {config.place}", hint)
+        command = conversion.strip_sudo(config.command) if config.command else ()
+        if command and move.from_root and polkit.is_grantable(command):
+            config = replace(config, command=command, run_as="")
+            grant = polkit.parse_grant(ACCOUNT, command)
+            yield conversion.build_grant_step(ctx, item, config.label, grant)
+        elif command and (obstacle := _find_command_obstacle(move, config)):
+            yield obstacle
+        elif move.from_root:
+            config = replace(config, run_as="")
+        if config != original:
+            yield _build_edit_step(file, original, config)
+    if destinations:
+        yield from helper.build_install_steps(ACCOUNT, destinations)
+
+
+def _find_command_obstacle(move: Move, config: ServiceCertificateConfig) -> Obstacle | None:
+    ctx, item = move.ctx, f"service {config.label}"
+    user = config.run_as or ctx.settings.node.hook_user
+    repeat = f"repeat {ctx.format_command(f'cert add {config.label}')}"
+    hook = HookSettings(config.label, config.command)
+    if move.from_root and user not in {"", "nobody", ACCOUNT} and not move.unprivileged_hooks:
+        hint = f"{conversion.UNPRIVILEGED_ADVICE} {repeat} with --reload UNIT and no command"
+        return Obstacle(item, f"its command runs as {user}", hint)
+    if problem := conversion.find_program_problem(move, hook):
+        hint = f"{repeat} with --reload UNIT, or with a program in /usr/local/bin that all may run"
+        return Obstacle(item, problem.reason, hint)
+    return None
+
+
+def _build_edit_step(
+    file: Path, original: ServiceCertificateConfig, config: ServiceCertificateConfig
+) -> UndoableStep:
+    return UndoableStep(
+        f"edit {file} for the user {ACCOUNT}",
+        lambda: write_atomic_keep_group_read(file, msgspec.json.encode(config)),
+        lambda: write_atomic_keep_group_read(file, msgspec.json.encode(original)),
+    )

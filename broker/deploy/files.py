@@ -1,0 +1,178 @@
+"""Write, compare and remove the files in a service's directory.
+
+The service's user may control the directory and its parents. Its symlinks are therefore never
+followed, and existing files are replaced instead of being written to.
+"""
+
+import contextlib
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from broker.deploy.messages import Destination
+from broker.runtime.service_files import (
+    CERTIFICATE_FILES,
+    TRUST_FILES,
+    resolve_owner_to_uid_and_gid,
+)
+from broker.runtime.unsafe_dirs import (
+    UNTRUSTED_BYTES_MAX,
+    open_directory_safely,
+    read_file_in_untrusted_directory,
+)
+
+KEYSTORE, KEYSTORE_PASSWORD = "keystore.p12", "keystore.password"
+PARENT_MODE = 0o755
+
+
+def list_names(destination: Destination) -> tuple[str, ...]:
+    """Return the names of the files that each deployment replaces."""
+    return (*CERTIFICATE_FILES, *TRUST_FILES, *((KEYSTORE,) if destination.pkcs12 else ()))
+
+
+def create_directory(destination: Destination) -> None:
+    """Create the missing directories from `destination.created` down. The last gets the owner."""
+    if not destination.created:
+        return
+    directory = Path(destination.directory)
+    for path in (*reversed(directory.parents), directory):
+        if not path.is_relative_to(destination.created):
+            continue
+        with _open(path.parent) as parent_fd:
+            try:
+                os.mkdir(path.name, 0o700, dir_fd=parent_fd)
+            except FileExistsError:
+                continue
+            flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+            descriptor = os.open(path.name, flags, dir_fd=parent_fd)
+            try:
+                if path == directory:
+                    mode = 0o750 if destination.group_readable else 0o700
+                    _set_owner_and_mode(descriptor, destination, mode)
+                else:
+                    os.fchmod(descriptor, PARENT_MODE)
+            finally:
+                os.close(descriptor)
+            os.fsync(parent_fd)
+
+
+def write(destination: Destination, label: str, files: Mapping[str, bytes]) -> None:
+    """Replace the service's files. None is replaced until all new ones are on disk.
+
+    Raises:
+        OSError: The directory cannot be written, or this process may not change file ownership.
+        LookupError: The owner does not exist.
+        ValueError: The keystore cannot be built.
+    """
+    create_directory(destination)
+    if destination.pkcs12 and "key.pem" in files:
+        files = {**_build_keystore_files(Path(destination.directory), label, files), **files}
+    private_mode = 0o640 if destination.group_readable else 0o600
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+    staged = {name: f".{name}.new" for name in files}
+    with _open(Path(destination.directory)) as directory_fd:
+        try:
+            for name, temp_name in staged.items():
+                _unlink(temp_name, directory_fd)
+                with os.fdopen(os.open(temp_name, flags, 0o600, dir_fd=directory_fd), "wb") as file:
+                    mode = 0o644 if name in TRUST_FILES else private_mode
+                    _set_owner_and_mode(file.fileno(), destination, mode)
+                    file.write(files[name])
+                    file.flush()
+                    os.fsync(file.fileno())
+            for name, temp_name in staged.items():
+                os.rename(temp_name, name, src_dir_fd=directory_fd, dst_dir_fd=directory_fd)
+        except OSError:
+            for temp_name in staged.values():
+                with contextlib.suppress(OSError):
+                    _unlink(temp_name, directory_fd)
+            raise
+        os.fsync(directory_fd)
+
+
+def find_changed(destination: Destination, files: Mapping[str, bytes]) -> list[str]:
+    """Return the names of the service's files that are missing or differ from `files`."""
+    directory = Path(destination.directory)
+    changed = [
+        name
+        for name, content in files.items()
+        if read_file_in_untrusted_directory(directory, name) != content[:UNTRUSTED_BYTES_MAX]
+    ]
+    keystore = (KEYSTORE, KEYSTORE_PASSWORD) if destination.pkcs12 else ()
+    return changed + [n for n in keystore if not read_file_in_untrusted_directory(directory, n)]
+
+
+def has_foreign_ca(destination: Destination, ca_pem: bytes) -> bool:
+    """Return whether the directory has a `ca.pem` with none of the certificates in `ca_pem`."""
+    try:
+        existing = read_file_in_untrusted_directory(Path(destination.directory), "ca.pem")
+    except FileNotFoundError:
+        return False
+    return bool(existing) and _split_certificates(ca_pem).isdisjoint(_split_certificates(existing))
+
+
+def remove(destination: Destination) -> None:
+    """Delete the service's files, and the empty directories that were created for it."""
+    directory = Path(destination.directory)
+    password = (KEYSTORE_PASSWORD,) if destination.pkcs12 else ()
+    with contextlib.suppress(FileNotFoundError), _open(directory) as directory_fd:
+        for name in (*list_names(destination), *password):
+            _unlink(name, directory_fd)
+    for path in (directory, *directory.parents):
+        if destination.created and path.is_relative_to(destination.created):
+            with contextlib.suppress(OSError), _open(path.parent) as parent_fd:
+                os.rmdir(path.name, dir_fd=parent_fd)
+
+
+def _split_certificates(pem: bytes) -> set[bytes]:
+    blocks = pem.split(b"-----END CERTIFICATE-----")[:-1]
+    return {b"".join(block.rpartition(b"-----")[2].split()) for block in blocks}
+
+
+def _build_keystore_files(
+    directory: Path, label: str, files: Mapping[str, bytes]
+) -> dict[str, bytes]:
+    """Return the keystore, and a new password file unless the directory has one."""
+    from cryptography import x509  # noqa: PLC0415 (a third of the helper's start time)
+    from cryptography.hazmat.primitives import serialization  # noqa: PLC0415
+    from cryptography.hazmat.primitives.asymmetric import ec, rsa  # noqa: PLC0415
+    from cryptography.hazmat.primitives.serialization import pkcs12  # noqa: PLC0415
+
+    from broker.certfiles.certificate_formats import generate_pkcs12_password  # noqa: PLC0415
+
+    raw = read_file_in_untrusted_directory(directory, KEYSTORE_PASSWORD)
+    stored = raw.decode("utf-8-sig", "replace").rstrip("\r\n")
+    if not (stored.isascii() and stored.isprintable()):
+        raise ValueError(f"{KEYSTORE_PASSWORD} must be one line of ASCII, which Java requires")
+    password = (stored or generate_pkcs12_password()).encode()
+    key = serialization.load_pem_private_key(files["key.pem"], None)
+    if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
+        raise ValueError("key.pem is neither an ECDSA nor an RSA key")  # noqa: TRY004 (bad input)
+    leaf, *chain = x509.load_pem_x509_certificates(files["fullchain.pem"])
+    keystore = pkcs12.serialize_key_and_certificates(
+        label.encode(), key, leaf, chain, serialization.BestAvailableEncryption(password)
+    )
+    return ({} if stored else {KEYSTORE_PASSWORD: password}) | {KEYSTORE: keystore}
+
+
+def _set_owner_and_mode(descriptor: int, destination: Destination, mode: int) -> None:
+    # Group, mode, owner: the wrong group never has access, and a process that has given a file away
+    # may lack the capability to change its mode.
+    uid, gid = resolve_owner_to_uid_and_gid(destination.owner)
+    os.fchown(descriptor, -1, gid)
+    os.fchmod(descriptor, mode)
+    os.fchown(descriptor, uid, gid)
+
+
+def _unlink(name: str, directory_fd: int) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(name, dir_fd=directory_fd)
+
+
+@contextlib.contextmanager
+def _open(directory: Path) -> Iterator[int]:
+    descriptor = open_directory_safely(directory)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,54 @@
+"""Where a service's files go, and the request that puts them there."""
+
+import msgspec
+
+from broker.wire.base import RedactedRepr
+from broker.wire.deployments import DeploymentStep
+
+
+class Destination(msgspec.Struct, frozen=True):
+    """Where a service expects its files, and how it loads them.
+
+    The root helper reads this from a file that only root can write, never from the node.
+
+    Attributes:
+        directory: Receives the files. Empty if there is only a unit to reload.
+        owner: USER[:GROUP] of the files, or empty for the user who writes them.
+        created: The topmost directory that `cert add` created on the way to `directory`, if any.
+        pkcs12: Whether to write a PKCS #12 keystore too.
+        unit: The systemd unit to reload, if any.
+        timeout_ms: How long the reload may take.
+    """
+
+    directory: str = ""
+    owner: str = ""
+    group_readable: bool = False
+    created: str = ""
+    pkcs12: bool = False
+    unit: str = ""
+    timeout_ms: int = 30_000
+
+
+class DeployRequest(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The PEM files for one service, by name.
+
+    Attributes:
+        reload: Reload the service's unit after the copy.
+        verify: Change nothing, and only compare the service's files with these.
+        keep_foreign_ca: Leave `ca.pem` and `crl.pem` alone if they are another CA's. Earlier
+            releases did not write them, so the operator may keep such files in the directory.
+    """
+
+    label: str
+    files: dict[str, bytes]
+    reload: bool = False
+    verify: bool = False
+    keep_foreign_ca: bool = False
+
+
+class DeployResult(msgspec.Struct, frozen=True):
+    """The step that failed and why, which are empty on success, and whether a CA file was kept."""
+
+    step: DeploymentStep = ""
+    detail: str = ""
+    kept_foreign_ca: bool = False

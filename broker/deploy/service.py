@@ -1,0 +1,117 @@
+"""The two files through which `certmesh cert` and the renewal worker manage a service certificate.
+
+The command writes `LABEL.json` with a new request ID. The worker carries out the request, and keeps
+`LABEL/status.json` current.
+"""
+
+from pathlib import Path
+
+import msgspec
+
+from broker.deploy.messages import Destination
+from broker.errors import MalformedMessageError
+from broker.runtime.unsafe_dirs import read_file_in_untrusted_directory
+from broker.wire.deployments import DeploymentReport
+from broker.wire.guests import GuestUse, KeyType
+from broker.wire.ids import Count, Host, Text
+from broker.wire.json_files import decode_json
+
+STATUS_FILE = "status.json"
+
+
+class ServiceCertificateConfig(msgspec.Struct, frozen=True):
+    """The configuration of one service certificate.
+
+    Attributes:
+        label: The service name, which is also its guest label at the CA.
+        command: The command that makes the service load a new certificate.
+        run_as: The user that runs the command, as in `hook.user`.
+        place: A directory that receives copies of the files, or empty for none.
+        owner: The owner of the copies as USER[:GROUP], or empty for the node's user.
+        group_readable: Whether the owner's group may read the copies.
+        crl_reload: Whether the service is also reloaded for a new CRL. None means that it is if
+            the files are copied, there is a `unit`, or the command is a reload.
+        key: The kind of key to generate.
+        dns_common_name: See `RenewServiceBody`.
+        probes: Ports that must serve a new certificate within `probe_wait_ms`.
+        hook_timeout_ms: How long the command or the unit's reload may take.
+        unit: The systemd unit to reload.
+        pkcs12: See `Destination`.
+        created: See `Destination`.
+        helper: The socket of the root helper, if that copies the files and reloads the unit.
+        request_id: Changes with each `cert add` and `cert renew`.
+        names: The names that this request asks for, unless they are granted already.
+        use: The use that this request asks for.
+        renew: This request asks for a new certificate even if none is due.
+    """
+
+    label: Host
+    command: tuple[Text, ...] = ()
+    run_as: Text = ""
+    place: Text = ""
+    owner: Text = ""
+    group_readable: bool = False
+    crl_reload: bool | None = None
+    key: KeyType = "p256"
+    dns_common_name: bool = False
+    probes: tuple[Text, ...] = ()
+    probe_wait_ms: Count = 10_000
+    hook_timeout_ms: Count = 30_000
+    unit: Text = ""
+    pkcs12: bool = False
+    created: Text = ""
+    helper: Text = ""
+    request_id: Text = ""
+    names: tuple[Text, ...] = ()
+    use: GuestUse | None = None
+    renew: bool = False
+
+    @property
+    def destination(self) -> Destination:
+        """Where the files go, and the unit that loads them."""
+        return Destination(
+            self.place,
+            self.owner,
+            self.group_readable,
+            self.created,
+            self.pkcs12,
+            self.unit,
+            self.hook_timeout_ms,
+        )
+
+
+class ServiceStatus(msgspec.Struct, frozen=True):
+    """The state of one service certificate, as the renewal worker last saw it.
+
+    Attributes:
+        request_id: The last request that the worker has carried out.
+        wants_names: The CA has neither granted nor refused that request's names yet.
+        awaits_approval: The names are waiting for an operator.
+        is_probing: A new certificate is installed, and its ports still have time to serve it.
+        copies_stamp: Identifies the state of the service's directory when it was last checked.
+    """
+
+    report: DeploymentReport
+    request_id: Text = ""
+    wants_names: bool = False
+    awaits_approval: bool = False
+    is_probing: bool = False
+    copies_stamp: Text = ""
+
+
+def read_config(directory: Path, label: str) -> ServiceCertificateConfig | None:
+    """Return a service's configuration, or None if its file is missing or corrupt."""
+    try:
+        raw = read_file_in_untrusted_directory(directory.resolve(), f"{label}.json")
+        return decode_json(raw, ServiceCertificateConfig)
+    except (OSError, MalformedMessageError):
+        return None
+
+
+def read_status(directory: Path, label: str) -> ServiceStatus:
+    """Return a service's status. Its state is `unknown` if none has been written."""
+    try:
+        raw = read_file_in_untrusted_directory((directory / label).resolve(), STATUS_FILE)
+        return decode_json(raw, ServiceStatus)
+    except (OSError, MalformedMessageError):
+        return ServiceStatus(DeploymentReport(label, "unknown"))

@@ -1,0 +1,432 @@
+"""Keeps one service certificate current: its names, its renewal, its copies and its CRL.
+
+`CertificateDeployer` does the deployment, as for the host certificate. The outcome of everything
+here goes into the service's status file, which `certmesh cert` and the node's report both read.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from ipaddress import ip_address
+from pathlib import Path
+
+import msgspec
+from cryptography import x509
+from msgspec.structs import replace
+
+from broker.certfiles.key_types import get_key_type
+from broker.clock import boottime_ms, wall_clock_s
+from broker.deploy.service import STATUS_FILE, ServiceCertificateConfig, ServiceStatus, read_status
+from broker.errors import (
+    ApprovalDeniedError,
+    ApprovalPendingError,
+    ConflictError,
+    MeshError,
+    NameNotAllowedError,
+    NotFoundError,
+    PolicyRefusedError,
+    RenewalNotDueError,
+    StorageError,
+)
+from broker.runtime.files import ensure_private_directory, replace_file_without_fsync
+from broker.runtime.log_events import EventName
+from broker.runtime.logs import log
+from broker.runtime.metrics import MetricsRecorder
+from broker.runtime.paths import Paths
+from broker.runtime.probe_target import parse_tls_probe_target
+from broker.runtime.settings import RenewalSettings, Settings
+from broker.wire.deployments import DeploymentReport, DeploymentStep
+from broker.wire.enrollment import IssuedCertificateChain
+from broker.wire.guests import RenewServiceBody
+from workers.renewal import probe
+from workers.renewal.certificate_deployer import RETRYABLE_STATES, CertificateDeployer
+from workers.renewal.hook import HookProcessWaiter
+from workers.renewal.logic import (
+    DETAIL_LENGTH_MAX,
+    PENDING_REUSE_S,
+    describe_hook_failures,
+    find_failed_step,
+)
+from workers.renewal.probe_policy import CHECK_INTERVAL_MS, ProbePolicy
+from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
+from workers.renewal.service_hooks import ServiceHooks
+from workers.shared.certificates.crl_lookup import CRL_FILE, RevokedSerials, is_serial_revoked
+from workers.shared.certificates.root import compute_sha256_fingerprint
+from workers.shared.certificates.store import CertificateStore
+from workers.shared.certificates.versions import LiveCertificate
+from workers.shared.push_renewal.report import format_error_with_hint
+
+RENEW_AT = 2 / 3
+RENEWAL_CHECK_MS = 2 * CHECK_INTERVAL_MS
+TRUST_CHECK_MS = 3_600_000
+"""A fallback. A change of the node's CA or CRL file is noticed at once."""
+APPROVAL_POLL_MS, APPROVAL_FAST_POLLS = 2_000, 300
+"""While names await approval, ask this often this many times, and then at `backoff_min`."""
+
+REFUSALS = (
+    ApprovalDeniedError,
+    ConflictError,
+    NameNotAllowedError,
+    NotFoundError,
+    PolicyRefusedError,
+)
+"""Answers after which asking for the same names again is pointless."""
+
+IssueCertificate = Callable[[str, RenewServiceBody], IssuedCertificateChain]
+"""Takes a service label and a request, and returns the certificate that the CA issues."""
+
+
+class NodeContext(msgspec.Struct, frozen=True):
+    """What the services of a node share. `store` has the host certificate."""
+
+    paths: Paths
+    settings: Settings
+    waiter: HookProcessWaiter
+    meter: MetricsRecorder
+    roots: tuple[bytes, ...]
+    store: CertificateStore
+
+
+class _Task(msgspec.Struct):
+    """When a recurring task is due, and the step and text of its last error."""
+
+    due_ms: int = 0
+    failures: int = 0
+    step: DeploymentStep = ""
+    error: str = ""
+
+    def succeed(self, next_in_ms: int) -> None:
+        self.due_ms, self.failures = boottime_ms() + next_in_ms, 0
+
+    def back_off(self, policy: RenewalSettings, left_s: int = 0) -> None:
+        """Schedule a retry, sooner if the certificate has only `left_s` to go."""
+        delay_ms = min(policy.backoff_min.ms << min(self.failures, 16), policy.backoff_max.ms)
+        if left_s > 0:
+            delay_ms = min(delay_ms, max(policy.backoff_min.ms, left_s * 1000 // 4))
+        self.due_ms, self.failures = boottime_ms() + delay_ms, self.failures + 1
+
+
+class ServiceRenewer:
+    """The renewal state of one service certificate, kept until its configuration changes.
+
+    Attributes:
+        handled_ms: When this service last had work to do.
+    """
+
+    def __init__(
+        self, node: NodeContext, directory: Path, label: str, config: ServiceCertificateConfig
+    ) -> None:
+        self._node, self._directory, self._label, self._config = node, directory, label, config
+        self._policy = replace(node.settings.renewal, probe=config.probes)
+        self._crl_file = node.paths.trust / CRL_FILE
+        self._hooks = ServiceHooks(node.paths, node.settings, node.waiter, node.meter, config)
+        is_slow = config.probe_wait_ms > probe.WAIT_MS
+        self._deployer = CertificateDeployer(
+            CertificateStore(
+                directory, label, self._policy.keep_versions, key_type=config.key, is_service=True
+            ),
+            self._hooks,
+            probe.TLSPortProber(
+                node.waiter,
+                wait_ms=min(config.probe_wait_ms, probe.WAIT_MS),
+                roots=node.roots,
+                revoked_serials=RevokedSerials(self._crl_file),
+            ),
+            self._policy,
+            "",
+            ProbePolicy(
+                is_strict=False,
+                is_device=not config.unit and not all(map(_is_loopback, config.probes)),
+                slow_wait_ms=config.probe_wait_ms if is_slow else 0,
+            ),
+        )
+        self._status = read_status(directory, label)
+        self._is_requested = self._status.request_id != config.request_id
+        self._wants_names = bool(config.names) and (self._is_requested or self._status.wants_names)
+        self._names_error: MeshError | None = None
+        self._approval_polls = 0
+        self._copies_stamp = self._status.copies_stamp
+        self._renewal, self._trust, self._check = _Task(), _Task(), _Task()
+        self._node_stats: tuple[str, ...] = ()
+        self.handled_ms = 0
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a command may be waiting for this service to make progress."""
+        return self._status.is_probing or 0 < self._approval_polls < APPROVAL_FAST_POLLS
+
+    def maintain(self, issue: IssueCertificate, trust_stats: tuple[str, ...]) -> bool:
+        """Do what is due, and return whether the service's report has changed.
+
+        `trust_stats` changes with the node's CA and CRL files.
+        """
+        if trust_stats != self._node_stats:
+            self._node_stats, self._trust.due_ms = trust_stats, 0
+            if not self._renewal.failures:
+                self._renewal.due_ms = 0  # the new CRL may list this service
+        now_ms = boottime_ms()
+        if now_ms < min(self._renewal.due_ms, self._trust.due_ms, self._check.due_ms):
+            return False
+        if not self._is_configured():
+            return False  # removed while another service was being handled
+        self.handled_ms = now_ms
+        if now_ms >= self._check.due_ms and not self._is_requested:
+            self._check_deployment()
+        if now_ms >= self._renewal.due_ms:
+            self._renew_if_due(issue)
+        if now_ms >= self._trust.due_ms:
+            self._deliver_trust_files()
+        return self._write_status()
+
+    def _check_deployment(self) -> None:
+        """Check the ports and the copies, and deploy the live certificate again if needed."""
+        deployer, before = self._deployer, self._deployer.describe_state()
+        with self._record_errors(self._check, "copy"):
+            deployer.check_ports()
+            live, record = deployer.store.load_live_certificate(), deployer.describe_state()
+            if live is None or record is None or before is None:
+                return
+            if record.state in RETRYABLE_STATES and before.state not in RETRYABLE_STATES:
+                self._renewal.back_off(self._policy)
+            elif record.state not in RETRYABLE_STATES and before.state in RETRYABLE_STATES:
+                self._renewal.due_ms = 0
+            if not self._config.place or self._stamp_copies() == self._copies_stamp:
+                return
+            if record.state == "failed":
+                self._renewal.due_ms = 0  # someone may have repaired the directory
+            elif not self._hooks.are_copies_current(live.directory):
+                deployer.redeploy(live)
+                self._renewal.back_off(self._policy)
+            self._copies_stamp = self._stamp_copies()
+
+    def _stamp_copies(self) -> str:
+        """Return a text that changes when the copies may have, or when a probe starts failing."""
+        record = self._deployer.describe_state()
+        is_broken = record is not None and record.step == "probe"
+        return f"{self._hooks.stat_directory()} {is_broken}" if self._config.place else ""
+
+    def _renew_if_due(self, issue: IssueCertificate) -> None:
+        before = self._deployer.describe_state()
+        with self._record_errors(self._renewal, "issue"):
+            self._renew_or_redeploy(issue)
+        live, record = self._deployer.store.load_live_certificate(), self._deployer.describe_state()
+        if record != before:
+            self._copies_stamp = self._stamp_copies()
+        if self._awaits_approval():
+            self._approval_polls += 1
+            is_fast = self._approval_polls < APPROVAL_FAST_POLLS
+            self._renewal.succeed(APPROVAL_POLL_MS if is_fast else self._policy.backoff_min.ms)
+            return
+        self._approval_polls = 0
+        has_failed = self._renewal.error or self._wants_names
+        if live is None or has_failed or (record and record.state in RETRYABLE_STATES):
+            self._renewal.back_off(self._policy, live.not_after - wall_clock_s() if live else 0)
+        else:
+            left_ms = (_get_renewal_time(live) - wall_clock_s()) * 1000
+            self._renewal.succeed(min(max(left_ms, 1_000), RENEWAL_CHECK_MS))
+
+    def _renew_or_redeploy(self, issue: IssueCertificate) -> None:
+        """Repair, renew or redeploy the certificate, as its state and the last request demand."""
+        deployer, config, roots = self._deployer, self._config, self._node.roots
+        is_requested, self._is_requested = self._is_requested, False
+        is_forced = is_requested and config.renew
+        deployer.repair_live_certificate(roots)
+        if not is_requested:
+            deployer.resume_interrupted_deployment()
+        criteria = CertificateDeploymentRequirements(
+            roots, (), RENEW_AT, self._crl_file, PENDING_REUSE_S if is_forced else 0, any_name=True
+        )
+        undeployed = deployer.find_undeployed_certificate(criteria, wall_clock_s())
+        newest = undeployed or deployer.store.load_live_certificate()
+        issued = None
+        if self._wants_names or (is_requested and not is_forced and newest is not None):
+            issued = self._request_changed_certificate(issue, newest)
+            if newest is None and issued is None:
+                return
+        if issued is None and undeployed is None:
+            if is_forced or self._is_renewal_due(newest):
+                try:
+                    issued = self._request(issue)
+                except MeshError:
+                    # The rest of a new configuration applies even if the CA is unreachable.
+                    if is_requested and not is_forced and newest is not None:
+                        deployer.redeploy(newest)
+                    raise
+            elif is_requested:
+                undeployed = newest
+        if issued is not None:
+            deployer.install_and_deploy(issued.leaf, issued.issuing, *roots, cross=issued.cross)
+            deployer.store.prune_old_versions()
+        elif undeployed is not None:
+            deployer.redeploy(undeployed)
+
+    def _request_changed_certificate(
+        self, issue: IssueCertificate, newest: LiveCertificate | None
+    ) -> IssuedCertificateChain | None:
+        """Ask for the requested names, and for a certificate unless `newest` already has them."""
+        names = self._config.names if self._wants_names else ()
+        same = newest.serial if newest and _matches_key_type_and_cn(newest, self._config) else ""
+        issued, self._names_error = None, None
+        try:
+            issued = self._request(issue, same, names)
+        except RenewalNotDueError:
+            pass
+        except MeshError as error:
+            if newest is None or not set(names) <= set(newest.sans):
+                self._names_error = error
+                if not isinstance(error, REFUSALS):
+                    return None
+        self._wants_names = False
+        return issued
+
+    def _request(
+        self, issue: IssueCertificate, unless_names_match: str = "", names: tuple[str, ...] = ()
+    ) -> IssuedCertificateChain:
+        config = self._config
+        csr = self._deployer.store.prepare_csr(reuse_s=PENDING_REUSE_S)
+        body = RenewServiceBody(csr, config.dns_common_name, unless_names_match, names, config.use)
+        issued = issue(config.label, body)
+        if not self._wants_names:
+            self._names_error = None  # an earlier refusal is no longer news
+        return issued
+
+    def _is_renewal_due(self, live: LiveCertificate | None) -> bool:
+        if live is None or is_serial_revoked(self._crl_file, int(live.serial, 16)):
+            return True
+        if live.has_older_intermediate_than(self._node.store.load_live_certificate()):
+            return True
+        if get_key_type(_load_leaf(live).public_key()) != self._config.key:
+            return True
+        pins = live.trusted_root_fingerprints()
+        expected = tuple(map(compute_sha256_fingerprint, self._node.roots))
+        # During a CA rollover, a service must trust both roots and chain to the active one.
+        if pins[:1] != expected[:1] or set(pins) != set(expected):
+            return True
+        return wall_clock_s() >= _get_renewal_time(live)
+
+    def _deliver_trust_files(self) -> None:
+        """Give the service a changed CRL or CA certificate."""
+        with self._record_errors(self._trust, "copy"):
+            event = self._hooks.find_pending_ca_or_crl_change_event()
+            if event and self._deployer.store.load_live_certificate() is not None:
+                if failures := self._deployer.run_hooks_for_event(event):
+                    self._trust.step = find_failed_step(failures, ())
+                    failure = describe_hook_failures(failures)
+                    self._trust.error = f"the service lacks the current CRL: {failure}"
+                self._copies_stamp = self._stamp_copies()
+        if self._trust.error:
+            self._trust.back_off(self._policy)
+        else:
+            self._trust.succeed(TRUST_CHECK_MS)
+
+    @contextlib.contextmanager
+    def _record_errors(self, task: _Task, step: DeploymentStep) -> Iterator[None]:
+        task.step, task.error = step, ""
+        try:
+            yield
+        except MeshError as error:
+            task.error = format_error_with_hint(error)
+        except OSError as error:
+            failure = StorageError(f"cannot write to local storage: {error}")
+            task.error = format_error_with_hint(failure)
+
+    def _awaits_approval(self) -> bool:
+        return self._wants_names and isinstance(self._names_error, ApprovalPendingError)
+
+    def _is_configured(self) -> bool:
+        return (self._directory / f"{self._label}.json").exists()
+
+    def _write_status(self) -> bool:
+        """Save the status if it has changed, and return whether the report has."""
+        record = self._deployer.describe_state()
+        is_probing = record is not None and record.is_probing
+        if self._trust.error and not self._hooks.find_pending_ca_or_crl_change_event():
+            self._trust.error = ""  # a deployment has delivered them since
+        needs_attention = record is not None and record.step == "probe" and not record.is_final
+        if self._check.due_ms <= self.handled_ms or needs_attention or is_probing:
+            self._check.succeed(0 if needs_attention or is_probing else CHECK_INTERVAL_MS)
+        status = ServiceStatus(
+            self._build_report(),
+            self._config.request_id,
+            self._wants_names,
+            self._awaits_approval(),
+            is_probing,
+            self._copies_stamp,
+        )
+        before, report = self._status, status.report
+        if status == before or not self._is_configured():
+            return False
+        if report.detail not in {"", before.report.detail} and not status.awaits_approval:
+            log(EventName.CERTIFICATE_RENEWAL_FAILED, host=self._label, detail=report.detail)
+        with contextlib.suppress(OSError):
+            _save(self._directory, status)
+            self._status = status
+        return report != before.report
+
+    def _build_report(self) -> DeploymentReport:
+        """Combine the last deployment with the errors of the other tasks. Its own comes first."""
+        config, record = self._config, self._deployer.describe_state()
+        place = config.place or str(self._deployer.store.live_symlink_path)
+        report = DeploymentReport(self._label, "unknown", place=place, probes=config.probes)
+        problems: list[tuple[DeploymentStep, str]] = []
+        if record is not None:
+            report = replace(
+                report, state=record.state, serial=record.in_use, not_after=record.in_use_until
+            )
+            if record.state != "served" and record.detail:
+                problems.append((record.step or "reload", record.detail))
+        if self._trust.error and report.state != "failed":
+            report = replace(report, state="failed")
+            problems.insert(0, (self._trust.step, self._trust.error))
+        if self._names_error is not None and not self._renewal.error:
+            # A working service that waits for more names has not failed at any step.
+            step: DeploymentStep = "" if record and self._awaits_approval() else "issue"
+            problems.append((step, format_error_with_hint(self._names_error)))
+        problems += [(task.step, task.error) for task in (self._renewal, self._check) if task.error]
+        if not problems:
+            return report
+        detail = "; ".join(text for _, text in problems)[:DETAIL_LENGTH_MAX]
+        return replace(report, step=problems[0][0], detail=detail)
+
+
+def report_corrupt_config(directory: Path, label: str, reason: str) -> None:
+    """Mark a service as failed because its configuration cannot be read."""
+    detail = (
+        f"{directory / label}.json is corrupt; repeat certmesh cert add {label} with its options "
+        f"({reason})"
+    )[:DETAIL_LENGTH_MAX]
+    status = read_status(directory, label)
+    report = replace(status.report, state="failed", step="issue", detail=detail)
+    log(EventName.CERTIFICATE_RENEWAL_FAILED, host=label, detail=detail)
+    with contextlib.suppress(OSError):
+        _save(directory, replace(status, report=report))
+
+
+def _save(directory: Path, status: ServiceStatus) -> None:
+    service_dir = ensure_private_directory(directory / status.report.label)
+    replace_file_without_fsync(service_dir / STATUS_FILE, msgspec.json.encode(status))
+
+
+def _get_renewal_time(live: LiveCertificate) -> int:
+    return live.not_before + int((live.not_after - live.not_before) * RENEW_AT)
+
+
+def _is_loopback(target: str) -> bool:
+    try:
+        host = parse_tls_probe_target(target).host
+        return host == "localhost" or ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def _load_leaf(certificate: LiveCertificate) -> x509.Certificate:
+    return x509.load_pem_x509_certificate(certificate.cert.read_bytes())
+
+
+def _matches_key_type_and_cn(
+    certificate: LiveCertificate, config: ServiceCertificateConfig
+) -> bool:
+    """Return whether a certificate's key type and common name match the service's settings."""
+    leaf = _load_leaf(certificate)
+    names = [name.value for name in leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
+    allowed = certificate.sans if config.dns_common_name else (config.label,)
+    return get_key_type(leaf.public_key()) == config.key and all(n in allowed for n in names)
