@@ -25,7 +25,18 @@ root_doc = "index"
 CONTENTS = {
     "Get started": ("tutorial", "concepts", "comparison"),
     "Guides": (
-        *("install", "hosts", "renewal", "clients", "guests", "acme", "ssh", "failover"),
+        *(
+            "install",
+            "hosts",
+            "services",
+            "recipes",
+            "renewal",
+            "clients",
+            "guests",
+            "acme",
+            "ssh",
+            "failover",
+        ),
         *("recovery", "monitoring", "dashboard", "moving", "postgresql", "containers"),
     ),
     "Evaluate": ("security", "reliability", "performance"),

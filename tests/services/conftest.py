@@ -22,7 +22,8 @@ def make_node() -> Iterator[NodeFactory]:
         def create_and_track_node(scheme: str = "tcp") -> Node:
             # Nothing serves this URL. Services read the CRL from a file and must not depend on it.
             crl_url = f"--crl-url=http://127.0.0.1:{PORT + 3}"
-            node = create_and_start_node(PORT, f"{scheme}://127.0.0.1:{PORT}", crl_url)
+            probe = f"{scheme}://127.0.0.1:{PORT}" if scheme else ""
+            node = create_and_start_node(PORT, probe, crl_url)
             stack.callback(stop_and_delete_node, node)
             return node
 

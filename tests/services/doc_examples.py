@@ -1,4 +1,4 @@
-"""Extract code examples from docs/renewal.md and docs/clients.md, and adapt them for tests."""
+"""Extract code examples from docs/recipes.md and docs/clients.md, and adapt them for tests."""
 
 import re
 from collections.abc import Mapping
@@ -6,14 +6,14 @@ from pathlib import Path
 from types import MappingProxyType
 
 DOCS = Path(__file__).parents[2] / "docs"
-RENEWAL_PAGE = DOCS / "renewal.md"
+RECIPES_PAGE = DOCS / "recipes.md"
 CLIENTS_PAGE = DOCS / "clients.md"
 NO_REPLACEMENTS: Mapping[str, str] = MappingProxyType({})
 _SECTION = re.MULTILINE | re.DOTALL
 _BLOCK = re.compile(r"```(\w+)\n(.*?)```", re.DOTALL)
 
 
-def read_doc_code_blocks(heading: str, page: Path = RENEWAL_PAGE) -> dict[str, str]:
+def read_doc_code_blocks(heading: str, page: Path = RECIPES_PAGE) -> dict[str, str]:
     """Return the code blocks under a heading, keyed by language."""
     text = page.read_text(encoding="utf-8")
     section = re.search(rf"^##+ {re.escape(heading)}\n(.*?)(?=^##+ |\Z)", text, _SECTION)

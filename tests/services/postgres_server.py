@@ -1,13 +1,14 @@
-"""A temporary PostgreSQL server, configured as in docs/renewal.md."""
+"""A temporary PostgreSQL server, configured as in docs/recipes.md."""
 
 import contextlib
 import shutil
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.services.doc_examples import adapt_doc_example_for_test, read_doc_code_blocks
+from tests.services.doc_examples import read_doc_code_blocks
 from tests.services.mesh import Node
 from tests.services.third_party_programs import (
     make_env_with_library_paths,
@@ -17,7 +18,7 @@ from tests.services.third_party_programs import (
 from tests.support import eventually
 
 USER = "postgres"
-DOCUMENTED_TLS_DIR = "/var/lib/postgresql/tls"
+DOCUMENTED_TLS_DIR = "/etc/ssl/certmesh/db"
 
 
 @dataclass(frozen=True)
@@ -31,7 +32,7 @@ class PostgresServer:
 
     @property
     def tls_dir(self) -> Path:
-        """The directory to which the hook copies the TLS files."""
+        """The directory to which the node copies the TLS files."""
         return self.workdir / "tls"
 
     @property
@@ -39,7 +40,7 @@ class PostgresServer:
         return self.workdir / "base"
 
     def create_cluster(self, node: Node) -> None:
-        """Create the cluster, its configuration and the deploy hook. Do not start it."""
+        """Create the cluster and its configuration. Do not start it."""
         examples = read_doc_code_blocks("PostgreSQL")
         shutil.chown(self.workdir, USER, USER)
         subprocess.run(
@@ -55,21 +56,18 @@ class PostgresServer:
         with (self.data_dir / "postgresql.conf").open("a") as file:
             file.write(f"port = {node.port}\nlisten_addresses = '127.0.0.1'\n")
             file.write(f"unix_socket_directories = '{self.workdir}'\n{settings}")
+            file.write(f"ssl = on\nssl_cert_file = '{self.tls_dir}/fullchain.pem'\n")
+            file.write(f"ssl_key_file = '{self.tls_dir}/key.pem'\n")
         (self.data_dir / "pg_hba.conf").write_text(examples["pg_hba"])
-        self._write_deploy_hook(node, examples["sh"])
 
-    def _write_deploy_hook(self, node: Node, text: str) -> None:
+    def add_certificate(self, node: Node, *options: str) -> None:
+        """Give the server a certificate, with a signal in place of its systemd unit."""
         pid = self.data_dir / "postmaster.pid"
-        reload = f'test ! -e {pid} || kill -HUP "$(head -n 1 {pid})"'
-        assert "pg_ctlcluster 15 main reload" in text
-        text = text.replace("pg_ctlcluster 15 main reload", reload)
-        hook = self.workdir / "hook"
-        text = adapt_doc_example_for_test(
-            text, node.home, node.port, {DOCUMENTED_TLS_DIR: str(self.tls_dir)}, ports=False
-        )
-        hook.write_text(text)
-        hook.chmod(0o755)
-        node.add_documented_hook(read_doc_code_blocks("PostgreSQL")["toml"], str(hook))
+        reload = ("/bin/sh", "-c", f'test ! -e {pid} || kill -HUP "$(head -n 1 {pid})"')
+        name = f"db.{node.server_name.partition('.')[2]}"
+        add = [sys.executable, "-m", "broker.cli", "--home", str(node.home), "cert", "add", "db"]
+        add += ["--name", name, "--to", str(self.tls_dir), "--user", USER, "--run-as", USER]
+        subprocess.run([*add, "--operator", "ann", *options, "--", *reload], check=True)
 
     @contextlib.contextmanager
     def running(self, node: Node) -> Iterator[None]:
@@ -84,12 +82,11 @@ class PostgresServer:
     @contextlib.contextmanager
     def session(self, node: Node) -> Iterator[Callable[[str], str]]:
         """Yield a function that runs one query in a persistent psql session."""
-        key = self.workdir / "client.key"
-        key.write_bytes((node.live_certificate_dir / "key.pem").read_bytes())
-        key.chmod(0o600)
+        pair = self.workdir / "client.pem"
+        node.pool.certmesh("guest", "make", USER, "--use", "client", "-o", str(pair))
         server = f"host=127.0.0.1 port={node.port} dbname=postgres user=postgres"
         trust = f"sslmode=verify-ca sslrootcert={node.home}/trust/ca.pem"
-        identity = f"sslcert={node.live_certificate_dir}/fullchain.pem sslkey={key}"
+        identity = f"sslcert={pair} sslkey={pair}"
         args = ("--no-psqlrc", "--tuples-only", "--no-align", f"{server} {trust} {identity}")
         with subprocess.Popen(
             [self.client, *args],

@@ -1,11 +1,11 @@
-"""Check that the container mount in docs/renewal.md exposes renewed certificates."""
+"""Check that the container mount in docs/recipes.md exposes renewed certificates."""
 
 import re
 import subprocess
 from pathlib import Path
 
 from tests.namespaces import needs_mount_namespace
-from tests.services.doc_examples import RENEWAL_PAGE
+from tests.services.doc_examples import RECIPES_PAGE
 
 MOUNT_AND_RENEW_SCRIPT = """
 mkdir "$1/seen"
@@ -18,8 +18,8 @@ cat "$1/seen/$3"
 @needs_mount_namespace
 def test_documented_mount_shows_renewed_certificate(tmp_path: Path) -> None:
     """A mount of `live` itself keeps the old version, because the symlink is resolved once."""
-    mounted = re.search(r"- /var/lib/certmesh/certs/(\S+):/certs", RENEWAL_PAGE.read_text())
-    read = re.search(r"read `/certs/(\S+)fullchain.pem`", RENEWAL_PAGE.read_text())
+    mounted = re.search(r"- /var/lib/certmesh/certs/(\S+):/certs", RECIPES_PAGE.read_text())
+    read = re.search(r"read `/certs/(\S+)fullchain.pem`", RECIPES_PAGE.read_text())
     assert mounted is not None
     assert read is not None
     for version in ("v0001", "v0002"):

@@ -2,7 +2,6 @@
 
 import json
 import os
-import pwd
 import shutil
 import socket
 import ssl
@@ -16,7 +15,7 @@ import pytest
 
 from broker.runtime.probe_target import TLSProbeTarget
 from tests.faults.real_node import RealNode
-from tests.services.doc_examples import adapt_doc_example_for_test, read_doc_code_blocks
+from tests.services.doc_examples import read_doc_code_blocks
 from tests.services.mesh import Node, write_nginx_config
 from tests.services.third_party_programs import (
     find_program_or_skip_test,
@@ -132,35 +131,6 @@ def is_mqtt_connect_accepted(node: Node, client_pem: Path, name: str = "") -> bo
         return False
 
 
-def test_mosquitto_example_rejects_revoked_client(make_node: NodeFactory, workdir: Path) -> None:
-    program, node = find_program_or_skip_test("mosquitto"), make_node("tcp")
-    example, user = read_doc_code_blocks("Mosquitto"), pwd.getpwuid(os.geteuid()).pw_name
-    replacements = {
-        "/etc/mosquitto": str(workdir),
-        "-o mosquitto": f"-o {user}",
-        "systemctl restart mosquitto": "",
-    }
-    copy_script = adapt_doc_example_for_test(
-        example["sh"], node.home, node.port, replacements, ports=False
-    )
-    listener = example["mosquitto"].replace("8883", f"{node.port} 127.0.0.1")
-    config, log = workdir / "mosquitto.conf", workdir / "mosquitto.log"
-    config.write_text(f"user {user}\n{listener.replace('/etc/mosquitto', str(workdir))}")
-    clients = {name: workdir / f"{name}.pem" for name in ("kept", "lost")}
-    for name, pem in clients.items():
-        node.pool.certmesh("guest", "make", name, "--use", "client", "-o", str(pem))
-
-    def accepted_after_restart() -> set[str]:
-        subprocess.run(["/bin/sh", "-c", copy_script], check=True)
-        with run_server_process([program, "-c", str(config)], log):
-            wait_for_port(node.port, log)
-            return {name for name, pem in clients.items() if is_mqtt_connect_accepted(node, pem)}
-
-    assert accepted_after_restart() == {"kept", "lost"}
-    node.pool.certmesh("guest", "revoke", "lost", "--yes")
-    eventually(lambda: accepted_after_restart() == {"kept"}, within_s=30)
-
-
 @pytest.mark.skipif(os.geteuid() != 0, reason="changing file ownership requires root")
 def test_mosquitto_with_a_service_certificate_rejects_revoked_client(
     make_node: NodeFactory, workdir: Path
@@ -168,10 +138,9 @@ def test_mosquitto_with_a_service_certificate_rejects_revoked_client(
     program, node = find_program_or_skip_test("mosquitto"), make_node("tcp")
     tls, config, log = workdir / "tls", workdir / "mosquitto.conf", workdir / "mosquitto.log"
     name, pid_file = f"mqtt.{node.server_name.partition('.')[2]}", workdir / "pid"
-    tls.mkdir()
     listener = read_doc_code_blocks("Mosquitto")["mosquitto"]
     listener = listener.replace("8883", f"{node.port} 127.0.0.1")
-    config.write_text(listener.replace("/etc/mosquitto", str(workdir)))
+    config.write_text(listener.replace("/etc/ssl/certmesh/mqtt", str(tls)))
     clients = {label: workdir / f"{label}.pem" for label in ("kept", "lost")}
     for label, pem in clients.items():
         node.pool.certmesh("guest", "make", label, "--use", "client", "-o", str(pem))

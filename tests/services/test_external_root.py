@@ -42,7 +42,7 @@ def external_root_files() -> Iterator[ExternalRootFiles]:
 
 @pytest.fixture(scope="module")
 def node(external_root_files: ExternalRootFiles) -> Iterator[Node]:
-    """Provide a cross-signed node that runs the mutual TLS Python server from docs/renewal.md."""
+    """Provide a cross-signed node that runs the mutual TLS Python server from docs/recipes.md."""
     args = (
         "--root",
         str(external_root_files.place / "root.pem"),

@@ -1,4 +1,4 @@
-"""Check that the servers in docs/renewal.md load renewals without dropping connections."""
+"""Check that the servers in docs/recipes.md load renewals without dropping connections."""
 
 import contextlib
 import http.server
@@ -38,10 +38,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(180)]
 LARGE_FILE_BYTES = 64 * 1024 * 1024
 """Larger than the socket buffers, so the server is still sending when it reloads."""
 
-SERVICES = (
-    *("nginx", "HAProxy", "Caddy", "PostgreSQL"),
-    *("Mosquitto", "Python", "Go"),
-)
+SERVICES = ("nginx", "HAProxy", "Caddy", "Python", "Go")
 
 NodeFactory = Callable[[str], Node]
 
@@ -267,16 +264,14 @@ def test_postgresql_reload_serves_renewal_and_keeps_sessions(
         find_program_or_skip_test("initdb"),
         find_program_or_skip_test("psql"),
     )
-    node = make_node("postgresql")
+    node = make_node("")
     database.create_cluster(node)
-    node.pool.certmesh("cert", "renew", "--no-wait")
-    eventually((database.tls_dir / "server.key").exists, within_s=20)
+    database.add_certificate(node)
     with database.running(node), database.session(node) as query:
         assert query("select 41 + 1;") == "42"
-        before = node.serial
-        node.pool.certmesh("cert", "renew")
-        eventually(lambda: node.serial != before, within_s=20)
-        eventually(lambda: node.get_certificate_delivery_state() == "served", within_s=20)
+        database.add_certificate(node, "--probe", f"postgresql://127.0.0.1:{node.port}")
+        assert node.pool.certmesh("cert", "renew", "db")["renewed"]
+        assert node.pool.certmesh("cert", "list")["services"][0]["served"] == "served"
         assert query("select 42 + 1;") == "43"
 
 

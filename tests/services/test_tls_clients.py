@@ -42,7 +42,7 @@ Command = Callable[[str, Path], list[str]]
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    """Provide a node that runs the Python server from docs/renewal.md."""
+    """Provide a node that runs the Python server from docs/recipes.md."""
     created = create_and_start_node(PORT, f"tcp://127.0.0.1:{PORT}")
     workdir = Path(tempfile.mkdtemp(prefix="cmc-", dir="/tmp"))
     try:
