@@ -341,6 +341,19 @@ def test_trust_page_states_whether_the_root_has_name_constraints(
 
 
 @pytest.mark.long
+def test_request_of_a_service_is_approved_as_such(
+    page: Page, dashboard_server: RunningDashboard
+) -> None:
+    request = replace(make_pending_approval("wiki"), method="service", source="nas", words=())
+    dashboard_server.mesh.approvals = [request]
+    navigate_to_path(page, "/approvals")
+    expect(page.locator("h1")).to_have_text("nas requests a certificate for its service wiki.")
+    page.get_by_role("button", name="Approve wiki").click()
+    expect(page.locator("h1")).to_have_text("No requests are waiting for approval.")
+    assert dashboard_server.broker.received_requests(DecideApproval)[-1].method == "service"
+
+
+@pytest.mark.long
 def test_acme_request_is_not_described_as_a_joining_host(
     page: Page, dashboard_server: RunningDashboard
 ) -> None:
