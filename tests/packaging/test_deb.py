@@ -243,13 +243,7 @@ def test_multi_user_systemd_unit_runs_each_process_as_its_own_user(
         *command, "hook", "add", "note", "--user", "daemon", "--", "/usr/bin/id", "-un"
     )
     assert "daemon" in systemd_container.check_output(*command, "hook", "test", "-v", "note")
-    for directory in ("/srv/wiki", "/etc/certmesh/wiki"):
-        systemd_container.check_output("install", "-d", "-o", "daemon", directory)
     add = (*command, "--operator", "ann", "cert", "add", "wiki", "--user", "daemon")
-    denied = systemd_container.run(*add, "--name", "wiki.home.internal", "--to", "/srv/wiki")
-    assert "ReadWritePaths=/srv/wiki" in " ".join(denied.stderr.split()), denied.stderr
-    systemd_container.check_output(*add, "--to", "/etc/certmesh/wiki")
-    assert (
-        systemd_container.check_output("stat", "-c", "%U %a", "/etc/certmesh/wiki/key.pem").strip()
-        == "daemon 600"
-    )
+    systemd_container.check_output(*add, "--name", "wiki.home.internal", "--to", "/srv/wiki")
+    key = systemd_container.check_output("stat", "-c", "%U %a", "/srv/wiki/key.pem")
+    assert key.strip() == "daemon 600"
