@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from broker.errors import FileRejectedError
+from broker.text import normalize_whitespace
 from broker.wire.ssh_formats import hash_public_key
 
 FILE_BYTES_MAX = 32_768
@@ -19,8 +20,15 @@ SUPPORTED_TYPES = frozenset(
     {"ssh-ed25519", "ssh-rsa", *(f"ecdsa-sha2-nistp{bits}" for bits in (256, 384, 521))}
 )
 NEW_KEY_HINT = "create a key with: ssh-keygen -t ed25519"
+KEY_FILE_HINT = "use a file such as ~/.ssh/id_ed25519.pub"
 _PARSE_ERRORS = (ValueError, NotImplementedError, UnsupportedAlgorithm)
-_LINE = re.compile(r"((?:ssh|ecdsa|sk)-[a-z0-9@.-]{1,60})[ \t]+([A-Za-z0-9+/]+=*)(?:[ \t].*)?")
+_TYPE = r"(?:ssh|ecdsa|sk)-[a-z0-9@.-]{1,60}"
+_LINE = re.compile(
+    rf"""(?:(?!{_TYPE}\s)(?P<prefix>(?:@\S+\s+)?(?:[^\s"]|"(?:[^"\\]|\\.)*")+)\s+)?"""
+    rf"(?P<type>{_TYPE})\s+(?P<key>\S+)(?:\s.*)?"
+)
+"""A line of a `.pub` file. In authorized_keys and known_hosts, it has a prefix."""
+_RFC_4716 = re.compile(r"-+ ?BEGIN SSH2 PUBLIC KEY ?-+(.*?)-+ ?END SSH2 PUBLIC KEY", re.DOTALL)
 
 
 class SSHPublicKey(msgspec.Struct, frozen=True):
@@ -47,7 +55,12 @@ def parse_public_key(text: str, name: str) -> SSHPublicKey:
     Raises:
         FileRejectedError: The key is malformed, weak or of an unsupported type.
     """
-    key_type, blob = _parse_openssh_key_line(text, name)
+    prefix, key_type, blob = _find_only_key(text, name)
+    if prefix:
+        raise FileRejectedError(
+            f"{name} has options or host names before the key, which a certificate would not keep",
+            hint=f"remove everything before {key_type}",
+        )
     if key_type.endswith(CERTIFICATE_SUFFIX):
         raise FileRejectedError(
             f"{name} is a certificate, not a public key", hint="use the .pub file without -cert"
@@ -81,7 +94,7 @@ def compute_ssh_key_hash_for_revocation(text: str, name: str) -> str:
     Raises:
         FileRejectedError: The input is malformed.
     """
-    key_type, blob = _parse_openssh_key_line(text, name)
+    _, key_type, blob = _find_only_key(text, name)
     if key_type in SUPPORTED_TYPES:
         try:  # a truncated key has another hash, so revoking it would achieve nothing
             serialization.load_ssh_public_key(key_type.encode() + b" " + base64.b64encode(blob))
@@ -89,7 +102,8 @@ def compute_ssh_key_hash_for_revocation(text: str, name: str) -> str:
             raise _make_malformed_ssh_key_error(name) from None
     if not key_type.endswith(CERTIFICATE_SUFFIX):
         return hashlib.sha256(blob).hexdigest()
-    if key_type.startswith("sk-") or (certificate := parse_certificate(text)) is None:
+    line = f"{key_type} {base64.b64encode(blob).decode()}"
+    if key_type.startswith("sk-") or (certificate := parse_certificate(line)) is None:
         raise FileRejectedError(
             f"cannot read the key in the certificate {name}", hint="use the .pub file without -cert"
         )
@@ -117,31 +131,55 @@ def encode_public_key(key: serialization.SSHCertPublicKeyTypes) -> str:
     return key.public_bytes(encoding, key_format).decode()
 
 
-def _parse_openssh_key_line(text: str, name: str) -> tuple[str, bytes]:
-    """Return the key type and the decoded key from the only line of `text`."""
-    if "PRIVATE KEY" in text or text.startswith("PuTTY-User-Key-File"):
+def _find_only_key(text: str, name: str) -> tuple[str, str, bytes]:
+    """Return what precedes the key on its line, its type, and the decoded key.
+
+    Other lines are skipped, such as the title and fingerprint that `dropbearkey -y` prints.
+    """
+    if "PRIVATE KEY" in text or "PuTTY-User-Key-File" in text:
         raise FileRejectedError(
             f"{name} is a private key", hint="use the public key, which usually ends in .pub"
         )
-    if "BEGIN SSH2 PUBLIC KEY" in text:
+    if len(text) > FILE_BYTES_MAX:
+        raise FileRejectedError(f"{name} is too large for a public key", hint=KEY_FILE_HINT)
+    text = normalize_whitespace(text)
+    lines = (line.strip() for line in text.splitlines())
+    matches = filter(None, (_LINE.fullmatch(line) for line in lines if not line.startswith("#")))
+    keys = [(match["prefix"] or "", match["type"], match["key"]) for match in matches]
+    keys += (("", "", _strip_rfc_4716_headers(body)) for body in _RFC_4716.findall(text))
+    if not keys:
+        raise _explain_missing_key(text, name)
+    if len(keys) > 1:
         raise FileRejectedError(
-            f"{name} is in RFC 4716 format", hint="convert it with: ssh-keygen -i -f FILE"
+            f"{name} contains {len(keys)} keys", hint="save the one that you mean in its own file"
         )
-    lines = [line.strip() for line in text.lstrip("\ufeff").splitlines()]
-    lines = [line for line in lines if line and not line.startswith("#")]
-    match = _LINE.fullmatch(lines[0]) if len(lines) == 1 and len(text) <= FILE_BYTES_MAX else None
-    if match is None:
-        raise FileRejectedError(
-            f"{name} does not contain exactly one OpenSSH public key",
-            hint="use a file such as ~/.ssh/id_ed25519.pub",
-        )
+    prefix, declared_type, encoded = keys[0]
     try:
-        blob = base64.b64decode(match[2])
+        blob = base64.b64decode(encoded, validate=True)
+        key_type = blob[4 : 4 + int.from_bytes(blob[:4])].decode()
     except ValueError:
         raise _make_malformed_ssh_key_error(name) from None
-    if not blob.startswith(len(match[1]).to_bytes(4) + match[1].encode()):
+    if not re.fullmatch(_TYPE, key_type) or declared_type not in {"", key_type}:
         raise _make_malformed_ssh_key_error(name)
-    return match[1], blob
+    return prefix, key_type, blob
+
+
+def _strip_rfc_4716_headers(body: str) -> str:
+    """Return the base64 text. A header continues after a backslash (RFC 4716, section 3.3)."""
+    lines = re.sub(r"\\\r?\n", "", body).splitlines()
+    return "".join(line.strip() for line in lines if ":" not in line)
+
+
+def _explain_missing_key(text: str, name: str) -> FileRejectedError:
+    if not text.strip():
+        return FileRejectedError(f"{name} is empty", hint=KEY_FILE_HINT)
+    if re.search(r"BEGIN (RSA )?PUBLIC KEY", text):
+        return FileRejectedError(
+            f"{name} is in PEM format", hint="convert it with: ssh-keygen -i -m PKCS8 -f FILE"
+        )
+    if "BEGIN SSH2" in text or re.search(rf"(?m)^\s*(AAAA|{_TYPE})", text):
+        return _make_malformed_ssh_key_error(name)
+    return FileRejectedError(f"{name} contains no SSH public key", hint=KEY_FILE_HINT)
 
 
 def _make_malformed_ssh_key_error(name: str) -> FileRejectedError:

@@ -1,4 +1,4 @@
-"""certmesh's files below /etc/ssh, and how to probe and reload the local sshd.
+"""certmesh's files below /etc/ssh, and how to run OpenSSH's programs.
 
 Everything that grants access belongs to root. The node's user owns only `LIVE_DIR`. A missing or
 truncated `USER_KRL` makes sshd refuse every public key, so files are only ever replaced atomically
@@ -6,10 +6,8 @@ and that one is never deleted.
 """
 
 import os
-import select
-import signal
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -39,20 +37,35 @@ LOCK_FILE = LIVE_DIR / ".lock"
 PUBLIC_FILE_MODE = 0o644
 FILE_BYTES_MAX = 1 << 20
 TOOL_TIMEOUT_S = 15
-PROBE_TIMEOUT_S = 5
-PROBE_DELAYS_MS = (100, 400, 1_000, 2_000)
-"""Waits for sshd to listen again. There are few, since it penalizes clients that do not log in."""
 ENABLE_HINT = "sudo certmesh ssh enable"
+DISABLE_HINT = "sudo certmesh ssh disable"
+USER_DIRECTIVES = {
+    "TrustedUserCAKeys": str(USER_CAS),
+    "AuthorizedPrincipalsFile": f"{PRINCIPALS_DIR}/%u",
+    "RevokedKeys": str(USER_KRL),
+}
+"""The settings with which sshd accepts user certificates."""
 
 
 class SSHServer(Body, frozen=True):
-    """The local sshd. `host_key` is the public key's path; `unit` is empty without systemd."""
+    """The local sshd, as root found it.
+
+    Attributes:
+        host_key: The path of the public key to certify, or "" for no host certificate.
+        address: With `port`, where sshd answered.
+        unit: Empty without systemd.
+        arguments: The options on its command line that affect its configuration.
+        change_times_ns: When each configuration file and directory had last changed at the time
+            that root checked them and had sshd load them. The node may be unable to read them.
+    """
 
     host_key: str
     address: str
     port: int
     unit: str
     pid_file: str
+    arguments: tuple[str, ...] = ()
+    change_times_ns: dict[str, int] = msgspec.field(default_factory=dict)
 
 
 class SSHSetup(Body, frozen=True):
@@ -63,6 +76,9 @@ class SSHSetup(Body, frozen=True):
         run_id: Random for each write, so that the command can recognize the node's answer.
         server: None on a host with only a client.
         allow: The roles that may log in, by account.
+        mesh_id: The mesh that `anchors` belong to. Empty if an older release wrote the file.
+        is_complete: False while the command runs, and after it was killed. The other files may
+            then have their earlier contents, which `anchors` describes.
     """
 
     home: str
@@ -70,6 +86,15 @@ class SSHSetup(Body, frozen=True):
     server: SSHServer | None
     allow: dict[str, tuple[str, ...]]
     anchors: SSHAnchors
+    mesh_id: str = ""
+    is_complete: bool = True
+
+    def belongs_to(self, mesh_id: str, pins: Iterable[str]) -> bool:
+        """Return whether this was installed for the mesh with this ID and these CAs."""
+        if self.mesh_id:
+            return self.mesh_id == mesh_id
+        trusted = {authority.pin for authority in self.anchors.authorities}
+        return not trusted or not trusted.isdisjoint(pins)
 
 
 class SSHStatus(Body, frozen=True):
@@ -116,10 +141,15 @@ def load_ssh_setup() -> SSHSetup | None:
         return None
 
 
+def load_ssh_setup_for_node(home: Path) -> SSHSetup | None:
+    """Return the installed setup if the node in `home` maintains it."""
+    setup = load_ssh_setup()
+    return setup if setup is not None and setup.home == os.path.realpath(home) else None
+
+
 def require_ssh_setup_for_node(home: Path) -> SSHSetup:
     """Return the installed setup, or raise `NotFoundError` unless it belongs to this node."""
-    setup = load_ssh_setup()
-    if setup is None or setup.home != os.path.realpath(home):
+    if (setup := load_ssh_setup_for_node(home)) is None:
         raise NotFoundError(f"{SETUP_FILE} is missing or belongs to another node", hint=ENABLE_HINT)
     return setup
 
@@ -165,59 +195,3 @@ def run_openssh_or_systemctl(command: Sequence[str]) -> str:
         reason = "; ".join(done.stderr.strip().splitlines()[-2:]) or f"status {done.returncode}"
         raise InternalError(f"{' '.join(command)} failed: {reason[:400]}")
     return done.stdout
-
-
-def is_certificate_served(server: SSHServer, certificate: str) -> bool:
-    """Return whether sshd presents this certificate. False if it does not answer."""
-    key_type, _, blob = certificate.strip().partition(" ")
-    family = next((name for name in ("ed25519", "ecdsa") if name in key_type), "rsa")
-    options = ("-c", "-T", str(PROBE_TIMEOUT_S), "-t", family, "-p", str(server.port))
-    try:
-        return blob in run_openssh_or_systemctl(("ssh-keyscan", *options, server.address)).split()
-    except InternalError:
-        return False
-
-
-def wait_until_served(server: SSHServer, certificate: str, wait: Callable[[int], object]) -> bool:
-    """Poll sshd a few times after a reload, and return whether it presents `certificate`.
-
-    `wait` sleeps for the given number of milliseconds.
-    """
-    for delay_ms in PROBE_DELAYS_MS:
-        wait(delay_ms)
-        if is_certificate_served(server, certificate):
-            return True
-    return False
-
-
-def reload_sshd(server: SSHServer) -> None:
-    """Have a running sshd reread its configuration. Open sessions are not affected.
-
-    Raises:
-        MeshError: The configuration is invalid, or this user may not reload sshd.
-    """
-    if os.geteuid() == 0:
-        run_openssh_or_systemctl(
-            ("sshd", "-t")
-        )  # sshd exits if it rereads an invalid configuration
-    if server.unit:
-        run_openssh_or_systemctl(
-            ("systemctl", "--no-ask-password", "try-reload-or-restart", server.unit)
-        )
-        return
-    for delay_ms in (0, *PROBE_DELAYS_MS):  # sshd deletes the file while it reloads
-        select.poll().poll(delay_ms)
-        pid = read_file(Path(server.pid_file)).strip()
-        if pid.isdigit() and read_file(Path(f"/proc/{int(pid)}/comm")).strip() == b"sshd":
-            break
-    else:
-        raise UnavailableError(
-            f"cannot reload sshd: {server.pid_file} does not name a running sshd",
-            hint=f"start sshd, then: {ENABLE_HINT}",
-        )
-    try:
-        os.kill(int(pid), signal.SIGHUP)
-    except OSError as error:
-        raise UnavailableError(
-            f"cannot reload sshd: {error.strerror}", hint=f"as root: kill -HUP {int(pid)}"
-        ) from None

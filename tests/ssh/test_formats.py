@@ -11,11 +11,18 @@ from broker.certfiles.ssh import (
     encode_public_key,
     parse_public_key,
 )
+from broker.cli.ssh.inputs import read_key_file
 from broker.errors import FileRejectedError
 from broker.pki.issuer import Issuer
 from broker.pki.ssh import get_ssh_ca_public_key
 from broker.runtime import openssh
-from broker.wire.ssh_formats import NO_LETTERS, SHORT_NAMES, encode_krl, list_known_hosts_patterns
+from broker.wire.ssh_formats import (
+    NO_LETTERS,
+    SHORT_NAMES,
+    encode_krl,
+    hash_public_key,
+    list_known_hosts_patterns,
+)
 from broker.wire.ssh_trust import RevokedSSHSerial, SSHAnchors, SSHRevocations
 from tests.ssh.helpers import make_ssh_public_key
 
@@ -29,18 +36,20 @@ WEAK = encode_public_key(rsa.RSAPublicNumbers(65_537, (1 << 1023) + 1).public_ke
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "exactly one"),
-        (f"{KEY}\n{KEY}", "exactly one"),
-        (f'command="ls" {KEY}', "exactly one"),
+        ("", "empty"),
+        ("<html>", "no SSH public key"),
+        ("-----BEGIN PUBLIC KEY-----", "PEM"),
+        (f"{KEY}\n{KEY}", "2 keys"),
+        (f'command="ls" {KEY}', "options"),
         ("-----BEGIN OPENSSH PRIVATE KEY-----\nsecret", "private key"),
-        ("---- BEGIN SSH2 PUBLIC KEY ----", "RFC 4716"),
+        ("---- BEGIN SSH2 PUBLIC KEY ----", "incomplete"),
         (KEY[:-8], "damaged"),
         (KEY[:-7], "damaged"),
         (KEY.replace("ssh-ed25519", "ssh-rsa"), "damaged"),
         (FIDO, "FIDO"),
         (WEAK, "1024-bit"),
     ],
-    ids=range(10),
+    ids=range(12),
 )
 def test_unusable_key_is_rejected_with_a_reason(text: str, reason: str) -> None:
     with pytest.raises(FileRejectedError, match=reason) as raised:
@@ -51,6 +60,40 @@ def test_unusable_key_is_rejected_with_a_reason(text: str, reason: str) -> None:
 
 def test_comment_and_line_endings_do_not_change_a_key() -> None:
     assert parse_public_key(f"\ufeff{KEY} ann@läptop\r\n\r\n", "id.pub").line == KEY
+
+
+BLOB = KEY.split()[1]
+RFC_4716 = (
+    '---- BEGIN SSH2 PUBLIC KEY ----\r\nComment: "a long \\\r\ncomment"\r\n'
+    f"{BLOB[:64]}\r\n{BLOB[64:]}\r\n---- END SSH2 PUBLIC KEY ----\r\n"
+)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        f"{KEY} ann\r\n".encode("utf-16"),
+        f"{KEY} jürgen\n".encode("cp1252"),
+        KEY.replace(" ", "\u00a0").encode(),
+        RFC_4716.encode(),
+        f"Public key portion is:\n{KEY} ann\nFingerprint: SHA256:abc\n".encode(),
+    ],
+    ids=["powershell", "legacy-comment", "web-page", "putty", "dropbear"],
+)
+def test_key_is_read_as_other_programs_save_it(tmp_path: Path, content: bytes) -> None:
+    (file := tmp_path / "key").write_bytes(content)
+    assert parse_public_key(read_key_file(str(file)), "key").line == KEY
+
+
+@pytest.mark.parametrize(
+    "prefix",
+    ['from="10.0.0.0/8",no-pty', f'command="echo \\" {FIDO} x"', "nas,10.0.0.2"],
+    ids=range(3),
+)
+def test_key_is_revoked_from_its_line_in_authorized_keys_or_known_hosts(prefix: str) -> None:
+    assert compute_ssh_key_hash_for_revocation(f"{prefix} {KEY} ann", "line") == hash_public_key(
+        KEY
+    )
 
 
 def test_keys_that_cannot_be_certified_can_be_revoked_but_truncated_ones_cannot() -> None:

@@ -3,12 +3,14 @@
 The tests share one mesh. The last ones remove hosts from it, so their order matters.
 """
 
+import base64
 import json
 import shlex
 import shutil
 import signal
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 
@@ -17,7 +19,15 @@ from broker.wire.failover import StandbyListView
 from broker.wire.rollover import RolloverView
 from tests.lab.host import ROOT
 from tests.lab.mesh import READY_S
-from tests.ssh.lab import ALLOW, NODE_UID, SUITES, SSHLab, make_node_user_home, open_ssh_lab
+from tests.ssh.lab import (
+    ALLOW,
+    NODE_UID,
+    SUITES,
+    SSHLab,
+    make_key,
+    make_node_user_home,
+    open_ssh_lab,
+)
 from tests.support import eventually
 
 pytestmark = [pytest.mark.mesh, pytest.mark.timeout(400)]
@@ -27,6 +37,8 @@ WAIT_FOR_SSHD = (
     "ssh-keyscan -t ecdsa 127.0.0.1 2>&1 | grep -q AAAA && break; done"
 )
 RELOAD = f"{WAIT_FOR_SSHD}; kill -HUP $(cat /run/sshd.pid)"
+OTHER = "/etc/ssh/sshd_config.d/90-other.conf"
+SNAPSHOT = "cd /etc/ssh; cat */50-certmesh.conf certmesh/principals/* certmesh/setup.json"
 
 
 @pytest.fixture(scope="module", params=SUITES)
@@ -127,24 +139,130 @@ def test_full_disk_keeps_the_old_krl_and_is_reported(net: SSHLab) -> None:
     assert net.is_key_refused("atlas", "cedar", "dave")
 
 
-def test_ssh_enable_rejects_conflicting_sshd_settings_and_rolls_back_on_failure(
-    net: SSHLab,
+@contextmanager
+def changed_configuration(net: SSHLab, script: str) -> Iterator[None]:
+    """Change cedar's OpenSSH configuration with a shell script, and undo that afterward."""
+    net.sh("cedar", f"cd /etc/ssh; cp sshd_config ssh_config /run; {script}")
+    try:
+        yield
+    finally:
+        net.sh("cedar", f"rm -f {OTHER}; cp /run/sshd_config /run/ssh_config /etc/ssh")
+        net.sh("cedar", f"{RELOAD}; {WAIT_FOR_SSHD}")
+
+
+@pytest.mark.parametrize(
+    ("script", "cause"),
+    [
+        (f"printf 'Match User deploy\\nTrustedUserCAKeys /x' >{OTHER}", "90-other.conf line 2"),
+        (f"echo Nonsense yes >{OTHER}", "Bad configuration option"),
+        (f"echo HostKeyAlgorithms ssh-ed25519 >{OTHER}", "HostKeyAlgorithms"),
+        (f"echo CASignatureAlgorithms rsa-sha2-512 >{OTHER}", "CASignatureAlgorithms"),
+        (f"echo PubkeyAcceptedAlgorithms ssh-ed25519 >{OTHER}", "PubkeyAcceptedAlgorithms"),
+        (f"echo Port 2222 >{OTHER}", "port 22,"),
+        ("sed -i /^Include/d sshd_config", "first line of /etc/ssh/sshd_config"),
+        ("sed -i '1{h;d};${p;s/.*/Match User x/p;x}' sshd_config", "Match"),
+        (": >ssh_config", "first line of /etc/ssh/ssh_config"),
+    ],
+    ids=range(9),
+)
+def test_ssh_enable_and_its_dry_run_refuse_settings_that_would_not_work(
+    net: SSHLab, script: str, cause: str
 ) -> None:
-    cedar, other = net["cedar"], "/etc/ssh/sshd_config.d/90-other.conf"
-    snapshot = "cd /etc/ssh; cat */50-certmesh.conf certmesh/principals/* certmesh/setup.json"
-    before = net.sh("cedar", snapshot)
-    for text, code in (
-        ("Match User deploy\nTrustedUserCAKeys /etc/ssh/other.pub", "already sets"),
-        ("Nonsense yes", "Bad configuration option"),
-        ("HostKeyAlgorithms ssh-ed25519", "does not serve"),
-    ):
-        net.sh("cedar", f"echo {shlex.quote(text)} >{other}")
-        done = cedar.run("ssh", "enable", "--allow", "deploy=other")
-        net.sh("cedar", f"rm {other}")
-        assert (done.returncode, code in done.stdout + done.stderr) == (9, True), done
-        assert net.sh("cedar", snapshot) == before
-    cedar.certmesh("ssh", "enable")
-    net.assert_login("atlas", "cedar")
+    before = net.sh("cedar", SNAPSHOT)
+    with changed_configuration(net, script):
+        for option in ("--dry-run", "--yes"):
+            done = net["cedar"].run("ssh", "enable", "--allow", "deploy=other", option)
+            assert (done.returncode, cause in done.stdout) == (9, True), done.stdout
+        assert net.sh("cedar", SNAPSHOT) == before
+        net.assert_login("atlas", "cedar")
+
+
+def test_ssh_enable_rolls_back_if_sshd_does_not_serve_the_certificate(net: SSHLab) -> None:
+    before, key = net.sh("cedar", SNAPSHOT), "/run/ssh_host_ed25519_key"
+    # The last certificate for a key hides the others.
+    certify = (
+        f"cp ssh_host_ed25519_key.pub /run; ssh-keygen -qh -s {net.keys}/plain -I x {key}.pub; "
+        f"echo HostCertificate {key}-cert.pub >{OTHER}"
+    )
+    with changed_configuration(net, certify):
+        done = net["cedar"].run("ssh", "enable", "--allow", "deploy=other", "--yes")
+        assert (done.returncode, "after a reload" in done.stdout) == (9, True), done.stdout
+        assert net.sh("cedar", SNAPSHOT) == before
+        net.assert_login("atlas", "cedar", "plain", get_known_hosts_option(net, "cedar"))
+    net.wait_until_served("cedar")
+
+
+def test_ssh_enable_names_settings_and_roles_that_keep_someone_out(net: SSHLab) -> None:
+    script = f"echo HostKeyAlgorithms ^ssh-ed25519 >>ssh_config; echo PermitRootLogin no >{OTHER}"
+    with changed_configuration(net, script):
+        plan = net["cedar"].certmesh("ssh", "enable", "--allow", "root=admins", "--dry-run")
+    root_login, algorithms = plan["warnings"]
+    assert ("PermitRootLogin" in root_login, "HostKeyAlgorithms" in algorithms) == (True, True)
+    assert "ci or admins will no longer log in as deploy" in plan["consequences"][0]
+    assert OTHER in plan["consequences"][-1]
+
+
+def test_host_moves_from_another_ssh_ca_without_a_failed_login(net: SSHLab) -> None:
+    atlas, cedar, keys = net["atlas"], net["cedar"], net.keys
+    cedar.certmesh("ssh", "disable", "--yes")
+    for name in ("former-ca", "veteran", "fired"):
+        make_key(keys / name)
+    former_ca, known = (keys / "former-ca.pub").read_text().strip(), keys / "known-former"
+    known.write_text(f"@cert-authority * {former_ca}\n")
+    sign, host_key = f"ssh-keygen -q -s {keys}/former-ca -I x", "/etc/ssh/ssh_host_ecdsa_key"
+    former = f"""
+        {sign} -h -n cedar {host_key}.pub; {sign} -n deploy {keys}/veteran.pub {keys}/fired.pub
+        cp {keys}/former-ca.pub {keys}/fired.pub .
+        echo HostCertificate {host_key}-cert.pub >{OTHER}
+        echo TrustedUserCAKeys /etc/ssh/former-ca.pub >>{OTHER}
+        echo RevokedKeys /etc/ssh/fired.pub >>{OTHER}
+        {RELOAD}; {WAIT_FOR_SSHD}"""
+
+    def enable(*options: str, refused: str = "") -> None:
+        done = cedar.run("ssh", "enable", "--yes", *options)
+        assert (done.returncode, refused in done.stdout) == (9 if refused else 0, True), done.stdout
+        outsider = ("-F/dev/null", f"-oUserKnownHostsFile={known}")
+        net.assert_login("birch", "deploy@cedar", "veteran", *outsider)
+        assert "Permission denied" in net.ssh("birch", "deploy@cedar", "fired", *outsider).stderr
+
+    with changed_configuration(net, former):
+        enable(refused="--host-key none")
+        enable("--host-key", "none")
+        enable(*ALLOW, refused="cert-authority")
+        net.sh("cedar", f"echo cert-authority {former_ca} >>/etc/ssh/authorized_keys")
+        net.sh("cedar", f"sed -i /TrustedUserCAKeys/d {OTHER}")
+        enable(*ALLOW, refused="ssh revoke --key")
+        atlas.run("ssh", "revoke", "--key", f"{keys}/fired.pub", "--yes", "--wait", "0s")
+        eventually(lambda: net.read_krl("cedar") == net.read_krl("atlas"), READY_S)
+        net.sh("cedar", f"sed -i /RevokedKeys/d {OTHER}")
+        enable(*ALLOW)
+        exported = base64.b64decode(atlas.certmesh("ssh", "export", "known-hosts")["base64"])
+        known.write_bytes(known.read_bytes() + exported)
+        net.sh("cedar", f"sed -i /HostCertificate/d {OTHER}")
+        enable("--host-key", "/etc/ssh/ssh_host_ed25519_key")
+    net.sign("newcomer", "ci")
+    net.assert_login("atlas", "deploy@cedar", "newcomer")
+
+
+def test_host_that_trusts_another_mesh_keeps_its_list_and_cannot_join_this_one(net: SSHLab) -> None:
+    atlas, cedar, setup = net["atlas"], net["cedar"], openssh.SETUP_FILE
+    foreign = json.loads(net.sh("cedar", f"cat {setup}"))
+    foreign["mesh_id"] = foreign["anchors"]["authorities"][0]["pin"] = "0" * 32
+    net.sign("leo", "admins")
+    net.sh("cedar", f"cp {setup} /run; echo {shlex.quote(json.dumps(foreign))} >{setup}")
+    try:
+        eventually(lambda: "another mesh" in str(atlas.status()["warnings"]), READY_S)
+        krl = net.read_krl("cedar")
+        assert atlas.run("ssh", "revoke", "leo", "--yes", "--wait", "5s").returncode == 8
+        ticket = atlas.certmesh("invite", "create", "cedar", "--rejoin")["invite"]
+        for command in (("join", "--again", ticket), ("ssh", "enable")):
+            done = cedar.run(*command, "--yes")
+            assert (done.returncode, "ssh disable" in done.stdout) == (9, True), done.stdout
+        assert net.read_krl("cedar") == krl
+    finally:
+        net.sh("cedar", f"cp /run/setup.json {setup}")
+    cedar.certmesh("join", "--again", ticket, "--dry-run")
+    eventually(lambda: net.is_key_refused("atlas", "cedar", "leo"), READY_S)
 
 
 def test_plain_ssh_keys_still_work_if_ssh_enable_or_disable_is_killed_at_any_step(
@@ -171,6 +289,15 @@ def test_plain_ssh_keys_still_work_if_ssh_enable_or_disable_is_killed_at_any_ste
     assert run(f'test "$1" != {openssh.SERVER_DROP_IN}', "ssh", "enable") != 0
     cedar.certmesh("ssh", "enable")
     net.sign("erin", "admins")
+    net.assert_login("atlas", "cedar", "erin")
+
+    # After a kill just before the end, the host counts, and the next run keeps the access.
+    cedar.certmesh("ssh", "enable", "--allow", "none")
+    is_early = f'test "$1" != {openssh.SETUP_FILE} || ! grep -q Revoked {openssh.SERVER_DROP_IN}'
+    assert run(is_early, "ssh", "enable", *ALLOW) != 0
+    eventually(lambda: net.get_host_entry("cedar").report.accepts_users, READY_S)
+    eventually(lambda: net.get_host_entry("cedar").report.outdated, READY_S)
+    cedar.certmesh("ssh", "enable")
     net.assert_login("atlas", "cedar", "erin")
 
 

@@ -1,100 +1,244 @@
-"""SSH on the packaged node: a sandboxed, unprivileged service that reloads sshd through polkit.
+"""SSH on the packaged node, with Debian's own sshd units under a real systemd.
 
-Everything happens in a disposable container. Building the package is slow, so only `make ssh` runs
-this test.
+The node is a sandboxed service that is not root. Everything happens in a disposable container.
+After every command, the logins that worked before it must still work, and sshd must listen where it
+did.
 """
 
 import json
-import os
 import shutil
 import subprocess
-from pathlib import Path
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
+from broker.runtime import openssh
 from contrib.debian.build import lay_out, pack
 from tests.packaging import test_deb
-from tests.packaging.systemd_container import boot_container
+from tests.packaging.systemd_container import SystemdContainer, boot_container
 from tests.services.third_party_programs import DOWNLOAD_DIR
 from tests.support import eventually
 
-PROGRAMS = (DOWNLOAD_DIR / "openssh/trixie").resolve()
-"""This release serves a renewed certificate only after a reload."""
+RELEASES = (DOWNLOAD_DIR / "openssh").resolve()
+SUITES = ("bookworm", "trixie")
 pytestmark = [
     *test_deb.pytestmark,
-    pytest.mark.skipif("OPENSSH_SUITES" not in os.environ, reason="run by make ssh"),
-    pytest.mark.skipif(not PROGRAMS.exists(), reason="OpenSSH is not unpacked (make services)"),
+    pytest.mark.skipif(
+        not all((RELEASES / suite).exists() for suite in SUITES),
+        reason="OpenSSH is not unpacked (make services)",
+    ),
     pytest.mark.skipif(not test_deb.POLKIT.exists(), reason="polkitd is not installed"),
     pytest.mark.skipif(not shutil.which("ssh-keyscan"), reason="openssh-client is not installed"),
 ]
-SETUP_SCRIPT = f"""
-rm -rf /etc/ssh
-mkdir -p /etc/ssh/sshd_config.d /etc/ssh/ssh_config.d /run/sshd /srv/keys
+PORT = 2222
+WAIT_S = 120
+DROP_INS = openssh.SERVER_DROP_IN.parent
+PREPARE_MACHINE = """
 getent passwd sshd || useradd --system sshd
-useradd --password NP deploy
+useradd --create-home --password NP deploy
 echo "127.0.0.1 localhost atlas" >/etc/hosts
-ln -sf {PROGRAMS}/usr/sbin/sshd /usr/local/sbin/sshd
-echo 'Include /etc/ssh/ssh_config.d/*.conf' >/etc/ssh/ssh_config
-cat >/etc/ssh/sshd_config <<END
-Include /etc/ssh/sshd_config.d/*.conf
-AuthorizedKeysFile /srv/keys/plain.pub
-SshdSessionPath {PROGRAMS}/usr/lib/openssh/sshd-session
-SshdAuthPath {PROGRAMS}/usr/lib/openssh/sshd-auth
-END
-cat >/etc/systemd/system/ssh.service <<'END'
-[Service]
-ExecStart=/usr/local/sbin/sshd -D
-ExecReload=/bin/sh -c 'kill -HUP $MAINPID'
-END
-ssh-keygen -A
-for key in plain alice; do ssh-keygen -q -N '' -t ed25519 -f /srv/keys/$key; done
-systemctl daemon-reload
-systemctl start ssh
+mkdir -p /srv/keys
+ssh-keygen -q -N '' -t ed25519 -f /srv/keys/plain
+install -D --mode=644 /srv/keys/plain.pub /home/deploy/.ssh/authorized_keys
 """
-SSH = ("ssh", "-oBatchMode=yes", "-oUserKnownHostsFile=/dev/null", "-oIdentitiesOnly=yes")
+INSTALL_SSHD = """
+systemctl stop ssh.socket ssh.service || true
+rm -rf /etc/ssh /etc/systemd/system/ssh.socket.d /usr/sbin/sshd /srv/known_hosts
+mkdir -p /etc/ssh/sshd_config.d /etc/ssh/ssh_config.d /usr/lib/openssh
+cp {release}/usr/sbin/sshd /usr/sbin/
+cp {release}/etc/default/ssh /etc/default/
+find {release}/usr/lib/openssh -name 'sshd-*' -exec cp {{}} /usr/lib/openssh ';'
+find {release} -path '*/systemd/system/ssh*' -exec cp {{}} /lib/systemd/system ';'
+echo 'Include /etc/ssh/ssh_config.d/*.conf' >/etc/ssh/ssh_config
+echo 'Include /etc/ssh/sshd_config.d/*.conf' >/etc/ssh/sshd_config
+# The tests fail many logins on purpose, which newer servers would penalize.
+test ! -e {release}/usr/lib/openssh/sshd-session ||
+    echo 'PerSourcePenalties no' >>/etc/ssh/sshd_config
+ssh-keygen -A
+"""
+START = {
+    # In both cases, sshd_config does not have the port.
+    "service": f"echo 'SSHD_OPTS=-p {PORT}' >/etc/default/ssh",
+    "socket": "mkdir /etc/systemd/system/ssh.socket.d; "
+    f"printf '[Socket]\\nListenStream=\\nListenStream={PORT}\\n' "
+    ">/etc/systemd/system/ssh.socket.d/port.conf",
+}
 
 
-def test_packaged_node_renews_under_systemd_sandbox_and_ssh_login_survives_purge(
-    tmp_path: Path,
-) -> None:
-    lay_out(tmp_path / "tree")
-    package = pack(tmp_path / "tree", "1.0.0", tmp_path, "none").read_bytes()
-    programs = subprocess.run(("tar", "-cP", PROGRAMS), capture_output=True, check=True).stdout
-    (tmp_path / "root").mkdir()
-    with boot_container(tmp_path / "root") as machine:
-        if machine is None:
+class Host:
+    """The container. `logins` are the keys that must be able to log in after each command."""
+
+    def __init__(self, machine: SystemdContainer, suite: str, unit: str) -> None:
+        self.machine, self.logins = machine, {"plain"}
+        self.name = f"{suite}-{unit}"
+        self._verb = "restart" if unit == "socket" else "reload"
+        self.sh(INSTALL_SSHD.format(release=RELEASES / suite))
+        self.sh(f"{START[unit]}; systemctl daemon-reload; systemctl start ssh.{unit}")
+        self.remember_host_keys()
+        self._listeners = self._list_listeners()
+
+    def sh(self, script: str) -> str:
+        return self.machine.check_output("sh", "-ec", script)
+
+    def remember_host_keys(self) -> None:
+        self.sh(f"sed 's/^/[atlas]:{PORT} /' /etc/ssh/ssh_host_*.pub >/srv/known_hosts")
+
+    def _list_listeners(self) -> set[str]:
+        sockets = self.sh(f"ss -Hltn '( sport = :22 or sport = :{PORT} )'").splitlines()
+        return {line.split()[3] for line in sockets}
+
+    def can_log_in(self, key: str, known_hosts: str = "/srv/known_hosts") -> bool:
+        settings = ("BatchMode=yes", "IdentitiesOnly=yes", "ConnectTimeout=30", f"Port={PORT}")
+        options = [f"-o{s}" for s in (*settings, f"UserKnownHostsFile={known_hosts}")]
+        login = ("ssh", *options, "-i", f"/srv/keys/{key}", "deploy@atlas", "true")
+        return self.machine.run(*login).returncode == 0
+
+    def assert_nobody_is_locked_out(self) -> None:
+        assert self.machine.run("systemctl", "is-failed", "ssh.service", "ssh.socket").returncode
+        assert self._list_listeners() == self._listeners
+        assert [key for key in self.logins if not self.can_log_in(key)] == []
+
+    def certmesh(self, *arguments: str, status: int = 0) -> dict[str, Any]:
+        done = self.machine.run("certmesh", "--operator", "ann", "--json", *arguments)
+        assert done.returncode == status, (arguments, done.stdout, done.stderr)
+        self.assert_nobody_is_locked_out()
+        return dict(json.loads(done.stdout or "{}"))
+
+    def enable(self, *options: str, status: int = 0) -> dict[str, Any]:
+        return self.certmesh("ssh", "enable", "--timeout", "3m", *options, status=status)
+
+    def add_user(self, name: str) -> str:
+        """Certify a new key that can log in, and return its name, which is also the label."""
+        key = f"{name}-{self.name}"
+        self.sh(f"ssh-keygen -q -N '' -t ed25519 -f /srv/keys/{key}")
+        self.logins.add(key)
+        self.certmesh("ssh", "sign", key, f"/srv/keys/{key}.pub", "--role", "admins")
+        return key
+
+    def reload_sshd(self) -> None:
+        self.sh(f"systemctl reset-failed ssh; systemctl {self._verb} ssh")
+        eventually(lambda: self.can_log_in("plain"), WAIT_S)
+
+    def wait_for_report(self, **expected: object) -> dict[str, Any]:
+        def check() -> dict[str, Any]:
+            report = json.loads(self.sh(f"cat {openssh.STATUS_FILE}"))["report"]
+            assert {name: report[name] for name in expected} == expected, report
+            return dict(report)
+
+        return eventually(check, WAIT_S)
+
+    def list_doctor_states(self) -> set[str]:
+        findings = json.loads(self.machine.run("certmesh", "doctor", "--json").stdout)["findings"]
+        return {finding["state"] for finding in findings if finding["check"] == "ssh"}
+
+
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContainer]:
+    directory = tmp_path_factory.mktemp("ssh")
+    lay_out(directory / "tree")
+    package = pack(directory / "tree", "1.0.0", directory, "none").read_bytes()
+    (directory / "root").mkdir()
+    with boot_container(directory / "root") as container:
+        if container is None:
             pytest.skip("cannot start systemd in a namespace")
-        run = machine.check_output
+        for release in (RELEASES / suite for suite in SUITES):
+            if not container.path_exists(str(release)):  # it is on another file system
+                archive = subprocess.run(("tar", "-cP", release), capture_output=True, check=True)
+                container.check_output("tar", "-xP", given=archive.stdout)
+        container.check_output("sh", "-ec", PREPARE_MACHINE)
+        test_deb.install_package(container, package)
+        container.check_output("certmesh", "init", "home", "--node-name", "atlas", "--json")
+        container.check_output("certmesh", "up", "--timeout", "3m")
+        yield container
 
-        def can_log_in(key: str, *options: str) -> bool:
-            login = (*SSH, *options, "-i", f"/srv/keys/{key}", "deploy@atlas", "true")
-            return machine.run(*login).returncode == 0
 
-        def get_served_serial() -> str:
-            rows = json.loads(run("certmesh", "ssh", "list", "--json"))["certificates"]
-            report = rows[0]["report"]
-            assert (report["state"], report["serial"]) == ("served", rows[0]["serial"]), report
-            return str(report["serial"])
+@pytest.fixture
+def disabled_afterward(machine: SystemdContainer) -> Iterator[SystemdContainer]:
+    yield machine
+    if machine.path_exists(str(openssh.SETUP_FILE)):
+        machine.run("certmesh", "--yes", "ssh", "disable")
 
-        run("tar", "-xP", given=programs)
-        run("sh", "-ec", SETUP_SCRIPT)
-        test_deb.install_package(machine, package)
-        run("certmesh", "init", "home", "--node-name", "atlas", "--json")
-        run("certmesh", "up", "--timeout", "3m")
-        assert not can_log_in("plain")  # the host key is unknown
 
-        run("certmesh", "ssh", "enable", "--allow", "deploy=admins", "--timeout", "3m")
-        sign = ("ssh", "sign", "alice", "/srv/keys/alice.pub", "--role", "admins")
-        run("certmesh", "--operator", "ann", *sign)
-        assert can_log_in("alice")
-        before = eventually(get_served_serial, within_s=60)
-        run("sh", "-ec", "rm /etc/ssh/ssh_host_ed25519_key*; ssh-keygen -A")
-        eventually(lambda: get_served_serial() != before, within_s=90)
-        assert can_log_in("alice")
-        run("certmesh", "--operator", "ann", "--yes", "ssh", "revoke", "alice", "--wait", "1m")
-        assert (can_log_in("alice"), can_log_in("plain")) == (False, True)
+@pytest.mark.parametrize("unit", START)
+@pytest.mark.parametrize("suite", SUITES)
+def test_logins_survive_enable_renewal_revocation_and_disable(
+    disabled_afterward: SystemdContainer, suite: str, unit: str
+) -> None:
+    host = Host(disabled_afterward, suite, unit)
+    # A socket has not started sshd yet.
+    enabled = host.enable("--allow", "deploy=admins")
+    assert {"address": "127.0.0.1", "port": PORT} in enabled["endpoints"]
+    first = host.wait_for_report(state="served", uses_user_ca="yes", uses_user_krl="yes")
+    alice = host.add_user("alice")
+    assert host.can_log_in(alice, known_hosts="/dev/null")
 
-        run("dpkg", "--purge", "certmesh")
-        eventually(lambda: can_log_in("plain", "-oStrictHostKeyChecking=no"), within_s=30)
-        left = run("find", "/etc", "-type", "f", "-path", "*certmesh*")
-        assert left == "/etc/ssh/certmesh/live/users.krl\n"
+    # The node makes sshd serve a new certificate without root.
+    host.sh("rm /etc/ssh/ssh_host_ed25519_key*; ssh-keygen -A")
+    host.remember_host_keys()
+    served = {"state": "served", "uses_user_krl": "yes"}
+    eventually(lambda: host.wait_for_report(**served)["serial"] != first["serial"], WAIT_S)
+    assert host.can_log_in(alice, known_hosts="/dev/null")
+    host.assert_nobody_is_locked_out()
+
+    # A later drop-in takes over RevokedKeys.
+    host.sh(f"touch /etc/ssh/revoked; echo RevokedKeys /etc/ssh/revoked >{DROP_INS}/00-other.conf")
+    host.reload_sshd()
+    assert "00-other.conf" in host.wait_for_report(state="stale", uses_user_krl="no")["detail"]
+    revoke = ("--yes", "ssh", "revoke", alice, "--wait")
+    assert host.certmesh(*revoke, "0s", status=8)["enforced_by"] == 0
+    host.sh(f"rm {DROP_INS}/00-other.conf")
+    host.wait_for_report(uses_user_krl="unknown")  # sshd still has the other list
+    assert host.can_log_in(alice)
+    host.reload_sshd()
+    host.logins.remove(alice)
+    host.wait_for_report(**served)
+    assert host.certmesh(*revoke, "1m")["enforced_by"] == 1
+    assert not host.can_log_in(alice)
+
+    host.certmesh("--yes", "ssh", "disable")
+    assert not host.can_log_in("plain", known_hosts="/dev/null")
+
+
+def test_node_claims_only_what_it_knows_and_never_loads_an_unfinished_edit(
+    disabled_afterward: SystemdContainer,
+) -> None:
+    host = Host(disabled_afterward, "trixie", "socket")
+    private = f"{DROP_INS}/50-cloud-init.conf"
+    host.sh(f"umask 077; echo 'PasswordAuthentication no' >{private}")
+    host.enable("--allow", "deploy=admins")
+    host.wait_for_report(state="served", uses_user_krl="yes")
+    host.add_user("bob")
+    assert host.list_doctor_states() == {"ok"}
+
+    host.sh(f"printf 'Match User deploy\\nRevokedKeys none\\n' >>{private}")
+    host.reload_sshd()
+    assert private in host.wait_for_report(uses_user_krl="unknown")["detail"]
+    assert "fail" in host.list_doctor_states()  # root can read the file
+
+    # With this file, a restart would leave the host without sshd.
+    host.sh(f"echo Nonsense yes >{private}")
+    host.sh("rm /etc/ssh/ssh_host_ed25519_key*; ssh-keygen -A; cat /srv/known_hosts >/srv/earlier")
+    host.remember_host_keys()
+    host.sh("cat /srv/earlier >>/srv/known_hosts")
+    assert private in host.wait_for_report(state="stale")["detail"]
+    host.enable("--yes", status=9)
+    host.sh(f"echo 'PasswordAuthentication no' >{private}")
+    host.enable(status=2)  # the edit needs a confirmation
+    host.enable("--yes")
+    host.wait_for_report(state="served", uses_user_krl="yes")
+
+
+def test_options_on_the_command_line_of_sshd_are_seen_from_the_sandbox_and_purge_keeps_logins(
+    machine: SystemdContainer,
+) -> None:
+    host = Host(machine, "bookworm", "service")
+    host.enable("--allow", "deploy=admins")
+    host.sh(f"echo 'SSHD_OPTS=-p {PORT} -o RevokedKeys=none' >/etc/default/ssh")
+    host.sh("systemctl restart ssh")
+    assert "command line" in host.wait_for_report(uses_user_krl="no")["detail"]
+    host.certmesh("ca", "destroy", "--mesh", "home", "--yes", status=9)
+
+    host.sh("dpkg --purge certmesh")
+    host.assert_nobody_is_locked_out()
+    assert host.sh("find /etc -type f -path '*certmesh*'") == f"{openssh.USER_KRL}\n"

@@ -1,4 +1,4 @@
-"""Renews this host's SSH certificate and checks that sshd serves it.
+"""Renews this host's SSH certificate, and checks that sshd serves it and enforces revocations.
 
 The worker reads only the public host key. It asks the CA every hour and whenever something changes
 on the host, and the CA answers with the current certificate unless a new one is due.
@@ -19,7 +19,7 @@ from broker.errors import (
     NotFoundError,
     StorageError,
 )
-from broker.runtime import openssh
+from broker.runtime import openssh, sshd, sshd_usage
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.openssh import SSHServer, SSHSetup, SSHStatus
@@ -53,6 +53,8 @@ class SSHHostMaintainer:
         self._failures = 0
         self._result = UNCHECKED
         self._needs_retry = False
+        self._sshd: sshd.Daemon | None = None
+        self._confirmed_load_ns = 0
         self.report = UNCHECKED
 
     def maintain(self, tls_serial: str) -> None:
@@ -63,7 +65,13 @@ class SSHHostMaintainer:
         setup = None
         try:
             setup = openssh.require_ssh_setup_for_node(self._ctx.paths.home)
-            view = update_krls(self._ctx)
+            view = update_krls(self._ctx, setup)
+        except ConflictError as error:
+            failed = _make_failed_ssh_host_report(error, UNCHECKED)
+            self._update_and_save_ssh_host_report(
+                setup, replace(failed, uses_user_ca="no", uses_user_krl="no")
+            )
+            return
         except (NotFoundError, StorageError) as error:
             self._update_and_save_ssh_host_report(
                 setup, _make_failed_ssh_host_report(error, self.report)
@@ -82,17 +90,33 @@ class SSHHostMaintainer:
             krl_term=view.term,
             krl_sequence=view.bundle_sequence,
         )
-        self._update_and_save_ssh_host_report(setup, report)
+        self._update_and_save_ssh_host_report(setup, self._add_usage(setup, report))
+
+    def _add_usage(self, setup: SSHSetup, report: SSHHostReport) -> SSHHostReport:
+        """Add whether sshd uses our user CA and KRL. This runs no program, so it is never stale."""
+        if setup.server is None or not _accepts_users(setup):
+            return report
+        loaded_ns = sshd.get_load_time_ns(setup.server.pid_file)
+        usage = sshd_usage.check(setup.server, self._sshd, self._confirmed_load_ns)
+        self._confirmed_load_ns = loaded_ns if usage.user_krl == "yes" else 0
+        report = replace(report, uses_user_ca=usage.user_ca, uses_user_krl=usage.user_krl)
+        is_ignored = "no" in {usage.user_ca, usage.user_krl}
+        if not setup.is_complete or not usage.problem or (report.detail and not is_ignored):
+            return report
+        state = "stale" if is_ignored and report.state != "failed" else report.state
+        detail = f"{usage.problem} ({usage.hint})"[:DETAIL_LENGTH_MAX]
+        return replace(report, state=state, detail=detail)
 
     def _get_values_that_trigger_recheck(
         self, setup: SSHSetup, view: SSHTrustView, serial: str
     ) -> tuple[object, ...]:
         """Return a snapshot of the state whose change triggers an SSH certificate check."""
         key = setup.server and openssh.read_file(Path(setup.server.host_key))
+        loaded_ns = setup.server and sshd.get_load_time_ns(setup.server.pid_file)
         is_revoked = any(s.serial == self._result.serial for s in view.trust.hosts.serials)
         authority = (view.pin, bool(view.trust.anchors.authorities))
         certificate = openssh.read_file(openssh.HOST_CERTIFICATE)
-        return (setup.run_id, key, certificate, is_revoked, authority, serial)
+        return (setup.run_id, key, loaded_ns, certificate, is_revoked, authority, serial)
 
     def _update_and_save_ssh_host_report(
         self, setup: SSHSetup | None, report: SSHHostReport
@@ -102,14 +126,15 @@ class SSHHostMaintainer:
         self.report = report
         if setup is not None:
             trusts = tuple(authority.pin for authority in setup.anchors.authorities)
-            self.report = replace(report, trusts=trusts, accepts_users=bool(setup.allow))
+            self.report = replace(report, trusts=trusts, accepts_users=_accepts_users(setup))
             with contextlib.suppress(OSError):
                 openssh.save_ssh_status(SSHStatus(setup.run_id, self.report))
 
     def _check(self, setup: SSHSetup, view: SSHTrustView) -> None:
         self._needs_retry = False
         try:
-            if setup.server is not None:
+            self._find_sshd(setup.server)
+            if setup.server is not None and setup.server.host_key:
                 self._result = self._renew_and_deploy_ssh_host_certificate(
                     setup, setup.server, view
                 )
@@ -122,9 +147,16 @@ class SSHHostMaintainer:
         except OSError as error:
             failure = StorageError(f"cannot write {openssh.HOST_CERTIFICATE}: {error.strerror}")
             self._result = _make_failed_ssh_host_report(failure, self._result)
+        self._needs_retry |= setup.server is not None and self._sshd is None
         self._failures = self._failures + 1 if self._needs_retry or self._result.detail else 0
         retry_ms = min(RETRY_MS_MIN << min(self._failures, 16), RETRY_MS_MAX)
         self._next_check_ms = boottime_ms() + (retry_ms if self._failures else CHECK_INTERVAL_MS)
+
+    def _find_sshd(self, server: SSHServer | None) -> None:
+        self._ctx.send_heartbeat(4 * openssh.TOOL_TIMEOUT_S * 1000)
+        self._sshd = None
+        with contextlib.suppress(MeshError):
+            self._sshd = sshd.find(server.pid_file) if server is not None else None
 
     def _renew_and_deploy_ssh_host_certificate(
         self, setup: SSHSetup, server: SSHServer, view: SSHTrustView
@@ -160,25 +192,38 @@ class SSHHostMaintainer:
     def _deploy(self, server: SSHServer, certificate: str, previous: str) -> str:
         """Have sshd serve the installed certificate. Return why it does not, or ""."""
         self._ctx.send_heartbeat(5 * openssh.TOOL_TIMEOUT_S * 1000)
+        endpoint = self._choose_endpoint(server)
         # Before OpenSSH 9.8, sshd reads the certificate for every connection.
-        if openssh.is_certificate_served(server, certificate):
+        if sshd.serves(endpoint, certificate):
             return ""
-        was_served = previous not in {"", certificate} and openssh.is_certificate_served(
-            server, previous
-        )
+        advice = f"check that it runs, then: {openssh.ENABLE_HINT}"
+        if self._sshd is None or not sshd.answers(endpoint):
+            return f"sshd does not answer on {endpoint} ({advice})"
+        problem = f"sshd on {endpoint} does not serve the current certificate"
+        # A reload would apply someone's unfinished edit, and a restart might not come back.
+        files = sshd_usage.read_config(self._sshd)
+        for path in sshd_usage.list_unloaded_changes(server, self._sshd, files):
+            return f"{problem} (review the change in {path}, then: {self._sshd.reload_command})"
+        was_served = previous not in {"", certificate} and sshd.serves(endpoint, previous)
         try:
-            openssh.reload_sshd(server)
-            if openssh.wait_until_served(server, certificate, self._wait):
+            sshd.reload(self._sshd)
+            if not sshd.wait_for([endpoint], lambda at: sshd.serves(at, certificate), self._wait):
                 return ""
-            if was_served and not openssh.is_certificate_served(server, previous):
+            if was_served and not sshd.serves(endpoint, previous):
                 openssh.write_if_changed(openssh.HOST_CERTIFICATE, f"{previous}\n".encode())
-                openssh.reload_sshd(server)
+                sshd.reload(sshd.find(server.pid_file) or self._sshd)
         except MeshError as error:
-            return f"sshd does not serve the current certificate: {format_error_with_hint(error)}"
-        return (
-            f"sshd on {server.address} port {server.port} does not serve the current certificate "
-            f"(check that it runs, then: {openssh.ENABLE_HINT})"
-        )
+            return f"{problem}: {error.detail} ({error.hint or openssh.ENABLE_HINT})"
+        finally:
+            self._find_sshd(server)
+        return f"{problem} ({openssh.ENABLE_HINT})"
+
+    def _choose_endpoint(self, server: SSHServer) -> sshd.Endpoint:
+        """Return where root found sshd, unless its socket unit now listens on another port."""
+        sockets = self._sshd.sockets if self._sshd is not None else ()
+        if sockets and all(socket.port != server.port for socket in sockets):
+            return sockets[0].to_local()
+        return sshd.Endpoint(server.address, server.port)
 
     def _wait(self, wait_ms: int) -> None:
         self._ctx.wait(wait_ms)
@@ -191,7 +236,13 @@ def _is_ssh_configuration_up_to_date(setup: SSHSetup, anchors: SSHAnchors) -> bo
     If so, running `certmesh ssh enable` again would change nothing.
     """
     has_drop_in = setup.server is None or openssh.SERVER_DROP_IN.exists()
-    return has_drop_in and openssh.CLIENT_DROP_IN.exists() and anchors == setup.anchors
+    has_files = has_drop_in and openssh.CLIENT_DROP_IN.exists()
+    return setup.is_complete and has_files and anchors == setup.anchors
+
+
+def _accepts_users(setup: SSHSetup) -> bool:
+    """Return whether sshd may accept user certificates, also after an interrupted change."""
+    return bool(setup.allow) or openssh.USER_CAS.exists()
 
 
 def _is_certificate_usable_during_ca_outage(

@@ -8,16 +8,18 @@ import contextlib
 import fcntl
 import os
 
-from broker.errors import NotFoundError, StorageError
+from broker.errors import ConflictError, NotFoundError, StorageError
 from broker.runtime import openssh
+from broker.runtime.openssh import SSHSetup
 from broker.wire.ssh import GetSSHTrust, SSHTrustView
 from workers.shared.loop import WorkerContext
 
 
-def update_krls(ctx: WorkerContext) -> SSHTrustView:
+def update_krls(ctx: WorkerContext, setup: SSHSetup) -> SSHTrustView:
     """Write the SSH key revocation lists, and return the broker's data that they came from.
 
     Raises:
+        ConflictError: OpenSSH trusts another mesh, whose revocations these lists must keep.
         StorageError: A file cannot be written. It keeps its previous contents.
     """
     try:
@@ -26,6 +28,8 @@ def update_krls(ctx: WorkerContext) -> SSHTrustView:
         with os.fdopen(os.open(openssh.LOCK_FILE, flags, 0o600), "wb") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             view = ctx.ask(GetSSHTrust(), SSHTrustView)
+            if view.pin:
+                _require_same_mesh(ctx, setup, view)
             # A node that has just rejoined has no bundle yet, and must not empty the lists.
             if view.pin or not (openssh.USER_KRL.exists() and openssh.HOST_KRL.exists()):
                 openssh.write_krls(view.trust)
@@ -37,11 +41,21 @@ def update_krls(ctx: WorkerContext) -> SSHTrustView:
     return view
 
 
+def _require_same_mesh(ctx: WorkerContext, setup: SSHSetup, view: SSHTrustView) -> None:
+    if any(authority.pin == view.pin for authority in setup.anchors.authorities):
+        return
+    mesh, pins = ctx.node().mesh, [authority.pin for authority in view.trust.anchors.authorities]
+    if mesh is None or not setup.belongs_to(mesh.mesh_id, pins):
+        raise ConflictError(
+            "OpenSSH still trusts the CA of another mesh, whose revocations no longer arrive",
+            hint=f"{openssh.DISABLE_HINT}; {openssh.ENABLE_HINT}",
+        )
+
+
 def update_krls_if_permitted(ctx: WorkerContext) -> None:
     """Write the SSH key revocation lists, unless SSH is not set up or they are not writable.
 
     Errors are left to the renewal worker to report, since it always has permission to write them.
     """
-    with contextlib.suppress(NotFoundError, StorageError):
-        openssh.require_ssh_setup_for_node(ctx.paths.home)
-        update_krls(ctx)
+    with contextlib.suppress(ConflictError, NotFoundError, StorageError):
+        update_krls(ctx, openssh.require_ssh_setup_for_node(ctx.paths.home))

@@ -21,6 +21,7 @@ from broker.cli.doctor import (
     revocation,
     services,
     settings,
+    ssh,
     trust,
 )
 from broker.cli.doctor.context import DoctorContext
@@ -46,6 +47,7 @@ CHECKS: Mapping[str, Callable[[DoctorContext], Iterator[Finding]]] = MappingProx
         "crl-url": crl_url.check_crl_distribution_point,
         "hooks": hooks.check_hooks,
         "trust": trust.check_trust_stores,
+        "ssh": ssh.check_ssh,
         "mesh": failover.check_mesh_membership,
         "discovery": failover.check_peer_discovery,
         "standby": failover.check_standby_readiness,

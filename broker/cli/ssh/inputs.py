@@ -7,11 +7,14 @@ import click
 
 from broker.certfiles.ssh import (
     FILE_BYTES_MAX,
+    KEY_FILE_HINT,
 )
 from broker.cli.user_files import (
     expand_user_path,
     open_file_as_invoking_user,
 )
+from broker.errors import FileRejectedError
+from broker.text import EncodingError, decode_text
 from broker.wire import ssh as wire
 
 NAME_RULE = "up to 64 letters, digits and _ . @ -"
@@ -30,10 +33,18 @@ def parse_names(values: tuple[str, ...], what: str) -> tuple[str, ...]:
 
 def read_key_file(source: str) -> str:
     """Return the text of a key file, or of standard input if `source` is "-"."""
+    name = "standard input" if source == "-" else source
     try:
         if source == "-":
-            return sys.stdin.buffer.read(FILE_BYTES_MAX + 1).decode(errors="replace")
-        with open_file_as_invoking_user(expand_user_path(source)) as file:
-            return file.read(FILE_BYTES_MAX + 1).decode(errors="replace")
+            raw = sys.stdin.buffer.read(FILE_BYTES_MAX + 1)
+        else:
+            with open_file_as_invoking_user(expand_user_path(source)) as file:
+                raw = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
-        raise click.UsageError(f"cannot read {source}: {error.strerror}") from None
+        raise click.UsageError(f"cannot read {name}: {error.strerror}") from None
+    if len(raw) > FILE_BYTES_MAX:
+        raise FileRejectedError(f"{name} is too large for a public key", hint=KEY_FILE_HINT)
+    try:
+        return decode_text(raw)
+    except EncodingError:
+        return raw.decode(errors="replace")  # the key is ASCII, whatever its comment is in

@@ -1,7 +1,8 @@
 """Install and remove certmesh's SSH configuration, in an order that is safe to interrupt.
 
 sshd never refers to a KRL that does not exist: the KRLs are durable before a drop-in names them,
-and the user KRL stays after removal, since a running sshd may not have reloaded. Commands run as
+and the user KRL stays after removal, since a running sshd may not have reloaded. The node updates
+the KRLs from before sshd trusts the user CA until after it has stopped doing so. Commands run as
 the node's user and become root only to change root's files and to run sshd and systemctl.
 """
 
@@ -9,7 +10,6 @@ import contextlib
 import os
 import pwd
 import secrets
-import select
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -31,19 +31,21 @@ from broker.cli.service.polkit import (
     remove_polkit_rule_for_hook,
 )
 from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
-from broker.cli.ssh import config
+from broker.cli.ssh import client, config, server
+from broker.cli.ssh.plan import Plan, list_unloaded_files
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.errors import ConflictError, DeadlineError, ForbiddenError, MeshError, StorageError
-from broker.runtime import openssh
+from broker.runtime import openssh, openssh_config, sshd, sshd_usage
 from broker.runtime.files import fsync_directory
-from broker.runtime.openssh import SSHServer, SSHSetup
+from broker.runtime.openssh import SSHSetup
 from broker.wire.node import NodeView
 from broker.wire.ssh import SSHTrustView
-from broker.wire.ssh_trust import SSHHostReport
+from broker.wire.ssh_trust import SSHAnchors, SSHHostReport
 
 DIRECTORY_MODE = 0o755
 NODE_TIMEOUT_MS = 60_000
+REPORT_TIMEOUT_MS = 20_000
 POLKIT_RULE = "ssh host certificate"
 """Used instead of a hook name in the polkit rule's file name."""
 SANDBOX_DROP_IN = f"{config.HEADER}[Service]\nReadWritePaths=-{openssh.LIVE_DIR}\n"
@@ -67,7 +69,7 @@ def as_root(ctx: CLIContext, command: str = "enable") -> Iterator[None]:
             ) from None
 
 
-def install(ctx: CLIContext, setup: SSHSetup, known_hosts_files: list[str]) -> SSHSetup:
+def install(ctx: CLIContext, plan: Plan) -> SSHSetup:
     """Have the node obtain a certificate, then configure OpenSSH. Return the installed setup.
 
     If a step fails, the previous configuration is restored.
@@ -76,16 +78,17 @@ def install(ctx: CLIContext, setup: SSHSetup, known_hosts_files: list[str]) -> S
     _create_directories(ctx)
     _allow_unit_to_write_live_dir(ctx)
     try:
-        # Until the new files are in place, the node must keep reporting the old ones.
-        allow = previous.allow if previous is not None else {}
-        pending = _save_ssh_setup(ctx, replace(setup, allow=allow))
+        # Until the new files are in place, the node must keep reporting the old CAs.
+        anchors = previous.anchors if previous is not None else SSHAnchors()
+        pending = _save_ssh_setup(ctx, replace(plan.setup, anchors=anchors, is_complete=False))
         if not was_enabled:
             change_settings(ctx, {"ssh.enabled": True})
         run_extra_sync_if_timer_member_started(ctx.paths)
         view = _wait_for_certificate(ctx, pending)
-        setup = replace(setup, anchors=view.trust.anchors)
+        _require_announced_anchors(plan, view)
+        setup = replace(plan.setup, anchors=view.trust.anchors)
         with as_root(ctx):
-            _write_configuration(ctx, setup, view, known_hosts_files)
+            setup = _write_configuration(ctx, replace(plan, setup=setup), view)
     except BaseException:
         with contextlib.suppress(MeshError), as_root(ctx):
             _write_or_delete_config_file(
@@ -94,11 +97,28 @@ def install(ctx: CLIContext, setup: SSHSetup, known_hosts_files: list[str]) -> S
         if not was_enabled:
             change_settings(ctx, {"ssh.enabled": None})
         raise
-    if setup.server is not None:
-        _allow_node_user_to_reload_sshd(ctx, setup.server)
+    if plan.sshd is not None and setup.server is not None and setup.server.host_key:
+        _allow_node_user_to_reload_sshd(ctx, plan.sshd.daemon)
     setup = _save_ssh_setup(ctx, setup)
     run_extra_sync_if_timer_member_started(ctx.paths)
     return setup
+
+
+def _require_announced_anchors(plan: Plan, view: SSHTrustView) -> None:
+    """Refuse to install other CA keys than the user has confirmed, unless there were none yet."""
+    announced = plan.setup.anchors.authorities
+    if announced and announced != view.trust.anchors.authorities:
+        raise ConflictError("the mesh's SSH CA has just changed", hint="run the command again")
+
+
+def wait_for_report(setup: SSHSetup) -> SSHHostReport | None:
+    """Wait until the node has checked the installed setup, so that the CA hears of it in time."""
+    return poll_until_result_or_timeout(partial(_read_report, setup), REPORT_TIMEOUT_MS)
+
+
+def _read_report(setup: SSHSetup) -> SSHHostReport | None:
+    status = openssh.load_ssh_status()
+    return status.report if status is not None and status.run_id == setup.run_id else None
 
 
 def _create_directories(ctx: CLIContext) -> None:
@@ -157,12 +177,8 @@ def _wait_for_certificate(ctx: CLIContext, setup: SSHSetup) -> SSHTrustView:
     """Wait until the node has installed a host certificate and has the CA's SSH keys."""
     api = ctx.create_api_client()
 
-    def read_ssh_host_status_report() -> SSHHostReport | None:
-        status = openssh.load_ssh_status()
-        return status.report if status is not None and status.run_id == setup.run_id else None
-
     def check() -> SSHTrustView | None:
-        if (report := read_ssh_host_status_report()) is None:
+        if (report := _read_report(setup)) is None:
             return None
         if report.state == "failed":
             detail, _, hint = report.detail.partition(" (")
@@ -179,26 +195,45 @@ def _wait_for_certificate(ctx: CLIContext, setup: SSHSetup) -> SSHTrustView:
     return view
 
 
-def _write_configuration(
-    ctx: CLIContext, setup: SSHSetup, view: SSHTrustView, known_hosts_files: list[str]
-) -> None:
-    """As root, write and check the files, then reload and probe sshd. Undo it all on failure."""
+def _write_configuration(ctx: CLIContext, plan: Plan, view: SSHTrustView) -> SSHSetup:
+    """As root, write and check the files, then reload and probe sshd. Undo it all on failure.
+
+    Return the setup, with a record of the files that sshd has loaded.
+    """
     openssh.write_krls(view.trust)  # sshd -t does not notice a missing or damaged one
-    steps = []
-    for path, text in config.render_ssh_config_files(setup, known_hosts_files).items():
+    setup, found, steps = plan.setup, plan.sshd, []
+    for path, text in config.render_ssh_config_files(setup, plan.known_hosts_files).items():
         before = path.read_text(errors="replace") if path.exists() else None
         do, undo = (
             partial(_write_or_delete_config_file, path, text),
             partial(_write_or_delete_config_file, path, before),
         )
         steps.append(UndoableStep(f"write {path}", do, undo))
-    steps.append(UndoableStep("check ssh", config.check_client_reads_drop_in))
-    if (server := setup.server) is not None:
-        reload_on_undo = partial(openssh.reload_sshd, server)
-        steps.insert(0, UndoableStep("reload sshd", lambda: None, reload_on_undo))
-        steps.append(UndoableStep("check sshd", partial(config.check_server_reads_drop_in, setup)))
-        steps.append(UndoableStep("probe sshd", partial(_reload_and_probe_sshd, server)))
+    steps.append(
+        UndoableStep("check ssh", lambda: client.require_drop_in(config.read_client_options()))
+    )
+    if found is None or setup.server is None:
+        apply_steps_or_roll_back(steps, ctx.screen.warn)
+        return setup
+    change_times_ns: dict[str, int] = {}
+    certificate = openssh.read_file(openssh.HOST_CERTIFICATE) if setup.server.host_key else b""
+
+    def check_and_reload() -> None:
+        for path in sshd_usage.read_config(found.daemon).paths:
+            change_times_ns[str(path)] = openssh_config.get_change_time_ns(path) or 0
+        server.require_drop_in(found.daemon, setup, openssh.SERVER_DROP_IN.read_text())
+        server.require_directives_in_effect(found.daemon, setup)
+        server.reload_and_verify(found, certificate.decode(errors="replace"))
+
+    reload_on_undo = UndoableStep(
+        "reload sshd", lambda: None, partial(server.reload_and_verify, found)
+    )
+    steps = [reload_on_undo, *steps, UndoableStep("check and reload sshd", check_and_reload)]
     apply_steps_or_roll_back(steps, ctx.screen.warn)
+    loaded = replace(
+        setup.server, arguments=found.daemon.arguments, change_times_ns=change_times_ns
+    )
+    return replace(setup, server=loaded)
 
 
 def _write_or_delete_config_file(path: Path, text: str | None) -> None:
@@ -210,24 +245,13 @@ def _write_or_delete_config_file(path: Path, text: str | None) -> None:
         fsync_directory(path.parent)
 
 
-def _reload_and_probe_sshd(server: SSHServer) -> None:
-    openssh.reload_sshd(server)
-    certificate = openssh.read_file(openssh.HOST_CERTIFICATE).decode(errors="replace")
-    if not openssh.wait_until_served(server, certificate, select.poll().poll):
-        raise ConflictError(
-            f"sshd on {server.address} port {server.port} does not serve the host certificate",
-            hint=f"check that sshd is running, that {server.host_key} matches its private key, and "
-            "that HostKeyAlgorithms permits certificates",
-        )
-
-
-def _allow_node_user_to_reload_sshd(ctx: CLIContext, server: SSHServer) -> None:
+def _allow_node_user_to_reload_sshd(ctx: CLIContext, daemon: sshd.Daemon) -> None:
     """Let a node that is not root reload sshd, or warn that it cannot."""
-    if not (user := get_hook_user_name(ctx.settings)):
+    if not (user := get_hook_user_name(ctx.settings)) or not daemon.pid:
         return
     with contextlib.suppress(MeshError):
-        if server.unit:
-            grant = PolkitGrant(user, "try-reload-or-restart", (server.unit,))
+        if daemon.unit:
+            grant = PolkitGrant(user, daemon.reload_verb, (daemon.unit,))
             install_polkit_rule_for_hook(ctx.home, POLKIT_RULE, grant)
             return
     ctx.screen.warn(
@@ -240,26 +264,48 @@ def uninstall(ctx: CLIContext) -> bool:
     """Remove the configuration, and return whether there was any. Works without a running node."""
     setup = openssh.load_ssh_setup()
     with as_root(ctx, "disable"):
+        found = _inspect_sshd_before_removal(ctx, setup)
+        # sshd reads this file for each login, so the CA's access ends here, even without a reload.
+        _write_or_delete_config_file(openssh.USER_CAS, None)
         drop_ins = [p for p in (openssh.SERVER_DROP_IN, openssh.CLIENT_DROP_IN) if p.exists()]
         for path in drop_ins:
             _write_or_delete_config_file(path, None)
-        if setup is not None and setup.server is not None:
+        if found is not None:
             try:
-                openssh.reload_sshd(setup.server)
+                server.reload_and_verify(found)
             except MeshError as error:
-                ctx.screen.warn(f"{error.detail}; reload sshd yourself")
+                ctx.screen.warn(f"{error.detail}; check sshd before you log out")
         principals = openssh.PRINCIPALS_DIR.glob("*")
-        anchors = (openssh.USER_CAS, *principals, openssh.KNOWN_HOSTS, openssh.SETUP_FILE)
+        anchors = (*principals, openssh.KNOWN_HOSTS, openssh.SETUP_FILE)
         live = (openssh.HOST_CERTIFICATE, openssh.HOST_KRL, openssh.STATUS_FILE, openssh.LOCK_FILE)
         if openssh.LIVE_DIR.is_dir():
             os.chown(openssh.LIVE_DIR, 0, 0)
         for path in (*anchors, *live):
             _write_or_delete_config_file(path, None)
-        if (found := _get_systemd_unit_and_drop_in_path(ctx)) is not None:
-            _write_or_delete_config_file(found[1], None)
+        if (unit := _get_systemd_unit_and_drop_in_path(ctx)) is not None:
+            _write_or_delete_config_file(unit[1], None)
             run_system_command(("systemctl", "daemon-reload"))
     remove_polkit_rule_for_hook(ctx.home, POLKIT_RULE)
     was_enabled = ctx.settings_file.exists() and ctx.settings.ssh.enabled
     if was_enabled:
         change_settings(ctx, {"ssh.enabled": None})
     return was_enabled or bool(drop_ins) or setup is not None
+
+
+def _inspect_sshd_before_removal(
+    ctx: CLIContext, setup: SSHSetup | None
+) -> server.Inspection | None:
+    """Return the sshd to reload. There is none if a reload could lock someone out."""
+    if not openssh.SERVER_DROP_IN.exists() and (setup is None or setup.server is None):
+        return None
+    try:
+        if (daemon := server.find_daemon(setup)) is None:
+            return None
+        found = server.inspect(daemon)
+        server.require_same_listeners(found)
+        for file in list_unloaded_files(found, setup):
+            raise ConflictError(f"sshd has not loaded the changes in {file} yet")
+    except MeshError as error:
+        ctx.screen.warn(f"{error.detail}; review sshd's configuration and reload it yourself")
+        return None
+    return found

@@ -15,6 +15,7 @@ from broker.cli.node.subprocesses import (
     run_python_module_in_subprocess,
 )
 from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.ssh import guard
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.errors import ConflictError, MalformedMessageError, NotPrimaryError
@@ -40,6 +41,7 @@ def destroy(ctx: CLIContext, *, mesh: str) -> int:
     if (result := _find_previous_ca_destroy_result(ctx.paths, mesh)) is not None:
         _print_destroy_result(ctx, result)
         return Exit.OK
+    guard.require_disabled(ctx)
     mesh = confirm_mesh_name(ctx, mesh, load_own_membership(ctx).mesh_name)
     question = f"Destroy the CA of {mesh}? Its certificates can never be renewed again"
     if not ask_yes_no(ctx, question):

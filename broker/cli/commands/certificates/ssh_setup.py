@@ -6,19 +6,19 @@ import re
 from pathlib import Path
 
 import click
+from msgspec.structs import replace
 
 from broker.cli.context import CLIContext
+from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.cli.ssh import config, inputs
-from broker.cli.ssh.install import as_root, install, uninstall
+from broker.cli.ssh import config, inputs, plan, server
+from broker.cli.ssh.install import as_root, install, uninstall, wait_for_report
 from broker.cli.terminal.prompt import ask_yes_no
-from broker.errors import ConflictError, NotFoundError
-from broker.runtime import openssh
+from broker.errors import ConflictError
+from broker.runtime import openssh, sshd
 from broker.runtime.exit_codes import Exit
 from broker.runtime.openssh import SSHSetup
 from broker.wire import ssh as wire
-from broker.wire import ssh_formats
-from broker.wire.ssh_trust import SSHAnchors
 
 
 def _parse_allowed_roles_by_account(values: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
@@ -54,85 +54,104 @@ def _load_ssh_setup_owned_by_this_node(ctx: CLIContext) -> SSHSetup | None:
     help="Let users with these roles log in to ACCOUNT. Repeatable. Replaces all earlier "
     "--allow options; `none` removes them.",
 )
-@click.option("--host-key", default="", metavar="FILE", help="Key to certify (default: Ed25519).")
+@click.option(
+    "--host-key",
+    default="",
+    metavar="FILE",
+    help="Key to certify (default: Ed25519), or `none` for no host certificate.",
+)
 @click.option("--dry-run", is_flag=True, help="Check the configuration and list the changes.")
 @pass_session
 def enable(ctx: CLIContext, *, allow: tuple[str, ...], host_key: str, dry_run: bool) -> int:
     """Install a host certificate, and trust those of the other members.
 
-    Without --allow, this does not change who can log in. Run it again to apply a CA rollover or
-    new domains; earlier options are kept.
+    First checks the running sshd, and says who would be affected. Without --allow, no user gains
+    access. Run it again to apply a CA rollover or new domains; earlier options are kept.
     """
-    mapping, previous = (
-        _parse_allowed_roles_by_account(allow),
-        _load_ssh_setup_owned_by_this_node(ctx),
-    )
-    if previous is not None:
+    mapping = _parse_allowed_roles_by_account(allow)
+    if (previous := _load_ssh_setup_owned_by_this_node(ctx)) is not None:
         mapping = mapping if allow else previous.allow
-        kept = previous.server.host_key if previous.server is not None else ""
-        host_key = host_key or (kept if kept and Path(kept).exists() else "")
+        host_key = host_key or _get_earlier_host_key(previous)
     view = ctx.create_api_client().get("/v1/ssh/trust", wire.SSHTrustView)
+    request = plan.Request(ctx.home, load_own_membership(ctx).mesh_id, mapping, host_key)
     with as_root(ctx):
-        if not config.is_installed("ssh"):
-            raise NotFoundError("OpenSSH is not installed", hint="install openssh-server")
-        known_hosts_files, server = (
-            config.list_known_hosts_files(config.read_effective_ssh_client_config()),
-            None,
-        )
-        if config.is_installed("sshd"):
-            options = config.read_effective_sshd_config()
-            server = config.inspect_local_sshd(options, host_key and str(Path(host_key).absolute()))
-            if mapping:
-                config.check_no_conflicting_directives(options)
-        elif mapping or host_key:
-            raise NotFoundError("sshd is not installed", hint="install openssh-server")
-    anchors = previous.anchors if previous is not None else SSHAnchors()
-    setup = SSHSetup(os.path.realpath(ctx.home), "", server, mapping, anchors)
+        planned = plan.make(request, previous, view)
+    if not _confirm(ctx, planned, dry_run=dry_run):
+        ctx.screen.print_note("nothing was changed")
+        return Exit.FAILED
+    report = None
     if not dry_run:
-        setup = install(ctx, setup, known_hosts_files)
-    _print_ssh_enable_result(
-        ctx, setup, view.trust.anchors if dry_run else setup.anchors, dry_run=dry_run
-    )
+        planned = replace(planned, setup=install(ctx, planned))
+        report = wait_for_report(planned.setup)
+    _print_ssh_enable_result(ctx, planned, dry_run=dry_run)
+    for warning in (*planned.warnings, planned.client_problem, report and report.detail):
+        if warning:
+            ctx.screen.warn(warning)
     return Exit.OK
 
 
-def _print_ssh_enable_result(
-    ctx: CLIContext, setup: SSHSetup, anchors: SSHAnchors, *, dry_run: bool
-) -> None:
+def _get_earlier_host_key(previous: SSHSetup) -> str:
+    if previous.server is None:
+        return "" if sshd.find() else server.NO_HOST_KEY
+    file = previous.server.host_key
+    return server.NO_HOST_KEY if not file else file if Path(file).exists() else ""
+
+
+def _confirm(ctx: CLIContext, planned: plan.Plan, *, dry_run: bool) -> bool:
+    """Say who is affected, and ask. A script needs --yes only to apply other people's changes."""
+    consequences = _list_consequences(planned)
+    for consequence in consequences:
+        ctx.screen.warn(consequence)
+    must_ask = planned.unloaded or (consequences and ctx.is_interactive)
+    return dry_run or not must_ask or ask_yes_no(ctx, "Continue?")
+
+
+def _list_consequences(planned: plan.Plan) -> list[str]:
+    unloaded = (
+        f"reloading sshd will also apply the changes in {file}, which it has not loaded yet"
+        for file in planned.unloaded
+    )
+    return [*planned.consequences, *unloaded]
+
+
+def _print_ssh_enable_result(ctx: CLIContext, planned: plan.Plan, *, dry_run: bool) -> None:
+    setup = planned.setup
     files = [
         str(path)
         for path, text in config.render_ssh_config_files(setup, []).items()
         if text is not None
     ]
     keys = {
-        "host_ca": [_format_ca_fingerprint(ca.host_ca) for ca in anchors.authorities],
-        "user_ca": [_format_ca_fingerprint(ca.user_ca) for ca in anchors.authorities],
+        "host_ca": [plan.format_ca_fingerprint(ca.host_ca) for ca in setup.anchors.authorities],
+        "user_ca": [plan.format_ca_fingerprint(ca.user_ca) for ca in setup.anchors.authorities],
     }
     host_key = setup.server.host_key if setup.server is not None else ""
+    endpoints = planned.sshd.endpoints if planned.sshd is not None else ()
     if ctx.json:
         fields = {"host_key": host_key, "allow": setup.allow, "files": files, "dry_run": dry_run}
-        ctx.screen.print_json("ssh-enable", fields | keys)
+        findings = {
+            "endpoints": [endpoint._asdict() for endpoint in endpoints],
+            "consequences": _list_consequences(planned),
+            "warnings": [*planned.warnings, *filter(None, [planned.client_problem])],
+        }
+        ctx.screen.print_json("ssh-enable", fields | keys | findings)
         return
     if dry_run:
         for file in files:
             ctx.screen.line(f"would write {file}")
     else:
         served = "sshd serves a host certificate, which this node renews; " if host_key else ""
-        ctx.screen.line(f"{served}ssh trusts the mesh's hosts")
+        trust = "does not trust" if planned.client_problem else "trusts"
+        ctx.screen.line(f"{served}ssh {trust} the mesh's hosts")
     logins = [("login", f"{name}: {', '.join(roles)}") for name, roles in setup.allow.items()]
     ctx.screen.print_label_value_pairs(
         [
-            ("host key", host_key or "none (sshd is not installed)"),
+            ("sshd", f"answers on {', '.join(map(str, endpoints))}" if endpoints else "none"),
+            ("host key", host_key or "none"),
             *(("host CA", key) for key in keys["host_ca"]),
             *(("user CA", key) for key in keys["user_ca"] if logins),
             *(logins or [("login", "no user certificates (see --allow)")]),
         ]
-    )
-
-
-def _format_ca_fingerprint(key: str) -> str:
-    return ssh_formats.format_fingerprint(
-        ssh_formats.hash_public_key(ssh_formats.format_ssh_ca_public_key(key))
     )
 
 

@@ -51,6 +51,7 @@ from broker.cli.node.options import (
 from broker.cli.node.subprocesses import run_broker_subcommand
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.service.control import reject_accidental_user_node
+from broker.cli.ssh import guard
 from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import draw_qr
@@ -168,6 +169,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         _report_mesh_already_exists(ctx, membership)
         return Exit.OK
     check_not_enrolled(ctx.home)
+    guard.require_disabled(ctx)
     if not ctx.settings_file.exists():
         reject_container_id_as_node_name(node.requested_settings())
     kit = check_new_file_can_be_created(options["kit"], "kit") if options["kit"] else None

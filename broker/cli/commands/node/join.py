@@ -38,6 +38,7 @@ from broker.cli.node.subprocesses import (
 )
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
 from broker.cli.service.control import reject_accidental_user_node
+from broker.cli.ssh import guard
 from broker.cli.terminal.prompt import (
     STDIN,
     ask_yes_no,
@@ -134,6 +135,7 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
         check_result = _dry_run_join_against_new_ca(
             ctx, params, node.node_name or ctx.settings.node.name or host
         )
+        guard.require_same_mesh(ctx, lambda: check_result)
         if options["dry_run"]:
             return _report_join_result(ctx, check_result)
         if not _confirm_and_leave_current_mesh(ctx):
@@ -304,6 +306,8 @@ def _enroll_this_host(
                 ctx, options["totp_file"] or options["totp"], "TOTP code", "--totp-file"
             )
         )
+    check = params | {"dry_run": True}
+    guard.require_same_mesh(ctx, lambda: _run_enroll_subprocess(ctx, home, check, confirmed_pin))
     return _run_enroll_subprocess(ctx, home, params, confirmed_pin)
 
 

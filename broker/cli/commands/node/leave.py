@@ -26,6 +26,7 @@ from broker.cli.node.subprocesses import (
     stream_json_from_helper_process,
 )
 from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.ssh import guard
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import wall_clock_s
 from broker.errors import (
@@ -68,6 +69,7 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
                 "SSH is enabled, and other members would refuse this host's revoked certificate",
                 hint=f"first run: sudo {ctx.format_command('ssh disable')}",
             )
+        guard.require_disabled(ctx)
         question = f"Leave {membership.mesh_name} as {membership.host} and delete its private key?"
         if not ask_yes_no(ctx, question):
             ctx.screen.print_note("nothing was changed")

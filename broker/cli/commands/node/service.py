@@ -25,6 +25,7 @@ from broker.cli.service.polkit import list_rule_files
 from broker.cli.service.preflight import run_preflight_checks_and_build_unit
 from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
+from broker.cli.ssh import guard
 from broker.cli.ssh.conversion import convert_ssh
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.errors import ConflictError, MeshError
@@ -132,6 +133,8 @@ def uninstall(ctx: CLIContext, *, purge: bool, mesh: str, dry_run: bool) -> int:
             f"{unit.distro_package_unit_path} belongs to a package; remove the package instead",
             hint="apt remove certmesh",
         )
+    if purge or unit.installed is not None:
+        guard.require_disabled(ctx)
     steps = build_uninstall_steps(unit) if unit.installed is not None else []
     if purge and ctx.home.exists():
         check_home_has_no_unrelated_files(ctx.home)

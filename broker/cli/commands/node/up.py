@@ -40,6 +40,7 @@ from broker.cli.service.control import (
     stop_with_systemd,
 )
 from broker.cli.service.unit import SystemdUnit
+from broker.cli.ssh import guard
 from broker.clock import boottime_ms
 from broker.errors import ConflictError, DeadlineError, InternalError, MeshError
 from broker.runtime.duration import format_duration
@@ -95,6 +96,7 @@ def up(
     reject_dirs_other_users_could_create(ctx.paths)
     reject_read_only_directories(ctx.paths)
     back_up_settings(ctx.settings_file)
+    guard.warn_if_unmaintained(ctx)
     leave_timer_mode(ctx.paths)
     supervisor = Supervisor(ctx.paths)
     write_supervisord_conf(ctx.paths, ctx.settings)

@@ -1,0 +1,187 @@
+"""Decide what `certmesh ssh enable` would change, and for whom, without changing anything."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from broker.certfiles.ssh import parse_public_key
+from broker.cli.ssh import client, config, server
+from broker.errors import ConflictError, NotFoundError
+from broker.runtime import openssh, sshd, sshd_usage
+from broker.runtime.openssh import SSHSetup
+from broker.wire import ssh_formats
+from broker.wire.ssh import SSHTrustView
+from broker.wire.ssh_trust import SSHAuthority
+
+DEFAULT_PORT = 22
+NEW_KEYS_HINT = "create new host keys: rm /etc/ssh/ssh_host_*_key*; ssh-keygen -A"
+
+
+class Request(msgspec.Struct, frozen=True):
+    """What the user asked for, with the earlier options filled in."""
+
+    home: Path
+    mesh_id: str
+    allow: dict[str, tuple[str, ...]]
+    host_key: str
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """A change that has passed every check that can be made in advance.
+
+    Attributes:
+        sshd: None on a host with only a client.
+        consequences: Who would lose or gain access, beyond what the user asked for.
+        unloaded: Other people's changes to sshd's files, which the reload would apply too.
+        warnings: What will not work although the command succeeds.
+        client_problem: Why ssh will not use host certificates, if it will not.
+    """
+
+    setup: SSHSetup
+    sshd: server.Inspection | None
+    known_hosts_files: list[str]
+    consequences: list[str]
+    unloaded: list[Path]
+    warnings: list[str]
+    client_problem: str
+
+
+def make(request: Request, previous: SSHSetup | None, view: SSHTrustView) -> Plan:
+    """As root, inspect OpenSSH and plan the change.
+
+    Raises:
+        MeshError: The change cannot work, or would end logins that work now.
+    """
+    if not config.is_installed("ssh"):
+        raise NotFoundError("OpenSSH is not installed", hint="install openssh-server")
+    _require_same_mesh(request, previous, view)
+    found = _inspect_sshd(request, previous)
+    described = found.describe(server.choose_host_key(found, request.host_key)) if found else None
+    home, anchors = os.path.realpath(request.home), view.trust.anchors
+    setup = SSHSetup(home, "", described, request.allow, anchors, request.mesh_id)
+    known_hosts_files = client.list_known_hosts_files(config.read_client_options())
+    files = config.render_ssh_config_files(setup, known_hosts_files)
+    client_options = config.predict_client_options(files[openssh.CLIENT_DROP_IN] or "")
+    client.require_drop_in(client_options)
+    unloaded, warnings = list[Path](), list[str]()
+    if found is not None:
+        _check_server(found, setup, view)
+        server.require_drop_in(found.daemon, setup, files[openssh.SERVER_DROP_IN] or "")
+        unloaded = list_unloaded_files(found, previous)
+        warnings += server.iter_login_obstacles(found, setup)
+        warnings += (
+            f"another sshd (PID {other.pid}) is neither reloaded nor checked"
+            for other in sshd.iter_processes()
+            if other.pid != found.daemon.pid and other.arguments != found.daemon.arguments
+        )
+    consequences = [*_iter_host_consequences(setup, previous)]
+    consequences += _iter_user_consequences(setup, previous, view)
+    consequences += _iter_ca_changes(setup, previous)
+    problem = client.find_algorithm_problem(client_options)
+    return Plan(setup, found, known_hosts_files, consequences, unloaded, warnings, problem)
+
+
+def _require_same_mesh(request: Request, previous: SSHSetup | None, view: SSHTrustView) -> None:
+    """Refuse to switch meshes in one step, during which sshd would have the wrong list."""
+    authorities = view.trust.anchors.authorities
+    if previous is not None:
+        is_same = previous.belongs_to(request.mesh_id, (view.pin, *(a.pin for a in authorities)))
+    else:  # the record of the setup was lost
+        trusted = set(openssh.read_file(openssh.USER_CAS).decode(errors="replace").split())
+        keys = {ssh_formats.format_ssh_ca_public_key(a.user_ca).split()[1] for a in authorities}
+        is_same = not trusted or not trusted.isdisjoint(keys)
+    if not is_same:
+        raise ConflictError(
+            "this host still trusts the SSH CA of another mesh",
+            hint=f"first run: {openssh.DISABLE_HINT}",
+        )
+
+
+def _inspect_sshd(request: Request, previous: SSHSetup | None) -> server.Inspection | None:
+    if (daemon := server.find_daemon(previous)) is not None:
+        return server.inspect(daemon)
+    needs_sshd = request.allow or request.host_key not in {"", server.NO_HOST_KEY}
+    if not config.is_installed("sshd"):
+        if needs_sshd:
+            raise NotFoundError("sshd is not installed", hint="install openssh-server")
+    elif needs_sshd or not request.host_key:
+        raise ConflictError(
+            "sshd is not running, so a change could not be verified",
+            hint="start it, or configure only the client with --host-key none --allow none",
+        )
+    return None
+
+
+def _check_server(found: server.Inspection, setup: SSHSetup, view: SSHTrustView) -> None:
+    server.require_same_listeners(found)
+    if setup.server is not None and (file := setup.server.host_key):
+        key = parse_public_key(openssh.read_file(Path(file)).decode(errors="replace"), file)
+        if key.key_hash in view.trust.hosts.keys:
+            raise ConflictError(f"the SSH host key in {file} is revoked", hint=NEW_KEYS_HINT)
+        server.require_usable_host_key(found, file, key.line)
+        if str(openssh.HOST_CERTIFICATE) not in found.options.get("hostcertificate", ()):
+            server.require_no_other_host_certificate(found)
+    if setup.allow:
+        server.require_no_other_user_ca(found)
+        server.require_user_certificate_algorithms(found)
+
+
+def list_unloaded_files(found: server.Inspection, previous: SSHSetup | None) -> list[Path]:
+    """Return the configuration files, other than ours, that changed after sshd loaded them."""
+    known = previous.server if previous is not None and previous.server else found.describe()
+    changed = sshd_usage.list_unloaded_changes(known, found.daemon, found.files)
+    return [path for path in changed if path != openssh.SERVER_DROP_IN and path.is_file()]
+
+
+def _iter_host_consequences(setup: SSHSetup, previous: SSHSetup | None) -> Iterator[str]:
+    before, after = (bool(s and s.server and s.server.host_key) for s in (previous, setup))
+    if after and not before and setup.server is not None:
+        port = "" if setup.server.port == DEFAULT_PORT else f" --port {setup.server.port}"
+        yield (
+            "SSH clients written in Go, such as rclone, will reject this host until their "
+            f"known_hosts has the lines from `certmesh ssh export known-hosts{port}`; "
+            "--host-key none avoids that"
+        )
+    if before and not after:
+        yield "clients that know this host only by its certificate will ask about its key"
+    if previous is None:
+        yield (
+            "ssh on this host will report a changed key if it reaches a member under an alias "
+            "that has only an ECDSA or RSA key in known_hosts; give such an alias a HostName"
+        )
+
+
+def _iter_user_consequences(
+    setup: SSHSetup, previous: SSHSetup | None, view: SSHTrustView
+) -> Iterator[str]:
+    allowed = previous.allow if previous is not None else {}
+    for account, roles in allowed.items():
+        if lost := [role for role in roles if role not in setup.allow.get(account, ())]:
+            yield f"users with the role {' or '.join(lost)} will no longer log in as {account}"
+    if view.trust.users.keys and setup.allow and not allowed:
+        yield "keys that the mesh has revoked will stop working here, even in authorized_keys"
+    if view.trust.users.keys and allowed and not setup.allow:
+        yield "revoked keys that are in authorized_keys will work here again"
+
+
+def _iter_ca_changes(setup: SSHSetup, previous: SSHSetup | None) -> Iterator[str]:
+    """Yield the changes of CA keys. The node supplies them, and its user is not root."""
+    if previous is None or not previous.anchors.authorities:
+        return
+    before, after = set(previous.anchors.authorities), set(setup.anchors.authorities)
+    for added in after - before:
+        yield f"this host will trust a new CA ({_format_keys(added)}); check it on the primary"
+    for removed in before - after:
+        yield f"certificates of the former CA ({_format_keys(removed)}) will stop working here"
+
+
+def _format_keys(authority: SSHAuthority) -> str:
+    host, user = map(format_ca_fingerprint, (authority.host_ca, authority.user_ca))
+    return f"host CA {host}, user CA {user}"
+
+
+def format_ca_fingerprint(key: str) -> str:
+    line = ssh_formats.format_ssh_ca_public_key(key)
+    return ssh_formats.format_fingerprint(ssh_formats.hash_public_key(line))
