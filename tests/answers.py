@@ -214,7 +214,8 @@ ANSWERS: dict[str, Shape] = {
     "ssh-enable": (
         None,
         {"host_key": str, "allow": dict[str, list[str]]}
-        | dict.fromkeys(("files", "host_ca", "user_ca"), list[str])
+        | dict.fromkeys(("files", "host_ca", "user_ca", "consequences", "warnings"), list[str])
+        | {"endpoints": list[dict[str, str | int]]}
         | DRY,
     ),
     "ssh-disable": (None, {"changed": bool}),

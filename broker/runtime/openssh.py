@@ -17,7 +17,7 @@ from broker.runtime.files import write_atomic
 from broker.wire.base import Body
 from broker.wire.json_files import decode_json
 from broker.wire.ssh_formats import encode_krl
-from broker.wire.ssh_trust import SSHAnchors, SSHHostReport, SSHTrust
+from broker.wire.ssh_trust import SSHAnchors, SSHHostKeyProof, SSHHostReport, SSHTrust
 
 SSH_DIR = Path("/etc/ssh")
 SERVER_DROP_IN = SSH_DIR / "sshd_config.d/50-certmesh.conf"
@@ -57,6 +57,7 @@ class SSHServer(Body, frozen=True):
         arguments: The options on its command line that affect its configuration.
         change_times_ns: When each configuration file and directory had last changed at the time
             that root checked them and had sshd load them. The node may be unable to read them.
+        proofs: Signatures that root made with each host key. The node cannot read those keys.
     """
 
     host_key: str
@@ -66,6 +67,7 @@ class SSHServer(Body, frozen=True):
     pid_file: str
     arguments: tuple[str, ...] = ()
     change_times_ns: dict[str, int] = msgspec.field(default_factory=dict)
+    proofs: tuple[SSHHostKeyProof, ...] = ()
 
 
 class SSHSetup(Body, frozen=True):

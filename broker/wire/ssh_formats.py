@@ -16,8 +16,8 @@ SECTION_CERTIFICATES, SECTION_SHA256 = b"\x01", b"\x05"
 SERIAL_LIST, SERIAL_RANGE, KEY_IDS = b"\x20", b"\x21", b"\x23"
 
 SSH_PORT = 22
-SHORT_NAMES = "*,!*.*,!*:*"
-"""Matches names without a dot, except for IPv6 addresses."""
+SHORT_NAMES = "*,!*.*,!*:*,!localhost"
+"""Matches names without a dot, except for IPv6 addresses and a name that no certificate has."""
 NO_LETTERS = tuple(f"!*{letter}*" for letter in string.ascii_lowercase)
 """Keeps a pattern such as `10.*` from matching a DNS name such as 10.example.com."""
 

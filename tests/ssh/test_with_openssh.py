@@ -61,6 +61,7 @@ def test_ssh_verifies_hosts_by_every_name_and_address_even_after_host_key_replac
     for target in targets:
         net.assert_login("atlas", target)
     net.sh("atlas", f"echo {net['cedar'].address} cedar.example.com 10.example.com >>/etc/hosts")
+    assert "certmesh" not in net.sh("atlas", "ssh -G localhost | grep /etc/ssh")
     for target in ("cedar.example.com", "10.example.com"):
         assert "certmesh" not in net.sh("atlas", f"ssh -G {target} | grep /etc/ssh")
         assert "No ED25519 host key is known" in net.ssh("atlas", target).stderr
@@ -434,9 +435,11 @@ def test_purging_the_package_leaves_plain_keys_working(net: SSHLab) -> None:
 def test_ssh_rejects_a_revoked_host_even_if_its_plain_key_is_in_known_hosts(net: SSHLab) -> None:
     known = get_known_hosts_option(net, "cedar")
     plain = (known, "-oHostKeyAlgorithms=ssh-ed25519")
+    other_key = (known, "-oHostKeyAlgorithms=ecdsa-sha2-nistp256")
+    net["cedar"].certmesh("ssh", "enable")  # proves the keys that earlier tests have replaced
     net.assert_login("atlas", "cedar", "plain", *plain)
     net["atlas"].certmesh("member", "revoke", "cedar", "--yes")
     eventually(lambda: "revoked" in net.ssh("atlas", "cedar").stderr, READY_S)
-    for options in (plain, (known,)):
+    for options in (plain, other_key, (known,)):
         done = net.ssh("atlas", "cedar", "plain", *options)
         assert (done.returncode, "revoked" in done.stderr) == (255, True)

@@ -168,7 +168,7 @@ class SSHHostMaintainer:
             _read_text(openssh.HOST_CERTIFICATE),
         )
         try:
-            answer = self._request(SSHHostKeyBody(key.line))
+            answer = self._request(SSHHostKeyBody(key.line, proofs=server.proofs))
         except MeshError as error:
             if isinstance(error, ConflictError) or not _is_certificate_usable_during_ca_outage(
                 previous, key, view
@@ -186,7 +186,7 @@ class SSHHostMaintainer:
         if problem := self._deploy(server, answer.certificate, previous):
             return SSHHostReport("stale", problem[:DETAIL_LENGTH_MAX], issued.serial)
         if answer.needs_confirmation:
-            self._request(SSHHostKeyBody(key.line, issued.serial))
+            self._request(SSHHostKeyBody(key.line, issued.serial, server.proofs))
         return SSHHostReport("served", "", issued.serial)
 
     def _deploy(self, server: SSHServer, certificate: str, previous: str) -> str:

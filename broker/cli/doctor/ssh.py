@@ -4,6 +4,7 @@ Run with sudo, this also reads the files that the node may not.
 """
 
 from collections.abc import Iterator
+from pathlib import Path
 
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
@@ -70,6 +71,10 @@ def _check_server(setup: SSHSetup, recorded: SSHServer, *, is_root: bool) -> Ite
                 server.require_no_other_user_ca(found)
         except ConflictError as error:
             yield Finding(NAME, "warn", error.detail, error.hint)
+    key = " ".join(openssh.read_file(Path(recorded.host_key)).decode(errors="replace").split()[:2])
+    if key and all(proof.public_key != key for proof in recorded.proofs):
+        detail = f"revoking this member would leave the key in {recorded.host_key} valid"
+        yield Finding(NAME, "warn", detail, openssh.ENABLE_HINT)
     certificate = openssh.read_file(openssh.HOST_CERTIFICATE).decode(errors="replace")
     for endpoint in endpoints if recorded.host_key else ():
         if sshd.serves(endpoint, certificate):

@@ -11,13 +11,12 @@ from broker.cli.service.polkit import PolkitGrant
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT
 from broker.cli.ssh import install
-from broker.runtime import openssh
+from broker.runtime import openssh, sshd
 
 
 def convert_ssh(move: Move) -> Iterator[UndoableStep | Obstacle]:
     """Let the unit write the SSH files that the node keeps current, and reload sshd."""
-    setup = openssh.load_ssh_setup()
-    if setup is None or setup.home != os.path.realpath(move.ctx.home):
+    if (setup := openssh.load_ssh_setup_for_node(move.ctx.home)) is None:
         return
     previous = openssh.LIVE_DIR.stat().st_uid if openssh.LIVE_DIR.is_dir() else None
     if previous is not None:
@@ -29,7 +28,8 @@ def convert_ssh(move: Move) -> Iterator[UndoableStep | Obstacle]:
     drop_in = move.unit.drop_in_dir / "50-ssh.conf"
     yield build_set_unit_file_step(move.unit, drop_in, install.SANDBOX_DROP_IN)
     if setup.server is not None and setup.server.unit:
-        grant = PolkitGrant(ACCOUNT, "try-reload-or-restart", (setup.server.unit,))
+        daemon = sshd.find(setup.server.pid_file) or sshd.Daemon(0)
+        grant = PolkitGrant(ACCOUNT, daemon.reload_verb, (setup.server.unit,))
         yield build_grant_step(move.ctx, "ssh", install.POLKIT_RULE, grant)
 
 

@@ -58,7 +58,11 @@ def make(request: Request, previous: SSHSetup | None, view: SSHTrustView) -> Pla
         raise NotFoundError("OpenSSH is not installed", hint="install openssh-server")
     _require_same_mesh(request, previous, view)
     found = _inspect_sshd(request, previous)
-    described = found.describe(server.choose_host_key(found, request.host_key)) if found else None
+    described = None
+    if found is not None:
+        host_key = server.choose_host_key(found, request.host_key)
+        proofs = server.sign_proofs(found, view.proof_subject)
+        described = msgspec.structs.replace(found.describe(host_key), proofs=proofs)
     home, anchors = os.path.realpath(request.home), view.trust.anchors
     setup = SSHSetup(home, "", described, request.allow, anchors, request.mesh_id)
     known_hosts_files = client.list_known_hosts_files(config.read_client_options())

@@ -9,11 +9,13 @@ from pathlib import Path
 
 import msgspec
 
+from broker.certfiles.ssh_proof import sign_proof
 from broker.cli.ssh import config
 from broker.errors import ConflictError, InternalError, NotFoundError
 from broker.runtime import openssh, sshd, sshd_usage
 from broker.runtime.openssh import SSHServer, SSHSetup
 from broker.runtime.openssh_config import Config
+from broker.wire.ssh_trust import HOST_KEYS_MAX, SSHHostKeyProof
 
 NO_HOST_KEY = "none"
 TCP_LISTEN = "0A"
@@ -127,6 +129,13 @@ def choose_host_key(found: Inspection, host_key: str) -> str:
             hint=f"use --host-key {keys[0]}" if keys else "create host keys: ssh-keygen -A",
         )
     return chosen
+
+
+def sign_proofs(found: Inspection, subject: str) -> tuple[SSHHostKeyProof, ...]:
+    """Prove that this host has its keys, so that they are revoked if the member is."""
+    files = found.options.get("hostkey", ())
+    proofs = (sign_proof(openssh.read_file(Path(file)), subject) for file in files)
+    return tuple(filter(None, proofs))[:HOST_KEYS_MAX]
 
 
 def require_usable_host_key(found: Inspection, file: str, key: str) -> None:

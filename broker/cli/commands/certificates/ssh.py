@@ -63,7 +63,8 @@ def sign(
     answer = ctx.create_api_client().post("/v1/ssh/sign", wire.SSHUserCertificate, body)
     line, file = f"{answer.certificate} {label}", ""
     if key_file != "-":
-        file = str(expand_user_path(f"{key_file.removesuffix('.pub')}-cert.pub"))
+        stem = re.sub(r"(?i)(\.pub)?(\.txt)?$", "", key_file, count=1)
+        file = str(expand_user_path(f"{stem}-cert.pub"))
         hint = "copy the key to a writable directory and sign it again"
         _write_public_file(Path(file), f"{line}\n".encode(), hint)
     if ctx.json:
@@ -76,7 +77,10 @@ def sign(
     if answer.revoked:
         ctx.screen.print_note("revoked this key's earlier certificates, which had other roles")
     if file:
-        ctx.screen.print_note(f"keep {Path(file).name} next to the private key, where ssh finds it")
+        name = Path(file).name
+        ctx.screen.print_note(
+            f"ssh finds {name} if it is next to a private key named {name.removesuffix('-cert.pub')}"
+        )
     return Exit.OK
 
 
