@@ -15,7 +15,6 @@ from broker.wire import ssh_formats
 from broker.wire.ssh import SSHTrustView
 from broker.wire.ssh_trust import SSHAuthority
 
-DEFAULT_PORT = 22
 NEW_KEYS_HINT = "create new host keys: rm /etc/ssh/ssh_host_*_key*; ssh-keygen -A"
 
 
@@ -142,7 +141,7 @@ def list_unloaded_files(found: server.Inspection, previous: SSHSetup | None) -> 
 def _iter_host_consequences(setup: SSHSetup, previous: SSHSetup | None) -> Iterator[str]:
     before, after = (bool(s and s.server and s.server.host_key) for s in (previous, setup))
     if after and not before and setup.server is not None:
-        port = "" if setup.server.port == DEFAULT_PORT else f" --port {setup.server.port}"
+        port = "" if setup.server.port == ssh_formats.SSH_PORT else f" --port {setup.server.port}"
         yield (
             "SSH clients written in Go, such as rclone, will reject this host until their "
             f"known_hosts has the lines from `certmesh ssh export known-hosts{port}`; "

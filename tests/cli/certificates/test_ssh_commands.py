@@ -92,7 +92,7 @@ def test_export_adds_known_hosts_patterns_for_another_port(
     lines = certmesh("ssh", "export", "known-hosts", "--port", "2222", "--port", "22").out
     assert [line.split()[1] for line in lines.splitlines()] == [
         "home.arpa,*.home.arpa",
-        "*,!*.*,!*:*",
+        "*,!*.*,!*:*,!localhost",
         "[home.arpa]:2222,[*.home.arpa]:2222",
-        "[*]:2222,![*.*]:2222,![*:*]:2222",
+        "[*]:2222,![*.*]:2222,![*:*]:2222,![localhost]:2222",
     ]

@@ -79,7 +79,7 @@ def sign(
     if file:
         name = Path(file).name
         ctx.screen.print_note(
-            f"ssh finds {name} if it is next to a private key named {name.removesuffix('-cert.pub')}"
+            f"ssh finds {name} next to a private key named {name.removesuffix('-cert.pub')}"
         )
     return Exit.OK
 
