@@ -54,7 +54,7 @@ def reject_accidental_user_node(ctx: CLIContext, command: str) -> None:
         return
     if find_installed_systemd_unit(SYSTEM_HOME) and not find_installed_systemd_unit(ctx.home):
         raise ForbiddenError(
-            f"this host has a system service for certmesh, but without sudo this command would create "
+            f"this host has a system service, but without sudo this command would create "
             f"a second node in {ctx.home}; nothing was changed",
             hint=f"sudo certmesh {command}; for a node of your own, add --home {ctx.home}",
         )
