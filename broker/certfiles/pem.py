@@ -130,9 +130,10 @@ def split_concatenated_der(der: bytes) -> tuple[bytes, ...]:
 def decode_leniently(content: bytes) -> str:
     """Decode a file, falling back to Latin-1: text around PEM blocks may use any encoding."""
     try:
-        return decode_text(content)
+        text = decode_text(content)
     except EncodingError:
-        return content.decode("latin-1")
+        text = content.decode("latin-1")
+    return text.replace("\N{NO-BREAK SPACE}", " ")  # from web pages, even inside BEGIN lines
 
 
 def _parse_pem_section(section: str, name: str) -> PEMOrDERBlock:

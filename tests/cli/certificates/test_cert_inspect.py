@@ -103,6 +103,12 @@ def test_windows_encodings_give_the_same_result(inspect: Inspect, encoding: str)
     assert inspect(names, encoding, "\r\n") == inspect(names)
 
 
+def test_no_break_spaces_hide_no_block(parts: Path, certmesh: Certmesh) -> None:
+    pasted = (parts / "middle").read_text().replace(" ", "\N{NO-BREAK SPACE}")
+    result = certmesh("cert", "inspect", "-", "--json", typed=(parts / "leaf").read_text() + pasted)
+    assert [item["subject"] for item in result.body["items"]] == ["CN=leaf", "CN=middle"]
+
+
 def test_key_with_a_damaged_header_is_not_quoted(parts: Path, certmesh: Certmesh) -> None:
     key = (parts / "leaf.key").read_text()
     result = certmesh("cert", "inspect", "-", typed=key.replace("KEY-----\n", "KEY\n", 1))
