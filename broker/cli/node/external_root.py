@@ -1,6 +1,7 @@
 """Cross-signing by an existing root CA: load its files, or write a CSR for it to sign."""
 
 import os
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -93,6 +94,8 @@ def check_csr_file_can_be_created(file: str) -> Path | None:
 def write_cross_sign_csr(paths: Paths, file: Path, passphrase: str, root: str) -> tuple[str, str]:
     """Write the CSR and extensions file; return the OpenSSL signing command and its output path.
 
+    Both are quoted for a shell.
+
     Raises:
         BadPassphraseError: The passphrase does not decrypt the root key.
         NotFoundError: The root key is not on this node.
@@ -113,11 +116,11 @@ def write_cross_sign_csr(paths: Paths, file: Path, passphrase: str, root: str) -
     signed = file.with_suffix(".signed.pem")
     authority = root or "ROOT.pem"
     sign = (
-        f"openssl x509 -req -sha256 -days {CROSS_CERTIFICATE_DAYS} -in {file} -extfile "
-        f"{extensions_file}"
-        f" -CA {authority} -CAkey {guess_root_key_path(authority)} -CAcreateserial -out {signed}"
+        *("openssl", "x509", "-req", "-sha256", "-days", CROSS_CERTIFICATE_DAYS, "-in", file),
+        *("-extfile", extensions_file, "-CA", authority, "-CAkey", guess_root_key_path(authority)),
+        *("-CAcreateserial", "-out", signed),
     )
-    return sign, str(signed)
+    return shlex.join(map(str, sign)), shlex.quote(str(signed))
 
 
 def guess_root_key_path(root: str) -> str:

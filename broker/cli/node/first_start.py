@@ -27,11 +27,11 @@ def wait_until_node_belongs_to_mesh(ctx: CLIContext) -> bool:
     if _is_mesh_membership_complete(ctx):
         return True
     invite_file, join_due_ms = os.environ.get(INVITE_FILE_VARIABLE, ""), 0
-    ctx.screen.print_note(
-        f"waiting for a mesh in {ctx.home}; run {ctx.format_command('init NAME')} or "
-        f"{ctx.format_command('join INVITE')}"
-    )
     with StopSignal() as stop:  # PID 1 ignores every signal that it has no handler for
+        ctx.screen.print_note(
+            f"waiting for a mesh in {ctx.home}; run {ctx.format_command('init NAME')} or "
+            f"{ctx.format_command('join INVITE')}"
+        )
         while not _is_mesh_membership_complete(ctx):
             if invite_file and boottime_ms() >= join_due_ms:
                 if not _try_join_and_check_if_retryable(ctx, Path(invite_file)):

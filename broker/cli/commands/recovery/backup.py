@@ -181,6 +181,11 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
             "this backup is unsigned because the CA was locked when it was created",
             hint="if you trust its origin, add --unsigned",
         )
+    if options.node_name not in ("", info.host):
+        raise ConflictError(
+            f"this is a backup of {info.host}, so the restored node cannot be {options.node_name}",
+            hint="omit --node-name: a node that holds the CA key keeps its name",
+        )
     if args["dry_run"]:
         _print_backup_info(ctx, "backup-restore", info)
         return Exit.OK
