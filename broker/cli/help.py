@@ -19,7 +19,6 @@ ADVANCED: Mapping[str, str] = {
     "ca": "slot request install rollover destroy",
     "cert": "needs-renewal",
     "config": "path init schema",
-    "guest": "grant",
     "hook": "allow",
     "hook add": "--event --timeout --retries",
     "member": "reach",
@@ -30,7 +29,7 @@ ADVANCED: Mapping[str, str] = {
 EXAMPLES: Mapping[str, Sequence[str]] = {
     "": ("init home", "trust page --enable", "invite create web", "hook add --help"),
     "init": ("init home", "init home --domain lan --network 100.64.0.0/10"),
-    "invite create": ("invite create web", "invite create web --san wiki.home.arpa --ttl 1d"),
+    "invite create": ("invite create web", "invite create web --name wiki.home.arpa --lifetime 1d"),
     "join": ("join INVITE",),
     "trust install": ("trust install", "trust install --url http://192.168.1.10:7647 --pin HEX"),
     "trust page": ("trust page --enable",),
@@ -95,6 +94,8 @@ GUESSED_COMMANDS: Mapping[str, str] = {
     "sign": "use certmesh guest sign",
     "renew": "use certmesh cert renew",
     "revoke": "use certmesh cert revoke, member revoke or guest revoke",
+    "cert issue": "use certmesh cert add for a local service, or certmesh guest make for a device",
+    "cert sign": "use certmesh guest sign",
     "config get": "use certmesh config show",
     "guest renew": "run certmesh guest make or guest sign again with the same GUEST, which keeps "
     "its names; ACME clients and services renew automatically",

@@ -189,7 +189,7 @@ def _build_certificate_subject(
     if disallowed:
         raise NameNotAllowedError(
             "this credential does not allow " + ", ".join(repr(name) for name in disallowed[:8]),
-            hint=f"create an invite with --san NAME, or request only {', '.join(sans)}",
+            hint=f"create an invite with --name NAME, or request only {', '.join(sans)}",
         )
     return CertificateSubject(enrollment.core.random_bytes(16).hex(), request.host, sans)
 

@@ -98,6 +98,8 @@ def list_(ctx: CLIContext) -> None:
 @click.option("--timeout", type=DURATION, help="Kill the hook after this time (default: 30s).")
 @click.option(
     "--user",
+    "--run-as",
+    "user",
     default="",
     help="Run as this user (default: the node's user; if that is root, [node] "
     "hook_user, which defaults to nobody). A systemctl COMMAND does not need this.",

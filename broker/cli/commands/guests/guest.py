@@ -407,7 +407,9 @@ def _print_guest(ctx: CLIContext, view: GuestView, command: str) -> None:
 
 @guest.command()
 @click.argument("label", metavar="GUEST")
-@click.option("--add", multiple=True, metavar="NAME", help="Add this name. Repeatable.")
+@click.option(
+    "--add", "--name", "add", multiple=True, metavar="NAME", help="Add this name. Repeatable."
+)
 @below_option
 @click.option(
     "--remove", multiple=True, metavar="NAME", help="Remove this name or domain. Repeatable."

@@ -39,9 +39,20 @@ def invite() -> None:
 @invite.command()
 @click.argument("host", type=HOST)
 @click.option(
-    "--ttl", type=DURATION, help="How long the invite is valid (default: the node's setting)."
+    "--lifetime",
+    "--ttl",
+    "ttl",
+    type=DURATION,
+    help="How long the invite is valid (default: the node's setting).",
 )
-@click.option("--san", multiple=True, metavar="NAME", help="Allow this extra name. Repeatable.")
+@click.option(
+    "--name",
+    "--san",
+    "san",
+    multiple=True,
+    metavar="NAME",
+    help="Allow this extra name. Repeatable.",
+)
 @click.option(
     "--rejoin",
     is_flag=True,
@@ -64,7 +75,7 @@ def create(
     its membership.
     """
     if ttl is not None and not ttl.s:
-        raise click.BadParameter("must be greater than zero", param_hint="--ttl")
+        raise click.BadParameter("must be greater than zero", param_hint="--lifetime")
     params = CreateInviteBody(host=host, sans=san, ttl_s=ttl.s if ttl else 0, rejoin=rejoin)
     api = ctx.create_api_client()
     created = run_ignoring_already_done_error(

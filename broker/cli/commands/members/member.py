@@ -232,7 +232,12 @@ def rename(ctx: CLIContext, *, host: str, new_host: str, dry_run: bool) -> int:
 @member.command()
 @click.argument("host", type=HOST)
 @click.option(
-    "--add", multiple=True, metavar="NAME", help="Add a DNS name or IP address. Repeatable."
+    "--add",
+    "--name",
+    "add",
+    multiple=True,
+    metavar="NAME",
+    help="Add a DNS name or IP address. Repeatable.",
 )
 @click.option(
     "--remove", multiple=True, metavar="NAME", help="Remove a DNS name or IP address. Repeatable."

@@ -37,7 +37,11 @@ def token() -> None:
     help="Scope to grant; admin includes all others. Repeatable.",
 )
 @click.option(
-    "--ttl", type=DURATION, help="How long the token is valid (default: 30d, maximum: 366d)."
+    "--lifetime",
+    "--ttl",
+    "ttl",
+    type=DURATION,
+    help="How long the token is valid (default: 30d, maximum: 366d).",
 )
 @pass_session
 def create(ctx: CLIContext, *, name: str, scopes: tuple[Scope, ...], ttl: Duration | None) -> None:
