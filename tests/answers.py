@@ -172,6 +172,8 @@ ANSWERS: dict[str, Shape] = {
     "ca-unlock": AUTHORITY,
     "ca-lock": AUTHORITY,
     "ca-renew": AUTHORITY,
+    "ca-request": (None, {"file": str, "next": list[str]}),
+    "ca-install": (authority.CAInfoView, {}),
     "ca-reissue": (authority.CAInfoView, {"reissued": bool}),
     "ca-slot-list": (None, {"state": str, "slots": list[authority.KeySlotView]}),
     "ca-slot-add": (slot.KeySlotChangeReply, {}),
@@ -241,6 +243,7 @@ ANSWERS: dict[str, Shape] = {
         console_api.DrillReport,
         STEPS | {"heir": str | None, "takeover_s": float | None},
     ),
+    "acme-show": (acme.ACMEEndpointsView, {"directory": str, "records": dict[str, list[str]]}),
     "acme-enable": (None, {"listen": str, "changed": bool, "serving": bool}),
     "acme-disable": (None, {"listen": str, "changed": bool, "serving": bool}),
     "trust-page": (
