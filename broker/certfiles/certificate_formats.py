@@ -1,9 +1,7 @@
 """Key generation and certificate file formats (PEM, DER, PKCS #7, PKCS #12) for guests."""
 
 import secrets
-from typing import Literal
 
-import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.serialization import (
@@ -19,26 +17,16 @@ from cryptography.hazmat.primitives.serialization import (
 from broker.certfiles.csr_fields import read_csr_fields
 from broker.certfiles.key_types import PrivateKey as PrivateKey  # noqa: PLC0414 (re-exported)
 from broker.certfiles.key_types import generate_key as generate_key  # noqa: PLC0414 (re-exported)
+from broker.certfiles.output_file import OutputFile, OutputFormat
 from broker.certfiles.pem import split_concatenated_der
-from broker.wire.base import RedactedRepr
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import KeyType as KeyType  # noqa: PLC0414 (re-exported)
-
-OutputFormat = Literal["pem", "der", "p7b", "split", "p12"]
 
 PASSWORD_LENGTH = 20
 PASSWORD_ALPHABET = "abcdefghijkmnpqrstuvwxyz23456789"
 """Omits look-alike characters, for typing on phones. Twenty characters give 100 random bits."""
 KDF_ROUNDS = 50_000
 """Kept low so that slow devices open the file quickly. The default password is long and random."""
-
-
-class OutputFile(RedactedRepr, msgspec.Struct, frozen=True):
-    """A file to write. `suffix` is appended to the output name that the user chose."""
-
-    suffix: str
-    content: bytes
-    is_secret: bool
 
 
 def build_csr(key: PrivateKey, label: str) -> bytes:

@@ -1,17 +1,17 @@
 """Inspect the certificate that a port serves and the certificate versions on disk."""
 
 import re
-import ssl
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
-from cryptography import x509
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.errors import MalformedMessageError, PeerUnreachableError
 from broker.runtime.probe_target import TLSProbeTarget
-from broker.runtime.tls_probe import fetch_certificate_chain
 from broker.wire.json_files import decode_json
+
+if TYPE_CHECKING:
+    from cryptography.x509 import Certificate
 
 _VERSION = re.compile(r"v([0-9]{4,})")
 
@@ -35,7 +35,7 @@ class LeafSummary(msgspec.Struct, frozen=True):
         return self.not_after - int(effective_lifetime_s * (1 - fraction))
 
 
-def summarize_certificate(certificate: x509.Certificate) -> LeafSummary:
+def summarize_certificate(certificate: "Certificate") -> LeafSummary:
     return LeafSummary(
         serial=f"{certificate.serial_number:x}",
         not_before=int(certificate.not_valid_before_utc.timestamp()),
@@ -51,6 +51,10 @@ def read_leaf_summary(path: Path) -> LeafSummary:
         FileNotFoundError: The file does not exist.
         MalformedMessageError: The file contains no valid certificate.
     """
+    from cryptography import x509  # noqa: PLC0415 (slow import)
+
+    from broker.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
+
     try:
         return summarize_certificate(x509.load_pem_x509_certificate(path.read_bytes()))
     except PARSE_ERRORS as error:
@@ -74,6 +78,10 @@ def fetch_leaf_from_probe_target(
     target: TLSProbeTarget, server_name: str, timeout_s: float
 ) -> LeafSummary:
     """Fetch the certificate that a `[renewal] probe` target presents, without verifying it."""
+    import ssl  # noqa: PLC0415 (slow import)
+
+    from broker.runtime.tls_probe import fetch_certificate_chain  # noqa: PLC0415 (slow import)
+
     endpoint = f"{target.host}:{target.port}"
     try:
         der = fetch_certificate_chain(target, server_name, timeout_s)[0]
@@ -95,6 +103,10 @@ def parse_peer_leaf(der: bytes, endpoint: str) -> LeafSummary:
     Raises:
         PeerUnreachableError: The certificate cannot be parsed.
     """
+    from cryptography import x509  # noqa: PLC0415 (slow import)
+
+    from broker.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
+
     try:
         return summarize_certificate(x509.load_der_x509_certificate(der))
     except PARSE_ERRORS:
@@ -103,7 +115,11 @@ def parse_peer_leaf(der: bytes, endpoint: str) -> LeafSummary:
         ) from None
 
 
-def _get_subject_alt_names(certificate: x509.Certificate) -> tuple[str, ...]:
+def _get_subject_alt_names(certificate: "Certificate") -> tuple[str, ...]:
+    from cryptography import x509  # noqa: PLC0415 (slow import)
+
+    from broker.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
+
     try:
         sans = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except PARSE_ERRORS:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.certfiles.certificate_formats import OutputFile
+from broker.certfiles.output_file import OutputFile
 from broker.cli.commands.guests.output import (
     read_input_file,
     resolve_output_paths,

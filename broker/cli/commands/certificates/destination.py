@@ -9,10 +9,8 @@ from functools import partial
 from pathlib import Path
 
 import click
-from cryptography import x509
 from msgspec.structs import replace
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.system_tools import run_system_command
@@ -26,8 +24,6 @@ from broker.deploy.service import ServiceCertificateConfig
 from broker.errors import ConflictError, ForbiddenError, NotFoundError, StorageError
 from broker.runtime.service_files import UNCHANGED_ID, resolve_owner_to_uid_and_gid
 from broker.runtime.unsafe_dirs import read_file_in_untrusted_directory
-
-_READ_ERRORS: tuple[type[Exception], ...] = (OSError, *PARSE_ERRORS)
 
 
 def plan(
@@ -266,11 +262,16 @@ def _directory_has_service_certificate(
     place: Path, common_names: Collection[str], host_pem: bytes
 ) -> bool:
     """Return whether the directory has this service's certificate, as after `cert remove`."""
+    from cryptography import x509  # noqa: PLC0415 (slow import)
+
+    from broker.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
+
+    errors: tuple[type[Exception], ...] = (OSError, *PARSE_ERRORS)
     try:
         pem = read_file_in_untrusted_directory(place, "fullchain.pem")
         leaf = x509.load_pem_x509_certificate(pem)
         own = x509.load_pem_x509_certificate(host_pem)
-    except _READ_ERRORS:
+    except errors:
         return False
     names = [name.value for name in leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
     is_ours = len(names) == 1 and names[0] in common_names

@@ -4,10 +4,8 @@ import re
 from urllib.parse import urlencode
 
 import click
-from cryptography import x509
 from msgspec.structs import replace
 
-from broker.certfiles.loader import load_pki_file
 from broker.cli.commands.certificates.service_certs import print_service_certificates
 from broker.cli.commands.guests.output import (
     CRL_NOTE,
@@ -142,6 +140,10 @@ def _read_serial_or_certificate_file(target: str) -> tuple[str, bytes]:
     """Return the serial number, and the certificate if `target` names a file."""
     if match := _SERIAL.fullmatch(target.strip().lower()):
         return match[1].replace(":", "").lstrip("0") or "0", b""
+    from cryptography import x509  # noqa: PLC0415 (slow import)
+
+    from broker.certfiles.loader import load_pki_file  # noqa: PLC0415 (slow import)
+
     der = load_pki_file(read_input_file(target), target).get_leaf_certificate()
     return f"{abs(x509.load_der_x509_certificate(der).serial_number):x}"[:128], der
 

@@ -7,9 +7,7 @@ from typing import get_args
 import click
 from msgspec.structs import replace
 
-from broker.certfiles import certificate_formats
-from broker.certfiles.certificate_formats import get_csr_names as names_in
-from broker.certfiles.loader import load_pki_file
+from broker.certfiles.output_file import OutputFormat
 from broker.cli.api.client import quote_path_segment
 from broker.cli.commands.guests.invite import invite
 from broker.cli.commands.guests.output import (
@@ -50,13 +48,12 @@ from broker.wire.guests import (
     GuestUse,
     GuestView,
     IssueGuestCertificateBody,
+    KeyType,
 )
 
-OUTPUT_FORMATS: tuple[certificate_formats.OutputFormat, ...] = get_args(
-    certificate_formats.OutputFormat
-)
+OUTPUT_FORMATS: tuple[OutputFormat, ...] = get_args(OutputFormat)
 SIGN_FORMATS = tuple(form for form in OUTPUT_FORMATS if form != "p12")
-KEY_TYPES: tuple[certificate_formats.KeyType, ...] = get_args(certificate_formats.KeyType)
+KEY_TYPES: tuple[KeyType, ...] = get_args(KeyType)
 JAVA_PASSWORD_WARNING = (
     "Java cannot open a PKCS #12 file whose password has non-ASCII characters, and reports a wrong "
     "password; for Java, use an ASCII password"
@@ -117,7 +114,7 @@ def sign(  # noqa: PLR0913 (one parameter per option)
     names: tuple[str, ...],
     use: GuestUse | None,
     lifetime: Duration | None,
-    form: certificate_formats.OutputFormat | None,
+    form: OutputFormat | None,
     short_chain: bool,
     probes: tuple[str, ...],
     output: str,
@@ -127,9 +124,12 @@ def sign(  # noqa: PLR0913 (one parameter per option)
     The certificate contains the names given with --name. Names in the CSR are only compared with
     them. A GUEST that already has a certificate keeps its names.
     """
+    from broker.certfiles import certificate_formats  # noqa: PLC0415 (slow import)
+    from broker.certfiles.loader import load_pki_file  # noqa: PLC0415 (slow import)
+
     form, paths = choose_output_files(form, output, label, has_key=False)
     request = load_pki_file(read_input_file(csr), csr).request()
-    csr_names = names_in(request)
+    csr_names = certificate_formats.get_csr_names(request)
     params = IssueGuestCertificateBody(request, names, use, lifetime.s if lifetime else 0)
     result = _request_certificate(ctx, label, params, csr_names)
     issued = replace(result.issued, cross=b"") if short_chain else result.issued
@@ -194,8 +194,8 @@ def make(  # noqa: PLR0913 (one parameter per option)
     label: str,
     names: tuple[str, ...],
     use: GuestUse | None,
-    kind: certificate_formats.KeyType | None,
-    form: certificate_formats.OutputFormat | None,
+    kind: KeyType | None,
+    form: OutputFormat | None,
     modern: bool,
     password_file: str | None,
     lifetime: Duration | None,
@@ -208,6 +208,8 @@ def make(  # noqa: PLR0913 (one parameter per option)
     Use this for devices that cannot create a CSR. The private key is stored only in the output
     file.
     """
+    from broker.certfiles import certificate_formats  # noqa: PLC0415 (slow import)
+
     form, paths = choose_output_files(form, output, label, has_key=True)
     if form != "p12" and (modern or password_file):
         raise click.UsageError("--modern and --password-file require --format p12")
@@ -278,6 +280,8 @@ def _print_issued_certificate(
     requested_s = lifetime.s if lifetime else result.guest.lifetime_s
     missing_s = requested_s - (result.issued.not_after - result.issued.not_before)
     if missing_s > LIFETIME_SHORTFALL_NOTICE_S:
+        from broker.certfiles import certificate_formats  # noqa: PLC0415 (slow import)
+
         reason = certificate_formats.explain_short_lifetime(result.issued)
         ctx.screen.print_note(
             f"the validity is {format_duration_floor(missing_s)} shorter than requested "

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from broker.certfiles.certificate_formats import OutputFile
+from broker.certfiles.output_file import OutputFile
 from broker.cli.api.client import quote_path_segment
 from broker.cli.commands.guests.output import (
     below_option,

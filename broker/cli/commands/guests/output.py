@@ -6,8 +6,7 @@ from pathlib import Path
 
 import click
 
-from broker.certfiles.certificate_formats import OutputFile, OutputFormat
-from broker.certfiles.loader import FILE_BYTES_MAX
+from broker.certfiles.output_file import OutputFile, OutputFormat
 from broker.cli.file_extensions import FORMATS, get_extension, require_format_fits
 from broker.cli.user_files import (
     expand_user_path,
@@ -134,6 +133,8 @@ def write_certificate_output_files(paths: Sequence[Path], files: Sequence[Output
 
 def read_input_file(source: str) -> bytes:
     """Read a user-supplied file, stopping one byte past the size limit."""
+    from broker.certfiles.loader import FILE_BYTES_MAX  # noqa: PLC0415 (slow import)
+
     try:
         with open_file_as_invoking_user(expand_user_path(source)) as file:
             return file.read(FILE_BYTES_MAX + 1)
