@@ -23,6 +23,7 @@ from broker.wire.enrollment import (
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, Membership
 from tests.stub_broker import StubBroker
+from tests.support import eventually
 from tests.workers.fake_node import FakeNode, RecordedRequest
 from tests.workers.small_ca import SmallCA, certificate_der_to_pem
 from tests.workers.worker_loop_helpers import (
@@ -39,6 +40,7 @@ from workers.roster_sync.crl import (
     RETRY_DELAY_MS,
     CRLSyncTask,
     crl_needs_refresh,
+    write_ca_and_crl_pem_files,
 )
 from workers.roster_sync.peer_calls import PeerCaller, PeerCallError
 from workers.shared.certificates.pem import encode_crl_pem
@@ -326,3 +328,13 @@ def test_revoked_error_from_a_peer_triggers_an_immediate_crl_fetch(
     task.run(worker_context)
     assert len(stub_broker.received_requests(InstallCRL)) == before + 1
     assert not caller.rejected_as_revoked
+
+
+def test_unchanged_trust_files_cause_no_disk_write(ca: SmallCA, paths: Paths) -> None:
+    """The check runs every minute, and even a chmod that changes nothing rewrites an inode."""
+    write_ca_and_crl_pem_files(paths.trust, make_trust_reply(ca))
+    written_ns = paths.trust.stat().st_ctime_ns
+    clock = paths.home / "clock"
+    eventually(lambda: clock.write_text("x") and clock.stat().st_mtime_ns > written_ns)
+    assert not write_ca_and_crl_pem_files(paths.trust, make_trust_reply(ca))
+    assert paths.trust.stat().st_ctime_ns == written_ns

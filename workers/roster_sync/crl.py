@@ -249,7 +249,6 @@ def write_ca_and_crl_pem_files(
     """
     if not trust.issuing:
         return False
-    remove_stale_temp_files(ensure_private_directory(directory))
     chain = encode_certificate_pem(trust.issuing) + encode_certificate_pem(trust.root)
     _write_if_changed(directory / CA_FILE, chain + "".join(other_roots))
     if not trust.crl:
@@ -267,6 +266,8 @@ def _write_if_changed(path: Path, text: str) -> bool:
             return False
     except FileNotFoundError:
         pass
+    # Not on every check: setting the mode rewrites the inode even if it stays the same.
+    remove_stale_temp_files(ensure_private_directory(path.parent))
     write_atomic(path, content)
     return True
 
