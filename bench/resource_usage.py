@@ -88,10 +88,12 @@ def measure_node_resource_usage() -> list[BenchmarkResult]:
 def measure_usage_after_renewals_and_handover() -> list[BenchmarkResult]:
     """Check that the figures last: renew for a day, make the member a standby, and hand over.
 
-    The pair is then watched for one whole interval between the saves of last-seen times.
+    The pair is then watched for one whole interval between the saves of last-seen times. Backups
+    are off, because the day's one backup would be extrapolated as one in every interval.
     """
     samples: Samples = {}
-    with running_primary_and_member('renewal.attempt_every="0s"') as (atlas, birch):
+    settings = ('renewal.attempt_every="0s"', 'backup.every="0s"')
+    with running_primary_and_member(*settings) as (atlas, birch):
         first, second = atlas.read_supervisord_pid(), birch.read_supervisord_pid()
         _renew_for_a_day(atlas, birch)
         threading.Event().wait(WARM_UP_S)
@@ -106,7 +108,7 @@ def measure_usage_after_renewals_and_handover() -> list[BenchmarkResult]:
             for role, pid in (("node", second), ("standby", first))
             for name, read, factor, unit, note in (
                 ("cpu_percent", live_processes_cpu_time_s, 100, "%", "share of one core"),
-                ("written_mb", read_disk_writes_mb, DAY_S, "MB", "per day, with the saves"),
+                ("written_mb", read_disk_writes_mb, DAY_S, "MB", "per day, without the backup"),
             )
         ]
         _sample_counters(samples, counters, RESAVE_INTERVAL_MS / 1000)
