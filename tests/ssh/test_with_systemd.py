@@ -211,7 +211,7 @@ def test_node_claims_only_what_it_knows_and_never_loads_an_unfinished_edit(
     host.add_user("bob")
     assert host.list_doctor_states() == {"ok"}
 
-    host.sh(f"printf 'Match User deploy\\nRevokedKeys none\\n' >>{private}")
+    host.sh(f"printf 'Match User deploy\\nRevokedKeys /dev/null\\n' >>{private}")
     host.reload_sshd()
     assert private in host.wait_for_report(uses_user_krl="unknown")["detail"]
     assert "fail" in host.list_doctor_states()  # root can read the file
@@ -234,7 +234,7 @@ def test_options_on_the_command_line_of_sshd_are_seen_from_the_sandbox_and_purge
 ) -> None:
     host = Host(machine, "bookworm", "service")
     host.enable("--allow", "deploy=admins")
-    host.sh(f"echo 'SSHD_OPTS=-p {PORT} -o RevokedKeys=none' >/etc/default/ssh")
+    host.sh(f"echo 'SSHD_OPTS=-p {PORT} -o RevokedKeys=/dev/null' >/etc/default/ssh")
     host.sh("systemctl restart ssh")
     assert "command line" in host.wait_for_report(uses_user_krl="no")["detail"]
     host.certmesh("ca", "destroy", "--mesh", "home", "--yes", status=9)

@@ -149,7 +149,7 @@ class LocalRenewalRunner(msgspec.Struct):
 
     def _request_ssh_certificate(self, body: SSHHostKeyBody) -> SSHHostCertificate:
         if self.ctx.node().role == "primary":
-            request = CertifySSHHost(body.public_key, body.served_serial)
+            request = CertifySSHHost(body.public_key, body.served_serial, proofs=body.proofs)
             return self.ctx.ask(request, SSHHostCertificate)
         primary = self._get_primary_endpoint()
         try:

@@ -12,11 +12,13 @@ from broker.wire.ssh import (
     SSHCertificatesView,
     SSHRevocationAnswer,
     SSHTrustView,
+    SSHUserCertificate,
 )
 from broker.wire.ssh_formats import encode_krl
 from broker.wire.ssh_trust import SSHAnchors, SSHAuthority, SSHHostReport, SSHRevocations, SSHTrust
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole
+from tests.ssh.helpers import make_ssh_public_key
 
 
 def test_list_omits_revoked_certificate_of_a_key_that_was_certified_again(
@@ -31,6 +33,17 @@ def test_list_omits_revoked_certificate_of_a_key_that_was_certified_again(
     rows = [line.split() for line in certmesh("ssh", "list").out.splitlines()[1:]]
     assert [(row[2], row[-1]) for row in rows] == [("served", "SHA256:a"), ("revoked", "SHA256:b")]
     assert len(certmesh("ssh", "list", "--json").body["certificates"]) == 3
+
+
+@pytest.mark.parametrize("name", ["key.pub", "key.txt", "key.PUB", "key.pub.txt"])
+def test_sign_names_the_certificate_after_the_private_key(
+    console: FakeConsole, certmesh: Certmesh, tmp_path: Path, name: str
+) -> None:
+    entry = SSHCertificateEntry("user", "ann", "SHA256:a", "01", ("ci",), UnixSeconds(1), "active")
+    console.answer("POST", "/v1/ssh/sign", SSHUserCertificate("certificate", entry))
+    (tmp_path / name).write_text(make_ssh_public_key())
+    certmesh("ssh", "sign", "ann", str(tmp_path / name), "--role", "ci")
+    assert (tmp_path / "key-cert.pub").read_text() == "certificate ann\n"
 
 
 def test_ssh_revoke_prints_the_key_fingerprint_and_its_user_label(
