@@ -22,16 +22,17 @@ COMMAND = (sys.executable, "-P", "-c", "from broker.cli.__main__ import main; ma
 def measure_command_cost() -> list[BenchmarkResult]:
     """Measure tab completion against `--help`, and a long `status` against an earlier release."""
     results = []
-    for name, line in (("command", "certmesh st"), ("subcommand", "certmesh cert l")):
+    for name, line in (("command", "st"), ("subcommand", "cert l")):
         request = {
             "_CERTMESH_COMPLETE": "bash_complete",
-            "COMP_WORDS": line,
-            "COMP_CWORD": str(line.count(" ")),
+            "COMP_WORDS": f"certmesh {line}",
+            "COMP_CWORD": str(len(line.split())),
         }
         ratios = [
             _measure_cpu_ms((), request) / _measure_cpu_ms(("--help",), {}) for _ in range(ROUNDS)
         ]
-        results.append(_summarize(f"complete_{name}_vs_help", ratios, 1.5, f"`{line}`, CPU time"))
+        note = f"completing `{line}`, CPU time"
+        results.append(_summarize(f"complete_{name}_vs_help", ratios, 1.5, note))
     return [*results, *_measure_long_status()]
 
 
