@@ -155,3 +155,11 @@ def test_cert_path_prints_paths_through_live_symlink(
     assert certmesh("cert", "path").out == f"{live}\n"
     assert certmesh("cert", "path", "fullchain").out == f"{live}/fullchain.pem\n"
     assert certmesh("cert", "path", "--json").body["files"]["key"] == f"{live}/key.pem"
+
+
+def test_needs_renewal_checks_a_file_on_a_host_without_a_node(
+    paths: Paths, tmp_path: Path, certmesh: Certmesh
+) -> None:
+    paths.settings.unlink()
+    file = write_key_and_certificate(tmp_path / "p", serial=1, from_days=-25, to_days=5)
+    assert certmesh("cert", "needs-renewal", str(file)).status == 0

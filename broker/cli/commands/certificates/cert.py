@@ -38,6 +38,7 @@ from broker.errors import (
 from broker.runtime.duration import Duration, format_due_in, format_time_left
 from broker.runtime.exit_codes import Exit
 from broker.runtime.formatting import format_rfc3339, short_serial
+from broker.runtime.settings import Settings
 from broker.wire.base import Ack
 from broker.wire.console_api import CertificateView
 from broker.wire.json_files import decode_json
@@ -356,7 +357,8 @@ def needs_renewal(ctx: CLIContext, *, file: Path | None, expires_in: Duration | 
 
 
 def _compute_renewal_due_time(ctx: CLIContext, leaf: LeafSummary) -> int:
-    policy = ctx.settings.policy
+    """Apply this node's policy, or the default one on a host without a node."""
+    policy = (ctx.settings if ctx.settings_file.exists() else Settings()).policy
     return leaf.compute_renewal_time(policy.renew_at, policy.leaf_lifetime.s)
 
 
