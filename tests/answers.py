@@ -193,7 +193,10 @@ ANSWERS: dict[str, Shape] = {
     "guest-grant": GUEST,
     "guest-probe": GUEST,
     "guest-revoke": (None, dict.fromkeys(("guest", "serial", "account", "state"), str)),
-    "cert-add": (None, {"service": str, "not_after": UnixSeconds, "files": str}),
+    "cert-add": (
+        None,
+        {"service": str, "not_after": UnixSeconds, "files": str, "served": str, "setup": str},
+    ),
     "cert-remove": (None, {"service": str, "state": str}),
     "cert-list": (None, {"services": list[SERVICE_CERTIFICATE]}),  # type: ignore[valid-type]  # created by defstruct
     "cert-list-all": (None, {"certificates": list[inventory.CertificateListEntry]}),
@@ -211,7 +214,8 @@ ANSWERS: dict[str, Shape] = {
     "cert-needs-renewal": (None, {"state": str, "needs": bool}),
     "cert-renew": (
         None,
-        {"host": str, "before": str, "after": str, "renewed": bool, "dry_run": bool},
+        {"host": str, "before": str, "after": str, "renewed": bool, "dry_run": bool}
+        | {"service": make_optional_field_type(str)},
     ),
     "ssh-enable": (
         None,

@@ -46,6 +46,8 @@ def create_directory(destination: Destination) -> None:
             flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
             descriptor = os.open(path.name, flags, dir_fd=parent_fd)
             try:
+                if os.geteuid() == 0:
+                    os.fchown(descriptor, 0, 0)  # the command runs with the node's group
                 if path == directory:
                     mode = 0o750 if destination.group_readable else 0o700
                     _set_owner_and_mode(descriptor, destination, mode)

@@ -36,6 +36,7 @@ from workers.renewal.hookset import HookSet, build_hook_environment
 from workers.renewal.logic import (
     DETAIL_LENGTH_MAX,
     DeploymentRecord,
+    FailedStep,
     HookEvent,
     ProbeResult,
     can_roll_back_to,
@@ -450,8 +451,9 @@ class CertificateDeployer(msgspec.Struct):
             self._deployment_record_path.unlink(missing_ok=True)
             raise
         known = set(map(describe_hook_failure, earlier_failures))
+        what = next((run.step for run in failures if isinstance(run, FailedStep)), "hook")
         messages = dict.fromkeys(
-            "the hook also fails with the previous certificate"
+            f"the {what} also fails with the previous certificate"
             if text in known
             else f"after the rollback, {text}"
             for text in map(describe_hook_failure, failures)

@@ -16,13 +16,14 @@ from broker.cli.node.supervisor import Supervisor
 from broker.cli.node.system_tools import run_system_command
 from broker.cli.node.timer import DEFAULT_INTERVAL_S, record_timer_run_and_interval
 from broker.cli.options import DURATION, CommandGroup, pass_session
-from broker.cli.service import conversion
+from broker.cli.service import conversion, root_helper
 from broker.cli.service.control import find_installed_systemd_unit, get_systemd_unit_state
 from broker.cli.service.crontab import format_crontab_line
 from broker.cli.service.hook_problems import find_missing_program
 from broker.cli.service.install import build_install_steps, build_uninstall_steps
 from broker.cli.service.polkit import list_rule_files
 from broker.cli.service.preflight import run_preflight_checks_and_build_unit
+from broker.cli.service.service_conversion import convert_services
 from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
 from broker.cli.ssh import guard
@@ -35,7 +36,7 @@ from broker.runtime.files import ensure_private_directory
 from broker.runtime.paths import resolve_node_paths
 from broker.runtime.settings import Settings
 
-CONVERTERS = (conversion.convert_hooks, convert_ssh)
+CONVERTERS = (conversion.convert_hooks, convert_services, convert_ssh)
 LINGER_HINT = (
     "the service runs only while you are logged in; to start it at boot: loginctl enable-linger"
 )
@@ -69,7 +70,8 @@ def install(
     Also starts the node if it is already set up. If a step fails, all earlier steps are undone.
 
     A node that ran as root is converted to run as the user certmesh: its systemctl hooks get a
-    polkit rule. If anything would stop working, this command lists it and changes nothing.
+    polkit rule, and a root helper takes over the copies of its service certificates. If anything
+    would stop working, this command lists it and changes nothing.
 
     With --timer, no process runs between runs of `certmesh sync`, and revocations reach this host
     at its next run. Without systemd, this prints a crontab line.
@@ -140,6 +142,8 @@ def uninstall(ctx: CLIContext, *, purge: bool, mesh: str, dry_run: bool) -> int:
         check_home_has_no_unrelated_files(ctx.home)
         rules = list_rule_files(unit.home) if unit.system else []
         steps += [UndoableStep(f"remove {rule}", rule.unlink) for rule in rules]
+        if unit.system and (helper := root_helper.find(ctx.home)):
+            steps.append(UndoableStep(f"remove {helper.name}.socket", helper.uninstall))
         steps.append(UndoableStep(f"remove {ctx.home}", lambda: _purge_node_directories(ctx)))
         if not dry_run and not _confirm_purge(ctx, mesh):
             ctx.screen.print_note("nothing was changed")
