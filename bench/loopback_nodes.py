@@ -11,7 +11,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -155,13 +155,16 @@ def primary_with_one_member_at_a_time() -> Iterator[tuple[BenchNode, Iterator[Be
 
 
 @contextlib.contextmanager
-def running_primary_and_member(*settings: str) -> Iterator[list[BenchNode]]:
+def running_primary_and_member(
+    *settings: str, members: Sequence[str] = ("birch",)
+) -> Iterator[list[BenchNode]]:
     """Run a primary and a member with default settings, except that they stay on loopback."""
     options = _build_setup_cli_options(("discovery.mdns=false", 'listen.metrics=""', *settings))
-    with _create_temporary_nodes("atlas", "birch") as (atlas, birch):
+    with _create_temporary_nodes("atlas", *members) as (atlas, *others):
         _create_mesh_and_start_node(atlas, options)
-        _join_and_start_node(atlas, birch, options)
-        yield [atlas, birch]
+        for node in others:
+            _join_and_start_node(atlas, node, options)
+        yield [atlas, *others]
 
 
 @contextlib.contextmanager

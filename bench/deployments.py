@@ -1,0 +1,74 @@
+"""Benchmark what ten probed service certificates add to the cost of an idle member."""
+
+import contextlib
+import socket
+import ssl
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+from bench.loopback_nodes import BenchNode, running_primary_and_member
+from bench.process_usage import (
+    live_processes_cpu_time_s,
+    read_disk_writes_mb,
+    read_process_tree_pss_mb,
+)
+from bench.report import BenchmarkResult, summarize_samples
+
+SERVICES = 10
+WARM_UP_S, SAMPLE_S, SAMPLES = 40.0, 60.0, 3
+
+
+def measure_idle_cost_of_deployments() -> list[BenchmarkResult]:
+    """Compare a member that has ten deployments with one that has none, at the same time."""
+    with (
+        running_primary_and_member(members=("birch", "cedar")) as (primary, busy, plain),
+        contextlib.ExitStack() as servers,
+    ):
+        for number in range(SERVICES):
+            _deploy(primary, busy, f"service{number}", servers)
+        threading.Event().wait(WARM_UP_S)
+        pids = busy.read_supervisord_pid(), plain.read_supervisord_pid()
+        written_mb, cpu_ratios = read_disk_writes_mb(pids[0]), []
+        for _ in range(SAMPLES):
+            before = [live_processes_cpu_time_s(pid) for pid in pids]
+            threading.Event().wait(SAMPLE_S)
+            used = [live_processes_cpu_time_s(p) - b for p, b in zip(pids, before, strict=True)]
+            cpu_ratios.append(used[0] / used[1])
+        written_mb = read_disk_writes_mb(pids[0]) - written_mb
+        pss_ratio = read_process_tree_pss_mb(pids[0]) / read_process_tree_pss_mb(pids[1])
+        if {row["served"] for row in busy.certmesh("cert", "list")["services"]} != {"served"}:
+            raise RuntimeError("not every service is served")
+    note = f"a member with {SERVICES} probed services, relative to one without"
+    return [
+        summarize_samples(name, values, unit=unit, better="lower", note=text)
+        for name, values, unit, text in (
+            ("deployments_cpu_ratio", cpu_ratios, "ratio", note),
+            ("deployments_pss_ratio", [pss_ratio], "ratio", note),
+            ("deployments_written_mb", [written_mb], "MB", "by that member in three minutes"),
+        )
+    ]
+
+
+def _deploy(primary: BenchNode, node: BenchNode, label: str, servers: contextlib.ExitStack) -> None:
+    directory = node.paths.home.parent / label
+    port = servers.enter_context(_serve_tls(directory / "combined.pem"))
+    primary.certmesh("guest", "grant", label, "--to", node.name, "--name", f"{label}.home.arpa")
+    node.certmesh("cert", "add", label, "--to", str(directory), "--probe", str(port))
+
+
+@contextlib.contextmanager
+def _serve_tls(pair: Path) -> Iterator[int]:
+    """Complete handshakes on a loopback port with whatever `pair` contains, and yield the port."""
+
+    def serve() -> None:
+        while listener.fileno() >= 0:
+            with contextlib.suppress(OSError), listener.accept()[0] as connection:
+                context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+                context.load_cert_chain(pair)
+                connection.settimeout(5)
+                context.wrap_socket(connection, server_side=True).close()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=serve, daemon=True).start()
+        yield listener.getsockname()[1]
