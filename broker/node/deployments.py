@@ -54,8 +54,11 @@ def record_own_reports(
     """Store what the renewal worker reports, and have a change sent to the key holders at once."""
     if node.membership is None:
         return
+    before = node.deployments.get(node.membership.member_id)
+    if before is not None and before.reports == reports:
+        return
     reports = shorten_to_fit(reports)
-    digest, before = compute_digest(reports), node.deployments.get(node.membership.member_id)
+    digest = compute_digest(reports)
     if before is None or before.digest != digest:
         _store(node, node.membership.member_id, digest, reports)
         if before is not None or reports:

@@ -67,6 +67,8 @@ ROLLBACK_MARGIN_ATTEMPTS = 2
 One retry is needed before it expires, and that retry may be late.
 """
 
+RECORD_FILE = "delivery.json"
+
 ROOTS_MAX = 4
 """Maximum number of roots in a report. A node trusts at most two."""
 
@@ -216,9 +218,12 @@ class CertificateDeployer(msgspec.Struct):
         """
         if not self.policy.probe:
             return
-        live, record = self.store.load_live_certificate(), self.read_live_cert_deployment_record()
-        if live is None or record is None or not self._is_port_check_due(record):
+        record = self._read_deployment_record()
+        if record is None or not self._is_port_check_due(record):
             return
+        live = self.store.load_live_certificate()
+        if live is None or live.serial != record.serial:
+            return  # a deployment is in progress
         # Give a port that was fine the time to come back from a restart.
         probes = self._probe(live, wait=record.state == "served" and not self.probing.is_device)
         self._checked_ms = boottime_ms()
@@ -491,7 +496,8 @@ class CertificateDeployer(msgspec.Struct):
 
     def _read_deployment_record(self) -> DeploymentRecord | None:
         try:
-            return decode_json(self._deployment_record_path.read_bytes(), DeploymentRecord)
+            with open(f"{self.store.directory}/{RECORD_FILE}", "rb", buffering=0) as file:  # noqa: PTH123 (runs often, and Path is slow)
+                return decode_json(file.read(), DeploymentRecord)
         except (OSError, MalformedMessageError):
             return None
 
@@ -507,7 +513,7 @@ class CertificateDeployer(msgspec.Struct):
 
     @property
     def _deployment_record_path(self) -> Path:
-        return self.store.directory / "delivery.json"
+        return self.store.directory / RECORD_FILE
 
     @contextlib.contextmanager
     def _try_lock_deployment(self) -> Iterator[bool]:

@@ -16,7 +16,7 @@ from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans, load_third_part
 from broker.clock import boottime_ms, wall_clock_s
 from broker.runtime.probe_target import parse_tls_probe_target
 from broker.runtime.tls_probe import Refusals, fetch_presented_chains
-from broker.units import Millis
+from broker.units import Millis, UnixSeconds
 from broker.wire.work import PresentedChain
 from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.logic import ProbeResult, ServedCertificate, judge_served_certificates
@@ -32,6 +32,9 @@ RETRY_DELAY_MS: Final = 250
 
 _refusals: Final[Refusals] = {}
 """Shared by all probers, which may be created for a single probe."""
+_accepted: Final[dict[object, tuple[ServedCertificate, range]]] = {}
+"""The verdicts on good chains, and the times at which each holds."""
+ACCEPTED_S, ACCEPTED_MAX = 600, 256
 
 ProbeFunction = Callable[[str, str], ServedCertificate]
 """Takes a target and a server name, and returns the certificate served there."""
@@ -135,7 +138,25 @@ def fetch_served_certificate(
 def _examine(
     chain: PresentedChain, name: str, roots: Sequence[bytes], revoked_serials: Container[str]
 ) -> ServedCertificate:
-    certificates, now = chain.certificates, wall_clock_s()
+    """Judge a chain. One that was accepted is verified again only now and then, or at expiry."""
+    key, now = (chain, name, tuple(roots)), wall_clock_s()
+    served, valid = _accepted.get(key, (None, range(0)))
+    if served is None or now not in valid:
+        served = _verify(chain, name, roots, now)
+        if len(_accepted) >= ACCEPTED_MAX:
+            _accepted.clear()
+        if not served.problem:
+            expiry = load_third_party_certificate(chain.certificates[0]).not_valid_after_utc
+            _accepted[key] = served, range(now, min(now + ACCEPTED_S, int(expiry.timestamp())))
+    if served.serial in revoked_serials:
+        return replace(served, problem="it is revoked", remark="", lacks_intermediate=False)
+    return served
+
+
+def _verify(
+    chain: PresentedChain, name: str, roots: Sequence[bytes], now: UnixSeconds
+) -> ServedCertificate:
+    certificates = chain.certificates
     leaf = load_third_party_certificate(certificates[0])
     serial, issuer = format(leaf.serial_number, "x"), chain_check.format_name(leaf.issuer)
     served = ServedCertificate(
@@ -144,8 +165,6 @@ def _examine(
     if name and {name, f"*.{name.partition('.')[2]}"}.isdisjoint(get_sans(leaf)):
         subject = chain_check.format_name(leaf.subject)
         served = replace(served, foreign_identity=f"subject {subject}, issuer {issuer}")
-    if serial in revoked_serials:
-        return replace(served, problem="it is revoked")
     if not roots:
         return served
     if problem := chain_check.find_chain_problem(certificates, roots, now):

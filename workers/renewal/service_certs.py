@@ -64,6 +64,7 @@ class ServiceCertManager:
         )
         self._services: dict[str, tuple[int, ServiceRenewer | None]] = {}
         self._reports: dict[str, tuple[int, DeploymentReport]] = {}
+        self._watched = (*(paths.trust / name for name in TRUST_FILES), store.live_symlink_path)
         self._move_due_ms = 0
 
     def maintain(
@@ -78,8 +79,7 @@ class ServiceCertManager:
         self._services = {label: s for label, s in self._services.items() if label in labels}
         if not labels:
             return None
-        trust = self._node.paths.trust
-        trust_stats = tuple(get_crl_file_inode_and_mtime(trust / name) for name in TRUST_FILES)
+        trust_stats = tuple(map(get_crl_file_inode_and_mtime, self._watched))
         # A timer member has no next iteration to leave work to.
         until_ms = None if has_once_flag() else boottime_ms() + ITERATION_MS_MAX
         with _try_lock_directory(self._directory) as acquired:

@@ -56,7 +56,10 @@ from workers.shared.certificates.versions import LiveCertificate
 from workers.shared.push_renewal.report import format_error_with_hint
 
 RENEW_AT = 2 / 3
-RENEWAL_CHECK_MS = 2 * CHECK_INTERVAL_MS
+RENEWAL_CHECK_MS = 600_000
+"""How often the stored files are checked for damage, if nothing else is due."""
+RENEWAL_PAUSE_S = 30
+"""The least time between renewals, in case a new certificate is already due."""
 TRUST_CHECK_MS = 3_600_000
 """A fallback. A change of the node's CA or CRL file is noticed at once."""
 APPROVAL_POLL_MS, APPROVAL_FAST_POLLS = 2_000, 300
@@ -117,6 +120,7 @@ class ServiceRenewer:
     ) -> None:
         self._node, self._directory, self._label, self._config = node, directory, label, config
         self._policy = replace(node.settings.renewal, probe=config.probes)
+        self._config_file = directory / f"{label}.json"
         self._crl_file = node.paths.trust / CRL_FILE
         self._hooks = ServiceHooks(node.paths, node.settings, node.waiter, node.meter, config)
         is_slow = config.probe_wait_ms > probe.WAIT_MS
@@ -147,7 +151,7 @@ class ServiceRenewer:
         self._copies_stamp = self._status.copies_stamp
         self._renewal, self._trust, self._check = _Task(), _Task(), _Task()
         self._node_stats: tuple[str, ...] = ()
-        self.handled_ms = 0
+        self._renew_at = self.handled_ms = 0
 
     @property
     def is_waiting(self) -> bool:
@@ -157,8 +161,10 @@ class ServiceRenewer:
     def maintain(self, issue: IssueCertificate, trust_stats: tuple[str, ...]) -> bool:
         """Do what is due, and return whether the service's report has changed.
 
-        `trust_stats` changes with the node's CA and CRL files.
+        `trust_stats` changes with the node's CA file, CRL and own certificate.
         """
+        if self._renew_at and wall_clock_s() >= self._renew_at:
+            self._renewal.due_ms = self._renew_at = 0
         if trust_stats != self._node_stats:
             self._node_stats, self._trust.due_ms = trust_stats, 0
             if not self._renewal.failures:
@@ -182,14 +188,17 @@ class ServiceRenewer:
         deployer, before = self._deployer, self._deployer.describe_state()
         with self._record_errors(self._check, "copy"):
             deployer.check_ports()
-            live, record = deployer.store.load_live_certificate(), deployer.describe_state()
-            if live is None or record is None or before is None:
+            record = deployer.describe_state()
+            if record is None or before is None:
                 return
             if record.state in RETRYABLE_STATES and before.state not in RETRYABLE_STATES:
                 self._renewal.back_off(self._policy)
             elif record.state not in RETRYABLE_STATES and before.state in RETRYABLE_STATES:
                 self._renewal.due_ms = 0
-            if not self._config.place or self._stamp_copies() == self._copies_stamp:
+            if self._stamp_copies() == self._copies_stamp:
+                return
+            if (live := deployer.store.load_live_certificate()) is None:
+                self._renewal.due_ms = 0
                 return
             if record.state == "failed":
                 self._renewal.due_ms = 0  # someone may have repaired the directory
@@ -205,7 +214,7 @@ class ServiceRenewer:
         return f"{self._hooks.stat_directory()} {is_broken}" if self._config.place else ""
 
     def _renew_if_due(self, issue: IssueCertificate) -> None:
-        before = self._deployer.describe_state()
+        before, self._renew_at = self._deployer.describe_state(), 0
         with self._record_errors(self._renewal, "issue"):
             self._renew_or_redeploy(issue)
         live, record = self._deployer.store.load_live_certificate(), self._deployer.describe_state()
@@ -221,8 +230,8 @@ class ServiceRenewer:
         if live is None or has_failed or (record and record.state in RETRYABLE_STATES):
             self._renewal.back_off(self._policy, live.not_after - wall_clock_s() if live else 0)
         else:
-            left_ms = (_get_renewal_time(live) - wall_clock_s()) * 1000
-            self._renewal.succeed(min(max(left_ms, 1_000), RENEWAL_CHECK_MS))
+            self._renew_at = max(_get_renewal_time(live), wall_clock_s() + RENEWAL_PAUSE_S)
+            self._renewal.succeed(RENEWAL_CHECK_MS)
 
     def _renew_or_redeploy(self, issue: IssueCertificate) -> None:
         """Repair, renew or redeploy the certificate, as its state and the last request demand."""
@@ -333,7 +342,7 @@ class ServiceRenewer:
         return self._wants_names and isinstance(self._names_error, ApprovalPendingError)
 
     def _is_configured(self) -> bool:
-        return (self._directory / f"{self._label}.json").exists()
+        return self._config_file.exists()
 
     def _write_status(self) -> bool:
         """Save the status if it has changed, and return whether the report has."""

@@ -118,6 +118,7 @@ class CertificateStore:
             raise NameNotAllowedError(f"{host[:64]!r} is not a valid host name")
         self.host = host
         self.directory = root / host
+        self.live_symlink_path = self.directory / "live"  # what services are configured with
         self._is_service = is_service
         self._key_type = key_type
         self._root = root
@@ -126,11 +127,6 @@ class CertificateStore:
         self._step = step
         self._cache = CertificateVersionCache(host)
         self._intact_stats: tuple[object, ...] = ()
-
-    @property
-    def live_symlink_path(self) -> Path:
-        """The symlink that services use in their configuration."""
-        return self.directory / "live"
 
     @property
     def pending(self) -> Path:
@@ -148,7 +144,7 @@ class CertificateStore:
         """
         if _VERSION.fullmatch(name) is None:
             return None
-        return self._cache.read(self.directory / name)
+        return self._cache.read(self.directory, name)
 
     def prepare_csr(self, sans: tuple[str, ...] = (), *, reuse_s: int = 0) -> bytes:
         """Generate a key in the pending directory and return its CSR in DER.
@@ -489,6 +485,6 @@ def parse_version_number(version: str) -> int:
 
 def _read_symlink(link: Path) -> str:
     try:
-        return str(link.readlink())
+        return os.readlink(link)  # noqa: PTH115 (building a Path costs more than the call)
     except OSError:
         return ""
