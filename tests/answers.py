@@ -99,7 +99,7 @@ SERVICE = {"unit": str, "home": str, "steps": list[str]} | DRY
 SERVICE_CERTIFICATE = msgspec.defstruct(
     "ServiceCertificate",
     [
-        *((name, str) for name in ("service", "ends_in", "files", "trouble", "served")),
+        *((name, str) for name in ("service", "ends_in", "files", "trouble", "served", "state")),
         ("names", list[str]),
         ("not_after", TIME | None),
     ],

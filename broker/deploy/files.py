@@ -49,13 +49,23 @@ def create_directory(destination: Destination) -> None:
                 if os.geteuid() == 0:
                     os.fchown(descriptor, 0, 0)  # the command runs with the node's group
                 if path == directory:
-                    mode = 0o750 if destination.group_readable else 0o700
-                    _set_owner_and_mode(descriptor, destination, mode)
+                    _set_owner_and_mode(descriptor, destination, _get_directory_mode(destination))
                 else:
                     os.fchmod(descriptor, PARENT_MODE)
             finally:
                 os.close(descriptor)
             os.fsync(parent_fd)
+
+
+def set_directory_owner(destination: Destination) -> None:
+    """Give the existing directory the owner and mode with which it would be created now."""
+    with _open(Path(destination.directory)) as descriptor:
+        os.fchown(descriptor, os.geteuid(), 0 if os.geteuid() == 0 else os.getegid())
+        _set_owner_and_mode(descriptor, destination, _get_directory_mode(destination))
+
+
+def _get_directory_mode(destination: Destination) -> int:
+    return 0o750 if destination.group_readable else 0o700
 
 
 def write(destination: Destination, label: str, files: Mapping[str, bytes]) -> None:
@@ -116,9 +126,10 @@ def has_foreign_ca(destination: Destination, ca_pem: bytes) -> bool:
 def remove(destination: Destination) -> None:
     """Delete the service's files, and the empty directories that were created for it."""
     directory = Path(destination.directory)
-    password = (KEYSTORE_PASSWORD,) if destination.pkcs12 else ()
+    # An earlier `cert add --pkcs12` may have left a keystore in a directory that it created.
+    keystore = (KEYSTORE, KEYSTORE_PASSWORD) if destination.pkcs12 or destination.created else ()
     with contextlib.suppress(FileNotFoundError), _open(directory) as directory_fd:
-        for name in (*list_names(destination), *password):
+        for name in (*CERTIFICATE_FILES, *TRUST_FILES, *keystore):
             _unlink(name, directory_fd)
     for path in (directory, *directory.parents):
         if destination.created and path.is_relative_to(destination.created):
@@ -134,7 +145,7 @@ def _split_certificates(pem: bytes) -> set[bytes]:
 def _build_keystore_files(
     directory: Path, label: str, files: Mapping[str, bytes]
 ) -> dict[str, bytes]:
-    """Return the keystore, and a new password file unless the directory has one."""
+    """Return the keystore and its password file, which keeps its text but gets the same owner."""
     from cryptography import x509  # noqa: PLC0415 (a third of the helper's start time)
     from cryptography.hazmat.primitives import serialization  # noqa: PLC0415
     from cryptography.hazmat.primitives.asymmetric import ec, rsa  # noqa: PLC0415
@@ -154,7 +165,7 @@ def _build_keystore_files(
     keystore = pkcs12.serialize_key_and_certificates(
         label.encode(), key, leaf, chain, serialization.BestAvailableEncryption(password)
     )
-    return ({} if stored else {KEYSTORE_PASSWORD: password}) | {KEYSTORE: keystore}
+    return {KEYSTORE_PASSWORD: raw if stored else password, KEYSTORE: keystore}
 
 
 def _set_owner_and_mode(descriptor: int, destination: Destination, mode: int) -> None:

@@ -1,9 +1,12 @@
 """Make a systemd unit load its new certificate."""
 
+import select
 import subprocess
 from collections.abc import Sequence
 
-_PROPERTIES = "--property=Id,LoadState,ActiveState,SubState,ConsistsOf,PropagatesReloadTo"
+SETTLE_MS = 1_000
+"""How long a unit must survive. systemctl returns before most services have read their files."""
+_PROPERTIES = "--property=Id,LoadState,ActiveState,SubState,Result,ConsistsOf,PropagatesReloadTo"
 
 
 class ReloadError(Exception):
@@ -17,7 +20,7 @@ def reload(unit: str, timeout_s: float) -> None:
     purpose stays stopped.
 
     Raises:
-        ReloadError: The unit does not exist, or its reload or start failed.
+        ReloadError: The unit does not exist, its reload or start failed, or it crashed at once.
     """
     (main,) = _show([unit], timeout_s)
     if main["LoadState"] == "not-found":
@@ -41,6 +44,18 @@ def reload(unit: str, timeout_s: float) -> None:
     if failed:
         _systemctl("reset-failed", failed, timeout_s)  # clears the start rate limit
         _systemctl("restart", failed, timeout_s)
+    if running or failed:
+        _check_survival([*running, *failed], timeout_s)
+
+
+def _check_survival(units: Sequence[str], timeout_s: float) -> None:
+    select.poll().poll(SETTLE_MS)
+    for state in _show(units, timeout_s):
+        # Some services reload by exiting cleanly and letting systemd restart them.
+        is_restarting = state["SubState"] == "auto-restart" and state["Result"] != "success"
+        if state["ActiveState"] == "failed" or is_restarting:
+            unit = state["Id"]
+            raise ReloadError(f"{unit} failed right after the reload; see journalctl -u {unit}")
 
 
 def _show(units: Sequence[str], timeout_s: float) -> list[dict[str, str]]:

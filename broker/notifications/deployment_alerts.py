@@ -16,9 +16,9 @@ from broker.node.state import NodeState
 from broker.notifications.logic import alerts
 from broker.notifications.outbox import is_notification_enabled_for_event
 from broker.notifications.state import NotificationState
-from broker.roster.deployments import judge_report, list_services
+from broker.roster.deployments import list_services
 from broker.units import UnixSeconds
-from broker.wire.deployments import Deployment
+from broker.wire.deployments import Deployment, judge_report
 from broker.wire.notifications import NoticeEvent
 
 MEMBERS_PER_SCAN = 32

@@ -29,6 +29,7 @@ from broker.wire.deployments import (
     DeploymentStep,
     DeploymentsView,
     ListDeployments,
+    judge_report,
 )
 from broker.wire.ids import Service
 from broker.wire.node import MemberListEntry
@@ -209,21 +210,6 @@ def _describe_host_failure(member: MemberListEntry, now: UnixSeconds) -> str:
     if member.served == "failed" and member.served_serial == member.serial:
         return f"{member.host} failed to deploy its newest certificate ({detail})"
     return f"{member.host} serves an old certificate ({detail})"
-
-
-def judge_report(report: DeploymentReport) -> DeploymentState:
-    """Return the state of a service, apart from expiry.
-
-    A report gives the result of the last deployment, and adds a detail for anything else that is
-    wrong. A service that has no certificate yet, or that has not loaded its first, is only waiting.
-    """
-    if not report.detail or report.state in {"failed", "stale"}:
-        return report.state
-    is_new = report.state == "unknown" and report.step == "issue"
-    is_not_started = report.state == "installed" and report.step in {"reload", "probe"}
-    if is_new or is_not_started or not report.step:
-        return "waiting"
-    return "stale" if report.step == "probe" else "failed"
 
 
 def _describe_service(host: str, report: DeploymentReport, now: UnixSeconds) -> Deployment:

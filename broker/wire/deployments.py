@@ -106,3 +106,18 @@ class DeploymentsView(Reply, frozen=True, tag="deployments-view"):
 
     deployments: tuple[Deployment, ...]
     next_after: ids.Text = ""
+
+
+def judge_report(report: DeploymentReport) -> DeploymentState:
+    """Return the state of a service, apart from expiry.
+
+    A report gives the result of the last deployment, and adds a detail for anything else that is
+    wrong. A service that has no certificate yet, or that has not loaded its first, is only waiting.
+    """
+    if not report.detail or report.state in {"failed", "stale"}:
+        return report.state
+    is_new = report.state == "unknown" and report.step == "issue"
+    is_not_started = report.state == "installed" and report.step in {"reload", "probe"}
+    if is_new or is_not_started or not report.step:
+        return "waiting"
+    return "stale" if report.step == "probe" else "failed"

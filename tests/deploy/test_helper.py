@@ -96,6 +96,14 @@ def test_keystore_is_rebuilt_with_the_same_password(send, tls, chosen):
     assert (tls / files.KEYSTORE).stat().st_mode & 0o777 == 0o600
 
 
+def test_keystore_password_is_as_readable_as_the_keystore(send, tls):
+    leaf = TLSServerTestCA().issue_leaf("wiki")
+    request = DeployRequest("wiki", {"key.pem": leaf.key, "fullchain.pem": leaf.chain})
+    send(request, pkcs12=True)
+    send(request, pkcs12=True, group_readable=True)
+    assert (tls / files.KEYSTORE_PASSWORD).stat().st_mode & 0o777 == 0o640
+
+
 def test_keystore_password_that_java_cannot_use_is_refused(send, tls):
     tls.mkdir(parents=True)
     (tls / files.KEYSTORE_PASSWORD).write_text("Pässwort")
@@ -129,12 +137,40 @@ def test_reload_follows_the_state_of_a_unit_and_of_its_instances(
         rf"""#!/bin/sh
         case "$1 $4" in
         "show db") printf 'Id=db.service\nActiveState={main}\n{parts}\n' ;;
-        show*) printf 'Id=db@1.service\nActiveState={instance}\n' ;;
+        show*) grep -q ^restart {tmp_path}/calls && state=active || state={instance}
+            printf 'Id=db@1.service\nActiveState=%s\n' $state ;;
         *) echo "$*" >>{tmp_path}/calls ;;
         esac"""
     )
     (tmp_path / "systemctl").chmod(0o755)
     (tmp_path / "calls").touch()
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr(units, "SETTLE_MS", 0)
     units.reload("db", 60)
     assert (tmp_path / "calls").read_text().splitlines() == calls
+
+
+@pytest.mark.parametrize(
+    ("after", "step"),
+    [
+        ("ActiveState=failed", "reload"),
+        ("ActiveState=activating SubState=auto-restart Result=exit-code", "reload"),
+        ("ActiveState=activating SubState=auto-restart Result=success", ""),
+        ("ActiveState=active", ""),
+    ],
+)
+def test_unit_that_crashes_after_a_successful_reload_fails_the_step(
+    send, tmp_path, monkeypatch, after, step
+):
+    (tmp_path / "state").write_text("ActiveState=active\n")
+    (tmp_path / "systemctl").write_text(
+        rf"""#!/bin/sh
+        case "$1" in
+        show) echo Id=wiki.service; cat {tmp_path}/state ;;
+        *) printf '%s\n' {after} >{tmp_path}/state ;;
+        esac"""
+    )
+    (tmp_path / "systemctl").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr(units, "SETTLE_MS", 0)
+    assert send(DeployRequest("wiki", {"ca.pem": PEM}, reload=True), unit="wiki").step == step

@@ -89,6 +89,35 @@ def test_cert_add_creates_the_directory_and_cert_remove_deletes_it(
     assert not place.parent.exists()
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="changing an owner requires root")
+@pytest.mark.usefixtures("service_certificates_dir")
+@pytest.mark.parametrize("is_created", [True, False])
+def test_repeated_cert_add_changes_the_owner_only_of_a_directory_that_it_created(
+    home: Path, *, is_created: bool
+) -> None:
+    place = home / "tls"
+    if not is_created:
+        place.mkdir(0o700)
+    add = ("cert", "add", "wiki", "--to", str(place))
+    run_cli_command(home, *add, "--user", "1001:1001")
+    run_cli_command(home, *add, "--user", "1002:1003", "--group-readable")
+    status = place.stat()
+    expected = (1002, 1003, 0o750) if is_created else (0, 0, 0o700)
+    assert (status.st_uid, status.st_gid, status.st_mode & 0o777) == expected
+
+
+def test_cert_remove_deletes_the_keystore_of_an_earlier_cert_add(
+    home: Path, service_certificates_dir: Path
+) -> None:
+    place = home / "tls"
+    run_cli_command(home, "cert", "add", "wiki", "--to", str(place), "--pkcs12")
+    config = read_config(service_certificates_dir, "wiki")
+    files.write(config.destination, "wiki", {files.KEYSTORE: b"secret"})
+    run_cli_command(home, "cert", "add", "wiki", "--to", str(place))
+    assert run_cli_command(home, "cert", "remove", "wiki").exit_code == Exit.OK
+    assert not place.exists()
+
+
 @pytest.mark.parametrize(("exists", "options"), [(True, ()), (False, ("--keep-files",))])
 def test_cert_remove_keeps_copies_on_request_and_in_the_operators_directory(
     home: Path, service_certificates_dir: Path, *, exists: bool, options: tuple[str, ...]
@@ -136,6 +165,7 @@ def test_cert_list_shows_errors_and_cert_remove_deletes_key(
     assert "wiki: not granted" in done.output
     (listed,) = certmesh("--json", "cert", "list").body["services"]
     assert (listed["trouble"], listed["not_after"]) == ("not granted", None)
+    assert (listed["state"], listed["served"]) == ("waiting", "unknown")
     assert certmesh("--json", "--yes", "cert", "remove", "wiki").body["state"] == "removed"
     assert list(service_certificates_dir.iterdir()) == []
     assert run_cli_command(home, "cert", "remove", "../x").exit_code == Exit.FAILED

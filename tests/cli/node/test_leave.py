@@ -15,9 +15,13 @@ from broker.cli.commands.node.leave_cleanup import (
     read_leave_marker,
     write_leave_marker,
 )
+from broker.cli.service import root_helper
+from broker.cli.service.unit import ROOT_VARIABLE, build_systemd_unit
+from broker.deploy.service import ServiceCertificateConfig
 from broker.errors import ConflictError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
+from broker.runtime.service_files import SERVICES_DIR
 from broker.units import UnixSeconds
 from broker.wire.base import Ack
 from broker.wire.invite import encode_invite
@@ -97,6 +101,25 @@ def find_private_key_files(home: Path) -> list[Path]:
     """Return every file below `home` with a private key in it."""
     files = (path for path in home.rglob("*") if path.is_file())
     return [path for path in files if b"PRIVATE KEY" in path.read_bytes()]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root removes the helper")
+def test_leave_removes_the_root_helper_and_names_the_copies_that_stay(
+    member_node_paths: Paths, certmesh: Certmesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(ROOT_VARIABLE, str(tmp_path / "root"))
+    monkeypatch.setattr(root_helper, "run_system_command", lambda _command: "")
+    config = ServiceCertificateConfig("wiki", place="/srv/wiki/tls")
+    services = member_node_paths.certificates / SERVICES_DIR
+    services.mkdir()
+    (services / "wiki.json").write_bytes(msgspec.json.encode(config))
+    helper = root_helper.RootHelper(build_systemd_unit(member_node_paths.home, system=True))
+    for step in helper.build_install_steps("root", {"wiki": config.destination}):
+        step.do()
+    assert helper.is_installed
+    result = certmesh("--yes", "leave")
+    assert (result.status, config.place in result.err) == (Exit.OK, True)
+    assert list((tmp_path / "root").rglob(f"{helper.name}*")) == []
 
 
 def test_leave_notifies_ca_deletes_keys_and_archives_state(

@@ -20,9 +20,9 @@ from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_
 from broker.cli.service.unit import build_systemd_unit, is_systemd_running
 from broker.deploy import files
 from broker.deploy.messages import Destination
-from broker.deploy.service import ServiceCertificateConfig
+from broker.deploy.service import ServiceCertificateConfig, read_config
 from broker.errors import ConflictError, ForbiddenError, NotFoundError, StorageError
-from broker.runtime.service_files import UNCHANGED_ID, resolve_owner_to_uid_and_gid
+from broker.runtime.service_files import SERVICES_DIR, UNCHANGED_ID, resolve_owner_to_uid_and_gid
 from broker.runtime.unsafe_dirs import read_file_in_untrusted_directory
 
 
@@ -49,6 +49,8 @@ def plan(
     earlier = previous.destination if previous and not previous.helper else None
     config = replace(config, created=_find_directory_to_create(config.place, earlier))
     steps = _build_directory_steps(config.destination, as_root=not node_user)
+    if not (node_user and is_root):
+        steps += _build_owner_steps(config.destination, earlier)
     if helper and recorded:
         steps.append(
             UndoableStep("remove its description", partial(helper.remove_description, config.label))
@@ -76,6 +78,7 @@ def _plan_with_helper(
     config = replace(config, created=created, helper=helper.socket)
     destination = replace(config.destination, owner=config.owner or node_user)
     steps = helper.build_install_steps(node_user, {config.label: destination})
+    steps = [*_build_owner_steps(destination, recorded), *steps]
     return config, [*_build_directory_steps(destination, as_root=True), *steps]
 
 
@@ -148,6 +151,18 @@ def _build_directory_steps(destination: Destination, *, as_root: bool) -> list[U
     return [UndoableStep(f"create {destination.directory}", create, remove)]
 
 
+def _build_owner_steps(destination: Destination, earlier: Destination | None) -> list[UndoableStep]:
+    """Return the step that applies another owner to a directory that `cert add` created earlier."""
+    directory = destination.directory
+    if earlier is None or earlier.directory != directory or not earlier.created:
+        return []
+    before, after = ((each.owner, each.group_readable) for each in (earlier, destination))
+    if before == after or not os.path.lexists(directory):
+        return []
+    change, restore = (partial(files.set_directory_owner, each) for each in (destination, earlier))
+    return [UndoableStep(f"change the owner of {directory}", change, restore)]
+
+
 def find_access_problem(config: ServiceCertificateConfig) -> str:
     """Return why the owner of the files cannot reach them, and what to do, or ""."""
     user, _, group = config.owner.partition(":")
@@ -191,6 +206,23 @@ def undo(
             return removed
     # This runs as the node's user, who wrote `config`.
     return _remove_files(config.destination, keep=keep) if config and not config.helper else ""
+
+
+def release_all(ctx: CLIContext) -> None:
+    """Remove the root helper of a node that leaves its mesh, and name the copies that stay.
+
+    A service may not start without its files, so they are not deleted.
+    """
+    directory = ctx.paths.certificates / SERVICES_DIR
+    for file in sorted(directory.glob("*.json")):
+        if (config := read_config(directory, file.stem)) and config.place:
+            ctx.screen.warn(
+                f"the files of {config.label} in {config.place}, including its key, are no longer "
+                "renewed; take them out of the service's configuration, and delete them"
+            )
+    with run_as_root_if_started_as_root() as is_root:
+        if is_root and (helper := root_helper.find(ctx.home)):
+            helper.uninstall()
 
 
 def has_own_files(destination: Destination) -> bool:

@@ -143,7 +143,7 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
     if setup and report.detail and not ctx.json:
         ctx.screen.print_note(
             f"{preset} does not serve it yet. Paste these lines, then check: "
-            f"{ctx.format_command('status')}\n"
+            f"{ctx.format_command('status')}"
         )
         ctx.screen.print_multiline(setup)
     elif report.detail:
@@ -284,6 +284,11 @@ def _warn_about_copies(
 ) -> None:
     if previous is not None and previous.place not in {"", config.place}:
         ctx.screen.warn(f"the copies in {previous.place}, including the key, are no longer renewed")
+    elif previous is not None and previous.pkcs12 and not config.pkcs12:
+        ctx.screen.warn(
+            f"{config.place}/{KEYSTORE} is no longer renewed; if the service reads it, repeat this "
+            "command with --pkcs12"
+        )
     if config.helper and config.group_readable and not config.owner:
         ctx.screen.warn(
             "the key is readable by the node's own group, which other services may share; to "

@@ -25,6 +25,7 @@ from broker.runtime.files import ensure_private_directory, write_atomic_keep_gro
 from broker.runtime.formatting import format_rfc3339, short_serial
 from broker.runtime.service_files import find_service_certificates_directory
 from broker.wire.console_api import CertificateView
+from broker.wire.deployments import judge_report
 from broker.wire.hostname import is_dns_name
 
 REQUEST_TIMEOUT_MS = 30_000
@@ -190,7 +191,7 @@ def print_service_certificates(ctx: CLIContext) -> int:
         ctx.screen.print_table(
             ("SERVICE", "EXPIRES IN", "STATE", "NAMES", "FILES"),
             [
-                (r["service"], r["ends_in"], r["served"], ", ".join(r["names"]) or "-", r["files"])
+                (r["service"], r["ends_in"], r["state"], ", ".join(r["names"]) or "-", r["files"])
                 for r in rows
             ],
         )
@@ -215,6 +216,7 @@ def _build_row(service: ServiceFiles) -> dict[str, Any]:
         "files": (config and config.place) or str(service.path / "live"),
         "trouble": report.detail if config else corrupt,
         "served": report.state,
+        "state": "expired" if not_after and not_after <= wall_clock_s() else judge_report(report),
     }
 
 

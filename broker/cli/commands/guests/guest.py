@@ -500,7 +500,9 @@ def grant(
         "guest-grant",
     )
     if not ctx.json:
-        ctx.screen.print_note(f"next, run on {host}:  certmesh cert add {label}")
+        # A repeated `cert add` replaces the options, so without any it would end the deployment.
+        ctx.screen.print_note(f"if {host} has this service, run there: certmesh cert renew {label}")
+        ctx.screen.print_note(f"otherwise, run there with its options: certmesh cert add {label}")
 
 
 @guest.command()

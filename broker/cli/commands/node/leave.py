@@ -11,6 +11,7 @@ from typing import Any
 import click
 import msgspec
 
+from broker.cli.commands.certificates import destination
 from broker.cli.commands.node.leave_cleanup import (
     LeaveInProgressMarker,
     delete_keys_and_archive_node_state,
@@ -80,6 +81,7 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
         )
         marker = write_leave_marker(ctx.paths, _format_today_utc(), ca_notified=notified)
     stop_node(ctx)
+    destination.release_all(ctx)
     _print_leave_result(
         ctx, membership, marker, str(delete_keys_and_archive_node_state(ctx.paths, marker))
     )
@@ -92,6 +94,7 @@ def leave_mesh_without_notifying_ca(ctx: CLIContext) -> None:
         ctx.paths, _format_today_utc(), ca_notified=False
     )
     stop_node(ctx)
+    destination.release_all(ctx)
     archive_dir = delete_keys_and_archive_node_state(ctx.paths, marker)
     ctx.screen.print_note(
         f"deleted the old private key; the remaining state is archived in {archive_dir}"
