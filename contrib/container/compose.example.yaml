@@ -1,5 +1,5 @@
 # Adds a proxy that uses ACME and a non-root service that reads files. See docs/containers.md.
-#   docker compose -f compose.yaml -f compose.example.yaml up -d
+# Link this file as compose.override.yaml, so that every Compose command includes it.
 services:
   certmesh:
     volumes: ["wiki-tls:/out"]
@@ -9,7 +9,11 @@ services:
     user: "101:101"
     group_add: ["7642"]  # may read the key, which certmesh writes with --group-readable
     entrypoint: [sh, /config/nginx.sh]
-    volumes: ["wiki-tls:/tls:ro", "./example:/config:ro"]
+    volumes:
+      - wiki-tls:/tls:ro
+      # Not the whole directory, which holds the proxy's credentials.
+      - ./example/nginx.sh:/config/nginx.sh:ro
+      - ./example/nginx.conf:/config/nginx.conf:ro
     tmpfs: [/tmp]
     read_only: true
     cap_drop: [ALL]
@@ -19,8 +23,10 @@ services:
   proxy:
     image: caddy:2
     command: [caddy, run, --config, /config-files/Caddyfile]
-    volumes: ["wiki-tls:/tls:ro", "./example:/config-files:ro", "proxy:/data"]
-    env_file: [{path: example/proxy.env, required: false}]
+    volumes: ["./example:/config-files:ro", "proxy:/data"]
+    env_file: [example/proxy.env]
+    # The host name in the ACME directory's URL. Remove this line if your DNS server resolves it.
+    extra_hosts: ["${CA_NAME:-ca.home.internal}:${CA_ADDRESS:-127.0.0.1}"]
     network_mode: host
     restart: unless-stopped
 

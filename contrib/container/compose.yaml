@@ -1,4 +1,5 @@
 # One certmesh node: a primary, a standby or a member. See docs/containers.md.
+# Name the project in .env. A `name:` here would separate existing nodes from their volumes.
 services:
   certmesh:
     image: certmesh:local

@@ -35,9 +35,27 @@ if ! podman image exists localhost/certmesh-base; then
     rm -rf --one-file-system "$place/base"
 fi
 
+# Debian 12's Compose is the retired version 1, and its Caddy chooses issuers unlike a current one.
+tools=$place/tools
+test -x "$tools/bin/caddy" ||
+    MAMBA_ROOT_PREFIX="$place/mamba" micromamba create -qy -p "$tools" -c conda-forge caddy docker-compose ||
+    { echo "This needs micromamba, to install Caddy and Docker Compose from conda-forge." >&2; exit 69; }
+
+# Builds a stand-in for an image of Docker Hub from the base and the given instructions.
+stand_in() {
+    name=docker.io/library/$1
+    shift
+    printf '%s\n' "FROM localhost/certmesh-base" "ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin" "$@" |
+        buildah bud --quiet --layers --format docker --pull-never -f - -t "$name" "$tools/bin" >/dev/null
+}
+stand_in nginx:stable "STOPSIGNAL SIGQUIT"
+stand_in caddy:2 "COPY caddy /usr/bin/" "ENV XDG_CONFIG_HOME=/config XDG_DATA_HOME=/data"
+stand_in python:3.13-slim "ENV PIP_NO_INDEX=1 PIP_FIND_LINKS=/source/dist/wheels"
+
 sh contrib/container/requirements.sh >"$place/requirements.txt"
 .venv/bin/python -m pip download --quiet --require-hashes --no-deps -r "$place/requirements.txt" -d dist/wheels
 buildah bud --quiet --format docker --isolation chroot --pull-never -f contrib/container/Containerfile \
     --build-arg BASE=localhost/certmesh-base \
     --build-arg PIP_OPTIONS="--no-index --find-links /source/dist/wheels" -t localhost/certmesh:local .
-TEST_IMAGE=localhost/certmesh:local exec .venv/bin/pytest -q tests/container "$@"
+export TEST_IMAGE=localhost/certmesh:local TEST_COMPOSE="$tools/bin/docker-compose"
+exec .venv/bin/pytest -q tests/container "$@"
