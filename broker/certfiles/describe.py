@@ -14,7 +14,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec.structs import replace
 
 from broker.certfiles import objections
-from broker.certfiles.contents import FileEntry, PKIFileContents, is_ca_certificate
+from broker.certfiles.contents import FileEntry, PKIFileContents, is_ca_certificate, is_issuer_of
 from broker.certfiles.csr_fields import read_csr_fields
 from broker.certfiles.pem import OPENSSH_KEY_LABEL
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
@@ -143,7 +143,15 @@ def _describe_private_key(der: bytes, certificates: list[x509.Certificate]) -> D
     owner = next((each for each in certificates if _read_public_key(each) == key), None)
     note = f"belongs to the certificate with serial {owner.serial_number:x}" if owner else ""
     problem = "matches no certificate in this file" if certificates and not owner else ""
+    if owner and any(
+        each != owner and is_issuer_of(owner, each) for each in _list_leaves(certificates)
+    ):
+        problem = "it is the key of the CA, not of the certificate that the CA issued"
     return Description(kind="private key", key=describe_public_key(key), note=note, problem=problem)
+
+
+def _list_leaves(certificates: list[x509.Certificate]) -> list[x509.Certificate]:
+    return [each for each in certificates if not is_ca_certificate(each.public_bytes(Encoding.DER))]
 
 
 def _add_problems(item: Description, *problems: str) -> Description:

@@ -1,5 +1,7 @@
 """Find what TLS servers and clients would object to in the certificates of a file."""
 
+import codecs
+import re
 from collections.abc import Iterator, Sequence
 
 from cryptography import x509
@@ -13,6 +15,18 @@ from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
 
 RSA_BITS_MIN = 2_048
 WEAK_HASHES = frozenset({"md5", "sha1"})
+_PEM_BOUNDARY = re.compile(rb"-----(BEGIN|END) [^-]*-----")
+
+
+def find_in_pem_layout(content: bytes) -> str:
+    """Return why OpenSSL would miss PEM blocks that certmesh can read, or "" (RFC 7468)."""
+    if b"-----BEGIN" not in content:
+        return "it is encoded as UTF-16" if b"-----BEGIN" in content.replace(b"\0", b"") else ""
+    for number, raw_line in enumerate(content.split(b"\n"), start=1):
+        line = raw_line.removeprefix(codecs.BOM_UTF8).rstrip()
+        if re.search(rb"-----(BEGIN|END)", line) and not _PEM_BOUNDARY.fullmatch(line):
+            return f"line {number} must hold only its BEGIN or END marker, with plain spaces"
+    return ""
 
 
 def find_in_certificate(certificate: x509.Certificate) -> Iterator[str]:

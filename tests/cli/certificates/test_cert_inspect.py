@@ -1,5 +1,7 @@
 """`cert inspect` shows what a file holds, and what servers and clients would object to."""
 
+import contextlib
+import ssl
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -68,6 +70,8 @@ def inspect(parts: Path, certmesh: Certmesh) -> Inspect:
         ("leaf middle root", []),
         ("leaf.key leaf middle", []),
         ("root middle", []),
+        ("middle root middle.key", []),
+        ("leaf middle middle.key", [2]),
         ("leaf leaf middle", []),
         ("middle leaf", [0]),
         ("leaf root middle", [1]),
@@ -101,6 +105,30 @@ def test_unknown_block_is_named_and_every_kind_of_name_is_shown(inspect: Inspect
 def test_windows_encodings_give_the_same_result(inspect: Inspect, encoding: str) -> None:
     names = "root tag leaf leaf.key static"
     assert inspect(names, encoding, "\r\n") == inspect(names)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "encoding"),
+    [
+        ("\n", "\n", "utf-8"),
+        ("\n", " \r\n", "utf-8-sig"),
+        ("\n", "\r\n", "utf-16"),
+        ("\n", "", "utf-8"),
+        ("\n", "\n  ", "utf-8"),
+        ("-\n-", "--", "utf-8"),
+        (" ", "\N{NO-BREAK SPACE}", "utf-8"),
+    ],
+)
+def test_layout_gets_a_warning_if_openssl_misses_a_certificate(
+    parts: Path, certmesh: Certmesh, old: str, new: str, encoding: str
+) -> None:
+    chain = (parts / "leaf").read_text() + (parts / "middle").read_text()
+    (file := parts / "layout.pem").write_bytes(chain.replace(old, new).encode(encoding))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    with contextlib.suppress(ssl.SSLError):
+        context.load_verify_locations(file)
+    result = certmesh("cert", "inspect", str(file))
+    assert (result.status, bool(result.err)) == (Exit.OK, context.cert_store_stats()["x509"] < 2)
 
 
 def test_no_break_spaces_hide_no_block(parts: Path, certmesh: Certmesh) -> None:

@@ -63,7 +63,7 @@ def inspect_file(ctx: CLIContext, *, file: str, password_file: str) -> int:
 
 
 def _describe(ctx: CLIContext, source: str, password_file: str, now: int) -> "list[Description]":
-    from broker.certfiles import describe, describe_ssh, loader, pem  # noqa: PLC0415 (slow import)
+    from broker.certfiles import describe, describe_ssh, loader, objections, pem  # noqa: PLC0415 (slow import)
 
     content, name = read_file_or_stdin(source)
     text = pem.decode_leniently(content)
@@ -71,7 +71,7 @@ def _describe(ctx: CLIContext, source: str, password_file: str, now: int) -> "li
     if is_ssh and (items := describe_ssh.describe_ssh_keys(text, now)):
         return items
     mesh_files = _read_mesh_trust_files(ctx)
-    return open_pki_file(
+    items = open_pki_file(
         ctx,
         (content, name),
         lambda contents: describe.describe_file(contents, mesh_files, now),
@@ -79,6 +79,9 @@ def _describe(ctx: CLIContext, source: str, password_file: str, now: int) -> "li
         flag="--password-file",
         keep_damaged=True,
     )
+    if fault := objections.find_in_pem_layout(content):
+        ctx.screen.warn(f"programs that use OpenSSL cannot read all of {name}: {fault}")
+    return items
 
 
 def _read_mesh_trust_files(ctx: CLIContext) -> tuple[bytes, bytes] | None:
