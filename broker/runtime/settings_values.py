@@ -72,6 +72,8 @@ def iter_unusable_items(name: str, items: Sequence[str]) -> Iterator[str]:
 
 def _parse_scalar(kind: object, text: str) -> object:
     if kind is bool:
+        if isinstance(literal := _parse_toml_value(text), bool):  # may have a comment after it
+            return literal
         if text.lower() not in _TRUE | _FALSE:
             raise ValueError(f'expected true or false, not "{text}"')
         return text.lower() in _TRUE
@@ -116,7 +118,8 @@ def _split_list(text: str) -> list[str]:
     literal = _parse_toml_value(text)
     if isinstance(literal, list) and all(isinstance(item, str) for item in literal):
         return literal
-    if text.startswith("[") and text.endswith("]"):
+    is_bracketed = text.startswith("[") and text.endswith("]")
+    if is_bracketed and "]" not in text[1:-1].partition("[")[0]:  # unlike [fd00::1]:9,[fd00::2]
         text = text[1:-1]
     return [_unquote(item) for item in re.split(r"[,\s]+", text) if item]
 
@@ -142,7 +145,12 @@ def _parse_toml_value(text: str) -> object:
     return table["value"] if len(table) == 1 else None
 
 
+def _remove_ipv6_brackets(text: str) -> str:
+    return match[1] if (match := re.fullmatch(r"\[(.*:.*)\]", text)) else text
+
+
 def _parse_node_address(text: str) -> str:
+    text = _remove_ipv6_brackets(text)
     if not is_host_or_address(text):
         raise ValueError(f'"{text}" is not an IP address or host name without a port or netmask')
     return text
@@ -155,6 +163,7 @@ def _parse_interface_address(text: str) -> str:
 
 
 def _parse_peer(text: str) -> str:
+    text = _remove_ipv6_brackets(text)
     if is_host_or_address(text):
         return join_host_port(text, DEFAULT_MESH_PORT)
     host, _, port = text.rpartition(":")

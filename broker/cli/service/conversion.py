@@ -26,9 +26,9 @@ from broker.cli.service.preflight import is_world_executable
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT, SystemdUnit
 from broker.errors import ConflictError, UnavailableError
-from broker.runtime.files import write_atomic_keep_group_read
 from broker.runtime.hooks import STAGES, list_hook_executables
 from broker.runtime.settings import HookSettings
+from broker.runtime.settings_storage import write_settings_file
 
 UNPRIVILEGED_ADVICE = (
     f"if it also works as {ACCOUNT} in the unit's sandbox, add --unprivileged-hooks; otherwise"
@@ -170,7 +170,7 @@ def _build_edit_hook_step(ctx: CLIContext, name: str, command: tuple[str, ...]) 
     return UndoableStep(
         f"edit {ctx.settings_file} to run hook {name} as {ACCOUNT}",
         edit,
-        lambda: write_atomic_keep_group_read(ctx.settings_file, original),
+        lambda: write_settings_file(ctx.settings_file, original),
     )
 
 
