@@ -37,6 +37,8 @@ OPTION_KEYS: Mapping[str, Mapping[str, str]] = {
     "gotify": _name_keys("gotify", "ca_file", "allow_http", secret_file="gotify_token_file"),  # noqa: S106 (a key's name)
 }
 """For each kind, the `[notify]` key of each `NotifyTarget` field that the kind supports."""
+ORIGINAL_KINDS = frozenset({"webhook", "ntfy", "smtp"})
+"""Existing setups rely on `notify.ca_file` pinning these, and on reading their URLs as JSON."""
 
 
 class NotifyTarget(msgspec.Struct, frozen=True):
@@ -125,6 +127,21 @@ class NotifyTarget(msgspec.Struct, frozen=True):
 def is_valid_token(token: str) -> bool:
     """Return whether a token can be sent in an HTTP header."""
     return len(token) >= TOKEN_BYTES_MIN and token.isascii() and token.isprintable()
+
+
+def redact_url(url: str) -> str:
+    """Return only the scheme, host and port, because any other part may be a secret."""
+    scheme, separator, rest = url.partition("://")
+    host = rest.partition("/")[0].rpartition("@")[2].partition("?")[0]
+    return f"{scheme}://{host}/..." if separator else "..."
+
+
+def redact_setting(name: str, value: object, *, as_json: bool) -> object:
+    """Return a setting's value for printing: whoever knows a webhook's URL can post to it."""
+    kind = name.removeprefix("notify.")
+    if not value or kind not in OPTION_KEYS or kind == "smtp":
+        return value
+    return value if as_json and kind in ORIGINAL_KINDS else redact_url(str(value))
 
 
 def _parse_url(name: str, url: str) -> SplitResult:

@@ -24,7 +24,7 @@ from msgspec import Meta
 from broker.errors import SettingsError
 from broker.runtime.duration import Duration
 from broker.runtime.hooks import DEFAULT_EVENTS, HookEvent, fill_in_default_hook_events
-from broker.runtime.notify_targets import OPTION_KEYS, NotifyTarget
+from broker.runtime.notify_targets import OPTION_KEYS, ORIGINAL_KINDS, NotifyTarget
 from broker.runtime.probe_target import parse_tls_probe_target
 from broker.runtime.settings_validation import (
     SettingsSection,
@@ -254,8 +254,8 @@ class NotifySettings(SettingsSection, frozen=True):
     and `teams` are webhook URLs of those services, and `gotify` is the URL of a Gotify server.
 
     A target's own `_ca_file` adds to the system's and the mesh's CAs, and its `_allow_http` permits
-    http:// on the LAN. `allow_http` applies to all targets. `ca_file` replaces the system's and the
-    mesh's CAs for every target without a CA file of its own.
+    http:// on the LAN. `allow_http` applies to all targets. `ca_file` is for targets without a CA
+    file of their own; for `webhook`, `ntfy` and `smtp`, it replaces all other CAs.
     """
 
     webhook: str = ""
@@ -313,7 +313,7 @@ class NotifySettings(SettingsSection, frozen=True):
         if self.allow_http:
             options["allow_http"] = True
         if self.ca_file and not options.get("ca_file"):
-            options |= {"ca_file": self.ca_file, "trusts_only_ca_file": True}
+            options |= {"ca_file": self.ca_file, "trusts_only_ca_file": kind in ORIGINAL_KINDS}
         return NotifyTarget(kind, getattr(self, kind), **options)
 
     @property

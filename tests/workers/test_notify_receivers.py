@@ -188,3 +188,26 @@ def test_only_5xx_smtp_replies_are_permanent(
     with RecordingSMTPServer(mail=reply) as sink, pytest.raises(NotificationSendError) as caught:
         deliver(make_notify_settings(smtp=f"smtp+plain://{sink.address}", **MAIL), paths)
     assert caught.value.permanent is permanent
+
+
+def test_shared_ca_file_does_not_cut_off_a_chat_service(
+    paths: Paths, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    public = SmallCA()
+    (tmp_path / "system.pem").write_text(public.root_pem)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "system.pem"))
+    (paths.home / "ca.pem").write_text(SmallCA().root_pem)
+    with FakeNode(public, ROUTES) as server:
+        deliver(make_notify_settings(teams=f"{server.url}/x", ca_file="ca.pem"), paths)
+        assert len(server.requests_for_path("/x")) == 1
+
+
+def test_malformed_response_header_does_not_put_the_url_into_the_log(
+    paths: Paths, caplog: pytest.LogCaptureFixture
+) -> None:
+    routes = {("POST", "/T0K3N"): lambda _: CannedResponse(headers={"Not a name": "x"})}
+    ca = SmallCA()
+    write_membership_file(paths, root_pem=ca.root_pem)
+    with FakeNode(ca, routes) as server:
+        deliver(make_notify_settings(slack=f"{server.url}/T0K3N"), paths)
+    assert "T0K3N" not in caplog.text

@@ -100,3 +100,36 @@ def test_smtp_on_port_465_suggests_smtps(certmesh: Certmesh) -> None:
     addresses = ("--from", "ca@example.org", "--to", "ops@example.org")
     result = certmesh("notify", "add", "smtp", "smtp://mail.lan:465", *addresses)
     assert (result.status, "smtps://mail.lan:465" in result.err) == (Exit.OK, True)
+
+
+@pytest.mark.usefixtures("member_home")
+@pytest.mark.parametrize("kind", ["slack", "discord", "teams", "webhook", "ntfy"])
+def test_config_commands_do_not_print_the_secret_in_a_url(certmesh: Certmesh, kind: str) -> None:
+    for command in (("set", f"notify.{kind}", "https://chat.lan/T0K3N?sig=T0K3N"), ("show",)):
+        text = certmesh("config", *command).out
+        assert ("https://chat.lan/" in text, "T0K3N" in text) == (True, False)
+        is_in_json = "T0K3N" in certmesh("config", *command, "--json").out
+        assert is_in_json == (kind in {"webhook", "ntfy"})
+
+
+def test_ca_file_and_allow_http_are_kept_until_the_server_changes(
+    member_home: Paths, certmesh: Certmesh, tmp_path: Path
+) -> None:
+    (source := tmp_path / "root.pem").write_text(SmallCA().root_pem)
+    add, copy = ("notify", "add", "ntfy", "--replace"), member_home.home / "notify-ntfy-ca.pem"
+    certmesh(*add, "http://push.lan/a", "--ca-file", str(source), "--allow-http")
+    result = certmesh(*add, "http://push.lan/b", "--secret-file", "-", typed="tk_new\n")
+    target = load_settings(member_home.settings).notify.targets["ntfy"]
+    assert (result.status, target.ca_file) == (Exit.OK, copy.name)
+    assert copy.read_text() == source.read_text()
+    assert certmesh(*add, "http://other.lan/b").status == Exit.SETTINGS
+    assert certmesh(*add, "https://other.lan/b").status == Exit.OK
+    target = load_settings(member_home.settings).notify.targets["ntfy"]
+    assert (target.ca_file, target.allow_http, copy.exists()) == ("", False, False)
+
+
+@pytest.mark.usefixtures("member_home")
+def test_add_warns_if_no_event_is_selected(certmesh: Certmesh) -> None:
+    assert "notify.on" not in certmesh(*SLACK).err
+    certmesh("config", "set", "notify.on", "[]")
+    assert "notify.on" in certmesh(*SLACK).err

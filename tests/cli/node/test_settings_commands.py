@@ -100,6 +100,14 @@ def test_misread_address_is_reported_and_set_repairs_it(file: Path, certmesh: Ce
     assert certmesh("config", "validate").status == Exit.OK
 
 
+@pytest.mark.usefixtures("file")
+def test_validate_reports_a_listen_address_that_set_would_refuse(
+    certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CERTMESH_LISTEN_METRICS", "off")
+    assert certmesh("config", "validate").status == Exit.SETTINGS
+
+
 def test_port_of_another_program_is_refused_on_a_running_node(
     file: Path, member_home: Paths, certmesh: Certmesh
 ) -> None:

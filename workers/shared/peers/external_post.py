@@ -6,6 +6,7 @@ Redirects are not followed. The response size is bounded.
 """
 
 import contextlib
+import logging
 import ssl
 from collections.abc import Mapping
 from pathlib import Path
@@ -25,6 +26,9 @@ from workers.shared.peers.transport import open_https_session, reject_compressed
 CONNECT_S_MAX = 5.0
 CHUNK_BYTES = 8192
 ANSWER_BYTES_MAX = 65_536
+
+# Its warning about a malformed response header quotes the URL, whose path may be a secret.
+logging.getLogger("urllib3.connection").setLevel(logging.ERROR)
 
 
 class ExternalResponse(msgspec.Struct, frozen=True):

@@ -17,7 +17,7 @@ from broker.cli.doctor.runner import run_checks
 from broker.cli.node.settings_file import format_toml_value, iter_section_values
 from broker.cli.terminal.json_output import to_json_value
 from broker.errors import MeshError
-from broker.runtime.notify_targets import OPTION_KEYS
+from broker.runtime.notify_targets import OPTION_KEYS, redact_url
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
 from broker.wire.node import StatusView, WorkersView
@@ -94,9 +94,7 @@ def _redact_setting(key: str, value: Any) -> Any:
         return value
     if isinstance(value, list):
         return [value[0], *("..." for _ in value[1:])]
-    scheme, separator, rest = str(value).partition("://")
-    host = rest.partition("/")[0].rpartition("@")[2].partition("?")[0]
-    return f"{scheme}://{host}/..." if separator else "..."
+    return redact_url(str(value))
 
 
 def _render_doctor_findings_json(doctor: DoctorContext) -> str:

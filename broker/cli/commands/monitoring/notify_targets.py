@@ -18,7 +18,7 @@ from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
 from broker.errors import ConflictError, MeshError, StorageError
 from broker.runtime.files import write_atomic
-from broker.runtime.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token
+from broker.runtime.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token, redact_url
 from broker.runtime.secret_file import SECRET_BYTES_MIN
 from broker.runtime.users import get_account_for_program
 from broker.wire.ids import Service
@@ -73,16 +73,19 @@ def add(
     }
     change_settings(ctx, values, dry_run=True)  # validate before asking for or storing a secret
     secret_path, ca_path = _get_file_paths(ctx, kind)
-    files = {
-        ca_path: _read_ca_file(ctx, options["ca_file"]) if target.ca_file else None,
-        secret_path: _read_secret(ctx, target, options["secret_file"])
-        if target.secret_file
-        else None,
-    }
+    files: dict[Path, bytes | None] = {}
+    if options["ca_file"] or not target.ca_file:
+        files[ca_path] = _read_ca_file(ctx, options["ca_file"]) if target.ca_file else None
+    files[secret_path] = (
+        _read_secret(ctx, target, options["secret_file"]) if target.secret_file else None
+    )
     with _replace_files(ctx, files) as have_files_changed:
         change = change_settings(ctx, values)
     if not ctx.json:  # the URL's path may be a secret
         ctx.screen.line(f"alerts go to {kind} at {urlsplit(url).hostname}")
+    if not ctx.settings.notify.on:
+        command = ctx.format_command("config unset notify.on")
+        ctx.screen.warn(f"notify.on is empty, so only tests are sent; to send alerts: {command}")
     print_settings_change_notes(ctx, change)
     is_test_due = change.reload is not None and (change.changed or have_files_changed)
     result = _send_test(ctx, kind) if is_test_due and not no_test else None
@@ -140,7 +143,15 @@ def _build_target(ctx: CLIContext, kind: str, url: str, options: dict[str, Any])
         given["secret_file"] = secret_path.name
     if options["ca_file"]:
         given["ca_file"] = ca_path.name
-    return NotifyTarget(kind, url, **given)
+    return NotifyTarget(kind, url, **(_get_options_to_keep(ctx, kind, url) | given))
+
+
+def _get_options_to_keep(ctx: CLIContext, kind: str, url: str) -> dict[str, Any]:
+    """Return how the current target's server is reached, if `url` is on the same server."""
+    notify, keys = ctx.settings.notify, OPTION_KEYS[kind]
+    if redact_url(getattr(notify, kind)) != redact_url(url):
+        return {}
+    return {name: getattr(notify, keys[name]) for name in keys.keys() & {"ca_file", "allow_http"}}
 
 
 def _get_file_paths(ctx: CLIContext, kind: str) -> tuple[Path, Path]:

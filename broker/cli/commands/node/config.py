@@ -11,6 +11,7 @@ import msgspec
 from broker.cli.commands.node.config_set import set_, unset
 from broker.cli.context import CLIContext
 from broker.cli.node.home import SettingValues, parse_setting_options
+from broker.cli.node.reload_plan import check_listen_addresses_well_formed
 from broker.cli.node.settings_file import (
     format_toml_value,
     iter_section_values,
@@ -22,6 +23,7 @@ from broker.cli.options import CommandGroup, pass_session
 from broker.errors import ConflictError, SettingsError
 from broker.runtime.duration import Duration, format_duration_exact
 from broker.runtime.files import ensure_private_directory, write_atomic
+from broker.runtime.notify_targets import redact_setting
 from broker.runtime.paths import resolve_node_paths
 from broker.runtime.settings import (
     HookSettings,
@@ -56,6 +58,7 @@ def show(ctx: CLIContext, *, section: str, origin: bool, trial: tuple[str, ...])
     """Show the effective settings, optionally for one SECTION.
 
     Precedence, highest first: --setting, environment (CERTMESH_SECTION_KEY), file, default.
+    The paths of notification URLs are left out, because they may be secrets.
     """
     file, overrides = ctx.settings_file, parse_setting_options(trial)
     settings = _load_effective_settings(ctx, overrides)
@@ -63,7 +66,9 @@ def show(ctx: CLIContext, *, section: str, origin: bool, trial: tuple[str, ...])
         raise click.UsageError(f"unknown section [{section}]")
     origins = SettingOrigins(overrides, parse_toml(read_settings_text(file), str(file)), str(file))
     lines = [
-        line for line in _iter_settings(settings, origins) if section in ("", line[0].split(".")[0])
+        (name, redact_setting(name, value, as_json=ctx.json), source)
+        for name, value, source in _iter_settings(settings, origins)
+        if section in ("", name.split(".")[0])
     ]
     if ctx.json:
         values = {name: {"value": value, "origin": source} for name, value, source in lines}
@@ -136,6 +141,7 @@ def validate(ctx: CLIContext, *, trial: tuple[str, ...]) -> None:
     resolve_node_paths(ctx.settings_file, settings)
     # Not checked on loading, because a node that has joined starts whatever these say.
     check_address_lists(settings, str(ctx.settings_file))
+    check_listen_addresses_well_formed(settings)
     if settings.node.name and not consists_of_dns_labels(settings.node.name.lower()):
         raise SettingsError(
             f"{ctx.settings_file}: node.name {settings.node.name[:64]!r} is not a valid host name",

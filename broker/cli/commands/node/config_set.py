@@ -13,6 +13,7 @@ from broker.cli.node.settings_file import format_toml_value, parse_toml, read_se
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.errors import ConflictError, SettingsError
 from broker.runtime import openssh
+from broker.runtime.notify_targets import redact_setting
 from broker.runtime.settings import get_setting_types
 from broker.runtime.settings_values import InvalidChoiceError, parse_setting_text
 from broker.wire.hostname import consists_of_dns_labels
@@ -140,13 +141,14 @@ def _change_settings_and_print_result(
     ctx: CLIContext, schema: str, values: Mapping[str, object], *, dry_run: bool
 ) -> None:
     change = change_settings(ctx, values, dry_run=dry_run)
+    shown = {name: redact_setting(name, value, as_json=ctx.json) for name, value in values.items()}
     if ctx.json:
-        result = {"file": str(ctx.settings_file), "settings": values, "changed": change.changed}
+        result = {"file": str(ctx.settings_file), "settings": shown, "changed": change.changed}
         is_applied = change.reload is not None and not dry_run
         ctx.screen.print_json(schema, result | {"applied": is_applied, "dry_run": dry_run})
         return
     prefix = "unchanged: " if not change.changed else "would change: " if dry_run else ""
-    for name, value in values.items():
+    for name, value in shown.items():
         state = "is not set" if value is None else f"= {format_toml_value(value)}"
         ctx.screen.line(f"{prefix}{name} {state}")
     if not dry_run or change.reload is not None:
