@@ -27,9 +27,6 @@ CONNECT_S_MAX = 5.0
 CHUNK_BYTES = 8192
 ANSWER_BYTES_MAX = 65_536
 
-# Its warning about a malformed response header quotes the URL, whose path may be a secret.
-logging.getLogger("urllib3.connection").setLevel(logging.ERROR)
-
 
 class ExternalResponse(msgspec.Struct, frozen=True):
     """An HTTP response. Header names are lowercase."""
@@ -121,6 +118,8 @@ def post_to_external_server(
         requests.RequestException: The server is unreachable or the request timed out.
         MalformedMessageError: The response is too large or is compressed.
     """
+    # Its warning about a malformed response header quotes the URL, whose path may be a secret.
+    logging.getLogger("urllib3.connection").setLevel(logging.ERROR)
     request_headers = {"Accept-Encoding": "identity", "User-Agent": "certmesh", **headers}
     with session.post(
         url,
