@@ -30,7 +30,7 @@ from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import BundleChanged
 from broker.wire.ids import Hex, Term
 from broker.wire.node import NodeEndpoint
-from broker.wire.roster import SignedTrustBundle, TrustBundleContents
+from broker.wire.roster import SSH_PINS_MAX, SignedTrustBundle, TrustBundleContents
 from broker.wire.signed_statements import JournalHeadPosition
 
 LOCAL_BUNDLE = "bundle"
@@ -215,6 +215,7 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
         ssh=build_ssh_trust_anchors_for_bundle(node),
         former_root_crls=list_former_root_crls(authority),
         incomplete=tuple(dict.fromkeys(incomplete)),
+        ssh_pins=tuple(authority.ledger.list_ssh_authorities())[:SSH_PINS_MAX],
     )
 
 

@@ -54,7 +54,9 @@ def get_ssh_trust_view(
     subject = format_subject(membership.mesh_id, roster.node.host) if membership else ""
     if bundle is None:
         return SSHTrustView(trust, "", 0, 0, subject)
-    return SSHTrustView(trust, bundle.pin, bundle.head.term, bundle.bundle_sequence, subject)
+    return SSHTrustView(
+        trust, bundle.pin, bundle.head.term, bundle.bundle_sequence, subject, bundle.ssh_pins
+    )
 
 
 def prepare_ssh_ca_for_signing(

@@ -162,6 +162,7 @@ class KeyHolder(Body, frozen=True):
 
 
 FORMER_ROOTS_MAX = 8
+SSH_PINS_MAX = 64
 
 
 @with_schema_name("BundleBody")
@@ -176,6 +177,8 @@ class TrustBundleContents(Body, frozen=True):
     everything else that was revoked, as `KIND:ID`. `ssh` is null until SSH is first used.
     `former_root_crls` are the CRLs of earlier roots, which their cross-certificates refer to.
     `incomplete` names the lists that were cut at their limit, and is null from earlier releases.
+    `ssh_pins` names the CAs that have had SSH keys, including those that hosts should no longer
+    trust.
     """
 
     mesh_id: ids.Hex
@@ -193,6 +196,7 @@ class TrustBundleContents(Body, frozen=True):
     ssh: SSHAnchors | None = None
     former_root_crls: Annotated[tuple[ids.DER, ...], Meta(max_length=FORMER_ROOTS_MAX)] = ()
     incomplete: tuple[ids.Text, ...] | None = None
+    ssh_pins: Annotated[tuple[ids.Hex, ...], Meta(max_length=SSH_PINS_MAX)] = ()
 
 
 BUNDLE_LABEL = b"certmesh bundle 1\x00"

@@ -34,6 +34,7 @@ class SSHTrustView(Reply, frozen=True, tag="ssh-trust-view"):
     """This node's SSH trust data, with the pin and version of its bundle (empty and 0 if none).
 
     `proof_subject` is what this node's host keys sign to prove that they are its own.
+    `ssh_pins` names the mesh's CAs that have had SSH keys, including replaced ones.
     """
 
     trust: SSHTrust
@@ -41,6 +42,11 @@ class SSHTrustView(Reply, frozen=True, tag="ssh-trust-view"):
     term: ids.Term
     bundle_sequence: ids.Sequence
     proof_subject: ids.Text = ""
+    ssh_pins: tuple[ids.Hex, ...] = ()
+
+    def list_mesh_pins(self) -> set[str]:
+        """Return the pins of all CAs, current or replaced, that are known to be this mesh's."""
+        return {self.pin, *self.ssh_pins, *(ca.pin for ca in self.trust.anchors.authorities)}
 
 
 class SSHHostKeyBody(Body, frozen=True):

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from broker.certfiles.ssh import encode_public_key, parse_certificate
 from broker.errors import ConflictError, NotFoundError
+from broker.runtime.openssh import SSHSetup
 from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.ids import Service
 from broker.wire.inventory import CertificateRevocation, RevokeCertificate
@@ -275,6 +276,7 @@ def test_old_ssh_ca_ends_although_a_guest_delays_the_rollover(
         )
         KINDS["guest"].grant(atlas, printer)
         old = sign_user(atlas, "alice", key).certificate
+        old_anchors = get_trust(atlas).anchors
         mesh.renewing = True
         mesh.start()
         mesh.run(30_000)
@@ -291,6 +293,9 @@ def test_old_ssh_ca_ends_although_a_guest_delays_the_rollover(
         trust = get_trust(mesh["cedar"])
         assert [ca.pin for ca in trust.anchors.authorities] == [mesh.pin]
         assert mesh.status().phase == "switched"
+        # A host that an older release set up has no mesh ID, and may trust only the old CA.
+        view = mesh["cedar"].ask(Service.RENEWAL, GetSSHTrust(), SSHTrustView)
+        assert SSHSetup("", "", None, {}, old_anchors).belongs_to("", view.list_mesh_pins())
         assert query(trust.users, old, sign_user(atlas, "alice", key).certificate) == [
             is_revoked,
             False,

@@ -44,8 +44,8 @@ def update_krls(ctx: WorkerContext, setup: SSHSetup) -> SSHTrustView:
 def _require_same_mesh(ctx: WorkerContext, setup: SSHSetup, view: SSHTrustView) -> None:
     if any(authority.pin == view.pin for authority in setup.anchors.authorities):
         return
-    mesh, pins = ctx.node().mesh, [authority.pin for authority in view.trust.anchors.authorities]
-    if mesh is None or not setup.belongs_to(mesh.mesh_id, pins):
+    mesh = ctx.node().mesh
+    if mesh is None or not setup.belongs_to(mesh.mesh_id, view.list_mesh_pins()):
         raise ConflictError(
             "OpenSSH still trusts the CA of another mesh, whose revocations no longer arrive",
             hint=f"{openssh.DISABLE_HINT}; {openssh.ENABLE_HINT}",

@@ -36,7 +36,7 @@ def _check_updates(node: DoctorContext, setup: SSHSetup) -> Iterator[Finding]:
     """Check that something keeps the revocation lists of the trusted CA current."""
     pins = [node.membership.pin] if node.membership is not None else []
     view = node.get("/v1/ssh/trust", SSHTrustView) if node.status is not None else None
-    pins += (authority.pin for authority in view.trust.anchors.authorities) if view else ()
+    pins += view.list_mesh_pins() if view else ()
     if node.membership is None or not setup.belongs_to(node.membership.mesh_id, pins):
         detail = "OpenSSH trusts the CA of a mesh that this node is not in"
         yield Finding(NAME, "fail", detail, openssh.DISABLE_HINT)

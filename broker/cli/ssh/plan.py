@@ -90,7 +90,7 @@ def _require_same_mesh(request: Request, previous: SSHSetup | None, view: SSHTru
     """Refuse to switch meshes in one step, during which sshd would have the wrong list."""
     authorities = view.trust.anchors.authorities
     if previous is not None:
-        is_same = previous.belongs_to(request.mesh_id, (view.pin, *(a.pin for a in authorities)))
+        is_same = previous.belongs_to(request.mesh_id, view.list_mesh_pins())
     else:  # the record of the setup was lost
         trusted = set(openssh.read_file(openssh.USER_CAS).decode(errors="replace").split())
         keys = {ssh_formats.format_ssh_ca_public_key(a.user_ca).split()[1] for a in authorities}
