@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import cast
 
 import msgspec
+import pytest
 
 from broker.runtime.paths import Paths
 from broker.runtime.settings import Settings
@@ -82,7 +83,7 @@ class RecordingWorkerContext(FakeWorkerContext):
     def ask(self, request: Request, _kind: type) -> object:
         """Record the request type and reply that there is no work."""
         self.used.append(type(request).__name__)
-        return LeaseWorkReply(None, 5_000) if isinstance(request, LeaseWork) else Ack()
+        return LeaseWorkReply(None, 60_000) if isinstance(request, LeaseWork) else Ack()
 
     def stopping(self) -> bool:
         return False
@@ -96,4 +97,21 @@ def test_worker_without_the_lock_waits_before_requesting_work(paths: Paths) -> N
     assert owner.should_check_certificate(cast("WorkerContext", recorder))
     RenewalLoop(recorder.settings, paths).run_iteration(cast("WorkerContext", recorder))
     assert recorder.used == ["wait", "LeaseWork"]
+    owner.close()
+
+
+@pytest.mark.parametrize(("role", "expected_ms"), [("member", 5_000), ("primary", 30_000)])
+def test_worker_on_a_member_stays_ready_to_take_over_the_lock(
+    paths: Paths, monkeypatch: pytest.MonkeyPatch, role: str, expected_ms: int
+) -> None:
+    """A member stops its second worker right after starting, even if that one holds the lock."""
+    paths.certificates.mkdir(parents=True)
+    paths.membership.write_bytes(msgspec.json.encode(membership()))
+    owner, recorder = CertificateMonitorLock(paths.certificates), RecordingWorkerContext()
+    monkeypatch.setattr(
+        recorder, "node", lambda: make_unenrolled_node_view(role=role, expires_at=1)
+    )
+    assert owner.try_acquire_or_keep_lock()
+    result = RenewalLoop(recorder.settings, paths).run_iteration(cast("WorkerContext", recorder))
+    assert result.next_in_ms == expected_ms
     owner.close()

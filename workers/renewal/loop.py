@@ -103,7 +103,8 @@ class RenewalLoop:
             return IterationResult(state="stopping")
         except OSError as error:
             raise StorageError(f"cannot write to local storage: {error}") from None
-        is_spare = not self._owner_lock.try_acquire_or_keep_lock()
+        # A member keeps only one worker, and the watchdog may be about to stop the lock's owner.
+        is_spare = not self._owner_lock.try_acquire_or_keep_lock() and ctx.node().role != "member"
         return IterationResult(
             clamp_poll_interval_ms(next_in_ms, self._check_every_ms, is_spare=is_spare)
         )
