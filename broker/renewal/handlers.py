@@ -41,7 +41,7 @@ from broker.renewal.state import RenewalState
 from broker.wire import renewal as wire
 from broker.wire.base import Ack
 from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.events import CertificateChanged, WorkAvailable
+from broker.wire.events import CertificateChanged, DeploymentsChanged, WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.ssh_trust import UNCHECKED
 from broker.wire.work import (
@@ -228,6 +228,8 @@ def record_own_certificate(
     )
     node.set_own_certificate(certificate)
     record_own_reports(node, batch, request.deployments)
+    if certificate.ssh != before.ssh:  # `ssh revoke` waits for this report
+        batch.publish(DeploymentsChanged())
     update_backoff_after_own_deployment(renewal, caller, before)
     detect_hook_events(renewal, batch)
     if schedule_renewal_if_chain_outdated(renewal.authority, caller.now):

@@ -34,6 +34,7 @@ from broker.wire.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.renewal import RenewalAnswer
 from broker.wire.roster import GetHeartbeatPlan, HeartbeatPlan
+from broker.wire.ssh_trust import SSHHostReport
 from tests.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.mesh.in_process_broker import make_csr
 from tests.mesh.in_process_mesh import InProcessMesh, InProcessNode
@@ -44,6 +45,7 @@ from tests.mesh.notification_helpers import (
     mesh_with_notifications,
     run_notification_checks,
 )
+from tests.ssh.helpers import report_ssh
 
 pytestmark = pytest.mark.long
 HOUR_S = 3_600
@@ -202,6 +204,17 @@ def test_member_notifies_itself_while_the_primary_is_older(mesh: InProcessMesh) 
     report(mesh, fail(issue(mesh)))
     assert list_notified_events(mesh["nas"]) == [("hook.failed", "nas")]
     assert get_plan(mesh["nas"]).deployments_for == ()
+
+
+def test_changed_ssh_report_is_sent_without_waiting_for_the_next_heartbeat(
+    mesh: InProcessMesh,
+) -> None:
+    nas, woken = mesh["nas"], list[bool]()
+    for sequence in (1, 1, 2):
+        nas.broker.events.clear()
+        report_ssh(nas, SSHHostReport("served", krl_sequence=sequence))
+        woken.append(DeploymentsChanged() in nas.broker.events)
+    assert woken == [True, False, True]
 
 
 def test_unchanged_reports_are_neither_sent_nor_saved(mesh: InProcessMesh) -> None:
