@@ -1,6 +1,7 @@
 """Sign a new trust bundle when its content changes; serve the last one while the CA is locked."""
 
 from broker.authority.revocation_kinds import list_non_serial_revocation_ids
+from broker.authority.revocation_limits import cut_to_fit
 from broker.authority.revocation_memory import (
     list_revoked_serials_missing_from_journal,
     remember_expired_serials,
@@ -62,7 +63,7 @@ def get_or_sign_trust_bundle(
     previous = mesh_view.bundle
     if previous is not None and (previous.bundle_sequence, previous.head.term) == (sequence, term):
         return mesh_view.bundle_bytes, previous
-    body = _build_bundle_body(authority, now)
+    body = cut_to_fit(_build_bundle_body(authority, now))
     if compute_sha256_fingerprint(authority.keys.issuer.root_der) != body.pin:
         # The journal has already switched to another CA; the keys switch after the commit.
         return mesh_view.bundle_bytes, previous

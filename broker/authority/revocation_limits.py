@@ -14,15 +14,20 @@ warns from `WARNING_FRACTION` of a limit on. There are three kinds of list:
 from collections import Counter
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from broker.errors import ConflictError
 from broker.ledger.ledger import Ledger
 from broker.node.logic import revocations
 from broker.node.state import NodeState
+from broker.wire.codec import MESSAGE_BYTES_MAX, encode_untagged_struct
 from broker.wire.facts import AnyFact, SSHLabelRevoked, SSHRevoked
 from broker.wire.revocation_reports import PROOF_BYTES_MAX
 from broker.wire.roster import TrustBundleContents
 
 WARNING_FRACTION = 0.8
+BODY_BYTES_MAX = MESSAGE_BYTES_MAX - 32_768
+"""Leaves room for the signature, the issuing certificate and the message around the bundle."""
 _EXPIRY_ADVICE = "entries leave the list when their certificates expire"
 _ROLE_ADVICE = (
     "to end someone's access, stop accepting the role (certmesh ssh enable --allow) and sign the "
@@ -89,6 +94,26 @@ def _count_entries_with(ledger: Ledger, fact: AnyFact, now: int) -> Iterator[tup
             yield f"ssh-{fact.usage}-key", len(listed.keys) + len(keys)
         if serials := set(fact.serials) - set(listed.serials):
             yield f"ssh-{fact.usage}-cert", len(listed.serials) + len(serials)
+
+
+def cut_to_fit(body: TrustBundleContents) -> TrustBundleContents:
+    """Return a bundle that fits in one message, which it would not with every list full.
+
+    Only the lists that a recovery needs are cut. They start with their newest entries.
+    """
+    keep = revocations.BUNDLE_OTHERS_MAX
+    while keep and len(encode_untagged_struct(body)) > BODY_BYTES_MAX:
+        keep //= 2
+        kept, counts, incomplete = list[str](), Counter[str](), dict.fromkeys(body.incomplete or ())
+        for key in body.other_revocations:
+            name = revocations.get_list_name(key)
+            counts[name] += 1
+            if name in _RECOVERY_EVENTS and counts[name] > keep:
+                incomplete[name] = None
+            else:
+                kept.append(key)
+        body = replace(body, other_revocations=tuple(kept), incomplete=tuple(incomplete))
+    return body
 
 
 def iter_limit_warnings(node: NodeState, now: int) -> Iterator[str]:

@@ -1,12 +1,14 @@
 """A revocation list in the trust bundle is never cut silently."""
 
 import pytest
+from msgspec.structs import replace
 
 from broker.authority.revocation_kinds import KINDS
-from broker.authority.revocation_limits import NOUNS
+from broker.authority.revocation_limits import NOUNS, cut_to_fit
 from broker.errors import ConflictError
 from broker.node.logic import revocations
 from broker.wire.base import Ack
+from broker.wire.codec import MESSAGE_BYTES_MAX, encode_untagged_struct
 from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate, RevokeGuest
 from broker.wire.ids import Service
@@ -31,6 +33,7 @@ from tests.ssh.helpers import (
 )
 
 LIMIT = 5
+REAL_LIMITS = {name: revocations.get_list_limit(name) for name in NOUNS}
 
 
 @pytest.fixture(autouse=True)
@@ -128,3 +131,33 @@ def test_guests_beyond_the_limit_cause_a_warning_until_a_backup_has_them(
     else:
         take_backup(atlas.broker)
         assert list_warnings(atlas) == [serials]
+
+
+def test_bundle_with_every_list_full_fits_in_a_message_and_keeps_what_hosts_enforce(
+    mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fill(name: str, length: int, prefix: str = "") -> tuple[str, ...]:
+        return tuple(f"{prefix}{n:0{length}x}" for n in range(REAL_LIMITS[name]))
+
+    get_trust(mesh["atlas"])
+    empty = mesh["atlas"].broker.subsystems.node.mesh_view.bundle
+    assert empty is not None
+    monkeypatch.setattr(revocations, "BUNDLE_OTHERS_MAX", REAL_LIMITS["guest"])
+    id_lengths = {"member": 32, "guest": 32, "name": 60, "account": 64, "key": 64, "token": 16}
+    id_lengths |= {"ssh-user-label": 81, "ssh-user-key": 64, "ssh-host-key": 64}
+    id_lengths |= {"ssh-user-cert": 27, "ssh-host-cert": 27}
+    others = [key for name in KINDS for key in fill(name, id_lengths[name], f"{name}:")]
+    full = replace(
+        empty,
+        revoked_serials=fill("serial", 32),
+        outgrown_serials=fill("outgrown", 32),
+        serial_expiries=(2_000_000_000,) * (REAL_LIMITS["serial"] + REAL_LIMITS["outgrown"]),
+        revoked_members=fill("member", 32),
+        other_revocations=tuple(others),
+    )
+    cut = cut_to_fit(full)
+    assert len(encode_untagged_struct(cut)) < MESSAGE_BYTES_MAX < len(encode_untagged_struct(full))
+    lost = set(map(revocations.get_list_name, set(others) - set(cut.other_revocations)))
+    assert lost == set(cut.incomplete or ())
+    assert not any(map(revocations.is_enforced_list, lost))
+    assert cut_to_fit(empty) == empty
