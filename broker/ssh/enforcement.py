@@ -6,7 +6,7 @@ from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.node.presence import compute_possibly_online_timeout_s
 from broker.node.state import NodeState
 from broker.roster.members import HOSTS_MAX
-from broker.wire.ssh_trust import SSHHostReport
+from broker.wire.ssh_trust import UNCHECKED, SSHHostReport
 
 _State = Literal["enforcing", "lacking", "away", "unverified", "ignoring", "unaffected"]
 
@@ -56,6 +56,8 @@ def _classify(
 ) -> _State:
     """Classify one host. A timer member is not online between runs, but its report is recent."""
     has_list = (report.krl_term, report.krl_sequence) >= version
+    if report == UNCHECKED:  # the node had only just started
+        return "lacking" if is_online else "away"
     if not report.accepts_users and report.uses_user_ca != "yes":
         # A report from before the revocation may also predate an `ssh enable --allow`.
         return "lacking" if is_online and not has_list else "unaffected"

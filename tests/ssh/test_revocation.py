@@ -18,7 +18,7 @@ from broker.wire.inventory import CertificateRevocation, RevokeCertificate
 from broker.wire.roster import RevocationAnswer, RevokeMember
 from broker.wire.ssh import CertifySSHHost, GetSSHTrust, SSHHostCertificate, SSHTrustView
 from broker.wire.ssh_formats import encode_krl, format_fingerprint, hash_public_key
-from broker.wire.ssh_trust import SSHHostReport, SSHRevocations
+from broker.wire.ssh_trust import UNCHECKED, SSHHostReport, SSHRevocations
 from tests.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,
@@ -232,6 +232,16 @@ def test_host_counts_as_enforcing_only_while_its_report_says_so(make_mesh: MakeM
     cedar.down = True
     mesh.clock.advance(3_600_000)
     assert classify(enforcing) == ["away"]
+
+
+def test_host_that_went_offline_before_it_checked_sshd_is_named(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh("cedar")
+    report_ssh(mesh["cedar"], UNCHECKED)
+    mesh.run(15_000)
+    mesh["cedar"].down = True
+    mesh.clock.advance(3_600_000)
+    mesh.run(10_000)
+    assert revoke_user(mesh["atlas"], "alice", force=True).away == ("cedar",)
 
 
 def test_revoking_the_current_user_ca_stops_logins_but_not_hosts(

@@ -73,8 +73,10 @@ class SSHHostMaintainer:
             )
             return
         except (NotFoundError, StorageError) as error:
+            # The lists on disk may be older than those that were last reported.
+            unknown = replace(self.report, krl_term=0, krl_sequence=0, uses_user_krl="unknown")
             self._update_and_save_ssh_host_report(
-                setup, _make_failed_ssh_host_report(error, self.report)
+                setup, _make_failed_ssh_host_report(error, unknown)
             )
             return
         if self._get_values_that_trigger_recheck(setup, view, tls_serial) != self._checked:

@@ -1,0 +1,27 @@
+"""What a host reports about its revocation lists when it cannot maintain them."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from broker.errors import MeshError, NotFoundError, StorageError
+from broker.runtime import openssh
+from broker.runtime.openssh import SSHSetup
+from broker.wire.ssh_trust import SSHAnchors, SSHHostReport
+from workers.renewal import ssh_host
+
+
+@pytest.mark.parametrize("error", [StorageError("read-only"), NotFoundError("no setup")])
+def test_host_that_cannot_write_its_lists_stops_claiming_to_enforce_them(
+    monkeypatch: pytest.MonkeyPatch, error: MeshError
+) -> None:
+    setup = SSHSetup("", "", None, {"deploy": ("admins",)}, SSHAnchors())
+    monkeypatch.setattr(openssh, "require_ssh_setup_for_node", Mock(return_value=setup))
+    monkeypatch.setattr(openssh, "save_ssh_status", Mock())
+    monkeypatch.setattr(ssh_host, "update_krls", Mock(side_effect=error))
+    maintainer = ssh_host.SSHHostMaintainer(Mock(), Mock())
+    maintainer.report = SSHHostReport("served", krl_term=1, krl_sequence=9, uses_user_krl="yes")
+    maintainer.maintain("01")
+    report = maintainer.report
+    assert (report.state, report.uses_user_krl, report.accepts_users) == ("failed", "unknown", True)
+    assert (report.krl_term, report.krl_sequence) == (0, 0)
