@@ -52,7 +52,10 @@ _COMMANDS_BY_TASK = {
     "Manage the mesh": {
         "open": ("monitoring.open:open_", "Print a single-use login link for the dashboard."),
         "member": ("members.member:member", "List, revoke, reinstate or rename members."),
-        "approval": ("members.approval:approval", "Approve or deny join and ACME requests."),
+        "approval": (
+            "members.approval:approval",
+            "Approve or deny join, ACME and service requests.",
+        ),
         "standby": ("recovery.standby:standby", "Manage hot standbys and failover."),
         "backup": ("recovery.backup:backup", "Create, list, verify and restore CA backups."),
         "ca": ("authority.ca:ca", "Manage the certificate authority."),

@@ -8,8 +8,8 @@ import pytest
 from broker.clock import boottime_ms, wall_clock_s
 from broker.node.logic.presence import MemberPresence
 from broker.node.state import PendingPrimaryHandover
+from broker.notifications.logic.alerts import ALERTS_PER_EVENT_MAX
 from broker.notifications.monitor import (
-    ALERTS_PER_EVENT_MAX,
     PAGE_SIZE,
     SCAN_MEMBERS_MAX,
     scan_for_alerts,

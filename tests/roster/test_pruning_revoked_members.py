@@ -84,7 +84,8 @@ def test_pruning_checks_bounded_number_of_members_per_tick(mesh: RenewalHarness)
         prune_departed_members(subsystems.roster, batch, wall_clock_s())
         mesh.broker.dispatcher.finish(batch, [])
         left.append(len(subsystems.renewal.backoff))
-    assert left[:3] == [2 * PRUNE_IDS_PER_TICK, PRUNE_IDS_PER_TICK, 0]
+    # The first tick also checks this node, which has a report of its deployments.
+    assert left == [2 * PRUNE_IDS_PER_TICK + 1, PRUNE_IDS_PER_TICK + 1, 1, 0]
 
 
 def test_heartbeat_record_of_a_pruned_member_is_not_saved_later() -> None:

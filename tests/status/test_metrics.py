@@ -13,6 +13,7 @@ from broker.status.logic.counts import COUNT_TTL_MS
 from broker.wire.audit import AuditVerificationResult, VerifyAudit
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.base import ErrorReply
+from broker.wire.deployments import DeploymentReport
 from broker.wire.enrollment import EnrollmentView, JoinAnswer, SetTOTPEnrollmentOpen
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
@@ -98,6 +99,19 @@ def test_ssh_certificate_adds_the_ssh_metrics(make_mesh: MakeMesh) -> Pair:
     atlas = make_mesh()["atlas"]
     before = scrape_metrics(atlas.broker)
     sign_user(atlas, "alice", make_ssh_public_key())
+    return before, scrape_metrics(atlas.broker)
+
+
+@asserts_metrics_change(
+    Metric.DEPLOYMENTS_FAILING,
+    Metric.DEPLOYMENT_FAILING,
+    Metric.DEPLOYMENT_NOT_AFTER_TIMESTAMP_SECONDS,
+)
+def test_failed_deployment_changes_the_deployment_metrics(make_mesh: MakeMesh) -> Pair:
+    atlas = make_mesh()["atlas"]
+    before, not_after = scrape_metrics(atlas.broker), wall_clock_s() + 3_600
+    atlas.deployments = (DeploymentReport("wiki", "failed", "copy", "disk full", "01", not_after),)
+    atlas.report_own_certificate()
     return before, scrape_metrics(atlas.broker)
 
 

@@ -17,7 +17,7 @@ import pytest
 from broker.cli.service.polkit import get_rule_file_path
 from broker.cli.service.unit import ROOT_VARIABLE
 from broker.cli.ssh.install import POLKIT_RULE
-from broker.runtime import openssh
+from broker.runtime import openssh, sshd
 from broker.runtime.exit_codes import Exit
 from tests.cli.cli_runner import COMMAND, Certmesh, CommandResult
 from tests.cli.sample_views import membership
@@ -273,7 +273,8 @@ def test_service_install_lets_the_unit_keep_ssh_certificates_current(
 ) -> None:
     live = root_node.root / "etc/ssh/certmesh/live"
     live.mkdir(parents=True)
-    server = SimpleNamespace(unit="ssh.service")
+    server = SimpleNamespace(unit="ssh.service", pid_file="")
+    monkeypatch.setattr(sshd, "find", lambda _pid_file: None)
     setup = SimpleNamespace(home=os.path.realpath(root_node.home), server=server)
     monkeypatch.setattr(openssh, "load_ssh_setup", lambda: setup)
     monkeypatch.setattr(openssh, "LIVE_DIR", live)
