@@ -75,12 +75,18 @@ class ComposeHost:
 
     def wait_until_certified(self):
         wait = "status --wait certified"
-        eventually(lambda: self.certmesh(wait, check=False).returncode in {0, 3}, within_s=120)
+
+        def is_certified():
+            done = self.certmesh(wait, check=False)
+            assert done.returncode in {0, 3}, (done.stdout, done.stderr)
+            return True
+
+        eventually(is_certified, within_s=120)
 
     def _copy_checkout(self):
         for name in run("git", "-C", CHECKOUT, "ls-files").stdout.splitlines():
             (self.checkout / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(CHECKOUT / name, self.checkout / name)
+            shutil.copy2(CHECKOUT / name, self.checkout / name)
         shutil.copytree(CHECKOUT / "dist" / "wheels", self.checkout / "dist" / "wheels")
 
     def _remove_projects(self):

@@ -139,7 +139,9 @@ def test_timer_member_fetches_a_revocation_with_no_container_between_runs(lab, h
     read_crl += " | openssl crl -noout -text"
     primary.certmesh("guest", "make", "phone", "--use", "client", "-o", "/data/phone.pem")
     primary.certmesh("guest", "revoke", "phone")
-    assert "Serial Number" not in host.shell(read_crl).stdout
+    printed = primary.exec("openssl", "x509", "-in", "/data/phone.pem", "-noout", "-serial").stdout
+    serial = printed.strip().removeprefix("serial=")
+    assert serial not in host.shell(read_crl).stdout
     host.shell(commands.splitlines()[-1])
-    assert "Serial Number" in host.shell(read_crl).stdout
+    assert serial in host.shell(read_crl).stdout
     assert not host.shell("docker compose ps --all --quiet").stdout.strip()
