@@ -19,7 +19,7 @@ def make_pending_source_host_pairs(count: int, sources: int) -> list[tuple[str, 
 
 def test_pending_requests_are_limited_per_source() -> None:
     own = make_pending_source_host_pairs(PENDING_PER_SOURCE_MAX, 1)
-    with pytest.raises(ThrottledError, match="8 requests from 10.0.0.1"):
+    with pytest.raises(ThrottledError, match=r"8 requests from 10\.0\.0\.1"):
         check_approval_queue_has_room(own, "10.0.0.1", "nas")
     check_approval_queue_has_room(own, "10.0.0.2", "nas")
 
