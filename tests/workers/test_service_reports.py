@@ -50,7 +50,7 @@ def test_failed_copy_is_retried_as_soon_as_the_directory_is_repaired(clock, harn
         "",
     )
     (home / "tls").mkdir()
-    clock.advance(30_000)
+    clock.advance(40_000)
     assert (harness.renew_due_and_get_error(), harness.report.state) == ("", "installed")
 
 
@@ -59,7 +59,7 @@ def test_deleted_copies_are_restored_but_a_new_neighbor_causes_no_reload(clock, 
     harness.add(place=str(tls), created=str(tls), command=log_events(home))
     for change, events in (((tls / "notes").touch, 1), (lambda: shutil.rmtree(tls), 2)):
         change()
-        clock.advance(30_000)
+        clock.advance(40_000)
         assert (harness.renew_due_and_get_error(), len(read_events(home))) == ("", events)
     assert (tls / "key.pem").read_bytes() == (harness.live / "key.pem").read_bytes()
 
@@ -73,7 +73,7 @@ def test_port_is_checked_between_renewals_and_an_idle_check_writes_nothing(clock
         device.load(harness.live / "combined.pem")
 
         def check_again():
-            clock.advance(30_000)
+            clock.advance(40_000)
             harness.renew_due_and_get_error()
             return harness.report.state, harness.report.step
 

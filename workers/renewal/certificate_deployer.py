@@ -47,7 +47,7 @@ from workers.renewal.logic import (
     format_deployment_status_message,
 )
 from workers.renewal.probe import TLSPortProber
-from workers.renewal.probe_policy import ProbePolicy
+from workers.renewal.probe_policy import ProbePolicy, get_next_check_ms
 from workers.renewal.reusable_certificate import (
     CertificateDeploymentRequirements,
     find_newer_undeployed_certificate,
@@ -224,8 +224,10 @@ class CertificateDeployer(msgspec.Struct):
         live = self.store.load_live_certificate()
         if live is None or live.serial != record.serial:
             return  # a deployment is in progress
-        # Give a port that was fine the time to come back from a restart.
-        probes = self._probe(live, wait=record.state == "served" and not self.probing.is_device)
+        probes = self._probe(live, wait=False)
+        is_down = not all(probe.served_serial for probe in probes)
+        if is_down and record.state == "served" and not self.probing.is_device:
+            probes = self._probe(live, wait=True)  # the service may only be restarting
         self._checked_ms = boottime_ms()
         if self._read_deployment_record() != record:
             return  # another worker has deployed a certificate in the meantime
@@ -241,7 +243,8 @@ class CertificateDeployer(msgspec.Struct):
         interval_ms = self.probing.get_check_interval_ms(record, wall_clock_s(), boottime_ms())
         if interval_ms is None:
             return False
-        return self._checked_ms is None or boottime_ms() - self._checked_ms >= interval_ms
+        checked_ms = self._checked_ms
+        return checked_ms is None or boottime_ms() >= get_next_check_ms(checked_ms, interval_ms)
 
     def _record_port_check(
         self, live: LiveCertificate, record: DeploymentRecord, probes: Sequence[ProbeResult]

@@ -14,8 +14,8 @@ from workers.renewal.logic import (
     decide_deployment_outcome,
 )
 
-CHECK_INTERVAL_MS = 29_000
-"""Just below a multiple of the worker's period, so that a port is checked every 30 seconds."""
+CHECK_INTERVAL_MS = 40_000
+"""Leaves time for a failure to reach the primary's alerts within a minute."""
 DEVICE_CHECK_INTERVAL_MS, DEVICE_RETRY_MS = 600_000, 60_000
 REPAIR_S = 600
 """For this long after a failure, someone is probably fixing it, so each iteration checks again."""
@@ -88,6 +88,11 @@ class ProbePolicy(msgspec.Struct, frozen=True):
         if record.state == "stale" or record.step:
             return record.state, record.detail
         return "installed", "" if self.is_device else outcome.detail[:DETAIL_LENGTH_MAX]
+
+
+def get_next_check_ms(checked_ms: int, interval_ms: int) -> int:
+    """Return the next multiple of the interval, because checks cost less when they run together."""
+    return (checked_ms // interval_ms + 1) * interval_ms if interval_ms else checked_ms
 
 
 def _is_silent(probes: Sequence[ProbeResult]) -> bool:

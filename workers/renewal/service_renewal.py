@@ -46,7 +46,7 @@ from workers.renewal.logic import (
     describe_hook_failures,
     find_failed_step,
 )
-from workers.renewal.probe_policy import CHECK_INTERVAL_MS, ProbePolicy
+from workers.renewal.probe_policy import CHECK_INTERVAL_MS, ProbePolicy, get_next_check_ms
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.service_hooks import ServiceHooks
 from workers.shared.certificates.crl_lookup import CRL_FILE, RevokedSerials, is_serial_revoked
@@ -352,7 +352,8 @@ class ServiceRenewer:
             self._trust.error = ""  # a deployment has delivered them since
         needs_attention = record is not None and record.step == "probe" and not record.is_final
         if self._check.due_ms <= self.handled_ms or needs_attention or is_probing:
-            self._check.succeed(0 if needs_attention or is_probing else CHECK_INTERVAL_MS)
+            interval_ms = 0 if needs_attention or is_probing else CHECK_INTERVAL_MS
+            self._check.due_ms = get_next_check_ms(self.handled_ms, interval_ms)
         status = ServiceStatus(
             self._build_report(),
             self._config.request_id,

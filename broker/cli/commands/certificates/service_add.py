@@ -110,7 +110,7 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
     or give a COMMAND that makes the service load the files. Except on the primary, new names wait
     for an operator's approval. Repeat the command to replace its options.
 
-    Exits with status 3 if the files are in place but a port does not serve them yet.
+    Exits with status 3 if the files are in place but the service does not use them yet.
     """
     if preset:
         presets.load()[preset].fill_in(options)
@@ -140,6 +140,8 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
     else:
         _print_result(ctx, service, config, status, leaf, is_new=leaf != before)
     _warn_about_copies(ctx, config, previous)
+    if access_problem := destination.find_access_problem(config):
+        ctx.screen.warn(access_problem)
     if setup and report.detail and not ctx.json:
         ctx.screen.print_note(
             f"{preset} does not serve it yet. Paste these lines, then check: "
@@ -148,7 +150,7 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
         ctx.screen.print_multiline(setup)
     elif report.detail:
         ctx.screen.warn(report.detail)
-    return Exit.ATTENTION if report.detail else Exit.OK
+    return Exit.ATTENTION if report.detail or access_problem else Exit.OK
 
 
 def _build_config(ctx: CLIContext, options: dict[str, Any]) -> ServiceCertificateConfig:
@@ -294,5 +296,3 @@ def _warn_about_copies(
             "the key is readable by the node's own group, which other services may share; to "
             "give it to this service alone, use --user USER or --user :GROUP"
         )
-    if problem := destination.find_access_problem(config):
-        ctx.screen.warn(problem)
