@@ -277,7 +277,7 @@ def _print_result(
         ctx.screen.line(f"verified at {', '.join(config.probes)}")
         if remark := read_last_deployment_result(service.path).detail:
             ctx.screen.print_note(remark)
-    elif not config.probes and (config.unit or config.command):
+    elif config.unit and not config.probes:
         ctx.screen.print_note("to check that the service really serves it, add --probe PORT")
 
 
