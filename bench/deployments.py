@@ -16,7 +16,7 @@ from bench.process_usage import (
 from bench.report import BenchmarkResult, summarize_samples
 
 SERVICES = 10
-WARM_UP_S, SAMPLE_S, SAMPLES = 40.0, 60.0, 3
+WARM_UP_S, SAMPLE_S, SAMPLES = 80.0, 80.0, 3
 
 
 def measure_idle_cost_of_deployments() -> list[BenchmarkResult]:
@@ -45,7 +45,7 @@ def measure_idle_cost_of_deployments() -> list[BenchmarkResult]:
         for name, values, unit, text in (
             ("deployments_cpu_ratio", cpu_ratios, "ratio", note),
             ("deployments_pss_ratio", [pss_ratio], "ratio", note),
-            ("deployments_written_mb", [written_mb], "MB", "by that member in three minutes"),
+            ("deployments_written_mb", [written_mb], "MB", "by that member in four minutes"),
         )
     ]
 
