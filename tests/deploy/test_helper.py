@@ -1,14 +1,19 @@
 """The root helper: what it accepts from a node, and what it does with the files."""
 
+import importlib.util
 import io
 import os
+import shutil
+import sys
 
 import msgspec
 import pytest
 from cryptography.hazmat.primitives.serialization import pkcs12
 
+from broker.cli.service import root_helper
 from broker.deploy import files, helper, units
 from broker.deploy.messages import DeployRequest, DeployResult, Destination
+from broker.errors import ConflictError
 from broker.pki.authority import der_to_pem
 from tests.pki.factories import create_test_ca
 from tests.workers.tls_server_test_ca import TLSServerTestCA
@@ -174,3 +179,15 @@ def test_unit_that_crashes_after_a_successful_reload_fails_the_step(
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr(units, "SETTLE_MS", 0)
     assert send(DeployRequest("wiki", {"ca.pem": PEM}, reload=True), unit="wiki").step == step
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="changing file ownership requires root")
+def test_helper_is_refused_if_the_nodes_user_owns_a_module_that_root_would_run(
+    tmp_path, monkeypatch
+):
+    (file := tmp_path / "dependency.py").touch()
+    module = importlib.util.module_from_spec(importlib.util.spec_from_file_location("dep", file))
+    monkeypatch.setitem(sys.modules, "dep", module)
+    shutil.chown(file, "nobody")
+    with pytest.raises(ConflictError, match=r"dependency\.py"):
+        root_helper.check_user_cannot_change_program("nobody")

@@ -17,7 +17,6 @@ from pathlib import Path
 
 import msgspec
 
-import broker
 from broker.cli.node.system_tools import relocate_path_under_root, run_system_command
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit
@@ -155,17 +154,28 @@ def check_user_cannot_change_program(user: str) -> None:
     if account.pw_uid == 0:
         return
     groups = os.getgrouplist(user, account.pw_gid)
-    for file in (Path(sys.executable), Path(sys.executable).resolve(), Path(broker.__file__)):
-        for path in (file, *file.parents):
+    for path in sorted(_list_program_paths()):
+        try:
             status = path.stat()
-            writable = stat.S_IWOTH | (stat.S_IWGRP if status.st_gid in groups else 0)
-            is_open = status.st_mode & writable and not status.st_mode & stat.S_ISVTX
-            if status.st_uid == account.pw_uid or is_open:
-                raise ConflictError(
-                    f"this needs a helper that runs as root, but the node's user {user} can change "
-                    f"{path}, which the helper would run",
-                    hint="install certmesh where only root can write, as the Debian package does",
-                )
+        except OSError:
+            continue  # its parent is in the list too
+        writable = stat.S_IWOTH | (stat.S_IWGRP if status.st_gid in groups else 0)
+        is_open = status.st_mode & writable and not status.st_mode & stat.S_ISVTX
+        if status.st_uid == account.pw_uid or is_open:
+            raise ConflictError(
+                f"this needs a helper that runs as root, but the node's user {user} can change "
+                f"{path}, which the helper would run",
+                hint="install certmesh where only root can write, as the Debian package does",
+            )
+
+
+def _list_program_paths() -> set[Path]:
+    """Return the interpreter, the modules that this command has loaded, and their directories."""
+    names = [sys.executable, os.path.realpath(sys.executable)]
+    for module in list(sys.modules.values()):
+        if (spec := getattr(module, "__spec__", None)) is not None and spec.has_location:
+            names += filter(None, (spec.origin, spec.cached))
+    return {path for name in names for path in (Path(name), *Path(name).parents)}
 
 
 def _build_write_step(file: Path, content: bytes) -> UndoableStep:

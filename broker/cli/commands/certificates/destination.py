@@ -117,15 +117,15 @@ def _check_node_can_deploy_alone(
     groups = {UNCHANGED_ID, own_gid, os.getegid(), *os.getgroups()}
     is_own_user = os.geteuid() == own_uid
     if uid not in {UNCHANGED_ID, own_uid} or (is_own_user and gid not in groups):
-        raise ForbiddenError(
-            f"this node runs as {node_user}, who cannot give files to {config.owner}",
+        raise ConflictError(
+            f"renewals on this node run as {node_user}, which cannot chown files to {config.owner}",
             hint="omit --user and use --group-readable" if is_root else as_system,
         )
     place = Path(config.place)
     nearest = next(path for path in (place, *place.parents) if os.path.exists(path))  # noqa: PTH110 (never raises)
     if is_own_user and not os.access(nearest, os.W_OK | os.X_OK, effective_ids=True):
         create = shlex.join(("sudo", "install", "-d", "-m", "750", "-o", node_user, config.place))
-        raise ForbiddenError(
+        raise ConflictError(
             f"this node runs as {node_user}, who cannot write to {nearest}",
             hint=f"choose another directory, or give it this one: {create}",
         )
