@@ -5,6 +5,8 @@ from pathlib import Path
 
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
+from broker.cli.node import settings_link
+from broker.cli.node.supervisor import Supervisor
 from broker.errors import MeshError, SettingsError
 from broker.runtime.settings import check_address_lists
 
@@ -13,6 +15,12 @@ NAME = "settings"
 
 def check_settings_file(node: DoctorContext) -> Iterator[Finding]:
     """Validate the settings file in the same way as the node's processes."""
+    try:
+        if node.settings_error is None:
+            settings_link.check_visible_to_node(node.cli.settings_file, Supervisor(node.paths))
+    except SettingsError as error:
+        yield evaluate_settings_file(node.cli.settings_file, error)
+        return
     try:
         if node.settings_error is None:
             check_address_lists(node.settings, str(node.cli.settings_file))

@@ -4,6 +4,7 @@ import msgspec
 
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
+from broker.cli.node import settings_link
 from broker.cli.node.build_id import compute_build_id
 from broker.cli.node.file_ownership import check_process_users_match_settings
 from broker.cli.node.reload_plan import (
@@ -49,7 +50,13 @@ class ReloadResult(msgspec.Struct, frozen=True):
 
 
 def check_reload_is_possible(ctx: CLIContext, supervisor: Supervisor) -> None:
-    """Raise `ConflictError` if the change needs a restart of the whole node."""
+    """Check that programs can restart one at a time.
+
+    Raises:
+        ConflictError: The change needs a restart of the whole node.
+        SettingsError: A program that restarts could not read the settings.
+    """
+    settings_link.check_visible_to_node(ctx.settings_file, supervisor)
     if is_supervisord_conf_generated(ctx.paths):
         if supervisor.fetch_build_id() not in {"", compute_build_id()}:
             raise ConflictError(
