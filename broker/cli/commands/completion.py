@@ -25,6 +25,9 @@ def completion(ctx: CLIContext, *, shell: str) -> None:
     completion_class = get_completion_class(shell)
     assert completion_class is not None, shell
     script = completion_class(click.Command("certmesh"), {}, "certmesh", COMPLETE_ENV_VAR).source()
+    if shell == "bash":
+        # Many arguments are files that click knows only as strings, so fall back to file names.
+        script = script.replace("complete -o nosort", "complete -o default -o nosort")
     if ctx.json:
         ctx.screen.print_json("completion", {"shell": shell, "script": script})
         return
