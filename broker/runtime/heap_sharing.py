@@ -16,6 +16,8 @@ class HeapSharing(StrEnum):
     UNSUPPORTED = "unsupported"
     SELF_CHECK_FAILED = "self_check_failed"
     NOT_PRELOADED = "not_preloaded"
+    OUTDATED = "outdated"
+    """A program got its own interpreter, because a preloaded file had changed on disk."""
 
     def differs_from_setting(self, *, share_memory: bool) -> bool:
         """Return whether `pool.share_memory` has changed since supervisord started."""

@@ -8,9 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from supervisor.options import ServerOptions
 
+from broker.runtime.heap_sharing import HeapSharing
+from workers.shared.supervisord import heap
 from workers.shared.supervisord.child import parse_python_dash_m_module_name
 from workers.shared.supervisord.preload import PROGRAMS, PreloadedPrograms
+from workers.shared.supervisord.server_options import PreloadingServerOptions
 
 FORK_PROGRAM = """
 import os, signal, sys
@@ -166,6 +170,28 @@ def test_preloaded_modules_are_detected_as_outdated_after_a_source_file_changes(
     assert not preloaded.is_current()
     module.unlink()
     assert not preloaded.is_current()
+
+
+def test_sharing_is_reported_as_outdated_once_a_program_starts_after_a_file_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ServerOptions, "fork", lambda _: 1)
+    monkeypatch.setattr(ServerOptions, "make_http_servers", lambda *_: [])
+    monkeypatch.setattr(heap, "fill_gaps", lambda _: None)
+    library = tmp_path / "libssl.so"
+    library.write_text("old")
+    preloaded = PreloadedPrograms.from_files(frozenset(PROGRAMS), (str(library),))
+    options = PreloadingServerOptions(preloaded, HeapSharing.ACTIVE)
+    options.rpcinterface_factories = []
+    options.make_http_servers(None)
+    ((_, create_interface, _),) = options.rpcinterface_factories
+    interface = create_interface(None)
+
+    options.fork()
+    library.write_text("newer")
+    assert interface.get_heap_sharing() == HeapSharing.ACTIVE  # the running programs still share
+    options.fork()
+    assert interface.get_heap_sharing() == HeapSharing.OUTDATED
 
 
 def test_preloaded_files_include_system_libraries() -> None:

@@ -35,5 +35,9 @@ def check_heap_sharing(node: DoctorContext) -> Iterator[Finding]:
     ):
         detail = "pool.share_memory has changed since the node started"
         yield Finding(NAME, "warn", detail, node.format_command("restart"))
+    elif sharing is HeapSharing.OUTDATED:
+        detail = "heap sharing is off for programs that restarted after Python or a library changed"
+        hint = f"{node.format_command('down')} && {node.format_command('up')}"
+        yield Finding(NAME, "skip", detail, hint)
     else:
         yield Finding(NAME, *_DESCRIPTIONS[sharing])

@@ -15,14 +15,14 @@ from workers.shared.supervisord.child import (
 from workers.shared.supervisord.preload import PreloadedPrograms
 
 
-@dataclass(frozen=True)
+@dataclass
 class RPCInterface:
     """The XML-RPC methods that certmesh adds to supervisord's."""
 
     sharing: HeapSharing
 
     def get_heap_sharing(self) -> str:
-        """Return how the heap was prepared, for `certmesh doctor`."""
+        """Return how the programs share the heap, for `certmesh doctor`."""
         return self.sharing.value
 
 
@@ -31,21 +31,23 @@ class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # superviso
 
     def __init__(self, preloaded: PreloadedPrograms, sharing: HeapSharing) -> None:
         super().__init__()
-        self._preloaded, self._sharing = preloaded, sharing
+        self._preloaded, self._interface = preloaded, RPCInterface(sharing)
         self._has_forked = self._is_preload_current = False
 
     def make_http_servers(self, supervisord: object) -> object:
         """Serve `RPCInterface` beside the configured interfaces."""
-        interface = RPCInterface(self._sharing)
-        self.rpcinterface_factories.append((RPC_NAMESPACE, lambda _: interface, {}))
+        self.rpcinterface_factories.append((RPC_NAMESPACE, lambda _: self._interface, {}))
         return super().make_http_servers(supervisord)
 
     def fork(self) -> int:
         """Do the work that would make every child copy pages, then fork."""
         self._is_preload_current = self._preloaded.is_current()
+        sharing = self._interface.sharing
+        if not self._is_preload_current and sharing in {HeapSharing.ACTIVE, HeapSharing.PARTIAL}:
+            self._interface.sharing = HeapSharing.OUTDATED
         if not self._has_forked:
             self._has_forked = True
-            heap.fill_gaps(self._sharing)  # not earlier: reading the configuration leaves new gaps
+            heap.fill_gaps(sharing)  # not earlier: reading the configuration leaves new gaps
         return int(super().fork())
 
     def execve(self, filename: str, argv: list[str], env: dict[str, str]) -> None:
