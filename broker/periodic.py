@@ -163,7 +163,9 @@ class PeriodicTasks:
     def _run_slow_tasks(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:
         subsystems = self._subsystems
         if can_be_replaced_as_primary(subsystems.failover):
-            last_tick.record(subsystems.core.paths.broker_runtime_dir, now_ms)
+            # Not before the commit, which stores that this tick has noticed a pause.
+            run = subsystems.core.paths.broker_runtime_dir
+            batch.after_commit.append(lambda: last_tick.record(run, now_ms))
         check_and_log_clock_skew(subsystems.node, now, now_ms)
         clear_backoff_if_cert_became_valid(subsystems.renewal, now)
         expire_undecided_join_requests(subsystems.enrollment, batch, now)

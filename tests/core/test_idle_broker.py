@@ -2,8 +2,12 @@
 
 from pathlib import Path
 
+import pytest
+
 from broker.clock import boottime_ms, wall_clock_s
+from broker.core.batch import Batch
 from broker.core.loop import BUSY_MS, TICK_MS, BrokerLoop
+from broker.errors import StorageError
 from broker.node.presence import RESAVE_INTERVAL_MS
 from broker.periodic import IDLE_INTERVAL_MS_MAX
 from broker.roster.members import get_revocation_propagation
@@ -132,3 +136,24 @@ def test_last_tick_file_is_written_only_by_a_primary_that_has_a_standby(
     assert list_recording_hosts() == []
     mesh.nominate_standby("birch")
     assert list_recording_hosts() == ["atlas"]
+
+
+def test_tick_is_not_recorded_until_its_election_state_is_committed(
+    make_mesh: MakeMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a restart would hide a pause that the stored state does not show either."""
+    mesh = make_mesh("birch")
+    mesh.nominate_standby("birch")
+    mesh.run(3000)
+    file = mesh.nodes["atlas"].broker.paths.broker_runtime_dir / last_tick.FILE_NAME
+    before = file.read_text()
+
+    def fail(_: Batch) -> None:
+        raise StorageError("the disk is full")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Batch, "commit", fail)
+        mesh.run(3000)
+    assert file.read_text() == before
+    mesh.run(3000)
+    assert file.read_text() != before
