@@ -30,17 +30,22 @@ done
 mkdir -p before
 mount -t cgroup2 cgroup2 "$1/cgroup"
 group=$(mktemp -d "$1/cgroup$(sed -n 's/^0:://p' /proc/self/cgroup)/certmesh-test.XXXXXX")
-echo "$group"
-read -r _ || true
-echo 1 > "$group/cgroup.kill" || true
+shift
+echo ready
+while read -r _; do
+    setpriv --pdeathsig KILL sh -c 'echo $$ > "$0/cgroup.procs" && exec "$@"' \\
+        "$(mktemp -d "$group/boot.XXXXXX")" "$@" </dev/null >&2 &
+    echo $!
+done
+echo 1 > "$group/cgroup.kill" || kill -KILL $! || true
+wait
 find "$group" -depth -type d -delete
 """
-"""Holds the root file system across reboots, until its standard input is closed.
+"""Holds the root file system across reboots. Each line of input boots it, and the end stops it.
 
 Each container gets its own control group. Otherwise, stopping a unit in one container could kill
 the unit of the same name in another.
 """
-JOIN_SCRIPT = 'echo $$ > "$(mktemp -d "$1/boot.XXXXXX")/cgroup.procs" && shift && exec "$@"'
 BOOT_SCRIPT = """
 set -e
 cd "$1/root"
@@ -72,15 +77,9 @@ BOOT_TIMEOUT_S = 120.0
 class SystemdContainer:
     """A container. `pid` is the host PID of its systemd, and changes with each boot."""
 
-    def __init__(self, mount_point: Path, disk_pid: int, cgroup: str) -> None:
-        # Kill the container if the test run is killed.
-        self._boot_line = ["setpriv", "--pdeathsig", "KILL", "nsenter", f"--target={disk_pid}"]
-        self._boot_line += ["--mount", "sh", "-c", JOIN_SCRIPT, "sh", cgroup, "unshare"]
-        self._boot_line += [*NAMESPACES, "--fork", "--kill-child", "--propagation", "private"]
-        self._boot_line += ["sh", "-c", BOOT_SCRIPT, "sh", str(mount_point)]
-        self._log = mount_point.parent / "boot.log"
-        self._starter: subprocess.Popen[bytes] | None = None
-        self.pid = 0
+    def __init__(self, disk: subprocess.Popen[bytes], log: Path) -> None:
+        self._disk, self._log = disk, log
+        self._starter = self.pid = 0
 
     @property
     def _enter(self) -> list[str]:
@@ -88,15 +87,14 @@ class SystemdContainer:
 
     def boot(self) -> bool:
         """Start systemd and return whether it came up. A denied mount makes that fail."""
-        with self._log.open("ab") as log:
-            starter = self._starter = subprocess.Popen(
-                self._boot_line, stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
+        self._disk.stdin.write(b"boot\n")
+        self._disk.stdin.flush()
+        self._starter = int(self._disk.stdout.readline())
 
         def boot_state() -> str:
-            if starter.poll() is not None:
+            if _has_ended(self._starter):
                 return "ended"
-            self.pid = _find_systemd_pid(starter)
+            self.pid = _find_systemd_pid(self._starter)
             asked = self.run("systemctl", "is-system-running") if self.pid else None
             return "up" if asked and asked.stdout.strip() in {"running", "degraded"} else ""
 
@@ -104,12 +102,10 @@ class SystemdContainer:
 
     def power_off(self) -> None:
         """Kill every process in the container. Its files stay, apart from /run and /tmp."""
-        if self._starter is not None:
-            if pid := _find_systemd_pid(self._starter):
-                os.kill(pid, signal.SIGKILL)  # `unshare` then waits for the others
-            else:
-                self._starter.kill()
-            self._starter.wait()
+        starter, self._starter = self._starter, 0
+        if starter and not _has_ended(starter):
+            os.kill(_find_systemd_pid(starter) or starter, signal.SIGKILL)
+            eventually(lambda: _has_ended(starter), within_s=BOOT_TIMEOUT_S)
 
     def reboot(self) -> None:
         """Cut the power and boot again, with a new network namespace."""
@@ -150,24 +146,31 @@ def first_missing_tool() -> str:
 def boot_container(mount_point: Path) -> Iterator[SystemdContainer | None]:
     """Boot a container at `mount_point`. Yields None if namespaces or mounts are denied."""
     line = ["unshare", "--mount", "--propagation", "private", "sh", "-c", DISK_SCRIPT, "sh"]
+    line += [str(mount_point), "unshare", *NAMESPACES, "--fork", "--kill-child"]
+    line += ["--propagation", "private", "sh", "-c", BOOT_SCRIPT, "sh", str(mount_point)]
+    log_path = mount_point.parent / "boot.log"
     with (
-        (mount_point.parent / "boot.log").open("wb") as log,
-        subprocess.Popen(
-            [*line, str(mount_point)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
-        ) as disk,
+        log_path.open("wb") as log,
+        subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log) as disk,
     ):
-        cgroup = disk.stdout.readline().decode().strip()
-        container = SystemdContainer(mount_point, disk.pid, cgroup)
+        container = SystemdContainer(disk, log_path)
         try:
-            yield container if cgroup and container.boot() else None
+            yield container if disk.stdout.readline() and container.boot() else None
         finally:
             container.power_off()
 
 
-def _find_systemd_pid(starter: subprocess.Popen[bytes]) -> int:
+def _has_ended(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
+    except OSError:
+        return True
+
+
+def _find_systemd_pid(starter: int) -> int:
     """Return the PID of the child of `unshare` once it has become systemd, otherwise 0."""
     try:
-        children = Path(f"/proc/{starter.pid}/task/{starter.pid}/children").read_text().split()
+        children = Path(f"/proc/{starter}/task/{starter}/children").read_text().split()
         name = Path(f"/proc/{children[0]}/comm").read_text().strip()
     except (OSError, IndexError):
         return 0

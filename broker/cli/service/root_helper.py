@@ -171,7 +171,7 @@ def check_user_cannot_change_program(user: str) -> None:
 
 def _list_program_paths() -> set[Path]:
     """Return the interpreter, the modules that this command has loaded, and their directories."""
-    names = [sys.executable, os.path.realpath(sys.executable)]
+    names = [os.path.realpath(sys.executable), sys.executable]
     for module in list(sys.modules.values()):
         if (spec := getattr(module, "__spec__", None)) is not None and spec.has_location:
             names += filter(None, (spec.origin, spec.cached))

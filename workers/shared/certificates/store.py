@@ -144,7 +144,7 @@ class CertificateStore:
         """
         if _VERSION.fullmatch(name) is None:
             return None
-        return self._cache.read(self.directory, name)
+        return self._cache.read(self.directory / name)
 
     def prepare_csr(self, sans: tuple[str, ...] = (), *, reuse_s: int = 0) -> bytes:
         """Generate a key in the pending directory and return its CSR in DER.

@@ -3,7 +3,6 @@
 A version is usable only if its private key matches its certificate.
 """
 
-import os
 from pathlib import Path
 
 import msgspec
@@ -104,17 +103,18 @@ class CertificateVersionCache:
         self._host = host
         self._entries: dict[str, tuple[object, LiveCertificate]] = {}
 
-    def read(self, parent: Path, name: str) -> LiveCertificate | None:
+    def read(self, directory: Path) -> LiveCertificate | None:
         """Load a version. Return None if it is missing or unreadable or its key does not match."""
+        name = directory.name
         try:
             signature = (
-                _get_inode_size_and_ctime(f"{parent}/{name}/cert.pem"),
-                _get_inode_size_and_ctime(f"{parent}/{name}/key.pem"),
+                _get_inode_size_and_ctime(directory / "cert.pem"),
+                _get_inode_size_and_ctime(directory / "key.pem"),
             )
             cached = self._entries.get(name)
             if cached is not None and cached[0] == signature:
                 return cached[1]
-            certificate = _load_version(self._host, parent / name)
+            certificate = _load_version(self._host, directory)
         except READ_ERRORS:
             self.evict_version(name)
             return None
@@ -147,13 +147,13 @@ def stat_certificate_version_files(directory: Path) -> tuple[tuple[int, int, int
     signatures: list[tuple[int, int, int] | None] = []
     for name in (*VERSION_FILES, LISTENER_CHAIN_FILE):
         try:
-            signatures.append(_get_inode_size_and_ctime(f"{directory}/{name}"))
+            signatures.append(_get_inode_size_and_ctime(directory / name))
         except OSError:
             signatures.append(None)
     return tuple(signatures)
 
 
-def _get_inode_size_and_ctime(path: str) -> tuple[int, int, int]:
+def _get_inode_size_and_ctime(path: Path) -> tuple[int, int, int]:
     """Return (inode, size, ctime), which changes whenever the file is written."""
-    info = os.stat(path)  # noqa: PTH116 (building a Path costs more than the call)
+    info = path.stat()
     return info.st_ino, info.st_size, info.st_ctime_ns
