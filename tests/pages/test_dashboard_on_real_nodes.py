@@ -212,7 +212,8 @@ def test_invited_host_becomes_a_standby_and_backups_are_listed(
     page.get_by_role("link", name="Invite a host").click()
     page.get_by_label("Host", exact=True).fill("nas")
     page.get_by_role("button", name="Create invite").click()
-    joined = hosts.run_on("nas", page.locator("pre").inner_text())
+    # These are user nodes, for which the page says to omit sudo.
+    joined = hosts.run_on("nas", page.locator("pre").inner_text().replace("sudo ", ""))
     page.get_by_role("link", name="Done").click()
     assert joined.returncode == 0, joined.stderr
     backup = json.loads(run(hosts, "backup create --json"))["backup"]["name"]
