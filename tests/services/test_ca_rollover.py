@@ -19,7 +19,7 @@ from tests.support import eventually
 
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(240)]
 
-HTTPS_PORT = 16446
+HTTPS_PORT = 16496
 LISTEN = f"127.0.0.1:{HTTPS_PORT}"
 HAPROXY = """
 defaults
