@@ -89,6 +89,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
         awaits_approval: The names are waiting for an operator.
         is_probing: A new certificate is installed, and its ports still have time to serve it.
         copies_stamp: Identifies the state of the service's directory when it was last checked.
+        hint: The CA's advice, which also ends the report's detail in parentheses.
     """
 
     report: DeploymentReport
@@ -97,6 +98,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
     awaits_approval: bool = False
     is_probing: bool = False
     copies_stamp: Text = ""
+    hint: Text = ""
 
 
 def read_config(directory: Path, label: str) -> ServiceCertificateConfig | None:

@@ -96,6 +96,7 @@ class _Task(msgspec.Struct):
     failures: int = 0
     step: DeploymentStep = ""
     error: str = ""
+    hint: str = ""
 
     def succeed(self, next_in_ms: int) -> None:
         self.due_ms, self.failures = boottime_ms() + next_in_ms, 0
@@ -329,11 +330,11 @@ class ServiceRenewer:
 
     @contextlib.contextmanager
     def _record_errors(self, task: _Task, step: DeploymentStep) -> Iterator[None]:
-        task.step, task.error = step, ""
+        task.step, task.error, task.hint = step, "", ""
         try:
             yield
         except MeshError as error:
-            task.error = format_error_with_hint(error)
+            task.error, task.hint = format_error_with_hint(error), error.hint[:DETAIL_LENGTH_MAX]
         except OSError as error:
             failure = StorageError(f"cannot write to local storage: {error}")
             task.error = format_error_with_hint(failure)
@@ -361,6 +362,7 @@ class ServiceRenewer:
             self._awaits_approval(),
             is_probing,
             self._copies_stamp,
+            self._renewal.hint or (self._names_error.hint if self._names_error else ""),
         )
         before, report = self._status, status.report
         if status == before or not self._is_configured():

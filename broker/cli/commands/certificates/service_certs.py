@@ -140,6 +140,8 @@ def build_incomplete_error(
         hint = "after the approval, this node finishes by itself; check with"
     else:
         hint = "this node keeps retrying; check progress with"
+    if status is not None and status.hint:
+        detail, hint = detail.removesuffix(f" ({status.hint})"), f"{status.hint}; {hint}"
     return ConflictError(f"{summary}: {detail}", hint=f"{hint}: {ctx.format_command('cert list')}")
 
 
