@@ -267,6 +267,7 @@ NODE_TARGETS = (
         lambda: (b"0.1", b"atlas", b"30s", b"[1]"),
         "text",
         bytes_max=16_384,
+        cpu_ms_max=200,  # four loads, each of which tries the text as TOML
     ),
     FuzzTarget(
         "setting-option",
