@@ -77,8 +77,8 @@ mkdir x-crypto-acme && cp "$checkout/tests/services/x_crypto_acme.go" x-crypto-a
     echo "cannot build x-crypto-acme (log: .services/step/build.log)" >&2
 # The systemd tests install these packages in a container, so keep each with what this machine lacks.
 for package in nginx caddy apache2 haproxy mosquitto postfix postgresql cron sudo polkitd; do
-    mkdir -p "debs/$package/partial"
+    mkdir -p "$place/debs/$package/partial"
     apt-get install -qq -y --download-only --no-install-recommends -o APT::Sandbox::User="$(id -un)" \
         -o Debug::NoLocking=true -o Dir::Cache::Archives="$place/debs/$package" "$package" >/dev/null ||
-        { rm -rf "debs/$package" && echo "cannot fetch the package $package" >&2; }
+        { rm -rf "$place/debs/$package" && echo "cannot fetch the package $package" >&2; }
 done
