@@ -25,7 +25,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/enrollment/totp/confirm": {"code": "123456"},
     "POST /v1/invites": {"host": "guest"},
     "POST /v1/backups": {},
-    "POST /v1/ssh/revoke-ca": {"dry_run": True},
+    "POST /v1/ssh/revoke-ca": {},
     "POST /v1/ssh/revoke": {"label": "nobody"},
     "PUT /v1/ca/policy": {"patch": {}},
     "POST /invites": {"host": "guest"},
