@@ -61,6 +61,6 @@ def poll_until_result_or_timeout(probe: Callable[[], T | None], timeout_ms: int)
                 if not error.retryable or boottime_ms() > deadline_ms:
                     raise
                 result = None
-            if result is not None or boottime_ms() > deadline_ms:
+            if result is not None or boottime_ms() >= deadline_ms:
                 return result
             sleeper.poll(POLL_INTERVAL_MS)
