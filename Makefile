@@ -54,15 +54,15 @@ venv-dev: $(DEV) ## add the test and lint tools to ./.venv
 
 .PHONY: demo
 demo: $(RUNTIME) ## run three nodes on this machine: CA, mutual TLS and failover (about 1 minute)
-	@$(BIN)/python -m broker.cli.demo $(DEMO)
+	@$(BIN)/python -m broker.demo $(DEMO)
 
 .PHONY: demo-keep
 demo-keep: $(RUNTIME) ## run the demo and leave its nodes running
-	@$(BIN)/python -m broker.cli.demo --keep $(DEMO)
+	@$(BIN)/python -m broker.demo --keep $(DEMO)
 
 .PHONY: demo-clean
 demo-clean: $(RUNTIME) ## stop the demo's nodes and remove ./.demo
-	@$(BIN)/python -m broker.cli.demo --clean
+	@$(BIN)/python -m broker.demo --clean
 
 .PHONY: up
 up: $(RUNTIME) ## create and start a CA in ./.node (or NODE=DIR)

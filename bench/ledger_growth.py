@@ -13,7 +13,7 @@ from broker.ledger.sqlite.archive import SQLiteJournalArchive
 from broker.ledger.sqlite.file import read_snapshot
 from broker.ledger.trimming import archive_old_rows
 from broker.pki.csr import parse_csr
-from broker.runtime.settings import BrokerSettings
+from broker.settings.sections import BrokerSettings
 from broker.units import UnixSeconds
 from broker.wire import facts
 from tests.ledger.fact_builders import DAY_S, NOW, certificate_issued, member_joined, mesh_created

@@ -20,7 +20,7 @@ import msgspec
 
 from bench.standalone_broker import RawBrokerClient
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import load_settings
+from broker.settings.loading import load_settings
 from broker.wire.ids import Service
 from broker.wire.messages import AnyReply
 from broker.wire.node import GetNode, Membership, NodeView

@@ -22,8 +22,8 @@ from cryptography.x509.oid import NameOID
 from broker.clock import wall_clock_s
 from broker.ledger.ledger import Ledger
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import load_settings
 from broker.runtime.sockets import connect_dealer
+from broker.settings.loading import load_settings
 from broker.units import UnixSeconds
 from broker.wire.base import Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode

@@ -16,7 +16,7 @@ from pathlib import Path
 from bench.report import BenchmarkResult, summarize_samples
 from bench.standalone_broker import RawBrokerClient, append_members_to_ledger
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import load_settings
+from broker.settings.loading import load_settings
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, ListWorkers, WorkersView
 

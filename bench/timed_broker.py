@@ -9,7 +9,7 @@ from typing import Any, cast
 from broker.clock import boottime_ms, wall_clock_s
 from broker.periodic import PeriodicTasks
 from broker.runtime.paths import Paths
-from broker.runtime.settings import load_settings
+from broker.settings.loading import load_settings
 from broker.wire.base import ErrorReply, Request
 from broker.wire.ids import Service
 from tests.mesh.in_process_broker import InProcessBroker

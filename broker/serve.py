@@ -24,11 +24,11 @@ from broker.runtime.files import ensure_private_directory
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log, setup_logs
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
 from broker.runtime.signals import StopSignal
 from broker.runtime.sockets import bind_control_router, bind_event_publisher, bind_request_router
 from broker.runtime.startup_status import clear_startup_status, write_startup_status
-from broker.runtime.users import get_uids_by_service
+from broker.settings.sections import Settings
+from broker.settings.users import get_uids_by_service
 from broker.subsystems import build_subsystems
 
 DATABASE_RETRY_S = 2.0

@@ -56,7 +56,7 @@ from broker.replication.long_poll import reject_long_polls_as_not_primary
 from broker.replication.state import ReplicationState
 from broker.roster.state import RosterState
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.status.logic.counts import make_recorder_with_counters_at_zero
 from broker.status.state import StatusState
 from broker.work_sources import map_worker_services_to_work_sources

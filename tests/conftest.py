@@ -18,7 +18,8 @@ import pytest
 from broker.runtime.logfile import LogFile
 from broker.runtime.logs import setup_logs
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import Settings, parse_settings
+from broker.settings.loading import parse_settings
+from broker.settings.sections import Settings
 from tests.faults.real_node import HOMES
 from tests.mesh.failover_helpers import MakeMesh
 from tests.mesh.in_process_mesh import InProcessMesh, install_fake_clock

@@ -14,7 +14,7 @@ from broker.cli import cached_completion
 from broker.cli.cached_help import GENERATED_DIR, WIDTHS
 from broker.election.inputs import ElectionTiming, LastPrimaryContact
 from broker.election.phases import ROLES, TRANSITIONS, Phase, TransitionReason
-from broker.runtime.settings import FailoverSettings
+from broker.settings.sections import FailoverSettings
 from broker.units import Millis
 from broker.wire.facts import AnyFact
 from broker.wire.ids import Service

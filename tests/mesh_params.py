@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from broker.cli.commands.node.profiles import build_initial_policy
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.authority import CreateMeshParams
 from broker.wire.profiles import PROFILES
 

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from broker.cli.root_command import root
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import resolve_node_paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from tests.cli.fake_console import running_fake_console
 from tests.cli.sample_views import NOW, membership
 from tests.small_mesh import build_console_responses

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from broker.runtime.hooks import RELOAD_EVENTS
+from broker.settings.hooks import RELOAD_EVENTS
 from broker.units import UnixSeconds
 from broker.wire.approval import ApprovalListView, JoinApprovalRequest
 from broker.wire.audit import (

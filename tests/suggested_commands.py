@@ -13,8 +13,8 @@ import click
 
 from broker.cli.options import build_global_options
 from broker.cli.root_command import root
+from broker.display.policy_text import parse_policy_patch
 from broker.errors import MeshError
-from broker.runtime.policy_text import parse_policy_patch
 
 ROOT = Path(__file__).parents[1]
 PLACEHOLDER = "NAME"

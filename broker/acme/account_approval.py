@@ -15,6 +15,7 @@ from broker.acme.guest_labels import choose_guest_label, list_guest_label_candid
 from broker.acme.state import ACMEState, forget_unapproved_account
 from broker.core.batch import Batch
 from broker.core.caller import Caller
+from broker.display.wordlist import load_wordlist as wordlist
 from broker.enrollment.approvals import TTL_S_MAX
 from broker.enrollment.logic import check_approval_queue_has_room
 from broker.errors import ApprovalDeniedError
@@ -28,7 +29,6 @@ from broker.guests.names import check_names_allowed_and_unused
 from broker.ledger.rows import ACMEAccountRow, ApprovalRow, GuestRow
 from broker.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
 from broker.policy.rules import describe_policy_warnings_for_approver
-from broker.runtime.wordlist import load_wordlist as wordlist
 from broker.units import UnixSeconds
 from broker.wire.events import WorkAvailable
 from broker.wire.facts import ACMEAccountBoundToGuest, ApprovalRequested

@@ -18,7 +18,7 @@ from broker.guests.names import require_guest_created_by_caller
 from broker.node.peer_auth import build_local_endpoint
 from broker.policy.names import canonicalize_sans
 from broker.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
-from broker.runtime.endpoints import split_host_and_port
+from broker.settings.advertised_addresses import split_host_and_port
 from broker.wire.acme import (
     ACMEEndpointsView,
     CreateGuestEABCredentials,

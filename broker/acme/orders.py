@@ -31,13 +31,13 @@ from broker.authority.issue import cap_not_after_at_cross_cert_expiry, get_issue
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
+from broker.display.duration import format_duration_floor
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.guests.names import check_names_allowed_and_unused, list_names_needing_acme_challenge
 from broker.ledger.rows import ACMEAccountRow, ACMEOrderRow, GuestRow
 from broker.pki.csr import CertificateRequest, parse_csr
 from broker.policy.names import canonicalize_sans
 from broker.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
-from broker.runtime.duration import format_duration_floor
 from broker.units import UnixSeconds
 from broker.wire.acme import (
     ACMECertificate,

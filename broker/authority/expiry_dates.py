@@ -9,12 +9,12 @@ from contextlib import suppress
 
 from broker.authority.crl import get_issuing_certificate_der, load_crls
 from broker.authority.state import AuthorityState
+from broker.display.duration import format_duration_floor
 from broker.errors import StorageError
 from broker.ledger.ledger import Ledger
 from broker.pki.authority import pem_to_der
 from broker.pki.chain import parse_der_certificate
 from broker.pki.crl import read_crl_next_update
-from broker.runtime.duration import format_duration_floor
 from broker.units import UnixSeconds
 from broker.wire.expiry_dates import ExpiryDates
 

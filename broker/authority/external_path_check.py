@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from broker.authority.cross_certificate_status import MIN_CAPPED_LIFETIME_S
 from broker.certfiles.pem import split_concatenated_der
+from broker.display.formatting import format_date
 from broker.errors import FileRejectedError, StorageError
 from broker.pki.chain import encode_public_key_info
 from broker.pki.cross_sign import find_earliest_not_after
@@ -22,7 +23,6 @@ from broker.pki.external_constraints import ExternalChain
 from broker.pki.external_root import NEW_ROOT_HINT
 from broker.pki.issuer import Issuer
 from broker.pki.profile import GuestProfile
-from broker.runtime.formatting import format_date
 from broker.wire.policy import Policy
 
 X509_V_FLAG_NO_CHECK_TIME = 0x200000

@@ -22,6 +22,7 @@ from broker.authority.revocation import reject_compromised_key
 from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
 from broker.core.caller import Caller
+from broker.display.duration import format_duration_floor
 from broker.errors import ClockSkewError, CSRRejectedError, KeyRejectedError, NameNotAllowedError
 from broker.ledger.rows import CertificateRow, MemberRow, MeshRow
 from broker.node.clock import CLOCK_HINT, detect_local_clock_skew
@@ -40,7 +41,6 @@ from broker.pki.profile import LeafProfile, parse_ip_san
 from broker.policy.names import is_permitted_san, make_tls_server_name
 from broker.policy.renewal_schedule import BACKDATE_S, compute_renewal_due_time
 from broker.policy.rules import compute_leaf_not_after, require_sans_allowed
-from broker.runtime.duration import format_duration_floor
 from broker.units import UnixSeconds
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.facts import CertificateIssued, CertificateRenewed

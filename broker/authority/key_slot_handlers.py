@@ -35,6 +35,7 @@ from broker.authority.vault import StoredCA, install_ca_key_directory
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
+from broker.display.formatting import format_datetime
 from broker.errors import (
     BadPassphraseError,
     BusyError,
@@ -56,7 +57,6 @@ from broker.pki.slots import (
 )
 from broker.pki.totp import SECRET_BYTES as TOTP_SECRET_BYTES
 from broker.pki.totp import build_otpauth_uri, format_totp_key
-from broker.runtime.formatting import format_datetime
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.wire.base import ErrorReply

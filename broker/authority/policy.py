@@ -13,6 +13,7 @@ from broker.certfiles.ca_certificate import CRL_PATH, get_crl_url
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
+from broker.display.formatting import format_date
 from broker.errors import (
     BusyError,
     ConflictError,
@@ -27,7 +28,6 @@ from broker.pki.chain import parse_der_certificate
 from broker.pki.profile import read_issuer_constraints
 from broker.policy import rules
 from broker.policy.renewal_schedule import suggest_fix_for_few_renewal_attempts
-from broker.runtime.formatting import format_date
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import UnixSeconds

@@ -13,6 +13,7 @@ from typing import NamedTuple, get_args
 from broker.authority import ssh_trust
 from broker.authority.revocation import RECOVERY_ACTOR, record_revocation
 from broker.core.batch import Batch
+from broker.display.formatting import short_id
 from broker.ledger.inventory import GUEST_KINDS, CertificateFilter
 from broker.ledger.ledger import Ledger
 from broker.node.logic.revocations import (
@@ -21,7 +22,6 @@ from broker.node.logic.revocations import (
     make_key,
     parse_revocation_key_expiry,
 )
-from broker.runtime.formatting import short_id
 from broker.units import UnixSeconds
 from broker.wire import facts
 from broker.wire.facts_revocation import KEY_COMPROMISE_REASON

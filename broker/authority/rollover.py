@@ -47,6 +47,7 @@ from broker.certfiles.ca_certificate import get_name_constraints, has_critical_n
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
+from broker.display.formatting import format_date
 from broker.errors import (
     BadPassphraseError,
     BusyError,
@@ -61,7 +62,6 @@ from broker.pki.chain import parse_der_certificate
 from broker.pki.cross_sign import does_root_allow_two_intermediates, find_earliest_not_after
 from broker.pki.seal_format import make_argon2_cost
 from broker.policy.rules import apply_policy_patch
-from broker.runtime.formatting import format_date
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds

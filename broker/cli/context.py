@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from broker.cli.api.client import APIClient
     from broker.runtime.paths import Paths
-    from broker.runtime.settings import Settings
+    from broker.settings.sections import Settings
 
 HOME_VARIABLE = "CERTMESH_HOME"
 SYSTEM_HOME = Path("/var/lib/certmesh")
@@ -91,10 +91,8 @@ class CLIContext:
             NoMeshError: The home directory has no settings file.
             SettingsError: The settings file is invalid.
         """
-        from broker.runtime.settings import (  # noqa: PLC0415 (help needs no msgspec)
-            Settings,
-            load_settings,
-        )
+        from broker.settings.loading import load_settings  # noqa: PLC0415 (help needs no msgspec)
+        from broker.settings.sections import Settings  # noqa: PLC0415 (help needs no msgspec)
 
         if not self.settings_file.exists() and self.node_option:
             return Settings()
@@ -110,8 +108,8 @@ class CLIContext:
 
         Raise `error` if those settings do not point to an enrolled node.
         """
+        from broker.cli.settings_backup import load_valid_part_of_settings  # noqa: PLC0415 (help needs no msgspec)
         from broker.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
-        from broker.runtime.settings_backup import load_valid_part_of_settings  # noqa: PLC0415 (help needs no msgspec)
 
         settings = load_valid_part_of_settings(self.settings_file)
         if not resolve_node_paths(self.settings_file, settings).membership.exists():

@@ -18,8 +18,8 @@ from broker.cli.help import (
 from broker.cli.node.privileges import switch_to_home_owner_temporarily
 from broker.cli.terminal.exit_status import print_error_and_get_exit_status
 from broker.cli.terminal.progress import QUIET
+from broker.display.duration import Duration
 from broker.errors import MeshError
-from broker.runtime.duration import Duration
 
 if TYPE_CHECKING:
     from broker.runtime.paths import Paths

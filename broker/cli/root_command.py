@@ -19,8 +19,8 @@ from broker.cli.terminal.exit_status import (
     print_error_and_get_exit_status,
 )
 from broker.cli.terminal.file_errors import convert_file_error_to_user_error
+from broker.display.formatting import escape_for_terminal
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import escape_for_terminal
 
 _COMMANDS_BY_TASK = {
     "Get started": {

@@ -4,7 +4,7 @@ import msgspec
 
 from broker.ledger.ledger import Ledger
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 
 
 class Subsystem(msgspec.Struct):

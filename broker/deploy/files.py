@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from broker.deploy.messages import Destination
-from broker.runtime.service_files import (
+from broker.host.service_files import (
     CERTIFICATE_FILES,
     TRUST_FILES,
     resolve_owner_to_uid_and_gid,

@@ -16,7 +16,7 @@ import msgspec
 from broker.deploy import steps
 from broker.deploy.messages import DeployRequest, DeployResult, Destination
 from broker.errors import MalformedMessageError
-from broker.runtime.service_files import CERTIFICATE_FILES, TRUST_FILES
+from broker.host.service_files import CERTIFICATE_FILES, TRUST_FILES
 from broker.wire.hostname import is_dns_name
 from broker.wire.json_files import decode_json
 

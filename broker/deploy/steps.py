@@ -4,7 +4,7 @@ import errno
 
 from broker.deploy import files, units
 from broker.deploy.messages import DeployRequest, DeployResult, Destination
-from broker.runtime.service_files import TRUST_FILES
+from broker.host.service_files import TRUST_FILES
 
 
 def run(destination: Destination, request: DeployRequest) -> DeployResult:

@@ -8,6 +8,7 @@ from broker.authority.issue import CertificateSubject
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
+from broker.display.wordlist import load_wordlist as wordlist
 from broker.enrollment.credential import JoinCredential, mark_join_credential_used
 from broker.enrollment.logic import (
     PENDING_MAX,
@@ -23,7 +24,6 @@ from broker.policy.rules import describe_policy_warnings_for_approver
 from broker.processes.leases import make_wrong_result_type_error
 from broker.processes.logic.lease import WorkLease
 from broker.processes.state import Candidate, LeasableWorkCallbacks
-from broker.runtime.wordlist import load_wordlist as wordlist
 from broker.units import UnixSeconds
 from broker.wire.approval import (
     SERVICE_METHOD,

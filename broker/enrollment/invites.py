@@ -12,6 +12,7 @@ from broker.authority.state import TOTP_ROTATION_TTL_MS, PendingTOTPRotation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
+from broker.display.formatting import format_datetime
 from broker.enrollment.name_conflicts import (
     check_addresses_unused,
     reject_replacing_key_holder,
@@ -35,7 +36,6 @@ from broker.pki.totp import (
 )
 from broker.policy.names import canonicalize_sans, validate_joining_host_name
 from broker.policy.rules import build_policy_allowed_host_sans, require_sans_allowed
-from broker.runtime.formatting import format_datetime
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds

@@ -52,7 +52,7 @@ from broker.policy.names import (
     validate_joining_host_name,
 )
 from broker.policy.rules import ADDRESSES_MAX, build_policy_allowed_host_sans, validate_endpoint
-from broker.runtime.endpoints import choose_addresses_to_record_for_peer, is_routable
+from broker.settings.advertised_addresses import choose_addresses_to_record_for_peer, is_routable
 from broker.text import quote_if_unprintable
 from broker.wire.enrollment import (
     IssuedCertificateChain,

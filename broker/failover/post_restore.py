@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from broker.authority.bundle import LOCAL_BUNDLE, find_primary_endpoint_in_bundle
 from broker.core.batch import Batch
+from broker.display.formatting import format_count
 from broker.election.phases import PromoteEffect
 from broker.errors import LedgerDamagedError, MeshError
 from broker.failover.logic import PostRestoreMemberPoll, PrimaryJournalPosition
@@ -22,7 +23,6 @@ from broker.failover.restored_identity import (
 )
 from broker.failover.state import FailoverState, RestoreMarker, RestoreProgress
 from broker.failover.takeover import promote_to_primary
-from broker.runtime.formatting import format_count
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis

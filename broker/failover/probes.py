@@ -32,7 +32,7 @@ from broker.node.peer_auth import (
 from broker.node.state import NodeState
 from broker.policy.names import make_tls_server_name
 from broker.policy.rules import ADDRESSES_MAX
-from broker.runtime.endpoints import filter_ip_literals, split_host_and_port
+from broker.settings.advertised_addresses import filter_ip_literals, split_host_and_port
 from broker.units import Millis
 from broker.wire import failover_probes as wire
 from broker.wire.base import Ack

@@ -17,7 +17,7 @@ from broker.failover.state import (
     UnreachableKeyHolderReport,
 )
 from broker.node.presence import compute_heartbeat_timeout_s
-from broker.runtime.endpoints import join_host_port
+from broker.settings.advertised_addresses import join_host_port
 from broker.units import Millis
 from broker.wire.failover_probes import PeerProbeResult
 from broker.wire.node import NodeEndpoint

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
+from broker.display.duration import format_duration_floor
 from broker.errors import ConflictError, NotFoundError, PolicyRefusedError
 from broker.guests.names import (
     check_names_allowed_and_unused,
@@ -17,7 +18,6 @@ from broker.ledger.rows import GuestRow
 from broker.policy.names import canonicalize_sans, make_tls_server_name
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S, GUEST_LIFETIME_S_MAX
 from broker.policy.rules import require_sans_allowed
-from broker.runtime.duration import format_duration_floor
 from broker.wire.facts import GuestCreated, GuestNamesChanged
 from broker.wire.guests import GuestUse
 

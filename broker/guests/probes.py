@@ -26,7 +26,7 @@ from broker.policy.renewal_schedule import BACKDATE_S
 from broker.processes.leases import make_wrong_result_type_error
 from broker.processes.logic.lease import WorkLease
 from broker.processes.state import POLL_DELAY_MS_MAX, Candidate, LeasableWorkCallbacks
-from broker.runtime.probe_target import TARGETS_MAX, choose_server_name, normalize_probe_target
+from broker.settings.probe_target import TARGETS_MAX, choose_server_name, normalize_probe_target
 from broker.units import Millis
 from broker.wire.events import WorkAvailable
 from broker.wire.fact_levels import SSH_LEVEL

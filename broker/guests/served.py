@@ -21,7 +21,7 @@ from broker.ledger.rows import GuestRow
 from broker.pki.chain import check_issued_by, get_subject_key_identifier, parse_der_certificate
 from broker.policy.renewal_schedule import BACKDATE_S
 from broker.renewal import deployed_certificates
-from broker.runtime.probe_target import choose_server_name
+from broker.settings.probe_target import choose_server_name
 from broker.text import replace_unprintable, truncate
 from broker.units import UnixSeconds
 from broker.wire.facts_guests import GuestCertificateObserved

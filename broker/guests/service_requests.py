@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.logic.write_limits import RateQuota
+from broker.display.formatting import short_id
 from broker.enrollment.approvals import NOTE_LENGTH_MAX, TTL_S_MAX
 from broker.enrollment.logic import check_approval_queue_has_room
 from broker.errors import (
@@ -27,7 +28,6 @@ from broker.guests.state import GuestState
 from broker.ledger.rows import ApprovalRow, GuestRow, MemberRow
 from broker.policy.names import canonicalize_sans, make_tls_server_name
 from broker.policy.rules import WILDCARD_PREFIX
-from broker.runtime.formatting import short_id
 from broker.text import truncate
 from broker.units import UnixSeconds
 from broker.wire.approval import SERVICE_METHOD

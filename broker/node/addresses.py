@@ -7,15 +7,15 @@ Until that propagates, other nodes find the primary by mDNS and verify its name 
 import msgspec
 
 from broker.core.batch import Batch
-from broker.node.logic.advertised_addresses import choose_advertised_addresses
-from broker.node.peer_auth import build_local_endpoint, get_mesh_domain
-from broker.node.state import NodeState
-from broker.runtime.addresses import (
+from broker.host.addresses import (
     detect_addresses,
     get_bridge_or_loopback_addresses,
     is_local_address,
     routed_addresses,
 )
+from broker.node.logic.advertised_addresses import choose_advertised_addresses
+from broker.node.peer_auth import build_local_endpoint, get_mesh_domain
+from broker.node.state import NodeState
 from broker.wire.facts import MemberEndpointOrKeyChanged
 
 ACTOR = "broker"

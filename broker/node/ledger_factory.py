@@ -39,7 +39,7 @@ from broker.runtime.files import write_atomic
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.json_files import decode_json
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from broker.runtime.files import write_atomic_keep_group_read
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.checksummed_json import encode_with_checksum, verify_checksum
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.logic.write_limits import RateQuota
+from broker.display.rejoin_hint import NAME_TAKEN_REASON
 from broker.errors import (
     ErrorCode,
     MalformedMessageError,
@@ -23,13 +24,12 @@ from broker.errors import (
 from broker.ledger.rows import CertificateRow, MemberRow
 from broker.node.state import NodeState
 from broker.policy.names import make_mesh_internal_domain, make_tls_server_name
-from broker.runtime.endpoints import choose_advertised_addresses, split_host_and_port
-from broker.runtime.settings import Settings
+from broker.settings.advertised_addresses import choose_advertised_addresses, split_host_and_port
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.facts import MERGE_REASON_PREFIX, PeerCertificateRejected
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint
-from broker.wire.rejoin_hint import NAME_TAKEN_REASON
 from broker.wire.roster import AuthenticatedPeer
 
 REJECTION_AUDIT_INTERVAL_MS = 60_000

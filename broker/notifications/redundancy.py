@@ -8,6 +8,7 @@ from functools import partial
 
 from broker.clock import boottime_ms
 from broker.core.batch import Batch
+from broker.display.standby_text import format_standby_state
 from broker.failover.reachability import UNREACHABLE, has_run_long_enough_to_judge_reachability
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
@@ -15,7 +16,6 @@ from broker.notifications.logic.alerts import DETAIL_LENGTH_MAX, sanitize_line
 from broker.notifications.outbox import is_notification_enabled_for_event
 from broker.notifications.state import NotificationState
 from broker.replication.standbys import describe_standbys
-from broker.runtime.standby_text import format_standby_state
 from broker.units import UnixSeconds
 from broker.wire.failover import StandbyListEntry
 from broker.wire.notifications import NoticeEvent

@@ -12,7 +12,7 @@ from broker.ledger.sqlite.file import read_snapshot
 from broker.ledger.trimming import ArchivedRange, archive_old_rows
 from broker.oneshot.json_command import run_json_command
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 
 NICE_INCREMENT = 10

@@ -55,7 +55,7 @@ from broker.pki.backup_format import (
 )
 from broker.runtime.files import ensure_private_directory
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.codec import encode_untagged_struct
 from broker.wire.node import Membership

@@ -18,7 +18,9 @@ from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
 from broker.authority.vault import INACTIVE_PREFIX, create_ca_key_directory, write_key_slot_secret
 from broker.clock import boottime_ms, wall_clock_s
 from broker.core.lock import hold_broker_lock
+from broker.display.formatting import format_datetime
 from broker.errors import MeshExistsError, NameNotAllowedError
+from broker.host.addresses import detect_addresses, get_bridge_or_loopback_addresses
 from broker.ledger.ledger import Ledger
 from broker.node.ledger_factory import open_local_ledger
 from broker.node.membership import get_local_node_name, read_membership, write_membership
@@ -60,11 +62,9 @@ from broker.policy.rules import (
     build_policy_allowed_host_sans,
     require_sans_allowed,
 )
-from broker.runtime.addresses import detect_addresses, get_bridge_or_loopback_addresses
 from broker.runtime.files import ensure_private_directory
-from broker.runtime.formatting import format_datetime
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.text import normalize_text
 from broker.wire.authority import CreateMeshParams, CreateMeshResult
 from broker.wire.facts import MemberJoined, MeshCreated, RootCrossSigned

@@ -23,7 +23,7 @@ from broker.pki.external_root import (
 )
 from broker.pki.seal import decrypt_root_key
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.cross_sign_and_migrate import (
     CrossSignCSRParams,
     CrossSignCSRResult,

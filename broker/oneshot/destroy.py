@@ -36,8 +36,8 @@ from broker.oneshot.create import UNFINISHED_PREFIX
 from broker.oneshot.json_command import run_json_command
 from broker.runtime.files import ensure_private_directory, fsync_directory, write_atomic
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
 from broker.runtime.zmq_curve_keys import get_curve_key_directory
+from broker.settings.sections import Settings
 from broker.wire.backup import AUDIT_EXPORT_FILE, DestroyParams, DestroyResult
 from broker.wire.codec import decode_journal_record, decode_untagged_struct
 from broker.wire.facts import MeshDestroyed

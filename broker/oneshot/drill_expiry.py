@@ -9,14 +9,14 @@ from collections.abc import Iterator
 
 from broker.authority.issue import issue_and_verify_test_certificate
 from broker.clock import wall_clock_s
+from broker.display.duration import format_duration_floor
+from broker.display.formatting import format_count
 from broker.errors import CertificateExpiredError, KeyRejectedError, MeshError, NoMeshError
 from broker.ledger.rows import CertificateRow, MemberRow
 from broker.oneshot.drill_failover import CheckResult, FailoverDrill, run_drill
 from broker.policy.rules import find_disallowed_sans
-from broker.runtime.duration import format_duration_floor
-from broker.runtime.formatting import format_count
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.console_api import DrillReport
 

@@ -29,7 +29,7 @@ from broker.pki.issuer import Issuer
 from broker.pki.seal import unlock_ca_keys_with_credential_file
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.console_api import DrillCheckResult, DrillReport
 from broker.wire.expiry_dates import ExpiryDates, find_earliest_expiry

@@ -28,7 +28,7 @@ from broker.node.ledger_factory import open_postgres_backend
 from broker.node.membership import read_membership
 from broker.oneshot.json_command import run_json_command
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.cross_sign_and_migrate import LedgerMigrationParams, LedgerMigrationResult
 
 

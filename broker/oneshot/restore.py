@@ -79,7 +79,7 @@ from broker.pki.seal_format import (
 )
 from broker.runtime.files import ensure_private_directory, fsync_directory
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.text import EncodingError, decode_text
 from broker.wire.backup import RestoreParams, RestoreResult
 from broker.wire.base import RedactedRepr

@@ -8,7 +8,7 @@ from broker.errors import MeshError
 from broker.node.ledger_factory import audit_local_ledger
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.audit import AuditVerificationResult
 
 

@@ -11,12 +11,12 @@ serves rather than the last one issued. The grace period after expiry does not c
 requires a CA.
 """
 
-from broker.policy.renewal_schedule import PULL_DELAY_FRACTION
-from broker.runtime.duration import (
+from broker.display.duration import (
     format_duration_ceil,
     format_duration_floor,
     round_seconds_up_to_display_unit,
 )
+from broker.policy.renewal_schedule import PULL_DELAY_FRACTION
 from broker.units import UnixSeconds
 from broker.wire.expiry_dates import CRL_PARTS
 from broker.wire.node import MemberListEntry, OutageToleranceView

@@ -14,7 +14,7 @@ from collections import OrderedDict
 import msgspec
 from msgspec.structs import replace
 
-from broker.runtime.duration import (
+from broker.display.duration import (
     format_duration_ceil,
     format_duration_floor,
     round_seconds_up_to_display_unit,

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from msgspec.structs import asdict, replace
 
+from broker.display.duration import format_duration_floor
 from broker.errors import CSRRejectedError, MeshError, NameNotAllowedError, PolicyRefusedError
 from broker.policy.ca_outage_budget import suggest_settings_to_survive_ca_outage
 from broker.policy.names import (
@@ -26,7 +27,6 @@ from broker.policy.names import (
     make_tls_server_name,
     validate_host_name_syntax,
 )
-from broker.runtime.duration import format_duration_floor
 from broker.units import UnixSeconds
 from broker.wire.approval import WITHIN_POLICY_NOTE
 from broker.wire.hostname import (

@@ -19,7 +19,6 @@ from broker.errors import MeshError, SettingsError, UnavailableError
 from broker.processes.logic import remote
 from broker.processes.remote import unregister_revoked_workers
 from broker.processes.state import ProcessRegistry
-from broker.runtime.endpoints import split_host_and_port
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.sockets import (
@@ -30,6 +29,7 @@ from broker.runtime.sockets import (
     parse_monitor_event,
 )
 from broker.runtime.zmq_curve_keys import load_server_key_pair
+from broker.settings.advertised_addresses import split_host_and_port
 from broker.units import Millis
 
 PlainSocket = zmq.Socket[bytes]

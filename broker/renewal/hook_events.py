@@ -23,9 +23,9 @@ from broker.errors import MeshError
 from broker.pki.crl import is_serial_listed_in_crl
 from broker.policy.renewal_schedule import Backoff
 from broker.renewal.state import HookEventCache, RenewalState, StoredHookEventState
-from broker.runtime.hooks import HookEvent
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.settings.hooks import HookEvent
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service

@@ -15,11 +15,11 @@ from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
+from broker.display.duration import format_age, format_duration_floor
 from broker.errors import NotFoundError
 from broker.node.state import NodeState
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
 from broker.roster.state import RosterState
-from broker.runtime.duration import format_age, format_duration_floor
 from broker.text import truncate
 from broker.units import UnixSeconds
 from broker.wire.deployments import (

@@ -63,7 +63,7 @@ from broker.roster.lifecycle import (
     sign_new_name_for_renamed_member,
 )
 from broker.roster.state import RosterState
-from broker.runtime.endpoints import choose_addresses_to_record_for_peer
+from broker.settings.advertised_addresses import choose_addresses_to_record_for_peer
 from broker.units import Millis, UnixSeconds
 from broker.wire.base import Ack
 from broker.wire.codec import encode_untagged_struct

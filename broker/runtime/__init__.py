@@ -1,1 +1,1 @@
-"""Process infrastructure shared by the broker, the workers and the CLI."""
+"""Process support: entry point, logs, signals, sockets, files, paths and privileges."""

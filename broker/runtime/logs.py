@@ -21,7 +21,7 @@ from pythonjsonlogger.core import LogData
 from pythonjsonlogger.msgspec import MsgspecFormatter
 
 from broker.runtime.log_events import DEBUG_EVENTS, ERROR_EVENTS, WARNING_EVENTS, EventName
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 
 VALUE_CHARACTERS_MAX = 2048
 TRACE_CHARACTERS_MAX = 16_384

@@ -22,7 +22,8 @@ from broker.runtime.restart_backoff import (
     record_loaded_settings_checksums,
     wait_for_restart_backoff,
 )
-from broker.runtime.settings import Settings, load_settings
+from broker.settings.loading import load_settings
+from broker.settings.sections import Settings
 
 ONCE = "--once"
 FOREGROUND = "--foreground"

@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 
 from broker.errors import SettingsError
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 
 SOCKET_PATH_BYTES_MAX = 107
 """Longest path of a Unix socket on Linux (sun_path is 108 bytes with its NUL)."""

@@ -24,8 +24,8 @@ from pathlib import Path
 import msgspec
 
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
-from broker.runtime.users import get_shared_primary_gid
+from broker.settings.sections import Settings
+from broker.settings.users import get_shared_primary_gid
 
 CAP_DAC_OVERRIDE = 1
 CAP_FOWNER = 3

@@ -19,7 +19,7 @@ import msgspec
 from broker.clock import boottime_ms
 from broker.runtime.exit_history import ProcessExit, read_last_exit_of_each_process
 from broker.runtime.files import FILE_MODE, SHARED_FILE_MODE, is_group_shared_directory
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import Millis
 
 EXITS_BEFORE_BACKOFF = 5

@@ -5,9 +5,9 @@ Status warnings, alerts and metrics all come from here. Nothing is scanned unles
 
 from collections.abc import Iterator
 
+from broker.display.duration import format_duration_floor
 from broker.ledger.inventory import CertificateFilter, InventoryRow
 from broker.node.state import NodeState
-from broker.runtime.duration import format_duration_floor
 
 LISTED_MAX = 64
 EXPIRY_WARNING_S = 14 * 86_400

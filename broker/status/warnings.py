@@ -21,6 +21,9 @@ from broker.authority.unlock import describe_unlock_credential_problem
 from broker.backup.schedule import build_backup_warning
 from broker.core.caller import Caller
 from broker.core.state import StorageFailure
+from broker.display.duration import format_duration_floor
+from broker.display.formatting import format_rfc3339
+from broker.display.rejoin_hint import format_rejoin_hint
 from broker.election.phases import Phase
 from broker.errors import StorageError
 from broker.failover.clone_detection import iter_cloned_key_holder_warnings
@@ -42,14 +45,11 @@ from broker.renewal.local_retry import (
 from broker.replication.reviews import iter_review_warnings
 from broker.roster import deployments
 from broker.roster.member_views import MemberSummaryBuilder
-from broker.runtime.duration import format_duration_floor
-from broker.runtime.formatting import format_rfc3339
 from broker.ssh.health import iter_ssh_warnings
 from broker.status.state import StatusState
 from broker.units import UnixSeconds
 from broker.wire.deployments import Deployment
 from broker.wire.node import MemberListEntry, OutageToleranceView
-from broker.wire.rejoin_hint import format_rejoin_hint
 from broker.wire.watchdog import SupervisedProcessEntry
 
 PROBLEMS_PER_KIND_MAX = 64

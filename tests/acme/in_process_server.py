@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from broker.runtime.metrics import MetricsRecorder
 from broker.runtime.paths import Paths
-from broker.runtime.settings import parse_settings
+from broker.settings.loading import parse_settings
 from broker.wire.base import Reply, Request
 from broker.wire.ids import Service
 from tests.acme.challenge_helpers import create_guest_eab_credentials

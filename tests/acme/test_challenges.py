@@ -18,7 +18,7 @@ from broker.errors import (
     ThrottledError,
     WithheldError,
 )
-from broker.runtime.settings import ACMESettings, ListenSettings
+from broker.settings.sections import ACMESettings, ListenSettings
 from broker.wire.acme import ACMEOrderView, DeactivateACMEAuthorization
 from broker.wire.base import Ack
 from broker.wire.challenges import get_challenge_types_for_name

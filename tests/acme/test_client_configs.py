@@ -14,16 +14,16 @@ import pytest
 import yaml  # comes with schemathesis
 from msgspec.structs import replace
 
-from broker.errors import SettingsError
-from broker.runtime.acme_address import CAAddress
-from broker.runtime.acme_client_configs import (
+from broker.display.acme_address import CAAddress
+from broker.display.acme_client_configs import (
     CLIENTS,
     NON_SHELL_CLIENTS,
     ACMEClientConfigParams,
     render_client_config,
     render_client_file,
 )
-from broker.runtime.settings import parse_settings
+from broker.errors import SettingsError
+from broker.settings.loading import parse_settings
 
 WEB = "web.home.arpa"
 SECRET = b"\xfb\xff\xbf" + bytes(29)

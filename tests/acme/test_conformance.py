@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from broker.acme.accounts import UPDATE_QUOTA
 from broker.acme.orders import PARALLEL_ORDERS_MAX
 from broker.clock import wall_clock_s
-from broker.runtime.formatting import format_rfc3339
+from broker.display.formatting import format_rfc3339
 from broker.runtime.paths import Paths
 from broker.wire.fact_levels import GUESTS_LEVEL
 from tests.acme.challenge_helpers import APPS, create_acme_broker, create_guest_eab_credentials

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from joserfc.jwk import OKPKey
 
 from broker.clock import wall_clock_s
-from broker.runtime.formatting import format_rfc3339
+from broker.display.formatting import format_rfc3339
 from broker.runtime.paths import Paths
 from broker.wire.hostname import looks_like_ip_address
 from tests.acme.challenge_helpers import APPS, create_acme_broker, create_guest_eab_credentials

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from broker.runtime.paths import Paths
-from broker.runtime.settings import parse_settings
+from broker.settings.loading import parse_settings
 from broker.units import UnixSeconds
 from broker.wire.acme import (
     ACMEAccount,

@@ -18,7 +18,7 @@ from broker.node.ledger_factory import audit_local_ledger, open_local_ledger
 from broker.oneshot.archive import archive_rows_past_retention
 from broker.oneshot.destroy import destroy_mesh
 from broker.oneshot.migrate import migrate_ledger_to_other_backend
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import Millis, UnixSeconds
 from broker.wire.audit import AuditVerificationResult, AuditView, ListAudit, VerifyAudit
 from broker.wire.backup import AUDIT_EXPORT_FILE, DestroyParams

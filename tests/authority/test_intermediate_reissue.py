@@ -8,6 +8,7 @@ from cryptography import x509
 
 from broker.authority.policy import journal_policy_change
 from broker.certfiles.ca_certificate import get_crl_url, list_permitted_subtrees
+from broker.display.formatting import format_date
 from broker.errors import (
     BadPassphraseError,
     ConflictError,
@@ -16,7 +17,6 @@ from broker.errors import (
     PolicyRefusedError,
 )
 from broker.policy.rules import add_domains_and_networks_to_policy
-from broker.runtime.formatting import format_date
 from broker.wire.authority import CAInfoView, GetCAInfo
 from broker.wire.fact_levels import GUESTS_LEVEL
 from broker.wire.failover import StepDown, StepDownAnswer

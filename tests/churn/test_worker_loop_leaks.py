@@ -3,7 +3,7 @@
 import pytest
 
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.ids import Service
 from tests.churn.leak_rules import find_unexpected_growth
 from tests.churn.resource_measurement import find_entries_that_grew

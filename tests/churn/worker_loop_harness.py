@@ -14,7 +14,7 @@ import msgspec
 
 from broker.errors import UnavailableError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.failover_probes import (

@@ -22,16 +22,16 @@ from msgspec.structs import replace
 from broker.certfiles.certificate_formats import build_csr, generate_key
 from broker.cli.commands.certificates import trust_page
 from broker.cli.commands.monitoring import open as open_command
-from broker.cli.demo import command as demo_command
-from broker.cli.demo.context import DemoOptions
 from broker.cli.node import timer
 from broker.cli.node.supervisor import Supervisor
+from broker.demo import command as demo_command
+from broker.demo.context import DemoOptions
+from broker.host.service_files import SERVICES_DIR
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.runtime.process_handle import ProcessHandle
-from broker.runtime.service_files import SERVICES_DIR
-from broker.runtime.settings import load_settings
+from broker.settings.loading import load_settings
 from broker.wire.acme import ACMEEndpointsView, GuestEABCredentials
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.base import Ack

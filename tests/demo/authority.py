@@ -9,8 +9,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from broker.cli.demo.tls import TLSIdentity
 from broker.clock import wall_clock_s
+from broker.demo.tls import TLSIdentity
 
 
 def find_free_port() -> int:

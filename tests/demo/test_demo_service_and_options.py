@@ -12,21 +12,21 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
-from broker.cli.demo import main
-from broker.cli.demo.checks import StepError, poll_until
-from broker.cli.demo.command import StepRange
-from broker.cli.demo.display import DemoProgressPrinter, read_log_tail
-from broker.cli.demo.node import CommandResult, DemoNode, find_json_value
-from broker.cli.demo.runner import STEPS, select_steps
-from broker.cli.demo.tls import (
+from broker.demo import main
+from broker.demo.checks import StepError, poll_until
+from broker.demo.command import StepRange
+from broker.demo.display import DemoProgressPrinter, read_log_tail
+from broker.demo.node import CommandResult, DemoNode, find_json_value
+from broker.demo.runner import STEPS, select_steps
+from broker.demo.tls import (
     NonReconnectingTLSConnection,
     TLSEndpoint,
     check_endpoint_rejects_client,
     create_client_tls_context,
     fetch_served_serial,
 )
-from broker.cli.demo.untrusted_ca import create_untrusted_identity
-from broker.cli.demo.workdir import (
+from broker.demo.untrusted_ca import create_untrusted_identity
+from broker.demo.workdir import (
     MARKER_FILE,
     build_nodes,
     build_setting_arguments,
@@ -52,7 +52,7 @@ class DemoHTTPSService:
         self.caller = self.authority.write(home / "caller", "node-b.demo.internal")
         self.install_certificate(1)
         args = (str(self.live), "127.0.0.1", str(self.endpoint.port), str(self.pid_file))
-        self.process = subprocess.Popen((sys.executable, "-m", "broker.cli.demo.app", *args))
+        self.process = subprocess.Popen((sys.executable, "-m", "broker.demo.app", *args))
         eventually(self.pid_file.exists)
 
     def install_certificate(self, version: int) -> None:
@@ -66,7 +66,7 @@ class DemoHTTPSService:
     def reload(self) -> int:
         """Run the service's reload hook, as the renewal worker does; return its exit status."""
         environ = {**os.environ, "CERTMESH_LIVE_DIR": str(self.live)}
-        args = (sys.executable, "-m", "broker.cli.demo.reload", str(self.pid_file))
+        args = (sys.executable, "-m", "broker.demo.reload", str(self.pid_file))
         return subprocess.run(args, env=environ, check=False).returncode
 
     def serial(self) -> str:

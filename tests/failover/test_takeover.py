@@ -13,7 +13,7 @@ from broker.errors import (
     NotAMemberError,
     WithheldError,
 )
-from broker.runtime.endpoints import filter_ip_literals
+from broker.settings.advertised_addresses import filter_ip_literals
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.base import Ack
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer

@@ -15,8 +15,8 @@ from typing import Any
 import zmq
 
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import load_settings
 from broker.runtime.sockets import connect_dealer
+from broker.settings.loading import load_settings
 from broker.wire.authority import LockAuthority
 from broker.wire.base import ErrorReply, Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode

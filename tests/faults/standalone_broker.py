@@ -24,8 +24,8 @@ from broker.clock import boottime_ms
 from broker.ledger.ledger import Ledger
 from broker.oneshot.create import create_mesh
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import load_settings
 from broker.runtime.sockets import connect_dealer
+from broker.settings.loading import load_settings
 from broker.wire.base import Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode
 from broker.wire.ids import Service

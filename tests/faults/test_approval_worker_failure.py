@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.cli.demo.steps.join import compute_totp_code
+from broker.demo.steps.join import compute_totp_code
 from broker.runtime.exit_codes import Exit
 from tests.faults.crashable_node import CRASH_INJECTOR_DIR, CrashableNode
 from tests.faults.real_node import SETTINGS, RealNode

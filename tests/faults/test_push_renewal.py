@@ -15,7 +15,7 @@ from broker.client import BrokerClient
 from broker.errors import RenewalInProgressError
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import load_settings
+from broker.settings.loading import load_settings
 from broker.units import UnixSeconds
 from broker.wire.ids import Service
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate

@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import load_settings
 from broker.runtime.zmq_curve_keys import get_curve_key_directory, read_key_pair
+from broker.settings.loading import load_settings
 from tests.faults.real_node import SETTINGS, RealNode
 from tests.support import assert_stays_true, eventually
 from tests.workers.fake_members import FakeMembers

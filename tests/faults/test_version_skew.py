@@ -15,7 +15,7 @@ from broker.client.sync_client import BrokerClient
 from broker.oneshot.create import create_mesh
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import load_settings
+from broker.settings.loading import load_settings
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
 from tests.faults.real_node import RealNode

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.cli.demo.tls import NonReconnectingTLSConnection, TLSEndpoint, fetch_served_serial
+from broker.demo.tls import NonReconnectingTLSConnection, TLSEndpoint, fetch_served_serial
 from tests.faults.real_node import RealNode
 from tests.support import eventually
 

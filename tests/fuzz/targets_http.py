@@ -12,7 +12,7 @@ import msgspec
 
 from broker.errors import MeshError
 from broker.runtime.metrics import MetricsRecorder
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.base import Reply, Request
 from broker.wire.codec import encode

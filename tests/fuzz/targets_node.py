@@ -24,8 +24,9 @@ from broker.node.ledger_factory import VERIFIED_HEAD_FILE, _read_last_verified_j
 from broker.node.membership import read_membership
 from broker.pki.authority import der_to_pem
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import Settings, load_settings
 from broker.runtime.zmq_curve_keys import read_key_pair
+from broker.settings.loading import load_settings
+from broker.settings.sections import Settings
 from broker.wire.codec import encode_untagged_struct
 from broker.wire.console_api import HookRun
 from broker.wire.failover_probes import DiscoveredMDNSService

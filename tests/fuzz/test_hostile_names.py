@@ -19,7 +19,7 @@ from broker.oneshot.create import create_mesh
 from broker.policy.rules import validate_endpoint
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import resolve_node_paths
-from broker.runtime.settings import parse_settings
+from broker.settings.loading import parse_settings
 from broker.wire.base import Reply, Request
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer, JoinMeshRequest
 from broker.wire.failover import NominateStandby

@@ -27,7 +27,7 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logfile import LogFile
 from broker.runtime.logs import log, setup_logs
 from broker.runtime.paths import Paths
-from broker.runtime.settings import LogSettings, NotifySettings, Settings
+from broker.settings.sections import LogSettings, NotifySettings, Settings
 from broker.units import UnixSeconds
 from broker.wire.base import Message
 from broker.wire.failover_probes import DiscoveredMDNSService

@@ -31,8 +31,8 @@ from broker.pki.seal import decrypt_root_key, unlock_ca_keys_with_passphrase
 from broker.pki.totp import DIGITS, STEP_S
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import load_settings
 from broker.runtime.zmq_curve_keys import get_curve_key_directory, read_key_pair
+from broker.settings.loading import load_settings
 from broker.wire.invite import decode_invite
 from tests.faults.real_node import SETTINGS, RealNode
 from tests.fuzz.leak_scanner import (

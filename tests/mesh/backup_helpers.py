@@ -10,7 +10,7 @@ from broker.oneshot.backup import make_backup
 from broker.oneshot.restore import restore_backup
 from broker.periodic import PeriodicTasks
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.subsystems import build_subsystems
 from broker.wire.backup import (
     BackupView,

@@ -15,7 +15,8 @@ from broker.oneshot.create import create_mesh
 from broker.pki.issuer import Issuer
 from broker.pki.seal import unlock_ca_keys_with_credential_file
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import Settings, parse_settings
+from broker.settings.loading import parse_settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.facts import (
     AnyFact,

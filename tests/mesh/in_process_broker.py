@@ -21,7 +21,8 @@ from broker.node.ledger_factory import open_local_ledger
 from broker.oneshot.create import create_mesh
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import Settings, parse_settings
+from broker.settings.loading import parse_settings
+from broker.settings.sections import Settings
 from broker.subsystems import Subsystems, build_subsystems
 from broker.wire.authority import CreateMeshResult
 from broker.wire.base import ErrorReply, Reply, Request

@@ -32,7 +32,7 @@ from broker.node.membership import write_membership
 from broker.periodic import PeriodicTasks
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.runtime.paths import resolve_node_paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.subsystems import build_subsystems
 from broker.units import UnixSeconds
 from broker.wire.backup import (

@@ -6,9 +6,9 @@ from typing import get_args
 
 import pytest
 
+from broker.display.health import collect_health_problems
 from broker.notifications.logic.messages import TEXTS
-from broker.runtime.health import collect_health_problems
-from broker.runtime.settings import NotifySettings
+from broker.settings.sections import NotifySettings
 from broker.wire.base import Ack
 from broker.wire.failover import RemoveStandby, StepDown, StepDownAnswer
 from broker.wire.ids import Service

@@ -29,7 +29,7 @@ from broker.oneshot.snapshot import copy_ca_key_directory
 from broker.pki.chain import parse_der_certificate
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import resolve_node_paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.console_api import DrillCheckResult, DrillReport
 from broker.wire.facts import MemberRevoked

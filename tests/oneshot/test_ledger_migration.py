@@ -12,7 +12,7 @@ from broker.ledger.ledger import Ledger
 from broker.ledger.rows import JournalHead
 from broker.node.ledger_factory import audit_local_ledger, copy_local_ledger, open_local_ledger
 from broker.oneshot.migrate import dry_run_ledger_migration, migrate_ledger_to_other_backend
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.cross_sign_and_migrate import LedgerMigrationParams
 from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
 from broker.wire.ids import Service

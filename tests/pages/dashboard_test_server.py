@@ -13,7 +13,7 @@ import msgspec
 from broker.cli.api.client import APIClient
 from broker.errors import UnavailableError
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import parse_settings
+from broker.settings.loading import parse_settings
 from broker.wire.console_api import DashboardLoginLink, OpenDashboardSessionBody
 from broker.wire.events import RosterChanged
 from broker.wire.ids import Service

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from broker.cli.demo.steps.join import compute_totp_code
+from broker.demo.steps.join import compute_totp_code
 from broker.runtime.exit_codes import Exit
 from tests.mesh.fake_hosts import CommandResult, FakeHosts, create_fake_hosts
 from tests.support import eventually

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import pkcs12
 from playwright.sync_api import Browser, Page, expect
 
 from broker.certfiles.certificate_formats import generate_key
-from broker.runtime.formatting import group_digits
+from broker.display.formatting import group_digits
 from tests.mesh.fake_hosts import FakeHosts, create_fake_hosts
 from tests.pages.browser import CHROMIUM, launch_chromium
 from tests.support import eventually

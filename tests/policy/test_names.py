@@ -12,7 +12,7 @@ from broker.policy.names import (
     make_tls_server_name,
     validate_host_name_syntax,
 )
-from broker.runtime.settings import DEFAULT_NAMES, DEFAULT_NETWORKS
+from broker.settings.sections import DEFAULT_NAMES, DEFAULT_NETWORKS
 from broker.wire.hostname import is_dns_name
 
 INVALID_HOSTS = [

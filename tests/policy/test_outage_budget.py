@@ -8,6 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from broker.display.duration import (
+    Duration,
+    format_duration_ceil,
+    format_duration_floor,
+    round_seconds_up_to_display_unit,
+)
+from broker.display.policy_text import parse_policy_patch
 from broker.policy.ca_outage_budget import (
     assess_outage_tolerance,
     compute_survivable_ca_outage_s,
@@ -19,13 +26,6 @@ from broker.policy.renewal_schedule import (
     compute_renewal_due_time,
 )
 from broker.policy.rules import apply_policy_patch
-from broker.runtime.duration import (
-    Duration,
-    format_duration_ceil,
-    format_duration_floor,
-    round_seconds_up_to_display_unit,
-)
-from broker.runtime.policy_text import parse_policy_patch
 from broker.units import UnixSeconds
 from broker.wire.node import MemberListEntry, OutageToleranceView
 from broker.wire.policy import Policy

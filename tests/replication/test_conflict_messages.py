@@ -7,8 +7,8 @@ import pytest
 from click.testing import CliRunner
 
 from broker.cli.root_command import root
+from broker.display.policy_text import describe_policy_differences, parse_policy_patch
 from broker.replication.logic.conflict_messages import describe_conflict, parse_legacy_conflict_side
-from broker.runtime.policy_text import describe_policy_differences, parse_policy_patch
 from broker.units import UnixSeconds
 from broker.wire.failover import MergeConflictSideView
 from broker.wire.policy import Policy

@@ -12,7 +12,7 @@ from broker.failover.handover import list_standbys_ready_for_handover
 from broker.ledger.superseded_rows import AUDIT_ONLY_FACTS
 from broker.node.standby_levels import list_standbys_below_format_level
 from broker.runtime.exit_codes import Exit
-from broker.runtime.settings import FailoverSettings
+from broker.settings.sections import FailoverSettings
 from broker.wire import fact_levels
 from broker.wire.base import Ack
 from broker.wire.console_api import DrillReport

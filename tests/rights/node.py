@@ -16,7 +16,7 @@ from broker.clock import wall_clock_s
 from broker.errors import MeshError
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.runtime.paths import resolve_node_paths
-from broker.runtime.settings import load_settings
+from broker.settings.loading import load_settings
 from broker.wire.base import Ack
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.ids import Service

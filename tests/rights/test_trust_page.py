@@ -22,11 +22,11 @@ from msgspec.structs import replace
 
 from broker.cli.truststore.download import download_trust_anchor
 from broker.clock import wall_clock_s
+from broker.display.formatting import group_digits
 from broker.errors import PinMismatchError, UnavailableError
 from broker.pki.authority import CAProfile, CreatedAuthority, create_authority
-from broker.runtime.formatting import group_digits
 from broker.runtime.paths import Paths
-from broker.runtime.settings import ListenSettings, Settings
+from broker.settings.sections import ListenSettings, Settings
 from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from broker.wire.ids import Service
 from broker.wire.roster import WhoAmI

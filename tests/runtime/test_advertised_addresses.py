@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.runtime.endpoints import (
+from broker.settings.advertised_addresses import (
     choose_addresses_to_record_for_peer,
     choose_advertised_addresses,
     is_private_address,

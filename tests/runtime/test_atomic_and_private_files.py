@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from broker.display.wordlist import generate_passphrase, load_wordlist
 from broker.runtime.files import (
     create_and_fsync_file,
     create_and_fsync_files,
@@ -17,7 +18,6 @@ from broker.runtime.files import (
     replace_file_without_fsync,
     write_atomic,
 )
-from broker.runtime.wordlist import generate_passphrase, load_wordlist
 
 
 def test_write_atomic_replaces_file_without_modifying_old_one(home: Path) -> None:

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from broker.runtime.addresses import detect_addresses, is_local_address
+from broker.host.addresses import detect_addresses, is_local_address
 
 LO = "ip link set lo up; "
 TWO_INTERFACES = (
@@ -34,7 +34,7 @@ CGNAT_DEFAULT_ROUTE = "ip route add default via 100.64.0.1; "
 NONLOCAL_BIND = "echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind; "
 DETECT_PROGRAM = """
 import json, sys
-from broker.runtime.addresses import (
+from broker.host.addresses import (
     detect_addresses, get_bridge_or_loopback_addresses, is_local_address, routed_addresses
 )
 toward = sys.argv[1:]

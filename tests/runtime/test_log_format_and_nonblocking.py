@@ -14,7 +14,7 @@ import pytest
 from broker.runtime.log_events import ERROR_EVENTS, WARNING_EVENTS, EventName
 from broker.runtime.logfile import LogFile
 from broker.runtime.logs import VALUE_CHARACTERS_MAX, log, log_crash, setup_logs
-from broker.runtime.settings import LogSettings, NodeSettings, Settings
+from broker.settings.sections import LogSettings, NodeSettings, Settings
 
 
 class FilenoOnlyStream:

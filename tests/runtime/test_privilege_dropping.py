@@ -111,7 +111,7 @@ def test_renewal_process_keeps_privileges_for_hooks(paths: Paths) -> None:
 def test_only_non_root_renewal_process_may_use_sudo(paths: Paths) -> None:
     program = (
         "import os, sys; from pathlib import Path; from broker.runtime import privileges as p;"
-        " from broker.runtime.settings import Settings; from broker.runtime.paths import Paths;"
+        " from broker.settings.sections import Settings; from broker.runtime.paths import Paths;"
         f" home = Path({str(paths.home)!r}); os.setgroups([]); os.setresuid(65534, 65534, 65534);"
         " p.drop_privileges(getattr(p, sys.argv[1]), Paths(home, home, home), Settings());"
         " print(Path('/proc/self/status').read_text())"

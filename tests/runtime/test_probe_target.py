@@ -5,12 +5,12 @@ import re
 import pytest
 
 from broker.errors import SettingsError
-from broker.runtime.probe_target import (
+from broker.settings.loading import parse_settings
+from broker.settings.probe_target import (
     TLSProbeTarget,
     normalize_probe_target,
     parse_tls_probe_target,
 )
-from broker.runtime.settings import parse_settings
 
 
 @pytest.mark.parametrize(

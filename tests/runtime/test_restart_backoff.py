@@ -17,7 +17,7 @@ from broker.runtime.restart_backoff import (
     compute_next_start_backoff,
     compute_settings_section_checksums,
 )
-from broker.runtime.settings import LogSettings, Settings
+from broker.settings.sections import LogSettings, Settings
 from broker.units import Millis
 from tests.support import eventually
 

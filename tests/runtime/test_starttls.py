@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from broker.runtime.probe_target import Scheme, TLSProbeTarget
-from broker.runtime.starttls import NegotiationError
-from broker.runtime.tls_probe import fetch_certificate_chain
+from broker.host.starttls import NegotiationError
+from broker.host.tls_probe import fetch_certificate_chain
+from broker.settings.probe_target import Scheme, TLSProbeTarget
 from tests.workers.small_ca import SmallCA
 
 CA = SmallCA()

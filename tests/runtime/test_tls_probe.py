@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from broker.runtime.probe_target import (
+from broker.host.tls_probe import fetch_certificate_chain
+from broker.settings.probe_target import (
     choose_server_name,
     parse_tls_probe_target,
 )
-from broker.runtime.tls_probe import fetch_certificate_chain
 from tests.certfiles.openssl_helpers import run_command_in_directory
 from tests.tls_devices import KINDS, TLSDevice
 

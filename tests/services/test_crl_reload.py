@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.runtime.probe_target import TLSProbeTarget
+from broker.settings.probe_target import TLSProbeTarget
 from tests.faults.real_node import RealNode
 from tests.services.doc_examples import read_doc_code_blocks
 from tests.services.mesh import Node, write_nginx_config

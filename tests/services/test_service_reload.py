@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from typing_extensions import override
 
-from broker.runtime.settings import parse_settings
+from broker.settings.loading import parse_settings
 from tests.services.doc_examples import adapt_doc_example_for_test, read_doc_code_blocks
 from tests.services.mesh import (
     Node,

@@ -3,7 +3,7 @@
 import pytest
 
 from broker.errors import SettingsError
-from broker.runtime.settings import parse_settings
+from broker.settings.loading import parse_settings
 
 CERTIFICATE_EVENTS = ("issued", "renewed")
 

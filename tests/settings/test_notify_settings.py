@@ -5,7 +5,8 @@ from typing import Any
 import pytest
 
 from broker.errors import SettingsError
-from broker.runtime.settings import NOTIFICATION_EVENTS, Settings, parse_settings
+from broker.settings.loading import parse_settings
+from broker.settings.sections import NOTIFICATION_EVENTS, Settings
 
 MAIL = {"smtp_from": "certmesh@example.org", "smtp_to": ["ops@example.org"]}
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from broker.cli.node.home import parse_setting_options
+from broker.cli.settings_backup import load_valid_part_of_settings
+from broker.cli.settings_storage import write_settings_file
 from broker.errors import SettingsError
-from broker.runtime.endpoints import choose_advertised_addresses
-from broker.runtime.settings import load_settings, parse_settings
-from broker.runtime.settings_backup import load_valid_part_of_settings
-from broker.runtime.settings_storage import write_settings_file
+from broker.settings.advertised_addresses import choose_advertised_addresses
+from broker.settings.loading import load_settings, parse_settings
 
 TWO = ("10.77.0.11", "nas.lan")
 OLD, NEW = b'[log]\nlevel = "warning"\n', b'log.level = "debug"\n'

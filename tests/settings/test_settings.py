@@ -6,10 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from broker.display.duration import Duration
 from broker.errors import SettingsError
-from broker.runtime.duration import Duration
 from broker.runtime.paths import SOCKET_PATH_BYTES_MAX, resolve_node_paths
-from broker.runtime.settings import Settings, load_settings, parse_settings
+from broker.settings.loading import load_settings, parse_settings
+from broker.settings.sections import Settings
 
 SAVED = '[node]\nname = "nas"\n'
 

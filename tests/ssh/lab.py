@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.runtime import openssh
+from broker.host import openssh
 from broker.wire.ssh import SSHCertificateEntry, SSHCertificatesView
 from tests.lab.host import ROOT, LabHost
 from tests.lab.hosts import Lab, lab_skip_reason

@@ -13,9 +13,9 @@ from broker.certfiles.ssh import (
 )
 from broker.cli.ssh.inputs import read_key_file
 from broker.errors import FileRejectedError
+from broker.host import openssh
 from broker.pki.issuer import Issuer
 from broker.pki.ssh import get_ssh_ca_public_key
-from broker.runtime import openssh
 from broker.wire.ssh_formats import (
     NO_LETTERS,
     SHORT_NAMES,

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 import pytest
 
 from broker.errors import MeshError, NotFoundError, StorageError
-from broker.runtime import openssh
-from broker.runtime.openssh import SSHSetup
+from broker.host import openssh
+from broker.host.openssh import SSHSetup
 from broker.wire.ssh_trust import SSHAnchors, SSHHostReport
 from workers.renewal import ssh_host
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from broker.certfiles.ssh import encode_public_key, parse_certificate
 from broker.errors import ConflictError, NotFoundError
-from broker.runtime.openssh import SSHSetup
+from broker.host.openssh import SSHSetup
 from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.ids import Service
 from broker.wire.inventory import CertificateRevocation, RevokeCertificate

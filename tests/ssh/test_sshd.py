@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from broker.runtime import openssh, openssh_config, sshd, sshd_usage
-from broker.runtime.openssh import SSHServer, SSHSetup
+from broker.host import openssh, openssh_config, sshd, sshd_usage
+from broker.host.openssh import SSHServer, SSHSetup
 from broker.wire.ssh_trust import SSHAnchors, SSHAuthority
 
 OURS = "".join(f"{name} {value}\n" for name, value in openssh.USER_DIRECTIVES.items())

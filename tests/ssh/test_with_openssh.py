@@ -14,7 +14,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from broker.runtime import openssh
+from broker.host import openssh
 from broker.wire.failover import StandbyListView
 from broker.wire.rollover import RolloverView
 from tests.lab.host import ROOT

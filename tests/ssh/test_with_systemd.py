@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from broker.runtime import openssh
+from broker.host import openssh
 from contrib.debian.build import lay_out, pack
 from tests.packaging import test_deb
 from tests.packaging.systemd_container import SystemdContainer, boot_container

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from broker.display.policy_text import parse_policy_patch
 from broker.errors import ConflictError
-from broker.runtime.policy_text import parse_policy_patch
 from broker.wire.audit import ComplianceView, GetComplianceReport
 from broker.wire.ids import Service
 from broker.wire.policy import PolicyPatch

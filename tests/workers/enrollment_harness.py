@@ -10,7 +10,8 @@ from cryptography import x509
 from broker.clock import wall_clock_s
 from broker.errors import BadCredentialError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings, parse_settings
+from broker.settings.loading import parse_settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.enrollment import IssuedCertificateChain, JoinAnswer, PublicMeshInfoReply
 from broker.wire.invite import encode_invite

@@ -5,7 +5,7 @@ import ssl
 from msgspec.structs import replace
 
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.roster import WhoAmI, WhoAmIAnswer
 from tests.stub_broker import StubBroker
 from tests.workers.server_harness import EventLoopThread, WorkerStatusRecorder, get_listening_port

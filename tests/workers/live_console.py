@@ -8,7 +8,7 @@ from pathlib import Path
 
 import requests
 
-from broker.runtime.settings import load_settings
+from broker.settings.loading import load_settings
 from broker.wire.ids import Service
 from broker.wire.operator_names import OPERATOR_HEADER
 from tests.core.test_broker_process import create_stopped_mesh, run_broker_process

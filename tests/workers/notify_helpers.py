@@ -6,7 +6,8 @@ from collections.abc import Callable
 from typing import Any, Self
 
 from broker.runtime.paths import Paths
-from broker.runtime.settings import NotifySettings, parse_settings
+from broker.settings.loading import parse_settings
+from broker.settings.sections import NotifySettings
 from broker.units import UnixSeconds
 from broker.wire.notifications import Notification
 from tests.workers.fake_node import CannedResponse, RecordedRequest

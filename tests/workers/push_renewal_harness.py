@@ -10,7 +10,8 @@ from typing import Any
 from broker.clock import boottime_ms
 from broker.errors import LeaseLostError, MeshError, PeerUnreachableError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import RenewalSettings, parse_settings
+from broker.settings.loading import parse_settings
+from broker.settings.sections import RenewalSettings
 from broker.wire.base import Ack, Body, Request
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.mesh_api import InstallCertificateBody, RekeyCSRRequestBody

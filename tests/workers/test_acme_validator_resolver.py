@@ -10,7 +10,7 @@ import dns.resolver
 import dns.rrset
 import pytest
 
-from broker.runtime.settings import Discovery
+from broker.settings.sections import Discovery
 from workers.validator.logic import ChallengeError
 from workers.validator.resolver import NameResolver
 

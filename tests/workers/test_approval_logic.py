@@ -5,7 +5,7 @@ import pytest
 
 from broker.errors import SettingsError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import ApprovalSettings
+from broker.settings.sections import ApprovalSettings
 from broker.wire.operator_names import is_operator_an_identified_person
 from broker.wire.work import RequestApproval
 from workers.approval.decider import DenyAllDecider, LeavePendingDecider

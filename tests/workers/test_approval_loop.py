@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from broker.display.duration import Duration
 from broker.errors import ForbiddenError, LeaseLostError, NotPrimaryError
-from broker.runtime.duration import Duration
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.approval import ApprovalListView, JoinApprovalRequest, ListApprovals
 from broker.wire.base import Reply, Request

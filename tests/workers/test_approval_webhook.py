@@ -19,7 +19,8 @@ from broker.errors import LeaseLostError, SettingsError
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
 from broker.runtime.secret_file import read_secret_file
-from broker.runtime.settings import Settings, parse_settings
+from broker.settings.loading import parse_settings
+from broker.settings.sections import Settings
 from broker.wire.base import Reply, Request
 from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.work import ApprovalResult, CompleteWork, ExtendLease, ReleaseLease

@@ -9,7 +9,7 @@ import pytest
 from broker.errors import BundleRejectedError
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.backup import (
     GetRestorePollPlan,
     PostRestoreBundleQueryPlan,

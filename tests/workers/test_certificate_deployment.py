@@ -11,7 +11,7 @@ from cryptography import x509
 
 from broker.errors import CSRRejectedError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.work import InstallResult
 from tests.workers.small_ca import DAY, DOMAIN, SmallCA
 from workers.renewal.certificate_deployer import CertificateDeployer

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from broker.clock import wall_clock_s
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.work import InstallResult
 from tests.workers.small_ca import DAY, DOMAIN, SmallCA, now

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from broker.clock import wall_clock_s
 from broker.errors import NotFoundError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from tests.support import eventually
 from tests.workers.small_ca import (
     DAY,

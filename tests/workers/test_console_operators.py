@@ -10,7 +10,7 @@ import pytest
 from broker.cli.api.client import APIClient
 from broker.errors import MalformedMessageError, UnavailableError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.ids import Service

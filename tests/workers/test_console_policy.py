@@ -6,7 +6,7 @@ import pytest
 
 from broker.errors import PolicyRefusedError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.enrollment import (
     EnrollmentView,
     FinishTOTPRotation,

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from broker.errors import BadCredentialError, SettingsError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.audit import ListAudit
 from broker.wire.base import Ack
 from broker.wire.enrollment import CreateInvite, InviteView

@@ -18,7 +18,7 @@ from broker.clock import wall_clock_s
 from broker.errors import BadPassphraseError, NotPrimaryError, WithheldError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.runtime.settings import ListenSettings, Settings
+from broker.settings.sections import ListenSettings, Settings
 from broker.units import UnixSeconds
 from broker.wire.approval import ApprovalView, DecideApproval, JoinApprovalRequest
 from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority

@@ -18,6 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from broker.clock import wall_clock_s
+from broker.display.wordlist import load_wordlist
 from broker.errors import (
     ApprovalDeniedError,
     BadCredentialError,
@@ -35,7 +36,6 @@ from broker.errors import (
 )
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.runtime.wordlist import load_wordlist
 from broker.wire.node import Membership
 from broker.wire.verification_words import derive_verification_words
 from tests.support import eventually

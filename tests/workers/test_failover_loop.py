@@ -13,11 +13,11 @@ import msgspec
 import pytest
 
 from broker.clock import boottime_ms
+from broker.display.duration import Duration
 from broker.errors import CALockedError, UnavailableError
-from broker.runtime.duration import Duration
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Discovery, FailoverSettings, Settings
+from broker.settings.sections import Discovery, FailoverSettings, Settings
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.events import RoleChanged
 from broker.wire.failover_probes import (

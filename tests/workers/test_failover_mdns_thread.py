@@ -11,7 +11,7 @@ import pytest
 from zeroconf import IPVersion, ServiceInfo, Zeroconf
 
 from broker.runtime.log_events import EventName
-from broker.runtime.settings import Discovery
+from broker.settings.sections import Discovery
 from broker.wire.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
 from broker.wire.mdns_name import build_mdns_service_label
 from tests.support import assert_stays_true, eventually

@@ -17,7 +17,7 @@ import pytest
 from broker.clock import boottime_ms
 from broker.errors import ForbiddenError, ForkedError, StaleTermError, WithheldError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.base import Ack, Request
 from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe

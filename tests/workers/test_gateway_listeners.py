@@ -12,8 +12,8 @@ from aiohttp import web
 from broker.errors import NotPrimaryError, RevokedError, StorageError, ThrottledError
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
 from broker.runtime.startup_status import write_startup_status
+from broker.settings.sections import Settings
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,
     GetCACertificatesAndCRLs,

@@ -8,7 +8,7 @@ import pytest
 
 from broker.errors import CALockedError, CertificateExpiredError, NotPrimaryError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, MeshView

@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 from broker.clock import boottime_ms, wall_clock_s
+from broker.display.duration import Duration
 from broker.errors import NotAMemberError, RevokedError
-from broker.runtime.duration import Duration
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
-from broker.runtime.settings import HeartbeatSettings, Settings
+from broker.settings.sections import HeartbeatSettings, Settings
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.events import RoleChanged
 from broker.wire.ids import Service

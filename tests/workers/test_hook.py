@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.console_api import HookRun
 from tests.support import eventually
@@ -321,7 +321,7 @@ def test_known_hooks_still_run_after_the_settings_file_becomes_invalid(
     paths: Paths, settings: Settings
 ) -> None:
     append_hooks_to_settings_file(paths, {"name": "web", "command": ["/bin/true"]})
-    from broker.runtime.settings import load_settings  # noqa: PLC0415 (after the file is written)
+    from broker.settings.loading import load_settings  # noqa: PLC0415 (after the file is written)
 
     hooks = HookSet(paths, load_settings(paths.settings), BlockingHookWaiter())
     paths.settings.write_text("[[hook]\n")

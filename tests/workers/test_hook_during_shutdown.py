@@ -8,7 +8,7 @@ from typing_extensions import override
 
 from broker.clock import boottime_ms
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from tests.support import eventually
 from tests.workers.small_ca import SmallCA
 from tests.workers.test_certificate_redeployment import (

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from tests.workers.small_ca import SmallCA
 from tests.workers.test_certificate_redeployment import (
     deploy_new_certificate,

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from broker.runtime.paths import Paths
-from broker.runtime.settings import HookSettings, NodeSettings, Settings
+from broker.settings.sections import HookSettings, NodeSettings, Settings
 from broker.wire.console_api import HookTestResult
 from tests.workers.small_ca import DOMAIN, SmallCA
 from tests.workers.test_hook import (

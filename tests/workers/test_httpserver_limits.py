@@ -12,7 +12,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.ids import Service
 from tests.stub_broker import StubBroker
 from tests.support import assert_stays_true, eventually

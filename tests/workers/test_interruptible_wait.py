@@ -6,7 +6,7 @@ import pytest
 
 from broker.clock import boottime_ms
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.events import BundleChanged, RoleChanged, RosterSyncRequested
 from broker.wire.ids import Service
 from tests.stub_broker import StubBroker

@@ -14,7 +14,7 @@ from broker.errors import (
     RevokedError,
 )
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.base import Ack
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from broker.errors import RevokedError, SettingsError
 from broker.runtime.metrics import LABEL_LENGTH_MAX, OTHER, SERIES_MAX, MetricsRecorder
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.ids import Service
 from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.metrics import GetMetrics, Metric, MetricSample, MetricsView

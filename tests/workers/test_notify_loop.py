@@ -14,7 +14,8 @@ from broker.clock import boottime_ms
 from broker.errors import LeaseLostError, MeshError, StorageError
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings, parse_settings
+from broker.settings.loading import parse_settings
+from broker.settings.sections import Settings
 from broker.wire.base import Ack
 from broker.wire.ids import Service
 from broker.wire.work import (

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.runtime.paths import Paths
-from broker.runtime.settings import ApprovalSettings
+from broker.settings.sections import ApprovalSettings
 from broker.wire.notifications import Notification
 from tests.workers.fake_node import CannedResponse, FakeNode, RecordedRequest
 from tests.workers.notify_helpers import (

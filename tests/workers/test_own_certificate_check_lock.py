@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.base import Ack, Request
 from broker.wire.node import NodeView

@@ -9,7 +9,7 @@ import pytest
 from broker.clock import boottime_ms
 from broker.errors import NoMeshError, PeerUnreachableError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.base import Body
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint

@@ -23,8 +23,8 @@ from broker.errors import (
 )
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import parse_settings
 from broker.runtime.zmq_curve_keys import generate_key_pair, load_worker_key_pair
+from broker.settings.loading import parse_settings
 from broker.wire.base import Ack
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.ids import Service

@@ -7,7 +7,7 @@ import pytest
 
 from broker.errors import ForbiddenError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.ids import Service
 from broker.wire.remote_workers import (

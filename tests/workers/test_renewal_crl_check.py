@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.runtime.probe_target import TLSProbeTarget
+from broker.settings.probe_target import TLSProbeTarget
 from broker.wire.console_api import CRLState
 from tests.workers.small_ca import SmallCA
 from workers.renewal.crl_check import probe_service_with_client_cert

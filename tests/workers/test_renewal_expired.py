@@ -25,7 +25,7 @@ from broker.errors import (
     RevokedError,
 )
 from broker.runtime.paths import Paths
-from broker.runtime.settings import load_settings
+from broker.settings.loading import load_settings
 from broker.units import UnixSeconds
 from broker.wire.base import Ack
 from broker.wire.enrollment import IssuedCertificateChain

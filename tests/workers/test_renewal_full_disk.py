@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from broker.errors import StorageError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import load_settings
+from broker.settings.loading import load_settings
 from broker.wire.ids import Service
 from tests.workers.small_ca import SmallCA
 from tests.workers.test_renewal_loop import WorkQueueBroker, write_membership_file

@@ -25,9 +25,10 @@ from broker.errors import (
     RevokedError,
     ThrottledError,
 )
+from broker.host.service_files import SERVICES_DIR
 from broker.runtime.paths import Paths
-from broker.runtime.service_files import SERVICES_DIR
-from broker.runtime.settings import RenewalSettings, Settings, load_settings
+from broker.settings.loading import load_settings
+from broker.settings.sections import RenewalSettings, Settings
 from broker.units import UnixSeconds
 from broker.wire.base import Ack, Request
 from broker.wire.enrollment import IssuedCertificateChain

@@ -10,7 +10,7 @@ import pytest
 
 from broker.errors import CSRRejectedError, NoMeshError, PeerUnreachableError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, Membership, NodeEndpoint

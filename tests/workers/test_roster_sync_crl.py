@@ -11,7 +11,7 @@ import pytest
 from broker.errors import BundleRejectedError, RevokedError
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.base import Reply, Request
 from broker.wire.enrollment import (

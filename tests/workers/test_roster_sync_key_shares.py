@@ -11,7 +11,7 @@ import pytest
 
 from broker.errors import MalformedMessageError, NotAMemberError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.ids import Service

@@ -14,7 +14,7 @@ from broker.errors import (
 )
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.base import Reply, Request
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, NodeEndpoint

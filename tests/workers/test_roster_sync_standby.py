@@ -20,7 +20,7 @@ from broker.errors import (
 )
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.events import RoleChanged, RosterSyncRequested
 from broker.wire.ids import Service

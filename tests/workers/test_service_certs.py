@@ -14,13 +14,13 @@ from broker.cli.node.certificates import read_last_deployment_result, read_leaf_
 from broker.clock import wall_clock_s
 from broker.deploy.service import ServiceCertificateConfig, read_status
 from broker.errors import NotFoundError, RenewalNotDueError
+from broker.host.service_files import SERVICES_DIR
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.pki.csr import parse_csr
 from broker.pki.profile import GuestProfile
 from broker.runtime.metrics import MetricsRecorder
 from broker.runtime.paths import Paths
-from broker.runtime.service_files import SERVICES_DIR
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.deployments import DeploymentReport
 from broker.wire.enrollment import IssuedCertificateChain

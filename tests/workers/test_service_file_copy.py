@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from broker.deploy.service import ServiceCertificateConfig
+from broker.host.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
 from broker.runtime.metrics import MetricsRecorder
-from broker.runtime.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from workers.renewal.service_hooks import ServiceHooks
 
 OTHER_UID = 65_534

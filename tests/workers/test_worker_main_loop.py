@@ -14,7 +14,7 @@ from broker.clock import boottime_ms
 from broker.errors import BusyError, CALockedError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.base import Ack, Event
 from broker.wire.events import RosterChanged, WorkAvailable
 from broker.wire.ids import Service

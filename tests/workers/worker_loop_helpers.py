@@ -13,7 +13,7 @@ import msgspec
 from broker.client import BrokerClient, Subscription
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.base import Event
 from broker.wire.ids import Service
 from broker.wire.node import Membership, MeshView, NodeEndpoint, NodeView

@@ -14,7 +14,7 @@ from broker.errors import UnavailableError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.acme import ACMEAccountRequirements, GetACMERequirements
 from broker.wire.base import Body
 from broker.wire.node import NodeEndpoint

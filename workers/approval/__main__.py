@@ -8,7 +8,7 @@ from broker.runtime.logs import setup_logs
 from broker.runtime.main import has_once_flag, run_process
 from broker.runtime.paths import Paths
 from broker.runtime.privileges import RequiredPrivileges
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from workers.approval.decider_factory import extract_decider_option, make_approval_decider
 from workers.approval.loop import ApprovalLoop
 from workers.shared.loop import run_worker_loop

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from broker.errors import MalformedMessageError, SettingsError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import ApprovalSettings
+from broker.settings.sections import ApprovalSettings
 from broker.wire.operator_names import format_operator
 from workers.approval.decider import ApprovalDecider, DenyAllDecider, LeavePendingDecider
 from workers.approval.prompt import PromptDecider

@@ -4,8 +4,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from broker.clock import boottime_ms
+from broker.display.duration import Duration
 from broker.errors import LeaseLostError
-from broker.runtime.duration import Duration
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.wire.work import ApprovalResult, RequestApproval

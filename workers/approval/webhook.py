@@ -14,7 +14,7 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
 from broker.runtime.secret_file import read_secret_file
-from broker.runtime.settings import ApprovalSettings
+from broker.settings.sections import ApprovalSettings
 from broker.wire.base import RedactedRepr
 from broker.wire.work import ApprovalResult, RequestApproval
 from workers.approval.logic import make_leave_pending_result

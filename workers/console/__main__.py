@@ -7,7 +7,7 @@ from broker.runtime.logs import setup_logs
 from broker.runtime.main import has_once_flag, run_process
 from broker.runtime.paths import Paths
 from broker.runtime.privileges import RequiredPrivileges
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.ids import Service
 from workers.console.service import ConsoleService
 from workers.shared.httpserver.lifecycle import run_listeners

@@ -7,14 +7,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from broker.errors import NotFoundError
-from broker.runtime.hooks import (
+from broker.runtime.paths import Paths
+from broker.settings.hooks import (
     HOOK_FILE_TIMEOUT_MS,
     STAGES,
     list_hook_executables,
     list_non_executable_hooks,
 )
-from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings, load_settings
+from broker.settings.loading import load_settings
+from broker.settings.sections import Settings
 from broker.wire import console_api as wire
 from broker.wire.enrollment import InviteView
 from broker.wire.node import GetStatus, StatusView

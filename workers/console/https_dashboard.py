@@ -12,14 +12,14 @@ from cryptography import x509
 
 from broker.clock import boottime_ms
 from broker.errors import ConflictError
-from broker.runtime.addresses import detect_addresses
-from broker.runtime.endpoints import (
+from broker.host.addresses import detect_addresses
+from broker.runtime.paths import Paths
+from broker.settings.advertised_addresses import (
     choose_advertised_addresses,
     join_host_port,
     split_host_and_port,
 )
-from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.console_api import DEFAULT_DASHBOARD_HTTPS_PORT
 from workers.console.dashboard_server import DashboardServer
 from workers.console.listen import start_http_server_on_port

@@ -4,8 +4,8 @@ import hashlib
 from collections.abc import Iterable
 
 from broker.errors import ForbiddenError, MalformedMessageError, UnavailableError
-from broker.runtime.endpoints import join_host_port
-from broker.runtime.settings import HookSettings
+from broker.settings.advertised_addresses import join_host_port
+from broker.settings.sections import HookSettings
 from broker.text import normalize_text
 from broker.wire.console_api import (
     CertificateView,

@@ -15,7 +15,7 @@ from broker.errors import UnavailableError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.console_api import OpenDashboardSessionBody
 from workers.console.composite_handlers import LocalNodeAPIHandler
 from workers.console.dashboard_server import DashboardServer

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
 from broker.errors import MeshError, PeerUnreachableError, PinMismatchError
-from broker.runtime.remote_clock import RemoteTime, fetch_remote_time
+from broker.host.remote_clock import RemoteTime, fetch_remote_time
 from broker.wire.enrollment import JoinAnswer, PublicMeshInfoReply
 from broker.wire.mesh_api import JoinBody
 from broker.wire.node import NodeEndpoint

@@ -15,12 +15,12 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker import errors
 from broker.clock import boottime_ms, wall_clock_s
-from broker.runtime.endpoints import choose_advertised_addresses
+from broker.display.wordlist import load_wordlist
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory, write_atomic
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
-from broker.runtime.wordlist import load_wordlist
+from broker.settings.advertised_addresses import choose_advertised_addresses
+from broker.settings.sections import Settings
 from broker.wire.checksummed_json import encode_with_checksum
 from broker.wire.enrollment import JoinAnswer
 from broker.wire.hostname import is_dns_name

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from broker.display.formatting import format_rfc3339
 from broker.errors import (
     ClockSkewError,
     ErrorCode,
@@ -19,7 +20,6 @@ from broker.errors import (
     NameNotAllowedError,
 )
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_rfc3339
 from broker.units import UnixSeconds
 from broker.wire.enrollment import JoinAnswer
 from broker.wire.invite import decode_invite

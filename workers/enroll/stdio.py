@@ -10,8 +10,8 @@ from broker.errors import MeshError, SettingsError, StorageError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.logs import setup_logs
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
 from broker.runtime.signals import StopSignal
+from broker.settings.sections import Settings
 from workers.enroll.joining import JoinAttempt
 from workers.enroll.leaving import LeaveAttempt
 from workers.enroll.logic import get_exit_status_for_error, parse_enroll_request

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from broker.runtime.logs import setup_logs
 from broker.runtime.main import has_once_flag, run_process
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from workers.failover.loop import FailoverLoop, compute_probe_timeout_ms
 from workers.failover.mdns_thread import MDNSThread
 from workers.shared.loop import run_worker_loop

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from broker.errors import ErrorCode, MeshError, PeerUnreachableError
-from broker.runtime.endpoints import is_in_networks, is_private_address
+from broker.settings.advertised_addresses import is_in_networks, is_private_address
 from broker.text import replace_unprintable
 from broker.wire.failover_probes import (
     DiscoveredMDNSService,

@@ -13,7 +13,7 @@ from broker.clock import boottime_ms
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.base import Ack, Event
 from broker.wire.events import BundleChanged, CALockStateChanged, CertificateChanged, RoleChanged
 from broker.wire.failover_probes import (

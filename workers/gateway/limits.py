@@ -5,7 +5,7 @@ broker time, so both are rate limited per source. A member makes one handshake a
 request every five seconds, so the limits allow for a hundred members behind one address.
 """
 
-from broker.runtime.settings import ListenSettings
+from broker.settings.sections import ListenSettings
 from workers.shared.httpserver.limits import HTTPServerLimits, cap_connections_to_fd_limit
 
 ARRIVALS_BURST, ARRIVALS_EVERY_MS = 128, 50

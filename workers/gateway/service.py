@@ -13,8 +13,8 @@ from broker.errors import ErrorCode, MeshError, UnavailableError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
 from broker.runtime.throttle import PerKeyIntervalThrottle
+from broker.settings.sections import Settings
 from workers.gateway.logic import check_peer_certificate_not_expired
 from workers.gateway.peer_identity import identify_peer
 from workers.gateway.routes import ENROLL_ROUTES, MESH_ROUTES

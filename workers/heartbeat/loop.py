@@ -17,7 +17,7 @@ from broker.errors import MeshError, NotAMemberError, RevokedError, UnknownKindE
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.base import Ack, Event
 from broker.wire.events import CertificateChanged, DeploymentsChanged, RoleChanged

@@ -3,7 +3,7 @@
 import sys
 
 from broker.runtime.privileges import RequiredPrivileges
-from broker.runtime.settings import NotifySettings
+from broker.settings.sections import NotifySettings
 from workers.notify.loop import NotifyLoop
 from workers.shared.loop import run_worker
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from broker.runtime.formatting import format_rfc3339
+from broker.display.formatting import format_rfc3339
 from broker.wire.notifications import Notification
 from workers.notify.logic import format_notification_title, format_push_notification_body
 

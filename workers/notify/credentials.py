@@ -2,9 +2,9 @@
 
 import ssl
 
-from broker.runtime.notify_targets import OPTION_KEYS, NotifyTarget
 from broker.runtime.paths import Paths
 from broker.runtime.secret_file import read_secret_file
+from broker.settings.notify_targets import OPTION_KEYS, NotifyTarget
 from workers.notify.logic import NotificationSendError
 from workers.shared.peers.external_post import (
     build_default_trust_tls_context,

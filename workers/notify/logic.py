@@ -8,7 +8,7 @@ import base64
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from broker.runtime.formatting import format_rfc3339
+from broker.display.formatting import format_rfc3339
 from broker.text import replace_unprintable, truncate
 from broker.wire.notifications import Notification, Severity
 

@@ -16,8 +16,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from broker.runtime.notify_targets import NotifyTarget
 from broker.runtime.paths import Paths
+from broker.settings.notify_targets import NotifyTarget
 from broker.wire.notifications import Notification
 from workers.notify import credentials
 from workers.notify.logic import (

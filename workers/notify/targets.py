@@ -3,7 +3,7 @@
 from typing import Protocol
 
 from broker.runtime.paths import Paths
-from broker.runtime.settings import NotifySettings
+from broker.settings.sections import NotifySettings
 from broker.wire.notifications import Notification
 from workers.notify.mail import MailSender
 from workers.notify.webhook import HTTPSender

@@ -12,9 +12,9 @@ import requests
 
 from broker.clock import wall_clock_s
 from broker.errors import MalformedMessageError
-from broker.runtime.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token
 from broker.runtime.paths import Paths
 from broker.runtime.secret_file import SECRET_BYTES_MIN
+from broker.settings.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token
 from broker.units import UnixSeconds
 from broker.wire.notifications import Notification
 from workers.notify import chat, credentials

@@ -18,8 +18,8 @@ from broker.errors import KeyRejectedError, MeshError, NotPrimaryError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
 from broker.runtime.zmq_curve_keys import CurveKeyPair, load_worker_key_pair
+from broker.settings.sections import Settings
 from broker.wire.base import Event
 from broker.wire.events import RoleChanged
 from broker.wire.ids import Service

@@ -23,8 +23,8 @@ from broker.errors import CSRRejectedError, MalformedMessageError, MeshError, No
 from broker.runtime.files import ensure_private_directory, replace_file_without_fsync
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from broker.runtime.probe_target import choose_server_name
-from broker.runtime.settings import RenewalSettings
+from broker.settings.probe_target import choose_server_name
+from broker.settings.sections import RenewalSettings
 from broker.units import UnixSeconds
 from broker.wire.console_api import HookRun
 from broker.wire.deployments import DeploymentStep

@@ -21,12 +21,12 @@ from typing import Final
 import msgspec
 
 from broker.errors import MeshError, NotAMemberError
+from broker.host.starttls import connect_and_prepare_for_tls_handshake
 from broker.runtime.exit_codes import Exit
 from broker.runtime.logs import setup_logs
 from broker.runtime.paths import Paths
-from broker.runtime.probe_target import TLSProbeTarget, parse_tls_probe_target
-from broker.runtime.settings import Settings
-from broker.runtime.starttls import connect_and_prepare_for_tls_handshake
+from broker.settings.probe_target import TLSProbeTarget, parse_tls_probe_target
+from broker.settings.sections import Settings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult
 from broker.wire.mesh_api import CRLTestCertificatesBody
 from broker.wire.node import NodeEndpoint

@@ -28,7 +28,7 @@ from typing import Any, Protocol
 import msgspec
 
 from broker.clock import boottime_ms
-from broker.runtime.hooks import describe_shebang_problem
+from broker.settings.hooks import describe_shebang_problem
 from broker.units import Millis
 from broker.wire.timer import RUN_VARIABLE
 from workers.renewal.logic import OUTPUT_BYTES_KEPT, decode_hook_output_tail

@@ -19,14 +19,15 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from broker.clock import wall_clock_s
+from broker.display.formatting import format_rfc3339
 from broker.errors import SettingsError
-from broker.runtime.formatting import format_rfc3339
-from broker.runtime.hooks import HOOK_FILE_TIMEOUT_MS, STAGES, Stage, list_hook_executables
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.metrics import MetricsRecorder
 from broker.runtime.paths import Paths
-from broker.runtime.settings import HookSettings, NodeSettings, Settings, load_settings
+from broker.settings.hooks import HOOK_FILE_TIMEOUT_MS, STAGES, Stage, list_hook_executables
+from broker.settings.loading import load_settings
+from broker.settings.sections import HookSettings, NodeSettings, Settings
 from broker.wire.console_api import HookRun
 from broker.wire.metrics import Metric
 from workers.renewal.hook import (

@@ -26,7 +26,7 @@ from broker.errors import (
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire import work as wire
 from broker.wire.base import Ack, Event
 from broker.wire.events import CALockStateChanged, RoleChanged, WorkAvailable

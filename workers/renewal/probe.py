@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from broker.certfiles import chain_check
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans, load_third_party_certificate
 from broker.clock import boottime_ms, wall_clock_s
-from broker.runtime.probe_target import parse_tls_probe_target
-from broker.runtime.tls_probe import Refusals, fetch_presented_chains
+from broker.host.tls_probe import Refusals, fetch_presented_chains
+from broker.settings.probe_target import parse_tls_probe_target
 from broker.units import Millis, UnixSeconds
 from broker.wire.work import PresentedChain
 from workers.renewal.hook import HookProcessWaiter

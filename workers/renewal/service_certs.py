@@ -14,17 +14,17 @@ from pathlib import Path
 from broker.clock import boottime_ms
 from broker.deploy.service import STATUS_FILE, ServiceCertificateConfig, read_status
 from broker.errors import MalformedMessageError, MeshError
+from broker.host.service_files import (
+    SERVICES_DIR,
+    TRUST_FILES,
+    migrate_legacy_service_certs_directory,
+)
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.main import has_once_flag
 from broker.runtime.metrics import MetricsRecorder
 from broker.runtime.paths import Paths
-from broker.runtime.service_files import (
-    SERVICES_DIR,
-    TRUST_FILES,
-    migrate_legacy_service_certs_directory,
-)
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.deployments import DEPLOYMENTS_MAX, DeploymentReport
 from broker.wire.hostname import is_dns_name
 from broker.wire.json_files import decode_json

@@ -16,13 +16,13 @@ from broker.clock import wall_clock_s
 from broker.deploy import steps
 from broker.deploy.messages import DeployRequest, DeployResult
 from broker.deploy.service import ServiceCertificateConfig
-from broker.runtime.duration import Duration
+from broker.display.duration import Duration
+from broker.host.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
 from broker.runtime.files import replace_file_without_fsync
-from broker.runtime.hooks import Stage, get_default_hook_events
 from broker.runtime.metrics import MetricsRecorder
 from broker.runtime.paths import Paths
-from broker.runtime.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
-from broker.runtime.settings import HookSettings, Settings
+from broker.settings.hooks import Stage, get_default_hook_events
+from broker.settings.sections import HookSettings, Settings
 from broker.wire.console_api import HookRun
 from workers.renewal import helper_client
 from workers.renewal.hook import HookCommand, HookProcessWaiter

@@ -32,8 +32,8 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.metrics import MetricsRecorder
 from broker.runtime.paths import Paths
-from broker.runtime.probe_target import parse_tls_probe_target
-from broker.runtime.settings import RenewalSettings, Settings
+from broker.settings.probe_target import parse_tls_probe_target
+from broker.settings.sections import RenewalSettings, Settings
 from broker.wire.deployments import DeploymentReport, DeploymentStep
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody

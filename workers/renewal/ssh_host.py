@@ -19,10 +19,10 @@ from broker.errors import (
     NotFoundError,
     StorageError,
 )
-from broker.runtime import openssh, sshd, sshd_usage
+from broker.host import openssh, sshd, sshd_usage
+from broker.host.openssh import SSHServer, SSHSetup, SSHStatus
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from broker.runtime.openssh import SSHServer, SSHSetup, SSHStatus
 from broker.wire.ssh import SSHHostCertificate, SSHHostKeyBody, SSHTrustView
 from broker.wire.ssh_trust import UNCHECKED, SSHAnchors, SSHHostReport
 from workers.renewal.logic import DETAIL_LENGTH_MAX

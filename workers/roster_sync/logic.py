@@ -7,7 +7,7 @@ untrusted until the broker has verified it against the pinned root.
 import msgspec
 
 from broker import errors
-from broker.runtime.formatting import format_count
+from broker.display.formatting import format_count
 from broker.wire.node import NodeEndpoint, NodeView
 from broker.wire.replication import JournalPageApplied
 from broker.wire.roster import SignedTrustBundle

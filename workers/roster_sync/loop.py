@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from broker.errors import MeshError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.base import Event
 from broker.wire.events import BundleChanged, CertificateChanged, RoleChanged, RosterSyncRequested
 from broker.wire.ids import Service

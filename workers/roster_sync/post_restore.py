@@ -7,8 +7,8 @@ one. Each member's certificate is verified against the root, and the broker veri
 from collections.abc import Mapping
 from functools import partial
 
+from broker.display.formatting import format_count
 from broker.errors import MeshError
-from broker.runtime.formatting import format_count
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths

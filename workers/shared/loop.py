@@ -29,8 +29,8 @@ from broker.runtime.logs import log, setup_logs
 from broker.runtime.main import has_once_flag, run_process
 from broker.runtime.paths import Paths
 from broker.runtime.privileges import NO_PRIVILEGES, RequiredPrivileges
-from broker.runtime.settings import Settings
 from broker.runtime.signals import StopSignal
+from broker.settings.sections import Settings
 from broker.units import Millis, UnixSeconds
 from broker.wire.base import Event, Request
 from broker.wire.events import WorkAvailable

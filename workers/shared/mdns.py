@@ -4,7 +4,7 @@ import socket
 
 from zeroconf import InterfaceChoice, IPVersion, Zeroconf
 
-from broker.runtime.settings import Discovery
+from broker.settings.sections import Discovery
 
 
 def open_zeroconf(discovery: Discovery) -> Zeroconf:

@@ -9,8 +9,8 @@ import fcntl
 import os
 
 from broker.errors import ConflictError, NotFoundError, StorageError
-from broker.runtime import openssh
-from broker.runtime.openssh import SSHSetup
+from broker.host import openssh
+from broker.host.openssh import SSHSetup
 from broker.wire.ssh import GetSSHTrust, SSHTrustView
 from workers.shared.loop import WorkerContext
 

@@ -5,8 +5,8 @@ The name is resolved once, and only addresses that a challenge could use are con
 
 import socket
 
-from broker.runtime.probe_target import parse_tls_probe_target
-from broker.runtime.tls_probe import ADDRESSES_MAX, fetch_presented_chains
+from broker.host.tls_probe import ADDRESSES_MAX, fetch_presented_chains
+from broker.settings.probe_target import parse_tls_probe_target
 from broker.wire.work import GuestProbeResult, ProbeGuest
 from workers.shared.peers.abortable_sockets import OpenSockets
 from workers.validator.logic import ChallengeError, get_address_rejection_reason

@@ -11,7 +11,7 @@ from broker.errors import LeaseLostError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.base import Ack, Event
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from broker.runtime.settings import Discovery
+from broker.settings.sections import Discovery
 from broker.wire.challenges import MDNS_SUFFIX
 from workers.validator.logic import ChallengeError
 

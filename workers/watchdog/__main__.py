@@ -13,7 +13,7 @@ from broker.runtime.logs import log, setup_logs
 from broker.runtime.main import has_once_flag, run_process
 from broker.runtime.paths import Paths
 from broker.runtime.privileges import KILL_PRIVILEGES
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.ids import Service
 from workers.shared.loop import get_process_instance_name
 from workers.watchdog.loop import WAKE_EVENTS, Watchdog, run_watchdog

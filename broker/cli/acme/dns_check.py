@@ -8,8 +8,8 @@ import socket
 from collections.abc import Iterator
 from ipaddress import ip_address
 
-from broker.runtime.acme_address import DEFAULT_ACME_PORT, format_address_record
-from broker.runtime.endpoints import filter_ip_literals
+from broker.display.acme_address import DEFAULT_ACME_PORT, format_address_record
+from broker.settings.advertised_addresses import filter_ip_literals
 from broker.wire.acme import ACMEEndpointsView
 
 DNSProblem = tuple[str, str]

@@ -7,7 +7,7 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding, abbreviate_list
 from broker.cli.node.readiness import accepts_tcp_connections, is_mesh_port_reachable
 from broker.errors import MeshError
-from broker.runtime.endpoints import join_host_port
+from broker.settings.advertised_addresses import join_host_port
 from broker.wire.acme import ACMEEndpointsView
 from broker.wire.node import NodeEndpoint
 

@@ -10,8 +10,8 @@ from cryptography import x509
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
+from broker.display.duration import format_time_left
 from broker.errors import MeshError
-from broker.runtime.duration import format_time_left
 from broker.wire.authority import CAInfoView
 
 NAME = "CA"

@@ -8,8 +8,8 @@ from cryptography import x509
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.runtime.duration import format_age, format_duration
-from broker.runtime.formatting import format_expiry
+from broker.display.duration import format_age, format_duration
+from broker.display.formatting import format_expiry
 from broker.units import UnixSeconds
 from broker.wire.expiry_dates import CRL_PARTS, ExpiryDates, find_earliest_expiry
 

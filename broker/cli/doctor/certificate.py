@@ -21,8 +21,8 @@ from broker.cli.node.certificates import (
     read_last_deployment_result,
     summarize_certificate,
 )
-from broker.runtime.duration import format_duration, format_time_left
-from broker.runtime.formatting import short_serial
+from broker.display.duration import format_duration, format_time_left
+from broker.display.formatting import short_serial
 from broker.wire.node import Membership
 
 NAME = "certificate"

@@ -14,9 +14,9 @@ import msgspec
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.clock import wall_clock_s
-from broker.runtime.container import is_in_container
-from broker.runtime.duration import format_duration
-from broker.runtime.remote_clock import fetch_remote_time
+from broker.display.duration import format_duration
+from broker.host.container import is_in_container
+from broker.host.remote_clock import fetch_remote_time
 from broker.wire.node import Membership, NodeEndpoint
 
 NAME = "clock"

@@ -8,7 +8,7 @@ import msgspec
 
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding, abbreviate_list
-from broker.runtime.formatting import format_size
+from broker.display.formatting import format_size
 
 NAME = "disk"
 LOW_BYTES = 512 * 1024 * 1024

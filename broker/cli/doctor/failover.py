@@ -6,19 +6,19 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding, abbreviate_list
 from broker.cli.node.options import derive_node_name_from_hostname
 from broker.cli.node.readiness import is_mesh_port_reachable
-from broker.errors import MeshError
-from broker.runtime.endpoints import join_host_port
-from broker.runtime.formatting import format_count
-from broker.runtime.standby_text import (
+from broker.display.formatting import format_count
+from broker.display.rejoin_hint import format_rejoin_hint as comeback
+from broker.display.standby_text import (
     describe_members_unable_to_reach_standby,
     format_standby_state,
     format_standby_summary,
     list_standbys,
     list_unready_standbys,
 )
+from broker.errors import MeshError
+from broker.settings.advertised_addresses import join_host_port
 from broker.wire.failover_probes import PeersView
 from broker.wire.node import NodeEndpoint, StatusView
-from broker.wire.rejoin_hint import format_rejoin_hint as comeback
 
 MESH, STANDBY, DISCOVERY = "mesh", "standby", "discovery"
 

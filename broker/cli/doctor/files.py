@@ -19,8 +19,8 @@ from broker.cli.doctor.finding import (
 from broker.errors import SettingsError
 from broker.runtime.files import is_group_shared_directory
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
+from broker.settings.sections import Settings
 
 NAME = "files"
 KEY_FILE_NAMES = ("key.pem", "privkey.pem", "combined.pem")

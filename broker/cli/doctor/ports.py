@@ -15,19 +15,19 @@ from broker.cli.node.certificates import fetch_leaf_from_probe_target, read_leaf
 from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.node.reload_plan import check_endpoint_can_be_bound
 from broker.errors import MeshError
-from broker.runtime.addresses import detect_addresses, is_local_address
-from broker.runtime.container import (
+from broker.host.addresses import detect_addresses, is_local_address
+from broker.host.container import (
     BRIDGE_NETWORK_HINT,
     BRIDGE_NETWORK_WARNING,
     is_on_bridge_network,
 )
-from broker.runtime.endpoints import (
+from broker.settings.advertised_addresses import (
     choose_advertised_addresses,
     filter_ip_literals,
     join_host_port,
     split_host_and_port,
 )
-from broker.runtime.probe_target import TLSProbeTarget
+from broker.settings.probe_target import TLSProbeTarget
 
 PROC_TCP_TABLES = ("/proc/net/tcp", "/proc/net/tcp6")
 LISTENING = "0A"

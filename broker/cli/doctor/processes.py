@@ -10,9 +10,9 @@ from broker.cli.node.process_status import fetch_worker_status_from_supervisord,
 from broker.cli.node.reload_plan import find_programs_with_stale_settings
 from broker.cli.node.supervisor import NOT_RUNNING_STATES, Supervisor
 from broker.cli.node.timer import read_sync_timer_interval_s
+from broker.display.duration import format_age, format_duration
+from broker.display.health import collect_health_problems
 from broker.errors import MeshError
-from broker.runtime.duration import format_age, format_duration
-from broker.runtime.health import collect_health_problems
 from broker.wire.node import WorkersView
 
 NAME = "processes"

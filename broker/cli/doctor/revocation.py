@@ -8,7 +8,7 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.subprocesses import build_helper_crash_error, run_python_module_in_subprocess
 from broker.cli.terminal.check_output import State
-from broker.runtime.settings import HookSettings
+from broker.settings.sections import HookSettings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState
 
 NAME = "revocation"

@@ -8,9 +8,9 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.certificates import fetch_leaf_from_probe_target, read_leaf_summary
 from broker.cli.terminal.check_output import State
+from broker.display.formatting import short_serial
 from broker.errors import MalformedMessageError, PeerUnreachableError
-from broker.runtime.formatting import short_serial
-from broker.runtime.probe_target import parse_tls_probe_target
+from broker.settings.probe_target import parse_tls_probe_target
 
 NAME = "served"
 CONNECT_TIMEOUT_S = 3.0

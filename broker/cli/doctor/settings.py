@@ -8,7 +8,7 @@ from broker.cli.doctor.finding import Finding
 from broker.cli.node import settings_link
 from broker.cli.node.supervisor import Supervisor
 from broker.errors import MeshError, SettingsError
-from broker.runtime.settings import check_address_lists
+from broker.settings.loading import check_address_lists
 
 NAME = "settings"
 

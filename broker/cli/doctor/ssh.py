@@ -11,8 +11,8 @@ from broker.cli.doctor.finding import Finding
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.ssh import client, config, server
 from broker.errors import ConflictError
-from broker.runtime import openssh, sshd, sshd_usage
-from broker.runtime.openssh import SSHServer, SSHSetup
+from broker.host import openssh, sshd, sshd_usage
+from broker.host.openssh import SSHServer, SSHSetup
 from broker.wire.ssh import SSHTrustView
 
 NAME = "ssh"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from broker.errors import MalformedMessageError, PeerUnreachableError
-from broker.runtime.probe_target import TLSProbeTarget
+from broker.settings.probe_target import TLSProbeTarget
 from broker.wire.json_files import decode_json
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ def fetch_leaf_from_probe_target(
     """Fetch the certificate that a `[renewal] probe` target presents, without verifying it."""
     import ssl  # noqa: PLC0415 (slow import)
 
-    from broker.runtime.tls_probe import fetch_certificate_chain  # noqa: PLC0415 (slow import)
+    from broker.host.tls_probe import fetch_certificate_chain  # noqa: PLC0415 (slow import)
 
     endpoint = f"{target.host}:{target.port}"
     try:

@@ -31,6 +31,7 @@ import msgspec
 
 from broker.cli.node.supervisor import Supervisor
 from broker.errors import MeshError, SettingsError
+from broker.host.service_files import SERVICES_DIR
 from broker.runtime.files import (
     DIRECTORY_MODE,
     SHARED_DIRECTORY_MODE,
@@ -40,9 +41,8 @@ from broker.runtime.files import (
 from broker.runtime.paths import Paths
 from broker.runtime.privileges import FIRST_UNPRIVILEGED_PORT
 from broker.runtime.restart_backoff import DIRECTORY as STARTS
-from broker.runtime.service_files import SERVICES_DIR
-from broker.runtime.settings import Settings
-from broker.runtime.users import (
+from broker.settings.sections import Settings
+from broker.settings.users import (
     BROKER,
     UnixAccount,
     get_account_for_program,

@@ -23,12 +23,13 @@ from broker.cli.node.settings_file import (
     remove_toml_key,
 )
 from broker.cli.node.supervisord_conf import SUPERVISORD_CONF, write_supervisord_conf
+from broker.cli.settings_storage import write_settings_file
 from broker.errors import ConflictError, MeshExistsError, SettingsError
 from broker.runtime.files import ensure_private_directory
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import Settings, get_setting_types, load_settings, parse_settings
-from broker.runtime.settings_storage import write_settings_file
-from broker.runtime.settings_values import parse_setting_text
+from broker.settings.loading import get_setting_types, load_settings, parse_settings
+from broker.settings.sections import Settings
+from broker.settings.values import parse_setting_text
 
 PRIVATE_UMASK = 0o077
 HEADER = """\

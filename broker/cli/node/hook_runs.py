@@ -4,7 +4,7 @@ import contextlib
 
 from broker.errors import MalformedMessageError
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.console_api import HookRun
 from broker.wire.json_files import decode_json
 

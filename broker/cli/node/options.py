@@ -12,13 +12,13 @@ import msgspec
 from broker.cli.context import CLIContext
 from broker.cli.node.home import SettingValues, parse_setting_options
 from broker.cli.terminal.arguments import HOST
-from broker.runtime.container import (
+from broker.host.container import (
     BRIDGE_NETWORK_HINT,
     BRIDGE_NETWORK_WARNING,
     has_generated_hostname,
     is_on_bridge_network,
 )
-from broker.runtime.endpoints import WILDCARD_ADDRESSES, join_host_port
+from broker.settings.advertised_addresses import WILDCARD_ADDRESSES, join_host_port
 
 ENROLL_PORT = 7642
 MESH_PORT = 7643

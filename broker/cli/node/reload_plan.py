@@ -18,11 +18,11 @@ from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import boottime_ms
 from broker.errors import InternalError, MeshError, SettingsError
-from broker.runtime.addresses import resolve_wildcard_bind_address
+from broker.host.addresses import resolve_wildcard_bind_address
 from broker.runtime.paths import Paths
-from broker.runtime.probe_target import PORT_MAX
 from broker.runtime.restart_backoff import ProcessStartHistory, compute_settings_section_checksums
-from broker.runtime.settings import Settings
+from broker.settings.probe_target import PORT_MAX
+from broker.settings.sections import Settings
 from broker.units import Millis
 from broker.wire.ids import Service
 from broker.wire.node import WorkersView

@@ -31,11 +31,12 @@ from broker.cli.node.settings_file import (
     set_toml_key,
 )
 from broker.cli.node.supervisor import Supervisor
+from broker.cli.settings_backup import back_up_settings
+from broker.cli.settings_storage import write_settings_file
 from broker.errors import ConflictError, MeshError, SettingsError
 from broker.runtime.paths import resolve_node_paths
-from broker.runtime.settings import Settings, parse_settings, parse_settings_with_environment
-from broker.runtime.settings_backup import back_up_settings
-from broker.runtime.settings_storage import write_settings_file
+from broker.settings.loading import parse_settings, parse_settings_with_environment
+from broker.settings.sections import Settings
 
 
 class SettingsChange(msgspec.Struct, frozen=True):

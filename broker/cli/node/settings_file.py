@@ -18,11 +18,11 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
+from broker.display.duration import Duration, format_duration_exact
 from broker.errors import SettingsError
-from broker.runtime.duration import Duration, format_duration_exact
-from broker.runtime.hooks import RELOAD_EVENTS
-from broker.runtime.settings import HookSettings, Settings
-from broker.runtime.toml_parsing import (
+from broker.settings.hooks import RELOAD_EVENTS
+from broker.settings.sections import HookSettings, Settings
+from broker.settings.toml_parsing import (
     normalize_whitespace_if_invalid_toml,
     parse_strict_toml,
     read_toml_text,

@@ -16,8 +16,8 @@ from broker.cli.node.build_id import compute_build_id
 from broker.errors import SettingsError
 from broker.runtime.files import write_atomic
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
-from broker.runtime.users import get_account_name_for_program
+from broker.settings.sections import Settings
+from broker.settings.users import get_account_name_for_program
 from broker.wire.ids import Service
 from broker.wire.watchdog import EXTRA_GROUP_SUFFIX, get_service_name_for_process_group
 

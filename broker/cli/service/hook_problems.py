@@ -11,10 +11,10 @@ from broker.cli.context import CLIContext
 from broker.cli.node.system_tools import TOOL_PATH, build_executable_search_path
 from broker.cli.service import polkit, sandbox
 from broker.cli.service.unit import SystemdUnit
+from broker.display.duration import format_duration_exact
 from broker.errors import ConflictError
-from broker.runtime.duration import format_duration_exact
-from broker.runtime.hooks import get_default_hook_events
-from broker.runtime.settings import HookSettings, NodeSettings, Settings
+from broker.settings.hooks import get_default_hook_events
+from broker.settings.sections import HookSettings, NodeSettings, Settings
 
 SETUID_PROGRAMS = frozenset({"sudo", "doas", "su", "pkexec"})
 GUIDE = 'see "Hooks that need root" in docs/install.md'

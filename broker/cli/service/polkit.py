@@ -33,7 +33,7 @@ from broker.errors import (
     UnavailableError,
 )
 from broker.runtime.files import write_atomic
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 
 RULES = Path("/etc/polkit-1/rules.d")
 OLDER_POLKIT = Path("/etc/polkit-1/localauthority")

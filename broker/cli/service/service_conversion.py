@@ -14,9 +14,9 @@ from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT
 from broker.deploy.messages import Destination
 from broker.deploy.service import ServiceCertificateConfig, read_config
+from broker.host.service_files import find_service_certificates_directory
 from broker.runtime.files import write_atomic_keep_group_read
-from broker.runtime.service_files import find_service_certificates_directory
-from broker.runtime.settings import HookSettings
+from broker.settings.sections import HookSettings
 
 
 def convert_services(move: Move) -> Iterator[UndoableStep | Obstacle]:

@@ -2,7 +2,7 @@
 
 from broker.cli.ssh import config
 from broker.errors import ConflictError
-from broker.runtime import openssh
+from broker.host import openssh
 
 CERTIFICATE_ALGORITHM = "ssh-ed25519-cert-v01@openssh.com"
 DEFAULT_HOST_KEY_ALGORITHMS = ("ssh-ed25519", "ecdsa-sha2-nistp256", "rsa-sha2-512", "rsa-sha2-256")

@@ -7,8 +7,8 @@ from itertools import groupby
 from pathlib import Path
 
 from broker.errors import ConflictError, InternalError
-from broker.runtime import openssh, openssh_config, sshd
-from broker.runtime.openssh import SSHSetup
+from broker.host import openssh, openssh_config, sshd
+from broker.host.openssh import SSHSetup
 from broker.wire.ssh_formats import (
     format_known_hosts,
     format_trusted_user_ca_keys,

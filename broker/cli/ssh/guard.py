@@ -5,7 +5,7 @@ from typing import Any
 
 from broker.cli.context import CLIContext
 from broker.errors import ConflictError
-from broker.runtime import openssh
+from broker.host import openssh
 
 
 def require_disabled(ctx: CLIContext) -> None:

@@ -36,9 +36,9 @@ from broker.cli.ssh.plan import Plan, list_unloaded_files
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.errors import ConflictError, DeadlineError, ForbiddenError, MeshError, StorageError
-from broker.runtime import openssh, openssh_config, sshd, sshd_usage
+from broker.host import openssh, openssh_config, sshd, sshd_usage
+from broker.host.openssh import SSHSetup
 from broker.runtime.files import fsync_directory
-from broker.runtime.openssh import SSHSetup
 from broker.wire.node import NodeView
 from broker.wire.ssh import SSHTrustView
 from broker.wire.ssh_trust import SSHAnchors, SSHHostReport

@@ -9,8 +9,8 @@ import msgspec
 from broker.certfiles.ssh import parse_public_key
 from broker.cli.ssh import client, config, server
 from broker.errors import ConflictError, NotFoundError
-from broker.runtime import openssh, sshd, sshd_usage
-from broker.runtime.openssh import SSHSetup
+from broker.host import openssh, sshd, sshd_usage
+from broker.host.openssh import SSHSetup
 from broker.wire import ssh_formats
 from broker.wire.ssh import SSHTrustView
 from broker.wire.ssh_trust import SSHAuthority

@@ -7,8 +7,8 @@ from typing import Any
 import click
 
 from broker.cli.terminal.progress import QUIET
+from broker.display.formatting import escape_for_terminal, short_id
 from broker.errors import ConflictError, NotFoundError
-from broker.runtime.formatting import escape_for_terminal, short_id
 from broker.text import normalize_text
 
 ID_PREFIX_LENGTH_MIN = 4

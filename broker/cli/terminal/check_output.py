@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Literal, Protocol
 
 from broker.cli.terminal.output import Screen
-from broker.runtime.formatting import escape_for_terminal, format_count
+from broker.display.formatting import escape_for_terminal, format_count
 
 State = Literal["ok", "warn", "fail", "skip"]
 COLUMNS_MIN = 24

@@ -9,9 +9,9 @@ import sys
 from collections.abc import Mapping
 from types import MappingProxyType
 
+from broker.display.formatting import escape_for_terminal
 from broker.errors import ErrorCode, MeshError
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import escape_for_terminal
 
 EXIT_STATUSES: Mapping[ErrorCode, Exit] = MappingProxyType(
     {

@@ -12,7 +12,7 @@ from typing import Any, get_args, get_type_hints
 
 import msgspec
 
-from broker.runtime.formatting import format_rfc3339
+from broker.display.formatting import format_rfc3339
 from broker.units import UnixSeconds
 
 

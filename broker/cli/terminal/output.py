@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TextIO
 
 import click
 
-from broker.runtime.formatting import escape_for_terminal
+from broker.display.formatting import escape_for_terminal
 
 if TYPE_CHECKING:
     from rich.console import Console

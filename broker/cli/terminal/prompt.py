@@ -8,7 +8,7 @@ from typing import BinaryIO, Protocol
 import click
 
 from broker.cli.user_files import expand_user_path, open_file_as_invoking_user
-from broker.runtime.formatting import escape_for_terminal
+from broker.display.formatting import escape_for_terminal
 from broker.text import EncodingError, decode_text, read_first_nonblank_line, remove_whitespace
 
 SECRET_BYTES_MAX = 1024

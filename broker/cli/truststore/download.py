@@ -18,9 +18,9 @@ from broker.certfiles.describe import get_common_name
 from broker.certfiles.loader import load_pki_file
 from broker.cli.truststore.anchor import TrustAnchor
 from broker.clock import boottime_ms
+from broker.display.formatting import group_digits
 from broker.errors import FileRejectedError, PinMismatchError, UnavailableError
-from broker.runtime.formatting import group_digits
-from broker.runtime.trust_page import DEFAULT_TRUST_PAGE_PORT
+from broker.host.trust_page import DEFAULT_TRUST_PAGE_PORT
 from broker.text import remove_whitespace
 
 DOWNLOAD_BYTES_MAX = 65_536

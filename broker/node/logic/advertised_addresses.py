@@ -7,7 +7,7 @@ over the default route therefore changes nothing, but a new DHCP address does.
 
 from collections.abc import Callable, Sequence
 
-from broker.runtime.endpoints import ADVERTISED_MAX
+from broker.settings.advertised_addresses import ADVERTISED_MAX
 
 
 def choose_advertised_addresses(

@@ -14,7 +14,7 @@ from statistics import median_low
 
 import msgspec
 
-from broker.runtime.duration import format_duration_floor
+from broker.display.duration import format_duration_floor
 from broker.units import Millis, UnixSeconds
 
 WARN_S = 300

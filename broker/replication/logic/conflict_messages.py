@@ -8,8 +8,8 @@ import re
 import shlex
 from collections.abc import Callable
 
-from broker.runtime.duration import format_duration
-from broker.runtime.formatting import short_id
+from broker.display.duration import format_duration
+from broker.display.formatting import short_id
 from broker.wire.facts import ConflictSide
 from broker.wire.failover import MergeConflictSideView
 

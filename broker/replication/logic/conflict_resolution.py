@@ -23,6 +23,9 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
+from broker.display.formatting import format_rfc3339
+from broker.display.policy_text import describe_policy_differences
+from broker.display.rejoin_hint import NAME_LOST_REASONS
 from broker.errors import StaleTermError
 from broker.replication.logic.merge import (
     ConflictReviewOpened,
@@ -32,11 +35,8 @@ from broker.replication.logic.merge import (
     RevocationEntry,
 )
 from broker.replication.logic.merge_entries import build_merge_entry_set
-from broker.runtime.formatting import format_rfc3339
-from broker.runtime.policy_text import describe_policy_differences
 from broker.wire import facts
 from broker.wire.codec import decode_journal_record, encode_journal_record
-from broker.wire.rejoin_hint import NAME_LOST_REASONS
 from broker.wire.replication import UnreplicatedJournalEntry
 from broker.wire.stamp import LogicalTimestamp, StampedFact, get_original_logical_timestamp
 

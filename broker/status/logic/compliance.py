@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from broker.runtime.formatting import format_count
+from broker.display.formatting import format_count
 from broker.units import UnixSeconds
 from broker.wire.audit import ComplianceRuleResult
 from broker.wire.node import OutageToleranceView

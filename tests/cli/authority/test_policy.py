@@ -5,10 +5,10 @@ import json
 import msgspec
 import pytest
 
+from broker.display.policy_text import format_policy_items, parse_policy_patch
 from broker.errors import BadCredentialError, PolicyRefusedError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.runtime.policy_text import format_policy_items, parse_policy_patch
 from broker.wire.console_api import InviteCreated
 from broker.wire.enrollment import EnrollmentView, TOTPRotationView
 from broker.wire.policy import Policy, PolicyPatch, PolicyView, PolicyViolationEntry

@@ -13,9 +13,9 @@ from broker.cli.service.unit import ROOT_VARIABLE
 from broker.deploy import files
 from broker.deploy.service import STATUS_FILE, ServiceCertificateConfig, ServiceStatus, read_config
 from broker.errors import NotPrimaryError
+from broker.host.service_files import SERVICES_DIR
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.runtime.service_files import SERVICES_DIR
 from broker.wire.console_api import CertificateView
 from broker.wire.deployments import DeploymentReport
 from broker.wire.json_files import decode_json

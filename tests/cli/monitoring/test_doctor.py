@@ -16,7 +16,7 @@ from broker.pki.crl import sign_crl
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.codec import decode_journal_record
 from broker.wire.console_api import HookRun

@@ -25,8 +25,8 @@ from broker.cli.doctor.disk import FileSystemUsage
 from broker.cli.doctor.processes import NodeProcessStatus
 from broker.cli.node.certificates import LeafSummary
 from broker.cli.truststore.base import Finding as Held
-from broker.runtime.endpoints import choose_advertised_addresses
-from broker.runtime.settings import parse_settings
+from broker.settings.advertised_addresses import choose_advertised_addresses
+from broker.settings.loading import parse_settings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState
 from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
 from broker.wire.signed_statements import KeyHolderRoleReport

@@ -9,11 +9,11 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cli.terminal.output import draw_qr
+from broker.display.audit_text import TEMPLATES, describe_audit_entry
 from broker.errors import ForbiddenError
 from broker.runtime.exit_codes import Exit
 from broker.units import UnixSeconds
 from broker.wire.audit import AuditLogEntry, AuditView
-from broker.wire.audit_text import TEMPLATES, describe_audit_entry
 from broker.wire.codec import encode_journal_record
 from broker.wire.console_api import DashboardLoginLink
 from broker.wire.facts import AnyFact, MemberEndpointOrKeyChanged

@@ -12,7 +12,7 @@ from broker.cli.node.reload import ReloadResult
 from broker.errors import SettingsError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.runtime.settings import load_settings
+from broker.settings.loading import load_settings
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole
 from tests.cli.monitoring.test_notify import (

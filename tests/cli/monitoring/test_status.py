@@ -8,8 +8,8 @@ import subprocess
 import msgspec
 import pytest
 
+from broker.display.formatting import escape_for_terminal
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import escape_for_terminal
 from broker.runtime.paths import Paths
 from broker.wire.node import WorkersView, WorkerView
 from tests.cli.cli_runner import COMMAND, Certmesh

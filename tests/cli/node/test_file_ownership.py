@@ -14,7 +14,8 @@ from broker.cli.node.file_ownership import apply_file_ownership
 from broker.cli.node.supervisord_conf import render_supervisord_conf
 from broker.errors import SettingsError
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import Settings, parse_settings
+from broker.settings.loading import parse_settings
+from broker.settings.sections import Settings
 from broker.wire.node import Membership
 from tests.wire.sample_messages import make_sample_message
 

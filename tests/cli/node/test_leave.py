@@ -19,9 +19,9 @@ from broker.cli.service import root_helper
 from broker.cli.service.unit import ROOT_VARIABLE, build_systemd_unit
 from broker.deploy.service import ServiceCertificateConfig
 from broker.errors import ConflictError
+from broker.host.service_files import SERVICES_DIR
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.runtime.service_files import SERVICES_DIR
 from broker.units import UnixSeconds
 from broker.wire.base import Ack
 from broker.wire.invite import encode_invite

@@ -22,8 +22,8 @@ from broker.cli.service.unit import ROOT_VARIABLE
 from broker.errors import ConflictError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
-from broker.runtime.users import UserAccountSettings
+from broker.settings.sections import Settings
+from broker.settings.users import UserAccountSettings
 from tests.cli.cli_runner import Certmesh
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")

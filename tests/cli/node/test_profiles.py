@@ -15,7 +15,7 @@ from broker.cli.commands.node.profiles import (
 from broker.ledger.ledger import Ledger
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import resolve_node_paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.policy import Policy
 from broker.wire.profiles import PROFILE_ALIASES, PROFILES
 from tests.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from broker.cli.node.readiness import check_readiness
 from broker.cli.node.supervisor import SupervisedProgram
 from broker.errors import ForbiddenError, MeshError, UnavailableError
-from broker.runtime.settings import ListenSettings, Settings
+from broker.settings.sections import ListenSettings, Settings
 from broker.wire.node import NodeView, WorkersView, WorkerView
 from tests.cli.sample_views import node
 

@@ -26,14 +26,13 @@ from broker.runtime.restart_backoff import (
     ProcessStartRecord,
     compute_settings_section_checksums,
 )
-from broker.runtime.settings import (
+from broker.settings.loading import load_settings, parse_settings
+from broker.settings.sections import (
     BrokerSettings,
     ListenSettings,
     LogSettings,
     Settings,
     TrustBundleSyncSettings,
-    load_settings,
-    parse_settings,
 )
 from broker.units import UnixSeconds
 from broker.wire.authority import KeySlotView

@@ -10,7 +10,8 @@ import pytest
 
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings, parse_settings
+from broker.settings.loading import parse_settings
+from broker.settings.sections import Settings
 from broker.wire.console_api import HookListEntry, HookRun, HookRunsView, HooksView, IgnoredHookFile
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole

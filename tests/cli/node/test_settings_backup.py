@@ -1,11 +1,11 @@
 """An empty certmesh.toml is restored, so the node does not start with default settings."""
 
-from broker.runtime.paths import Paths
-from broker.runtime.settings_backup import (
+from broker.cli.settings_backup import (
     back_up_settings,
     get_settings_backup_path,
     restore_empty_settings_from_backup,
 )
+from broker.runtime.paths import Paths
 from tests.cli.cli_runner import Certmesh
 
 

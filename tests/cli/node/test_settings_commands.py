@@ -11,12 +11,12 @@ import pytest
 from broker.cli.context import CLIContext
 from broker.cli.node.settings_change import change_settings
 from broker.cli.node.settings_file import replace_hook_table_in_toml, set_toml_key
-from broker.runtime import openssh
+from broker.cli.settings_backup import back_up_settings
+from broker.host import openssh
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.runtime.secret_file import read_secret_file
-from broker.runtime.settings import load_settings
-from broker.runtime.settings_backup import back_up_settings
+from broker.settings.loading import load_settings
 from broker.wire.ssh_trust import SSHAnchors
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole

@@ -14,7 +14,7 @@ from broker.cli.node.settings_file import (
     remove_toml_key,
 )
 from broker.errors import SettingsError
-from broker.runtime.toml_parsing import parse_lenient_toml
+from broker.settings.toml_parsing import parse_lenient_toml
 
 FILE = """\
 # mine

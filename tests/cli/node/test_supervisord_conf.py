@@ -16,14 +16,8 @@ from broker.cli.node.supervisord_conf import (
 from broker.errors import SettingsError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import (
-    NodeSettings,
-    NotifySettings,
-    Settings,
-    WorkerPoolSettings,
-    load_settings,
-    parse_settings,
-)
+from broker.settings.loading import load_settings, parse_settings
+from broker.settings.sections import NodeSettings, NotifySettings, Settings, WorkerPoolSettings
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_supervisord import ANSWERS, run_fake_supervisord
 

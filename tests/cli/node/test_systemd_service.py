@@ -17,7 +17,7 @@ import pytest
 from broker.cli.service.polkit import get_rule_file_path
 from broker.cli.service.unit import ROOT_VARIABLE
 from broker.cli.ssh.install import POLKIT_RULE
-from broker.runtime import openssh, sshd
+from broker.host import openssh, sshd
 from broker.runtime.exit_codes import Exit
 from tests.cli.cli_runner import COMMAND, Certmesh, CommandResult
 from tests.cli.sample_views import membership

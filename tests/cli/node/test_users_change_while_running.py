@@ -12,7 +12,8 @@ import pytest
 from broker.cli.node.file_ownership import check_process_users_match_settings
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.errors import SettingsError
-from broker.runtime.settings import Settings, parse_settings
+from broker.settings.loading import parse_settings
+from broker.settings.sections import Settings
 
 AS_ROOT = pytest.mark.skipif(
     os.geteuid() != 0, reason="only root can start processes as another user"

@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from broker.cli.commands.recovery.failover_forecast import FailoverForecast
-from broker.runtime.duration import Duration
-from broker.runtime.settings import FailoverSettings
+from broker.display.duration import Duration
+from broker.settings.sections import FailoverSettings
 from broker.units import UnixSeconds
 from broker.wire.console_api import DrillCheckResult, DrillReport
 from broker.wire.failover import StandbyListEntry, StandbyListView

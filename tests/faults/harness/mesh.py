@@ -20,7 +20,7 @@ from typing import TypeVar
 import msgspec
 
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import load_settings
+from broker.settings.loading import load_settings
 from broker.wire.node import Membership, NodeView, StatusView
 from tests.faults.harness.http_probe import HTTPRequest, HTTPTarget, send_request
 from tests.faults.harness.tcp_proxy import TCPProxy

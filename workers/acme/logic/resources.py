@@ -16,7 +16,7 @@ from typing import Annotated, Any, TypeGuard
 import msgspec
 
 from broker.certfiles.pem import split_concatenated_der
-from broker.runtime.formatting import format_rfc3339
+from broker.display.formatting import format_rfc3339
 from broker.units import UnixSeconds
 from broker.wire.acme import CONTACTS_MAX, ACMEAccount, ACMECertificate, ACMEOrder
 from broker.wire.challenges import ACMEAuthorizationState, ProofState, get_challenge_types_for_name

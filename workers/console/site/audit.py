@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 import msgspec
 
 from broker.clock import wall_clock_s
-from broker.runtime.audit_export import encode_export_line
+from broker.display.audit_export import encode_export_line
 from broker.units import UnixSeconds
 from broker.wire.audit import (
     AuditLogEntry,

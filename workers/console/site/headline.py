@@ -8,9 +8,9 @@ from typing import Literal
 
 import msgspec
 
-from broker.runtime.duration import format_age
-from broker.runtime.health import collect_health_problems, get_primary_unresponsive_duration_s
-from broker.runtime.standby_text import list_standbys, list_unready_standbys
+from broker.display.duration import format_age
+from broker.display.health import collect_health_problems, get_primary_unresponsive_duration_s
+from broker.display.standby_text import list_standbys, list_unready_standbys
 from broker.wire.audit import AuditLogEntry
 from broker.wire.node import StatusView
 from workers.console.site.jinja_filters import format_day_and_month, plural

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from broker.certfiles import certificate_formats as formats
 from broker.certfiles.loader import load_pki_file
-from broker.errors import ConflictError, FileRejectedError, MalformedMessageError, NotFoundError
-from broker.runtime.acme_client_configs import (
+from broker.display.acme_client_configs import (
     CLIENTS,
     build_acme_client_config_params,
     render_client_config,
 )
+from broker.errors import ConflictError, FileRejectedError, MalformedMessageError, NotFoundError
 from broker.wire.acme import CreateGuestEABCredentials, GuestEABCredentials
 from broker.wire.base import Body, RedactedRepr
 from broker.wire.guests import (

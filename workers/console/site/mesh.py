@@ -6,11 +6,11 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from broker.runtime.health import collect_health_problems
+from broker.display.audit_text import describe_audit_entry
+from broker.display.health import collect_health_problems
 from broker.runtime.log_events import ERROR_EVENTS, WARNING_EVENTS
 from broker.units import UnixSeconds
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
-from broker.wire.audit_text import describe_audit_entry
 from broker.wire.node import GetStatus, MemberListEntry, StatusView
 from workers.console.site.failover import find_next_primary
 from workers.console.site.headline import Tone, build_status_headline

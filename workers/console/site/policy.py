@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
+from broker.display.policy_text import format_policy_items, parse_policy_patch
 from broker.errors import MalformedMessageError, PolicyRefusedError
-from broker.runtime.policy_text import format_policy_items, parse_policy_patch
 from broker.wire.policy import GetPolicy, Policy, PolicyPatch, PolicyView, SetPolicy, SetPolicyBody
 from broker.wire.profiles import PROFILES
 from workers.console.policy import POLICY_SCAN_TIMEOUT_MS

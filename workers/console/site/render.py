@@ -11,8 +11,8 @@ from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from broker.runtime.duration import format_age, format_due_in, format_duration, format_time_left
-from broker.runtime.formatting import (
+from broker.display.duration import format_age, format_due_in, format_duration, format_time_left
+from broker.display.formatting import (
     escape_for_terminal,
     format_date,
     format_rfc3339,

@@ -10,10 +10,10 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from broker.clock import boottime_ms
+from broker.display.health import collect_health_problems
 from broker.errors import BadCredentialError, ErrorCode, MeshError, NotFoundError
-from broker.runtime.health import collect_health_problems
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.node import GetStatus, NodeEndpoint, StatusView
 from workers.console.dashboard_auth import SessionCaller, has_scope
 from workers.console.login_link import LOGIN_PATH

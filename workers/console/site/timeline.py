@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from broker.runtime.duration import format_duration
+from broker.display.duration import format_duration
 from broker.units import UnixSeconds
 from broker.wire.guests import GuestListEntry
 from broker.wire.inventory import CertificateListEntry

@@ -11,7 +11,7 @@ from typing import Literal
 
 import msgspec
 
-from broker.runtime.duration import format_duration
+from broker.display.duration import format_duration
 from broker.units import UnixSeconds
 from broker.wire.node import MemberListEntry, StatusView
 

@@ -12,8 +12,8 @@ from broker.certfiles.root_formats import (
     encode_root_certificate,
 )
 from broker.errors import NotFoundError
-from broker.runtime.settings import Settings
-from broker.runtime.trust_page import get_trust_page_url
+from broker.host.trust_page import get_trust_page_url
+from broker.settings.sections import Settings
 from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from broker.wire.node import GetNode, NodeView
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder

@@ -22,8 +22,12 @@ from broker.certfiles.root_formats import (
     encode_root_certificate,
 )
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
-from broker.runtime.endpoints import filter_ip_literals, join_host_port, split_host_and_port
-from broker.runtime.formatting import escape_for_terminal, group_digits
+from broker.display.formatting import escape_for_terminal, group_digits
+from broker.settings.advertised_addresses import (
+    filter_ip_literals,
+    join_host_port,
+    split_host_and_port,
+)
 from broker.wire.enrollment import CACertificatesAndCRLsReply
 from workers.gateway.logic import CRL_TYPE, HTML_HEADERS, HTML_TYPE
 from workers.shared.httpserver.routes import HTTPResponse

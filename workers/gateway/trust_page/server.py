@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from broker.clock import boottime_ms
 from broker.errors import MeshError, NotFoundError, UnavailableError
+from broker.host.trust_page import get_trust_page_url
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
-from broker.runtime.trust_page import get_trust_page_url
+from broker.settings.sections import Settings
 from broker.wire.base import Ack
 from workers.gateway.logic import NOT_MODIFIED
 from workers.shared.certificates.root import load_trusted_roots

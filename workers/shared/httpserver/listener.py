@@ -7,7 +7,7 @@ import stat
 from pathlib import Path
 
 from broker.errors import ConflictError, SettingsError
-from broker.runtime.addresses import resolve_wildcard_bind_address
+from broker.host.addresses import resolve_wildcard_bind_address
 
 SOCKET_MODE = 0o600
 PORT_MAX = 65_535

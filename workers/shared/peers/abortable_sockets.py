@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
-from broker.runtime.settings_validation import is_public_address
+from broker.settings.validation import is_public_address
 
 if TYPE_CHECKING:
     from urllib3.connectionpool import HTTPConnectionPool, HTTPSConnectionPool

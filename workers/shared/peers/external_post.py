@@ -18,7 +18,7 @@ from requests.adapters import HTTPAdapter
 
 from broker.errors import FileRejectedError, MalformedMessageError, NoMeshError
 from broker.runtime.paths import Paths
-from broker.runtime.settings_validation import is_loopback
+from broker.settings.validation import is_loopback
 from workers.shared.membership import load_membership
 from workers.shared.peers.abortable_sockets import OpenSockets
 from workers.shared.peers.transport import open_https_session, reject_compressed_response

@@ -14,7 +14,7 @@ from broker.clock import boottime_ms
 from broker.errors import InternalError, LeaseLostError, MeshError, StorageError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from broker.runtime.settings import RenewalSettings
+from broker.settings.sections import RenewalSettings
 from broker.units import Millis
 from broker.wire import work as wire
 from broker.wire.base import Ack, Reply, Request

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from broker.errors import SettingsError
-from broker.runtime.settings import apply_environment_overrides, load_settings, parse_settings
+from broker.settings.loading import apply_environment_overrides, load_settings, parse_settings
 
 PROGRAMS = (
     "broker",

@@ -31,7 +31,7 @@ from broker.runtime.logfile import LogFile
 from broker.runtime.main import FOREGROUND, MANAGED, ONCE, run_process
 from broker.runtime.parent_death import die_with_parent
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.base import Request
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView

@@ -19,7 +19,7 @@ from broker.cli.node.primary_change_messages import (
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin, read_totp_code
-from broker.runtime.formatting import format_date, group_digits
+from broker.display.formatting import format_date, group_digits
 from broker.wire.authority import CAInfoView, KeySlotView
 from broker.wire.console_api import CAPassphraseBody
 from broker.wire.key_slots import UnlockWithTOTPBody

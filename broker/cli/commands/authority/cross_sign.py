@@ -15,7 +15,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
-from broker.runtime.formatting import format_date
+from broker.display.formatting import format_date
 from broker.wire.authority import CAInfoView
 from broker.wire.console_api import InstallCrossCertificateBody
 from broker.wire.cross_sign_and_migrate import CrossSignParams, CrossSignResult

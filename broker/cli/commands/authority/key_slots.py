@@ -16,9 +16,9 @@ from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.arguments import resolve_id_from_prefix_or_host
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_secret, ask_yes_no, read_secret_from_file_or_stdin
+from broker.display.formatting import format_date
 from broker.errors import NameNotAllowedError
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_date
 from broker.wire.authority import CAInfoView
 from broker.wire.key_slots import AddKeySlotBody, KeySlotChangeReply, RemoveKeySlotBody, SlotKind
 

@@ -7,8 +7,8 @@ from broker.cli.node.crl_url import confirm_crl_url_works
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
+from broker.display.policy_text import format_policy_items, parse_policy_patch
 from broker.runtime.exit_codes import Exit
-from broker.runtime.policy_text import format_policy_items, parse_policy_patch
 from broker.wire.policy import PolicyView, SetPolicyBody
 
 POLICY_ROUTE = "/v1/ca/policy"

@@ -12,9 +12,9 @@ from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_secret, ask_yes_no, read_secret_from_file_or_stdin
-from broker.runtime.duration import Duration
+from broker.display.duration import Duration
+from broker.display.formatting import format_date, group_digits
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_date, group_digits
 from broker.wire.rollover import FinishRolloverBody, RolloverView, StartRolloverBody
 
 ROLLOVER_ROUTE = "/v1/ca/rollover"

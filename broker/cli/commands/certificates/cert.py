@@ -27,6 +27,8 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.progress import show_progress
 from broker.clock import boottime_ms, wall_clock_s
+from broker.display.duration import Duration, format_due_in, format_time_left
+from broker.display.formatting import format_rfc3339, short_serial
 from broker.errors import (
     DeadlineError,
     MalformedMessageError,
@@ -35,10 +37,8 @@ from broker.errors import (
     RenewalFailedError,
     ThrottledError,
 )
-from broker.runtime.duration import Duration, format_due_in, format_time_left
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_rfc3339, short_serial
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 from broker.wire.base import Ack
 from broker.wire.console_api import CertificateView
 from broker.wire.json_files import decode_json

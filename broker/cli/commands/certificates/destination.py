@@ -22,7 +22,7 @@ from broker.deploy import files
 from broker.deploy.messages import Destination
 from broker.deploy.service import ServiceCertificateConfig, read_config
 from broker.errors import ConflictError, ForbiddenError, NotFoundError, StorageError
-from broker.runtime.service_files import SERVICES_DIR, UNCHANGED_ID, resolve_owner_to_uid_and_gid
+from broker.host.service_files import SERVICES_DIR, UNCHANGED_ID, resolve_owner_to_uid_and_gid
 from broker.runtime.unsafe_dirs import read_file_in_untrusted_directory
 
 

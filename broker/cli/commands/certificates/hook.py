@@ -41,13 +41,13 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.cli.user_files import expand_user_path
 from broker.clock import wall_clock_s
+from broker.display.duration import Duration, format_age, format_duration_exact
+from broker.display.formatting import format_rfc3339
 from broker.errors import ConflictError, MeshError, NotFoundError
-from broker.runtime.duration import Duration, format_age, format_duration_exact
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_rfc3339
-from broker.runtime.hooks import RELOAD_EVENTS, HookEvent
-from broker.runtime.hooks import get_default_hook_events as usual_events
-from broker.runtime.settings import HookSettings, Settings
+from broker.settings.hooks import RELOAD_EVENTS, HookEvent
+from broker.settings.hooks import get_default_hook_events as usual_events
+from broker.settings.sections import HookSettings, Settings
 from broker.wire.console_api import HookRun, HookRunsView, HooksView, HookTestResult
 
 RENEWAL_MODULE = "workers.renewal"

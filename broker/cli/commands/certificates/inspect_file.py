@@ -9,10 +9,10 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.pki_input import open_pki_file, read_file_or_stdin
 from broker.clock import wall_clock_s
+from broker.display.duration import format_time_left
+from broker.display.formatting import format_rfc3339, group_digits
 from broker.errors import MeshError
-from broker.runtime.duration import format_time_left
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_rfc3339, group_digits
 
 if TYPE_CHECKING:
     from broker.certfiles.describe import Description

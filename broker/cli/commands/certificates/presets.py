@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from broker.deploy.service import ServiceCertificateConfig
-from broker.runtime.probe_target import parse_tls_probe_target
+from broker.settings.probe_target import parse_tls_probe_target
 from broker.wire.hostname import is_dns_name
 
 _PLAIN_PATH = re.compile(r"[A-Za-z0-9/._@+-]+")

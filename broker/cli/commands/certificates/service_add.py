@@ -25,9 +25,9 @@ from broker.cli.service import hook_problems, polkit
 from broker.cli.user_files import expand_user_path
 from broker.deploy.files import KEYSTORE, KEYSTORE_PASSWORD
 from broker.deploy.service import ServiceCertificateConfig, ServiceStatus
+from broker.display.formatting import format_rfc3339
 from broker.errors import ConflictError, MeshError, NotPrimaryError
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_rfc3339
 from broker.wire.guests import AuthorizeServiceCertificateBody, GuestView, KeyType
 from broker.wire.hostname import normalize_dns_name
 

@@ -18,12 +18,12 @@ from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import wall_clock_s
 from broker.deploy.service import ServiceCertificateConfig, ServiceStatus, read_config, read_status
+from broker.display.duration import format_due_in
+from broker.display.formatting import format_rfc3339, short_serial
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError, RenewalFailedError
-from broker.runtime.duration import format_due_in
+from broker.host.service_files import find_service_certificates_directory
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory, write_atomic_keep_group_read
-from broker.runtime.formatting import format_rfc3339, short_serial
-from broker.runtime.service_files import find_service_certificates_directory
 from broker.wire.console_api import CertificateView
 from broker.wire.deployments import judge_report
 from broker.wire.hostname import is_dns_name

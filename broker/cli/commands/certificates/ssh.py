@@ -20,12 +20,12 @@ from broker.cli.user_files import (
     switch_to_user_who_can_replace_file,
 )
 from broker.clock import wall_clock_s
+from broker.display.duration import Duration, format_due_in
+from broker.display.formatting import format_date
 from broker.errors import NotFoundError, StorageError, UnavailableError
-from broker.runtime import openssh
-from broker.runtime.duration import Duration, format_due_in
+from broker.host import openssh
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import write_atomic
-from broker.runtime.formatting import format_date
 from broker.wire import ssh as wire
 from broker.wire import ssh_formats
 

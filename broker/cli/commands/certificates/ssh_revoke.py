@@ -14,9 +14,9 @@ from broker.cli.ssh import inputs
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
-from broker.runtime.duration import Duration
+from broker.display.duration import Duration
+from broker.display.formatting import format_date
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_date
 from broker.wire import ssh as wire
 
 _REASON_OPTION = click.option("--reason", default="", help="Reason to record in the audit log.")

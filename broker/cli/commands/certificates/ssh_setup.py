@@ -15,9 +15,9 @@ from broker.cli.ssh import config, inputs, plan, server
 from broker.cli.ssh.install import as_root, install, uninstall, wait_for_report
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.errors import ConflictError
-from broker.runtime import openssh, sshd
+from broker.host import openssh, sshd
+from broker.host.openssh import SSHSetup
 from broker.runtime.exit_codes import Exit
-from broker.runtime.openssh import SSHSetup
 from broker.wire import ssh as wire
 
 

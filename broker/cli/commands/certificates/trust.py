@@ -13,9 +13,9 @@ from broker.cli.terminal.prompt import ask_yes_no
 from broker.cli.truststore.anchor import TrustAnchor, load_node_trust_anchors
 from broker.cli.truststore.base import Finding, Store
 from broker.cli.truststore.discovery import STORE_KINDS, find_trust_stores
+from broker.display.formatting import group_digits
 from broker.errors import MeshError, NoMeshError
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import group_digits
 
 INSTALLED_STATES = frozenset({"installed", "none"})
 UNINSTALLED_STATES = frozenset({"missing", "none"})

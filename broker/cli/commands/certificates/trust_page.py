@@ -13,11 +13,11 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.output import draw_qr
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.truststore.anchor import load_node_trust_anchors
+from broker.display.formatting import group_digits
 from broker.errors import ConflictError
-from broker.runtime.endpoints import join_host_port, split_host_and_port
+from broker.host.trust_page import DEFAULT_TRUST_PAGE_PORT, get_trust_page_url
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import group_digits
-from broker.runtime.trust_page import DEFAULT_TRUST_PAGE_PORT, get_trust_page_url
+from broker.settings.advertised_addresses import join_host_port, split_host_and_port
 
 OPEN_TIMEOUT_MS = 5_000
 

@@ -10,9 +10,9 @@ from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.runtime.acme_address import DEFAULT_ACME_PORT, get_ca_address, iter_dns_config_snippets
-from broker.runtime.endpoints import join_host_port, split_host_and_port
+from broker.display.acme_address import DEFAULT_ACME_PORT, get_ca_address, iter_dns_config_snippets
 from broker.runtime.exit_codes import Exit
+from broker.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.wire.acme import ACMEEndpointsView
 
 OPEN_TIMEOUT_MS = 10_000

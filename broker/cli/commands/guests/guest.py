@@ -33,10 +33,10 @@ from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no, read_secret_from_file_or_stdin
 from broker.clock import wall_clock_s
+from broker.display.duration import Duration, format_due_in, format_duration_floor
+from broker.display.formatting import format_rfc3339
 from broker.errors import ConflictError, NotFoundError
-from broker.runtime.duration import Duration, format_due_in, format_duration_floor
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_rfc3339
 from broker.wire.base import Ack
 from broker.wire.guests import (
     AuthorizeServiceCertificateBody,

@@ -19,9 +19,8 @@ from broker.cli.context import CLIContext
 from broker.cli.file_extensions import require_format_fits
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
-from broker.errors import ConflictError
-from broker.runtime.acme_address import get_ca_address
-from broker.runtime.acme_client_configs import (
+from broker.display.acme_address import get_ca_address
+from broker.display.acme_client_configs import (
     CLIENTS,
     NON_SHELL_CLIENTS,
     PLACEHOLDER_LABEL,
@@ -32,6 +31,7 @@ from broker.runtime.acme_client_configs import (
     render_client_config,
     render_client_file,
 )
+from broker.errors import ConflictError
 from broker.wire.acme import GuestEABCredentials, GuestInvitationBody
 
 

@@ -11,8 +11,8 @@ from broker.cli.probe_option import probe_option
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import wall_clock_s
+from broker.display.duration import format_age, format_due_in
 from broker.errors import ConflictError, DeadlineError, MeshError
-from broker.runtime.duration import format_age, format_due_in
 from broker.runtime.exit_codes import Exit
 from broker.wire.guests import PROBE_PROBLEMS, GuestProbe, GuestProbesBody, GuestView
 from broker.wire.hostname import is_dns_name

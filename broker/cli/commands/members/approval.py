@@ -13,9 +13,9 @@ from broker.cli.terminal.arguments import matches_id_or_host, resolve_id_from_pr
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import redraw_forever
 from broker.clock import wall_clock_s
+from broker.display.duration import format_age, format_due_in
+from broker.display.formatting import group_digits, short_id
 from broker.errors import NotFoundError
-from broker.runtime.duration import format_age, format_due_in
-from broker.runtime.formatting import group_digits, short_id
 from broker.wire.approval import SERVICE_METHOD, ApprovalListView, ApprovalView, JoinApprovalRequest
 from broker.wire.console_api import ApprovalDecisionBody
 

@@ -10,8 +10,8 @@ from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import draw_qr
 from broker.cli.terminal.prompt import read_secret_from_file_or_stdin
+from broker.display.duration import format_duration
 from broker.errors import BadCredentialError
-from broker.runtime.duration import format_duration
 from broker.text import remove_whitespace
 from broker.wire.console_api import ConfirmTOTPCodeBody, SetEnrollmentOpenBody
 from broker.wire.enrollment import EnrollmentView, TOTPRotationView

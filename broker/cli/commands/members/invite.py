@@ -15,10 +15,10 @@ from broker.cli.terminal.arguments import HOST, resolve_id_from_prefix_or_host
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import draw_qr
 from broker.clock import wall_clock_s
-from broker.runtime.addresses import LOOPBACK, is_local_address
-from broker.runtime.duration import Duration, format_due_in
-from broker.runtime.endpoints import split_host_and_port
-from broker.runtime.formatting import format_rfc3339, short_id
+from broker.display.duration import Duration, format_due_in
+from broker.display.formatting import format_rfc3339, short_id
+from broker.host.addresses import LOOPBACK, is_local_address
+from broker.settings.advertised_addresses import split_host_and_port
 from broker.wire.base import Ack
 from broker.wire.console_api import CreateInviteBody, InviteCreated
 from broker.wire.enrollment import InviteListView

@@ -17,10 +17,10 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import wall_clock_s
+from broker.display.duration import Duration, format_time_left
+from broker.display.formatting import format_count, format_rfc3339
 from broker.errors import MeshError
-from broker.runtime.duration import Duration, format_time_left
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_count, format_rfc3339
 from broker.wire.base import Ack
 from broker.wire.console_api import ChangeMemberSANsBody, RenameMemberBody, RevokeMemberBody
 from broker.wire.roster import MemberView, RevocationAnswer

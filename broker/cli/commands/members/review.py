@@ -17,8 +17,8 @@ from broker.cli.terminal.arguments import resolve_id_from_prefix_or_host
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import Screen
 from broker.clock import wall_clock_s
-from broker.runtime.duration import format_age
-from broker.runtime.formatting import escape_for_terminal, format_rfc3339, short_id
+from broker.display.duration import format_age
+from broker.display.formatting import escape_for_terminal, format_rfc3339, short_id
 from broker.wire.base import Ack
 from broker.wire.facts_failover import RECOVERY_RULES
 from broker.wire.failover import (

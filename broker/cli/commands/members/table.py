@@ -4,8 +4,8 @@ import msgspec
 
 from broker.cli.api.client import APIClient, quote_path_segment
 from broker.cli.terminal.output import Screen
-from broker.runtime.duration import format_age, format_due_in, format_duration, format_time_left
-from broker.runtime.formatting import format_rfc3339, short_serial
+from broker.display.duration import format_age, format_due_in, format_duration, format_time_left
+from broker.display.formatting import format_rfc3339, short_serial
 from broker.wire.ids import DeliveryState
 from broker.wire.node import MemberListEntry
 from broker.wire.roster import MembersView

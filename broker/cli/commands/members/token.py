@@ -11,9 +11,9 @@ from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import wall_clock_s
-from broker.runtime.duration import Duration, format_due_in
+from broker.display.duration import Duration, format_due_in
+from broker.display.formatting import format_rfc3339, short_id
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_rfc3339, short_id
 from broker.wire.base import Ack
 from broker.wire.tokens import CreateAPITokenBody, Scope, TokenCreated, TokensView
 

@@ -9,8 +9,8 @@ from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
+from broker.display.formatting import format_rfc3339
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_rfc3339
 from broker.wire.node import NodeView
 from broker.wire.remote_workers import (
     AuthorizeRemoteWorkerBody,

@@ -14,8 +14,8 @@ from broker.cli.commands.monitoring.audit_export import (
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
+from broker.display.formatting import format_count, format_rfc3339
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_count, format_rfc3339
 from broker.wire.audit import EMPTY_BYTES_TEXT, AuditLogEntry, AuditVerificationResult, AuditView
 from broker.wire.hash_chain import verify_audit_export
 

@@ -20,10 +20,10 @@ from broker.cli.user_files import (
     switch_to_user_who_can_create_file,
     switch_to_user_who_can_replace_file,
 )
+from broker.display.audit_export import ExportedAuditEntry, encode_export_line
+from broker.display.formatting import format_rfc3339
 from broker.errors import MalformedMessageError, StorageError
-from broker.runtime.audit_export import ExportedAuditEntry, encode_export_line
 from broker.runtime.files import fsync_directory
-from broker.runtime.formatting import format_rfc3339
 from broker.text import EncodingError, iter_numbered_decoded_lines
 from broker.wire.audit import AuditLogEntry
 

@@ -17,9 +17,9 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.progress import show_progress
 from broker.cli.user_files import expand_user_path, switch_to_user_who_can_create_file
 from broker.clock import wall_clock_s
+from broker.display.formatting import format_rfc3339, format_size
 from broker.errors import StorageError
 from broker.runtime.files import create_and_fsync_file
-from broker.runtime.formatting import format_rfc3339, format_size
 
 README = """\
 Diagnostic report for one certmesh node, created by `certmesh bugreport`.

@@ -17,9 +17,9 @@ from broker.cli.doctor.runner import run_checks
 from broker.cli.node.settings_file import format_toml_value, iter_section_values
 from broker.cli.terminal.json_output import to_json_value
 from broker.errors import MeshError
-from broker.runtime.notify_targets import OPTION_KEYS, redact_url
 from broker.runtime.paths import Paths
-from broker.runtime.settings import Settings
+from broker.settings.notify_targets import OPTION_KEYS, redact_url
+from broker.settings.sections import Settings
 from broker.wire.node import StatusView, WorkersView
 
 LOG_BYTES_MAX = 512 * 1024

@@ -11,10 +11,10 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.clock import boottime_ms
+from broker.display.audit_text import describe_audit_entry
+from broker.display.formatting import format_rfc3339
 from broker.errors import ErrorCode, MeshError
-from broker.runtime.formatting import format_rfc3339
 from broker.wire.audit import AuditLogEntry, AuditView
-from broker.wire.audit_text import describe_audit_entry
 from broker.wire.node import StatusView
 
 RECONNECT_DELAY_MS = 1000

@@ -8,10 +8,10 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
+from broker.display.duration import format_age
 from broker.errors import NotFoundError
-from broker.runtime.duration import format_age
 from broker.runtime.exit_codes import Exit
-from broker.runtime.notify_targets import OPTION_KEYS
+from broker.settings.notify_targets import OPTION_KEYS
 from broker.wire.notifications import NotificationsView
 
 

@@ -18,9 +18,9 @@ from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
 from broker.errors import ConflictError, MeshError, StorageError
 from broker.runtime.files import write_atomic
-from broker.runtime.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token, redact_url
 from broker.runtime.secret_file import SECRET_BYTES_MIN
-from broker.runtime.users import get_account_for_program
+from broker.settings.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token, redact_url
+from broker.settings.users import get_account_for_program
 from broker.wire.ids import Service
 
 _FLAGS = {"sender": "--from", "recipients": "--to"}

@@ -11,8 +11,8 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import draw_qr
+from broker.display.duration import format_duration
 from broker.errors import MeshError
-from broker.runtime.duration import format_duration
 from broker.wire.console_api import (
     DEFAULT_DASHBOARD_HTTPS_PORT,
     DashboardLoginLink,

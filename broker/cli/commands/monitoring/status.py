@@ -13,16 +13,16 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout, redraw_forever
-from broker.errors import UnavailableError
-from broker.runtime.duration import format_age, format_due_in, format_duration, format_time_left
-from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_count, format_expiry
-from broker.runtime.health import collect_health_problems, get_primary_unresponsive_duration_s
-from broker.runtime.standby_text import (
+from broker.display.duration import format_age, format_due_in, format_duration, format_time_left
+from broker.display.formatting import format_count, format_expiry
+from broker.display.health import collect_health_problems, get_primary_unresponsive_duration_s
+from broker.display.standby_text import (
     UNRESTRICTED_POWERS,
     format_standby_summary,
     list_standbys,
 )
+from broker.errors import UnavailableError
+from broker.runtime.exit_codes import Exit
 from broker.wire.audit import ComplianceView
 from broker.wire.deployments import Deployment
 from broker.wire.expiry_dates import ExpiringPart

@@ -20,18 +20,13 @@ from broker.cli.node.settings_file import (
     render_settings_template,
 )
 from broker.cli.options import CommandGroup, pass_session
+from broker.display.duration import Duration, format_duration_exact
 from broker.errors import ConflictError, SettingsError
-from broker.runtime.duration import Duration, format_duration_exact
 from broker.runtime.files import ensure_private_directory, write_atomic
-from broker.runtime.notify_targets import redact_setting
 from broker.runtime.paths import resolve_node_paths
-from broker.runtime.settings import (
-    HookSettings,
-    Settings,
-    apply_environment_overrides,
-    check_address_lists,
-    parse_settings,
-)
+from broker.settings.loading import apply_environment_overrides, check_address_lists, parse_settings
+from broker.settings.notify_targets import redact_setting
+from broker.settings.sections import HookSettings, Settings
 from broker.wire.hostname import consists_of_dns_labels
 
 setting_override_option = click.option(

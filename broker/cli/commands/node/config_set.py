@@ -12,10 +12,10 @@ from broker.cli.node.settings_change import change_settings, print_settings_chan
 from broker.cli.node.settings_file import format_toml_value, parse_toml, read_settings_text
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.errors import ConflictError, SettingsError
-from broker.runtime import openssh
-from broker.runtime.notify_targets import redact_setting
-from broker.runtime.settings import get_setting_types
-from broker.runtime.settings_values import InvalidChoiceError, parse_setting_text
+from broker.host import openssh
+from broker.settings.loading import get_setting_types
+from broker.settings.notify_targets import redact_setting
+from broker.settings.values import InvalidChoiceError, parse_setting_text
 from broker.wire.hostname import consists_of_dns_labels
 
 dry_run_option = click.option("--dry-run", is_flag=True, help="Validate without changing anything.")

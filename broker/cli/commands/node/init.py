@@ -58,10 +58,10 @@ from broker.cli.terminal.output import draw_qr
 from broker.cli.terminal.prompt import ask_text, read_secret_from_file_or_stdin
 from broker.cli.user_files import check_new_file_can_be_created
 from broker.clock import wall_clock_s
+from broker.display.formatting import group_digits
+from broker.display.wordlist import generate_passphrase
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import group_digits
-from broker.runtime.wordlist import generate_passphrase
 from broker.wire.authority import CreateMeshParams, CreateMeshResult
 from broker.wire.node import Membership
 from broker.wire.profiles import PROFILE_ALIASES, PROFILES, ProfileDefaults

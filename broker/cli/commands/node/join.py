@@ -45,6 +45,8 @@ from broker.cli.terminal.prompt import (
     read_totp_code,
     require_interactive_terminal,
 )
+from broker.display.duration import Duration
+from broker.display.formatting import format_count, format_rfc3339, group_digits
 from broker.errors import (
     InviteMalformedError,
     InviteUsedError,
@@ -52,11 +54,9 @@ from broker.errors import (
     NameNotAllowedError,
     PinMismatchError,
 )
-from broker.runtime.addresses import detect_addresses
-from broker.runtime.duration import Duration
-from broker.runtime.endpoints import filter_ip_literals
+from broker.host.addresses import detect_addresses
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_count, format_rfc3339, group_digits
+from broker.settings.advertised_addresses import filter_ip_literals
 from broker.text import EncodingError, iter_numbered_decoded_lines, remove_whitespace
 from broker.wire.invite import PASTED_LENGTH_MAX, decode_invite, encode_invite
 from broker.wire.mesh_api import InviteTicket

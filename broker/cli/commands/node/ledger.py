@@ -12,12 +12,12 @@ from broker.cli.node.subprocesses import (
     run_python_module_in_subprocess,
 )
 from broker.cli.options import CommandGroup, pass_session
+from broker.cli.settings_storage import write_settings_file
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
-from broker.runtime.settings_storage import write_settings_file
-from broker.runtime.settings_validation import validate_database_url
+from broker.settings.validation import validate_database_url
 from broker.wire.cross_sign_and_migrate import LedgerMigrationParams, LedgerMigrationResult
 from broker.wire.failover import StandbyListView
 

@@ -6,7 +6,7 @@ Each setting can be overridden with an option to init, or later with `certmesh c
 
 from collections.abc import Mapping
 
-from broker.runtime.settings import PolicySettings
+from broker.settings.sections import PolicySettings
 from broker.wire.policy import Policy, Profile
 from broker.wire.profiles import PROFILE_ALIASES, PROFILES, ProfileDefaults
 

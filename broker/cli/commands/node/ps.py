@@ -16,8 +16,8 @@ from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
+from broker.display.duration import format_age, format_duration
 from broker.errors import ForbiddenError, MeshError
-from broker.runtime.duration import format_age, format_duration
 from broker.runtime.exit_codes import Exit
 from broker.wire.node import WorkersView, WorkerView
 from broker.wire.watchdog import SupervisedProcessEntry

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from broker.cli.user_files import switch_to_user_who_can_create_file
+from broker.display.formatting import format_date, group_digits
 from broker.errors import ConflictError, StorageError
 from broker.runtime.files import create_and_fsync_file
-from broker.runtime.formatting import format_date, group_digits
 from broker.wire.authority import CreateMeshResult
 
 GROUPS_PER_LINE = 7

@@ -17,8 +17,8 @@ from broker.cli.node.reload_plan import (
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.clock import boottime_ms
+from broker.display.duration import format_duration
 from broker.errors import UnavailableError
-from broker.runtime.duration import format_duration
 from broker.runtime.exit_codes import Exit
 
 

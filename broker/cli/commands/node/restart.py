@@ -23,11 +23,11 @@ from broker.cli.node.reload_plan import (
 )
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.settings_backup import back_up_settings
 from broker.clock import boottime_ms
+from broker.display.duration import format_duration
 from broker.errors import ConflictError, NotFoundError
-from broker.runtime.duration import format_duration
 from broker.runtime.exit_codes import Exit
-from broker.runtime.settings_backup import back_up_settings
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
 
 

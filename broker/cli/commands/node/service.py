@@ -29,12 +29,12 @@ from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_
 from broker.cli.ssh import guard
 from broker.cli.ssh.conversion import convert_ssh
 from broker.cli.terminal.prompt import ask_yes_no
+from broker.display.duration import Duration
 from broker.errors import ConflictError, MeshError
-from broker.runtime.duration import Duration
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory
 from broker.runtime.paths import resolve_node_paths
-from broker.runtime.settings import Settings
+from broker.settings.sections import Settings
 
 CONVERTERS = (conversion.convert_hooks, convert_services, convert_ssh)
 LINGER_HINT = (

@@ -16,8 +16,8 @@ from broker.cli.node.hook_runs import describe_failure, read_runs, read_runs_of_
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
 from broker.clock import wall_clock_s
+from broker.display.duration import Duration, format_duration_floor
 from broker.errors import ConflictError, MeshError, SettingsError
-from broker.runtime.duration import Duration, format_duration_floor
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create

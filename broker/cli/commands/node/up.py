@@ -40,14 +40,14 @@ from broker.cli.service.control import (
     stop_with_systemd,
 )
 from broker.cli.service.unit import SystemdUnit
+from broker.cli.settings_backup import back_up_settings, restore_empty_settings_from_backup
 from broker.cli.ssh import guard
 from broker.clock import boottime_ms
+from broker.display.duration import format_duration
 from broker.errors import ConflictError, DeadlineError, InternalError, MeshError
-from broker.runtime.duration import format_duration
 from broker.runtime.exit_codes import Exit
 from broker.runtime.process_handle import ProcessHandle
 from broker.runtime.restart_backoff import ProcessStartHistory
-from broker.runtime.settings_backup import back_up_settings, restore_empty_settings_from_backup
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
 from broker.wire.watchdog import get_service_names_for_process_groups
 

@@ -25,9 +25,9 @@ from broker.cli.terminal.prompt import (
 )
 from broker.cli.user_files import expand_user_path, stage_output_in_data_dir
 from broker.clock import wall_clock_s
+from broker.display.formatting import format_count, format_rfc3339, group_digits
 from broker.errors import ConflictError
 from broker.runtime.exit_codes import Exit
-from broker.runtime.formatting import format_count, format_rfc3339, group_digits
 from broker.wire.backup import (
     BackupListView,
     BackupView,

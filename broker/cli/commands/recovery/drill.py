@@ -25,8 +25,8 @@ from broker.cli.terminal.check_output import (
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import read_secret_file_text
 from broker.clock import wall_clock_s
+from broker.display.duration import format_duration
 from broker.errors import MeshError, NoMeshError
-from broker.runtime.duration import format_duration
 from broker.runtime.exit_codes import Exit
 from broker.wire.base import Ack
 from broker.wire.console_api import DrillCheckResult, DrillReport, RecordDrillResultBody

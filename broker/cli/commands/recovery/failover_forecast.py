@@ -9,10 +9,9 @@ from types import MappingProxyType
 
 import msgspec
 
-from broker.runtime.duration import format_age, format_duration, format_duration_exact
-from broker.runtime.formatting import format_count, format_rfc3339
-from broker.runtime.settings import FailoverSettings
-from broker.runtime.standby_text import (
+from broker.display.duration import format_age, format_duration, format_duration_exact
+from broker.display.formatting import format_count, format_rfc3339
+from broker.display.standby_text import (
     SUSPECT_TICKS,
     describe_members_unable_to_reach_standby,
     describe_primary_restrictions,
@@ -21,6 +20,7 @@ from broker.runtime.standby_text import (
     list_standbys,
     sort_key_holders,
 )
+from broker.settings.sections import FailoverSettings
 from broker.units import UnixSeconds
 from broker.wire.console_api import DrillCheckResult, DrillReport
 from broker.wire.failover import StandbyListEntry, StandbyListView

@@ -22,14 +22,14 @@ from broker.cli.node.subprocesses import (
 )
 from broker.cli.user_files import copy_if_unreadable_by_node_user
 from broker.clock import wall_clock_s
+from broker.display.duration import format_age, format_duration
+from broker.display.formatting import format_count
 from broker.errors import MeshError
-from broker.runtime.addresses import is_local_address
-from broker.runtime.duration import format_age, format_duration
-from broker.runtime.endpoints import WILDCARD_ADDRESSES, split_host_and_port
+from broker.host.addresses import is_local_address
 from broker.runtime.files import ensure_private_directory, write_atomic
-from broker.runtime.formatting import format_count
 from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.settings import parse_settings
+from broker.settings.advertised_addresses import WILDCARD_ADDRESSES, split_host_and_port
+from broker.settings.loading import parse_settings
 from broker.wire.audit import AuditVerificationResult
 from broker.wire.backup import RestoreParams, RestoreResult
 from broker.wire.console_api import DrillCheckResult

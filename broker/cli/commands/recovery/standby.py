@@ -17,16 +17,16 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import ConflictError, MeshError, NotPrimaryError
-from broker.runtime.duration import Duration
-from broker.runtime.exit_codes import Exit
-from broker.runtime.standby_text import (
+from broker.display.duration import Duration
+from broker.display.standby_text import (
     HEADINGS,
     build_key_holder_table_rows,
     collect_failover_warnings,
     format_standby_state,
     list_standbys,
 )
+from broker.errors import ConflictError, MeshError, NotPrimaryError
+from broker.runtime.exit_codes import Exit
 from broker.wire.base import Ack
 from broker.wire.console_api import PromoteStandbyBody, StepDownBody
 from broker.wire.failover import PromotionAnswer, StandbyListEntry, StandbyListView, StepDownAnswer

@@ -1,0 +1,462 @@
+"""Ready-to-paste configurations for common ACME clients.
+
+Shell snippets first install the root certificate and make the CA's name resolvable. Granted names
+need no challenge, so if a client requires a challenge type, the configuration selects the one that
+needs no setup. An EAB key can start with a hyphen, which some clients would take for an option.
+"""
+
+import json
+import re
+import shlex
+from base64 import b64encode
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.display.acme_address import CAAddress, get_ca_address
+from broker.wire.acme import GuestEABCredentials
+from broker.wire.challenges import WILDCARD_PREFIX
+from broker.wire.hostname import looks_like_ip_address
+
+CA_BUNDLE_PATH = "/etc/ssl/certmesh-bundle.pem"
+CERTBOT_UNITS = ("certbot", "certbot-renew", "snap.certbot.renew")
+"""The service that renews certificates: on Debian, on Fedora and Arch, and in the snap."""
+PLACEHOLDER_LABEL = "NAME"
+LOCAL_EMAIL = "root@localhost"
+PLACEHOLDER_EMAIL = "admin@example.org"
+"""Placeholder for forms that require a full email address. No mail is sent to it."""
+
+
+class ACMEClientConfigParams(msgspec.Struct, frozen=True):
+    """The CA address, names and external account binding key for an ACME client's configuration."""
+
+    ca_address: CAAddress
+    mesh: str
+    names: tuple[str, ...]
+    kid: str
+    key: str
+    needs_challenge: bool = False
+
+    @property
+    def root_certificate_path(self) -> str:
+        """Path of the root certificate on the client's machine."""
+        return f"/etc/ssl/certmesh-{self.mesh}.pem"
+
+
+def build_acme_client_config_params(invitation: GuestEABCredentials) -> ACMEClientConfigParams:
+    """Return the ACME client setup for a guest's external account binding credentials.
+
+    If the guest has only a domain and no names, a placeholder name in that domain is used.
+    """
+    placeholders = tuple(
+        domain if looks_like_ip_address(domain) else f"{PLACEHOLDER_LABEL}.{domain}"
+        for domain in invitation.below[:1]
+    )
+    return ACMEClientConfigParams(
+        get_ca_address(invitation.door),
+        invitation.door.mesh,
+        invitation.names or placeholders,
+        invitation.kid,
+        invitation.key,
+        needs_challenge=bool(invitation.below),
+    )
+
+
+def list_names_acme_client_cannot_order(client: str, names: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the wildcards and IP addresses among `names` that `client` cannot order."""
+    return tuple(
+        name
+        for name in names
+        if (client in CLIENTS_WITHOUT_WILDCARDS and name.startswith(WILDCARD_PREFIX))
+        or (client in CLIENTS_WITHOUT_ADDRESSES and looks_like_ip_address(name))
+    )
+
+
+def render_client_config(client: str, setup: ACMEClientConfigParams) -> str:
+    """Return the configuration snippet for `client`, which must be a key of `CLIENTS`."""
+    unsupported = list_names_acme_client_cannot_order(client, setup.names)
+    lines = [f"# {client} cannot order {', '.join(unsupported)}"] if unsupported else []
+    setup = replace(setup, names=tuple(name for name in setup.names if name not in unsupported))
+    if setup.names:
+        if client not in CLIENTS_WITH_EMBEDDED_ROOT:
+            lines += _render_root_install_commands(setup)
+        if client not in CLIENTS_WITHOUT_HOSTS_FILE:
+            lines += _render_hosts_file_commands(setup.ca_address)
+        lines += CLIENTS[client](setup)
+    text = "\n".join(lines) + "\n"
+    return text.replace("sudo ", "") if client in ROOT_SHELL_CLIENTS else text
+
+
+def render_client_file(client: str, setup: ACMEClientConfigParams) -> str:
+    """Return an ACME client's configuration as the contents of a file or shell script.
+
+    A script is run as root, so that sudo does not log the key.
+    """
+    text = render_client_config(client, setup)
+    if client in NON_SHELL_CLIENTS:
+        return text
+    if client not in USER_SHELL_CLIENTS:
+        text = re.sub(r"^(?!#)(.*?)\bsudo ", r"\1", text, flags=re.MULTILINE)
+    return f"#!/bin/sh\nset -e\n{text}"
+
+
+def _render_root_install_commands(setup: ACMEClientConfigParams) -> list[str]:
+    return [
+        "# install the root certificate of the mesh",
+        f"sudo tee {setup.root_certificate_path} >/dev/null <<'END'",
+        *setup.ca_address.root.strip().splitlines(),
+        "END",
+    ]
+
+
+def _render_hosts_file_commands(ca: CAAddress) -> list[str]:
+    if not ca.name:
+        return []
+    hosts = "; ".join(f"echo {address} {ca.name}" for address in ca.addresses)
+    return [
+        "# add the CA's name to /etc/hosts unless it already resolves",
+        f"getent hosts {ca.name} >/dev/null || ({hosts}) | sudo tee -a /etc/hosts",
+    ]
+
+
+def _render_caddy_config(setup: ACMEClientConfigParams) -> list[str]:
+    return [
+        "# for an existing site, just add the line: import certmesh",
+        "sudo tee -a /etc/caddy/Caddyfile >/dev/null <<'END'",
+        "(certmesh) {",
+        "    tls {",
+        "        issuer acme {",
+        f"            dir {setup.ca_address.directory_url}",
+        f"            trusted_roots {setup.root_certificate_path}",
+        f"            eab {setup.kid} {setup.key}",
+        "        }",
+        "    }",
+        "}",
+        f"{', '.join(setup.names)} {{",
+        "    import certmesh",
+        "    reverse_proxy localhost:8080",
+        "}",
+        "END",
+        "sudo systemctl reload caddy",
+    ]
+
+
+def _render_certbot_config(setup: ACMEClientConfigParams) -> list[str]:
+    """Configure certbot and its renewal timer to trust both this CA and the public CAs."""
+    environment = f"REQUESTS_CA_BUNDLE={CA_BUNDLE_PATH}"
+    return [
+        "# make certbot and its timer trust this CA in addition to the public CAs",
+        (
+            f"cat /etc/ssl/certs/ca-certificates.crt {setup.root_certificate_path} | sudo tee "
+            f"{CA_BUNDLE_PATH} "
+            ">/dev/null"
+        ),
+        f"for unit in {' '.join(CERTBOT_UNITS)}; do",
+        "  sudo install -d /etc/systemd/system/$unit.service.d",
+        f"  printf '[Service]\\nEnvironment={environment}\\n' |",
+        "    sudo tee /etc/systemd/system/$unit.service.d/certmesh.conf >/dev/null",
+        "done",
+        "sudo systemctl daemon-reload",
+        f"sudo {environment} certbot certonly -n --agree-tos --register-unsafely-without-email \\",
+        f"  --server {setup.ca_address.directory_url} \\",
+        f"  --eab-kid {setup.kid} --eab-hmac-key={setup.key} \\",
+        f"  --standalone {_format_domain_options(setup)}",
+        "# to renew manually or from cron instead of the timer:",
+        f"# sudo {environment} certbot renew",
+    ]
+
+
+def _render_lego_config(setup: ACMEClientConfigParams) -> list[str]:
+    command = (
+        f"sudo LEGO_CA_CERTIFICATES={setup.root_certificate_path} lego --path /etc/lego "
+        "--accept-tos "
+        f"--email {LOCAL_EMAIL} \\"
+    )
+    options = f"  --server {setup.ca_address.directory_url} --http {_format_domain_options(setup)}"
+    return [
+        command,
+        f"  --eab --kid {setup.kid} --hmac {setup.key} \\",
+        f"{options} run",
+        "# run daily from cron or a timer:",
+        *(f"# {line}" for line in (command, f"{options} renew")),
+    ]
+
+
+def _render_dehydrated_config(setup: ACMEClientConfigParams) -> list[str]:
+    return [
+        "sudo install -d /etc/dehydrated /var/lib/dehydrated",
+        "sudo tee /etc/dehydrated/config >/dev/null <<'END'",
+        f"CA={setup.ca_address.directory_url}",
+        f'CURL_OPTS="--cacert {setup.root_certificate_path}"',
+        f"EAB_KID={setup.kid}",
+        f"EAB_HMAC_KEY={setup.key}",
+        "ACCOUNT_KEY_ALGO=prime256v1",
+        # Older releases generate an RSA key anyway, and 4096 bits take 30 s on a small board.
+        "KEYSIZE=2048",
+        "BASEDIR=/var/lib/dehydrated",
+        "WELLKNOWN=/var/lib/dehydrated",
+        "END",
+        f"echo {shlex.quote(' '.join(setup.names))} | sudo tee /etc/dehydrated/domains.txt",
+        "sudo dehydrated --register --accept-terms",
+        "# run daily from cron or a timer:",
+        "sudo dehydrated --cron --domains-txt /etc/dehydrated/domains.txt",
+    ]
+
+
+def _render_acme_sh_config(setup: ACMEClientConfigParams) -> list[str]:
+    """Use a separate configuration, because acme.sh applies `--ca-bundle` to all CAs in one."""
+    home = f'--config-home "$HOME/.acme.sh-certmesh-{setup.mesh}"'
+    server = f"--server {setup.ca_address.directory_url} --ca-bundle {setup.root_certificate_path}"
+    challenge = "--standalone" if setup.needs_challenge else "--webroot /tmp"
+    return [
+        "# a separate configuration keeps this root away from the other CAs of acme.sh",
+        f"acme.sh --register-account {home} \\",
+        f"  {server} \\",
+        f"  --eab-kid {setup.kid} --eab-hmac-key {setup.key}",
+        f"acme.sh --issue {home} \\",
+        f"  {server} \\",
+        f"  {challenge} {_format_domain_options(setup)}",
+        "# its usual cron job skips this configuration, so also run this daily:",
+        f"# acme.sh --cron {home}",
+    ]
+
+
+def _render_traefik_config(setup: ACMEClientConfigParams) -> list[str]:
+    return [
+        "# if traefik.yml already has resolvers, add the `certmesh:` block to them instead",
+        "sudo install -d /etc/traefik",
+        "sudo tee -a /etc/traefik/traefik.yml >/dev/null <<'END'",
+        "certificatesResolvers:",
+        "  certmesh:",
+        "    acme:",
+        f"      caServer: {setup.ca_address.directory_url}",
+        f"      caCertificates: [{setup.root_certificate_path}]",
+        "      certificatesDuration: 2160",
+        f"      email: {LOCAL_EMAIL}",
+        "      storage: /etc/traefik/certmesh.json",
+        "      eab:",
+        f"        kid: {setup.kid}",
+        f"        hmacEncoded: {setup.key}",
+        "      tlsChallenge: {}",
+        "END",
+        "# restart Traefik, then set on each router: tls.certResolver = certmesh",
+    ]
+
+
+def _render_apache_config(setup: ACMEClientConfigParams) -> list[str]:
+    first, *others = setup.names
+    return [
+        "sudo tee /etc/apache2/conf-available/certmesh.conf >/dev/null <<'END'",
+        f"MDCertificateAuthority {setup.ca_address.directory_url}",
+        f"MDCACertificateFile {setup.root_certificate_path}",
+        f"MDExternalAccountBinding {setup.kid} {setup.key}",
+        "MDCertificateAgreement accepted",
+        f"MDContactEmail {LOCAL_EMAIL}",
+        f"MDomain {' '.join(setup.names)}",
+        "# for an existing site, remove its certificate files and keep only: SSLEngine on",
+        "<VirtualHost *:443>",
+        f"    ServerName {first}",
+        *(f"    ServerAlias {name}" for name in others),
+        "    SSLEngine on",
+        "    DocumentRoot /var/www/html",
+        "</VirtualHost>",
+        "END",
+        "sudo a2enmod ssl md",
+        "sudo a2enconf certmesh",
+        "sudo systemctl restart apache2",
+        "# Apache loads new certificates on reload, so reload it now and every night",
+        "echo '30 4 * * * root systemctl reload apache2' | sudo tee /etc/cron.d/certmesh-apache",
+        "sleep 10; sudo systemctl reload apache2",
+    ]
+
+
+def _render_uacme_config(setup: ACMEClientConfigParams) -> list[str]:
+    command = f"sudo uacme -y -a {setup.ca_address.directory_url}"
+    return [
+        *_render_trust_store_commands(setup, "uacme"),
+        f"{command} -e {setup.kid}:{setup.key} new",
+        "# run this line daily from cron or a timer; it renews the certificate when due",
+        f"{command} issue {' '.join(map(shlex.quote, setup.names))}",
+    ]
+
+
+def _render_home_assistant_config(setup: ACMEClientConfigParams) -> list[str]:
+    return [
+        "# Paste into Let's Encrypt app (add-on) > Configuration > Edit in YAML. Start the app,",
+        "# and add an automation that starts it monthly; it renews the certificate when due.",
+        f"# Your DNS server must resolve {setup.ca_address.host}; see: certmesh acme show",
+        "domains:",
+        *(f"  - {json.dumps(name)}" for name in setup.names),
+        f"email: {PLACEHOLDER_EMAIL}",
+        "keyfile: privkey.pem",
+        "certfile: fullchain.pem",
+        "challenge: http",
+        "dns: {}",
+        f"acme_server: {setup.ca_address.directory_url}",
+        "acme_root_ca_cert: |",
+        *(f"  {line}" for line in setup.ca_address.root.strip().splitlines()),
+        f"eab_kid: {json.dumps(setup.kid)}",
+        # The app passes the key to certbot, which also reads "+" for "-".
+        f"eab_hmac_key: {json.dumps(re.sub('^-', '+', setup.key))}",
+    ]
+
+
+def _render_trust_store_commands(setup: ACMEClientConfigParams, client: str) -> list[str]:
+    """Return commands that add the root to the system trust store, which some clients require."""
+    return [
+        f"# {client} uses the system trust store",
+        (
+            f"sudo cp {setup.root_certificate_path} "
+            f"/usr/local/share/ca-certificates/certmesh-{setup.mesh}.crt"
+        ),
+        "sudo update-ca-certificates",
+    ]
+
+
+def _render_nginx_config(setup: ACMEClientConfigParams) -> list[str]:
+    """Return the commands that configure nginx's ACME module.
+
+    They address the CA by name. Given an IP address, the module would not check the server's name.
+    """
+    names = " ".join(setup.names)
+    challenge_server = [
+        "server {",
+        "    listen 80;  # for http-01 challenges",
+        f"    server_name {names};",
+        "    location / { return 301 https://$host$request_uri; }",
+        "}",
+    ]
+    return [
+        "# requires the nginx module ngx_http_acme",
+        f"# nginx ignores /etc/hosts: your DNS server must resolve {setup.ca_address.host}",
+        "# unless nginx.conf names a DNS server, use the one of this machine",
+        "grep -qs '^[[:space:]]*resolver ' /etc/nginx/nginx.conf ||",
+        """  awk '$1 == "nameserver" && $2 !~ /%/ { if ($2 ~ /:/) $2 = "[" $2 "]";""",
+        """    print "resolver " $2 ";"; exit }' /etc/resolv.conf |""",
+        "  sudo tee /etc/nginx/conf.d/certmesh-resolver.conf",
+        "sudo tee /etc/nginx/conf.d/certmesh.conf >/dev/null <<'END'",
+        "acme_issuer certmesh {",
+        f"    uri {setup.ca_address.directory_url};",
+        f"    ssl_trusted_certificate {setup.root_certificate_path};",
+        f"    external_account_key {setup.kid} data:{setup.key};",
+        "    state_path /var/cache/nginx/acme-certmesh;",
+        "    accept_terms_of_service;",
+        "}",
+        "server {",
+        "    listen 443 ssl;",
+        f"    server_name {names};",
+        "    acme_certificate certmesh;",
+        "    ssl_certificate $acme_certificate;",
+        "    ssl_certificate_key $acme_certificate_key;",
+        "    ssl_certificate_cache max=2;",
+        "}",
+        *(challenge_server if setup.needs_challenge else ()),
+        "END",
+        "sudo systemctl reload nginx",
+    ]
+
+
+def _render_proxmox_config(setup: ACMEClientConfigParams) -> list[str]:
+    """Register through the API, because `pvenode` has no EAB options.
+
+    The key is in standard base64, which both of Perl's decoders read. Only one reads base64url.
+    """
+    domains = ";".join(setup.names)
+    key = setup.key.replace("-", "+").replace("_", "/") + "=" * (-len(setup.key) % 4)
+    return [
+        *_render_trust_store_commands(setup, "Proxmox VE"),
+        f"pvesh create /cluster/acme/account --name certmesh --contact {PLACEHOLDER_EMAIL} \\",
+        f"  --directory {setup.ca_address.directory_url} \\",
+        f"  --eab-kid {setup.kid} --eab-hmac-key {key}",
+        f"pvenode config set --acme {shlex.quote(f'account=certmesh,domains={domains}')}",
+        "pvenode acme cert order",
+    ]
+
+
+def _render_cert_manager_config(setup: ACMEClientConfigParams) -> list[str]:
+    addresses = [name for name in setup.names if looks_like_ip_address(name)]
+    dns_names = [name for name in setup.names if name not in addresses]
+    return [
+        f"# the cluster's DNS must resolve {setup.ca_address.host}; see: certmesh acme show",
+        "kubectl apply -f - <<'END'",
+        "apiVersion: v1",
+        "kind: Secret",
+        "metadata: {name: certmesh-eab}",
+        f"stringData: {{key: {json.dumps(setup.key)}}}",
+        "---",
+        "apiVersion: cert-manager.io/v1",
+        "kind: Issuer",
+        "metadata: {name: certmesh}",
+        "spec:",
+        "  acme:",
+        f"    server: {setup.ca_address.directory_url}",
+        f"    caBundle: {b64encode(setup.ca_address.root.encode()).decode()}",
+        "    privateKeySecretRef: {name: certmesh-account}",
+        "    externalAccountBinding:",
+        f"      keyID: {json.dumps(setup.kid)}",
+        "      keySecretRef: {name: certmesh-eab, key: key}",
+        *(["    solvers: [{http01: {ingress: {}}}]"] if setup.needs_challenge else ()),
+        "---",
+        "apiVersion: cert-manager.io/v1",
+        "kind: Certificate",
+        "metadata: {name: certmesh}",
+        "spec:",
+        "  secretName: certmesh-tls",
+        "  issuerRef: {name: certmesh}",
+        *([f"  dnsNames: {json.dumps(dns_names)}"] if dns_names else ()),
+        *([f"  ipAddresses: {json.dumps(addresses)}"] if addresses else ()),
+        "END",
+    ]
+
+
+def _render_simple_acme_config(setup: ACMEClientConfigParams) -> list[str]:
+    key = f'"\\"{setup.key}\\""' if setup.key.startswith("-") else setup.key
+    validation = "selfhosting" if setup.needs_challenge else "none"
+    return [
+        "# run in PowerShell as administrator, in the folder that contains wacs.exe",
+        f"# your DNS server must resolve {setup.ca_address.host}; see: certmesh acme show",
+        "Set-Content -Encoding ascii certmesh-root.crt @'",
+        *setup.ca_address.root.strip().splitlines(),
+        "'@",
+        "certutil -addstore Root certmesh-root.crt",
+        (
+            f".\\wacs.exe --% --baseuri {setup.ca_address.directory_url} --accepttos "
+            f"--eab-key-identifier {setup.kid} --eab-key {key} --source manual "
+            f"--host {','.join(setup.names)} --validation {validation} --store certificatestore"
+        ),
+    ]
+
+
+def _format_domain_options(setup: ACMEClientConfigParams) -> str:
+    return " ".join(f"-d {shlex.quote(name)}" for name in setup.names)
+
+
+CLIENTS: Mapping[str, Callable[[ACMEClientConfigParams], list[str]]] = MappingProxyType(
+    {
+        "caddy": _render_caddy_config,
+        "certbot": _render_certbot_config,
+        "lego": _render_lego_config,
+        "traefik": _render_traefik_config,
+        "acme.sh": _render_acme_sh_config,
+        "dehydrated": _render_dehydrated_config,
+        "nginx": _render_nginx_config,
+        "proxmox": _render_proxmox_config,
+        "home-assistant": _render_home_assistant_config,
+        "apache": _render_apache_config,
+        "uacme": _render_uacme_config,
+        "cert-manager": _render_cert_manager_config,
+        "simple-acme": _render_simple_acme_config,
+    }
+)
+"""Ordered by popularity on home networks."""
+ROOT_SHELL_CLIENTS = frozenset({"proxmox"})
+"""Clients whose shell runs as root and has no sudo."""
+USER_SHELL_CLIENTS = frozenset({"acme.sh", "cert-manager"})
+"""Clients that keep their state for the user who runs them."""
+NON_SHELL_CLIENTS = frozenset({"home-assistant", "simple-acme"})
+CLIENTS_WITH_EMBEDDED_ROOT = NON_SHELL_CLIENTS | {"cert-manager"}
+CLIENTS_WITHOUT_HOSTS_FILE = CLIENTS_WITH_EMBEDDED_ROOT | {"nginx"}
+CLIENTS_WITHOUT_WILDCARDS = frozenset({"nginx", "proxmox"})
+CLIENTS_WITHOUT_ADDRESSES = frozenset({"certbot", "home-assistant", "proxmox"})

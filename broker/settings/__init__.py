@@ -1,0 +1,1 @@
+"""A node's settings: their sections, and how they are parsed and validated."""
