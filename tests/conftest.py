@@ -25,7 +25,7 @@ from tests.mesh.failover_helpers import MakeMesh
 from tests.mesh.in_process_mesh import InProcessMesh, install_fake_clock
 from tests.open_ledgers import close_registered_ledgers_on_exit
 from tests.postgres_cluster import PostgresCluster, running_postgres_cluster
-from tests.support import eventually
+from tests.support import eventually, list_child_pids
 
 SHM_FREE_BYTES_MIN = 1 << 30
 LOG_LINES = 60
@@ -152,17 +152,6 @@ def _no_child_is_left_behind() -> Iterator[None]:
 def current_user_name() -> str:
     """Return the current user name; hooks run as this user so they can write to `home`."""
     return pwd.getpwuid(os.geteuid()).pw_name
-
-
-def list_child_pids() -> set[int]:
-    """Return the pids of this process's children, zombies included."""
-    pids: set[int] = set()
-    for task in Path("/proc/self/task").iterdir():
-        try:
-            pids.update(int(pid) for pid in (task / "children").read_text().split())
-        except FileNotFoundError:
-            continue  # the thread has exited
-    return pids
 
 
 @pytest.fixture

@@ -1,7 +1,9 @@
 """Parses Prometheus metrics and compares two scrapes."""
 
 import functools
+import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
@@ -14,6 +16,7 @@ from workers.console.prometheus_collector import render_prometheus_text
 Samples = dict[str, dict[tuple[tuple[str, str], ...], float]]
 """Sample values, keyed by sample name and then by labels."""
 
+ROOT = Path(__file__).parents[1]
 SAMPLE_SUFFIXES = ("", "_count")
 """A histogram has no sample under its bare name, so `_count` represents it."""
 
@@ -65,13 +68,15 @@ def asserts_metrics_change(
             unchanged = set(metrics) - find_changed_metrics(*test(*args, **kwargs))
             assert not unchanged, f"these metrics did not change: {unchanged}"
 
-        run_and_compare_scrapes.moves = frozenset(metrics)  # type: ignore[attr-defined]  # read by `get_metrics_tested_by_module`
         return run_and_compare_scrapes
 
     return decorate
 
 
-def get_metrics_tested_by_module(module: object) -> set[Metric]:
-    """Return the metrics named in a module's `asserts_metrics_change` decorators."""
-    marks = (getattr(test, "moves", None) for test in vars(module).values())
-    return {metric for mark in marks if isinstance(mark, frozenset) for metric in mark}
+def find_tested_metrics() -> set[Metric]:
+    """Return the metrics that the `asserts_metrics_change` decorators of all tests name."""
+    sources = (path.read_text("utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
+    marks = (
+        re.findall(r"^@asserts_metrics_change\(([^)]*)", text, re.MULTILINE) for text in sources
+    )
+    return {Metric[name] for mark in marks for name in re.findall(r"Metric\.(\w+)", "".join(mark))}

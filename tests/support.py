@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from typing import TypeVar
 
 from broker.clock import boottime_ms
@@ -50,3 +51,14 @@ def assert_stays_true(probe: Callable[[], object], for_s: float) -> None:
         value = probe()
         assert value, f"no longer true: {value!r}"
         never.wait(POLL_S)
+
+
+def list_child_pids() -> set[int]:
+    """Return the pids of this process's children, zombies included."""
+    pids: set[int] = set()
+    for task in Path("/proc/self/task").iterdir():
+        try:
+            pids.update(int(pid) for pid in (task / "children").read_text().split())
+        except FileNotFoundError:
+            continue  # the thread has exited
+    return pids

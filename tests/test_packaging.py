@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[1]
+from tests.packaging.wheel import ROOT, build_wheel_offline
+
 TRACKED_TEXT = ("*.py", "*.toml", "*.conf", "*.md", "*.sh", "*.lock", "*.json", "*.yml", "*.yaml")
 REGISTRY_HOSTS = re.compile(
     r"\b(pypi|pythonhosted|files\.python|crates|npmjs|registry\.npm)[a-z.]*\.(org|io|com)\b"
@@ -27,20 +28,6 @@ THIRD_PARTY_DIRS = (".venv", ".site", ".services", ".chroot")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A wheel built from this source tree."""
     return build_wheel_offline(tmp_path_factory.mktemp("wheel"))
-
-
-def build_wheel_offline(target: Path) -> Path:
-    """Build the wheel in `target`, without network access, and return its path."""
-    backend = "import sys, hatchling.build as b; print(b.build_wheel(sys.argv[1]))"
-    done = subprocess.run(
-        (sys.executable, "-c", backend, str(target)),
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    return target / done.stdout.strip().splitlines()[-1]
 
 
 def test_wheel_contains_both_packages_and_supervisord_conf(wheel: Path) -> None:

@@ -14,7 +14,7 @@ from broker.wire.signed_statements import JournalHeadPosition
 from tests.mesh.deferred_replies import wait_for_deferred_reply
 from tests.mesh.failover_helpers import MakeMesh, get_journal_event_names
 from tests.mesh.in_process_mesh import InProcessMesh
-from tests.roster.test_revocation import make_heartbeat_request
+from tests.roster.heartbeats import make_heartbeat_request
 
 
 def append_journal_entries(mesh: InProcessMesh, count: int) -> None:

@@ -27,7 +27,7 @@ from broker.wire.failover import RemoveStandby, StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.roster import SignedTrustBundle
-from tests.authority.test_key_slots import simulate_full_disk
+from tests.authority.rollover_steps import run_full_rollover
 from tests.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,
@@ -52,6 +52,7 @@ from tests.mesh.key_slot_helpers import (
     unwrap_single_reply,
 )
 from tests.mesh.rollover_mesh import RolloverMesh
+from tests.mesh.storage_failure_helpers import simulate_full_disk
 
 needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is missing")
 
@@ -175,14 +176,6 @@ def test_new_root_key_is_held_by_the_node_that_started_the_rollover(mesh: Rollov
         mesh[host].ask(Service.CONSOLE, GetCAInfo(), CAInfoView) for host in ("atlas", "borea")
     ]
     assert [view.root_key for view in views] == ["borea", "borea"]
-
-
-def run_full_rollover(mesh: RolloverMesh) -> None:
-    mesh.start()
-    mesh.run(120_000, until=lambda: mesh.status().trusting == len(mesh.nodes))
-    mesh.run(60_000, until=lambda: not mesh.status().standbys_lacking)
-    mesh.finish()
-    mesh.run(120_000, until=lambda: mesh.status().phase == "none")
 
 
 @pytest.mark.long

@@ -26,6 +26,7 @@ from broker.wire.enrollment import (
 )
 from broker.wire.ids import Service
 from broker.wire.roster import RevocationAnswer, RevokeMember
+from tests.authority.crl_helpers import revoke_member
 from tests.mesh.failover_helpers import (
     MakeMesh,
     copy_crls,
@@ -42,11 +43,6 @@ from tests.mesh.in_process_broker import (
 )
 from tests.mesh.in_process_mesh import InProcessMesh
 from tests.pki.factories import get_shared_ca_issuer
-
-
-def revoke_member(mesh: InProcessMesh, host: str) -> None:
-    """Revoke a member at the primary."""
-    mesh.primary().ask(Service.CONSOLE, RevokeMember(host, "lost", "ann"), RevocationAnswer)
 
 
 @pytest.fixture

@@ -7,10 +7,9 @@ from broker.authority.crl_test_certs import TEST_CERT_QUOTA
 from broker.errors import CSRRejectedError, NotPrimaryError, RevokedError, ThrottledError
 from broker.pki.crl import is_serial_listed_in_crl
 from broker.wire.ids import Service
-from broker.wire.renewal import CRLTestCertificatesReply, IssueCRLTestCertificates
 from broker.wire.roster import RevocationAnswer, RevokeMember
+from tests.authority.crl_helpers import request_crl_test_certificates
 from tests.mesh.failover_helpers import MakeMesh, get_ca_certificates_and_crls
-from tests.mesh.in_process_broker import make_csr
 from tests.mesh.in_process_mesh import InProcessMesh
 
 
@@ -20,17 +19,6 @@ def mesh(make_mesh: MakeMesh) -> InProcessMesh:
     mesh = make_mesh("birch", "cedar", "pi")
     mesh.run(2_000)
     return mesh
-
-
-def request_crl_test_certificates(
-    mesh: InProcessMesh, host: str = "birch", at: str = "atlas", of: str = ""
-) -> CRLTestCertificatesReply:
-    """Request the two pre-revoked test certificates as member `host` from the node named `at`.
-
-    The CSR names the host `of`, which defaults to `host`.
-    """
-    request = IssueCRLTestCertificates(mesh[host].peer, make_csr(of or host))
-    return mesh[at].ask(Service.GATEWAY, request, CRLTestCertificatesReply)
 
 
 def revoke_member(mesh: InProcessMesh, host: str) -> None:

@@ -19,11 +19,10 @@ from broker.errors import (
 from broker.policy.rules import add_domains_and_networks_to_policy
 from broker.wire.authority import CAInfoView, GetCAInfo
 from broker.wire.fact_levels import GUESTS_LEVEL
-from broker.wire.failover import StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from broker.wire.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
 from broker.wire.rollover import RolloverView, StartRollover
-from tests.authority.test_ca_certificate_renewal import run_full_rollover
+from tests.authority.rollover_steps import run_full_rollover, switch_over_to_borea
 from tests.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,
@@ -62,14 +61,6 @@ def get_policy(node: InProcessNode) -> PolicyView:
 
 def list_permitted(node: InProcessNode) -> tuple[str, ...]:
     return list_permitted_subtrees(x509.load_der_x509_certificate(get_stored_ca(node).issuing))
-
-
-def switch_over_to_borea(mesh: RolloverMesh) -> None:
-    mesh.run(5_000)
-    mesh["atlas"].ask(Service.CONSOLE, StepDown("ann"), StepDownAnswer)
-    mesh.run(30_000, until=lambda: mesh.is_active_primary(mesh["borea"]))
-    mesh.run(10_000, until=lambda: mesh["atlas"].role == "standby")
-    mesh.run(5_000)
 
 
 def test_reissue_reaches_every_node_and_survives_failover(

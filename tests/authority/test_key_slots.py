@@ -3,8 +3,6 @@
 import os
 import re
 import secrets
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -44,6 +42,7 @@ from tests.mesh.key_slot_helpers import (
     submit_admin_request,
     unwrap_single_reply,
 )
+from tests.mesh.storage_failure_helpers import simulate_full_disk
 
 INITIAL_SLOT_KINDS = ["passphrase", "credential", "recovery"]
 """The kinds of slot that `certmesh init` creates."""
@@ -59,19 +58,6 @@ def read_ca_event_names(broker: InProcessBroker) -> list[str]:
     """Return the events about the CA, oldest first."""
     rows = broker.ledger.list_audit_rows(0, 1000)
     return [row.event for row in rows if row.event.startswith("ca.")]
-
-
-@contextmanager
-def simulate_full_disk(broker: InProcessBroker, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Make every commit inside the block roll back and fail, as on a full disk."""
-
-    def fail_commit() -> None:
-        broker.ledger.rollback()
-        raise StorageError("the disk is full")
-
-    with monkeypatch.context() as patch:
-        patch.setattr(broker.ledger, "commit", fail_commit)
-        yield
 
 
 def get_ca_lock_state(broker: InProcessBroker) -> str:

@@ -1,7 +1,5 @@
 """Reading and changing the issuance policy, and its enforcement at enrollment and renewal."""
 
-import hashlib
-import secrets
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +20,6 @@ from broker.runtime.paths import resolve_node_paths
 from broker.subsystems import build_subsystems
 from broker.wire.approval import ApprovalView, DecideApproval
 from broker.wire.enrollment import (
-    CreateInvite,
-    InviteView,
     IssuedCertificateChain,
     JoinAnswer,
     PollPendingJoinRequest,
@@ -31,7 +27,13 @@ from broker.wire.enrollment import (
 from broker.wire.ids import Service
 from broker.wire.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
-from tests.enrollment.test_join import current_totp_code
+from tests.authority.policy_helpers import (
+    DAY_S,
+    count_journal_events,
+    create_invite,
+    enroll_host_by_invite,
+)
+from tests.enrollment.totp import current_totp_code
 from tests.mesh.failover_helpers import MakeMesh
 from tests.mesh.in_process_broker import (
     PASSPHRASE,
@@ -44,8 +46,6 @@ from tests.mesh.in_process_broker import (
 )
 from tests.mesh.in_process_mesh import InProcessMesh
 from tests.mesh_params import create_mesh_params
-
-DAY_S = 86_400
 
 
 @pytest.fixture
@@ -64,25 +64,6 @@ def get_policy(broker: InProcessBroker) -> PolicyView:
     return broker.ask(Service.CONSOLE, GetPolicy(), PolicyView)
 
 
-def create_invite(broker: InProcessBroker, host: str, *sans: str) -> str:
-    """Create an invite and return its secret."""
-    secret = secrets.token_urlsafe(16)
-    digest = hashlib.sha256(secret.encode()).hexdigest()
-    broker.ask(Service.CONSOLE, CreateInvite(digest, host, sans, 3600, "ann"), InviteView)
-    return secret
-
-
-def enroll_host_by_invite(
-    broker: InProcessBroker, host: str, *sans: str, source: str = "127.0.0.9"
-) -> IssuedCertificateChain:
-    """Enroll a host by invite with these additional SANs."""
-    secret = create_invite(broker, host, *sans)
-    request = make_join_request(
-        host, make_csr(host), invite_secret=secret, source=source, addresses=(source,)
-    )
-    return get_issued_certificate(broker.ask(Service.GATEWAY, request, JoinAnswer))
-
-
 def renew_member_certificate(
     broker: InProcessBroker, host: str, issued: IssuedCertificateChain
 ) -> IssuedCertificateChain:
@@ -95,11 +76,6 @@ def get_subject_alt_names(issued: IssuedCertificateChain) -> list[str]:
     leaf = x509.load_der_x509_certificate(issued.leaf)
     sans = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return [str(name.value) for name in sans]
-
-
-def count_journal_events(broker: InProcessBroker, event: str) -> int:
-    """Count the journal entries with this event name."""
-    return sum(1 for row in broker.ledger.list_audit_rows(0, 1000) if row.event == event)
 
 
 def test_policy_change_applies_to_next_certificate_and_survives_crash(

@@ -11,7 +11,7 @@ from broker.errors import ConflictError
 from broker.wire.base import ErrorReply, Request
 from broker.wire.ids import Service
 from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
-from tests.authority.test_policy import DAY_S, count_journal_events, enroll_host_by_invite
+from tests.authority.policy_helpers import DAY_S, count_journal_events, enroll_host_by_invite
 from tests.mesh.in_process_broker import InProcessBroker
 from tests.support import eventually
 

@@ -11,7 +11,6 @@ import pytest
 from cryptography import x509
 
 from broker.authority.inactive_ca_keys import (
-    list_inactive_ca_fingerprint_prefixes,
     load_inactive_ca,
 )
 from broker.authority.vault import load_ca_key_directory
@@ -22,7 +21,6 @@ from broker.errors import (
     NotPrimaryError,
 )
 from broker.ledger.ledger import Ledger
-from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.bundle import sign_bundle
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.enrollment import CreateInvite, InviteListView, InviteView, ListInvites
@@ -34,6 +32,14 @@ from broker.wire.roster import (
     SignedTrustBundle,
     TrustBundleContents,
     TrustBundleInstalled,
+)
+from tests.authority.rollover_steps import (
+    get_trusted_root_fingerprints,
+    read_active_ca_fingerprint,
+    read_inactive_ca_fingerprints,
+    start_rollover,
+    wait_until_old_ca_is_retired,
+    wait_until_rollover_can_finish,
 )
 from tests.mesh.in_process_broker import make_csr
 from tests.mesh.in_process_mesh import InProcessNode, install_fake_clock
@@ -51,54 +57,6 @@ def mesh(home: Path) -> Iterator[RolloverMesh]:
         mesh = RolloverMesh.begin(home, clock, "borea", "pi")
         mesh.nominate_standby("borea")
         yield mesh
-
-
-def start_rollover(mesh: RolloverMesh) -> tuple[str, str]:
-    """Start a rollover, wait until all nodes trust the new root, and return (old, new) pins."""
-    old, new = mesh.pin, mesh.start().next_pin
-    wait_until_rollover_can_finish(mesh)
-    return old, new
-
-
-def wait_until_rollover_can_finish(mesh: RolloverMesh) -> None:
-    """Wait until every member trusts the new root and every standby has the new key."""
-
-    def is_ready_to_finish() -> bool:
-        view = mesh.status()
-        return view.trusting == view.members and not view.standbys_lacking
-
-    mesh.run(120_000, until=is_ready_to_finish)
-
-
-def wait_until_old_ca_is_retired(mesh: RolloverMesh) -> None:
-    """Wait until the old CA is retired and all running nodes have dropped its root."""
-    mesh.run(120_000, until=lambda: mesh.status().phase == "none")
-    pin = mesh.pin
-    living = [node for node in mesh.nodes.values() if not node.down]
-    mesh.run(
-        90_000,
-        until=lambda: all(mesh.get_trusted_root_fingerprints(node) == (pin,) for node in living),
-    )
-    mesh.run(
-        90_000, until=lambda: all(get_trusted_root_fingerprints(node) == {pin} for node in living)
-    )
-
-
-def get_trusted_root_fingerprints(node: InProcessNode) -> set[str]:
-    """Return the fingerprints of the roots in the trust file that the node's services use."""
-    return set(node.broker.subsystems.node.own_certificate.roots)
-
-
-def read_active_ca_fingerprint(node: InProcessNode) -> str:
-    """Return the root fingerprint of the active CA key directory on a node's disk."""
-    vault = load_ca_key_directory(node.broker.paths.authority)
-    assert vault is not None
-    return compute_sha256_fingerprint(vault.root)
-
-
-def read_inactive_ca_fingerprints(node: InProcessNode) -> tuple[str, ...]:
-    """Return the fingerprint prefixes of the inactive CA key directories on a node."""
-    return list_inactive_ca_fingerprint_prefixes(node.broker.paths.authority)
 
 
 def test_rollover_distributes_trust_then_switches_then_retires_old_ca(

@@ -15,12 +15,15 @@ from broker.pki.issuer import Issuer
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,
     CRLInstalled,
-    GetCACertificatesAndCRLs,
     InstallCRL,
 )
 from broker.wire.ids import Service
-from tests.authority.test_intermediate_reissue import switch_over_to_borea
-from tests.authority.test_rollover import start_rollover, wait_until_old_ca_is_retired
+from tests.authority.rollover_steps import (
+    fetch_served_trust_material,
+    start_rollover,
+    switch_over_to_borea,
+    wait_until_old_ca_is_retired,
+)
 from tests.certfiles.openssl_helpers import run_command_in_directory
 from tests.mesh.ca_lifetime_helpers import (
     get_stored_ca,
@@ -123,11 +126,6 @@ def make_forged_crl_install_request(issuer: Issuer, number: int) -> InstallCRL:
     now = wall_clock_s()
     crl = sign_crl(issuer, [], number=number, now=now, next_update=now + 86_400)
     return InstallCRL(encode_crl_pem(crl).encode(), "thief")
-
-
-def fetch_served_trust_material(node: InProcessNode) -> CACertificatesAndCRLsReply:
-    """Return the certificates and CRLs that a node serves."""
-    return node.ask(Service.GATEWAY, GetCACertificatesAndCRLs(), CACertificatesAndCRLsReply)
 
 
 def get_crl_issuer_names(answer: CACertificatesAndCRLsReply) -> set[str]:

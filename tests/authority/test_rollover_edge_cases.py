@@ -39,7 +39,7 @@ from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView
 from broker.wire.ids import Service
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
 from broker.wire.rollover import AbortRollover, FinishRollover, RolloverView, StartRollover
-from tests.authority.test_rollover import (
+from tests.authority.rollover_steps import (
     read_active_ca_fingerprint,
     read_inactive_ca_fingerprints,
     start_rollover,

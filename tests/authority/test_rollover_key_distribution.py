@@ -10,17 +10,15 @@ import pytest
 from broker.authority.enrollment_secret import get_totp_enrollment_secret
 from broker.authority.inactive_ca_keys import load_inactive_ca
 from broker.authority.trust import unlock_inactive_ca_issuer
-from broker.authority.vault import StoredCA, load_ca_key_directory, read_key_slot_secret
+from broker.authority.vault import StoredCA, load_ca_key_directory
 from broker.errors import BadPassphraseError, ConflictError, KeyRejectedError
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.key_transfer import generate_ephemeral_transfer_key_pair
 from broker.pki.seal import (
-    DecryptedCAKeys,
     decrypt_root_key,
-    unlock_ca_keys_with_credential_file,
     unlock_ca_keys_with_passphrase,
 )
-from broker.pki.seal_format import EncryptedBlob, decrypt_blob
+from broker.pki.seal_format import decrypt_blob
 from broker.pki.totp import decrypt_totp_secret, encrypt_totp_secret
 from broker.wire.base import Ack
 from broker.wire.facts import TOTPRotated
@@ -34,14 +32,20 @@ from broker.wire.replication import (
     InstallCAKey,
     RosterSyncPlan,
 )
-from tests.authority.test_rollover import (
+from tests.authority.key_distribution import (
+    fail_over_to_standby,
+    find_decryptable_journal_secrets,
+    load_node_ca_keys,
+    unlock_with_credential,
+)
+from tests.authority.rollover_steps import (
     read_active_ca_fingerprint,
     read_inactive_ca_fingerprints,
     start_rollover,
     wait_until_old_ca_is_retired,
     wait_until_rollover_can_finish,
 )
-from tests.enrollment.test_totp_secret_rotation import rotate_totp_secret
+from tests.enrollment.totp import rotate_totp_secret
 from tests.mesh.backup_helpers import (
     RestoreTarget,
     restore_node_from_backup,
@@ -59,8 +63,6 @@ from tests.mesh.rollover_mesh import RolloverMesh, get_issuing_root_fingerprint
 
 pytestmark = pytest.mark.long
 
-PURPOSES = ("issuing-key", "totp", "totp rotated", "wrapping-key")
-
 
 @pytest.fixture
 def mesh(home: Path) -> Iterator[RolloverMesh]:
@@ -71,49 +73,11 @@ def mesh(home: Path) -> Iterator[RolloverMesh]:
         yield mesh
 
 
-def load_node_ca_keys(node: InProcessNode) -> StoredCA:
-    """Load the CA key directory from a node's disk."""
-    vault = load_ca_key_directory(node.broker.paths.authority)
-    assert vault is not None
-    return vault
-
-
-def unlock_with_credential(node: InProcessNode) -> DecryptedCAKeys:
-    """Return the keys that the node's credential file unlocks, with no passphrase."""
-    credential = read_key_slot_secret(node.broker.paths.ca_unlock_secret_file)
-    assert credential is not None
-    return unlock_ca_keys_with_credential_file(load_node_ca_keys(node).sealed, credential)
-
-
-def find_decryptable_journal_secrets(key: bytes, node: InProcessNode) -> list[bytes]:
-    """Return every secret in the node's journal that this wrapping key can decrypt."""
-    mesh_id = load_node_ca_keys(node).sealed.mesh_id
-    facts = [
-        msgspec.msgpack.decode(r.payload) for r in node.broker.ledger.list_audit_rows(0, 10_000)
-    ]
-    boxes = [
-        EncryptedBlob(fact["nonce"], fact["ciphertext"]) for fact in facts if fact.get("ciphertext")
-    ]
-    found = (decrypt_blob(key, mesh_id, purpose, box) for box in boxes for purpose in PURPOSES)
-    return [secret for secret in found if secret is not None]
-
-
 def load_all_ca_key_directories(node: InProcessNode) -> list[StoredCA]:
     """Return the node's active and inactive CA key directories."""
     ca_dir = node.broker.paths.authority
     found = map(load_ca_key_directory, (ca_dir, *ca_dir.parent.glob(f"{ca_dir.name}.*")))
     return [vault for vault in found if vault is not None]
-
-
-def fail_over_to_standby(mesh: RolloverMesh) -> None:
-    """Wait for replication, then stop atlas and wait until borea is the primary."""
-    mesh.run(3_000)
-    mesh["atlas"].down = True
-    mesh.run(60_000, until=lambda: mesh.is_active_primary(mesh["borea"]))
-    mesh.run(
-        20_000,
-        until=lambda: mesh["borea"].broker.subsystems.node.get_remote_primary_endpoint() is None,
-    )
 
 
 @pytest.mark.smoke

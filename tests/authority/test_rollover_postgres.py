@@ -5,17 +5,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.authority.test_rollover import (
+from tests.authority.key_distribution import (
+    find_decryptable_journal_secrets,
+    unlock_with_credential,
+)
+from tests.authority.rollover_steps import (
     read_active_ca_fingerprint,
     read_inactive_ca_fingerprints,
     start_rollover,
     wait_until_old_ca_is_retired,
 )
-from tests.authority.test_rollover_key_distribution import (
-    find_decryptable_journal_secrets,
-    unlock_with_credential,
-)
-from tests.failover.test_shared_postgres_ledger import expire_leader_lease
+from tests.failover.postgres_lease import expire_leader_lease
 from tests.mesh.in_process_mesh import install_fake_clock
 from tests.mesh.rollover_mesh import RolloverMesh, get_issuing_root_fingerprint
 from tests.postgres_cluster import PostgresCluster

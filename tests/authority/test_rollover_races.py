@@ -37,7 +37,7 @@ from broker.wire.roster import (
     TrustBundleInstalled,
     TrustBundleReply,
 )
-from tests.authority.test_rollover import (
+from tests.authority.rollover_steps import (
     read_active_ca_fingerprint,
     start_rollover,
     wait_until_old_ca_is_retired,

@@ -50,14 +50,14 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
-from tests.authority.test_rollover import (
+from tests.authority.key_distribution import load_node_ca_keys, unlock_with_credential
+from tests.authority.rollover_steps import (
     read_active_ca_fingerprint,
     read_inactive_ca_fingerprints,
     start_rollover,
     wait_until_old_ca_is_retired,
     wait_until_rollover_can_finish,
 )
-from tests.authority.test_rollover_key_distribution import load_node_ca_keys, unlock_with_credential
 from tests.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,

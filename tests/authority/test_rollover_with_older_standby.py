@@ -18,19 +18,19 @@ from broker.pki.seal import (
 )
 from broker.pki.seal_format import CASecretEncryptor
 from broker.wire.facts import RolloverStarted
-from tests.authority.test_rollover import (
+from tests.authority.key_distribution import (
+    fail_over_to_standby,
+    load_node_ca_keys,
+    unlock_with_credential,
+)
+from tests.authority.rollover_steps import (
     read_active_ca_fingerprint,
     read_inactive_ca_fingerprints,
     start_rollover,
     wait_until_old_ca_is_retired,
     wait_until_rollover_can_finish,
 )
-from tests.authority.test_rollover_key_distribution import (
-    fail_over_to_standby,
-    load_node_ca_keys,
-    unlock_with_credential,
-)
-from tests.enrollment.test_totp_secret_rotation import rotate_totp_secret
+from tests.enrollment.totp import rotate_totp_secret
 from tests.mesh.backup_helpers import RestoreTarget, take_backup
 from tests.mesh.in_process_broker import PASSPHRASE
 from tests.mesh.in_process_mesh import install_fake_clock

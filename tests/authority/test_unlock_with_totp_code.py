@@ -12,6 +12,7 @@ from broker.pki.totp import STEP_S
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.ids import Service
 from broker.wire.key_slots import KeySlotChangeReply, UnlockWithTOTP
+from tests.enrollment.totp import totp_code_for_step
 from tests.mesh.in_process_broker import InProcessBroker
 from tests.mesh.in_process_mesh import FakeClock, install_fake_clock
 from tests.mesh.key_slot_helpers import (
@@ -21,7 +22,6 @@ from tests.mesh.key_slot_helpers import (
     make_remove_key_slot_request,
     send_key_slot_request,
 )
-from tests.pki.test_key_slots import generate_totp_code
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ def unlock_with_totp_code(broker: InProcessBroker, code: str) -> str:
 
 def current_totp_code(secret: bytes, clock: FakeClock, off: int = 0) -> str:
     """Return the current TOTP code, shifted by `off` time steps."""
-    return generate_totp_code(secret, int(clock.wall()) // STEP_S + off)
+    return totp_code_for_step(secret, int(clock.wall()) // STEP_S + off)
 
 
 def make_wrong_totp_code(secret: bytes, clock: FakeClock) -> str:

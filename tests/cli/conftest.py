@@ -1,5 +1,6 @@
 """CLI fixtures: an enrolled node's home directory, a fake console, and the command runner."""
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -8,9 +9,11 @@ import pytest
 from click.testing import CliRunner
 
 from broker.cli.root_command import root
+from broker.cli.service.unit import ROOT_VARIABLE
 from broker.runtime.paths import Paths
 from tests.cli.cli_runner import Certmesh, CommandResult
 from tests.cli.fake_console import FakeConsole, running_fake_console
+from tests.cli.fake_systemd import FakeSystemdMachine
 from tests.cli.output_schema import validate_json_output
 from tests.cli.sample_views import membership
 
@@ -59,3 +62,14 @@ def console(member_home: Paths) -> Iterator[FakeConsole]:
     """A fake console listening on the node's API socket."""
     with running_fake_console(member_home.api_socket) as fake:
         yield fake
+
+
+@pytest.fixture
+def fake_systemd_machine(home: Path, monkeypatch: pytest.MonkeyPatch) -> FakeSystemdMachine:
+    """A fake machine that has the certmesh executable but no node or service."""
+    fake_machine = FakeSystemdMachine(home / "machine")
+    home.chmod(0o755)
+    monkeypatch.setenv(ROOT_VARIABLE, str(fake_machine.root))
+    monkeypatch.setenv("PATH", f"{fake_machine.tools}:/usr/bin:/bin")
+    monkeypatch.setattr(sys, "executable", str(fake_machine.tools / "python3"))
+    return fake_machine

@@ -2,6 +2,7 @@
 
 from broker.replication.logic.conflict_messages import describe_conflict
 from broker.units import UnixSeconds
+from broker.wire.approval import JoinApprovalRequest
 from broker.wire.authority import CAInfoView, KeySlotView
 from broker.wire.failover import (
     MergeConflictListEntry,
@@ -205,4 +206,23 @@ def sample_conflict_review(
         todo=todo,
         kept_side=kept,
         lost_side=lost,
+    )
+
+
+WORDS = ("copper", "lantern", "orbit", "seven")
+
+
+def approval(identity: str = "a1b2c3d4e5f6a7b8", host: str = "pi") -> JoinApprovalRequest:
+    """Return a pending enrollment approval."""
+    return JoinApprovalRequest(
+        approval_id=identity,
+        host=host,
+        sans=(f"{host}.home.internal",),
+        source="192.0.2.9",
+        method="totp",
+        key_fingerprint="ab" * 32,
+        words=WORDS,
+        requested_at=NOW,
+        expires_at=UnixSeconds(NOW + 60),
+        state="pending",
     )

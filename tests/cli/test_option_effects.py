@@ -42,12 +42,12 @@ from broker.wire.ids import Service
 from broker.wire.roster import RevocationAnswer
 from broker.wire.ssh import SSHCARevocationAnswer, SSHRevocationAnswer
 from tests.cli import sample_views
-from tests.cli.certificates.test_cert_commands import write_key_and_certificate
+from tests.cli.certificates.mutual_tls import write_key_and_certificate
 from tests.cli.cli_runner import COMMAND, Certmesh
 from tests.cli.fake_console import FakeConsole, running_fake_console
+from tests.cli.fake_systemd import FakeSystemdMachine
 from tests.cli.guests import BEGAN, ENDS, PRINTER, PRINTER_VIEW
-from tests.cli.node.test_init_join import LOCAL
-from tests.cli.node.test_systemd_service import FakeSystemdMachine, fake_systemd_machine  # noqa: F401 (a fixture)
+from tests.cli.node.init_options import LOCAL
 from tests.mesh.backup_helpers import take_backup
 from tests.mesh.in_process_broker import InProcessBroker
 from tests.pki.external_roots import make_external_root
@@ -394,7 +394,7 @@ def test_unsigned_backup_is_restored_only_on_request_and_with_new_ports(
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change the owner of files")
 def test_service_uninstall_dry_run_removes_nothing(
-    fake_systemd_machine: FakeSystemdMachine,  # noqa: F811 (the imported fixture)
+    fake_systemd_machine: FakeSystemdMachine,
     certmesh: Certmesh,
 ) -> None:
     machine = fake_systemd_machine

@@ -7,8 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -21,41 +20,13 @@ from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
 from broker.wire.enrollment import CreateInvite, EnrollmentView, InviteView, SetTOTPEnrollmentOpen
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, NodeView
+from tests.core.broker_process import create_stopped_mesh, run_broker_process, spawn_broker
 from tests.mesh.in_process_broker import PASSPHRASE, InProcessBroker
 from tests.support import eventually
 
 pytestmark = pytest.mark.long
 
 SLOW_KDF = {"kdf_memory": 67_108_864, "kdf_passes": 6}
-
-
-def spawn_broker(broker: InProcessBroker) -> subprocess.Popen[bytes]:
-    """Start `python -m broker` with this node's settings file."""
-    command = [sys.executable, "-m", "broker", str(broker.paths.settings), "--foreground"]
-    return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
-
-
-@contextmanager
-def run_broker_process(broker: InProcessBroker) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a broker process for the duration of the `with` block."""
-    process = spawn_broker(broker)
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.communicate()
-
-
-def create_stopped_mesh(home: Path, **ca: int) -> InProcessBroker:
-    """Create a mesh whose broker is not running."""
-    broker = InProcessBroker.create_with_new_mesh(home, ca=ca)
-    broker.ledger.close()
-    lines = "".join(f"{key} = {value}\n" for key, value in ca.items())
-    broker.paths.settings.write_text(
-        '[node]\nname = "atlas"\n[listen]\nenroll = "127.0.0.1:7642"\nmesh = "127.0.0.1:7643"\n'
-        f"[ca]\n{lines}"
-    )
-    return broker
 
 
 def make_console_broker_client(broker: InProcessBroker, instance: str = "console") -> BrokerClient:

@@ -16,7 +16,7 @@ from broker.wire.enrollment import CreateInvite
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.node import GetNode
-from tests.core.test_broker_loop import make_broker_loop_with_fake_sockets
+from tests.core.fake_sockets import make_broker_loop_with_fake_sockets
 from tests.mesh.failover_helpers import MakeMesh
 from tests.mesh.in_process_broker import InProcessBroker
 from tests.mesh.in_process_mesh import FakeClock, InProcessMesh, InProcessNode, install_fake_clock

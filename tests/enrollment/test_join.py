@@ -7,11 +7,8 @@ from typing import Any
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
-from broker.clock import wall_clock_s
 from broker.errors import (
     ApprovalDeniedError,
     BadCredentialError,
@@ -40,6 +37,7 @@ from broker.wire.enrollment import (
 from broker.wire.ids import Service
 from broker.wire.roster import ReinstateMember, RevocationAnswer, RevokeMember
 from broker.wire.work import ApprovalResult, CompleteWork, LeaseWork, LeaseWorkReply
+from tests.enrollment.totp import current_totp_code
 from tests.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,
@@ -56,12 +54,6 @@ def create_invite(broker: InProcessBroker, host: str, **fields: Any) -> str:
     request = CreateInvite(hashlib.sha256(secret.encode()).hexdigest(), host, **wanted)
     broker.ask(Service.CONSOLE, request, InviteView)
     return secret
-
-
-def current_totp_code(broker: InProcessBroker, offset_s: int = 0) -> str:
-    """Return the TOTP code for the current time plus `offset_s`."""
-    totp = TOTP(broker.subsystems.authority.keys.totp_secret, 6, hashes.SHA1(), 30)
-    return totp.generate(wall_clock_s() + offset_s).decode()
 
 
 def send_join_request(

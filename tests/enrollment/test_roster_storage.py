@@ -14,7 +14,7 @@ from tests.ledger.ledger_helpers import sqlite_connection
 from tests.mesh.failover_helpers import MakeMesh
 from tests.mesh.in_process_broker import PASSPHRASE, InProcessBroker
 from tests.mesh_params import create_mesh_params
-from tests.roster.test_revocation import make_heartbeat_request
+from tests.roster.heartbeats import make_heartbeat_request
 
 
 @pytest.mark.parametrize(

@@ -1,17 +1,14 @@
 """Rotating the TOTP secret: confirmation by code, replication, and encrypted storage."""
 
 import base64
-import re
 import secrets
 from pathlib import Path
 
 import pytest
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
 from broker.authority.enrollment_secret import get_totp_enrollment_secret
-from broker.authority.state import TOTP_ROTATION_TTL_MS, PendingTOTPRotation
-from broker.clock import boottime_ms, wall_clock_s
+from broker.authority.state import PendingTOTPRotation
+from broker.clock import boottime_ms
 from broker.errors import (
     BadCredentialError,
     CALockedError,
@@ -35,6 +32,12 @@ from broker.wire.enrollment import (
 )
 from broker.wire.facts import TOTPRotated
 from broker.wire.ids import Service
+from tests.enrollment.totp import (
+    confirm_totp_rotation,
+    generate_totp_code,
+    rotate_totp_secret,
+    start_totp_rotation,
+)
 from tests.mesh.in_process_broker import (
     PASSPHRASE,
     InProcessBroker,
@@ -50,33 +53,6 @@ from tests.support import eventually
 def broker(home: Path) -> InProcessBroker:
     """An in-process broker that does not require approval."""
     return InProcessBroker.create_with_new_mesh(home)
-
-
-def start_totp_rotation(broker: InProcessBroker | InProcessNode) -> bytes:
-    """Start a TOTP rotation and return the new secret."""
-    view = broker.ask(Service.CONSOLE, StartTOTPRotation("ann"), TOTPRotationView)
-    assert view.totp_uri.startswith("otpauth://totp/")
-    # The label has a timestamp: authenticator apps overwrite entries with the same name.
-    assert re.search(r"home%20\d{4}-\d\d-\d\d%20\d\d%3A\d\d\?", view.totp_uri)
-    assert view.ttl_s == TOTP_ROTATION_TTL_MS // 1000
-    return base64.b32decode(view.totp_key.replace(" ", ""))
-
-
-def confirm_totp_rotation(broker: InProcessBroker | InProcessNode, code: str) -> EnrollmentView:
-    """Confirm the pending rotation with a code."""
-    return broker.ask(Service.CONSOLE, FinishTOTPRotation(code, "ann"), EnrollmentView)
-
-
-def generate_totp_code(secret: bytes, offset_s: int = 0) -> str:
-    """Return the TOTP code for this secret at the current time plus `offset_s`."""
-    return TOTP(secret, 6, hashes.SHA1(), 30).generate(wall_clock_s() + offset_s).decode()
-
-
-def rotate_totp_secret(broker: InProcessBroker | InProcessNode) -> bytes:
-    """Start and confirm a rotation, and return the new secret."""
-    secret = start_totp_rotation(broker)
-    confirm_totp_rotation(broker, generate_totp_code(secret))
-    return secret
 
 
 def join_with_totp_code(

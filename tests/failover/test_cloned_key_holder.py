@@ -1,18 +1,13 @@
 """A disk clone of a primary or standby that runs beside the original is detected and reported."""
 
-import shutil
 from pathlib import Path
 
 import pytest
 
 from broker.election.clone_detection import ALTERNATION_WINDOW_MS, RESTART_GRACE_MS
-from broker.node.ledger_factory import open_local_ledger
-from broker.periodic import PeriodicTasks
-from broker.runtime.paths import resolve_node_paths
-from broker.subsystems import build_subsystems
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
-from tests.mesh.in_process_broker import InProcessBroker
+from tests.failover.clones import start_cloned_node
 from tests.mesh.in_process_mesh import InProcessMesh, InProcessNode
 from tests.mesh.notification_helpers import list_notified_events, mesh_with_notifications
 
@@ -26,21 +21,6 @@ def run_in_coarse_steps(mesh: InProcessMesh, ms: int) -> None:
     for _ in range(ms // STRIDE_MS):
         mesh.clock.advance(STRIDE_MS)
         mesh.step_all_nodes()
-
-
-def start_cloned_node(mesh: InProcessMesh, host: str) -> InProcessNode:
-    """Copy a node's home and start it as a second machine with the same identity."""
-    original = mesh[host]
-    home = mesh.home / f"copy of {host}"
-    original.restart(lambda: shutil.copytree(original.broker.paths.home, home))
-    settings = original.broker.settings
-    paths = resolve_node_paths(home / "certmesh.toml", settings)
-    subsystems = build_subsystems(settings, paths, open_local_ledger(settings, paths, node=host))
-    broker = InProcessBroker(paths, settings, original.broker.creation, subsystems)
-    copy = InProcessNode(host, broker, original.peer, PeriodicTasks(subsystems))
-    copy.report_own_certificate()
-    mesh.nodes[home.name] = copy
-    return copy
 
 
 def get_cloned_node_warnings(node: InProcessNode) -> list[str]:

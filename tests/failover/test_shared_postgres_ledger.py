@@ -14,6 +14,7 @@ from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
 from broker.wire.failover import ListStandbys, PromoteNode, PromotionAnswer, StandbyListView
 from broker.wire.ids import Service
 from broker.wire.metrics import Metric
+from tests.failover.postgres_lease import expire_leader_lease
 from tests.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock
 from tests.mesh.notification_helpers import (
     WEBHOOK,
@@ -46,12 +47,6 @@ def mesh(home: Path, cluster: PostgresCluster) -> Iterator[InProcessMesh]:
         yield mesh
         for node in mesh.nodes.values():
             node.broker.ledger.close()
-
-
-def expire_leader_lease(cluster: PostgresCluster) -> None:
-    """Expire the leader lease in the database."""
-    past = "clock_timestamp() - interval '1 minute'"
-    cluster.run_sql(f"UPDATE certmesh.lease SET ends_at = {past}", "mesh")  # noqa: S608 (constant SQL)
 
 
 def run_nodes_ignoring_storage_errors(mesh: InProcessMesh, ms: int, *nodes: InProcessNode) -> None:

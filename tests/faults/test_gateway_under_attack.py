@@ -24,6 +24,7 @@ from tests.faults.injectors.siege import (
     AttackRunner,
     AttackSpec,
 )
+from tests.faults.open_files import count_open_fds
 from tests.faults.real_node import RealNode
 from tests.support import eventually
 from tests.workers.server_harness import HTTPTestClient
@@ -108,11 +109,6 @@ def two_node_mesh() -> Iterator[TwoNodeMesh]:
     finally:
         for node in nodes:
             node.stop_and_delete()
-
-
-def count_open_fds(pid: int) -> int:
-    """Return the number of file descriptors that a process has open."""
-    return len(os.listdir(f"/proc/{pid}/fd"))  # noqa: PTH208 (only the count is needed)
 
 
 def read_process_rss_bytes(pid: int) -> int:

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.faults.harness.mesh import SETTINGS
+from tests.faults.node_control import get_node_role, kill_node
 from tests.faults.real_node import RealNode
-from tests.faults.test_postgres_failover import get_node_role, kill_node
 from tests.support import eventually
 
 PORT = 20842

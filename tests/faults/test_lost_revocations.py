@@ -17,8 +17,8 @@ from cryptography import x509
 
 from broker.pki.crl import list_crl_serials, parse_pem_crls
 from tests.documented_commands import DocumentedCommand
+from tests.faults.runbook import RunbookRunner
 from tests.faults.skew.patched_releases import ROOT
-from tests.faults.test_recovery_runbook import RunbookRunner
 from tests.support import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(600)]

@@ -1,13 +1,12 @@
 """Failover between two real nodes that share a ledger on a PostgreSQL server."""
 
 import json
-import os
 import signal
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
+from tests.faults.node_control import get_node_role, kill_node
 from tests.faults.real_node import RealNode
 from tests.postgres_cluster import PostgresCluster, running_postgres_cluster
 from tests.support import eventually
@@ -40,20 +39,6 @@ def primary_and_standby(postgres_cluster: PostgresCluster) -> Iterator[tuple[Rea
             birch.stop_and_delete()
     finally:
         atlas.stop_and_delete()
-
-
-def get_node_role(node: RealNode) -> str:
-    """Return the node's role, or "" if it does not report one."""
-    output = node.run("status").stdout
-    return str(json.loads(output).get("node", {}).get("role", "")) if output else ""
-
-
-def kill_node(node: RealNode) -> None:
-    """Send SIGKILL to supervisord and all its children, as in a power cut."""
-    supervisord = node.read_supervisord_pid()
-    children = Path(f"/proc/{supervisord}/task/{supervisord}/children").read_text().split()
-    for pid in (supervisord, *map(int, children)):
-        os.kill(pid, signal.SIGKILL)
 
 
 def list_member_hosts(node: RealNode) -> set[str]:

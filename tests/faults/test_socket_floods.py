@@ -12,8 +12,8 @@ import pytest
 import zmq
 
 from broker.clock import boottime_ms
+from tests.faults.open_files import count_open_fds
 from tests.faults.real_node import RealNode
-from tests.faults.test_gateway_under_attack import count_open_fds
 from tests.support import assert_stays_true, eventually
 
 PORT = 28_060

@@ -77,7 +77,7 @@ from tests.fuzz.scratch import get_scratch_dir, write_scratch_file
 from tests.fuzz.target import FuzzTarget
 from tests.pki import factories
 from tests.pki.factories import MESH_ID, NOW, authority, get_shared_ca_issuer, make_csr_der
-from tests.pki.test_backup_format import KEY, SECRET, make_backup_header
+from tests.pki.sample_backup import KEY, SECRET, make_backup_header
 from workers.enroll.key_holders import verify_trust_bundle as read_bundle
 from workers.gateway.peer_identity import (
     build_peer_identity_from_certificate,

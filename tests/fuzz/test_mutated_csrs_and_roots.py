@@ -26,7 +26,7 @@ from broker.wire.ids import Service
 from tests.certfiles.firmware_csrs import NAME, build_firmware_infos, sequence, sign_info, tlv
 from tests.mesh.ca_lifetime_helpers import issue_server_certificate
 from tests.mesh.failover_helpers import MakeMesh
-from tests.oneshot import test_external_root_validation as roots
+from tests.oneshot import external_root_helpers as roots
 from tests.pki.factories import make_csr_der
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error")]

@@ -38,11 +38,7 @@ from tests.cli.cli_runner import CommandResult
 from tests.cli.fake_console import FakeConsole, running_fake_console
 from tests.support import eventually
 from tests.wire.sample_messages import _make_sample_value, make_sample_message
-from tests.workers.test_failover_mdns_thread import (
-    ANNOUNCEMENT,
-    FakeMDNSBackend,
-    FakeMDNSBackendFactory,
-)
+from tests.workers.fake_mdns import ANNOUNCEMENT, FakeMDNSBackend, FakeMDNSBackendFactory
 from workers.approval.logic import describe_join_request, format_approval_prompt
 from workers.console.service import build_admin_api_routes
 from workers.failover.mdns_thread import MDNSThread

@@ -1,8 +1,17 @@
 """Helpers for observing a node whose ledger has storage errors."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
 from broker.clock import wall_clock_s
+from broker.errors import (
+    StorageError,
+)
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
+from tests.mesh.in_process_broker import InProcessBroker
 from tests.mesh.in_process_mesh import InProcessMesh, InProcessNode
 from workers.shared.httpserver.health import (
     HealthStatus,
@@ -27,3 +36,16 @@ def get_node_and_primary_readiness(node: InProcessNode) -> tuple[HealthStatus, H
 def status(node: InProcessNode) -> StatusView:
     """Return the data behind `certmesh status`."""
     return node.ask(Service.CONSOLE, GetStatus(), StatusView)
+
+
+@contextmanager
+def simulate_full_disk(broker: InProcessBroker, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Make every commit inside the block roll back and fail, as on a full disk."""
+
+    def fail_commit() -> None:
+        broker.ledger.rollback()
+        raise StorageError("the disk is full")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(broker.ledger, "commit", fail_commit)
+        yield

@@ -1,8 +1,5 @@
 """An imported external root CA either works for a real TLS client or is rejected with a reason."""
 
-import ipaddress
-from collections.abc import Iterable
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -17,80 +14,38 @@ from broker.certfiles.pem import split_concatenated_der
 from broker.certfiles.x509_fields import load_third_party_certificate
 from broker.clock import wall_clock_s
 from broker.errors import FileRejectedError
-from broker.oneshot.create import create_mesh
 from broker.pki.external_constraints import ExternalChain
 from broker.pki.external_root import (
-    build_chain_to_external_root,
     cross_sign_mesh_root,
-    require_chain_valid_at,
 )
 from broker.pki.renew_issuer import IntermediateProfile, reissue_issuing_certificate
-from broker.runtime.paths import resolve_node_paths
-from broker.wire.authority import CAInfoView, CreateMeshResult, InstallCrossCertificate
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from tests.certfiles.openssl_helpers import run_command_in_directory
-from tests.mesh.ca_lifetime_helpers import get_stored_ca, reissue_intermediate
+from tests.mesh.ca_lifetime_helpers import reissue_intermediate
 from tests.mesh.failover_helpers import MakeMesh
-from tests.mesh.in_process_broker import PASSPHRASE, make_broker_settings, make_csr
 from tests.mesh.in_process_mesh import InProcessNode
-from tests.mesh_params import create_mesh_params
+from tests.oneshot.external_root_helpers import (
+    CA,
+    NO_IPV4,
+    ROOT_KEY,
+    ROOT_KEY_DER,
+    init_under_root,
+    install_root,
+    issue,
+    make_root,
+)
+from tests.pki.external_roots import create_ca_for_chain
 from tests.pki.factories import make_csr_der
-from tests.pki.test_external_root import create_ca_for_chain
 from tests.services.chain_verifiers import ChainVerifier
 
 pytestmark = pytest.mark.long
 
-ROOT_KEY = ec.generate_private_key(ec.SECP256R1())
-ROOT_KEY_DER = ROOT_KEY.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
-CA = x509.BasicConstraints(ca=True, path_length=None)
 ONLY_LAN = x509.NameConstraints([x509.DNSName(".lan")], None)
-NO_IPV4 = x509.NameConstraints(None, [x509.IPAddress(ipaddress.ip_network("0.0.0.0/0"))])
 ONLY_ACME_CORP = x509.NameConstraints(
     [x509.DirectoryName(x509.Name.from_rfc4514_string("O=Acme"))], None
 )
 UNKNOWN = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"\5\0")
-
-
-def make_root(
-    extensions: Iterable[x509.ExtensionType] = (CA,), days: tuple[int, int] = (-400, 900)
-) -> bytes:
-    name = x509.Name.from_rfc4514_string("CN=Old-Root,O=Home")
-    begin, end = (
-        datetime.fromtimestamp(wall_clock_s(), UTC) + timedelta(days=offset) for offset in days
-    )
-    builder = x509.CertificateBuilder(name, name, ROOT_KEY.public_key(), 1, begin, end)
-    for extension in extensions:
-        builder = builder.add_extension(extension, critical=True)
-    return builder.sign(ROOT_KEY, hashes.SHA256()).public_bytes(Encoding.DER)
-
-
-def init_under_root(
-    home: Path, root: bytes, key: bytes = ROOT_KEY_DER, domains: tuple[str, ...] = ()
-) -> CreateMeshResult:
-    """Do what `certmesh init --root` does with the contents of a root file."""
-    settings = make_broker_settings()
-    params = replace(
-        create_mesh_params("home", PASSPHRASE, settings=settings),
-        outside=load_pki_file(root, "old.crt").chain(),
-        outside_key=key,
-        domains=domains,
-    )
-    return create_mesh(settings, resolve_node_paths(home / "certmesh.toml", settings), params)
-
-
-def install_root(node: InProcessNode, *chain: bytes, key: bytes = ROOT_KEY_DER) -> CAInfoView:
-    """Do what `certmesh ca install --root --root-key` does."""
-    vault, known = get_stored_ca(node), build_chain_to_external_root(chain, key)
-    require_chain_valid_at(known, wall_clock_s())
-    cross = cross_sign_mesh_root(known, key, (vault.root, vault.issuing), (5, 6))
-    request = InstallCrossCertificate(split_concatenated_der(cross), known, "ann")
-    return node.ask(Service.CONSOLE, request, CAInfoView)
-
-
-def issue(node: InProcessNode, label: str, *names: str) -> GuestCertificateIssued:
-    request = IssueGuestCertificate(label, make_csr(label), names, None, 0, "csr", "ann")
-    return node.ask(Service.CONSOLE, request, GuestCertificateIssued)
 
 
 def find_client_error(

@@ -1,34 +1,20 @@
 """The Debian package's lifecycle, tested in a container with a real systemd."""
 
 import json
-import os
 import re
-import shutil
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from contrib.debian.build import SYSTEM_PYTHON, lay_out, pack
-from tests.packaging.systemd_container import SystemdContainer, boot_container, first_missing_tool
+from contrib.debian.build import lay_out, pack
+from tests.packaging.debian_package import MARKS, POLKIT, install_package
+from tests.packaging.systemd_container import SystemdContainer, boot_container
 from tests.postgres_cluster import BINARIES
 from tests.services.doc_examples import read_doc_code_blocks
 from tests.support import eventually
 
-pytestmark = [
-    pytest.mark.mesh,
-    pytest.mark.timeout(600),
-    pytest.mark.skipif(os.geteuid() != 0, reason="namespaces and mounts require root"),
-    pytest.mark.skipif(shutil.which("dpkg-deb") is None, reason="dpkg-deb is not installed"),
-    pytest.mark.skipif(
-        bool(first_missing_tool()), reason=f"{first_missing_tool()} is not installed"
-    ),
-    pytest.mark.skipif(
-        Path(SYSTEM_PYTHON).resolve().name != f"python3.{sys.version_info.minor}",
-        reason=f"{SYSTEM_PYTHON} is a different Python version",
-    ),
-]
+pytestmark = MARKS
 USERS_UNIT = Path(__file__).parents[2] / "contrib/systemd/certmesh-users.service"
 USERS = {
     "broker": "certmesh-ca",
@@ -44,7 +30,6 @@ DynamicUser=yes
 ExecStart=/bin/sh -c 'grep "PRIVATE KEY" "$CREDENTIALS_DIRECTORY/pair.pem"'
 ExecReload=/bin/true
 """
-POLKIT = Path("/usr/lib/polkit-1/polkitd")
 LEDGER = "/var/lib/certmesh/ledger.db"
 DATABASE = """
 set -e
@@ -74,12 +59,6 @@ def systemd_container(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Syst
         if container is None:
             pytest.skip("cannot start systemd in a namespace")
         yield container
-
-
-def install_package(machine: SystemdContainer, package: bytes) -> None:
-    """Install a package as `apt install ./FILE` does."""
-    machine.check_output("sh", "-c", "cat > /srv/certmesh.deb", given=package)
-    machine.check_output("dpkg", "--install", "/srv/certmesh.deb")
 
 
 def test_ca_survives_package_upgrade_and_removal_and_is_deleted_by_purge(

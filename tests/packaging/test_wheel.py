@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from broker.runtime.exit_codes import Exit
-from tests.test_packaging import ROOT, build_wheel_offline
+from tests.packaging.wheel import ROOT, build_wheel_offline
 
 pytestmark = [pytest.mark.mesh, pytest.mark.timeout(300)]
 PORT = 28640

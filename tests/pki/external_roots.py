@@ -5,7 +5,13 @@ from pathlib import Path
 import msgspec
 
 from broker.certfiles.loader import load_pki_file
+from broker.clock import wall_clock_s
+from broker.pki.authority import CreatedAuthority, create_authority
+from broker.pki.external_root import (
+    get_ca_subjects_for_path_length,
+)
 from tests.certfiles.openssl_helpers import run_command_in_directory
+from tests.pki.factories import make_ca_profile
 
 ROOT_KINDS = {
     "RSA, any length": ("rsa:2048", "CA:TRUE"),
@@ -38,4 +44,19 @@ def make_external_root(directory: Path, kind: str, days: int = 900) -> ExternalR
     certificate = load_pki_file((directory / "root.pem").read_bytes(), "root.pem").certificates[0]
     return ExternalRootFiles(
         directory, certificate, load_pki_file((directory / "root.key").read_bytes(), "it").key()
+    )
+
+
+SERIALS = (1 << 126, 1 << 125)
+
+
+def create_ca_for_chain(chain: tuple[bytes, ...]) -> CreatedAuthority:
+    """Create a mesh CA with the subject names that this external chain requires."""
+    names = get_ca_subjects_for_path_length(chain)
+    return create_authority(
+        make_ca_profile(),
+        now=wall_clock_s(),
+        serials=SERIALS,
+        root_subject=names.root,
+        issuing_subject=names.issuing,
     )

@@ -1,54 +1,18 @@
 """The encrypted backup format: chunk order, truncation, the content key and the trailer."""
 
-import hashlib
-
 import pytest
 from msgspec.structs import replace
 
 from broker.errors import BackupRejectedError, BadPassphraseError
 from broker.pki.backup_format import (
-    VERSION,
-    BackupHeader,
     ChunkCipher,
     SignedHeader,
     decrypt_backup_content_key,
     encode_trailer,
-    encrypt_backup_content_key,
-    make_backup_key_hpke_context,
     parse_trailer,
 )
-from broker.pki.recovery_kit import derive_recovery_public_key
-from broker.units import UnixSeconds
 from broker.wire.codec import encode_untagged_struct
-
-SECRET, KEY = bytes(range(32)), bytes(32)
-
-
-def make_backup_header() -> BackupHeader:
-    """Return a backup header whose content key is encrypted to the recovery secret `SECRET`."""
-    blank = BackupHeader(
-        version=VERSION,
-        mesh_id="aa",
-        mesh_name="home",
-        pin="bb",
-        host="atlas",
-        created_at=UnixSeconds(1),
-        term=1,
-        sequence=7,
-        head_hash="cc",
-        recipient=derive_recovery_public_key(SECRET),
-        sealed_key=b"",
-        body_bytes=0,
-        digest=hashlib.sha256(b"").hexdigest(),
-        root=b"",
-        issuing=b"",
-    )
-    return replace(
-        blank,
-        sealed_key=encrypt_backup_content_key(
-            KEY, blank.recipient, make_backup_key_hpke_context(blank)
-        ),
-    )
+from tests.pki.sample_backup import KEY, SECRET, make_backup_header
 
 
 def make_encrypted_chunks() -> list[bytes]:

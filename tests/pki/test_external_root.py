@@ -25,22 +25,14 @@ from broker.pki.external_root import (
     validate_cross_certificate,
 )
 from tests.certfiles.openssl_helpers import run_command_in_directory
-from tests.pki.external_roots import ROOT_KINDS, ExternalRootFiles, make_external_root
+from tests.pki.external_roots import (
+    ROOT_KINDS,
+    SERIALS,
+    ExternalRootFiles,
+    create_ca_for_chain,
+    make_external_root,
+)
 from tests.pki.factories import make_ca_profile, make_csr_der, make_issuer_for_ca, make_leaf_profile
-
-SERIALS = (1 << 126, 1 << 125)
-
-
-def create_ca_for_chain(chain: tuple[bytes, ...]) -> CreatedAuthority:
-    """Create a mesh CA with the subject names that this external chain requires."""
-    names = get_ca_subjects_for_path_length(chain)
-    return create_authority(
-        make_ca_profile(),
-        now=wall_clock_s(),
-        serials=SERIALS,
-        root_subject=names.root,
-        issuing_subject=names.issuing,
-    )
 
 
 def can_openssl_verify_mesh_leaf(

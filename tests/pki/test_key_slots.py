@@ -4,8 +4,6 @@ from collections.abc import Callable
 
 import msgspec
 import pytest
-from cryptography.hazmat.primitives.hashes import SHA1
-from cryptography.hazmat.primitives.twofactor.hotp import HOTP
 
 from broker.errors import (
     BadCredentialError,
@@ -37,9 +35,10 @@ from broker.pki.slots import (
     remove_slot,
     verify_totp_code,
 )
-from broker.pki.totp import DIGITS, STEP_S
+from broker.pki.totp import STEP_S
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.key_slots import SlotKind
+from tests.enrollment.totp import totp_code_for_step
 from tests.pki.factories import (
     CHEAP_KDF,
     CREDENTIAL,
@@ -94,11 +93,6 @@ def _keys_with_recovery_slot() -> SealedKeys:
         now=NOW,
         recovery=RECOVERY,
     )
-
-
-def generate_totp_code(secret: bytes, step: int) -> str:
-    """Return the TOTP code for this time step."""
-    return HOTP(secret, DIGITS, SHA1()).generate(step).decode()
 
 
 def _passphrase_unlocks_root_key(sealed: SealedKeys, passphrase: bytes) -> bool:
@@ -315,24 +309,24 @@ def test_totp_code_is_accepted_within_one_step() -> None:
     step = NOW // STEP_S
     for off in (-1, 0, 1):
         assert (
-            _verify_totp_slot_code(generate_totp_code(SLOT_TOTP_SECRET, step + off)) == step + off
+            _verify_totp_slot_code(totp_code_for_step(SLOT_TOTP_SECRET, step + off)) == step + off
         )
     for off in (-2, 2):
         with pytest.raises(BadCredentialError):
-            _verify_totp_slot_code(generate_totp_code(SLOT_TOTP_SECRET, step + off))
+            _verify_totp_slot_code(totp_code_for_step(SLOT_TOTP_SECRET, step + off))
 
 
 def test_totp_code_for_used_or_earlier_step_is_rejected() -> None:
     step = NOW // STEP_S
     for last in (step, step + 1):
         with pytest.raises(BadCredentialError, match="already been used"):
-            _verify_totp_slot_code(generate_totp_code(SLOT_TOTP_SECRET, step), last_step=last)
+            _verify_totp_slot_code(totp_code_for_step(SLOT_TOTP_SECRET, step), last_step=last)
 
 
 def test_totp_slot_with_wrong_secret_file_is_reported_as_corruption() -> None:
     with pytest.raises(LedgerDamagedError, match="does not match the slot"):
         _verify_totp_slot_code(
-            generate_totp_code(SLOT_TOTP_SECRET, NOW // STEP_S), secret=OTHER_SECRET
+            totp_code_for_step(SLOT_TOTP_SECRET, NOW // STEP_S), secret=OTHER_SECRET
         )
 
 

@@ -1,76 +1,35 @@
 """Clients on the broker's local sockets are authenticated by kernel peer credentials."""
 
-import secrets
 from pathlib import Path
-from typing import Any, TypeVar, cast
 
 import pytest
 
 from broker.clock import boottime_ms
-from broker.core.dispatch import IncomingMessage
-from broker.dispatch_hooks import build_dispatcher
-from broker.errors import ErrorCode, ForbiddenError, UnregisteredError, map_error_codes_to_classes
-from broker.processes.logic.peer_credentials import ServiceUIDAllowlist
+from broker.errors import ForbiddenError, UnregisteredError
 from broker.units import Millis
 from broker.wire.authority import LockAuthority
-from broker.wire.base import Ack, ErrorReply, Reply, Request
-from broker.wire.codec import WIRE_VERSION, encode
+from broker.wire.base import Ack
 from broker.wire.ids import Service
 from broker.wire.liveness import (
     Goodbye,
-    RegisterWorker,
     WorkerHeartbeat,
     WorkerHeartbeatReply,
     WorkerRegistered,
 )
-from broker.wire.messages import RequestEnvelope
 from broker.wire.node import GetNode, NodeView
 from broker.wire.watchdog import OverdueProcessesView, ReportProcesses
-from tests.mesh.in_process_broker import InProcessBroker
-
-SERVICE_UID, GATEWAY_UID = 901, 902
-R = TypeVar("R", bound=Reply)
-
-
-class PeerCredentialHarness:
-    """An in-process broker whose requests carry a peer UID and PID."""
-
-    def __init__(self, home: Path) -> None:
-        self.broker = InProcessBroker.create_with_new_mesh(home)
-        uids = {s: GATEWAY_UID if s is Service.GATEWAY else SERVICE_UID for s in Service}
-        self.dispatcher = build_dispatcher(self.broker.subsystems, ServiceUIDAllowlist(uids))
-
-    def send(
-        self, request: Request, kind: type[R], *, uid: int, pid: int, identity: bytes = b"one"
-    ) -> R:
-        """Send a request from this UID and PID and return the reply. Error replies are raised."""
-        batch = self.dispatcher.start_request_batch()
-        call = RequestEnvelope(secrets.token_bytes(16), 5000, cast("Any", request))
-        address = f"localhost:{uid}:100:{pid}"
-        incoming = IncomingMessage(cast("Any", None), identity, encode(call), address=address)
-        entry = self.dispatcher.dispatch(batch, incoming)
-        assert entry is not None
-        self.dispatcher.finish(batch, [entry])
-        if isinstance(entry.reply, ErrorReply):
-            raise map_error_codes_to_classes()[ErrorCode(entry.reply.code)](entry.reply.detail)
-        assert isinstance(entry.reply, kind), entry.reply
-        return entry.reply
-
-    def list_denied_audit_actors(self) -> list[str]:
-        """Return the actors of the denied actions in the audit log."""
-        rows = self.broker.ledger.list_audit_rows(0, 1000)
-        return [row.actor for row in rows if row.event == "action.refused"]
+from tests.processes.peer_credentials import (
+    GATEWAY_UID,
+    SERVICE_UID,
+    PeerCredentialHarness,
+    make_worker_registration,
+)
 
 
 @pytest.fixture
 def credential_harness(home: Path) -> PeerCredentialHarness:
     """A broker whose gateway runs as a separate user."""
     return PeerCredentialHarness(home)
-
-
-def make_worker_registration(service: Service, pid: int = 10, instance: str = "") -> RegisterWorker:
-    """Return a worker registration message."""
-    return RegisterWorker(service, instance or service.value, "boot", pid, WIRE_VERSION)
 
 
 def test_gateway_user_cannot_register_as_console(credential_harness: PeerCredentialHarness) -> None:

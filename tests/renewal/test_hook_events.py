@@ -27,7 +27,7 @@ from broker.wire.work import (
     WorkFailed,
     WorkResult,
 )
-from tests.authority.test_crl import revoke_member
+from tests.authority.crl_helpers import revoke_member
 from tests.mesh.failover_helpers import (
     MakeMesh,
     copy_crls,

@@ -1,6 +1,5 @@
 """Renewal under a work lease, renewal requested by members, and handling of the results."""
 
-import hashlib
 import secrets
 from pathlib import Path
 
@@ -21,7 +20,6 @@ from broker.errors import (
 from broker.units import Millis, UnixSeconds
 from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack, ErrorReply
-from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer
 from broker.wire.events import CertificateChanged, WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.liveness import WorkerHeartbeat, WorkerHeartbeatReply
@@ -63,11 +61,10 @@ from broker.wire.work import (
 )
 from tests.mesh.in_process_broker import (
     InProcessBroker,
-    get_issued_certificate,
     make_csr,
-    make_join_request,
     peer_from_certificate,
 )
+from tests.renewal.enrolled_member import enroll_member_by_invite
 from tests.support import eventually
 
 
@@ -79,16 +76,6 @@ def broker(home: Path) -> InProcessBroker:
         policy={"leaf_lifetime": "1h", "renew_at": 0.00001},
         renewal={"jitter": 0.0, "backoff_min": "1h", "backoff_max": "2h"},
     )
-
-
-def enroll_member_by_invite(broker: InProcessBroker, host: str) -> IssuedCertificateChain:
-    """Enroll a member by invite."""
-    secret = secrets.token_urlsafe(8)
-    digest = hashlib.sha256(secret.encode()).hexdigest()
-    wanted = CreateInvite(digest, host, (), 3600, "root")
-    broker.ask(Service.CONSOLE, wanted, InviteView)
-    request = make_join_request(host, make_csr(host), invite_secret=secret)
-    return get_issued_certificate(broker.ask(Service.GATEWAY, request, JoinAnswer))
 
 
 def get_far_future_time() -> UnixSeconds:

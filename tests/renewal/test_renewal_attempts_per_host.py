@@ -29,7 +29,7 @@ from broker.wire.work import (
     RenewMember,
     RenewOwnCertificate,
 )
-from tests.core.test_broker_loop import dispatch_in_batch
+from tests.core.fake_sockets import dispatch_in_batch
 from tests.mesh.in_process_broker import make_csr
 from tests.mesh.renewal_harness import RenewalHarness, open_renewal_harness
 

@@ -27,7 +27,7 @@ from broker.wire.work import (
     RenewOwnCertificate,
 )
 from tests.mesh.in_process_broker import InProcessBroker
-from tests.renewal.test_push_and_pull_renewal import enroll_member_by_invite
+from tests.renewal.enrolled_member import enroll_member_by_invite
 
 LEASE_MEMBERS_ONLY = LeaseWork(local=False)
 LEASE_ANY = LeaseWork()

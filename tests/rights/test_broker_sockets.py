@@ -20,7 +20,7 @@ from broker.wire.ids import Service
 from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat, WorkerRegistered
 from broker.wire.messages import RequestEnvelope
 from tests.mesh.in_process_broker import PASSPHRASE
-from tests.processes.test_local_authentication import (
+from tests.processes.peer_credentials import (
     SERVICE_UID,
     PeerCredentialHarness,
     make_worker_registration,

@@ -21,7 +21,7 @@ from broker.wire.roster import (
     ReportHeartbeatReply,
 )
 from broker.wire.work import LeaseWork, LeaseWorkReply
-from tests.failover.test_cloned_key_holder import start_cloned_node
+from tests.failover.clones import start_cloned_node
 from tests.mesh.in_process_mesh import InProcessMesh, InProcessNode
 from tests.mesh.notification_helpers import list_notified_events, mesh_with_notifications
 

@@ -28,6 +28,7 @@ from tests.guests.helpers import sign
 from tests.mesh.failover_helpers import MakeMesh
 from tests.mesh.in_process_broker import make_csr
 from tests.mesh.in_process_mesh import InProcessMesh
+from tests.roster.heartbeats import make_heartbeat_request
 
 
 def revoke_member(mesh: InProcessMesh, host: str, *, dry_run: bool = False) -> RevocationAnswer:
@@ -145,22 +146,6 @@ def make_member_requests(
         (GetTrustBundle(0, peer), TrustBundleReply),
         (RenewCallerCertificate(peer, make_csr(peer.host)), RenewalAnswer),
     ]
-
-
-def make_heartbeat_request(mesh: InProcessMesh, host: str = "dune") -> RecordHeartbeat:
-    subsystems = mesh["atlas"].broker.subsystems
-    assert subsystems.node.membership is not None
-    return RecordHeartbeat(
-        peer=mesh[host].peer,
-        pin=subsystems.node.membership.pin,
-        served_serial="",
-        served_not_after=None,
-        served="unknown",
-        endpoint=None,
-        clock=wall_clock_s(),
-        bundle_sequence=0,
-        term=1,
-    )
 
 
 def test_primary_rejects_revoked_member_on_next_request(four_node_mesh: InProcessMesh) -> None:

@@ -9,12 +9,12 @@ from cryptography import x509
 
 from tests.services.https import RESPONSE_BODY, build_https_client_commands, run_nginx
 from tests.services.mesh import Node, create_and_start_node, stop_and_delete_node
-from tests.services.test_tls_clients import run_client_command
 from tests.services.third_party_programs import (
     find_program_or_skip_test,
     run_server_process,
     wait_for_port,
 )
+from tests.services.tls_clients import run_client_command
 from tests.support import eventually
 
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(240)]

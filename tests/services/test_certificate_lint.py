@@ -12,9 +12,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from broker.certfiles.ca_certificate import get_crl_url, get_name_constraints
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
-from tests.authority.test_crl_test_certs import request_crl_test_certificates
-from tests.authority.test_rollover import start_rollover
-from tests.authority.test_rollover_crls import fetch_served_trust_material
+from tests.authority.crl_helpers import request_crl_test_certificates
+from tests.authority.rollover_steps import fetch_served_trust_material, start_rollover
 from tests.guests.helpers import revoke, sign
 from tests.mesh.ca_lifetime_helpers import (
     get_stored_ca,

@@ -16,9 +16,9 @@ import pytest
 
 from tests.faults.real_node import RealNode
 from tests.services.https import RESPONSE_BODY, build_https_client_commands, run_nginx
-from tests.services.test_tls_clients import run_client_command
 from tests.services.third_party_ca import PAGE, ThirdPartyCA, create_third_party_ca
 from tests.services.third_party_programs import find_program_or_skip_test
+from tests.services.tls_clients import run_client_command
 from tests.support import eventually
 
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(400)]

@@ -4,12 +4,10 @@ import json
 import os
 import re
 import shutil
-import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import MappingProxyType
 
 import certifi
 import pytest
@@ -24,16 +22,15 @@ from tests.services.mesh import Node, create_and_start_node, stop_and_delete_nod
 from tests.services.third_party_programs import (
     compile_go_program,
     find_program_or_skip_test,
-    make_env_with_library_paths,
     run_server_process,
     wait_for_port,
 )
+from tests.services.tls_clients import run_client_command
 
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(180)]
 
 PORT = 16452
 RESPONSE_BODY = "hello from the mesh"
-CLIENT_TIMEOUT_S = 60
 
 MESH_CA_PATH = re.compile(r"[^\s\"'`]*/trust/ca\.pem")
 
@@ -154,17 +151,3 @@ echo "$2" > /etc/chromium/policies/managed/mesh.json
 exec "$1" --headless=new --no-sandbox --disable-gpu --user-data-dir="$HOME/browser" --dump-dom "$3"
 """
 """Runs Chromium in a mount namespace with a policy that selects the client certificate."""
-
-
-def run_client_command(
-    command: list[str], extra_env: Mapping[str, str] = MappingProxyType({})
-) -> "subprocess.CompletedProcess[str]":
-    """Run a client command and capture its output."""
-    return subprocess.run(
-        command,
-        capture_output=True,
-        text=True,
-        check=False,
-        env={**make_env_with_library_paths(), **extra_env},
-        timeout=CLIENT_TIMEOUT_S,
-    )

@@ -15,7 +15,7 @@ import pytest
 
 from broker.host import openssh
 from contrib.debian.build import lay_out, pack
-from tests.packaging import test_deb
+from tests.packaging import debian_package
 from tests.packaging.systemd_container import SystemdContainer, boot_container
 from tests.services.third_party_programs import DOWNLOAD_DIR
 from tests.support import eventually
@@ -23,12 +23,12 @@ from tests.support import eventually
 RELEASES = (DOWNLOAD_DIR / "openssh").resolve()
 SUITES = ("bookworm", "trixie")
 pytestmark = [
-    *test_deb.pytestmark,
+    *debian_package.MARKS,
     pytest.mark.skipif(
         not all((RELEASES / suite).exists() for suite in SUITES),
         reason="OpenSSH is not unpacked (make services)",
     ),
-    pytest.mark.skipif(not test_deb.POLKIT.exists(), reason="polkitd is not installed"),
+    pytest.mark.skipif(not debian_package.POLKIT.exists(), reason="polkitd is not installed"),
     pytest.mark.skipif(not shutil.which("ssh-keyscan"), reason="openssh-client is not installed"),
 ]
 PORT = 2222
@@ -147,7 +147,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContain
                 archive = subprocess.run(("tar", "-cP", release), capture_output=True, check=True)
                 container.check_output("tar", "-xP", given=archive.stdout)
         container.check_output("sh", "-ec", PREPARE_MACHINE)
-        test_deb.install_package(container, package)
+        debian_package.install_package(container, package)
         container.check_output("certmesh", "init", "home", "--node-name", "atlas", "--json")
         container.check_output("certmesh", "up", "--timeout", "3m")
         yield container

@@ -21,7 +21,7 @@ from broker.wire.liveness import WorkerHeartbeat, WorkerHeartbeatReply
 from broker.wire.metrics import GetMetrics, Metric, MetricSample, MetricsView
 from broker.wire.roster import RevocationAnswer, RevokeMember
 from broker.wire.watchdog import OverdueProcessesView, ReportProcesses, SupervisedProcessEntry
-from tests.enrollment.test_join import current_totp_code
+from tests.enrollment.totp import current_totp_code
 from tests.mesh.backup_helpers import take_backup
 from tests.mesh.cross_signing_helpers import (
     cross_sign_with_external_root,

@@ -11,7 +11,7 @@ import requests
 from broker.settings.loading import load_settings
 from broker.wire.ids import Service
 from broker.wire.operator_names import OPERATOR_HEADER
-from tests.core.test_broker_process import create_stopped_mesh, run_broker_process
+from tests.core.broker_process import create_stopped_mesh, run_broker_process
 from tests.mesh.in_process_broker import InProcessBroker
 from tests.support import eventually
 from tests.workers.server_harness import EventLoopThread, get_listening_port

@@ -1,9 +1,7 @@
 """Tests that a certificate whose deployment failed is redeployed instead of replaced."""
 
-import json
 from datetime import timedelta
 
-import msgspec
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -13,19 +11,22 @@ from broker.clock import wall_clock_s
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.units import UnixSeconds
-from broker.wire.work import InstallResult
-from tests.workers.small_ca import DAY, DOMAIN, SmallCA, now
+from tests.workers.deployment_helpers import (
+    deploy_new_certificate,
+    deploy_with_failing_hook,
+    make_certificate_criteria,
+    make_certificate_deployer,
+    read_live_version_name,
+    replace_hooks_with_shell_command,
+)
+from tests.workers.small_ca import DAY, SmallCA, now
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.hook import BlockingHookWaiter
-from workers.renewal.hookset import HookSet
 from workers.renewal.probe import ServedCertificate, TLSPortProber
 from workers.renewal.reusable_certificate import (
-    CertificateDeploymentRequirements,
     find_newer_undeployed_certificate,
 )
 from workers.shared.certificates.store import CertificateStore
-
-FAIL_UNTIL_FIXED_HOOK = "test -e mended || test $(readlink $CERTMESH_LIVE_DIR) = v0001"
 
 
 @pytest.fixture(scope="module")
@@ -37,59 +38,6 @@ def ca() -> SmallCA:
 def deployer(paths: Paths, settings: Settings) -> CertificateDeployer:
     """A `CertificateDeployer` for the host `nas`."""
     return make_certificate_deployer(paths, settings)
-
-
-def make_certificate_deployer(
-    paths: Paths, settings: Settings, **policy: object
-) -> CertificateDeployer:
-    """Return a `CertificateDeployer` for `nas`.
-
-    `policy` overrides fields of the `[renewal]` settings.
-    """
-    return CertificateDeployer(
-        store=CertificateStore(paths.certificates, "nas"),
-        hooks=HookSet(paths, settings, BlockingHookWaiter()),
-        prober=TLSPortProber(BlockingHookWaiter()),
-        policy=msgspec.structs.replace(settings.renewal, **policy),
-        server_name=f"nas.{DOMAIN}",
-    )
-
-
-def make_certificate_criteria(paths: Paths, *roots: bytes) -> CertificateDeploymentRequirements:
-    """Return the criteria for reusing an undeployed certificate, given these trusted roots."""
-    return CertificateDeploymentRequirements(
-        roots, (f"nas.{DOMAIN}",), 0.667, paths.trust / "crl.pem"
-    )
-
-
-def deploy_new_certificate(
-    deployer: CertificateDeployer, ca: SmallCA, **signed: object
-) -> InstallResult:
-    """Sign a new certificate and deploy it."""
-    leaf = ca.sign_csr(deployer.store.prepare_csr(), "nas", **signed)  # type: ignore[arg-type]  # any keyword of `sign`
-    return deployer.install_and_deploy(leaf, ca.issuing, ca.root)
-
-
-def read_live_version_name(deployer: CertificateDeployer) -> str:
-    """Return the name of the live version directory."""
-    return str(deployer.store.live_symlink_path.readlink())
-
-
-def replace_hooks_with_shell_command(paths: Paths, text: str) -> None:
-    """Configure a shell command as the only hook. It runs in the node's home directory."""
-    command = ["/bin/sh", "-c", f"cd {paths.home}; {text}"]
-    entry = f'[[hook]]\nname = "web"\ncommand = {json.dumps(command)}\n'
-    before = paths.settings.read_text().partition("[[hook]]")[0]
-    paths.settings.write_text(before + entry)
-
-
-def deploy_with_failing_hook(
-    deployer: CertificateDeployer, paths: Paths, ca: SmallCA, **signed: object
-) -> InstallResult:
-    """Install a good certificate, then one whose hook fails."""
-    deploy_new_certificate(deployer, ca)
-    replace_hooks_with_shell_command(paths, FAIL_UNTIL_FIXED_HOOK)
-    return deploy_new_certificate(deployer, ca, **signed)
 
 
 def test_rolled_back_certificate_stays_on_disk_as_undeployed(

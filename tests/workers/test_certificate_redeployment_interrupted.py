@@ -18,20 +18,20 @@ from broker.errors import NotFoundError
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from tests.support import eventually
-from tests.workers.small_ca import (
-    DAY,
-    SmallCA,
-    certificate_der_to_pem,
-    key_matches_certificate,
-    now,
-)
-from tests.workers.test_certificate_redeployment import (
+from tests.workers.deployment_helpers import (
     deploy_new_certificate,
     deploy_with_failing_hook,
     make_certificate_criteria,
     make_certificate_deployer,
     read_live_version_name,
     replace_hooks_with_shell_command,
+)
+from tests.workers.small_ca import (
+    DAY,
+    SmallCA,
+    certificate_der_to_pem,
+    key_matches_certificate,
+    now,
 )
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.shared.certificates.store import CertificateStore

@@ -16,8 +16,8 @@ from broker.wire.enrollment import (
 from broker.wire.ids import Service
 from broker.wire.policy import GetPolicy, Policy, PolicyPatch, PolicyView, SetPolicy
 from tests.stub_broker import StubBroker
+from tests.workers.console_harness import ConsoleHarness, expected_operator_name
 from tests.workers.server_harness import EventLoopThread, open_unix_socket_http_client
-from tests.workers.test_console_unix_socket_api import ConsoleHarness, expected_operator_name
 
 PATH = "/v1/ca/policy"
 VIEW = PolicyView(

@@ -30,6 +30,7 @@ from broker.wire.tokens import AuthenticateAPIToken, CreateToken, RevokeToken, T
 from tests.openapi_files import apis_by_file_name
 from tests.stub_broker import StubBroker
 from tests.support import eventually
+from tests.workers.console_harness import make_invite_view
 from tests.workers.server_harness import (
     EventLoopThread,
     get_listening_port,
@@ -37,7 +38,6 @@ from tests.workers.server_harness import (
     open_https_client,
     open_unix_socket_http_client,
 )
-from tests.workers.test_console_unix_socket_api import make_invite_view
 from tests.workers.tls_server_test_ca import (
     TLSServerTestCA,
     install_live_certificate,

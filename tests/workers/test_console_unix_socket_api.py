@@ -26,7 +26,6 @@ from broker.wire.base import Ack
 from broker.wire.enrollment import (
     CreateInvite,
     EnrollmentView,
-    InviteView,
     RevokeInvite,
     SetTOTPEnrollmentOpen,
 )
@@ -49,10 +48,10 @@ from broker.wire.ids import Service
 from broker.wire.invite import decode_invite
 from broker.wire.liveness import Goodbye
 from broker.wire.node import GetNode, GetStatus, MemberListEntry, StatusView
-from broker.wire.operator_names import format_operator
 from broker.wire.roster import ListMembers, MembersView, RevocationAnswer, RevokeMember
 from tests.stub_broker import StubBroker, make_unenrolled_node_view
 from tests.support import eventually
+from tests.workers.console_harness import ConsoleHarness, expected_operator_name, make_invite_view
 from tests.workers.server_harness import (
     EventLoopThread,
     WorkerStatusRecorder,
@@ -64,7 +63,6 @@ from workers.console.routes import BROKER_ROUTES
 from workers.console.service import ConsoleService
 from workers.shared.httpserver.connection import ConnectionOrigin
 from workers.shared.httpserver.limits import HTTPServerLimits
-from workers.shared.os_accounts import get_current_os_account
 
 ROOT = Path(__file__).parents[2]
 PASSPHRASE = "correct horse battery staple"
@@ -101,34 +99,6 @@ def make_unlocked_ca_info_view(_request: UnlockAuthority) -> CAInfoView:
         permitted_networks=(),
         slots=(),
     )
-
-
-def make_invite_view(request: CreateInvite) -> InviteView:
-    """Return the `InviteView` that the broker would send for `request`."""
-    return InviteView(
-        invite_id=request.secret_hash,
-        host=request.host,
-        sans=request.sans,
-        expires_at=1_900_000_000,  # type: ignore[arg-type]  # a plain number
-        state="open",
-        pin="bb",
-        mesh_id="aa",
-        primary=ENDPOINT,
-    )
-
-
-class ConsoleHarness:
-    """A console that listens on its Unix socket, with the stub broker behind it."""
-
-    def __init__(
-        self, paths: Paths, settings: Settings, house: EventLoopThread, broker: StubBroker
-    ) -> None:
-        self.paths, self.settings, self.house, self.broker = paths, settings, house, broker
-        self.notes = WorkerStatusRecorder()
-        self.console = house.create_listeners(
-            lambda asker: ConsoleService(settings, paths, asker, HTTPServerLimits())
-        )
-        house.open_or_reload_listeners(self.console, self.notes)
 
 
 @pytest.fixture
@@ -267,12 +237,6 @@ STANDBYS = StandbyListView(
     powers="full",
     silent_ms=400,
 )
-
-
-def expected_operator_name() -> str:
-    """Return the operator name that is recorded for the current user if no name is sent."""
-    account = get_current_os_account()
-    return format_operator(account.name, "") if account.shared else account.name
 
 
 def stub_failover_replies(broker: StubBroker) -> None:

@@ -14,13 +14,13 @@ from cryptography.hazmat.primitives.serialization import (
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
-from tests.workers.small_ca import DAY, SmallCA, now
-from tests.workers.test_certificate_redeployment import (
+from tests.workers.deployment_helpers import (
     deploy_new_certificate,
     make_certificate_deployer,
     read_live_version_name,
     replace_hooks_with_shell_command,
 )
+from tests.workers.small_ca import DAY, SmallCA, now
 from tests.workers.worker_loop_helpers import get_logged_event_fields
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.shared.certificates.files import VERSION_FILES

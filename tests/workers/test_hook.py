@@ -16,6 +16,14 @@ from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.console_api import HookRun
 from tests.support import eventually
+from tests.workers.hook_helpers import (
+    REPOSITORY,
+    append_hooks_to_settings_file,
+    is_process_running,
+    make_hook_env_without_certificate,
+    run_hook_test_command,
+    write_executable_shell_script,
+)
 from workers.renewal.hook import (
     BlockingHookWaiter,
     HookCommand,
@@ -23,25 +31,14 @@ from workers.renewal.hook import (
     run_hook_process,
 )
 from workers.renewal.hook_log import HookRunLog
-from workers.renewal.hookset import HookSet, build_hook_environment
+from workers.renewal.hookset import HookSet
 from workers.renewal.logic import OUTPUT_BYTES_KEPT, RUNS_KEPT
-from workers.shared.certificates.store import CertificateStore
 
-REPOSITORY = Path(__file__).parents[2]
 RUN_HOOK_PROGRAM = """
 import sys
 from workers.renewal.hook import HookCommand, BlockingHookWaiter, run_hook_process
 run_hook_process(HookCommand("x", (sys.argv[1],), 60000), {}, BlockingHookWaiter())
 """
-
-
-def write_executable_shell_script(directory: Path, text: str, name: str = "hook.sh") -> str:
-    """Write an executable shell script and return its path."""
-    path = directory / name
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text("#!/bin/sh\n" + text)
-    path.chmod(0o700)
-    return str(path)
 
 
 def run_hook(
@@ -50,15 +47,6 @@ def run_hook(
     """Run `argv` as a hook and return the result."""
     command = HookCommand("test", argv, timeout_ms, user)
     return run_hook_process(command, environment, BlockingHookWaiter())
-
-
-def is_process_running(pid: int) -> bool:
-    """Return whether the process is running. A zombie counts as dead."""
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    return state not in {"Z", "X"}
 
 
 def test_hook_arguments_are_not_interpreted_by_a_shell(tmp_path: Path) -> None:
@@ -201,20 +189,6 @@ def hook_set(paths: Paths, settings: Settings) -> HookSet:
     return HookSet(paths, settings, BlockingHookWaiter())
 
 
-def make_hook_env_without_certificate(paths: Paths) -> dict[str, str]:
-    """Return the hook environment of a node that has no certificate."""
-    return build_hook_environment(CertificateStore(paths.certificates, "nas"), None)
-
-
-def append_hooks_to_settings_file(paths: Paths, *hooks: dict[str, object]) -> None:
-    """Append `[[hook]]` entries to the settings file."""
-    with paths.settings.open("a") as file:
-        for hook in hooks:
-            file.write("[[hook]]\n")
-            for name, value in hook.items():
-                file.write(f"{name} = {json.dumps(value)}\n")
-
-
 def test_hook_added_to_settings_runs_without_a_restart(hook_set: HookSet, paths: Paths) -> None:
     assert hook_set.run("deploy", "renewed", make_hook_env_without_certificate(paths)) == []
     append_hooks_to_settings_file(paths, {"name": "web", "command": ["/bin/echo", "hi"]})
@@ -329,18 +303,6 @@ def test_known_hooks_still_run_after_the_settings_file_becomes_invalid(
         run.hook for run in hooks.run("deploy", "renewed", make_hook_env_without_certificate(paths))
     ] == ["web"]
     assert settings.hook == ()
-
-
-def run_hook_test_command(paths: Paths, name: str) -> "subprocess.CompletedProcess[str]":
-    """Run `python -m workers.renewal --test-hook NAME`."""
-    return subprocess.run(
-        [sys.executable, "-m", "workers.renewal", paths.settings, "--test-hook", name],
-        cwd=REPOSITORY,
-        capture_output=True,
-        text=True,
-        timeout=30,
-        check=False,
-    )
 
 
 @pytest.mark.long

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import eventually
-from tests.workers.test_hook import is_process_running, write_executable_shell_script
+from tests.workers.hook_helpers import is_process_running, write_executable_shell_script
 from workers.renewal.hook import (
     BlockingHookWaiter,
     HookCommand,

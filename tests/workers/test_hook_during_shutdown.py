@@ -4,64 +4,36 @@ import threading
 from pathlib import Path
 
 import pytest
-from typing_extensions import override
 
 from broker.clock import boottime_ms
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from tests.support import eventually
-from tests.workers.small_ca import SmallCA
-from tests.workers.test_certificate_redeployment import (
+from tests.workers.deployment_helpers import (
+    StopOnFileWaiter,
     deploy_new_certificate,
     make_certificate_deployer,
+    make_deployer_stopped_by_file,
     read_live_version_name,
     replace_hooks_with_shell_command,
 )
-from tests.workers.test_hook import is_process_running, write_executable_shell_script
-from workers.renewal.certificate_deployer import CertificateDeployer
+from tests.workers.hook_helpers import is_process_running, write_executable_shell_script
+from tests.workers.small_ca import SmallCA
 from workers.renewal.hook import (
     SHUTDOWN_GRACE_MS,
-    BlockingHookWaiter,
     HookCommand,
     run_hook_process,
 )
 from workers.renewal.hook_log import HookRunLog
-from workers.renewal.hookset import HookSet
 from workers.renewal.probe import ServedCertificate, TLSPortProber
 from workers.shared.peers.threaded_calls import WorkerShuttingDownError
 
 SIGTERM_IGNORING_SCRIPT = "trap '' TERM; echo $$ > {pid}; echo begun; while :; do sleep 1; done"
 
 
-class StopOnFileWaiter(BlockingHookWaiter):
-    """A waiter that signals shutdown once the file `when` exists."""
-
-    def __init__(self, when: Path) -> None:
-        self._when = when
-
-    @override
-    def wait(self, wait_ms: int, *descriptors: int) -> None:
-        """Wait at most 20 ms, so that the shutdown is noticed."""
-        super().wait(min(wait_ms, 20), *descriptors)
-
-    @override
-    def stopping(self) -> bool:
-        return self._when.exists()
-
-
 @pytest.fixture(scope="module")
 def ca() -> SmallCA:
     return SmallCA()
-
-
-def make_deployer_stopped_by_file(
-    paths: Paths, settings: Settings, when: Path
-) -> CertificateDeployer:
-    """Return a `CertificateDeployer` for `nas` that shuts down once the file `when` exists."""
-    deployer, pause = make_certificate_deployer(paths, settings), StopOnFileWaiter(when)
-    deployer.hooks = HookSet(paths, settings, pause)
-    deployer.prober = TLSPortProber(pause, probe_function=lambda *_: ServedCertificate("other"))
-    return deployer
 
 
 @pytest.mark.long

@@ -8,14 +8,14 @@ from msgspec.structs import replace
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
-from tests.workers.small_ca import SmallCA
-from tests.workers.test_certificate_redeployment import (
+from tests.workers.deployment_helpers import (
     deploy_new_certificate,
     make_certificate_deployer,
+    make_deployer_stopped_by_file,
     read_live_version_name,
     replace_hooks_with_shell_command,
 )
-from tests.workers.test_hook_during_shutdown import make_deployer_stopped_by_file
+from tests.workers.small_ca import SmallCA
 from tests.workers.worker_loop_helpers import get_logged_event_fields
 from workers.renewal.hook_attempts import TRIES_MAX
 from workers.shared.peers.threaded_calls import WorkerShuttingDownError

@@ -12,13 +12,13 @@ import pytest
 from broker.runtime.paths import Paths
 from broker.settings.sections import HookSettings, NodeSettings, Settings
 from broker.wire.console_api import HookTestResult
-from tests.workers.small_ca import DOMAIN, SmallCA
-from tests.workers.test_hook import (
+from tests.workers.hook_helpers import (
     append_hooks_to_settings_file,
     make_hook_env_without_certificate,
     run_hook_test_command,
     write_executable_shell_script,
 )
+from tests.workers.small_ca import DOMAIN, SmallCA
 from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.hookset import HookSet, build_hook_command, build_hook_environment
 from workers.shared.certificates.store import CertificateStore

@@ -20,14 +20,15 @@ from tests.metrics_helpers import (
     Samples,
     asserts_metrics_change,
     find_changed_metrics,
+    find_tested_metrics,
     get_metric_value,
-    get_metrics_tested_by_module,
     parse_prometheus_samples,
 )
-from tests.status import test_metrics
 from tests.stub_broker import StubBroker
 from tests.support import eventually
+from tests.workers.fake_loop import FakeWorkerLoop
 from tests.workers.gateway_harness import GatewayHarness
+from tests.workers.hook_helpers import write_executable_shell_script
 from tests.workers.live_console import running_console_with_broker
 from tests.workers.server_harness import (
     EventLoopThread,
@@ -35,8 +36,6 @@ from tests.workers.server_harness import (
     is_tls_client_rejected,
     open_https_client,
 )
-from tests.workers.test_hook import write_executable_shell_script
-from tests.workers.test_worker_main_loop import FakeWorkerLoop
 from workers.console.prometheus_collector import render_prometheus_text
 from workers.console.service import ConsoleService
 from workers.renewal.hook import BlockingHookWaiter
@@ -158,9 +157,9 @@ def test_metrics_port_serves_broker_and_console_metrics(home: Path) -> BeforeAnd
 
 
 def test_every_metric_has_a_test_that_changes_it() -> None:
-    here = __import__(__name__, fromlist=["*"])
-    driven = get_metrics_tested_by_module(test_metrics) | get_metrics_tested_by_module(here)
-    assert set(Metric) - driven == {Metric.BUILD_INFO}  # constant while the process runs
+    assert set(Metric) - find_tested_metrics() == {
+        Metric.BUILD_INFO
+    }  # constant while the process runs
 
 
 @pytest.fixture

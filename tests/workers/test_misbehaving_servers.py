@@ -24,8 +24,8 @@ from broker.errors import MalformedMessageError, MeshError
 from broker.runtime.paths import Paths
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import WhoAmIAnswer
+from tests.workers.enrolled_home import install_certificate_and_membership
 from tests.workers.small_ca import DOMAIN, SmallCA
-from tests.workers.test_peer_session import install_certificate_and_membership
 from workers.shared.peers.abortable_sockets import OpenSockets
 from workers.shared.peers.external_post import (
     open_session_to_external_server,

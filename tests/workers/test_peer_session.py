@@ -25,10 +25,11 @@ from broker.errors import (
 from broker.runtime.paths import Paths
 from broker.wire.base import Ack
 from broker.wire.mesh_api import ReportInstalledCertificateBody
-from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.node import NodeEndpoint
 from broker.wire.replication import JournalLongPollBody
 from broker.wire.roster import WhoAmIAnswer
 from tests.support import eventually
+from tests.workers.enrolled_home import install_certificate_and_membership, install_new_certificate
 from tests.workers.fake_node import CannedResponse, FakeNode, RecordedRequest, Table
 from tests.workers.small_ca import DOMAIN, SmallCA, certificate_der_to_pem
 from workers.shared.certificates.store import CertificateStore
@@ -68,31 +69,6 @@ def fake_primary(ca: SmallCA) -> Iterator[FakeNode]:
     """A fake mTLS server for the primary."""
     with FakeNode(ca, WHOAMI_ROUTES, mutual=True) as node:
         yield node
-
-
-def install_certificate_and_membership(
-    paths: Paths, ca: SmallCA, endpoint: NodeEndpoint
-) -> Membership:
-    """Give this node a certificate and a membership."""
-    store = CertificateStore(paths.certificates, "nas")
-    install_new_certificate(store, ca)
-    membership = Membership(
-        mesh_id="01",
-        mesh_name="test",
-        pin=ca.pin,
-        root_pem=ca.root_pem,
-        host="nas",
-        member_id="ab",
-        server_name=f"nas.{DOMAIN}",
-        primary=endpoint,
-    )
-    paths.membership.write_bytes(msgspec.json.encode(membership))
-    return membership
-
-
-def install_new_certificate(store: CertificateStore, ca: SmallCA) -> str:
-    """Install a fresh certificate and return its serial."""
-    return store.install(ca.sign_csr(store.prepare_csr(), "nas"), ca.issuing, ca.root).serial
 
 
 @pytest.fixture

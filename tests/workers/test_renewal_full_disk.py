@@ -12,9 +12,9 @@ from broker.errors import StorageError
 from broker.runtime.paths import Paths
 from broker.settings.loading import load_settings
 from broker.wire.ids import Service
+from tests.workers.hook_helpers import add_shell_hook
+from tests.workers.renewal_loop_helpers import WorkQueueBroker, write_membership_file
 from tests.workers.small_ca import SmallCA
-from tests.workers.test_renewal_loop import WorkQueueBroker, write_membership_file
-from tests.workers.test_renewal_redeploy_and_hooks import add_shell_hook
 from tests.workers.worker_loop_helpers import open_worker_context
 from workers.renewal.loop import RenewalLoop
 from workers.shared.certificates.store import CertificateStore

@@ -27,11 +27,9 @@ from broker.errors import (
 )
 from broker.host.service_files import SERVICES_DIR
 from broker.runtime.paths import Paths
-from broker.settings.loading import load_settings
 from broker.settings.sections import RenewalSettings, Settings
 from broker.units import UnixSeconds
 from broker.wire.base import Ack, Request
-from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.events import CALockStateChanged, RoleChanged, WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.liveness import WorkerHeartbeat
@@ -41,7 +39,7 @@ from broker.wire.mesh_api import (
     RenewCertificateBody,
     ReportInstalledCertificateBody,
 )
-from broker.wire.node import GetNode, Membership, NodeEndpoint
+from broker.wire.node import GetNode, Membership
 from broker.wire.renewal import (
     CertificateInstallReply,
     RekeyCSRReply,
@@ -55,20 +53,23 @@ from broker.wire.work import (
     GenerateKeyAndCSR,
     InstallCertificate,
     InstallResult,
-    Lease,
     LeaseWork,
-    LeaseWorkReply,
     RekeyResult,
     ReleaseLease,
     RenewMember,
     RenewOwnCertificate,
     WorkFailed,
-    WorkItem,
 )
-from tests.stub_broker import StubBroker
 from tests.support import eventually
 from tests.workers.fake_node import FakeNode, RecordedRequest, Table
-from tests.workers.small_ca import DOMAIN, SmallCA, derive_member_id
+from tests.workers.renewal_loop_helpers import (
+    WorkQueueBroker,
+    issue_certificate_chain,
+    read_live_certificate_serial,
+    run_one_renewal_iteration,
+    write_membership_file,
+)
+from tests.workers.small_ca import SmallCA, derive_member_id
 from tests.workers.worker_loop_helpers import make_enrolled_node_view
 from workers.renewal.job import LocalRenewalRunner, build_local_renewal_runner
 from workers.renewal.logic import clamp_poll_interval_ms
@@ -76,7 +77,7 @@ from workers.renewal.loop import JobFactory, RenewalLoop
 from workers.shared.certificates.key import make_key_and_csr
 from workers.shared.certificates.leaf_validation import format_serial_hex, parse_certificate
 from workers.shared.certificates.store import CertificateStore
-from workers.shared.loop import WorkerContext, run_worker_loop
+from workers.shared.loop import WorkerContext
 
 REPOSITORY = Path(__file__).parents[2]
 TERM = 7
@@ -87,58 +88,6 @@ def ca() -> SmallCA:
     return SmallCA()
 
 
-class WorkQueueBroker(StubBroker):
-    """A stub broker that hands out the queued work items and signs CSRs with a test CA."""
-
-    def __init__(self, paths: Paths, ca: SmallCA, *items: WorkItem, ttl_ms: int = 60_000) -> None:
-        super().__init__(
-            paths,
-            {
-                LeaseWork: self._handle_work_lease_request,
-                CompleteWork: lambda _: Ack(),
-                ExtendLease: lambda _: Ack(),
-                ReleaseLease: lambda _: Ack(),
-                ReportOwnCertificate: lambda _: Ack(),
-                RenewWithLease: self._sign_csr,
-            },
-        )
-        self._ca = ca
-        self._ttl_ms = ttl_ms
-        self.items = list(items)
-        self.next_in_ms = 5000
-        self.leased = 0
-
-    @property
-    def reported_work_results(self) -> list[Any]:
-        """The results that the worker reported, in order."""
-        return [request.result for request in self.received_requests(CompleteWork)]
-
-    def _handle_work_lease_request(self, _: LeaseWork) -> LeaseWorkReply:
-        if not self.items:
-            return LeaseWorkReply(None, self.next_in_ms)
-        self.leased += 1
-        return LeaseWorkReply(Lease(self.leased, self._ttl_ms, self.items.pop(0)), 0)
-
-    def _sign_csr(self, request: RenewWithLease) -> RenewalAnswer:
-        return RenewalAnswer(issue_certificate_chain(self._ca, request.csr))
-
-
-def issue_certificate_chain(ca: SmallCA, csr: bytes) -> IssuedCertificateChain:
-    """Sign `csr` for the host in its subject and return the result as `IssuedCertificateChain`."""
-    (name,) = x509.load_der_x509_csr(csr).subject
-    leaf = ca.sign_csr(csr, str(name.value))
-    parsed = x509.load_der_x509_certificate(leaf)
-    return IssuedCertificateChain(
-        serial=format(parsed.serial_number, "x"),
-        leaf=leaf,
-        issuing=ca.issuing,
-        root=ca.root,
-        not_before=0,  # type: ignore[arg-type]  # unused
-        not_after=0,  # type: ignore[arg-type]  # unused
-        renew_at=0,  # type: ignore[arg-type]  # unused
-    )
-
-
 @pytest.fixture
 def certificate_store(paths: Paths, ca: SmallCA) -> CertificateStore:
     """The certificate store of this node, member `nas`, with one certificate installed."""
@@ -146,27 +95,6 @@ def certificate_store(paths: Paths, ca: SmallCA) -> CertificateStore:
     found.install(ca.sign_csr(found.prepare_csr(), "nas"), ca.issuing, ca.root)
     write_membership_file(paths, ca)
     return found
-
-
-def write_membership_file(paths: Paths, ca: SmallCA) -> None:
-    """Write the membership file for `nas`."""
-    membership = Membership(
-        mesh_id="01",
-        mesh_name="test",
-        pin=ca.pin,
-        root_pem=ca.root_pem,
-        host="nas",
-        member_id="ab",
-        server_name=f"nas.{DOMAIN}",
-        primary=NodeEndpoint("atlas", ("127.0.0.1",), 1, 1, f"atlas.{DOMAIN}"),
-    )
-    paths.membership.write_bytes(msgspec.json.encode(membership))
-
-
-def run_one_renewal_iteration(paths: Paths, build: JobFactory | None = None) -> int:
-    """Run one iteration of the renewal loop and return the exit status."""
-    settings = load_settings(paths.settings)
-    return run_worker_loop(RenewalLoop(settings, paths, build), settings, paths, once=True)
 
 
 def build_job_with_fast_lease_renewal(
@@ -180,13 +108,6 @@ def build_job_with_fast_lease_renewal(
     job.lease_renewer.every_ms = 50
     job.report_after_ms = 0
     return job
-
-
-def read_live_certificate_serial(store: CertificateStore) -> str:
-    """Return the serial of the live certificate."""
-    certificate = store.load_live_certificate()
-    assert certificate is not None
-    return certificate.serial
 
 
 def make_member_renewal_job(node: FakeNode, host: str = "pi") -> RenewMember:

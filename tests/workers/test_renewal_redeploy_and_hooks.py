@@ -1,7 +1,5 @@
 """Tests for the renewal worker's redeployments, event hooks and hook dry runs."""
 
-import json
-
 import msgspec
 import pytest
 
@@ -20,13 +18,14 @@ from broker.wire.work import (
     WorkFailed,
 )
 from tests.workers.fake_node import FakeNode, Table
-from tests.workers.small_ca import DAY, DOMAIN, SmallCA, now
-from tests.workers.test_renewal_loop import (
+from tests.workers.hook_helpers import add_shell_hook
+from tests.workers.renewal_loop_helpers import (
     WorkQueueBroker,
     read_live_certificate_serial,
     run_one_renewal_iteration,
     write_membership_file,
 )
+from tests.workers.small_ca import DAY, DOMAIN, SmallCA, now
 from tests.workers.worker_loop_helpers import get_logged_event_fields
 from workers.shared.certificates.store import CertificateStore
 
@@ -50,14 +49,6 @@ def certificate_store(paths: Paths, ca: SmallCA) -> CertificateStore:
     text = f"test -e {paths.home}/mended || test $(readlink $CERTMESH_LIVE_DIR) = v0001"
     add_shell_hook(paths, text)
     return found
-
-
-def add_shell_hook(paths: Paths, text: str, **more: object) -> None:
-    """Add a `[[hook]]` that runs a shell command."""
-    entry = {"name": "web", "command": ["/bin/sh", "-c", text], **more}
-    with paths.settings.open("a") as file:
-        file.write("[[hook]]\n")
-        file.writelines(f"{key} = {json.dumps(value)}\n" for key, value in entry.items())
 
 
 def test_retries_after_a_failed_hook_request_no_new_certificate(

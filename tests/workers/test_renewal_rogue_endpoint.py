@@ -7,7 +7,7 @@ import pytest
 from broker.runtime.paths import Paths
 from broker.wire.renewal import RenewalAnswer
 from broker.wire.work import InstallResult, WorkFailed
-from tests.workers import test_renewal_expired as expired
+from tests.workers import expired_member as expired
 from tests.workers.fake_node import FakeNode
 from tests.workers.small_ca import SmallCA
 from workers.shared.certificates.key import make_key_and_csr

@@ -8,7 +8,7 @@ from broker.deploy.service import STATUS_FILE, read_status
 from broker.errors import ApprovalDeniedError, ApprovalPendingError
 from tests.mesh.in_process_mesh import install_fake_clock
 from tests.tls_devices import TLSDevice
-from tests.workers.test_service_certs import DAY_S, ServiceCertHarness, log_events, read_events
+from tests.workers.service_cert_harness import DAY_S, ServiceCertHarness, log_events, read_events
 
 
 @pytest.fixture

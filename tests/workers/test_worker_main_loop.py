@@ -4,7 +4,6 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
 from itertools import pairwise
 
 import pytest
@@ -15,7 +14,7 @@ from broker.errors import BusyError, CALockedError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
-from broker.wire.base import Ack, Event
+from broker.wire.base import Ack
 from broker.wire.events import RosterChanged, WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.liveness import SILENCE_MS_MAX, Goodbye, RegisterWorker, WorkerHeartbeat
@@ -23,24 +22,8 @@ from broker.wire.node import GetNode
 from broker.wire.work import ReleaseLease
 from tests.stub_broker import StubBroker
 from tests.support import assert_stays_true, eventually
+from tests.workers.fake_loop import FakeWorkerLoop
 from workers.shared.loop import IterationResult, WorkerContext, run_worker_loop
-
-IterationBody = Callable[[WorkerContext], IterationResult]
-
-
-@dataclass
-class FakeWorkerLoop:
-    """A worker loop that runs a given function and records the time of each iteration."""
-
-    body: IterationBody = lambda _: IterationResult()
-    service: Service = Service.RENEWAL
-    wake_events: tuple[type[Event], ...] = (RosterChanged, WorkAvailable)
-    period_ms: int = 60_000
-    iterations: list[int] = field(default_factory=list)
-
-    def run_iteration(self, context: WorkerContext) -> IterationResult:
-        self.iterations.append(boottime_ms())
-        return self.body(context)
 
 
 @pytest.fixture

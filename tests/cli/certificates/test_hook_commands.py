@@ -13,7 +13,7 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
 from broker.wire.console_api import CertificateView, HookRun, HookRunsView
-from tests.cli.certificates.test_cert_commands import write_key_and_certificate
+from tests.cli.certificates.mutual_tls import write_key_and_certificate
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole
 from tests.cli.sample_views import NOW

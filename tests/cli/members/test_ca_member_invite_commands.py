@@ -12,7 +12,7 @@ from broker.errors import BadPassphraseError, CALockedError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
-from broker.wire.approval import ApprovalListView, ApprovalView, JoinApprovalRequest
+from broker.wire.approval import ApprovalListView, ApprovalView
 from broker.wire.audit import AuditLogEntry, AuditVerificationResult, AuditView
 from broker.wire.base import Ack
 from broker.wire.console_api import CertificateView, InviteCreated
@@ -21,32 +21,15 @@ from broker.wire.ids import ServedState
 from broker.wire.roster import MemberCertificateEntry, MembersView, MemberView, RevocationAnswer
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import MESH_ID, NOW, PIN, authority, member, node
+from tests.cli.sample_views import MESH_ID, NOW, PIN, approval, authority, member, node
 
 REVOKE = "/v1/members/nas/revoke"
-WORDS = ("copper", "lantern", "orbit", "seven")
 
 
 def make_revocation_reply(host: str = "nas") -> RevocationAnswer:
     """Return the reply to a revocation request."""
     return RevocationAnswer(
         host=host, member_id="cd", serials=("4c11",), sequence=42, enforced_by=2, members=3
-    )
-
-
-def approval(identity: str = "a1b2c3d4e5f6a7b8", host: str = "pi") -> JoinApprovalRequest:
-    """Return a pending enrollment approval."""
-    return JoinApprovalRequest(
-        approval_id=identity,
-        host=host,
-        sans=(f"{host}.home.internal",),
-        source="192.0.2.9",
-        method="totp",
-        key_fingerprint="ab" * 32,
-        words=WORDS,
-        requested_at=NOW,
-        expires_at=UnixSeconds(NOW + 60),
-        state="pending",
     )
 
 

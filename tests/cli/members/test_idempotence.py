@@ -16,10 +16,10 @@ from broker.wire.roster import MemberView, RevocationAnswer
 from broker.wire.tokens import TokensView, TokenView
 from tests.cli.cli_runner import Certmesh, CommandResult
 from tests.cli.fake_console import FakeConsole
-from tests.cli.members.test_ca_member_invite_commands import approval
 from tests.cli.sample_views import (
     DAY_S,
     NOW,
+    approval,
     authority,
     endpoint,
     member,

@@ -21,7 +21,7 @@ from broker.units import UnixSeconds
 from broker.wire.codec import decode_journal_record
 from broker.wire.console_api import HookRun
 from broker.wire.facts import MeshCreated
-from tests.cli.certificates.test_cert_commands import (
+from tests.cli.certificates.mutual_tls import (
     serve_one_mutual_tls_connection,
     write_key_and_certificate,
 )

@@ -30,7 +30,7 @@ from broker.settings.loading import parse_settings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState
 from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
 from broker.wire.signed_statements import KeyHolderRoleReport
-from tests.cli.certificates.test_cert_commands import (
+from tests.cli.certificates.mutual_tls import (
     serve_one_mutual_tls_connection,
     write_key_and_certificate,
 )

@@ -6,30 +6,15 @@ import pytest
 
 from broker.errors import NotFoundError
 from broker.runtime.exit_codes import Exit
-from broker.wire.notifications import Notification, NotificationOutboxEntry, NotificationsView
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import NOW
+from tests.cli.monitoring.sample_notifications import (
+    LIST,
+    make_notification_entry,
+    make_notification_listing,
+)
 
-TARGETS = ("webhook", "ntfy")
-LIST = "/v1/notices?limit=100"
 TEST = "/v1/notices/test"
-
-
-def make_notification_entry(number: int, state: str, **waiting: str) -> NotificationOutboxEntry:
-    """Return a notification entry. `waiting` maps each pending target to its last error."""
-    notice = Notification(
-        f"{number:032x}", "hook.failed", "warning", NOW, "home", "atlas", "nas", "nas \x1b[2J"
-    )
-    detail = "; ".join(f"{name}: {why}" for name, why in waiting.items() if why)
-    return NotificationOutboxEntry(
-        notice, state, 1, tuple(waiting), detail, tuple(waiting.values())
-    )
-
-
-def make_notification_listing(*lines: NotificationOutboxEntry) -> NotificationsView:
-    """Return a notification listing."""
-    return NotificationsView(lines, TARGETS)
 
 
 def test_notify_list_shows_delivery_errors_escaped(

@@ -15,7 +15,7 @@ from broker.runtime.paths import Paths
 from broker.settings.loading import load_settings
 from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_console import FakeConsole
-from tests.cli.monitoring.test_notify import (
+from tests.cli.monitoring.sample_notifications import (
     LIST,
     make_notification_entry,
     make_notification_listing,

@@ -13,7 +13,7 @@ from broker.certfiles.ca_certificate import (
 )
 from broker.runtime.exit_codes import Exit
 from tests.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
-from tests.cli.node.test_init_join import FAST_KDF, LOCAL
+from tests.cli.node.init_options import FAST_KDF, LOCAL
 
 pytestmark = pytest.mark.long
 

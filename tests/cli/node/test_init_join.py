@@ -16,11 +16,10 @@ from broker.runtime.paths import Paths
 from broker.wire.invite import encode_invite
 from broker.wire.mesh_api import InviteTicket
 from tests.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
+from tests.cli.node.init_options import FAST_KDF, LOCAL
 from tests.cli.sample_views import NOW, PIN
 
 REPOSITORY = Path(__file__).parents[3]
-FAST_KDF = ("--setting", "ca.kdf_memory=8388608", "--setting", "ca.kdf_passes=1")
-LOCAL = ("--listen", "127.0.0.1", "--node-name", "atlas", *FAST_KDF)
 
 FAKE_ENROLL_PROGRAM = """\
 import json, os, sys

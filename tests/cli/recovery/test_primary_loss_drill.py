@@ -18,9 +18,8 @@ from broker.units import UnixSeconds
 from tests.cli.cli_runner import COMMAND, Certmesh
 from tests.cli.fake_console import FakeConsole, running_fake_console
 from tests.cli.sample_views import sample_primary_entry, sample_standby_list, standby
-from tests.conftest import list_child_pids
 from tests.mesh.failover_drill_helpers import FailoverDrillTestMesh
-from tests.support import eventually
+from tests.support import eventually, list_child_pids
 
 LIST = ("GET", "/v1/standbys")
 RECORD_DRILL = ("POST", "/v1/drills")

@@ -12,7 +12,7 @@ from broker.runtime.paths import Paths
 from broker.wire.approval import ApprovalListView
 from tests.cli.cli_runner import COMMAND, run_cli_on_pseudo_terminal
 from tests.cli.fake_console import FakeConsole
-from tests.cli.members.test_ca_member_invite_commands import approval
+from tests.cli.sample_views import approval
 
 
 @pytest.mark.long
