@@ -85,9 +85,9 @@ test-slow: $(DEV) ## run the tests that `make test` leaves out
 	$(PARALLEL) -n 4 -m "$(SLOW)"
 	$(SERIAL) -m alone
 
-HEAP_TESTS := tests/faults/test_seeded_fault_runs.py tests/faults/test_process_recovery.py \
-    tests/faults/test_supervision.py tests/faults/test_crash_loops.py tests/faults/test_heap_sharing.py \
-    tests/workers/test_supervisord_heap.py tests/workers/test_supervisord_forked_programs.py
+HEAP_TESTS := tests/system/faults/test_seeded_fault_runs.py tests/system/faults/test_process_recovery.py \
+    tests/system/faults/test_supervision.py tests/system/faults/test_crash_loops.py tests/system/faults/test_heap_sharing.py \
+    tests/workers/shared/test_supervisord_heap.py tests/workers/shared/test_supervisord_forked_programs.py
 
 .PHONY: test-heap
 test-heap: ## run the process fault tests on Python 3.13, where all of heap sharing is active
@@ -144,48 +144,48 @@ services: ## download nginx, HAProxy, Caddy and other test programs into ./.serv
 .PHONY: networks
 networks: $(DEV) ## run the tutorial in each of several network layouts (needs root)
 	@NETWORKS="$(or $(NETWORKS),ipv4 ipv6 ipv6-global dual shared vpn two-lans)" \
-		$(BIN)/pytest -q -m mesh tests/lab/test_tutorial.py
+		$(BIN)/pytest -q -m mesh tests/system/lab/test_tutorial.py
 
 .PHONY: ssh
 ssh: $(DEV) ## test SSH certificates on the OpenSSH of Debian 12 and 13 (needs root and make services)
-	@OPENSSH_SUITES="bookworm trixie" $(BIN)/pytest -q tests/ssh
+	@OPENSSH_SUITES="bookworm trixie" $(BIN)/pytest -q tests/broker/ssh
 
 .PHONY: sim
 sim: $(DEV) ## simulate meshes under SEEDS fault schedules (SIM=--mutants: remove each rule in turn)
-	@$(BIN)/python -m tests.sim --seeds $(or $(SEEDS),10000) $(SIM)
+	@$(BIN)/python -m tests.models.sim --seeds $(or $(SEEDS),10000) $(SIM)
 
 .PHONY: revocation
 revocation: $(DEV) ## check on SEEDS random histories that revocation only grows
-	@$(BIN)/python -m tests.revocation --seeds $(or $(SEEDS),2000)
+	@$(BIN)/python -m tests.models.revocation --seeds $(or $(SEEDS),2000)
 
 .PHONY: years
 years: $(DEV) ## run three real nodes for YEARS=11 simulated years, verified by openssl (needs cc)
-	@$(BIN)/python -m tests.years --years $(or $(YEARS),11)
+	@$(BIN)/python -m tests.models.years --years $(or $(YEARS),11)
 
 .PHONY: faults
 faults: $(DEV) ## inject seeded faults into real nodes (FAULTS="--lanes 2": two meshes at once)
-	@$(BIN)/python -m tests.faults --seeds $(or $(SEEDS),500) --minutes $(MINUTES) $(FAULTS)
+	@$(BIN)/python -m tests.system.faults --seeds $(or $(SEEDS),500) --minutes $(MINUTES) $(FAULTS)
 
 .PHONY: guards
 guards: $(DEV) ## remove each safety rule from a copy of the source and check that its test fails
-	@$(BIN)/python -m tests.guards
+	@$(BIN)/python -m tests.models.guards
 
 .PHONY: fuzz
 fuzz: $(DEV) ## fuzz every input for MINUTES in total (installs atheris; Linux x86-64 only)
 	@$(BIN)/python -c 'import atheris' 2>/dev/null || if command -v uv >/dev/null 2>&1; \
 	    then uv pip install --quiet --python $(BIN)/python --require-hashes -r requirements-fuzz.lock; \
 	    else $(BIN)/python -m pip install --quiet --require-hashes -r requirements-fuzz.lock; fi
-	@$(BIN)/python -m tests.fuzz --minutes $(or $(filter-out 0,$(MINUTES)),10)
+	@$(BIN)/python -m tests.models.fuzz --minutes $(or $(filter-out 0,$(MINUTES)),10)
 
 .PHONY: generate drawn
 drawn: generate
 generate: $(DEV) ## regenerate the schemas, the reference pages and the tables in the docs
-	@for part in wire.golden openapi_files answers documents "reliability --write"; do \
-	    $(BIN)/python -m tests.$$part || exit 1; done
+	@for part in golden openapi_files answers documents "reliability --write"; do \
+	    $(BIN)/python -m contrib.generate.$$part || exit 1; done
 
 .PHONY: pictures
 pictures: $(DEV) ## regenerate the dashboard screenshots in docs/images (needs chromium)
-	@$(BIN)/python -m tests.pages.pictures
+	@$(BIN)/python -m contrib.generate.pictures
 
 .PHONY: bench
 bench: $(DEV) ## run the benchmarks and write bench/out/latest.json
@@ -197,7 +197,7 @@ docs: ## build the documentation as a searchable site: .site/html/index.html
 
 .PHONY: man
 man: $(DEV) ## write the man pages to ./build/man (read them with: man -M build/man certmesh)
-	@$(BIN)/python -m tests.manual build/man
+	@$(BIN)/python -m contrib.generate.manual build/man
 
 # $(call relock,FILE,ARGUMENTS) keeps the header of FILE and replaces its pins.
 relock = sed -n '/^\#/p' $(1) > .lock.new && printf 'hatchling>=1.25\neditables>=0.5\n' | \

@@ -13,7 +13,7 @@ from broker.wire.base import Request
 from broker.wire.ids import Service
 from broker.wire.renewal import RenewCallerCertificate
 from broker.wire.roster import AuthenticatedPeer, GetMember, ListMembers, WhoAmI
-from tests.mesh.renewal_harness import make_heartbeat_request
+from tests.support.mesh.renewal_harness import make_heartbeat_request
 
 SIZES = (1_000, 10_000, 100_000, 1_000_000)
 ROUNDS = 7

@@ -24,7 +24,7 @@ from broker.clock import wall_clock_s
 from broker.runtime.paths import Paths
 from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import Membership
-from tests.workers.fake_members import FakeMembers, FakeMemberState
+from tests.support.workers.fake_members import FakeMembers, FakeMemberState
 
 ROUNDS = 5
 CONNECTIONS = 16

@@ -16,8 +16,14 @@ from broker.pki.csr import parse_csr
 from broker.settings.sections import BrokerSettings
 from broker.units import UnixSeconds
 from broker.wire import facts
-from tests.ledger.fact_builders import DAY_S, NOW, certificate_issued, member_joined, mesh_created
-from tests.pki.factories import get_shared_ca_issuer, make_csr_der, make_leaf_profile
+from tests.support.ledger.fact_builders import (
+    DAY_S,
+    NOW,
+    certificate_issued,
+    member_joined,
+    mesh_created,
+)
+from tests.support.pki.factories import get_shared_ca_issuer, make_csr_der, make_leaf_profile
 
 HOSTS = 200
 YEARS = 10

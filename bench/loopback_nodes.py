@@ -24,7 +24,7 @@ from broker.settings.loading import load_settings
 from broker.wire.ids import Service
 from broker.wire.messages import AnyReply
 from broker.wire.node import GetNode, Membership, NodeView
-from tests.workers.fake_members import FakeMembers, FakeMemberState
+from tests.support.workers.fake_members import FakeMembers, FakeMemberState
 
 CERTMESH = [sys.executable, "-m", "broker.cli"]
 T = TypeVar("T")

@@ -18,7 +18,7 @@ from broker.wire.base import Request
 from broker.wire.ids import Service
 from broker.wire.node import GetNode
 from broker.wire.renewal import RenewCallerCertificate
-from tests.mesh.renewal_harness import make_heartbeat_request
+from tests.support.mesh.renewal_harness import make_heartbeat_request
 
 OUTPUT_DIR = Path("bench/profiles")
 MEMBERS = 640

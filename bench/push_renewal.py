@@ -24,7 +24,7 @@ from bench.standalone_broker import run_broker_process, temporary_mesh_home
 from broker.clock import wall_clock_s
 from broker.runtime.paths import Paths
 from broker.wire.node import Membership
-from tests.workers.fake_members import GOOD, HUNG, FakeMembers, MemberBehavior
+from tests.support.workers.fake_members import GOOD, HUNG, FakeMembers, MemberBehavior
 
 MEMBERS = 10_000
 WINDOWS = 5

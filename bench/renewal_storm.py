@@ -21,7 +21,7 @@ from broker.wire.node import GetStatus
 from broker.wire.renewal import RenewalAnswer, RenewWithLease
 from broker.wire.roster import RecordHeartbeat, RevokeMember
 from broker.wire.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply, RenewMember
-from tests.mesh.renewal_harness import make_heartbeat_request
+from tests.support.mesh.renewal_harness import make_heartbeat_request
 
 MEMBERS = 100_000
 CAP_S = 60.0

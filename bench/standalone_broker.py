@@ -32,7 +32,7 @@ from broker.wire.ids import Service
 from broker.wire.liveness import RegisterWorker
 from broker.wire.messages import AnyReply, RequestEnvelope
 from broker.wire.node import NodeEndpoint
-from tests.mesh_params import create_mesh_params
+from tests.support.mesh.mesh_params import create_mesh_params
 
 SETTINGS = """
 [node]

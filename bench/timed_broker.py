@@ -12,7 +12,7 @@ from broker.runtime.paths import Paths
 from broker.settings.loading import load_settings
 from broker.wire.base import ErrorReply, Request
 from broker.wire.ids import Service
-from tests.mesh.in_process_broker import InProcessBroker
+from tests.support.mesh.in_process_broker import InProcessBroker
 
 IN_FLIGHT = 16
 WAKING_TICKS = 3

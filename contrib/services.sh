@@ -72,7 +72,7 @@ cd "$place/step"
 for suite in bookworm trixie; do
     sh "$place/../contrib/openssh.sh" "$suite" || echo "cannot fetch the OpenSSH of $suite" >&2
 done
-mkdir x-crypto-acme && cp "$checkout/tests/services/x_crypto_acme.go" x-crypto-acme/ &&
+mkdir x-crypto-acme && cp "$checkout/tests/system/services/x_crypto_acme.go" x-crypto-acme/ &&
     CGO_ENABLED=0 go build -mod=mod -o "$place/usr/bin/" ./x-crypto-acme >>build.log 2>&1 ||
     echo "cannot build x-crypto-acme (log: .services/step/build.log)" >&2
 # The systemd tests install these packages in a container, so keep each with what this machine lacks.

@@ -20,12 +20,12 @@ from broker.runtime.logs import setup_logs
 from broker.runtime.paths import Paths, resolve_node_paths
 from broker.settings.loading import parse_settings
 from broker.settings.sections import Settings
-from tests.faults.real_node import HOMES
-from tests.mesh.failover_helpers import MakeMesh
-from tests.mesh.in_process_mesh import InProcessMesh, install_fake_clock
-from tests.open_ledgers import close_registered_ledgers_on_exit
-from tests.postgres_cluster import PostgresCluster, running_postgres_cluster
-from tests.support import eventually, list_child_pids
+from tests.support.faults.real_node import HOMES
+from tests.support.mesh.failover_helpers import MakeMesh
+from tests.support.mesh.in_process_mesh import InProcessMesh, install_fake_clock
+from tests.support.open_ledgers import close_registered_ledgers_on_exit
+from tests.support.polling import eventually, list_child_pids
+from tests.support.postgres_cluster import PostgresCluster, running_postgres_cluster
 
 SHM_FREE_BYTES_MIN = 1 << 30
 LOG_LINES = 60

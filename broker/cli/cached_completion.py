@@ -1,8 +1,8 @@
 """Complete command and option names from a table, without importing click or any command.
 
 Each line of the table has the words before the cursor, one completion and its summary, separated
-by tabs. `python -m tests.documents` generates it, and a test checks that the results are click's.
-Click completes everything else, such as the values of options.
+by tabs. `python -m contrib.generate.documents` generates it, and a test checks that the results are
+click's. Click completes everything else, such as the values of options.
 """
 
 import contextlib

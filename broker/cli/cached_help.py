@@ -1,7 +1,7 @@
 """Print pre-rendered `certmesh --help` text, avoiding the slow imports needed to render it.
 
-`python -m tests.documents` generates the text for the common widths, and a test checks that it is
-current.
+`python -m contrib.generate.documents` generates the text for the common widths, and a test checks
+that it is current.
 """
 
 import contextlib

@@ -58,4 +58,4 @@ buildah bud --quiet --format docker --isolation chroot --pull-never -f contrib/c
     --build-arg BASE=localhost/certmesh-base \
     --build-arg PIP_OPTIONS="--no-index --find-links /source/dist/wheels" -t localhost/certmesh:local .
 export TEST_IMAGE=localhost/certmesh:local TEST_COMPOSE="$tools/bin/docker-compose"
-exec .venv/bin/pytest -q tests/container "$@"
+exec .venv/bin/pytest -q tests/system/container "$@"

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from tests.manual import render_man_pages
+from contrib.generate.manual import render_man_pages
 
 HERE = Path(__file__).parent
 TREE = HERE.parents[1]

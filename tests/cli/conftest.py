@@ -11,11 +11,11 @@ from click.testing import CliRunner
 from broker.cli.root_command import root
 from broker.cli.service.unit import ROOT_VARIABLE
 from broker.runtime.paths import Paths
-from tests.cli.cli_runner import Certmesh, CommandResult
-from tests.cli.fake_console import FakeConsole, running_fake_console
 from tests.cli.fake_systemd import FakeSystemdMachine
 from tests.cli.output_schema import validate_json_output
-from tests.cli.sample_views import membership
+from tests.support.cli.cli_runner import Certmesh, CommandResult
+from tests.support.cli.fake_console import FakeConsole, running_fake_console
+from tests.support.cli.sample_views import membership
 
 
 @pytest.fixture(autouse=True)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import msgspec
 
-from tests.cli.sample_views import membership
+from tests.support.cli.sample_views import membership
 
 STUB_TOOL_SCRIPT = """#!/bin/sh
 # One program for systemctl and the other system tools; the account is a file.

@@ -6,7 +6,7 @@ from typing import Any
 
 import jsonschema_rs
 
-from tests.answers import build_json_output_schema
+from contrib.generate.answers import build_json_output_schema
 
 STREAMS = frozenset({"certmesh.audit-row/1"})
 """Schemas of streamed or exported rows, which use the wire format and are not checked here."""
@@ -24,14 +24,14 @@ def validate_json_output(line: str) -> None:
     validator.validate(body)
     unknown = set(body) - set(definition["properties"])
     assert not unknown, (
-        f"{name} has fields that tests/answers.py does not declare: {sorted(unknown)}"
+        f"{name} has fields that contrib/generate/answers.py does not declare: {sorted(unknown)}"
     )
 
 
 @cache
 def _get_schema_and_validator(name: str) -> tuple[dict[str, Any], jsonschema_rs.Validator]:
     parts = _get_full_output_schema()["$defs"]
-    assert name in parts, f"certmesh.{name}/1 is not in tests/answers.py"
+    assert name in parts, f"certmesh.{name}/1 is not in contrib/generate/answers.py"
     whole = {"$ref": f"#/$defs/{name}", "$defs": parts}
     return parts[name], jsonschema_rs.validator_for(whole)
 

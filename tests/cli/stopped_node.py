@@ -7,7 +7,7 @@ from broker.clock import wall_clock_s
 from broker.pki.csr import parse_csr
 from broker.pki.profile import LeafProfile
 from broker.runtime.paths import Paths
-from tests.mesh.failover_drill_helpers import FailoverDrillTestMesh
+from tests.support.mesh.failover_drill_helpers import FailoverDrillTestMesh
 from workers.shared.certificates.store import CertificateStore
 
 HOST = "atlas"

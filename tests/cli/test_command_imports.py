@@ -11,8 +11,8 @@ from broker.wire.approval import ApprovalListView
 from broker.wire.guests import GuestsView
 from broker.wire.inventory import CertificatesView
 from broker.wire.roster import MembersView
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import member, status
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import member, status
 
 SCRIPT = """
 import sys

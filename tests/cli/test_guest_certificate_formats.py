@@ -29,9 +29,9 @@ from broker.errors import ConflictError
 from broker.pki.csr import parse_csr
 from broker.units import UnixSeconds
 from broker.wire.enrollment import IssuedCertificateChain
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.pki.factories import authority, get_shared_ca_issuer, make_leaf_profile
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.pki.factories import authority, get_shared_ca_issuer, make_leaf_profile
 
 KEY = generate_key("p256")
 

@@ -3,10 +3,10 @@
 from msgspec.structs import replace
 
 from broker.wire.guests import GuestACMEClient
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.guests import PRINTER_VIEW
-from tests.cli.sample_views import NOW
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.guests import PRINTER_VIEW
+from tests.support.cli.sample_views import NOW
 
 
 def test_guest_show_lists_every_client_with_its_address(

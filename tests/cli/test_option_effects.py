@@ -41,18 +41,18 @@ from broker.wire.guests import GuestACMEClient, GuestCertificateIssued, GuestPro
 from broker.wire.ids import Service
 from broker.wire.roster import RevocationAnswer
 from broker.wire.ssh import SSHCARevocationAnswer, SSHRevocationAnswer
-from tests.cli import sample_views
 from tests.cli.certificates.mutual_tls import write_key_and_certificate
-from tests.cli.cli_runner import COMMAND, Certmesh
-from tests.cli.fake_console import FakeConsole, running_fake_console
 from tests.cli.fake_systemd import FakeSystemdMachine
-from tests.cli.guests import BEGAN, ENDS, PRINTER, PRINTER_VIEW
 from tests.cli.node.init_options import LOCAL
-from tests.mesh.backup_helpers import take_backup
-from tests.mesh.in_process_broker import InProcessBroker
-from tests.pki.external_roots import make_external_root
-from tests.pki.factories import authority
-from tests.small_mesh import build_console_responses
+from tests.support.cli import sample_views
+from tests.support.cli.cli_runner import COMMAND, Certmesh
+from tests.support.cli.fake_console import FakeConsole, running_fake_console
+from tests.support.cli.guests import BEGAN, ENDS, PRINTER, PRINTER_VIEW
+from tests.support.mesh.backup_helpers import take_backup
+from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.pki.external_roots import make_external_root
+from tests.support.pki.factories import authority
+from tests.support.small_mesh import build_console_responses
 
 WAIT_S = 60
 ACME = ACMEEndpointsView(

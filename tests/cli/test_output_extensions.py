@@ -11,10 +11,10 @@ from broker.pki.csr import parse_csr
 from broker.runtime.exit_codes import Exit
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import GuestCertificateIssued
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.guests import BEGAN, ENDS, PRINTER
-from tests.pki.factories import authority, get_shared_ca_issuer, make_leaf_profile
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.guests import BEGAN, ENDS, PRINTER
+from tests.support.pki.factories import authority, get_shared_ca_issuer, make_leaf_profile
 
 KEY = generate_key("p256")
 

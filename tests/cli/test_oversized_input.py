@@ -8,7 +8,7 @@ import pytest
 from broker.backup.file import read_signed_trailer
 from broker.errors import BackupRejectedError
 from broker.runtime.exit_codes import Exit
-from tests.cli.cli_runner import Certmesh
+from tests.support.cli.cli_runner import Certmesh
 
 
 @pytest.mark.parametrize("command", ["config validate", "config show", "status", "up"])

@@ -11,9 +11,9 @@ from broker.certfiles.certificate_formats import build_csr, generate_key
 from broker.certfiles.ssh import encode_public_key
 from broker.errors import ConflictError
 from broker.runtime.exit_codes import Exit
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.small_mesh import build_console_responses
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.small_mesh import build_console_responses
 
 NAME, DAY_S = "wiki.home.arpa", 86_400
 REQUESTS: dict[str, dict[str, Any]] = {

@@ -11,9 +11,9 @@ from broker.errors import BadPassphraseError, ConflictError
 from broker.runtime.exit_codes import Exit
 from broker.wire.authority import KeySlotView
 from broker.wire.key_slots import KeySlotChangeReply
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import NOW, authority, node
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import NOW, authority, node
 
 SLOTS = "/v1/ca/slots"
 PASSPHRASE, PEER = "ab" * 8, "cd" * 8

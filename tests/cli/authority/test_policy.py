@@ -12,9 +12,9 @@ from broker.runtime.paths import Paths
 from broker.wire.console_api import InviteCreated
 from broker.wire.enrollment import EnrollmentView, TOTPRotationView
 from broker.wire.policy import Policy, PolicyPatch, PolicyView, PolicyViolationEntry
-from tests.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import MESH_ID, NOW, PIN
+from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import MESH_ID, NOW, PIN
 
 PATH = "/v1/ca/policy"
 ROTATE, CONFIRM = "/v1/enrollment/totp/rotate", "/v1/enrollment/totp/confirm"

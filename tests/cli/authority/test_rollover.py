@@ -8,8 +8,8 @@ from broker.errors import BadPassphraseError, ConflictError
 from broker.runtime.exit_codes import Exit
 from broker.units import UnixSeconds
 from broker.wire.rollover import FinishRolloverBody, RolloverPhase, RolloverView, StartRolloverBody
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
 
 PATH = "/v1/ca/rollover"
 OLD, NEW = "0a" * 32, "0b" * 32

@@ -11,7 +11,7 @@ from tests.cli.certificates.mutual_tls import (
     serve_one_mutual_tls_connection,
     write_key_and_certificate,
 )
-from tests.cli.cli_runner import Certmesh
+from tests.support.cli.cli_runner import Certmesh
 
 DAY_S = 86_400
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from broker.runtime.exit_codes import Exit
-from tests.certfiles.openssl_helpers import run_command_in_directory
-from tests.cli.cli_runner import COMMAND, Certmesh
-from tests.services.third_party_programs import find_program_or_skip_test
+from tests.support.cli.cli_runner import COMMAND, Certmesh
+from tests.support.pki.openssl_helpers import run_command_in_directory
+from tests.support.services.third_party_programs import find_program_or_skip_test
 
 Inspect = Callable[..., tuple[int, list[dict[str, Any]]]]
 EC = "-newkey ec -pkeyopt ec_paramgen_curve:P-256"

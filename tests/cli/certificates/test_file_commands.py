@@ -17,10 +17,10 @@ from broker.runtime.paths import Paths
 from broker.wire.base import Ack
 from broker.wire.enrollment import CACertificatesAndCRLsReply
 from tests.cli.certificates.mutual_tls import write_key_and_certificate
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import node
-from tests.small_mesh import build_console_responses
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import node
+from tests.support.small_mesh import build_console_responses
 
 
 def load_pair(directory: Path) -> tuple:

@@ -14,9 +14,9 @@ from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
 from broker.wire.console_api import CertificateView, HookRun, HookRunsView
 from tests.cli.certificates.mutual_tls import write_key_and_certificate
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import NOW
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import NOW
 
 DAY_S = 86_400
 CERTIFICATE = CertificateView(

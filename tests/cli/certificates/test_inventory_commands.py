@@ -13,11 +13,11 @@ from broker.pki.csr import parse_csr
 from broker.wire.base import Ack
 from broker.wire.guests import GuestsView
 from broker.wire.inventory import CertificateListEntry, CertificateRevocation, CertificatesView
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.guests import BEGAN, ENDS, PHONE, PRINTER, PRINTER_VIEW
-from tests.mesh.in_process_broker import make_csr
-from tests.pki.factories import get_shared_ca_issuer, make_leaf_profile
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.guests import BEGAN, ENDS, PHONE, PRINTER, PRINTER_VIEW
+from tests.support.mesh.in_process_broker import make_csr
+from tests.support.pki.factories import get_shared_ca_issuer, make_leaf_profile
 
 SERIAL = "4c" * 16
 ENTRY = CertificateListEntry(

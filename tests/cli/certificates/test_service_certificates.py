@@ -19,10 +19,10 @@ from broker.runtime.paths import Paths
 from broker.wire.console_api import CertificateView
 from broker.wire.deployments import DeploymentReport
 from broker.wire.json_files import decode_json
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole, running_fake_console
-from tests.small_mesh import build_console_responses
-from tests.workers.tls_server_test_ca import TLSServerTestCA
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole, running_fake_console
+from tests.support.small_mesh import build_console_responses
+from tests.support.workers.tls_server_test_ca import TLSServerTestCA
 
 HOST = "atlas"
 GRANT = "/v1/guests/wiki/grant"

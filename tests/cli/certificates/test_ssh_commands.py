@@ -16,9 +16,9 @@ from broker.wire.ssh import (
 )
 from broker.wire.ssh_formats import encode_krl
 from broker.wire.ssh_trust import SSHAnchors, SSHAuthority, SSHHostReport, SSHRevocations, SSHTrust
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.ssh.helpers import make_ssh_public_key
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.mesh.ssh_helpers import make_ssh_public_key
 
 
 def test_list_omits_revoked_certificate_of_a_key_that_was_certified_again(

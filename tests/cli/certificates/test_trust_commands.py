@@ -26,9 +26,9 @@ from broker.errors import PinMismatchError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.node import Membership
-from tests.cli.cli_runner import Certmesh
-from tests.cli.sample_views import membership
-from tests.workers.tls_server_test_ca import TLSServerTestCA
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.sample_views import membership
+from tests.support.workers.tls_server_test_ca import TLSServerTestCA
 
 CERTUTIL = """#!/bin/sh
 # certutil VERB -d sql:DIR [-a] [-n NAME] [-t FLAGS]

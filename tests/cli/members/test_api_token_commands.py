@@ -7,9 +7,9 @@ from broker.runtime.exit_codes import Exit
 from broker.units import UnixSeconds
 from broker.wire.base import Ack
 from broker.wire.tokens import TokenCreated, TokensView, TokenView
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import NOW
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import NOW
 
 SECRET = "cmt_" + "S" * 43
 EXPIRES_AT = UnixSeconds(NOW + 3600)

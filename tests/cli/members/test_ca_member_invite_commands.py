@@ -19,9 +19,9 @@ from broker.wire.console_api import CertificateView, InviteCreated
 from broker.wire.enrollment import EnrollmentView, InviteListView, InviteView
 from broker.wire.ids import ServedState
 from broker.wire.roster import MemberCertificateEntry, MembersView, MemberView, RevocationAnswer
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import MESH_ID, NOW, PIN, approval, authority, member, node
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import MESH_ID, NOW, PIN, approval, authority, member, node
 
 REVOKE = "/v1/members/nas/revoke"
 

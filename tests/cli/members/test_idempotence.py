@@ -14,9 +14,9 @@ from broker.wire.enrollment import InviteListView, InviteView
 from broker.wire.failover import StandbyListView
 from broker.wire.roster import MemberView, RevocationAnswer
 from broker.wire.tokens import TokensView, TokenView
-from tests.cli.cli_runner import Certmesh, CommandResult
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import (
+from tests.support.cli.cli_runner import Certmesh, CommandResult
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import (
     DAY_S,
     NOW,
     approval,

@@ -7,9 +7,9 @@ import msgspec
 from broker.runtime.exit_codes import Exit
 from broker.units import UnixSeconds
 from broker.wire.roster import MemberCertificateEntry, MembersView, MemberView
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import DAY_S, NOW, member
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import DAY_S, NOW, member
 
 LIST = "/v1/members?after=&limit=500"
 FAILING = member(

@@ -9,9 +9,9 @@ from broker.runtime.exit_codes import Exit
 from broker.wire.base import Ack
 from broker.wire.console_api import InviteCreated
 from broker.wire.roster import MemberView
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import MESH_ID, NOW, PIN, member
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import MESH_ID, NOW, PIN, member
 
 RENAME = "/v1/members/nas/rename"
 REINSTATE = "/v1/members/nas/reinstate"

@@ -5,10 +5,10 @@ import json
 from broker.errors import NotFoundError, PolicyRefusedError
 from broker.runtime.exit_codes import Exit
 from broker.wire.remote_workers import RemoteWorkersView, RemoteWorkerView
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import NOW
-from tests.stub_broker import make_unenrolled_node_view
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import NOW
+from tests.support.stub_broker import make_unenrolled_node_view
 
 KEY = "ab" * 32
 ENROLLED = RemoteWorkerView("c1", "nas", "a1", "enrolled", "", NOW, "ann")

@@ -1,7 +1,7 @@
 """Sample replies of the notification routes."""
 
 from broker.wire.notifications import Notification, NotificationOutboxEntry, NotificationsView
-from tests.cli.sample_views import NOW
+from tests.support.cli.sample_views import NOW
 
 TARGETS = ("webhook", "ntfy")
 LIST = "/v1/notices?limit=100"

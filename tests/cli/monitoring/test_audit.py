@@ -25,9 +25,9 @@ from broker.wire.hash_chain import (
     verify_audit_export,
 )
 from broker.wire.roster import RevocationAnswer
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import NOW
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import NOW
 
 REVOKE = "/v1/members/nas/revoke"
 REACH = "/v1/members/nas/reach"

@@ -25,10 +25,10 @@ from tests.cli.certificates.mutual_tls import (
     serve_one_mutual_tls_connection,
     write_key_and_certificate,
 )
-from tests.cli.cli_runner import Certmesh
 from tests.cli.stopped_node import create_stopped_node, install_certificate
-from tests.mesh.failover_drill_helpers import FailoverDrillTestMesh
-from tests.workers.small_ca import SmallCA
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.mesh.failover_drill_helpers import FailoverDrillTestMesh
+from tests.support.workers.small_ca import SmallCA
 from workers.shared.certificates.pem import encode_crl_pem
 
 SKIP_HOST_CHECKS = ("--skip", "clock", "--skip", "ledger", "--skip", "disk")

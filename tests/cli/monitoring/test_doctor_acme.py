@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from broker.cli.acme.dns_check import compare_dns_records
 from broker.cli.doctor.runner import CHECKS
 from broker.wire.acme import ACMEEndpointsView
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import endpoint
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import endpoint
 
 NAME = "ca.home.internal"
 KEY_HOLDER_ADDRESSES = {"atlas": ("192.168.1.10", "fd12::10"), "birch": ("192.168.1.11",)}

@@ -34,7 +34,15 @@ from tests.cli.certificates.mutual_tls import (
     serve_one_mutual_tls_connection,
     write_key_and_certificate,
 )
-from tests.cli.sample_views import DAY_S, NOW, endpoint, node, sample_primary_entry, standby, status
+from tests.support.cli.sample_views import (
+    DAY_S,
+    NOW,
+    endpoint,
+    node,
+    sample_primary_entry,
+    standby,
+    status,
+)
 
 MIB = 1024 * 1024
 DATA = Path("/data")

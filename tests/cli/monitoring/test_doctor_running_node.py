@@ -12,8 +12,12 @@ from typing import Any
 
 import pytest
 
-from tests.faults.real_node import RealNode, _build_setting_cli_options, _create_short_path_home_dir
-from tests.support import eventually
+from tests.support.faults.real_node import (
+    RealNode,
+    _build_setting_cli_options,
+    _create_short_path_home_dir,
+)
+from tests.support.polling import eventually
 
 PORT = 17842
 SHOWN_ONCE = frozenset({"passphrase", "totp_key", "recovery"})

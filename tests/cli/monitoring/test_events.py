@@ -19,10 +19,10 @@ from broker.wire.console_api import DashboardLoginLink
 from broker.wire.facts import AnyFact, MemberEndpointOrKeyChanged
 from broker.wire.hash_chain import decode_record_fields_for_display
 from broker.wire.node import NodeEndpoint
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole, RecordedRequest
-from tests.cli.sample_views import NOW, status
-from tests.small_mesh import build_console_responses
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole, RecordedRequest
+from tests.support.cli.sample_views import NOW, status
+from tests.support.small_mesh import build_console_responses
 
 ID = "cd" * 16
 

@@ -8,7 +8,7 @@ import pytest
 from broker.cli.commands.monitoring.logs import _LogReader
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from tests.cli.cli_runner import Certmesh
+from tests.support.cli.cli_runner import Certmesh
 
 
 def make_line(second: int, event: str, level: str = "info", **fields: str) -> str:

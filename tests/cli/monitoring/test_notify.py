@@ -6,13 +6,13 @@ import pytest
 
 from broker.errors import NotFoundError
 from broker.runtime.exit_codes import Exit
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
 from tests.cli.monitoring.sample_notifications import (
     LIST,
     make_notification_entry,
     make_notification_listing,
 )
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
 
 TEST = "/v1/notices/test"
 

@@ -13,14 +13,14 @@ from broker.errors import SettingsError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.settings.loading import load_settings
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
 from tests.cli.monitoring.sample_notifications import (
     LIST,
     make_notification_entry,
     make_notification_listing,
 )
-from tests.workers.small_ca import SmallCA
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.workers.small_ca import SmallCA
 
 SLACK = ("notify", "add", "slack", "https://hooks.example.org/services/T0K3N")
 TEST = "/v1/notices/test/slack"

@@ -12,9 +12,9 @@ from broker.display.formatting import escape_for_terminal
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.node import WorkersView, WorkerView
-from tests.cli.cli_runner import COMMAND, Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import (
+from tests.support.cli.cli_runner import COMMAND, Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import (
     DAY_S,
     NOW,
     endpoint,

@@ -18,11 +18,11 @@ from broker.errors import InternalError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.node import WorkersView
-from tests.cli.cli_runner import COMMAND, Certmesh, run_cli_on_pseudo_terminal
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import authority, node
-from tests.documents import render_root_help
-from tests.support import eventually
+from contrib.generate.documents import render_root_help
+from tests.support.cli.cli_runner import COMMAND, Certmesh, run_cli_on_pseudo_terminal
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import authority, node
+from tests.support.polling import eventually
 
 HEAVY_MODULES = (
     "msgspec",
@@ -63,7 +63,7 @@ def test_help_does_not_import_heavy_modules() -> None:
 def test_cached_help_matches_generated_help(width: int) -> None:
     environ = {**os.environ, "COLUMNS": str(width)}
     shown = subprocess.check_output([*COMMAND, "--help"], env=environ, text=True)
-    assert shown == render_root_help(width), "run `python -m tests.documents`"
+    assert shown == render_root_help(width), "run `python -m contrib.generate.documents`"
 
 
 @pytest.mark.parametrize("name", list(COMMANDS))

@@ -17,7 +17,7 @@ from broker.runtime.paths import Paths, resolve_node_paths
 from broker.settings.loading import parse_settings
 from broker.settings.sections import Settings
 from broker.wire.node import Membership
-from tests.wire.sample_messages import make_sample_message
+from tests.support.sample_messages import make_sample_message
 
 BROKER, GATEWAY, WORKERS = "_apt", "nobody", "sync"
 

@@ -12,8 +12,8 @@ from broker.certfiles.ca_certificate import (
     list_permitted_subtrees,
 )
 from broker.runtime.exit_codes import Exit
-from tests.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
 from tests.cli.node.init_options import FAST_KDF, LOCAL
+from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
 
 pytestmark = pytest.mark.long
 

@@ -15,9 +15,9 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.invite import encode_invite
 from broker.wire.mesh_api import InviteTicket
-from tests.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
 from tests.cli.node.init_options import FAST_KDF, LOCAL
-from tests.cli.sample_views import NOW, PIN
+from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
+from tests.support.cli.sample_views import NOW, PIN
 
 REPOSITORY = Path(__file__).parents[3]
 

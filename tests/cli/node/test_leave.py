@@ -27,12 +27,12 @@ from broker.wire.base import Ack
 from broker.wire.invite import encode_invite
 from broker.wire.mesh_api import InviteTicket
 from broker.wire.node import Membership, NodeEndpoint, NodeView
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole, running_fake_console
-from tests.cli.sample_views import endpoint
-from tests.cli.sample_views import node as view
-from tests.workers.fake_node import FakeNode, RecordedRequest
-from tests.workers.small_ca import DOMAIN, SmallCA
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole, running_fake_console
+from tests.support.cli.sample_views import endpoint
+from tests.support.cli.sample_views import node as view
+from tests.support.workers.fake_node import FakeNode, RecordedRequest
+from tests.support.workers.small_ca import DOMAIN, SmallCA
 from workers.shared.certificates.store import CertificateStore
 
 REPOSITORY = Path(__file__).parents[3]

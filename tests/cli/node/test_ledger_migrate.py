@@ -7,11 +7,11 @@ import pytest
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.failover import StandbyListView
-from tests.cli.cli_runner import run_cli_on_pseudo_terminal
-from tests.cli.fake_console import running_fake_console
-from tests.cli.sample_views import standby
-from tests.mesh.in_process_broker import InProcessBroker
-from tests.postgres_cluster import PostgresCluster
+from tests.support.cli.cli_runner import run_cli_on_pseudo_terminal
+from tests.support.cli.fake_console import running_fake_console
+from tests.support.cli.sample_views import standby
+from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.postgres_cluster import PostgresCluster
 
 
 @pytest.mark.long

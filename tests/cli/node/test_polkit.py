@@ -1,6 +1,6 @@
 """Polkit rules that let an unprivileged node's hook run one systemctl verb on given units.
 
-tests/packaging tests the rules against a real polkit and systemd.
+tests/system/packaging tests the rules against a real polkit and systemd.
 """
 
 import os
@@ -24,7 +24,7 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.settings.users import UserAccountSettings
-from tests.cli.cli_runner import Certmesh
+from tests.support.cli.cli_runner import Certmesh
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
 NOBODY = 65_534

@@ -18,7 +18,7 @@ from broker.runtime.paths import resolve_node_paths
 from broker.settings.sections import Settings
 from broker.wire.policy import Policy
 from broker.wire.profiles import PROFILE_ALIASES, PROFILES
-from tests.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
+from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
 
 REPOSITORY = Path(__file__).parents[3]
 FAST = ("--setting", "ca.kdf_memory=8388608", "--setting", "ca.kdf_passes=1")

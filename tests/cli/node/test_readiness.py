@@ -13,7 +13,7 @@ from broker.cli.node.supervisor import SupervisedProgram
 from broker.errors import ForbiddenError, MeshError, UnavailableError
 from broker.settings.sections import ListenSettings, Settings
 from broker.wire.node import NodeView, WorkersView, WorkerView
-from tests.cli.sample_views import node
+from tests.support.cli.sample_views import node
 
 RENEWAL = SupervisedProgram("renewal-0", "renewal", "RUNNING", 7, 0, "", Path("renewal-0.log"))
 

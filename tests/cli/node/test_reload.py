@@ -37,10 +37,10 @@ from broker.settings.sections import (
 from broker.units import UnixSeconds
 from broker.wire.authority import KeySlotView
 from broker.wire.ids import Service
-from tests.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
-from tests.cli.fake_console import FakeConsole
 from tests.cli.fake_supervisord import ANSWERS, run_fake_supervisord
-from tests.cli.sample_views import authority
+from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import authority
 
 ROOT = Path(__file__).parents[3]
 _READ = re.compile(r"\bsettings\.(\w+)\b")

@@ -13,9 +13,9 @@ from broker.runtime.paths import Paths
 from broker.settings.loading import parse_settings
 from broker.settings.sections import Settings
 from broker.wire.console_api import HookListEntry, HookRun, HookRunsView, HooksView, IgnoredHookFile
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import NOW
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import NOW
 
 
 def test_config_show_reports_origin_of_each_setting(

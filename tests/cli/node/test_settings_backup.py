@@ -6,7 +6,7 @@ from broker.cli.settings_backup import (
     restore_empty_settings_from_backup,
 )
 from broker.runtime.paths import Paths
-from tests.cli.cli_runner import Certmesh
+from tests.support.cli.cli_runner import Certmesh
 
 
 def test_empty_settings_file_is_restored_from_backup(paths: Paths) -> None:

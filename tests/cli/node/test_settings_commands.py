@@ -18,11 +18,11 @@ from broker.runtime.paths import Paths
 from broker.runtime.secret_file import read_secret_file
 from broker.settings.loading import load_settings
 from broker.wire.ssh_trust import SSHAnchors
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
 from tests.cli.fake_supervisord import run_fake_supervisord
-from tests.cli.sample_views import status
-from tests.small_mesh import build_console_responses
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import status
+from tests.support.small_mesh import build_console_responses
 
 ORIGINAL = '# mine\n[log]\nlevel = "info"  # why\n'
 

@@ -8,7 +8,7 @@ import pytest
 from broker.cli.node import settings_link
 from broker.cli.node.supervisor import Supervisor
 from broker.runtime.exit_codes import Exit
-from tests.cli.cli_runner import Certmesh
+from tests.support.cli.cli_runner import Certmesh
 
 
 @pytest.mark.parametrize("source", ["/systemd/inaccessible/dir", "/systemd-private-1-certmesh/tmp"])

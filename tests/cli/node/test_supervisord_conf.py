@@ -18,8 +18,8 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths, resolve_node_paths
 from broker.settings.loading import load_settings, parse_settings
 from broker.settings.sections import NodeSettings, NotifySettings, Settings, WorkerPoolSettings
-from tests.cli.cli_runner import Certmesh
 from tests.cli.fake_supervisord import ANSWERS, run_fake_supervisord
+from tests.support.cli.cli_runner import Certmesh
 
 
 def render_and_parse_supervisord_conf(settings: Settings) -> configparser.RawConfigParser:

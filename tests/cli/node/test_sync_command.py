@@ -13,8 +13,8 @@ from broker.clock import wall_clock_s
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.timer import SyncResult
-from tests.cli.cli_runner import Certmesh
 from tests.cli.stopped_node import LIFETIME_S, create_stopped_node
+from tests.support.cli.cli_runner import Certmesh
 
 
 @pytest.fixture

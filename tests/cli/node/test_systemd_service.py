@@ -1,6 +1,6 @@
 """`certmesh service`, run against a temporary root directory with a fake systemd.
 
-tests/packaging tests the unit file against a real systemd.
+tests/system/packaging tests the unit file against a real systemd.
 """
 
 import os
@@ -18,9 +18,9 @@ from broker.cli.service.unit import ROOT_VARIABLE
 from broker.cli.ssh.install import POLKIT_RULE
 from broker.host import openssh, sshd
 from broker.runtime.exit_codes import Exit
-from tests.cli.cli_runner import COMMAND, Certmesh, CommandResult
 from tests.cli.fake_systemd import FakeSystemdMachine
-from tests.cli.sample_views import membership
+from tests.support.cli.cli_runner import COMMAND, Certmesh, CommandResult
+from tests.support.cli.sample_views import membership
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can change the owner of files")
 

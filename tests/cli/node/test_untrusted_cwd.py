@@ -10,7 +10,7 @@ import pytest
 from broker.cli.node.supervisor import build_supervisord_environment
 from broker.cli.node.system_tools import run_system_command
 from broker.errors import UnavailableError
-from tests.demo.authority import find_free_port
+from tests.support.pki.demo_ca import find_free_port
 from workers.renewal.hook import (
     BlockingHookWaiter,
     HookCommand,

@@ -32,12 +32,12 @@ from broker.units import UnixSeconds
 from broker.wire.backup import BackupListEntry, BackupListView, BackupView, CreateBackupBody
 from broker.wire.codec import encode_untagged_struct
 from broker.wire.enrollment import CACertificatesAndCRLsReply
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.mesh.backup_helpers import take_backup
-from tests.mesh.in_process_broker import InProcessBroker
-from tests.namespaces import needs_mount_namespace
-from tests.services.third_party_programs import (
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.mesh.backup_helpers import take_backup
+from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.namespaces import needs_mount_namespace
+from tests.support.services.third_party_programs import (
     find_program_or_skip_test,
     make_env_with_library_paths,
 )

@@ -10,8 +10,8 @@ import pytest
 
 from broker.core.lock import hold_broker_lock
 from broker.runtime.exit_codes import Exit
-from tests.mesh.backup_helpers import take_backup
-from tests.mesh.in_process_broker import InProcessBroker
+from tests.support.mesh.backup_helpers import take_backup
+from tests.support.mesh.in_process_broker import InProcessBroker
 
 ROUNDS = 2
 

@@ -11,12 +11,12 @@ from broker.runtime.exit_codes import Exit
 from broker.units import UnixSeconds
 from broker.wire.facts_enrollment import PolicyChanged
 from broker.wire.roster import MembersView
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import running_fake_console
-from tests.cli.sample_views import member
-from tests.mesh.backup_helpers import take_backup
-from tests.mesh.failover_drill_helpers import FailoverDrillTestMesh
-from tests.mesh.in_process_broker import InProcessBroker
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import running_fake_console
+from tests.support.cli.sample_views import member
+from tests.support.mesh.backup_helpers import take_backup
+from tests.support.mesh.failover_drill_helpers import FailoverDrillTestMesh
+from tests.support.mesh.in_process_broker import InProcessBroker
 
 pytestmark = pytest.mark.faults
 

@@ -9,7 +9,13 @@ from broker.settings.sections import FailoverSettings
 from broker.units import UnixSeconds
 from broker.wire.console_api import DrillCheckResult, DrillReport
 from broker.wire.failover import StandbyListEntry, StandbyListView
-from tests.cli.sample_views import DAY_S, NOW, sample_primary_entry, sample_standby_list, standby
+from tests.support.cli.sample_views import (
+    DAY_S,
+    NOW,
+    sample_primary_entry,
+    sample_standby_list,
+    standby,
+)
 
 DRILL_REPORT = DrillReport(
     steps=(),

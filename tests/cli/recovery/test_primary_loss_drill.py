@@ -15,11 +15,11 @@ from broker.errors import NotPrimaryError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
-from tests.cli.cli_runner import COMMAND, Certmesh
-from tests.cli.fake_console import FakeConsole, running_fake_console
-from tests.cli.sample_views import sample_primary_entry, sample_standby_list, standby
-from tests.mesh.failover_drill_helpers import FailoverDrillTestMesh
-from tests.support import eventually, list_child_pids
+from tests.support.cli.cli_runner import COMMAND, Certmesh
+from tests.support.cli.fake_console import FakeConsole, running_fake_console
+from tests.support.cli.sample_views import sample_primary_entry, sample_standby_list, standby
+from tests.support.mesh.failover_drill_helpers import FailoverDrillTestMesh
+from tests.support.polling import eventually, list_child_pids
 
 LIST = ("GET", "/v1/standbys")
 RECORD_DRILL = ("POST", "/v1/drills")

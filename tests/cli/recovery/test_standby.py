@@ -23,9 +23,9 @@ from broker.wire.failover import MergeConflictListView, PromotionAnswer, StepDow
 from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
 from broker.wire.ids import Role
 from broker.wire.signed_statements import KeyHolderRoleReport
-from tests.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import (
+from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import (
     node,
     sample_conflict_review,
     sample_primary_entry,

@@ -7,7 +7,7 @@ from click.shell_completion import get_completion_class
 
 from broker.cli.cached_completion import COMPLETE_ENV_VAR, TABLE, complete_from_table
 from broker.cli.root_command import root
-from tests.completions import render_completion_table, reset_help_options
+from contrib.generate.completions import render_completion_table, reset_help_options
 
 SHELLS = ("bash", "zsh", "fish")
 

@@ -12,10 +12,10 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.base import Ack
 from broker.wire.enrollment import EnrollmentView
-from tests.cli.cli_runner import COMMAND, Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import status
-from tests.manual import render_man_pages
+from contrib.generate.manual import render_man_pages
+from tests.support.cli.cli_runner import COMMAND, Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import status
 
 MACROS = frozenset(["TH", "SH", "SS", "PP", "TP", "BR", "B", "ad", "nh"])
 

@@ -12,8 +12,8 @@ from broker.errors import (
     map_error_codes_to_classes,
 )
 from broker.runtime.exit_codes import Exit
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
 
 DOCUMENTED_STATUSES = {
     "ca_locked": 5,

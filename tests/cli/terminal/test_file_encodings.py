@@ -9,9 +9,9 @@ from click.testing import CliRunner
 from broker.cli.root_command import root
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import authority
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import authority
 
 PASSPHRASE = "für immer und ewig"
 ENCODED_FILES = {

@@ -7,7 +7,7 @@ import click
 from broker.cli.help import ADVANCED, EXAMPLES, GUESSED_COMMANDS
 from broker.cli.options import TOLERATE_INVALID_SETTINGS
 from broker.cli.root_command import COMMANDS, root
-from tests.cli.cli_runner import Certmesh
+from tests.support.cli.cli_runner import Certmesh
 
 COMMON_SUBCOMMANDS_MAX = 11
 

@@ -7,8 +7,8 @@ import pytest
 from broker.cli.context import CLIContext
 from broker.errors import ForbiddenError
 from broker.wire.approval import ApprovalListView
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import FakeConsole
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
 
 LIST = ("approval", "list")
 

@@ -10,9 +10,9 @@ import pytest
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.approval import ApprovalListView
-from tests.cli.cli_runner import COMMAND, run_cli_on_pseudo_terminal
-from tests.cli.fake_console import FakeConsole
-from tests.cli.sample_views import approval
+from tests.support.cli.cli_runner import COMMAND, run_cli_on_pseudo_terminal
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import approval
 
 
 @pytest.mark.long

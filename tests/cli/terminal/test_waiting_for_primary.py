@@ -6,9 +6,9 @@ import pytest
 from broker.errors import NotPrimaryError
 from broker.runtime.exit_codes import Exit
 from broker.wire.authority import CAInfoView
-from tests.cli.cli_runner import Certmesh
-from tests.cli.fake_console import Answer, FakeConsole, RecordedRequest
-from tests.cli.sample_views import authority, node
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import Answer, FakeConsole, RecordedRequest
+from tests.support.cli.sample_views import authority, node
 
 GET_CA = ("GET", "/v1/ca")
 NO_PRIMARY_YET = NotPrimaryError(

@@ -1,0 +1,205 @@
+"""Generate the tables and diagrams in the docs from the code.
+
+Run `python -m contrib.generate.documents` to update them.
+"""
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import get_args
+
+from broker.cli import cached_completion
+from broker.cli.cached_help import GENERATED_DIR, WIDTHS
+from broker.election.inputs import ElectionTiming, LastPrimaryContact
+from broker.election.phases import ROLES, TRANSITIONS, Phase, TransitionReason
+from broker.settings.sections import FailoverSettings
+from broker.units import Millis
+from broker.wire.facts import AnyFact
+from broker.wire.ids import Service
+from broker.wire.messages import AnyEvent, AnyRequest
+from broker.wire.profiles import PROFILES
+from contrib.generate import monitoring, reference
+from contrib.generate.completions import render_completion_table
+from contrib.generate.markdown_tables import (
+    get_docstring_first_line,
+    read_enum_member_docstring,
+    render_markdown_table,
+    tag,
+)
+from contrib.generate.screens import render_example_output
+from tests.support.allowed import ALLOWED, EVERYONE
+
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+GENERATED_PAGES = (
+    DOCS / "failover.md",
+    DOCS / "security.md",
+    DOCS / "reference" / "metrics.md",
+    DOCS / "reference" / "phases.md",
+    *(
+        DOCS / "reference" / f"{name}.md"
+        for name in ("commands", "screens", "settings", "http", "messages", "rights")
+    ),
+)
+"""The pages that contain generated sections."""
+
+
+def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
+    """Map each section marker to its generator. `page` is the page's current text."""
+    return {
+        "shared-options": reference.render_global_options,
+        "commands": reference.render_cli_command_reference,
+        "exits": reference.render_exit_statuses,
+        "screens": render_example_output,
+        "settings": lambda: reference.settings(page),
+        "routes-local": lambda: reference.render_api_route_table("openapi.json"),
+        "routes-enroll": lambda: reference.render_api_route_table("openapi-enroll.json"),
+        "routes-mesh": lambda: reference.render_api_route_table("openapi-mesh.json"),
+        "requests": _render_requests_table,
+        "rights-sockets": _render_permissions_table,
+        "events": lambda: reference.render_wire_message_table(get_args(AnyEvent), "Event"),
+        "facts": lambda: reference.render_wire_message_table(get_args(AnyFact), "Fact"),
+        "errors": reference.errors,
+        "phases": _render_election_phase_diagram_and_tables,
+        "timeline": _render_failover_timeline,
+        "profiles": _render_profiles_table,
+        "metrics": monitoring.render_metrics_table,
+        "alerts": monitoring.render_alerts_table,
+        "log-events": monitoring.render_log_events_table,
+    }
+
+
+def render_root_help(width: int) -> str:
+    """Render `certmesh --help` at the given width, bypassing the cached text."""
+    environ = {**os.environ, "COLUMNS": str(width)}
+    script = "from broker.cli.root_command import root; root.main(['--help'])"
+    return subprocess.check_output([sys.executable, "-c", script], env=environ, text=True)
+
+
+def regenerate_doc_page(text: str) -> str:
+    """Return the page with all generated sections updated."""
+    for name, generate in get_doc_section_generators(text).items():
+        before, mark, rest = text.partition(f"<!-- {name} -->\n")
+        if mark:
+            text = f"{before}{mark}{generate()}\n<!-- end -->{rest.partition('<!-- end -->')[2]}"
+    return text
+
+
+def _render_requests_table() -> str:
+    rows = (
+        (
+            f"`{tag(kind)}`",
+            _format_allowed_senders(kind),
+            reference.render_message_fields(kind),
+            get_docstring_first_line(kind),
+        )
+        for kind in get_args(AnyRequest)
+    )
+    return render_markdown_table(("Request", "Allowed senders", "Fields", "Meaning"), rows)
+
+
+def _render_permissions_table() -> str:
+    """Return the table of requests that each service and a remote worker may send."""
+    services = sorted(Service, key=lambda service: service.value)
+    columns = ("Request", *(service.value for service in services), "machine")
+    return render_markdown_table(
+        columns, (_build_permissions_table_row(kind, services) for kind in get_args(AnyRequest))
+    )
+
+
+def _build_permissions_table_row(kind: type, services: list[Service]) -> tuple[str, ...]:
+    allowed = {service for service, kinds in ALLOWED.items() if kind in kinds}
+    machine = Service.REMOTE_RENEWAL in allowed
+    if kind not in EVERYONE:
+        allowed.discard(Service.REMOTE_RENEWAL)
+    cells = (*(service in allowed for service in services), machine)
+    return (f"`{tag(kind)}`", *("yes" if cell else "" for cell in cells))
+
+
+def _format_allowed_senders(kind: type) -> str:
+    allowed = sorted(service.value for service, kinds in ALLOWED.items() if kind in kinds)
+    return "everyone" if len(allowed) == len(Service) else ", ".join(allowed)
+
+
+def _render_election_phase_diagram_and_tables() -> str:
+    arrows = [
+        f"    {before.value} --> {after.value}: {cause.value}"
+        for before, transitions in TRANSITIONS.items()
+        for cause, after in transitions.items()
+    ]
+    rows = [
+        f"| {phase.value} | {ROLES[phase]} | {read_enum_member_docstring(Phase, phase)} |"
+        for phase in Phase
+    ]
+    causes = [
+        f"| {cause.value} | {read_enum_member_docstring(TransitionReason, cause)} |"
+        for cause in TransitionReason
+    ]
+    return "\n".join(
+        [
+            *("```mermaid", "stateDiagram-v2", *arrows, "```", ""),
+            *("| Phase | Role | Meaning |", "|---|---|---|", *rows, ""),
+            *("| Cause | Meaning |", "|---|---|", *causes),
+        ]
+    )
+
+
+def _render_failover_timeline() -> str:
+    """Return the failover timeline, computed with the election's own timeouts."""
+    failover = FailoverSettings()
+    timing = ElectionTiming(failover.tick.ms, failover.grace.ms, failover.stagger.ms)
+    silence = LastPrimaryContact(Millis(0))
+    takeovers_ms = [silence.compute_takeover_timeout_ms("x", timing, ahead) for ahead in range(3)]
+    moments = [
+        (0, "last heartbeat from the primary"),
+        (timing.suspect_primary_after_ms, "standbys enter `suspecting` and log it"),
+        (takeovers_ms[0], "the first standby takes over in a new term"),
+        (takeovers_ms[1], "the second standby takes over, if the first is down"),
+        (takeovers_ms[2], "the third standby takes over, if both are down"),
+    ]
+    scale = 2
+    lines = [f"{at // 1000:>4} s  {'─' * (at // 1000 // scale)}● {label}" for at, label in moments]
+    fence_s, settle_s = (
+        timing.process_pause_threshold_ms / 1000,
+        timing.primary_recheck_timeout_ms / 1000,
+    )
+    note = f"A primary that was paused or down for over {fence_s:g} s spends up to {settle_s:g} s"
+    return "\n".join(
+        [
+            "```",
+            *lines,
+            "```",
+            "",
+            f"{note} checking whether it was replaced before it serves again.",
+        ]
+    )
+
+
+def _render_profiles_table() -> str:
+    labels = {
+        "TOTP enrollment is open": "enrollment_open",
+        "TOTP enrollment requires approval": "approval",
+        "Decisions require a named operator": "operator_required",
+        "Unattended unlock is allowed": "unattended",
+    }
+    rows = [
+        f"| {label} | "
+        f"{' | '.join(_format_yes_no(getattr(row, key)) for row in PROFILES.values())} |"
+        for label, key in labels.items()
+    ]
+    heading = f"| | {' | '.join(f'`{name}`' for name in PROFILES)} |"
+    return "\n".join([heading, "|---" * (len(PROFILES) + 1) + "|", *rows])
+
+
+def _format_yes_no(answer: object) -> str:
+    return "yes" if answer else "no"
+
+
+if __name__ == "__main__":
+    for document in GENERATED_PAGES:
+        document.write_text(regenerate_doc_page(document.read_text()))
+    for columns in WIDTHS:
+        Path(GENERATED_DIR, f"help-{columns}.txt").write_text(render_root_help(columns))
+    Path(cached_completion.TABLE).write_text(render_completion_table())

@@ -1,0 +1,143 @@
+"""Generate man pages for `certmesh` and each top-level command.
+
+`make man` runs `python -m contrib.generate.manual DIRECTORY`. See man-pages(7) and groff_man(7) for
+the format.
+"""
+
+import inspect
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+import click
+
+from broker.cli.help import EXAMPLES, get_command_words
+from broker.cli.options import build_global_options
+from broker.cli.root_command import COMMANDS, root
+from broker.runtime.exit_codes import Exit
+from broker.runtime.version import get_installed_version
+from contrib.generate.markdown_tables import read_enum_member_docstring
+
+SECTION = "1"
+FILES = (
+    ("/var/lib/certmesh", "Default home directory for root."),
+    ("~/.local/state/certmesh", "Default home directory for other users."),
+    ("HOME/certmesh.toml", "Settings. `certmesh config init` writes a commented template."),
+)
+VARIABLES = (
+    ("CERTMESH_HOME", "The node's home directory, unless --home is given."),
+    ("CERTMESH_OPERATOR", "The operator name to record when using a shared account."),
+    ("CERTMESH_SECTION_KEY", "Overrides one setting, for example CERTMESH_LOG_LEVEL=debug."),
+    ("NO_COLOR", "Disables colored output."),
+)
+
+
+def render_man_pages() -> Mapping[str, str]:
+    """Map each man page's file name to its text."""
+    top = click.Context(root, info_name="certmesh")
+    pages = {f"certmesh.{SECTION}": "\n".join(_render_main_page(top)) + "\n"}
+    for name in COMMANDS:
+        command = root.get_command(top, name)
+        assert command is not None, name
+        context = click.Context(command, info_name=name, parent=top)
+        pages[f"certmesh-{name}.{SECTION}"] = "\n".join(_render_command_page(context)) + "\n"
+    return pages
+
+
+def _render_main_page(context: click.Context) -> Iterator[str]:
+    yield from _render_title_and_name(context, root.help or "")
+    yield ".SH SYNOPSIS"
+    yield r".B certmesh\fR [\fIoptions\fR] \fIcommand\fR [\fIarguments\fR]"
+    yield ".SH COMMANDS"
+    for name, (_, line) in COMMANDS.items():
+        yield from _render_definition_list_item(f"certmesh-{name}(1)", line)
+    yield ".SH OPTIONS"
+    yield "All commands accept these options."
+    yield from _render_options(context, build_global_options(hidden=False))
+    yield ".SH EXIT STATUS"
+    for status in Exit:
+        yield from _render_definition_list_item(
+            str(int(status)), read_enum_member_docstring(Exit, status)
+        )
+    for heading, rows in (("ENVIRONMENT", VARIABLES), ("FILES", FILES)):
+        yield f".SH {heading}"
+        for name, meaning in rows:
+            yield from _render_definition_list_item(name, meaning)
+
+
+def _render_command_page(context: click.Context) -> Iterator[str]:
+    command = context.command
+    yield from _render_title_and_name(context, command.help or "")
+    if not isinstance(command, click.Group):
+        yield ".SH SYNOPSIS"
+        yield from _render_usage(context)
+        yield ".SH DESCRIPTION"
+        yield from _render_description(context)
+    else:
+        yield ".SH COMMANDS"
+        for name in command.list_commands(context):
+            subcommand = command.get_command(context, name)
+            assert subcommand is not None, name
+            subcontext = click.Context(subcommand, info_name=name, parent=context)
+            yield f".SS {_escape_groff(f'{context.info_name} {name}')}"
+            yield from _render_usage(subcontext)
+            yield ".PP"
+            yield from _render_description(subcontext)
+    yield ".SH SEE ALSO"
+    yield ".BR certmesh (1)"
+
+
+def _render_title_and_name(context: click.Context, help_text: str) -> Iterator[str]:
+    name = context.command_path.replace(" ", "-")
+    first = inspect.cleandoc(help_text).split("\n\n")[0].replace("\n", " ").rstrip(".")
+    yield f'.TH {name.upper()} {SECTION} "" "certmesh {get_installed_version()}" "certmesh manual"'
+    yield from (".ad l", ".nh")  # no justification or hyphenation, so commands can be copied
+    yield ".SH NAME"
+    yield rf"{_escape_groff(name)} \- {_escape_groff(first)}"
+
+
+def _render_usage(context: click.Context) -> Iterator[str]:
+    words = " ".join(context.command.collect_usage_pieces(context))
+    yield rf"\fB{_escape_groff(context.command_path)}\fR {_escape_groff(words)}"
+
+
+def _render_description(context: click.Context) -> Iterator[str]:
+    paragraphs = inspect.cleandoc(context.command.help or "").split("\n\n")
+    for index, paragraph in enumerate(paragraphs):
+        if index:
+            yield ".PP"
+        yield _escape_groff(" ".join(paragraph.split()))
+    for example in EXAMPLES.get(get_command_words(context), ()):
+        yield from (".PP", _escape_groff(f"Example: certmesh {example}"))
+    yield from _render_options(context, context.command.params)
+
+
+def _render_options(context: click.Context, params: Sequence[click.Parameter]) -> Iterator[str]:
+    for param in params:
+        record = param.get_help_record(context)
+        if record is not None and record[1]:  # positional arguments have no help text
+            yield from _render_definition_list_item(*record)
+
+
+def _render_definition_list_item(name: str, meaning: str) -> Iterator[str]:
+    yield ".TP"
+    yield rf"\fB{_escape_groff(name)}\fR"
+    yield _escape_groff(" ".join(meaning.split()))
+
+
+def _escape_groff(text: str) -> str:
+    """Escape backslashes, hyphens and leading control characters for groff."""
+    escaped = text.replace("\\", r"\e").replace("-", r"\-")
+    return rf"\&{escaped}" if escaped.startswith((".", "'")) else escaped
+
+
+def main(directory: Path) -> None:
+    """Write all man pages to `directory`/man1."""
+    section_dir = directory / f"man{SECTION}"
+    section_dir.mkdir(parents=True, exist_ok=True)
+    for name, text in render_man_pages().items():
+        (section_dir / name).write_text(text, encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

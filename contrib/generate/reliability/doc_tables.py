@@ -1,0 +1,164 @@
+"""Generate the tables in docs/reliability.md and docs/reference/faults.md."""
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from contrib.generate.reliability.fault_matrix import rows
+from contrib.generate.reliability.guarantees import PROMISES
+from contrib.generate.reliability.marks import (
+    ROOT,
+    collect_coverage_annotations,
+    group_tests_by_mark,
+)
+from contrib.generate.reliability.recovery_time_measurements import (
+    MeasurementSummary,
+    SavedMeasurements,
+    load_saved_measurements,
+)
+from tests.support.safety_rule_mutations import load_safety_rule_mutations
+
+PAGES = (ROOT / "docs" / "reliability.md", ROOT / "docs" / "reference" / "faults.md")
+NAMES_MAX = 4
+"""Maximum number of tests listed per row. The rest are only counted."""
+_TEXT = str.maketrans({"|": "\\|"})
+
+
+def render_reliability_tables() -> dict[str, str]:
+    """Return each generated table, keyed by its marker name."""
+    tests, measured = group_tests_by_mark(collect_coverage_annotations()), load_saved_measurements()
+    return {
+        "promises": _render_guarantees_table(),
+        "promise-tests": _render_guarantee_tests(tests),
+        "faults": _render_fault_matrix(tests, measured),
+        "figures": _render_measurements_table(measured),
+        "guards": _render_safety_rule_table(),
+    }
+
+
+def update_generated_tables(text: str) -> str:
+    """Return the text with all generated tables updated."""
+    for name, table in render_reliability_tables().items():
+        section = re.compile(rf"(<!-- {name} -->\n).*?(<!-- end -->)", re.DOTALL)
+        text = section.sub(lambda found, table=table: f"{found[1]}{table}\n{found[2]}", text)  # type: ignore[misc]  # a bound default
+    return text
+
+
+def find_untested_faults_and_guarantees() -> tuple[str, ...]:
+    """Return the marks of the faults and reliability guarantees that no test covers."""
+    tests = group_tests_by_mark(collect_coverage_annotations())
+    marks = [
+        *(row.docstring_coverage_label for row in rows()),
+        *(promise.docstring_coverage_label for promise in PROMISES),
+    ]
+    return tuple(mark for mark in marks if not tests.get(mark))
+
+
+def _render_guarantees_table() -> str:
+    lines = ["| ID | Guarantee | Bound |", "|---|---|---|"]
+    lines += [
+        f"| {one.docstring_coverage_label} | {_escape_table_cell(one.text)} | "
+        f"{_escape_table_cell(one.bound)} |"
+        for one in PROMISES
+    ]
+    return "\n".join(lines)
+
+
+def _render_guarantee_tests(tests: dict[str, tuple[str, ...]]) -> str:
+    lines = ["| ID | Tests |", "|---|---|"]
+    lines += [
+        f"| {one.docstring_coverage_label} | "
+        f"{_format_test_names_cell(tests.get(one.docstring_coverage_label, ()))} |"
+        for one in PROMISES
+    ]
+    return "\n".join(lines)
+
+
+def _render_fault_matrix(tests: dict[str, tuple[str, ...]], measured: SavedMeasurements) -> str:
+    lines = ["| Row | Fault | Guarantee | Bound | Tests |", "|---|---|---|---|---|"]
+    lines += [
+        f"| {row.number} | {_escape_table_cell(row.fault)} | {_escape_table_cell(row.guarantee)} "
+        f"| {_format_bound_with_measurements(row.bound, row.figures, measured)} | "
+        f"{_format_test_names_cell(tests.get(row.docstring_coverage_label, ()))} |"
+        for row in rows()
+    ]
+    return "\n".join(lines)
+
+
+def _render_safety_rule_table() -> str:
+    lines = ["| Covers | Rule | Test |", "|---|---|---|"]
+    lines += [
+        f"| {one.mark} | {_escape_table_cell(one.rule)} | "
+        f"`{_format_safety_rule_test_name(one.test)}` |"
+        for one in load_safety_rule_mutations()
+    ]
+    return "\n".join(lines)
+
+
+def _format_safety_rule_test_name(test: str) -> str:
+    return _shorten_test_name(test) if "::" in test else test
+
+
+def _render_measurements_table(measured: SavedMeasurements) -> str:
+    if not measured.figures:
+        return "No measurements yet. Run `python -m contrib.generate.reliability --measure`."
+    lines = [
+        "| Measurement | Median | p99 | Min, max | Samples | Bound on the median |",
+        "|---|---|---|---|---|---|",
+        *(_render_measurement_row(one) for one in measured.figures),
+        "",
+        f"Measured on {measured.hardware}, at commit {measured.commit}.",
+    ]
+    return "\n".join(lines)
+
+
+def _render_measurement_row(one: MeasurementSummary) -> str:
+    verdict = "" if one.is_within_bound else " **not met**"
+    return (
+        f"| {_escape_table_cell(one.what)} | {one.median:g} {one.unit} | {one.p99:g} {one.unit} "
+        f"| {one.low:g}, {one.high:g} | {one.n} | {one.bound:g} {one.unit}{verdict} |"
+    )
+
+
+def _format_bound_with_measurements(
+    bound: str, figures: Sequence[str], measured: SavedMeasurements
+) -> str:
+    last = _format_medians(figures, measured)
+    return (
+        _escape_table_cell(bound) if not last else f"{_escape_table_cell(bound)}; measured {last}"
+    )
+
+
+def _format_medians(figures: Sequence[str], measured: SavedMeasurements) -> str:
+    found = [measured.find_by_name(name) for name in figures]
+    return ", ".join(f"{one.median:g} {one.unit}" for one in found if one is not None)
+
+
+def _format_test_names_cell(tests: Sequence[str]) -> str:
+    """Format up to `NAMES_MAX` test names for a table cell, preferring different files."""
+    if not tests:
+        return "**none**"
+    chosen = _interleave_by_file(tests)[:NAMES_MAX]
+    more = len(tests) - len(chosen)
+    names = "<br>".join(f"`{_shorten_test_name(test)}`" for test in chosen)
+    return names if more == 0 else f"{names}<br>and {more} more"
+
+
+def _interleave_by_file(tests: Sequence[str]) -> list[str]:
+    """Order tests round-robin by file."""
+    seen: dict[str, int] = {}
+    ranked = []
+    for index, test in enumerate(tests):
+        file = test.partition("::")[0]
+        seen[file] = seen.get(file, 0) + 1
+        ranked.append((seen[file], index, test))
+    return [test for _, _, test in sorted(ranked)]
+
+
+def _shorten_test_name(test: str) -> str:
+    file, _, name = test.partition("::")
+    return f"{Path(file).parent.name}: {name.removeprefix('test_')}"
+
+
+def _escape_table_cell(text: str) -> str:
+    return text.translate(_TEXT)

@@ -1,0 +1,74 @@
+"""After a restore, hosts that joined after the backup are reported and told to rejoin."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.roster import RevocationAnswer, RevokeMember
+from tests.support.mesh.backup_helpers import (
+    restore_node_from_backup,
+    run_until_restored_node_is_primary,
+    take_backup,
+)
+from tests.support.mesh.failover_helpers import get_journal_event_names
+from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock
+
+
+@pytest.fixture
+def mesh(home: Path) -> Iterator[InProcessMesh]:
+    """A mesh with primary atlas and member cedar."""
+    with install_fake_clock() as clock:
+        yield InProcessMesh.open(home, clock, "cedar")
+
+
+def get_node_status(node: InProcessNode) -> StatusView:
+    """Return the node's `StatusView`."""
+    return node.ask(Service.CONSOLE, GetStatus(), StatusView)
+
+
+@pytest.mark.long
+def test_restored_primary_and_host_that_joined_after_the_backup_both_show_a_warning(
+    mesh: InProcessMesh,
+) -> None:
+    file, kit = take_backup(mesh["atlas"].broker), mesh["atlas"].broker.creation.recovery
+    mesh.join("dune", 9)
+    mesh.run(3_000)
+    assert get_node_status(mesh["dune"]).node.put_out == ""
+    atlas = restore_node_from_backup(mesh, file, kit)
+    run_until_restored_node_is_primary(mesh, atlas)
+    mesh.run(5_000)
+    (named,) = (
+        text for text in get_node_status(atlas).warnings if "certmesh invite create dune" in text
+    )
+    assert "--again" not in named, "dune may run an older release without --again"
+    assert not any("invite create cedar" in text for text in get_node_status(atlas).warnings)
+    warning = get_node_status(mesh["dune"]).warnings[0]
+    assert "this node was removed from the mesh" in warning
+    assert "certmesh invite create dune --rejoin" in warning
+    assert "certmesh join --again" in warning
+    mesh["dune"].down = True
+    mesh.run(310_000)
+    assert not any("invite create dune" in text for text in get_node_status(atlas).warnings)
+
+
+def test_status_stops_suggesting_an_invite_once_host_missing_from_backup_is_revoked(
+    mesh: InProcessMesh,
+) -> None:
+    mesh.join("birch", 8)
+    mesh.nominate_standby("birch")
+    file, kit = take_backup(mesh["atlas"].broker), mesh["atlas"].broker.creation.recovery
+    mesh.join("dune", 9)
+    mesh.run(3_000)
+    mesh["birch"].down = True
+    atlas = restore_node_from_backup(mesh, file, kit)
+    run_until_restored_node_is_primary(mesh, atlas)
+    mesh._issue_first_primary_certificate(atlas)
+    mesh.run(3_000)
+    assert any("invite create dune" in text for text in get_node_status(atlas).warnings)
+    mesh["birch"].down = False
+    mesh.run(60_000, until=lambda: "merge.adopted" in get_journal_event_names(mesh, "atlas"))
+    atlas.ask(Service.CONSOLE, RevokeMember("dune", "stolen", "ann"), RevocationAnswer)
+    assert not any("invite create dune" in text for text in get_node_status(atlas).warnings)

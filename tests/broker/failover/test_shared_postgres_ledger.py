@@ -1,0 +1,239 @@
+"""Failover between in-process brokers that share one ledger on a real PostgreSQL server."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from broker.authority.rollover_readiness import list_standbys_without_next_ca_key
+from broker.errors import NotPrimaryError, StorageError
+from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
+from broker.wire.failover import ListStandbys, PromoteNode, PromotionAnswer, StandbyListView
+from broker.wire.ids import Service
+from broker.wire.metrics import Metric
+from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock
+from tests.support.mesh.notification_helpers import (
+    WEBHOOK,
+    claim_next_notification_to_send,
+    list_notified_events,
+)
+from tests.support.mesh.postgres_lease import expire_leader_lease
+from tests.support.mesh.storage_failure_helpers import (
+    get_node_and_primary_readiness,
+    run_ignoring_storage_errors,
+    status,
+)
+from tests.support.metrics_helpers import get_metric_value, scrape_metrics
+from tests.support.postgres_cluster import PostgresCluster
+from workers.shared.httpserver.health import HealthStatus
+
+pytestmark = pytest.mark.long
+
+CLOSE = SetTOTPEnrollmentOpen(open=False, operator="ann")
+
+
+@pytest.fixture
+def mesh(home: Path, cluster: PostgresCluster) -> Iterator[InProcessMesh]:
+    """A mesh with primary atlas, standby birch and member cedar, all on one database."""
+    cluster.run_sql("DROP DATABASE IF EXISTS mesh")
+    cluster.run_sql("CREATE DATABASE mesh")
+    with install_fake_clock() as clock:
+        database = {"database": cluster.address("mesh")}
+        mesh = InProcessMesh.open(home, clock, "birch", "cedar", broker=database, notify=WEBHOOK)
+        mesh.nominate_standby("birch")
+        yield mesh
+        for node in mesh.nodes.values():
+            node.broker.ledger.close()
+
+
+def run_nodes_ignoring_storage_errors(mesh: InProcessMesh, ms: int, *nodes: InProcessNode) -> None:
+    """Run probes and ticks on these key holders for `ms`, tolerating storage errors."""
+    for _ in range(ms // 250):
+        for node in nodes:
+            mesh.probe(node)
+        run_ignoring_storage_errors(mesh, nodes[0], 250)
+        for node in nodes[1:]:
+            node.run_periodic_tasks_with_rollback()
+
+
+def fail_over_to_standby(mesh: InProcessMesh, cluster: PostgresCluster) -> None:
+    """Stop the primary atlas, expire its leader lease and wait until birch serves as primary."""
+    mesh["atlas"].down = True
+    expire_leader_lease(cluster)
+    mesh.run(10_000, until=lambda: mesh.is_active_primary(mesh["birch"]))
+
+
+@pytest.mark.smoke
+def test_standby_on_a_shared_ledger_sees_new_entries_without_replication(
+    mesh: InProcessMesh,
+) -> None:
+    mesh["atlas"].ask(Service.CONSOLE, CLOSE, EnrollmentView)
+    mesh.run(2_000)
+    assert mesh["birch"].broker.ledger.head == mesh["atlas"].broker.ledger.head
+    mesh_row = mesh["birch"].broker.ledger.mesh()
+    assert mesh_row is not None
+    assert not mesh_row.enrollment_open
+    assert mesh["birch"].phase == "following"
+
+
+def test_standby_on_shared_ledger_is_ready_with_zero_lag(mesh: InProcessMesh) -> None:
+    mesh.run(2_000)
+    view = mesh["atlas"].ask(Service.CONSOLE, ListStandbys(), StandbyListView)
+    lines = {line.host: (line.state, line.lag) for line in view.lines}
+    assert lines == {"atlas": ("primary", 0), "birch": ("ready", 0)}
+    newest = SimpleNamespace(sequence=mesh["atlas"].broker.ledger.head.sequence, ciphertext=b"x")
+    assert (
+        list_standbys_without_next_ca_key(
+            mesh["atlas"].broker.subsystems.authority, cast("Any", newest)
+        )
+        == ()
+    )
+
+
+def test_network_partition_causes_no_takeover_on_shared_ledger(mesh: InProcessMesh) -> None:
+    for other in ("atlas", "cedar"):
+        mesh.partition("birch", other)
+    mesh.run(12_000)
+    assert mesh.primary().host == "atlas"
+
+
+def test_standby_becomes_primary_without_caretaker_mode_when_the_leader_lease_expires(
+    mesh: InProcessMesh, cluster: PostgresCluster
+) -> None:
+    fail_over_to_standby(mesh, cluster)
+    birch = mesh["birch"]
+    assert birch.broker.ledger.term == 2
+    birch.ask(Service.CONSOLE, CLOSE, EnrollmentView)
+    (row,) = [
+        row
+        for row in birch.broker.ledger.list_audit_rows(0, 1000)
+        if row.event == "failover.promoted"
+    ]
+    assert (row.node, row.term) == ("birch", 2)
+    assert birch.broker.ledger.verify_chain()[2] is None
+
+
+def test_primary_that_lost_its_leader_lease_while_frozen_steps_down_without_writing(
+    mesh: InProcessMesh, cluster: PostgresCluster
+) -> None:
+    fail_over_to_standby(mesh, cluster)
+    atlas = mesh["atlas"]
+    head = mesh["birch"].broker.ledger.head
+    atlas.down = False
+    with pytest.raises((StorageError, NotPrimaryError)):
+        atlas.ask(Service.CONSOLE, CLOSE, EnrollmentView)
+    assert mesh["birch"].broker.ledger.lease(2) is not None
+    assert mesh["birch"].broker.ledger.head == head
+    mesh.run(3_000)
+    assert (atlas.role, mesh["birch"].role) == ("standby", "primary")
+
+
+def test_broker_restarted_before_its_leader_lease_expires_keeps_its_term(
+    mesh: InProcessMesh,
+) -> None:
+    mesh["atlas"].restart()
+    assert mesh.is_active_primary(mesh["atlas"])
+    mesh["atlas"].ask(Service.CONSOLE, CLOSE, EnrollmentView)
+    assert mesh["atlas"].broker.ledger.term == 1
+
+
+def test_promote_request_hands_over_the_leader_lease_without_waiting_for_expiry(
+    mesh: InProcessMesh,
+) -> None:
+    mesh["birch"].ask(Service.CONSOLE, PromoteNode("ann"), PromotionAnswer)
+    mesh.run(6_000, until=lambda: mesh.is_active_primary(mesh["birch"]))
+    assert not mesh.is_active_primary(mesh["atlas"])
+    mesh["birch"].ask(Service.CONSOLE, CLOSE, EnrollmentView)
+
+
+def test_primary_with_locked_ca_key_releases_the_leader_lease_to_the_standby(
+    mesh: InProcessMesh,
+) -> None:
+    mesh["atlas"].ask(Service.CONSOLE, LockAuthority("ann"), CAInfoView)
+    mesh.run(6_000, until=lambda: mesh.is_active_primary(mesh["birch"]))
+
+
+def test_primary_stops_serving_during_a_long_database_outage_and_resumes_afterward(
+    mesh: InProcessMesh, cluster: PostgresCluster
+) -> None:
+    atlas = mesh["atlas"]
+    mesh["birch"].down = mesh["cedar"].down = True
+    cluster.stop()
+    try:
+        with pytest.raises(StorageError):
+            atlas.ask(Service.CONSOLE, CLOSE, EnrollmentView)
+        assert atlas.broker.subsystems.node.is_active_primary
+        for _ in range(40):
+            mesh.clock.advance(250)
+            atlas.run_periodic_tasks_with_rollback()
+        assert atlas.phase == "pending"
+    finally:
+        cluster.start()
+    mesh.run(10_000, until=lambda: mesh.is_active_primary(atlas))
+    atlas.ask(Service.CONSOLE, CLOSE, EnrollmentView)
+
+
+def test_database_outage_is_reported_by_health_status_metrics_and_notification(
+    mesh: InProcessMesh, cluster: PostgresCluster
+) -> None:
+    atlas = mesh["atlas"]
+    mesh.run(2_000)
+    before = status(atlas)
+    mesh["birch"].down = mesh["cedar"].down = True
+    cluster.stop()
+    try:
+        for seconds in (2, 40):  # the lease expires after 6 s
+            run_ignoring_storage_errors(mesh, atlas, seconds * 1_000)
+            assert get_node_and_primary_readiness(atlas) == (
+                HealthStatus(503, "storage"),
+                HealthStatus(503, "storage"),
+            )
+        view = status(atlas)
+        assert view.survives_until == before.survives_until is not None
+        assert view.outage == before.outage
+        assert "not writable" in view.warnings[0]
+        assert "resumes automatically" in view.warnings[0]
+        assert view.enrollment_open == before.enrollment_open
+        assert get_metric_value(scrape_metrics(atlas.broker), Metric.STORAGE_OK) == 0
+        taken = claim_next_notification_to_send(atlas, atlas.broker.register_worker(Service.NOTIFY))
+        assert taken is not None
+        assert taken[1].notice.event == "storage.failed"
+    finally:
+        cluster.start()
+    run_ignoring_storage_errors(mesh, atlas, 3_000)
+    mesh.run(10_000, until=lambda: mesh.is_active_primary(atlas))
+    mesh.run(2_000)
+    assert get_node_and_primary_readiness(atlas) == (HealthStatus(), HealthStatus())
+    assert list_notified_events(atlas) == [
+        ("storage.failed", "atlas"),
+        ("storage.recovered", "atlas"),
+    ]
+
+
+def test_standby_sends_a_database_outage_notification_only_when_the_primary_is_down(
+    mesh: InProcessMesh, cluster: PostgresCluster
+) -> None:
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    mesh.run(2_000)
+    cluster.stop()
+    try:
+        run_nodes_ignoring_storage_errors(mesh, 20_000, atlas, birch)
+        assert (
+            claim_next_notification_to_send(atlas, atlas.broker.register_worker(Service.NOTIFY))
+            is not None
+        )
+        assert (
+            claim_next_notification_to_send(birch, birch.broker.register_worker(Service.NOTIFY))
+            is None
+        )
+        atlas.down = True
+        run_nodes_ignoring_storage_errors(mesh, 2_000, birch)
+        assert (
+            claim_next_notification_to_send(birch, birch.broker.register_worker(Service.NOTIFY))
+            is not None
+        )
+    finally:
+        cluster.start()

@@ -1,0 +1,61 @@
+"""The broker tells the watchdog about processes that fail to register in time."""
+
+from pathlib import Path
+
+from broker.processes.logic.liveness import REREGISTER_TIMEOUT_MS, STARTUP_TIMEOUT_MS
+from broker.units import Millis
+from broker.wire.ids import Service
+from broker.wire.liveness import WorkerHeartbeat, WorkerHeartbeatReply
+from broker.wire.watchdog import OverdueProcessesView, ReportProcesses, SupervisedProcessEntry
+from tests.support.mesh.in_process_broker import InProcessBroker
+
+
+def test_process_hung_before_broker_start_is_reported_overdue(home: Path) -> None:
+    """A process that never registered has no heartbeat deadline that it could miss.
+
+    (covers fault 5)
+    """
+    broker = InProcessBroker.create_with_new_mesh(home)
+    subsystems = broker.subsystems
+    lines = tuple(
+        SupervisedProcessEntry(name, pid, "RUNNING", 0, 0, STARTUP_TIMEOUT_MS)
+        for name, pid in (("renewal-0", 4711), ("broker", 4712))
+    )
+    assert fetch_processes_to_kill(broker, lines) == []
+    subsystems.core.started_ms = Millis(subsystems.core.started_ms - STARTUP_TIMEOUT_MS)
+    assert fetch_processes_to_kill(broker, lines) == [("renewal-0", 4711)]
+
+
+def test_previously_registered_process_has_shorter_registration_timeout(home: Path) -> None:
+    broker = InProcessBroker.create_with_new_mesh(home)
+    subsystems = broker.subsystems
+    subsystems.core.started_ms = Millis(subsystems.core.started_ms - REREGISTER_TIMEOUT_MS)
+    known = SupervisedProcessEntry(
+        "console", 4711, "RUNNING", 0, 0, REREGISTER_TIMEOUT_MS + 1, greeted=True
+    )
+    other = SupervisedProcessEntry("gateway", 4712, "RUNNING", 0, 0, STARTUP_TIMEOUT_MS)
+    assert fetch_processes_to_kill(broker, (known, other)) == [("console", 4711)]
+
+
+def test_watchdog_reply_lists_registered_pids(home: Path) -> None:
+    broker = InProcessBroker.create_with_new_mesh(home)
+    broker.ask(Service.CONSOLE, WorkerHeartbeat(progress=1, within_ms=9_000), WorkerHeartbeatReply)
+    (console,) = (
+        w
+        for w in broker.subsystems.processes.workers.list_all_workers()
+        if w.service == Service.CONSOLE
+    )
+    lines = (
+        SupervisedProcessEntry("console", console.pid, "RUNNING", 0, 0, 1),
+        SupervisedProcessEntry("gateway", 4712, "RUNNING", 0, 0, 1),
+    )
+    view = broker.ask(Service.WATCHDOG, ReportProcesses(lines), OverdueProcessesView)
+    assert view.greeted == (console.pid,)
+
+
+def fetch_processes_to_kill(
+    broker: InProcessBroker, lines: tuple[SupervisedProcessEntry, ...]
+) -> list[tuple[str, int]]:
+    """Report the process table and return the processes that the watchdog should kill."""
+    view = broker.ask(Service.WATCHDOG, ReportProcesses(lines), OverdueProcessesView)
+    return [(one.instance, one.pid) for one in view.overdue]

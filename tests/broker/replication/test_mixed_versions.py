@@ -1,0 +1,177 @@
+"""The primary writes nothing that a standby of an older release cannot replicate."""
+
+from typing import get_args
+
+import pytest
+
+from broker.cli.commands.recovery.drill import compute_drill_exit_status
+from broker.cli.commands.recovery.failover_forecast import FailoverForecast
+from broker.clock import boottime_ms, wall_clock_s
+from broker.errors import ConflictError, UnknownKindError
+from broker.failover.handover import list_standbys_ready_for_handover
+from broker.ledger.superseded_rows import AUDIT_ONLY_FACTS
+from broker.node.standby_levels import list_standbys_below_format_level
+from broker.runtime.exit_codes import Exit
+from broker.settings.sections import FailoverSettings
+from broker.wire import fact_levels
+from broker.wire.base import Ack
+from broker.wire.console_api import DrillReport
+from broker.wire.fact_levels import BASE_LEVEL, CURRENT_LEVEL, GUESTS_LEVEL, SSH_LEVEL
+from broker.wire.facts import AnyFact, GuestRevoked
+from broker.wire.failover import (
+    ListStandbys,
+    NominateStandby,
+    RemoveStandby,
+    StandbyListEntry,
+    StandbyListView,
+)
+from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.ids import Service
+from tests.support.mesh.in_process_broker import make_csr
+from tests.support.mesh.in_process_mesh import InProcessMesh
+
+
+def run_release(mesh: InProcessMesh, host: str, level: int) -> None:
+    if level == CURRENT_LEVEL:
+        del mesh.levels[host]
+    else:
+        mesh.levels[host] = level
+    mesh.run(1_000)
+
+
+def make_guest(mesh: InProcessMesh, label: str = "tv") -> None:
+    request = IssueGuestCertificate(label, make_csr(label), (), "client", 0, "csr", "ann")
+    mesh.primary().ask(Service.CONSOLE, request, GuestCertificateIssued)
+
+
+def test_released_record_types_keep_their_fact_level_and_new_ones_need_the_latest() -> None:
+    tags = {kind.__struct_config__.tag for kind in get_args(AnyFact)}
+    levels = [fact_levels.get_format_level_for_record_tag(tag) for tag in tags]
+    assert [levels.count(level) for level in (BASE_LEVEL, GUESTS_LEVEL, SSH_LEVEL)] == [53, 11, 8]
+    assert fact_levels.get_format_level_for_record_tag("not.released") == CURRENT_LEVEL
+
+
+def test_new_field_raises_a_records_required_fact_level_only_when_it_is_set(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(fact_levels.FIELD_LEVELS, "guest.revoked", {"serial": CURRENT_LEVEL})
+    assert fact_levels.get_format_level_for_record(GuestRevoked("aa", "tv", "")) == GUESTS_LEVEL
+    assert (
+        fact_levels.get_format_level_for_record(GuestRevoked("aa", "tv", "", "0a")) == CURRENT_LEVEL
+    )
+
+
+def test_creating_a_guest_is_rejected_until_the_standby_is_upgraded(mesh: InProcessMesh) -> None:
+    run_release(mesh, "birch", BASE_LEVEL)
+    with pytest.raises(ConflictError) as refused:
+        make_guest(mesh)
+    assert "upgrade certmesh on birch" in refused.value.hint
+    assert mesh["atlas"].broker.ledger.count_guests() == 0
+    run_release(mesh, "birch", GUESTS_LEVEL)
+    make_guest(mesh)
+    node = mesh["atlas"].broker.subsystems.node
+    assert list_standbys_below_format_level(node) == ("birch",)
+    run_release(mesh, "birch", CURRENT_LEVEL)
+    assert list_standbys_below_format_level(node) == ()
+
+
+def test_older_release_on_a_member_or_removed_standby_does_not_block_new_features(
+    mesh: InProcessMesh,
+) -> None:
+    run_release(mesh, "birch", BASE_LEVEL)
+    run_release(mesh, "cedar", BASE_LEVEL)
+    mesh["atlas"].ask(Service.CONSOLE, RemoveStandby("birch", "ann"), Ack)
+    make_guest(mesh)
+    assert mesh["atlas"].broker.ledger.count_guests() == 1
+
+
+@pytest.mark.parametrize("level", [BASE_LEVEL, GUESTS_LEVEL])
+def test_new_primary_remembers_the_fact_level_of_the_failed_primary(
+    mesh: InProcessMesh, level: int
+) -> None:
+    birch = mesh["birch"]
+    birch.broker.ledger.set_local_value("primary-level", b"")
+    run_release(mesh, "atlas", level)
+    mesh["atlas"].down = True
+    mesh.run(30_000, until=lambda: mesh.is_active_primary(birch))
+    birch.restart()
+    node = birch.broker.subsystems.node
+    assert list_standbys_below_format_level(node, level) == ()
+    assert list_standbys_below_format_level(node, level + 1) == ("atlas",)
+    mesh["atlas"].restart()
+    del mesh.levels["atlas"]
+    mesh.run(30_000, until=lambda: not list_standbys_below_format_level(node))
+
+
+def test_node_on_older_release_cannot_become_standby_if_journal_has_newer_record_types(
+    mesh: InProcessMesh,
+) -> None:
+    make_guest(mesh)
+    run_release(mesh, "cedar", BASE_LEVEL)
+    with pytest.raises(ConflictError) as refused:
+        mesh["atlas"].ask(Service.CONSOLE, NominateStandby("cedar", "ann"), Ack)
+    assert "upgrade certmesh on cedar" in refused.value.hint
+    run_release(mesh, "cedar", GUESTS_LEVEL)
+    mesh.nominate_standby("cedar")
+
+
+def test_nominated_standby_on_older_release_blocks_new_features_before_it_gets_ca_key(
+    mesh: InProcessMesh,
+) -> None:
+    run_release(mesh, "cedar", BASE_LEVEL)
+    mesh["atlas"].ask(Service.CONSOLE, NominateStandby("cedar", "ann"), Ack)
+    with pytest.raises(ConflictError, match="cedar"):
+        make_guest(mesh)
+
+
+def test_standby_on_older_release_does_not_block_features_that_are_already_in_use(
+    mesh: InProcessMesh,
+) -> None:
+    make_guest(mesh)
+    run_release(mesh, "birch", BASE_LEVEL)
+    make_guest(mesh, "radio")
+    assert mesh["atlas"].broker.ledger.count_guests() == 2
+
+
+def get_standby_line(mesh: InProcessMesh, asked: str) -> StandbyListEntry:
+    view = mesh[asked].ask(Service.CONSOLE, ListStandbys(), StandbyListView)
+    return next(line for line in view.lines if line.host == "birch")
+
+
+def test_standby_that_cannot_read_the_journal_is_not_ready(mesh: InProcessMesh) -> None:
+    make_guest(mesh)
+    run_release(mesh, "birch", BASE_LEVEL)
+    line = get_standby_line(mesh, "atlas")
+    assert (line.state, line.hint) == ("lagging", "upgrade certmesh on birch and restart it")
+
+
+def test_standby_with_stalled_replication_is_not_ready_and_fails_the_failover_drill(
+    mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reject(_rows: object) -> None:
+        raise UnknownKindError("written by a newer release")
+
+    mesh.run(8_000)
+    monkeypatch.setattr(mesh["birch"].broker.ledger, "append_replicated_rows", reject)
+    make_guest(mesh)
+    mesh.run(2_000)
+    assert get_standby_line(mesh, "atlas").state == "ready", "a short delay is normal"
+    mesh.run(6_000)
+    report = DrillReport((), "atlas", "atlas", ("birch",), 2)
+    for asked in ("atlas", "birch"):
+        assert get_standby_line(mesh, asked).state == "lagging"
+        view = mesh[asked].ask(Service.CONSOLE, ListStandbys(), StandbyListView)
+        forecast = FailoverForecast(view, report, FailoverSettings(), wall_clock_s())
+        assert compute_drill_exit_status(list(forecast.iter_drill_results())) == Exit.FAILED
+    assert not list_standbys_ready_for_handover(
+        mesh["atlas"].broker.subsystems.failover, boottime_ms()
+    )
+    monkeypatch.undo()
+    mesh.run(1_000)
+    assert {get_standby_line(mesh, asked).state for asked in ("atlas", "birch")} == {"ready"}
+
+
+def test_audit_only_record_types_require_only_the_base_fact_level() -> None:
+    """The format level that a journal requires is computed without reading archived rows."""
+    tags = [str(kind.__struct_config__.tag) for kind in AUDIT_ONLY_FACTS]
+    assert set(map(fact_levels.get_format_level_for_record_tag, tags)) == {BASE_LEVEL}

@@ -1,0 +1,114 @@
+"""A revoked node reports the revocation, and how to rejoin, in its own status."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from broker.errors import RevokedError
+from broker.wire.base import Ack
+from broker.wire.failover import RemoveStandby
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.roster import (
+    ReportMembershipRejected,
+    RevocationAnswer,
+    RevokeMember,
+    WhoAmI,
+    WhoAmIAnswer,
+)
+from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
+from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock
+
+
+@pytest.fixture
+def mesh(home: Path) -> Iterator[InProcessMesh]:
+    """A primary with a standby and a member."""
+    with install_fake_clock() as clock:
+        mesh = InProcessMesh.open(home, clock, "birch", "cedar")
+        mesh.nominate_standby("birch")
+        yield mesh
+        for node in mesh.nodes.values():
+            node.broker.ledger.close()
+
+
+def revoke_member_and_propagate(mesh: InProcessMesh, host: str, reason: str) -> None:
+    """Revoke a member and let the change propagate."""
+    mesh.primary().ask(Service.CONSOLE, RevokeMember(host, reason, "ann"), RevocationAnswer)
+    mesh.run(2_000)
+
+
+def get_node_status(node: InProcessNode) -> StatusView:
+    return node.ask(Service.CONSOLE, GetStatus(), StatusView)
+
+
+def test_first_status_warning_of_revoked_node_explains_how_to_rejoin(mesh: InProcessMesh) -> None:
+    assert get_node_status(mesh["cedar"]).node.put_out == ""
+    revoke_member_and_propagate(
+        mesh, "cedar", "merge: another host called cedar was enrolled before it, on birch"
+    )
+    view = get_node_status(mesh["cedar"])
+    assert "another host called cedar was enrolled before it, on birch" in view.node.put_out
+    assert view.warnings[0].startswith("this node was removed from the mesh")
+    assert "on the primary, run certmesh invite create cedar-2," in view.warnings[0]
+    assert "certmesh join --again --node-name cedar-2 INVITE" in view.warnings[0]
+    assert get_node_status(mesh["atlas"]).node.put_out == ""
+
+
+def test_operator_revocation_reason_is_not_sent_to_revoked_node(mesh: InProcessMesh) -> None:
+    """A revoked machine may be in the hands of a thief."""
+    revoke_member_and_propagate(mesh, "cedar", "seen at a flea market, police informed")
+    view = get_node_status(mesh["cedar"])
+    assert view.node.put_out == "cedar was revoked"
+    assert "on the primary, run certmesh invite create cedar --rejoin," in view.warnings[0]
+
+
+def test_accepted_heartbeat_clears_earlier_rejection(mesh: InProcessMesh) -> None:
+    mesh["cedar"].broker.subsystems.node.mesh_view.rejected_by["atlas"] = "cedar was revoked"
+    assert get_node_status(mesh["cedar"]).node.put_out
+    mesh.run(2_000)
+    assert get_node_status(mesh["cedar"]).node.put_out == ""
+
+
+@pytest.mark.parametrize("asked", ["atlas", "birch"])
+def test_revoked_node_gets_revoked_error_even_with_unknown_certificate(
+    mesh: InProcessMesh, asked: str
+) -> None:
+    """A former primary may issue itself a certificate before it learns of its revocation."""
+    revoke_member_and_propagate(
+        mesh, "cedar", "merge: the primary cedar was restored from a backup, on birch"
+    )
+    unheard_of = replace(mesh["cedar"].peer, serial="0123456789abcdef", fingerprint="ab" * 32)
+    with pytest.raises(RevokedError, match="was restored from a backup"):
+        mesh[asked].ask(Service.GATEWAY, WhoAmI(unheard_of), WhoAmIAnswer)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("renewed", [False, True])
+def test_returning_former_primary_learns_it_was_revoked(
+    mesh: InProcessMesh, *, renewed: bool
+) -> None:
+    """A former primary sends no member heartbeats whose rejection would reveal its revocation."""
+    atlas = mesh["atlas"]
+    stop_primary_and_await_failover(mesh)
+    mesh.primary().ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
+    revoke_member_and_propagate(mesh, "atlas", "its disk is lost")
+    if renewed:
+        atlas.peer = replace(atlas.peer, serial="0123456789abcdef", fingerprint="ab" * 32)
+    atlas.down = False
+    mesh.run(20_000)
+    assert get_node_status(atlas).node.put_out == "atlas was revoked"
+    assert get_node_status(mesh["birch"]).node.put_out == ""
+
+
+def test_node_whose_name_was_taken_is_told_to_rejoin_under_new_name(mesh: InProcessMesh) -> None:
+    """A --rejoin invite for the old name would revoke the machine that now has it."""
+    lost = mesh["cedar"]
+    mesh.join("cedar", 9, rejoin=True)
+    with pytest.raises(RevokedError) as raised:
+        mesh["atlas"].ask(Service.GATEWAY, WhoAmI(lost.peer), WhoAmIAnswer)
+    lost.ask(Service.HEARTBEAT, ReportMembershipRejected("atlas", raised.value.detail), Ack)
+    warning = get_node_status(lost).warnings[0]
+    assert "on the primary, run certmesh invite create cedar-2," in warning
+    assert "--rejoin" not in warning

@@ -1,0 +1,71 @@
+"""`die_with_parent`: no process outlives supervisord."""
+
+import os
+import signal
+import subprocess
+import sys
+
+from broker.runtime.exit_codes import Exit
+from tests.support.polling import eventually
+
+CHILD = "from broker.runtime.parent_death import die_with_parent; die_with_parent()\n"
+WAITS = CHILD + "print('bound', flush=True); import signal; signal.pause()"
+PARENT = f"""
+import subprocess, sys
+child = subprocess.Popen([sys.executable, "-c", {WAITS!r}], stdout=subprocess.PIPE)
+child.stdout.readline()
+print(child.pid, flush=True)
+child.wait()
+"""
+
+
+def _is_process_running(pid: int) -> bool:
+    try:
+        with open(f"/proc/{pid}/stat") as stat:  # noqa: PTH123 (procfs)
+            return stat.read().rpartition(")")[2].split()[0] != "Z"
+    except FileNotFoundError:
+        return False
+
+
+def test_process_dies_when_supervisor_is_killed() -> None:
+    """If children survived supervisord's SIGKILL, a restart would run every process twice.
+
+    (covers fault 7)
+    """
+    parent = subprocess.Popen([sys.executable, "-c", PARENT], stdout=subprocess.PIPE)
+    assert parent.stdout is not None
+    orphan = int(parent.stdout.readline())
+    assert _is_process_running(orphan)
+
+    parent.send_signal(signal.SIGKILL)
+    parent.wait(5)
+    parent.stdout.close()
+
+    eventually(lambda: not _is_process_running(orphan), within_s=5)
+
+
+def test_process_exits_at_startup_if_supervisor_is_already_dead() -> None:
+    """`prctl` cannot report an earlier death, but the closed stdin pipe reveals it."""
+    child = subprocess.Popen(
+        [sys.executable, "-c", "import sys; sys.stdin.readline;" + WAITS],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        env={**os.environ, "SUPERVISOR_ENABLED": "1"},
+    )
+    assert child.stdin is not None
+    child.stdin.close()
+
+    assert child.wait(5) == Exit.TEMPORARY
+
+
+def test_process_starts_while_supervisor_holds_stdin_open() -> None:
+    child = subprocess.Popen(
+        [sys.executable, "-c", WAITS],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env={**os.environ, "SUPERVISOR_ENABLED": "1"},
+    )
+    assert child.stdout is not None
+    assert child.stdout.readline() == b"bound\n"
+    child.kill()
+    child.communicate()

@@ -1,0 +1,302 @@
+"""A service's deployment state reaches the primary, and every health view shows it."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from broker.cli.doctor.context import DoctorContext
+from broker.cli.doctor.services import check_deployments
+from broker.clock import wall_clock_s
+from broker.errors import NotFoundError
+from broker.units import UnixSeconds
+from broker.wire.deployments import (
+    DEPLOYMENTS_MAX,
+    REPORTS_BYTES_MAX,
+    DeploymentReport,
+    DeploymentsView,
+    ListDeployments,
+)
+from broker.wire.events import DeploymentsChanged
+from broker.wire.guests import (
+    AuthorizeServiceCertificate,
+    GetGuest,
+    GuestView,
+    IssueServiceCertificate,
+)
+from broker.wire.ids import Service
+from broker.wire.inventory import CertificatesView, ListCertificates
+from broker.wire.metrics import GetMetrics, Metric, MetricsView
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.renewal import RenewalAnswer
+from broker.wire.roster import GetHeartbeatPlan, HeartbeatPlan
+from broker.wire.ssh_trust import SSHHostReport
+from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
+from tests.support.mesh.in_process_broker import make_csr
+from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
+from tests.support.mesh.notification_helpers import (
+    advance_clock_and_check_alerts,
+    list_notifications,
+    list_notified_events,
+    mesh_with_notifications,
+    run_notification_checks,
+)
+from tests.support.mesh.ssh_helpers import report_ssh
+
+pytestmark = pytest.mark.long
+HOUR_S = 3_600
+
+
+@pytest.fixture
+def mesh(home: Path) -> Iterator[InProcessMesh]:
+    with mesh_with_notifications(home, "birch", "nas") as opened:
+        yield opened
+
+
+def issue(mesh: InProcessMesh, host: str = "nas", label: str = "wiki") -> DeploymentReport:
+    """Issue a ten-hour certificate for a service, and return the report of its deployment."""
+    grant = AuthorizeServiceCertificate(label, (f"{label}.home.arpa",), None, host, "ann")
+    primary = mesh.primary()
+    primary.ask(Service.CONSOLE, replace(grant, lifetime_s=10 * HOUR_S), GuestView)
+    request = IssueServiceCertificate(label, make_csr(label), mesh[host].peer)
+    issued = primary.ask(Service.GATEWAY, request, RenewalAnswer).issued
+    return DeploymentReport(label, "served", serial=issued.serial, not_after=issued.not_after)
+
+
+def fail(deployed: DeploymentReport, step: Any = "reload") -> DeploymentReport:
+    # A failed request leaves the state of the last deployment as it was.
+    state: Any = {"issue": deployed.state, "probe": "stale"}.get(step, "failed")
+    return replace(deployed, state=state, step=step, detail="no such unit")
+
+
+def report(mesh: InProcessMesh, *reports: DeploymentReport, host: str = "nas") -> None:
+    mesh[host].deployments = reports
+    mesh[host].report_own_certificate()
+    run_notification_checks(mesh)
+
+
+def get_status(node: InProcessNode) -> StatusView:
+    return node.ask(Service.CONSOLE, GetStatus(), StatusView)
+
+
+def list_warnings(node: InProcessNode) -> list[str]:
+    return [text for text in get_status(node).warnings if "wiki" in text]
+
+
+def list_states(node: InProcessNode, host: str = "nas") -> dict[str, str]:
+    view = node.ask(Service.CONSOLE, ListDeployments(host), DeploymentsView)
+    return {entry.name: entry.state for entry in view.deployments if entry.kind == "service"}
+
+
+def read_metric(node: InProcessNode, metric: Metric) -> dict[tuple[str, ...], float]:
+    view = node.ask(Service.CONSOLE, GetMetrics(), MetricsView)
+    return {sample.labels: sample.value for sample in view.readings if sample.metric == metric.name}
+
+
+def run_doctor(node: InProcessNode) -> list[str]:
+    context = cast("DoctorContext", SimpleNamespace(status=get_status(node)))
+    return [finding.state for finding in check_deployments(context)]
+
+
+def get_plan(node: InProcessNode) -> HeartbeatPlan:
+    return node.ask(Service.HEARTBEAT, GetHeartbeatPlan(), HeartbeatPlan)
+
+
+@pytest.mark.smoke
+def test_each_failed_step_and_its_recovery_show_in_every_view(mesh: InProcessMesh) -> None:
+    atlas, nas, deployed = mesh["atlas"], mesh["nas"], issue(mesh)
+    events = {
+        "issue": "renewal.failed",
+        "copy": "hook.failed",
+        "reload": "hook.failed",
+        "probe": "served.mismatch",
+    }
+    for step, event in events.items():
+        report(mesh, fail(deployed, step))
+        for node in (atlas, nas):
+            [warning] = list_warnings(node)
+            assert "no such unit" in warning
+            labels = ("nas", "service", "wiki", "stale" if step == "probe" else "failed", step)
+            assert read_metric(node, Metric.DEPLOYMENT_FAILING) == {labels: 1}
+        assert (run_doctor(atlas), run_doctor(nas)) == (["warn"], ["fail"])
+        notice = list_notifications(atlas)[-1]
+        assert (notice.event, notice.subject) == (event, "nas")
+        assert "wiki" in notice.summary
+        assert step in notice.detail
+
+        report(mesh, deployed)
+        assert list_warnings(atlas) == list_warnings(nas) == []
+        assert (run_doctor(atlas), run_doctor(nas)) == ([], ["ok"])
+        assert read_metric(atlas, Metric.DEPLOYMENTS_FAILING) == {(): 0}
+        assert list_notified_events(atlas)[-1] == ("renewal.recovered", "nas")
+        advance_clock_and_check_alerts(mesh, 600_000)  # past the rate limit of notifications
+    assert len(list_notifications(atlas)) == 2 * len(events)
+    assert list_notifications(nas) == []
+
+
+def test_expiry_follows_the_deployed_certificate_of_a_silent_host(mesh: InProcessMesh) -> None:
+    atlas, deployed = mesh["atlas"], issue(mesh)
+    report(mesh, deployed)
+    advance_clock_and_check_alerts(mesh, 7 * HOUR_S * 1000)
+    newest = issue(mesh)
+    mesh["nas"].down = True
+    advance_clock_and_check_alerts(mesh, HOUR_S * 1000)
+    assert list_notified_events(atlas) == [("guest.expiring", "wiki")]
+    guest = atlas.ask(Service.CONSOLE, GetGuest("wiki"), GuestView).guest
+    assert (guest.not_after, guest.served) == (deployed.not_after, "stale")
+    expiries = read_metric(atlas, Metric.GUEST_NOT_AFTER_TIMESTAMP_SECONDS)
+    assert expiries == {("wiki",): deployed.not_after}
+    listed = atlas.ask(Service.CONSOLE, ListCertificates(holder="wiki"), CertificatesView)
+    in_use = {entry.serial: entry.deployed for entry in listed.certificates}
+    assert in_use == {deployed.serial: True, newest.serial: False}
+
+    advance_clock_and_check_alerts(mesh, 3 * HOUR_S * 1000)
+    assert ("member.expired", "nas") in list_notified_events(atlas)
+    [entry] = [entry for entry in get_status(atlas).deployments if entry.problem]
+    assert (entry.name, entry.state, entry.offline) == ("wiki", "expired", True)
+
+
+def test_waiting_service_needs_attention_but_raises_no_alert(mesh: InProcessMesh) -> None:
+    for waiting in (
+        DeploymentReport("wiki", "unknown", "issue", "its names await approval"),
+        DeploymentReport("wiki", "installed", "probe", "the port is closed"),
+    ):
+        report(mesh, waiting)
+        assert list_states(mesh["atlas"]) == {"wiki": "waiting"}
+        assert len(list_warnings(mesh["atlas"])) == 1
+        assert run_doctor(mesh["nas"]) == ["warn"]
+        assert list_notifications(mesh["atlas"]) == []
+
+
+def test_removed_service_stops_failing_without_a_recovery(mesh: InProcessMesh) -> None:
+    atlas = mesh["atlas"]
+    report(mesh, fail(issue(mesh)))
+    report(mesh)
+    assert (list_states(atlas), list_warnings(atlas)) == ({}, [])
+    assert list_notified_events(atlas) == [("hook.failed", "nas")]
+    assert atlas.broker.ledger.count_alerts("hook.failed") == 0
+
+
+def test_report_does_not_affect_the_service_of_another_member(mesh: InProcessMesh) -> None:
+    deployed = issue(mesh)
+    report(mesh, deployed)
+    expired = replace(deployed, serial="0a", not_after=UnixSeconds(wall_clock_s() - 60))
+    report(mesh, expired, host="birch")
+    guest = mesh["atlas"].ask(Service.CONSOLE, GetGuest("wiki"), GuestView).guest
+    assert (guest.not_after, guest.served) == (deployed.not_after, "served")
+    assert list_states(mesh["atlas"]) == {"wiki": "served"}
+    assert list_notified_events(mesh["atlas"]) == [("member.expired", "birch")]
+
+
+def test_services_of_an_older_member_are_unknown(mesh: InProcessMesh) -> None:
+    mesh.levels["nas"] = 3
+    report(mesh, fail(issue(mesh)))
+    assert (list_states(mesh["atlas"]), list_warnings(mesh["atlas"])) == ({"wiki": "unknown"}, [])
+
+
+def test_member_notifies_itself_while_the_primary_is_older(mesh: InProcessMesh) -> None:
+    mesh.levels["atlas"] = 3
+    mesh.run(1_000)
+    report(mesh, fail(issue(mesh)))
+    assert list_notified_events(mesh["nas"]) == [("hook.failed", "nas")]
+    assert get_plan(mesh["nas"]).deployments_for == ()
+
+
+def test_changed_ssh_report_is_sent_without_waiting_for_the_next_heartbeat(
+    mesh: InProcessMesh,
+) -> None:
+    nas, woken = mesh["nas"], list[bool]()
+    for sequence in (1, 1, 2):
+        nas.broker.events.clear()
+        report_ssh(nas, SSHHostReport("served", krl_sequence=sequence))
+        woken.append(DeploymentsChanged() in nas.broker.events)
+    assert woken == [True, False, True]
+
+
+def test_unchanged_reports_are_neither_sent_nor_saved(mesh: InProcessMesh) -> None:
+    nas, reports = mesh["nas"], [DeploymentReport(f"s{n}", "installed") for n in range(10)]
+    nas.broker.events.clear()
+    report(mesh, *reports)
+    assert DeploymentsChanged() in nas.broker.events
+    mesh.run(6_000)
+    nas.broker.events.clear()
+    nas.report_own_certificate()
+    exchange = get_plan(nas).deployments
+    assert exchange is not None
+    assert exchange.reports is None
+    mesh.send_heartbeats(nas)
+    assert DeploymentsChanged() not in nas.broker.events
+    assert not any(node.broker.subsystems.node.deployments.unsaved for node in mesh.nodes.values())
+    assert len(list_states(mesh["atlas"])) == len(reports)
+
+
+def test_largest_report_fits_in_a_heartbeat(mesh: InProcessMesh) -> None:
+    text, nas = "\N{SNOWMAN}" * 1024, mesh["nas"]
+    huge = DeploymentReport("", "failed", "copy", text, "a" * 32, None, text, (text[:200],) * 8)
+    nas.deployments = tuple(replace(huge, label=f"{n:063}") for n in range(DEPLOYMENTS_MAX))
+    nas.report_own_certificate()
+    exchange = get_plan(nas).deployments
+    assert exchange is not None
+    assert len(msgspec.json.encode(exchange.reports)) <= REPORTS_BYTES_MAX
+    run_notification_checks(mesh)
+    assert list(list_states(mesh["atlas"]).values()) == ["failed"] * DEPLOYMENTS_MAX
+
+
+def test_restarted_primary_remembers_the_failure_of_a_timer_member(mesh: InProcessMesh) -> None:
+    mesh.timers["nas"] = HOUR_S
+    report(mesh, fail(issue(mesh)))
+    mesh["nas"].down = True
+    mesh.run(6_000)
+    mesh["atlas"].restart()
+    advance_clock_and_check_alerts(mesh, 600_000)
+    assert len(list_warnings(mesh["atlas"])) == 1
+    assert list_notified_events(mesh["atlas"]) == [("hook.failed", "nas")]
+
+
+def test_report_is_sent_again_to_a_primary_that_lost_it(mesh: InProcessMesh) -> None:
+    atlas = mesh["atlas"]
+    report(mesh, fail(issue(mesh)))
+    mesh.run(6_000)
+    for key in atlas.broker.ledger.list_local_values("deployments."):
+        atlas.broker.ledger.delete_local_value(f"deployments.{key}")
+    atlas.restart()
+    assert list_states(atlas) == {"wiki": "unknown"}
+    mesh.run(3_000, until=lambda: list_states(atlas) == {"wiki": "failed"})
+
+
+@pytest.mark.parametrize("host", ["nas", "atlas"])
+def test_new_primary_knows_a_failure_without_repeating_its_alert(
+    mesh: InProcessMesh, host: str
+) -> None:
+    mesh.nominate_standby("birch")
+    birch, deployed = mesh["birch"], issue(mesh, host)
+    report(mesh, fail(deployed), host=host)
+    run_notification_checks(mesh)
+    stop_primary_and_await_failover(mesh)
+    run_notification_checks(mesh)
+    assert len(list_warnings(birch)) == 1
+    assert ("hook.failed", host) not in list_notified_events(birch)
+    mesh["atlas"].down = False
+    mesh.run(6_000, until=lambda: mesh["atlas"].role == "standby")
+    report(mesh, deployed, host=host)
+    assert ("renewal.recovered", host) in list_notified_events(birch)
+
+
+def test_list_pages_by_host_and_a_member_lists_only_itself(mesh: InProcessMesh) -> None:
+    report(mesh, issue(mesh))
+
+    def list_page(host: str, request: ListDeployments) -> tuple[list[tuple[str, str]], str]:
+        view = mesh[host].ask(Service.CONSOLE, request, DeploymentsView)
+        return [(entry.host, entry.name) for entry in view.deployments], view.next_after
+
+    first = [("atlas", "host"), ("birch", "host")]
+    assert list_page("atlas", ListDeployments(limit=2)) == (first, "birch")
+    rest = ([("nas", "host"), ("nas", "wiki")], "")
+    assert list_page("atlas", ListDeployments(after="birch")) == rest
+    assert list_page("nas", ListDeployments()) == rest
+    with pytest.raises(NotFoundError):
+        list_page("nas", ListDeployments("atlas"))

@@ -1,0 +1,68 @@
+"""Run the randomized revocation test for given seeds, each on a copy of a prebuilt mesh."""
+
+import random
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.models.revocation.checks import check_all, check_member_readmits_nobody
+from tests.models.revocation.limits import limit_lists
+from tests.models.revocation.model import Run
+from tests.support.mesh.in_process_mesh import install_fake_clock
+from tests.support.revocation.cluster import Cluster, shortened_limits
+
+EVENTS_PER_SEED = (1, 1, 1, 2, 3)
+LIST_LIMITS = (1_000, 1, 1_000, 1_000, 2)
+"""Two seeds in five run with lists so short that they fill up."""
+MEMORY = Path("/dev/shm")  # noqa: S108 (the name created inside is random)
+
+
+@contextmanager
+def open_seed_runner() -> Iterator[Callable[[int], None]]:
+    """Yield a function that runs one seed and raises if a check fails, with the trace as a note."""
+    parent = MEMORY if MEMORY.is_dir() else None
+    with (
+        tempfile.TemporaryDirectory(prefix="cm-", dir=parent) as directory,
+        install_fake_clock() as clock,
+        shortened_limits(),
+    ):
+        templates = []
+        for standby in (False, True):
+            cluster = Cluster.create(Path(directory, f"t{standby:d}"), clock, standby=standby)
+            cluster.seed_randomness(random.Random("IDs").randbytes)
+            template = Run(cluster, random.Random(0))
+            template.populate()
+            cluster.settle()
+            cluster.close()
+            templates.append((template, clock.ns, clock.wall_ns))
+
+        def run_seed(seed: int) -> None:
+            template, clock.ns, clock.wall_ns = templates[seed % 2]
+            cluster = template.cluster.copy_to(Path(directory, "run"))
+            run = template.copy_to(cluster, random.Random(seed))
+            cluster.seed_randomness(random.Random(f"IDs {seed}").randbytes)
+            try:
+                with limit_lists(LIST_LIMITS[seed // 2 % len(LIST_LIMITS)], run.cut_lists):
+                    _play(run)
+            except Exception as error:
+                error.add_note("\n".join((f"seed {seed}:", *run.trace)))
+                raise
+            finally:
+                cluster.close()
+                shutil.rmtree(cluster.home)
+
+        yield run_seed
+
+
+def _play(run: Run) -> None:
+    run.cluster.settle()
+    for _ in range(run.rng.choice(EVENTS_PER_SEED)):
+        event, run.events = run.choose_event(), run.events + 1
+        run.trace.append(f"-- {event.__name__}")
+        event()
+        run.cluster.settle()
+        check_member_readmits_nobody(run)
+    run.report_without_proof()
+    check_all(run)

@@ -1,0 +1,35 @@
+"""Check on a few random seeds that no revocation is undone. `make revocation` runs many more."""
+
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from tests.models.revocation.seeds import open_seed_runner
+
+FAST_SEEDS, SLOW_SEEDS = range(6), range(6, 80)
+
+
+@pytest.fixture(scope="module")
+def run_seed() -> Iterator[Callable[[int], None]]:
+    with open_seed_runner() as run:
+        yield run
+
+
+def test_revocations_are_never_undone_in_short_randomized_run(
+    run_seed: Callable[[int], None],
+) -> None:
+    """No snapshot rollback, restore, merge, CA rollover or archiving may undo a revocation.
+
+    (covers guarantee P5)
+    """
+    for seed in FAST_SEEDS:
+        run_seed(seed)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_revocations_are_never_undone_in_long_randomized_run(
+    run_seed: Callable[[int], None],
+) -> None:
+    for seed in SLOW_SEEDS:
+        run_seed(seed)

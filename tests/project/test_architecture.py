@@ -1,0 +1,312 @@
+"""Architecture rules that can be checked automatically."""
+
+import ast
+import configparser
+import functools
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import get_args
+
+from broker.subsystems import Subsystems
+from broker.wire.ids import Service
+from broker.wire.messages import AnyRequest
+from tests.support.allowed import ALLOWED
+
+ROOT = Path(__file__).parents[2]
+ONE_SHOT = {"enroll"}
+"""Packages under `workers` that are run once, by `certmesh join`, instead of by supervisord."""
+
+SUBSYSTEM_NAMES = frozenset(Subsystems.__struct_fields__)
+MODULE_LINES_MAX = 600
+MAIN_LINES_MAX = 50
+
+SOURCES = sorted(path for top in ("broker", "workers") for path in (ROOT / top).rglob("*.py"))
+TESTS = sorted((ROOT / "tests").rglob("*.py"))
+
+
+def _format_path_relative_to_repo(path: Path) -> str:
+    return str(path.relative_to(ROOT))
+
+
+@functools.cache
+def _parse_module(path: Path) -> ast.Module:
+    return ast.parse(path.read_text(encoding="utf-8"))
+
+
+@functools.cache
+def _find_called_function_names(path: Path) -> frozenset[str]:
+    """Return the dotted names of everything that a module calls."""
+    called = (node.func for node in ast.walk(_parse_module(path)) if isinstance(node, ast.Call))
+    return frozenset(map(_get_dotted_name, called))
+
+
+def _get_dotted_name(node: ast.expr) -> str:
+    """Return the dotted name of an expression. Parts that are not names become empty."""
+    if isinstance(node, ast.Attribute):
+        return f"{_get_dotted_name(node.value)}.{node.attr}"
+    return node.id if isinstance(node, ast.Name) else ""
+
+
+def _read_supervisord_conf() -> configparser.RawConfigParser:
+    table = configparser.RawConfigParser(inline_comment_prefixes=(";",))
+    table.read_string((ROOT / "supervisord.conf").read_text(encoding="utf-8"))
+    return table
+
+
+def _read_pyproject() -> dict[str, object]:
+    return tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+
+
+def _read_import_linter_contracts() -> list[dict[str, object]]:
+    tool = _read_pyproject()["tool"]
+    assert isinstance(tool, dict)
+    contracts: list[dict[str, object]] = tool["importlinter"]["contracts"]
+    return contracts
+
+
+def _list_worker_names() -> set[str]:
+    folders = {path.parent.name for path in (ROOT / "workers").glob("*/__main__.py")}
+    return {name.replace("_", "-") for name in folders - ONE_SHOT}
+
+
+def test_import_linter_contracts_pass() -> None:
+    done = subprocess.run(
+        (str(Path(sys.executable).with_name("lint-imports")), "--no-logo"),
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-1000:]
+
+
+def test_every_worker_package_is_in_the_import_linter_independence_contract() -> None:
+    listed = next(
+        rule["modules"]
+        for rule in _read_import_linter_contracts()
+        if rule["type"] == "independence"
+    )
+    assert isinstance(listed, list)
+    folders = {
+        path.name for path in (ROOT / "workers").iterdir() if (path / "__init__.py").exists()
+    } - {"shared"}
+    assert {f"workers.{name}" for name in folders} == set(listed)
+
+
+def test_supervisord_programs_match_worker_packages() -> None:
+    sections = _read_supervisord_conf().sections()
+    programs = {name.split(":")[1] for name in sections if name.startswith(("program:", "event"))}
+    assert programs == _list_worker_names() | {"broker"}
+
+
+def test_service_enum_matches_worker_packages() -> None:
+    assert {service.value for service in Service} == _list_worker_names()
+
+
+def test_every_request_type_is_allowed_for_some_service() -> None:
+    granted = frozenset[object]().union(*ALLOWED.values())
+    assert {kind.__name__ for kind in get_args(AnyRequest) if kind not in granted} == set()
+
+
+def test_every_supervisord_program_runs_the_python_package_of_the_same_name() -> None:
+    table = _read_supervisord_conf()
+    for section in table.sections():
+        kind, _, name = section.partition(":")
+        if kind in ("program", "eventlistener"):
+            package = "broker" if name == "broker" else f"workers.{name.replace('-', '_')}"
+            expected = f"python -P -m {package} %(here)s/certmesh.toml"
+            assert table.get(section, "command") == expected
+
+
+def test_every_python_subprocess_uses_safe_path_flag() -> None:
+    """Without -P, root could import another user's `msgspec.py` from the working directory."""
+    table = _read_supervisord_conf()
+    programs = [name for name in table.sections() if name.startswith(("program:", "event"))]
+    open_ones = {name for name in programs if " -P " not in table.get(name, "command")}
+    started = [
+        (path, line) for path in SOURCES for line in _find_python_command_lines(_parse_module(path))
+    ]
+    open_ones |= {
+        f"{_format_path_relative_to_repo(path)}: {line}"
+        for path, line in started
+        if "-P" not in line
+    }
+    assert len(started) > len(programs) // 2  # otherwise the search itself is broken
+    assert open_ones == set()
+
+
+def _find_python_command_lines(tree: ast.Module) -> Iterator[str]:
+    """Yield the command lines in a module that start with `sys.executable`."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.List | ast.Tuple) and node.elts:
+            first, *rest = map(ast.unparse, node.elts)
+            if first == "sys.executable":
+                yield " ".join(rest)
+
+
+def test_supervisord_stops_listeners_then_workers_then_broker() -> None:
+    table = _read_supervisord_conf()
+    priority = {
+        section.partition(":")[2]: table.getint(section, "priority")
+        for section in table.sections()
+        if section.startswith("program:")
+    }
+    broker = priority.pop("broker")
+    listeners = {priority.pop("gateway"), priority.pop("console"), priority.pop("acme")}
+    assert all(broker < loop < min(listeners) for loop in priority.values())
+    assert not [name for name in table.sections() if name.startswith("group:")]
+
+
+def test_supervisord_stops_whole_process_groups() -> None:
+    table = _read_supervisord_conf()
+    for section in table.sections():
+        if section.startswith(("program:", "eventlistener:")):
+            assert table.get(section, "stopasgroup") == "true", section
+            assert table.get(section, "killasgroup") == "true", section
+
+
+def test_no_module_exceeds_line_limit() -> None:
+    assert {
+        _format_path_relative_to_repo(path) for path in SOURCES if _exceeds_line_limit(path)
+    } == set()
+
+
+def _exceeds_line_limit(path: Path) -> bool:
+    limit = MAIN_LINES_MAX if path.name == "__main__.py" else MODULE_LINES_MAX
+    return path.read_text(encoding="utf-8").count("\n") > limit
+
+
+def test_no_source_or_test_calls_sleep() -> None:
+    sleeping = {"time.sleep", "sleep"}
+    suspects = [path for path in (*SOURCES, *TESTS) if "sleep" in path.read_text("utf-8")]
+    assert [
+        _format_path_relative_to_repo(path)
+        for path in suspects
+        if sleeping & _find_called_function_names(path)
+    ] == []
+
+
+def test_only_clock_module_reads_system_clocks() -> None:
+    reading = {"time.time", "time.monotonic", "time.clock_gettime", "time.clock_gettime_ns"}
+    reading |= {"time.time_ns", "time.monotonic_ns", "datetime.now", "datetime.datetime.now"}
+    assert {path.name for path in SOURCES if reading & _find_called_function_names(path)} == {
+        "clock.py"
+    }
+
+
+def test_only_cli_calls_print() -> None:
+    """A stray print would corrupt the supervisord event listener protocol."""
+    printing = {path for path in SOURCES if "print" in _find_called_function_names(path)}
+    assert [
+        _format_path_relative_to_repo(path) for path in printing if "cli" not in path.parts
+    ] == []
+
+
+def test_no_module_has_top_level_call_statements() -> None:
+    started = {
+        f"{_format_path_relative_to_repo(path)}: {ast.unparse(node)}"
+        for path in SOURCES
+        for node in _parse_module(path).body
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call)
+    }
+    assert started == set()
+
+
+def test_sans_io_modules_import_no_io_libraries() -> None:
+    banned = {"zmq", "requests", "zeroconf", "socket", "subprocess", "threading", "time", "os"}
+    touching = {
+        f"{_format_path_relative_to_repo(path)}: {name}"
+        for path in SOURCES
+        if _is_sans_io(path)
+        for name in (banned | {"random"}) & set(_find_imported_packages(_parse_module(path)))
+    }
+    assert touching == set()
+
+
+def _is_sans_io(path: Path) -> bool:
+    packages = ("broker/policy/", "broker/election/", "broker/wire/", "broker/pki/")
+    return "logic" in (path.stem, path.parent.name) or _format_path_relative_to_repo(
+        path
+    ).startswith(packages)
+
+
+def _find_imported_packages(tree: ast.Module) -> Iterator[str]:
+    """Yield the top-level package of each import."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name.partition(".")[0] for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield (node.module or "").partition(".")[0]
+
+
+def test_catch_all_except_appears_only_in_allowed_modules() -> None:
+    catching = {
+        _format_path_relative_to_repo(path)
+        for path in SOURCES
+        for node in ast.walk(_parse_module(path))
+        if isinstance(node, ast.ExceptHandler)
+        and node.type is not None
+        and ast.unparse(node.type) in ("Exception", "BaseException")
+        and not _reraises_exception(node)
+    }
+    assert catching <= CATCH_ALL_ALLOWED.keys()
+
+
+CATCH_ALL_ALLOWED = {
+    "broker/runtime/main.py": "the entry point of every process",
+    "broker/cli/root_command.py": "the entry point of the CLI",
+    "broker/core/background.py": "a thread passes the exception to the main loop",
+    "workers/shared/peers/threaded_calls.py": "a thread passes the exception to the main loop",
+    "workers/failover/mdns_thread.py": "a thread: bad mDNS records can make zeroconf raise",
+    "workers/shared/supervisord/child.py": "a forked child must never return to its parent's code",
+    "workers/approval/loop.py": "a decider that crashes counts as a denial",
+    "workers/approval/webhook.py": "a response that crashes a library is not a decision",
+}
+"""The modules that may catch every exception, each with its reason."""
+
+
+def _reraises_exception(node: ast.ExceptHandler) -> bool:
+    return any(isinstance(part, ast.Raise) and part.exc is None for part in ast.walk(node))
+
+
+def test_broker_subsystem_never_assigns_attributes_of_another_subsystem() -> None:
+    violations = [
+        f"{path.relative_to(ROOT)}:{target.lineno}: {ast.unparse(target)}"
+        for path in sorted((ROOT / "broker").rglob("*.py"))
+        if _get_subsystem_for_path(path) in SUBSYSTEM_NAMES
+        for target in _find_assigned_attributes(ast.parse(path.read_text()))
+        if _get_subsystem_for_expression(target.value) not in {None, _get_subsystem_for_path(path)}
+    ]
+    assert violations == []
+
+
+def _get_subsystem_for_path(path: Path) -> str:
+    subsystem = path.relative_to(ROOT / "broker").parts[0]
+    return "backups" if subsystem == "backup" else subsystem
+
+
+def _find_assigned_attributes(tree: ast.AST) -> Iterator[ast.Attribute]:
+    for node in ast.walk(tree):
+        targets: list[ast.expr] = []
+        match node:
+            case ast.Assign():
+                targets = list(node.targets)
+            case ast.AugAssign() | ast.AnnAssign():
+                targets = [node.target]
+            case ast.Call(
+                func=ast.Name(id="setattr"), args=[held, ast.Constant(value=str(name)), _]
+            ):
+                targets = [ast.copy_location(ast.Attribute(held, name, ast.Store()), node)]
+            case _:
+                continue
+        flat = [element for each in targets for element in getattr(each, "elts", [each])]
+        yield from (element for element in flat if isinstance(element, ast.Attribute))
+
+
+def _get_subsystem_for_expression(value: ast.expr) -> str | None:
+    """Return the broker subsystem that an AST expression refers to, judging by its name."""
+    name = getattr(value, "attr", getattr(value, "id", None))
+    return name if name in SUBSYSTEM_NAMES else None

@@ -1,0 +1,116 @@
+"""Check the generated reliability tables and the coverage marks that they are built from."""
+
+from pathlib import Path
+
+import pytest
+
+from contrib.generate.reliability.doc_tables import (
+    PAGES,
+    find_untested_faults_and_guarantees,
+    render_reliability_tables,
+    update_generated_tables,
+)
+from contrib.generate.reliability.fault_matrix import rows
+from contrib.generate.reliability.guarantees import PROMISES
+from contrib.generate.reliability.marks import (
+    FaultCoverageAnnotation,
+    collect_coverage_annotations,
+    files_with_misplaced_marks,
+    group_tests_by_mark,
+    parse_coverage_annotations,
+)
+from contrib.generate.reliability.recovery_time_measurements import (
+    SavedMeasurements,
+    load_saved_measurements,
+    save_measurements,
+    summarize_samples,
+)
+
+ROWS, PROMISED = 60, 16
+
+
+@pytest.mark.long
+def test_reliability_tables_are_up_to_date() -> None:
+    texts = [page.read_text(encoding="utf-8") for page in PAGES]
+    for text in texts:
+        assert text == update_generated_tables(text), (
+            "run `python -m contrib.generate.reliability --write`"
+        )
+    assert all(f"<!-- {name} -->\n" in "".join(texts) for name in render_reliability_tables())
+
+
+def test_every_fault_and_reliability_guarantee_has_a_test() -> None:
+    """`python -m contrib.generate.reliability --open` lists those that have no test."""
+    assert find_untested_faults_and_guarantees() == ()
+
+
+def test_faults_and_guarantees_are_numbered_without_gaps() -> None:
+    """Test docstrings cite faults and guarantees by number, so numbers must not change."""
+    assert [row.number for row in rows()] == list(range(1, ROWS + 1))
+    assert [promise.number for promise in PROMISES] == list(range(1, PROMISED + 1))
+
+
+def test_every_coverage_mark_refers_to_an_existing_fault_or_guarantee() -> None:
+    known = {row.docstring_coverage_label for row in rows()} | {
+        promise.docstring_coverage_label for promise in PROMISES
+    }
+    assert set(group_tests_by_mark(collect_coverage_annotations())) <= known
+
+
+def test_marks_appear_only_in_test_or_module_docstrings() -> None:
+    assert files_with_misplaced_marks() == ()
+
+
+def test_every_measurement_named_in_the_fault_matrix_is_implemented() -> None:
+    named = {name for row in rows() for name in row.figures}
+    source = (Path(__file__).parents[2] / "contrib/generate/reliability/measure.py").read_text(
+        encoding="utf-8"
+    )
+    assert {name for name in named if f'"{name}"' not in source} == set()
+
+
+@pytest.mark.parametrize(
+    ("text", "marks"),
+    [
+        ("Kept (covers fault 14).", ["row 14"]),
+        ("Kept (covers faults 11, 12, guarantee P1).", ["row 11", "row 12", "P1"]),
+        ("Kept (covers faults 26-28 and guarantee P9).", ["row 26", "row 27", "row 28", "P9"]),
+        ("Kept (covers fault 5, fault 6).", ["row 5", "row 6"]),
+        ("A P-256 key (P256) in row 7, (2048) bits.", []),
+        ("A row (see above) of 14.", []),
+    ],
+)
+def test_coverage_annotations_are_recognized_only_inside_parentheses(
+    text: str, marks: list[str]
+) -> None:
+    assert list(parse_coverage_annotations(text)) == marks
+
+
+def test_coverage_marks_must_be_inside_the_project_and_are_deduplicated(tmp_path: Path) -> None:
+    (tmp_path / "test_a.py").write_text(
+        'def test_b() -> None:\n    """C (covers faults 1, 2)."""\n'
+    )
+    with pytest.raises(ValueError, match="not in the subpath"):
+        collect_coverage_annotations(tmp_path)  # test IDs are relative to the project root
+    assert group_tests_by_mark(
+        (FaultCoverageAnnotation("row 1", "x"), FaultCoverageAnnotation("row 1", "x"))
+    ) == {"row 1": ("x",)}
+
+
+def test_measurement_median_is_compared_with_its_bound_and_saving_keeps_other_results(
+    tmp_path: Path,
+) -> None:
+    assert summarize_samples("a", "A", [0.4, 0.5, 3.0], 1.0).is_within_bound
+    assert not summarize_samples("a", "A", [0.4, 1.5, 3.0], 1.0).is_within_bound
+    with pytest.raises(ValueError, match="no samples"):
+        summarize_samples("a", "A", [], 1.0)
+    path = tmp_path / "measured.json"
+    assert load_saved_measurements(path) == SavedMeasurements()
+    save_measurements(
+        (summarize_samples("a", "A", [1.0], 2.0), summarize_samples("b", "B", [1.0], 2.0)), path
+    )
+    save_measurements((summarize_samples("a", "A", [3.0], 2.0),), path)
+    assert [(one.name, one.is_within_bound) for one in load_saved_measurements(path).figures] == [
+        ("a", False),
+        ("b", True),
+    ]

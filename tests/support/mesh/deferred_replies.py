@@ -1,0 +1,42 @@
+"""Waits for broker replies that depend on a background thread."""
+
+import secrets
+from typing import TypeVar
+
+from broker.core.dispatch import OutgoingReply
+from broker.errors import MeshError, map_error_codes_to_classes
+from broker.wire.base import ErrorReply, Reply, Request
+from broker.wire.ids import Service
+from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.polling import eventually
+
+R = TypeVar("R", bound=Reply)
+
+
+def wait_for_deferred_reply(broker: InProcessBroker, request: Request, kind: type[R]) -> R:
+    """Send an admin API request and wait for the reply that follows its background job."""
+    identity, request_id = broker.register_worker(Service.CONSOLE), secrets.token_bytes(16)
+    replies = [
+        entry.reply for entry in broker.dispatch_request_batch([(identity, request, request_id)])
+    ]
+
+    def poll_replies() -> bool:
+        batch = broker.dispatcher.start_request_batch()
+        for callback, outcome in broker.subsystems.core.background.pop_completed_jobs():
+            callback(batch, outcome)
+        outgoing: list[OutgoingReply] = []
+        broker.events.extend(broker.dispatcher.finish(batch, outgoing))
+        late = (entry for entry in outgoing if entry.caller.request_id == request_id)
+        replies.extend(entry.reply for entry in late)
+        return bool(replies)
+
+    eventually(poll_replies, within_s=20)
+    if isinstance(replies[0], ErrorReply):
+        raise _exception_from_error_reply(replies[0])
+    assert isinstance(replies[0], kind), replies[0]
+    return replies[0]
+
+
+def _exception_from_error_reply(fault: ErrorReply) -> MeshError:
+    by_code = {code.value: each for code, each in map_error_codes_to_classes().items()}
+    return by_code[fault.code](fault.detail, hint=fault.hint)

@@ -1,0 +1,573 @@
+"""A mesh of brokers in one process, with real ledgers and keys, a fake clock and no sockets.
+
+Each node wraps an `InProcessBroker`, and `InProcessMesh` simulates the workers and the network. A
+node that is `down` neither replies nor runs periodic tasks. Two nodes listed in `cuts` cannot reach
+each other.
+"""
+
+import hashlib
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, ClassVar, TypeVar
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric import ec
+
+import broker.clock
+from broker.clock import boottime_ms, wall_clock_s
+from broker.errors import (
+    BundleRejectedError,
+    MeshError,
+    NotAMemberError,
+    NotPrimaryError,
+    PeerUnreachableError,
+    RevokedError,
+    StorageError,
+)
+from broker.node.ledger_factory import open_local_ledger
+from broker.node.membership import write_membership
+from broker.periodic import PeriodicTasks
+from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
+from broker.runtime.paths import resolve_node_paths
+from broker.settings.sections import Settings
+from broker.subsystems import build_subsystems
+from broker.units import UnixSeconds
+from broker.wire.backup import (
+    GetRestorePollPlan,
+    PostRestoreBundleQueryPlan,
+    SubmitBundleFetchedAfterRestore,
+)
+from broker.wire.base import Ack, Reply, Request
+from broker.wire.deployments import DeploymentReport
+from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer
+from broker.wire.fact_levels import BASE_LEVEL, SSH_LEVEL
+from broker.wire.failover import NominateStandby
+from broker.wire.failover_probes import (
+    FailoverPlan,
+    GetFailoverPlan,
+    HelloAnswer,
+    KeyHolderProbe,
+    ReportProbeResults,
+)
+from broker.wire.ids import Service
+from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.renewal import RenewalAnswer, RenewWithLease, ReportOwnCertificate
+from broker.wire.replication import (
+    EncryptedCAKeyPackage,
+    FetchCAKey,
+    GetRosterSyncPlan,
+    InstallCAKey,
+    InstallJournalPage,
+    JournalPageApplied,
+    JournalPageReply,
+    MarkEntriesMerged,
+    MergeUnreplicatedEntries,
+    MergeUnreplicatedEntriesReply,
+    ReadJournal,
+    ReportStandbyReady,
+    RosterSyncPlan,
+)
+from broker.wire.revocation_reports import (
+    MarkRevocationsReported,
+    ReportRevocations,
+    RevocationProof,
+    RevocationsAdopted,
+)
+from broker.wire.roster import (
+    AuthenticatedPeer,
+    GetHeartbeatPlan,
+    GetTrustBundle,
+    HeartbeatAnswer,
+    HeartbeatPlan,
+    InstallTrustBundle,
+    RecordHeartbeat,
+    ReportHeartbeatReply,
+    ReportMembershipRejected,
+    TrustBundleInstalled,
+    TrustBundleReply,
+)
+from broker.wire.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply
+from tests.support.mesh.in_process_broker import (
+    InProcessBroker,
+    get_issued_certificate,
+    make_broker_settings,
+    make_csr,
+    make_join_request,
+    peer_from_certificate,
+)
+from workers.failover.logic import make_probe_result
+from workers.heartbeat.logic import build_heartbeat, omit_unneeded_reports
+
+R = TypeVar("R", bound=Reply)
+STEP_MS = 500
+PLACEHOLDER_PEER = AuthenticatedPeer("", "nobody", "", UnixSeconds(0))
+TIMERS = {
+    "failover": {"tick": "1s", "grace": "6s", "stagger": "2s"},
+    "heartbeat": {"interval": "1s"},
+}
+
+
+def _get_reported_level(level: int) -> int:
+    """Return the fact level that a release reports; the earliest ones report none."""
+    return level if level >= SSH_LEVEL else 0
+
+
+class FakeClock:
+    """A boot-time clock and a wall clock that move only when `advance` is called."""
+
+    def __init__(self) -> None:
+        # Add an hour, because a node behaves differently in the first minutes after boot.
+        self.ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME) + 3_600 * 1_000_000_000
+        self.wall_ns = time.time_ns()
+        self.jump_s = 0
+
+    def advance(self, ms: int) -> None:
+        """Move both clocks forward by `ms` milliseconds."""
+        self.ns += ms * 1_000_000
+        self.wall_ns += ms * 1_000_000
+
+    def boottime_ns(self, _clock: int) -> int:
+        """Replacement for `time.clock_gettime_ns`."""
+        return self.ns
+
+    def wall(self) -> float:
+        """Replacement for `time.time`."""
+        return self.wall_ns / 1e9 + self.jump_s
+
+
+@contextmanager
+def install_fake_clock() -> Iterator[FakeClock]:
+    """Patch `broker.clock` to use a `FakeClock` inside the block."""
+    clock = FakeClock()
+    real = vars(broker.clock)["time"]
+
+    class _FakeTimeModule:
+        CLOCK_BOOTTIME = real.CLOCK_BOOTTIME
+        clock_gettime_ns = staticmethod(clock.boottime_ns)
+        time = staticmethod(clock.wall)
+
+    vars(broker.clock)["time"] = _FakeTimeModule  # the broker reads time only through this module
+    try:
+        yield clock
+    finally:
+        vars(broker.clock)["time"] = real
+
+
+@dataclass(repr=False)
+class InProcessNode:
+    """An in-process broker and the TLS identity (`peer`) that it presents to other nodes."""
+
+    host: str
+    broker: InProcessBroker
+    peer: AuthenticatedPeer
+    ticks: PeriodicTasks
+    down: bool = False
+    deployments: tuple[DeploymentReport, ...] = ()
+
+    def ask(self, service: Service, request: Request, kind: type[R]) -> R:
+        """Send a request to this node's broker and return the reply."""
+        return self.broker.ask(service, request, kind)
+
+    @property
+    def role(self) -> str:
+        return self.broker.subsystems.node.role
+
+    @property
+    def phase(self) -> str:
+        """The current phase of the election state machine."""
+        election = self.broker.subsystems.node.election
+        return election.phase.value if election else "none"
+
+    def tick(self) -> None:
+        """Run the periodic tasks once."""
+        batch = self.broker.dispatcher.start_request_batch()
+        self.ticks.run(batch, boottime_ms(), wall_clock_s())
+        self.broker.events.extend(self.broker.dispatcher.finish(batch, []))
+
+    def run_periodic_tasks_with_rollback(self) -> None:
+        """Run the periodic tasks once, rolling back on a storage error as the broker loop does."""
+        batch, dispatcher = self.broker.dispatcher.start_request_batch(), self.broker.dispatcher
+        try:
+            self.ticks.run(batch, boottime_ms(), wall_clock_s())
+            dispatcher.finish(batch, [])
+        except StorageError as failure:
+            dispatcher.rollback(batch, [], failure)
+        self.broker.events.extend(batch.events)
+
+    def restart(self, meanwhile: Callable[[], object] = lambda: None) -> None:
+        """Restart the broker from disk, calling `meanwhile` while the ledger is closed."""
+        broker = self.broker
+        broker.ledger.close()
+        meanwhile()
+        ledger = open_local_ledger(broker.settings, broker.paths, node=self.host)
+        broker.replace_subsystems_and_dispatcher(
+            build_subsystems(broker.settings, broker.paths, ledger)
+        )
+        self.ticks = PeriodicTasks(broker.subsystems)
+        self.report_own_certificate()
+        self.down = False
+
+    def report_own_certificate(self) -> None:
+        """Report the node's certificate to its broker, as the renewal worker does at startup."""
+        note = ReportOwnCertificate(
+            True,
+            self.peer.serial,
+            wall_clock_s(),
+            self.peer.not_after,
+            "installed",
+            "",
+            deployments=self.deployments,
+        )
+        self.ask(Service.RENEWAL, note, Ack)
+
+
+@dataclass(repr=False)
+class InProcessMesh:
+    """An in-process mesh that node `atlas` created and the other nodes joined by invite."""
+
+    step_ms: ClassVar[int] = STEP_MS
+
+    home: Path
+    clock: FakeClock
+    nodes: dict[str, InProcessNode] = field(default_factory=dict)
+    cuts: set[tuple[str, str]] = field(default_factory=set)
+    blocked_inbound: set[tuple[str, str]] = field(default_factory=set)
+    sections: dict[str, Any] = field(default_factory=dict)
+    keys: dict[str, ec.EllipticCurvePrivateKey] = field(default_factory=dict)
+    outdated: set[str] = field(default_factory=set)
+    """Hosts that simulate an older release, which gets a rollover's new CA key only from the
+    journal."""
+    levels: dict[str, int] = field(default_factory=dict)
+    """Hosts whose heartbeats are those of the release with this fact level."""
+    timers: dict[str, int] = field(default_factory=dict)
+    """Hosts whose heartbeats announce this timer interval in seconds."""
+
+    @classmethod
+    def open(cls, home: Path, clock: FakeClock, *hosts: str, **sections: Any) -> "InProcessMesh":
+        """Create the mesh on `atlas` and enroll `hosts`."""
+        mesh = cls(home, clock, sections={**TIMERS, **sections})
+        (home / "atlas").mkdir()
+        broker = InProcessBroker.create_with_new_mesh(
+            home / "atlas", **mesh._settings_for_host("atlas", 1)
+        )
+        atlas = InProcessNode("atlas", broker, PLACEHOLDER_PEER, PeriodicTasks(broker.subsystems))
+        mesh.nodes["atlas"] = atlas
+        mesh._issue_first_primary_certificate(atlas)
+        for number, host in enumerate(hosts, start=2):
+            mesh.join(host, number)
+        return mesh
+
+    def __getitem__(self, host: str) -> InProcessNode:
+        return self.nodes[host]
+
+    # Operator and worker actions
+
+    def join(self, host: str, number: int, *, rejoin: bool = False) -> InProcessNode:
+        """Enroll a host by invite at the active primary.
+
+        A host that rejoins gets a new home directory.
+        """
+        primary = self.primary()
+        secret = f"secret-{host}-{number}"
+        digest = hashlib.sha256(secret.encode()).hexdigest()
+        invite = CreateInvite(digest, host, (), 3600, "ann", rejoin)
+        primary.ask(Service.CONSOLE, invite, InviteView)
+        self.keys[host] = ec.generate_private_key(ec.SECP256R1())
+        request = make_join_request(
+            host,
+            make_csr(host, key=self.keys[host]),
+            invite_secret=secret,
+            addresses=(f"127.0.0.{number}",),
+            source=f"127.0.0.{number}",
+        )
+        answer = primary.ask(Service.GATEWAY, request, JoinAnswer)
+        return self._create_joined_node(host, number, answer)
+
+    def nominate_standby(self, host: str) -> None:
+        """Make a member a standby and wait until it has replicated the journal."""
+        self.primary().ask(Service.CONSOLE, NominateStandby(host, "ann"), Ack)
+        self.run(5_000, until=lambda: self[host].role == "standby" and self.lag(host) == 0)
+
+    def lag(self, host: str) -> int:
+        """Return the number of journal rows by which `host` is behind the primary."""
+        primary = self.primary().broker.ledger.head.sequence
+        return primary - self[host].broker.ledger.head.sequence
+
+    def primary(self) -> InProcessNode:
+        """Return the active primary, asserting that there is exactly one."""
+        serving = [node for node in self.nodes.values() if self.is_active_primary(node)]
+        assert len(serving) == 1, [node.host for node in serving]
+        return serving[0]
+
+    def is_active_primary(self, node: InProcessNode) -> bool:
+        """Return whether the node is running and is the active primary."""
+        return not node.down and node.broker.subsystems.node.is_active_primary
+
+    def run(self, ms: int, until: object = None) -> None:
+        """Run all nodes for `ms` of simulated time, or until `until()` is true.
+
+        Fails if `until` is given and never becomes true.
+        """
+        for _ in range(max(1, ms // self.step_ms)):
+            if callable(until) and until():
+                return
+            self.clock.advance(self.step_ms)
+            self.step_all_nodes()
+        if callable(until):
+            assert until(), {node.host: (node.role, node.phase) for node in self.nodes.values()}
+
+    def step_all_nodes(self) -> None:
+        """Run the periodic tasks and each worker once on every running node.
+
+        A storage error skips that worker's iteration.
+        """
+        for node in self._list_running_nodes():
+            node.tick()
+        for work in (self.probe, self.send_heartbeats, self.sync):
+            for node in self._list_running_nodes():
+                with suppress(StorageError):
+                    work(node)
+
+    def can_reach(self, source: str, target: str) -> bool:
+        """Return whether `source` can send a request to `target` and get the reply."""
+        reachable = target in self.nodes and not self[target].down
+        reachable = reachable and (source, target) not in self.blocked_inbound
+        return reachable and not {(source, target), (target, source)} & self.cuts
+
+    def partition(self, one: str, other: str) -> None:
+        """Block traffic between two hosts in both directions."""
+        self.cuts.add((one, other))
+
+    def block_inbound_connections(self, host: str, *callers: str) -> None:
+        """Block connections to `host` from `callers` (default: all nodes).
+
+        Its outbound connections still work.
+        """
+        self.blocked_inbound |= {(other, host) for other in callers or self.nodes}
+
+    def probe(self, node: InProcessNode) -> None:
+        """Simulate one iteration of the node's failover worker, which probes its peers."""
+        plan = node.ask(Service.FAILOVER, GetFailoverPlan(), FailoverPlan)
+        if plan.claim is None:
+            return
+        results = []
+        for target in plan.targets:
+            request = KeyHolderProbe(node.peer, plan.claim, plan.gossip)
+            try:
+                answer = self._send_request_to_peer(node, target, request, HelloAnswer)
+            except MeshError as error:
+                unreachable_reason = error.detail if isinstance(error, PeerUnreachableError) else ""
+                probe_result = make_probe_result(target, error)
+                results.append(msgspec.structs.replace(probe_result, unreached=unreachable_reason))
+            else:
+                results.append(
+                    msgspec.structs.replace(make_probe_result(target, answer), address="")
+                )
+        node.ask(Service.FAILOVER, ReportProbeResults(tuple(results)), Ack)
+
+    def send_heartbeats(self, node: InProcessNode) -> None:
+        """Simulate one iteration of the heartbeat worker."""
+        plan = node.ask(Service.HEARTBEAT, GetHeartbeatPlan(), HeartbeatPlan)
+        level = BASE_LEVEL if node.host in self.outdated else self.levels.get(node.host)
+        beat = build_heartbeat(plan, wall_clock_s())
+        for target in plan.targets:
+            request = RecordHeartbeat(
+                peer=node.peer,
+                pin=plan.pin,
+                served_serial=plan.served_serial,
+                served_not_after=plan.served_not_after,
+                crl_until=plan.crl_until,
+                served=plan.served,
+                endpoint=None,
+                clock=wall_clock_s(),
+                bundle_sequence=plan.bundle_sequence,
+                term=plan.term,
+                gossip=plan.gossip,
+                trusts=plan.trusts,
+                witness=plan.witness,
+                bundle_term=plan.bundle_term,
+                next_key=None if level == BASE_LEVEL else plan.next_key,
+                holder_key="" if node.host in self.outdated else plan.holder_key,
+                issuing=plan.issuing,
+                audience=plan.audience,
+                missed=plan.missed,
+                timer_s=self.timers.get(node.host, 0),
+                ssh=plan.ssh,
+                deployments=None
+                if level
+                else omit_unneeded_reports(beat, plan, target.host).deployments,
+                fact_level=_get_reported_level(level) if level else plan.fact_level,
+            )
+            try:
+                answer = self._send_request_to_peer(node, target, request, HeartbeatAnswer)
+            except (RevokedError, NotAMemberError) as error:
+                node.ask(
+                    Service.HEARTBEAT, ReportMembershipRejected(target.host, error.detail), Ack
+                )
+                continue
+            except MeshError:
+                continue
+            if target.host in self.levels:
+                tells = None if self.levels[target.host] == BASE_LEVEL else answer.tells
+                reported = _get_reported_level(self.levels[target.host])
+                answer = msgspec.structs.replace(
+                    answer, fact_level=reported, tells=tells, deployments=None
+                )
+            node.ask(Service.HEARTBEAT, ReportHeartbeatReply(target.host, answer), Ack)
+
+    def sync(self, node: InProcessNode) -> str:
+        """Simulate the roster-sync worker until it is idle and return its last task name."""
+        for _ in range(50):
+            plan = node.ask(Service.ROSTER_SYNC, GetRosterSyncPlan(), RosterSyncPlan)
+            if plan.errand == "collect":
+                self.poll_trust_bundles(node)
+            if plan.source is None:
+                return plan.errand
+            if plan.report is not None:
+                self._report_revocations(node, plan.source, plan.report)
+            try:
+                if not self._run_sync_task(node, plan, plan.source):
+                    return plan.errand
+            except MeshError:
+                return plan.errand
+        raise AssertionError(f"{node.host} never finishes syncing")
+
+    def poll_trust_bundles(self, node: InProcessNode) -> tuple[str, ...]:
+        """Simulate the roster-sync worker fetching members' bundles; return the hosts it polled."""
+        plan = node.ask(Service.ROSTER_SYNC, GetRestorePollPlan(), PostRestoreBundleQueryPlan)
+        for source in plan.sources:
+            bundle = b""
+            if self.can_reach(node.host, source.host):
+                # The enrollment port does not use client certificates.
+                reply = self[source.host].ask(Service.GATEWAY, GetTrustBundle(), TrustBundleReply)
+                bundle = reply.bundle
+            with suppress(BundleRejectedError, NotPrimaryError):
+                submit = SubmitBundleFetchedAfterRestore(source.host, bundle)
+                node.ask(Service.ROSTER_SYNC, submit, Ack)
+        return tuple(source.host for source in plan.sources)
+
+    # Simulated network
+
+    def _list_running_nodes(self) -> list[InProcessNode]:
+        return [node for node in self.nodes.values() if not node.down]
+
+    def _send_request_to_peer(
+        self, node: InProcessNode, target: NodeEndpoint, request: Request, kind: type[R]
+    ) -> R:
+        if not self.can_reach(node.host, target.host):
+            raise PeerUnreachableError("no route")
+        return self[target.host].ask(Service.GATEWAY, request, kind)
+
+    def _run_sync_task(
+        self, node: InProcessNode, plan: RosterSyncPlan, source: NodeEndpoint
+    ) -> bool:
+        match plan.errand:
+            case "follow":
+                self._fetch_trust_bundle(node, source)
+                read = ReadJournal(node.peer, plan.locator, 0)
+                page = self._send_request_to_peer(node, source, read, JournalPageReply).page
+                install = InstallJournalPage(source.host, page, plan.locator[0].hash)
+                done = node.ask(Service.ROSTER_SYNC, install, JournalPageApplied)
+                return bool(done.rows or done.behind)
+            case "accept" if plan.pin and node.host in self.outdated:
+                return True
+            case "accept":
+                own = ("", b"") if node.host in self.outdated else (plan.holder_key, plan.proof)
+                accept = FetchCAKey(node.peer, plan.public_key, plan.pin, own[1], own[0])
+                package = self._send_request_to_peer(node, source, accept, EncryptedCAKeyPackage)
+                node.ask(Service.ROSTER_SYNC, InstallCAKey(source.host, package), Ack)
+                if plan.pin:
+                    return True
+                self._send_request_to_peer(node, source, ReportStandbyReady(node.peer), Ack)
+                self._fetch_trust_bundle(node, source)
+                node.tick()
+                return True
+            case "return":
+                adopt = MergeUnreplicatedEntries(node.peer, plan.orphans, plan.proof)
+                self._send_request_to_peer(node, source, adopt, MergeUnreplicatedEntriesReply)
+                node.ask(Service.ROSTER_SYNC, MarkEntriesMerged(plan.orphans), Ack)
+                return True
+            case _:
+                self._fetch_trust_bundle(node, source)
+        return False
+
+    def _report_revocations(
+        self, node: InProcessNode, source: NodeEndpoint, proof: RevocationProof
+    ) -> None:
+        with suppress(MeshError):
+            report = ReportRevocations(node.peer, proof)
+            answer = self._send_request_to_peer(node, source, report, RevocationsAdopted)
+            node.ask(Service.ROSTER_SYNC, MarkRevocationsReported(proof, answer), Ack)
+
+    def _fetch_trust_bundle(self, node: InProcessNode, source: NodeEndpoint) -> None:
+        bundle = node.broker.subsystems.node.mesh_view.bundle
+        after = (bundle.bundle_sequence, bundle.head.term) if bundle else (0, 0)
+        ask = GetTrustBundle(after[0], node.peer, after[1])
+        answer = self._send_request_to_peer(node, source, ask, TrustBundleReply)
+        if answer.bundle:
+            install = InstallTrustBundle(answer.bundle, source.host)
+            node.ask(Service.ROSTER_SYNC, install, TrustBundleInstalled)
+
+    # Node setup
+
+    def _settings_for_host(self, host: str, number: int) -> dict[str, Any]:
+        return {
+            **self.sections,
+            "node": {**self.sections.get("node", {}), "name": host},
+            "listen": {
+                **self.sections.get("listen", {}),
+                "enroll": f"127.0.0.{number}:7642",
+                "mesh": f"127.0.0.{number}:7643",
+            },
+        }
+
+    def _issue_first_primary_certificate(self, atlas: InProcessNode) -> None:
+        broker = atlas.broker
+        empty = ReportOwnCertificate(False, "", UnixSeconds(0), UnixSeconds(0), "unknown", "")
+        atlas.ask(Service.RENEWAL, empty, Ack)
+        identity = broker.register_worker(Service.RENEWAL)
+        work = broker.send(identity, LeaseWork(), LeaseWorkReply)
+        assert work.lease is not None
+        renewal = RenewWithLease(work.lease.lease_id, make_csr("atlas"))
+        issued = broker.send(identity, renewal, RenewalAnswer).issued
+        done = CompleteWork(work.lease.lease_id, InstallResult(issued.serial, "installed", "", 0))
+        broker.send(identity, done, Ack)
+        self._install_certificate(atlas, issued)
+
+    def _create_joined_node(self, host: str, number: int, answer: JoinAnswer) -> InProcessNode:
+        issued = get_issued_certificate(answer)
+        home = self.home / (f"{host}-{number}" if host in self.nodes else host)
+        home.mkdir()
+        settings: Settings = make_broker_settings(**self._settings_for_host(host, number))
+        paths = resolve_node_paths(home / "certmesh.toml", settings)
+        assert answer.primary is not None
+        membership = Membership(
+            mesh_id=answer.mesh_id,
+            mesh_name=answer.mesh_name,
+            pin=compute_sha256_fingerprint(issued.root),
+            root_pem=der_to_pem(issued.root),
+            host=host,
+            member_id=answer.member_id,
+            server_name=answer.server_name,
+            primary=answer.primary,
+            term=answer.term,
+        )
+        write_membership(paths, membership)
+        ledger = open_local_ledger(settings, paths, node=host)
+        subsystems = build_subsystems(settings, paths, ledger)
+        broker = InProcessBroker(paths, settings, self["atlas"].broker.creation, subsystems)
+        node = InProcessNode(host, broker, PLACEHOLDER_PEER, PeriodicTasks(subsystems))
+        self.nodes[host] = node
+        self._install_certificate(node, issued)
+        return node
+
+    def _install_certificate(self, node: InProcessNode, issued: IssuedCertificateChain) -> None:
+        node.peer = peer_from_certificate(issued, node.host)
+        live = node.broker.paths.certificates / node.host / "live"
+        live.mkdir(parents=True)
+        node.broker.paths.run.mkdir(exist_ok=True)
+        (live / "cert.pem").write_text(der_to_pem(issued.leaf))
+        node.report_own_certificate()

@@ -1,0 +1,56 @@
+"""Send requests to a broker as different Unix users."""
+
+import secrets
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+from broker.core.dispatch import IncomingMessage
+from broker.dispatch_hooks import build_dispatcher
+from broker.errors import ErrorCode, map_error_codes_to_classes
+from broker.processes.logic.peer_credentials import ServiceUIDAllowlist
+from broker.wire.base import ErrorReply, Reply, Request
+from broker.wire.codec import WIRE_VERSION, encode
+from broker.wire.ids import Service
+from broker.wire.liveness import (
+    RegisterWorker,
+)
+from broker.wire.messages import RequestEnvelope
+from tests.support.mesh.in_process_broker import InProcessBroker
+
+SERVICE_UID, GATEWAY_UID = 901, 902
+R = TypeVar("R", bound=Reply)
+
+
+class PeerCredentialHarness:
+    """An in-process broker whose requests carry a peer UID and PID."""
+
+    def __init__(self, home: Path) -> None:
+        self.broker = InProcessBroker.create_with_new_mesh(home)
+        uids = {s: GATEWAY_UID if s is Service.GATEWAY else SERVICE_UID for s in Service}
+        self.dispatcher = build_dispatcher(self.broker.subsystems, ServiceUIDAllowlist(uids))
+
+    def send(
+        self, request: Request, kind: type[R], *, uid: int, pid: int, identity: bytes = b"one"
+    ) -> R:
+        """Send a request from this UID and PID and return the reply. Error replies are raised."""
+        batch = self.dispatcher.start_request_batch()
+        call = RequestEnvelope(secrets.token_bytes(16), 5000, cast("Any", request))
+        address = f"localhost:{uid}:100:{pid}"
+        incoming = IncomingMessage(cast("Any", None), identity, encode(call), address=address)
+        entry = self.dispatcher.dispatch(batch, incoming)
+        assert entry is not None
+        self.dispatcher.finish(batch, [entry])
+        if isinstance(entry.reply, ErrorReply):
+            raise map_error_codes_to_classes()[ErrorCode(entry.reply.code)](entry.reply.detail)
+        assert isinstance(entry.reply, kind), entry.reply
+        return entry.reply
+
+    def list_denied_audit_actors(self) -> list[str]:
+        """Return the actors of the denied actions in the audit log."""
+        rows = self.broker.ledger.list_audit_rows(0, 1000)
+        return [row.actor for row in rows if row.event == "action.refused"]
+
+
+def make_worker_registration(service: Service, pid: int = 10, instance: str = "") -> RegisterWorker:
+    """Return a worker registration message."""
+    return RegisterWorker(service, instance or service.value, "boot", pid, WIRE_VERSION)

@@ -1,0 +1,395 @@
+"""Canned broker replies for a small mesh, used in dashboard tests and screenshots.
+
+The replies use the real message classes and a fixed time, so screenshots are reproducible.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from msgspec.structs import replace
+
+from broker.errors import NotFoundError
+from broker.policy.rules import apply_policy_patch, list_changed_policy_fields
+from broker.roster.deployments import describe_host
+from broker.units import UnixSeconds
+from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
+from broker.wire.approval import (
+    ApprovalListView,
+    ApprovalView,
+    DecideApproval,
+    JoinApprovalRequest,
+    ListApprovals,
+)
+from broker.wire.audit import AuditLogEntry, AuditView, ListAudit, VerifyAudit
+from broker.wire.authority import GetCAInfo
+from broker.wire.backup import ListBackups
+from broker.wire.base import Ack, Reply, Request
+from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments
+from broker.wire.enrollment import (
+    CACertificatesAndCRLsReply,
+    CreateInvite,
+    EnrollmentView,
+    GetCACertificatesAndCRLs,
+    InviteListView,
+    InviteView,
+    ListInvites,
+    RevokeInvite,
+    SetTOTPEnrollmentOpen,
+)
+from broker.wire.failover import (
+    CloseMergeConflictReview,
+    ListMergeConflictReviews,
+    ListStandbys,
+    NominateStandby,
+    StandbyListEntry,
+    StandbyListView,
+)
+from broker.wire.guests import GetGuest, GuestsView, GuestView, ListGuests
+from broker.wire.ids import Role
+from broker.wire.inventory import (
+    CertificateListEntry,
+    CertificateRevocation,
+    CertificatesView,
+    ListCertificates,
+    RevokeCertificate,
+)
+from broker.wire.metrics import GetMetrics
+from broker.wire.node import GetStatus, ListWorkers, MemberListEntry, StatusView
+from broker.wire.policy import GetPolicy, Policy, PolicyView, PolicyViolationEntry, SetPolicy
+from broker.wire.renewal import HookTestReply, StartHookTest
+from broker.wire.roster import (
+    GetMember,
+    GetRevocationPropagation,
+    ListMembers,
+    MembersView,
+    MemberView,
+    RevocationAnswer,
+    RevokeMember,
+)
+from broker.wire.tokens import ListTokens, TokensView
+from broker.wire.watchdog import PendingProcessRestart, RestartProcess
+from tests.support.cli.guests import GUESTS, GUESTS_SUMMARY, PRINTER_VIEW
+from tests.support.cli.sample_views import (
+    DAY_S,
+    NOW,
+    authority,
+    member,
+    node,
+    sample_outage_view,
+    sample_primary_entry,
+    sample_standby_list,
+    standby,
+    status,
+)
+from tests.support.pages import sample_views as views
+from tests.support.pages.sample_views import make_audit_row, make_member_id
+
+HOURS = 3600
+PAST_ROWS = 1828
+SERVICES = (
+    Deployment(
+        "mail",
+        "service",
+        "postfix",
+        "served",
+        not_after=UnixSeconds(NOW + 20 * DAY_S),
+        place="/etc/postfix/tls",
+        probes=("smtp://localhost:25",),
+    ),
+    Deployment("mail", "ssh", "ssh", "served", not_after=UnixSeconds(NOW + 17 * DAY_S)),
+)
+
+
+def make_member_expiring_in(host: str, days: float, **changed: object) -> MemberListEntry:
+    """Return a member whose 30-day certificate expires in `days`."""
+    end = UnixSeconds(int(NOW + days * DAY_S))
+    times: dict[str, object] = {
+        "member_id": make_member_id(host),
+        "serial": make_member_id(host),
+        "served_serial": make_member_id(host),
+        "not_before": UnixSeconds(end - 30 * DAY_S),
+        "not_after": end,
+        "renew_at": UnixSeconds(end - 10 * DAY_S),
+        "survives_until": end,
+        "serving_until": end,
+        "last_seen_at": UnixSeconds(NOW - 4),
+        "joined_at": UnixSeconds(NOW - 90 * DAY_S),
+        "sans": (f"{host}.home.internal",),
+    }
+    return replace(member(host), **(times | changed))
+
+
+def make_certificate_entry(one: MemberListEntry) -> CertificateListEntry:
+    """Return the inventory entry of a member's latest certificate."""
+    return CertificateListEntry(
+        one.serial, "member", one.host, one.sans, one.not_before, one.not_after, "node", "active"
+    )
+
+
+def make_sample_members() -> tuple[MemberListEntry, ...]:
+    """Return twelve members, including a primary, a standby, an offline and a stale one."""
+    away = {"last_seen_at": UnixSeconds(NOW - 2 * DAY_S), "delivery": "away", "state": "away"}
+    stale = {"served": "stale", "delivery": "stale", "served_serial": "7a02"}
+    return (
+        make_member_expiring_in("atlas", 29, role="primary", last_seen_at=NOW),
+        make_member_expiring_in("nas", 21, role="standby"),
+        make_member_expiring_in("pi-4", 10.4, **stale, served_detail='hook "nginx" exited with 1'),
+        make_member_expiring_in("printer", 12.2),
+        make_member_expiring_in("laptop", 26, **away),
+        make_member_expiring_in("mail", 17),
+        make_member_expiring_in("backup", 23),
+        make_member_expiring_in("camera-door", 19.5),
+        make_member_expiring_in("thermostat", 14),
+        make_member_expiring_in("desk", 27.3),
+        make_member_expiring_in("proxy", 24.4),
+        make_member_expiring_in("wiki", 15.8),
+    )
+
+
+def sample_audit_log() -> list[AuditLogEntry]:
+    """Return the audit log rows, oldest first."""
+    stale = {"state": "stale", "detail": 'hook "nginx" exited with 1'}
+    newest = (
+        (48 * HOURS, "failover.promoted", "atlas", {"host": "atlas", "cause": "nas stepped down"}),
+        (47 * HOURS, "standby.ready", "nas", {"host": "nas"}),
+        (15 * HOURS, "certificate.renewed", "renewal-1", {"member_id": make_member_id("desk")}),
+        (11 * HOURS, "invite.created", "ann", {"host": "proxy"}),
+        (10 * HOURS, "member.joined", "gateway", {"host": "proxy"}),
+        (10 * HOURS, "certificate.issued", "proxy", {"member_id": make_member_id("proxy")}),
+        (7 * HOURS, "backup.created", "atlas", {"host": "atlas"}),
+        (11_160, "certificate.renewed", "renewal-2", {"member_id": make_member_id("pi-4")}),
+        (11_100, "certificate.served", "pi-4", {"member_id": make_member_id("pi-4"), **stale}),
+        (3720, "member.revoked", "ann", {"host": "old-tablet", "reason": "lost on a train"}),
+        (960, "certificate.renewed", "renewal-1", {"member_id": make_member_id("atlas")}),
+        (360, "approval.pending", "gateway", {"host": "kitchen", "source": "192.168.1.57"}),
+    )
+    rows = views.make_older_audit_rows(PAST_ROWS)
+    for ago_s, event, actor, fields in newest:
+        rows.append(make_audit_row(len(rows) + 1, ago_s, event, actor, fields))
+    return rows
+
+
+@dataclass
+class SampleMesh:
+    """The state of a fake mesh, which dashboard actions modify."""
+
+    members: tuple[MemberListEntry, ...] = field(default_factory=make_sample_members)
+    approvals: list[JoinApprovalRequest] = field(
+        default_factory=lambda: [views.make_pending_approval(), *views.make_decided_approvals()]
+    )
+    rows: list[AuditLogEntry] = field(default_factory=sample_audit_log)
+    invites: list[InviteView] = field(default_factory=list)
+    guest_view: GuestView = PRINTER_VIEW
+    services: tuple[Deployment, ...] = SERVICES
+    is_open: bool = True
+    restarts: list[PendingProcessRestart] = field(default_factory=list)
+    policy: Policy = views.POLICY
+    holders: tuple[StandbyListEntry, ...] = (sample_primary_entry(), standby("nas"))
+    root: bytes = field(default_factory=views.make_ca_certificate)
+
+    def get_request_handlers(self) -> Mapping[type[Request], Callable[[Any], Reply]]:
+        """Return a handler for each broker request that the dashboard sends."""
+        return {
+            GetStatus: self._make_status_view,
+            ListMembers: self._list_members,
+            GetMember: self._get_member,
+            GetRevocationPropagation: lambda request: self._make_revocation_reply(request.host),
+            ListGuests: lambda _request: GuestsView(GUESTS, len(GUESTS)),
+            GetGuest: lambda _request: self.guest_view,
+            ListCertificates: self._list_certificates,
+            ListDeployments: self._list_deployments,
+            RevokeCertificate: lambda _request: CertificateRevocation(self.list_inventory()[0]),
+            ListBackups: lambda _request: views.backups(),
+            NominateStandby: lambda _request: Ack(),
+            RevokeMember: self._revoke_member,
+            ListAudit: self._list_audit_rows,
+            VerifyAudit: lambda _request: views.make_audit_verification_result(len(self.rows)),
+            ListApprovals: lambda _request: ApprovalListView(tuple(self.approvals)),
+            DecideApproval: self._approve_or_deny_join_request,
+            GetCAInfo: lambda _request: authority(),
+            GetCACertificatesAndCRLs: lambda _request: CACertificatesAndCRLsReply(
+                self.root, views.make_ca_certificate("internal"), b"", 0
+            ),
+            GetPolicy: lambda _request: views.policy(self.policy),
+            SetPolicy: self._set_policy,
+            ListWorkers: lambda _request: views.workers(*self.restarts),
+            RestartProcess: self._record_process_restart_request,
+            StartHookTest: lambda _request: HookTestReply(0, 120, timed_out=False),
+            GetMetrics: lambda _request: views.make_queue_metrics_view(),
+            ListStandbys: lambda _request: views.make_standbys_view(),
+            GetACMEEndpoints: lambda _request: ACMEEndpointsView(
+                "ca.home.internal", 7646, invited=True, named=True, holders=(), root="", mesh="home"
+            ),
+            ListMergeConflictReviews: lambda _request: views.reviews(),
+            CloseMergeConflictReview: lambda _request: Ack(),
+            ListTokens: lambda _request: TokensView((views.token(),)),
+            ListInvites: lambda _request: InviteListView(tuple(self.invites)),
+            CreateInvite: self._create_invite,
+            RevokeInvite: lambda _request: Ack(),
+            SetTOTPEnrollmentOpen: self._set_enrollment_open,
+        }
+
+    def write(self, event: str, actor: str, **fields: object) -> AuditLogEntry:
+        """Append a journal row with the current time."""
+        self.rows.append(make_audit_row(len(self.rows) + 1, 0, event, actor, fields))
+        return self.rows[-1]
+
+    def _make_status_view(self, request: GetStatus) -> StatusView:
+        active = [one for one in self.members if one.state != "revoked"]
+        expiry = min(one.not_after for one in active if one.not_after is not None)
+        return status(
+            node=node(sequence=len(self.rows)),
+            enrollment_open=self.is_open,
+            approvals_pending=sum(one.state == "pending" for one in self.approvals),
+            guests=GUESTS_SUMMARY,
+            members=self.members[: request.limit],
+            member_count=len(active),
+            survives_until=expiry,
+            own=self.members[0],
+            standbys=self.holders,
+            outage=sample_outage_view(weakest="pi-4", survives_until=expiry),
+            warnings=tuple(
+                f"{one.host} serves an old certificate (stale 3 h ago: {one.served_detail}): "
+                f"certmesh hook log, on {one.host}"
+                for one in active
+                if one.delivery == "stale"
+            )
+            + tuple(entry.warning for entry in self.services if entry.problem),
+            deployments=tuple(
+                e for e in self._list_deployments(ListDeployments()).deployments if e.problem
+            ),
+        )
+
+    def _list_deployments(self, request: ListDeployments) -> DeploymentsView:
+        hosts = [describe_host(one, NOW) for one in self.members if one.state != "revoked"]
+        entries = sorted((*hosts, *self.services), key=lambda entry: entry.host)
+        return DeploymentsView(tuple(e for e in entries if request.host in {"", e.host}))
+
+    def _list_members(self, request: ListMembers) -> MembersView:
+        active = [one for one in self.members if one.state != "revoked"]
+        known = sorted(active, key=lambda one: one.not_after or 0)
+        return MembersView(tuple(known[: request.limit]), total=len(known))
+
+    def list_inventory(self) -> list[CertificateListEntry]:
+        """Return the certificates of the members and guests, earliest expiry first."""
+        entries = [
+            *(make_certificate_entry(one) for one in self.members if one.state != "revoked"),
+            *(
+                CertificateListEntry(
+                    g.guest_id,
+                    "guest",
+                    g.label,
+                    g.names,
+                    g.created_at,
+                    g.not_after,
+                    "manual",
+                    "active",
+                )
+                for g in GUESTS
+            ),
+        ]
+        return sorted(entries, key=lambda entry: entry.not_after)
+
+    def _list_certificates(self, request: ListCertificates) -> CertificatesView:
+        entries, start = self.list_inventory(), int(request.after or 0)
+        end = start + request.limit
+        return CertificatesView(
+            tuple(entries[start:end]), len(entries), str(end) if end < len(entries) else ""
+        )
+
+    def _get_member(self, request: GetMember) -> MemberView:
+        for one in self.members:
+            if one.host == request.host:
+                return MemberView(one, ())
+        raise NotFoundError(f"no member is called {request.host}")
+
+    def _revoke_member(self, request: RevokeMember) -> RevocationAnswer:
+        self.members = tuple(
+            replace(one, state="revoked") if one.host == request.host else one
+            for one in self.members
+        )
+        self.write("member.revoked", request.operator, host=request.host, reason=request.reason)
+        return self._make_revocation_reply(request.host)
+
+    def _make_revocation_reply(self, host: str) -> RevocationAnswer:
+        return RevocationAnswer(
+            host, make_member_id(host), (), len(self.rows), enforced_by=9, members=11
+        )
+
+    def _list_audit_rows(self, request: ListAudit) -> AuditView:
+        start = len(self.rows) - request.limit if request.after < 0 else request.after
+        page = self.rows[max(0, start) : max(0, start) + request.limit]
+        return AuditView(tuple(page), len(self.rows))
+
+    def _approve_or_deny_join_request(self, request: DecideApproval) -> ApprovalView:
+        index = [one.approval_id for one in self.approvals].index(request.approval_id)
+        state = "approved" if request.approve else "denied"
+        self.approvals[index] = replace(
+            self.approvals[index], state=state, operator=request.operator, reason=request.reason
+        )
+        return ApprovalView(self.approvals[index])
+
+    def _create_invite(self, request: CreateInvite) -> InviteView:
+        self.invites.append(views.invite(request))
+        return self.invites[-1]
+
+    def _record_process_restart_request(self, request: RestartProcess) -> Ack:
+        self.restarts.append(PendingProcessRestart(request.process, 4100, request.operator))
+        return Ack()
+
+    def _set_policy(self, request: SetPolicy) -> PolicyView:
+        """Apply the policy change. If it allows no networks, host `nas` violates it."""
+        wanted = apply_policy_patch(self.policy, request.patch)
+        changed = list_changed_policy_fields(self.policy, wanted)
+        if not request.dry_run:
+            self.policy = wanted
+        outside = (
+            ()
+            if wanted.networks
+            else (PolicyViolationEntry("nas", make_member_id("nas"), ("192.168.1.20",)),)
+        )
+        view = views.policy(wanted)
+        return replace(view, changed=changed, outside=outside, outside_total=len(outside))
+
+    def _set_enrollment_open(self, request: SetTOTPEnrollmentOpen) -> EnrollmentView:
+        self.is_open = request.open
+        return EnrollmentView(self.is_open, approval=True)
+
+
+@dataclass
+class SampleMeshSeenByMember(SampleMesh):
+    """The sample mesh as seen by a plain member, which knows only itself and the primary."""
+
+    def _make_status_view(self, _request: GetStatus) -> StatusView:  # type: ignore[explicit-override]  # typing.override is 3.12
+        desk = node(host="desk", role="member", ca="absent")
+        own = replace(make_member_expiring_in("desk", 27.3), last_seen_at=None)
+        return status(node=desk, members=(own,), member_count=1, own=own, standbys=(), outage=None)
+
+
+@dataclass
+class SampleMeshSeenByStandby(SampleMesh):
+    """The sample mesh as seen by its standby, before or after it becomes primary."""
+
+    is_primary: bool = False
+
+    def get_request_handlers(self) -> Mapping[type[Request], Callable[[Any], Reply]]:  # type: ignore[explicit-override]  # typing.override is 3.12
+        """Return the request handlers, with the standby's view of failover."""
+        return {
+            **super().get_request_handlers(),
+            ListStandbys: lambda _request: self._make_standbys_view(),
+        }
+
+    def _make_status_view(self, request: GetStatus) -> StatusView:  # type: ignore[explicit-override]  # typing.override is 3.12
+        term = 4 if self.is_primary else 3
+        role: Role = "primary" if self.is_primary else "standby"
+        seen = node(host="nas", role=role, term=term, sequence=len(self.rows))
+        return replace(super()._make_status_view(request), node=seen)
+
+    def _make_standbys_view(self) -> StandbyListView:
+        if self.is_primary:
+            return sample_standby_list(
+                sample_primary_entry("nas"), host="nas", primary="nas", term=4
+            )
+        powers = "following: another node is or may be the primary"
+        return sample_standby_list(host="nas", phase="following", powers=powers)

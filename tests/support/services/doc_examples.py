@@ -1,0 +1,48 @@
+"""Extract code examples from docs/recipes.md and docs/clients.md, and adapt them for tests."""
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from types import MappingProxyType
+
+DOCS = Path(__file__).parents[3] / "docs"
+RECIPES_PAGE = DOCS / "recipes.md"
+CLIENTS_PAGE = DOCS / "clients.md"
+NO_REPLACEMENTS: Mapping[str, str] = MappingProxyType({})
+_SECTION = re.MULTILINE | re.DOTALL
+_BLOCK = re.compile(r"```(\w+)\n(.*?)```", re.DOTALL)
+
+
+def read_doc_code_blocks(heading: str, page: Path = RECIPES_PAGE) -> dict[str, str]:
+    """Return the code blocks under a heading, keyed by language."""
+    text = page.read_text(encoding="utf-8")
+    section = re.search(rf"^##+ {re.escape(heading)}\n(.*?)(?=^##+ |\Z)", text, _SECTION)
+    assert section is not None, heading
+    part = section[1]
+    return dict(_BLOCK.findall(part))
+
+
+def adapt_doc_example_for_test(
+    block: str,
+    home: Path,
+    port: int,
+    others: Mapping[str, str] = NO_REPLACEMENTS,
+    *,
+    ports: bool = True,
+) -> str:
+    """Replace the documented paths and port in a code block.
+
+    Args:
+        block: The code block.
+        home: The node's home directory, which replaces /var/lib/certmesh.
+        port: The service's port, which replaces 8443.
+        others: Further replacements. Each key must occur in the block.
+        ports: Whether to replace the port.
+    """
+    replacements = {"/var/lib/certmesh": str(home), **others}
+    if ports:
+        replacements["8443"] = str(port)
+    for old, new in replacements.items():
+        assert old in block, old
+        block = block.replace(old, new)
+    return block

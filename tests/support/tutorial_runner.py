@@ -1,0 +1,76 @@
+"""Run the commands of docs/tutorial.md on some kind of machine, and check their output."""
+
+import re
+import subprocess
+from abc import ABC, abstractmethod
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from broker.runtime.exit_codes import Exit
+from tests.support.documented_commands import DocumentedCommand
+from tests.support.polling import eventually
+
+PAGE = Path(__file__).parents[2] / "docs" / "tutorial.md"
+RETRY_TIMEOUT_S = 180.0
+"""How long to retry a command until it shows the documented output."""
+SUCCESS_CODES = (Exit.OK, Exit.ATTENTION)
+"""`status` exits with ATTENTION while a host is down."""
+
+_RETRIED = re.compile(
+    r"sudo (curl |certmesh (status|standby list|member reach|cert list|approval approve))"
+)
+"""Commands that show the effect of an earlier one, and are safe to repeat."""
+_WAITS = re.compile(r"sudo certmesh (up$|cert add )")
+
+
+def read_code_block(language: str) -> str:
+    """Return the tutorial's only code block in this language."""
+    (block,) = re.findall(rf"```{language}\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
+    return str(block)
+
+
+def is_assignment(step: DocumentedCommand) -> bool:
+    """Return whether a step sets shell variables."""
+    return bool(re.match(r"\w+=", step.line))
+
+
+@dataclass(kw_only=True)
+class TutorialRunner(ABC):
+    """Runs each step as documented, except that commands which wait get a longer timeout."""
+
+    invite: str = ""
+    variables: dict[str, str] = field(default_factory=dict)
+
+    @abstractmethod
+    def execute(self, machine: str, script: str) -> subprocess.CompletedProcess[str]:
+        """Run a shell script on a machine, after turning that on if it is off."""
+
+    @abstractmethod
+    def power_off(self, machine: str) -> None:
+        """Cut a machine's power."""
+
+    def run_step(self, step: DocumentedCommand) -> str:
+        """Run one step, require its documented output, and return its standard output."""
+        print(f"{step.machine}$ {step.line}", flush=True)  # noqa: T201 (shown on failure)
+        if step.line == "sudo poweroff --force":
+            self.power_off(step.machine)
+        elif is_assignment(step):
+            self.variables[step.machine] = step.line
+        elif _RETRIED.match(step.line):
+            return eventually(lambda: self._run_and_check(step), within_s=RETRY_TIMEOUT_S).stdout
+        else:
+            return self._run_and_check(step).stdout
+        return ""
+
+    def _run_and_check(self, step: DocumentedCommand) -> subprocess.CompletedProcess[str]:
+        line = step.line.replace("cm1:...", self.invite)
+        if _WAITS.match(line):
+            line += " --timeout 3m"
+        result = self.execute(step.machine, f"{self.variables.get(step.machine, '')}\n{line}")
+        output = result.stdout + result.stderr
+        assert step.find_missing_output_lines(output) == [], (step, output)
+        fails = any(line.startswith("curl: (") for line in step.expected_lines)
+        assert (result.returncode not in SUCCESS_CODES) is fails, (step, result.returncode, output)
+        if found := re.search(r"^cm1:\S+", output, re.MULTILINE):
+            self.invite = found.group()
+        return result

@@ -1,0 +1,117 @@
+"""Run the shell loop and Ansible playbook in docs/hosts.md, and check that they are idempotent."""
+
+import json
+import os
+import re
+import shutil
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from broker.runtime.exit_codes import Exit
+from tests.support.mesh.fake_hosts import ROOT, FakeHosts, create_fake_hosts
+
+PAGE = ROOT / "docs" / "hosts.md"
+ANSIBLE_BIN = ROOT / ".services" / "ansible" / "bin"
+LOOP_HOSTS, PLAYBOOK_HOSTS = ("nas", "pi"), ("atlas", "web")
+"""The hosts that the shell loop enrolls, and the playbook's inventory."""
+
+IDEMPOTENT_COMMANDS = """
+atlas: certmesh member rename pi oak
+atlas: certmesh member revoke oak
+atlas: certmesh member reinstate oak
+atlas: certmesh worker enroll nas
+atlas: certmesh worker revoke nas
+atlas: certmesh guest grant phone --to nas --name phone.home.internal
+atlas: certmesh guest names phone --add two.home.internal
+atlas: certmesh guest names phone --remove two.home.internal
+atlas: certmesh guest revoke phone
+atlas: certmesh cert add wiki --name wiki.home.internal -- true
+atlas: certmesh cert remove wiki
+atlas: certmesh ca slot remove credential --passphrase-file ~/secret
+atlas: certmesh standby remove nas
+nas: certmesh leave
+atlas: certmesh ca destroy --mesh home
+"""
+"""State-changing commands in dependency order. The last one destroys the mesh."""
+
+pytestmark = [pytest.mark.long, pytest.mark.mesh, pytest.mark.timeout(400)]
+
+
+@pytest.fixture(scope="module")
+def unenrolled_hosts() -> Iterator[FakeHosts]:
+    """Provide four machines that are not yet in a mesh."""
+    with create_fake_hosts(("atlas", "nas", "pi", "web"), 18_642, ANSIBLE_BIN) as hosts:
+        (hosts.directory / "secret").write_text("six words that nobody has to remember")
+        yield hosts
+
+
+def read_marked_code_block(name: str) -> str:
+    """Return the code between `<!-- name -->` and `<!-- end -->`."""
+    text = PAGE.read_text(encoding="utf-8")
+    block = re.search(rf"<!-- {name} -->\n```\w+\n(.*?)```\n<!-- end -->", text, re.DOTALL)
+    assert block is not None, name
+    return block[1]
+
+
+def test_shell_loop_second_run_succeeds_without_changes(unenrolled_hosts: FakeHosts) -> None:
+    init = "certmesh init home --profile just-me --passphrase-file ~/secret"
+    for line in (init, "certmesh up"):
+        assert unenrolled_hosts.run_on("atlas", line).returncode == 0
+    first = unenrolled_hosts.run("sh", "-s", stdin=read_marked_code_block("loop"))
+    assert first.returncode == 0, first.stderr
+    assert first.stdout.count("joined home as") == len(LOOP_HOSTS)
+    second = unenrolled_hosts.run("sh", "-s", stdin=read_marked_code_block("loop"))
+    assert second.returncode == 0, second.stderr
+    assert second.stdout.count("is already a member of home") == len(LOOP_HOSTS)
+    assert "nas is ready" in second.stdout
+    events = unenrolled_hosts.run_on(
+        "atlas", "certmesh events --limit 100 --json"
+    ).stdout.splitlines()
+    assert "action.refused" not in {json.loads(line)["event"] for line in events}
+    on_member = unenrolled_hosts.run_on("pi", "certmesh invite create web --json")
+    error = json.loads(on_member.stdout)
+    assert (on_member.returncode, error["primary"]) == (Exit.CONFLICT, "atlas")
+
+
+def test_ansible_playbook_second_run_reports_no_changes(unenrolled_hosts: FakeHosts) -> None:
+    if not shutil.which("ansible-playbook", path=f"{ANSIBLE_BIN}:{os.environ['PATH']}"):
+        pytest.skip("ansible-playbook is not on this machine (make services fetches it)")
+    lines = [f"{host} ansible_python_interpreter={sys.executable}" for host in PLAYBOOK_HOSTS]
+    settings = {
+        "play.yml": read_marked_code_block("play"),
+        "hosts": "\n".join(["[mesh]", *lines, ""]),
+        "ansible.cfg": "[defaults]\ninventory=hosts\n"
+        f"remote_tmp={unenrolled_hosts.directory / 'tmp'}\n"
+        "[ssh_connection]\n"
+        f"ssh_executable={unenrolled_hosts.directory / 'bin' / 'ssh'}\npipelining=true\n",
+    }
+    for name, text in settings.items():
+        (unenrolled_hosts.directory / name).write_text(text)
+    for changes in (True, False):
+        result = unenrolled_hosts.run("ansible-playbook", "play.yml")
+        assert result.returncode == 0, result.stdout + result.stderr
+        recap = re.findall(r"changed=(\d+) .*failed=0", result.stdout)
+        assert len(recap) == len(PLAYBOOK_HOSTS), result.stdout
+        assert (set(recap) != {"0"}) is changes, result.stdout
+
+
+def test_stopping_the_primary_prints_which_standby_will_take_over(
+    unenrolled_hosts: FakeHosts,
+) -> None:
+    assert "nas will take over" in unenrolled_hosts.run_on("atlas", "certmesh down").stderr
+    for line in ("certmesh up", "certmesh standby promote --yes"):
+        assert unenrolled_hosts.run_on("atlas", line).returncode == Exit.OK
+
+
+def test_state_changing_commands_succeed_when_repeated(unenrolled_hosts: FakeHosts) -> None:
+    failed = []
+    for entry in IDEMPOTENT_COMMANDS.strip().splitlines():
+        host, _, line = entry.partition(": ")
+        command, dashes, rest = line.partition(" -- ")
+        for attempt in ("first", "second"):
+            result = unenrolled_hosts.run_on(host, f"{command} --yes{dashes}{rest}")
+            if result.returncode != Exit.OK:
+                failed.append(f"{attempt} {entry}: {result.returncode} {result.stderr}")
+    assert not failed, "\n".join(failed)

@@ -1,0 +1,85 @@
+"""Failover between two real nodes that share a ledger on a PostgreSQL server."""
+
+import json
+import signal
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.faults.real_node import RealNode
+from tests.support.polling import eventually
+from tests.support.postgres_cluster import PostgresCluster, running_postgres_cluster
+from tests.system.faults.node_control import get_node_role, kill_node
+
+PORT = 32_270
+FAST_FAILOVER = ('failover.tick="500ms"', 'failover.grace="4s"', 'failover.stagger="1s"')
+pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(280)]
+
+
+@pytest.fixture(scope="module")
+def postgres_cluster() -> Iterator[PostgresCluster]:
+    """The PostgreSQL server that stores the ledger."""
+    with running_postgres_cluster() as found:
+        yield found
+
+
+@pytest.fixture(scope="module")
+def primary_and_standby(postgres_cluster: PostgresCluster) -> Iterator[tuple[RealNode, RealNode]]:
+    """A primary and its standby, both running."""
+    settings = (*FAST_FAILOVER, f'broker.database="{postgres_cluster.address()}"')
+    atlas = RealNode.create(PORT, *settings)
+    try:
+        atlas.certmesh("up")
+        birch = atlas.enroll_new_node("birch", "127.0.0.2", *settings)
+        try:
+            birch.certmesh("up")
+            atlas.certmesh("standby", "nominate", "birch", "--wait", "60s")
+            yield atlas, birch
+        finally:
+            birch.stop_and_delete()
+    finally:
+        atlas.stop_and_delete()
+
+
+def list_member_hosts(node: RealNode) -> set[str]:
+    """Return the hosts in the roster."""
+    return {line["host"] for line in json.loads(node.run("status").stdout)["members"]}
+
+
+def test_standby_on_a_shared_database_has_every_write_after_failover(
+    primary_and_standby: tuple[RealNode, RealNode],
+) -> None:
+    """No acknowledged write is lost, although nothing is replicated between the nodes.
+
+    (covers fault 26)
+    """
+    atlas, birch = primary_and_standby
+    invited = atlas.certmesh("invite", "create", "cedar")
+    kill_node(atlas)
+    eventually(lambda: get_node_role(birch) == "primary", within_s=60)
+    listed = json.dumps(birch.certmesh("invite", "list"))
+    assert invited["invite_id"] in listed
+    birch.certmesh("invite", "create", "dill")
+
+    atlas.certmesh("up")
+    eventually(lambda: get_node_role(atlas) == "standby", within_s=60)
+    assert get_node_role(birch) == "primary"
+    assert list_member_hosts(atlas) == list_member_hosts(birch) == {"atlas", "birch"}
+
+
+def test_nodes_recover_from_database_outage_without_restart(
+    primary_and_standby: tuple[RealNode, RealNode], postgres_cluster: PostgresCluster
+) -> None:
+    postgres_cluster.stop(signal.SIGQUIT)
+    pids = [node.get_program_pids()["broker"] for node in primary_and_standby]
+    refused = next(node for node in primary_and_standby).run("invite", "create", "elm")
+    assert refused.returncode != 0
+    assert json.loads(refused.stdout)["code"] in {"storage", "not_primary"}
+    postgres_cluster.start()
+    eventually(
+        lambda: sorted(map(get_node_role, primary_and_standby)) == ["primary", "standby"],
+        within_s=90,
+    )
+    leader = next(node for node in primary_and_standby if get_node_role(node) == "primary")
+    eventually(lambda: leader.run("invite", "create", "elm").returncode == 0, within_s=30)
+    assert [node.get_program_pids()["broker"] for node in primary_and_standby] == pids

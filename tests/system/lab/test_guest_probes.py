@@ -1,0 +1,64 @@
+"""A real node probes a device on the lab LAN, starting its validator only when it needs one."""
+
+import json
+import sys
+
+import pytest
+
+from broker.runtime.exit_codes import Exit
+from tests.support.polling import eventually
+from tests.system.lab.network_layouts import ApplyLayout
+
+pytestmark = [pytest.mark.mesh, pytest.mark.timeout(180)]
+DEVICE = "192.168.78.2"
+DEVICE_SCRIPT = """
+import sys, time
+from pathlib import Path
+from tests.support.tls_devices import TLSDevice
+
+with TLSDevice("tls12-rsa", sys.argv[1]) as device:
+    print(device.target, flush=True)
+    while True:
+        device.load(Path(sys.argv[2]).resolve())
+        time.sleep(0.1)
+"""
+
+
+def test_guest_probe_state_tracks_the_certificate_that_the_device_serves(
+    network: ApplyLayout,
+) -> None:
+    atlas, birch, _ = network("ipv4")
+    birch.home.mkdir(exist_ok=True)
+    first, second, installed = (birch.home / f"{name}.pem" for name in ("a", "b", "installed"))
+    atlas.certmesh("init", "home", "--node-name", "atlas", "--setting=discovery.mdns=false")
+    atlas.start_node()
+    eventually(lambda: "validator" not in atlas.run_supervisorctl("status"), within_s=20)
+    make = ("guest", "make", "tv", "--key", "rsa2048", "--name", "tv.home.arpa", "-o")
+    assert atlas.certmesh(*make, str(first), "--lifetime=1s")["guest"]["served"] == "unverified"
+    installed.symlink_to(first)
+
+    def check() -> tuple[int, dict[str, str]]:
+        done = atlas.run("guest", "probe", "tv")
+        return done.returncode, json.loads(done.stdout)["probes"][0]
+
+    def list_warnings() -> list[str]:
+        warnings = json.loads(atlas.run("status").stdout)["warnings"]
+        return [text for text in warnings if "guest tv" in text]
+
+    with birch.background(sys.executable, "-c", DEVICE_SCRIPT, DEVICE, str(installed)) as device:
+        assert device.stdout is not None
+        target = device.stdout.readline().strip()
+        atlas.certmesh(*make, str(second), "--lifetime=365d", "--probe", target)
+        eventually(lambda: check()[1]["state"] == "expired", within_s=30)
+        assert "has expired" in list_warnings()[0]
+        second.replace(first)
+        eventually(lambda: check()[0] == Exit.OK, within_s=30)
+        assert list_warnings() == []
+        atlas.certmesh(*make, str(second))
+        status, probe = check()
+        assert (status, probe["state"], probe["detail"]) == (Exit.ATTENTION, "stale", "")
+    atlas.certmesh("guest", "probe", "tv", "--remove", target)
+    atlas.certmesh("guest", "probe", "tv", "--add", "tcp://127.0.0.1:7642")
+    status, probe = check()
+    assert (status, "loopback" in probe["detail"]) == (Exit.UNREACHABLE, True)
+    atlas.stop_node()

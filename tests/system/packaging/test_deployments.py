@@ -1,0 +1,237 @@
+"""`cert add` under real systemd, with Debian's own packages and their default configuration.
+
+The tests share one host and run in order.
+"""
+
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from broker.cli.service.crontab import format_crontab_line
+from broker.runtime.exit_codes import Exit
+from tests.support.polling import eventually
+from tests.system.packaging import debian_host
+from tests.system.packaging.deployment_site import MEMBER, PRIMARY, WAIT_S, Site
+
+pytestmark = [*debian_host.needs_debian_host, pytest.mark.long]
+
+PORTS = {
+    "nginx": (443, ""),
+    "apache": (443, ""),
+    "haproxy": (443, ""),
+    "postgresql": (5432, "postgres"),
+    "mosquitto": (8883, ""),
+    "postfix": (25, "smtp"),
+}
+MQTT_DIR = "/etc/ssl/certmesh/mosquitto"
+NGINX_DIR = "/etc/ssl/certmesh/nginx"
+NGINX_CONF = "/etc/nginx/conf.d/certmesh-nginx.conf"
+PROMISED_S = 60
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory) -> Iterator[Site]:
+    with debian_host.boot_host(tmp_path_factory.mktemp("host")) as host:
+        debian_host.install_debian_packages(host, "sudo", "cron")
+        site = Site(host)
+        site.set_up(debian_host.build_package())
+        yield site
+
+
+def renew(site: Site, label: str, port: int, starttls: str = "") -> str:
+    before = site.wait_until_served(label, port, starttls)
+    site.host.check_output(*MEMBER, "cert", "renew", label, "--timeout", "3m")
+    after = site.fetch_serial(label, port, starttls)
+    assert after not in {"", before.lstrip("0")}
+    return after
+
+
+def check_presets_through_renewal_and_reboot(site: Site, *presets: str) -> None:
+    for preset in presets:
+        site.grant(preset)
+        site.add_preset(preset, preset)
+    serials = {preset: renew(site, preset, *PORTS[preset]) for preset in presets}
+    site.reboot()
+    for preset in presets:
+        assert site.wait_until_served(preset, *PORTS[preset]).lstrip("0") == serials[preset]
+
+
+@pytest.mark.parametrize(("preset", "package"), [("apache", "apache2"), ("haproxy", "haproxy")])
+def test_preset_serves_after_renewal_and_reboot_and_remove_undoes_it(site, preset, package):
+    debian_host.install_debian_packages(site.host, package)
+    check_presets_through_renewal_and_reboot(site, preset)
+    site.host.check_output("systemctl", "disable", "--now", package)
+    site.host.check_output(*MEMBER, "cert", "remove", preset, "--yes")
+    assert site.shell("find /etc /run -name 'certmesh-deploy*' -o -path /etc/ssl/certmesh") == ""
+    eventually(lambda: not site.get_deployment(preset), WAIT_S)
+
+
+def test_other_presets_serve_after_renewal_and_reboot_and_cannot_read_each_others_keys(site):
+    presets = ("nginx", "postgresql", "mosquitto", "postfix")
+    debian_host.install_debian_packages(site.host, *presets)
+    site.shell(
+        "version=$(ls /usr/lib/postgresql | tail -n 1)\n"
+        "pg_lsclusters -h | grep -q . || pg_createcluster $version main\n"
+        "systemctl daemon-reload\nsystemctl enable postgresql\nsystemctl restart postgresql"
+    )
+    check_presets_through_renewal_and_reboot(site, *presets)
+    for user, own in (("mosquitto", "mosquitto"), ("postgres", "postgresql"), ("certmesh", "")):
+        read = ("sudo", "-u", user, "cat")
+        keys = {p: site.host.run(*read, f"/etc/ssl/certmesh/{p}/key.pem") for p in presets}
+        assert [p for p, done in keys.items() if done.returncode == 0] == [own] * bool(own)
+    assert site.host.run(*PRIMARY, "status").returncode == Exit.OK
+
+
+@pytest.mark.skipif(shutil.which("javac") is None, reason="javac is not installed")
+def test_java_service_starts_after_approval_and_loads_the_renewed_keystore(site, tmp_path):
+    """The service has failed for lack of its keystore, and its name is not granted."""
+    source = Path(__file__).with_name("KeystoreServer.java")
+    subprocess.run(["javac", "-d", tmp_path, source], check=True)
+    compiled = (tmp_path / "KeystoreServer.class").read_bytes()
+    site.host.check_output("sh", "-c", "cat >/srv/KeystoreServer.class", given=compiled)
+    java = f"{Path(shutil.which('java')).resolve()} -Xshare:auto -XX:TieredStopAtLevel=1"
+    site.add_unit("app", f"User=daemon\nExecStart={java} -cp /srv KeystoreServer /srv/app/tls 8443")
+    site.host.check_output("systemctl", "start", "app")
+    eventually(lambda: site.host.run("systemctl", "is-failed", "app").returncode == 0, WAIT_S)
+
+    add = (*MEMBER, "cert", "add", "app", "--name", "app.home.arpa", "--to", "/srv/app/tls")
+    add += ("--user", "daemon", "--pkcs12", "--reload", "app", "--probe", "8443")
+    waiting = site.host.run(*add, "--probe-wait", "1m", "--timeout", "1s")
+    assert waiting.returncode == Exit.CONFLICT, waiting.stderr
+    eventually(
+        lambda: site.host.run(*PRIMARY, "approval", "approve", "app", "--yes").returncode == 0,
+        WAIT_S,
+    )
+    site.wait_until_served("app", 8443)
+    password = site.shell("cat /srv/app/tls/keystore.password")
+    renew(site, "app", 8443)
+    assert site.shell("cat /srv/app/tls/keystore.password") == password
+    site.shell("systemctl disable --now app\ncertmesh cert remove app --yes\ntest ! -e /srv/app")
+
+
+def list_views_that_report(site: Site, step: str, alerts_before: int) -> set[str]:
+    """Return the primary's health views that show nginx as failing, if at `step`."""
+    findings = site.ask(*PRIMARY, "doctor")["findings"]
+    metrics = site.host.check_output("curl", "-sfH", "Host: localhost", "127.0.0.2:7644/metrics")
+    failing = [m for m in metrics.splitlines() if m.startswith("certmesh_deployment_failing{")]
+    alerts = [a for a in site.read_alerts()[alerts_before:] if "nginx" in str(a)]
+    status = [d for d in site.ask(*PRIMARY, "status").get("deployments", []) if d["problem"]]
+    views = {
+        "status": any(d["name"] == "nginx" and step in {"", d["step"]} for d in status),
+        "doctor": any("nginx" in f["detail"] and f["state"] != "ok" for f in findings),
+        "dashboard": "Everything is fine" not in (page := site.fetch_dashboard())
+        and "nginx" in page,
+        "metrics": any('name="nginx"' in line and f'step="{step}' in line for line in failing),
+        "alerts": alerts and alerts[-1]["event"] != "renewal.recovered",
+    }
+    return {name for name, reports in views.items() if reports}
+
+
+@pytest.mark.parametrize(
+    ("step", "damage", "repair"),
+    [
+        ("copy", f"mount -o bind,ro {NGINX_DIR} {NGINX_DIR}", f"umount {NGINX_DIR}"),
+        ("reload", "echo typo >/etc/nginx/conf.d/typo.conf", "rm /etc/nginx/conf.d/typo.conf"),
+        (
+            "probe",
+            f"sed -i.good s,{NGINX_DIR},{MQTT_DIR}, {NGINX_CONF}; systemctl reload nginx",
+            f"mv {NGINX_CONF}.good {NGINX_CONF}; systemctl reload nginx",
+        ),
+    ],
+    ids=["copy", "reload", "probe"],
+)
+def test_all_health_views_report_a_broken_step_and_recover(site, step, damage, repair):
+    serial, alerts_before = site.wait_until_served("nginx", 443), len(site.read_alerts())
+    files = site.shell(f"cat {NGINX_DIR}/combined.pem")
+    site.shell(damage)
+    if step != "probe":  # that needs no renewal to be noticed
+        assert site.host.run(*MEMBER, "cert", "renew", "nginx").returncode == Exit.FAILED
+        assert site.fetch_serial("nginx", 443) == serial.lstrip("0")
+
+    def all_report() -> bool:
+        seen = list_views_that_report(site, step, alerts_before)
+        assert seen == {"status", "doctor", "dashboard", "metrics", "alerts"}
+        return True
+
+    eventually(all_report, PROMISED_S)
+    assert site.get_deployment("nginx")["serial"] == serial
+    assert site.get_deployment("nginx", MEMBER)["step"] == step
+    assert site.shell(f"cat {NGINX_DIR}/combined.pem") == files
+
+    site.shell(repair)
+    site.wait_until_served("nginx", 443)
+    eventually(lambda: not list_views_that_report(site, "", alerts_before), PROMISED_S)
+
+
+def test_node_cannot_choose_what_the_root_helper_writes(site):
+    """The node's user owns the service's configuration file, but root does not read it."""
+    config = "/var/lib/certmesh/certs/_services/mosquitto.json"
+    site.shell(f"mkdir /srv/other\nsudo -u certmesh sed -i s,{MQTT_DIR},/srv/other,g {config}")
+    renew(site, "mosquitto", 8883)
+    assert site.shell("ls /srv/other") == ""
+    connect = "import socket; socket.socket(socket.AF_UNIX).connect('/run/certmesh-deploy.sock')"
+    for user, status in (("certmesh", 0), ("mosquitto", 1)):
+        assert site.host.run("sudo", "-u", user, "python3", "-c", connect).returncode == status
+
+
+def test_deleted_directory_is_restored_and_a_stopped_service_stays_stopped(site):
+    site.shell(f"systemctl stop mosquitto\nrm -r {MQTT_DIR}")
+    eventually(lambda: site.host.path_exists(f"{MQTT_DIR}/key.pem"), WAIT_S)
+    eventually(lambda: site.get_deployment("mosquitto")["state"] == "waiting", WAIT_S)
+    assert site.host.run("systemctl", "is-active", "mosquitto").stdout.strip() == "inactive"
+    site.shell("systemctl start mosquitto")
+    site.wait_until_served("mosquitto", 8883)
+
+
+def revoke_and_wait_for_replacement(site: Site, label: str, port: int) -> None:
+    """The member replaces a revoked certificate by itself, as it does one that is due."""
+    before = site.wait_until_served(label, port)
+    site.host.check_output(*PRIMARY, "cert", "revoke", before, "--yes")
+    eventually(lambda: site.fetch_serial(label, port) not in {"", before.lstrip("0")}, WAIT_S)
+    assert site.wait_until_served(label, port) != before
+
+
+def test_systemd_timer_and_cron_deploy_a_renewal(site):
+    for preset in ("postgresql", "postfix", "nginx"):
+        site.host.check_output(*MEMBER, "cert", "remove", preset, "--keep-files", "--yes")
+    site.host.check_output(*MEMBER, "service", "install", "--timer", "--every", "10s")
+    add = (*MEMBER, "cert", "add", "mosquitto", "--name", "mosquitto.home.arpa")
+    site.host.check_output(*add, "--for", "mosquitto", "--timeout", "3m")
+    revoke_and_wait_for_replacement(site, "mosquitto", 8883)
+
+    site.shell("systemctl disable --now certmesh.timer\nsystemctl stop certmesh")
+    line = format_crontab_line(Path("/var/lib/certmesh"), 60)
+    line = f"{line[: line.index(' /')]} /usr/bin/certmesh {line[line.index('--home') :]}\n"
+    site.host.check_output("crontab", "-", given=line.encode())
+    revoke_and_wait_for_replacement(site, "mosquitto", 8883)
+    site.shell(f"crontab -r\nrm {MQTT_DIR}/key.pem\nmount -o bind,ro {MQTT_DIR} {MQTT_DIR}")
+    assert site.host.run(*MEMBER, "sync").returncode == Exit.ATTENTION
+    assert site.get_deployment("mosquitto")["step"] == "copy"
+    site.shell(f"umount {MQTT_DIR}\ncertmesh sync")
+
+
+def test_root_node_deploys_with_the_same_command_and_service_install_converts_it(site):
+    site.shell("rm /etc/mosquitto/conf.d/certmesh-mosquitto.conf")
+    site.add_preset("broker", "mosquitto", PRIMARY)
+    before = site.wait_until_served("broker", 8883)
+    plain = ("cert", "add", "plain", "--name", "plain.home.arpa", "--to", "/srv/plain")
+    site.host.check_output(*PRIMARY, *plain, "--user", "daemon", "--timeout", "3m")
+    site.host.check_output(*PRIMARY, "cert", "renew", "broker", "--timeout", "3m")
+    assert (after := site.wait_until_served("broker", 8883)) != before
+
+    copy = site.shell("cat /srv/plain/fullchain.pem")
+    for words in (("down",), ("service", "install"), ("up", "--timeout", "3m")):
+        site.host.check_output(*PRIMARY, *words)
+    assert site.shell("stat -c %U /srv/atlas").strip() == "certmesh"
+    for label in ("broker", "plain"):
+        site.host.check_output(*PRIMARY, "cert", "renew", label, "--timeout", "3m")
+    assert site.wait_until_served("broker", 8883) != after
+    assert site.shell("sudo -u daemon cat /srv/plain/fullchain.pem") != copy
+
+
+def test_purging_the_package_removes_the_root_helper(site):
+    site.host.check_output("dpkg", "--purge", "certmesh")
+    assert site.shell("find /etc /run -name 'certmesh-deploy*'") == ""

@@ -1,0 +1,244 @@
+"""SSH on the packaged node, with Debian's own sshd units under a real systemd.
+
+The node is a sandboxed service that is not root. Everything happens in a disposable container.
+After every command, the logins that worked before it must still work, and sshd must listen where it
+did.
+"""
+
+import json
+import shutil
+import subprocess
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from broker.host import openssh
+from contrib.debian.build import lay_out, pack
+from tests.support.packaging import debian_package
+from tests.support.packaging.systemd_container import SystemdContainer, boot_container
+from tests.support.polling import eventually
+from tests.support.services.third_party_programs import DOWNLOAD_DIR
+
+RELEASES = (DOWNLOAD_DIR / "openssh").resolve()
+SUITES = ("bookworm", "trixie")
+pytestmark = [
+    *debian_package.MARKS,
+    pytest.mark.skipif(
+        not all((RELEASES / suite).exists() for suite in SUITES),
+        reason="OpenSSH is not unpacked (make services)",
+    ),
+    pytest.mark.skipif(not debian_package.POLKIT.exists(), reason="polkitd is not installed"),
+    pytest.mark.skipif(not shutil.which("ssh-keyscan"), reason="openssh-client is not installed"),
+]
+PORT = 2222
+WAIT_S = 120
+DROP_INS = openssh.SERVER_DROP_IN.parent
+PREPARE_MACHINE = """
+getent passwd sshd || useradd --system sshd
+useradd --create-home --password NP deploy
+echo "127.0.0.1 localhost atlas" >/etc/hosts
+mkdir -p /srv/keys
+ssh-keygen -q -N '' -t ed25519 -f /srv/keys/plain
+install -D --mode=644 /srv/keys/plain.pub /home/deploy/.ssh/authorized_keys
+"""
+INSTALL_SSHD = """
+systemctl stop ssh.socket ssh.service || true
+rm -rf /etc/ssh /etc/systemd/system/ssh.socket.d /usr/sbin/sshd /srv/known_hosts
+mkdir -p /etc/ssh/sshd_config.d /etc/ssh/ssh_config.d /usr/lib/openssh
+cp {release}/usr/sbin/sshd /usr/sbin/
+cp {release}/etc/default/ssh /etc/default/
+find {release}/usr/lib/openssh -name 'sshd-*' -exec cp {{}} /usr/lib/openssh ';'
+find {release} -path '*/systemd/system/ssh*' -exec cp {{}} /lib/systemd/system ';'
+echo 'Include /etc/ssh/ssh_config.d/*.conf' >/etc/ssh/ssh_config
+echo 'Include /etc/ssh/sshd_config.d/*.conf' >/etc/ssh/sshd_config
+# The tests fail many logins on purpose, which newer servers would penalize.
+test ! -e {release}/usr/lib/openssh/sshd-session ||
+    echo 'PerSourcePenalties no' >>/etc/ssh/sshd_config
+ssh-keygen -A
+"""
+START = {
+    # In both cases, sshd_config does not have the port.
+    "service": f"echo 'SSHD_OPTS=-p {PORT}' >/etc/default/ssh",
+    "socket": "mkdir /etc/systemd/system/ssh.socket.d; "
+    f"printf '[Socket]\\nListenStream=\\nListenStream={PORT}\\n' "
+    ">/etc/systemd/system/ssh.socket.d/port.conf",
+}
+
+
+class Host:
+    """The container. `logins` are the keys that must be able to log in after each command."""
+
+    def __init__(self, machine: SystemdContainer, suite: str, unit: str) -> None:
+        self.machine, self.logins = machine, {"plain"}
+        self.name = f"{suite}-{unit}"
+        self._verb = "restart" if unit == "socket" else "reload"
+        self.sh(INSTALL_SSHD.format(release=RELEASES / suite))
+        self.sh(f"{START[unit]}; systemctl daemon-reload; systemctl start ssh.{unit}")
+        self.remember_host_keys()
+        self._listeners = self._list_listeners()
+
+    def sh(self, script: str) -> str:
+        return self.machine.check_output("sh", "-ec", script)
+
+    def remember_host_keys(self) -> None:
+        self.sh(f"sed 's/^/[atlas]:{PORT} /' /etc/ssh/ssh_host_*.pub >/srv/known_hosts")
+
+    def _list_listeners(self) -> set[str]:
+        sockets = self.sh(f"ss -Hltn '( sport = :22 or sport = :{PORT} )'").splitlines()
+        return {line.split()[3] for line in sockets}
+
+    def can_log_in(self, key: str, known_hosts: str = "/srv/known_hosts") -> bool:
+        settings = ("BatchMode=yes", "IdentitiesOnly=yes", "ConnectTimeout=30", f"Port={PORT}")
+        options = [f"-o{s}" for s in (*settings, f"UserKnownHostsFile={known_hosts}")]
+        login = ("ssh", *options, "-i", f"/srv/keys/{key}", "deploy@atlas", "true")
+        return self.machine.run(*login).returncode == 0
+
+    def assert_nobody_is_locked_out(self) -> None:
+        assert self.machine.run("systemctl", "is-failed", "ssh.service", "ssh.socket").returncode
+        assert self._list_listeners() == self._listeners
+        assert [key for key in self.logins if not self.can_log_in(key)] == []
+
+    def certmesh(self, *arguments: str, status: int = 0) -> dict[str, Any]:
+        done = self.machine.run("certmesh", "--operator", "ann", "--json", *arguments)
+        assert done.returncode == status, (arguments, done.stdout, done.stderr)
+        self.assert_nobody_is_locked_out()
+        return dict(json.loads(done.stdout or "{}"))
+
+    def enable(self, *options: str, status: int = 0) -> dict[str, Any]:
+        return self.certmesh("ssh", "enable", "--timeout", "3m", *options, status=status)
+
+    def add_user(self, name: str) -> str:
+        """Certify a new key that can log in, and return its name, which is also the label."""
+        key = f"{name}-{self.name}"
+        self.sh(f"ssh-keygen -q -N '' -t ed25519 -f /srv/keys/{key}")
+        self.logins.add(key)
+        self.certmesh("ssh", "sign", key, f"/srv/keys/{key}.pub", "--role", "admins")
+        return key
+
+    def reload_sshd(self) -> None:
+        self.sh(f"systemctl reset-failed ssh; systemctl {self._verb} ssh")
+        eventually(lambda: self.can_log_in("plain"), WAIT_S)
+
+    def wait_for_report(self, **expected: object) -> dict[str, Any]:
+        def check() -> dict[str, Any]:
+            report = json.loads(self.sh(f"cat {openssh.STATUS_FILE}"))["report"]
+            assert {name: report[name] for name in expected} == expected, report
+            return dict(report)
+
+        return eventually(check, WAIT_S)
+
+    def list_doctor_states(self) -> set[str]:
+        findings = json.loads(self.machine.run("certmesh", "doctor", "--json").stdout)["findings"]
+        return {finding["state"] for finding in findings if finding["check"] == "ssh"}
+
+
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContainer]:
+    directory = tmp_path_factory.mktemp("ssh")
+    lay_out(directory / "tree")
+    package = pack(directory / "tree", "1.0.0", directory, "none").read_bytes()
+    (directory / "root").mkdir()
+    with boot_container(directory / "root") as container:
+        if container is None:
+            pytest.skip("cannot start systemd in a namespace")
+        for release in (RELEASES / suite for suite in SUITES):
+            if not container.path_exists(str(release)):  # it is on another file system
+                archive = subprocess.run(("tar", "-cP", release), capture_output=True, check=True)
+                container.check_output("tar", "-xP", given=archive.stdout)
+        container.check_output("sh", "-ec", PREPARE_MACHINE)
+        debian_package.install_package(container, package)
+        container.check_output("certmesh", "init", "home", "--node-name", "atlas", "--json")
+        container.check_output("certmesh", "up", "--timeout", "3m")
+        yield container
+
+
+@pytest.fixture
+def disabled_afterward(machine: SystemdContainer) -> Iterator[SystemdContainer]:
+    yield machine
+    if machine.path_exists(str(openssh.SETUP_FILE)):
+        machine.run("certmesh", "--yes", "ssh", "disable")
+
+
+@pytest.mark.parametrize("unit", START)
+@pytest.mark.parametrize("suite", SUITES)
+def test_logins_survive_enable_renewal_revocation_and_disable(
+    disabled_afterward: SystemdContainer, suite: str, unit: str
+) -> None:
+    host = Host(disabled_afterward, suite, unit)
+    # A socket has not started sshd yet.
+    enabled = host.enable("--allow", "deploy=admins")
+    assert {"address": "127.0.0.1", "port": PORT} in enabled["endpoints"]
+    first = host.wait_for_report(state="served", uses_user_ca="yes", uses_user_krl="yes")
+    alice = host.add_user("alice")
+    assert host.can_log_in(alice, known_hosts="/dev/null")
+
+    # The node makes sshd serve a new certificate without root.
+    host.sh("rm /etc/ssh/ssh_host_ed25519_key*; ssh-keygen -A")
+    host.remember_host_keys()
+    served = {"state": "served", "uses_user_krl": "yes"}
+    eventually(lambda: host.wait_for_report(**served)["serial"] != first["serial"], WAIT_S)
+    assert host.can_log_in(alice, known_hosts="/dev/null")
+    host.assert_nobody_is_locked_out()
+
+    # A later drop-in takes over RevokedKeys.
+    host.sh(f"touch /etc/ssh/revoked; echo RevokedKeys /etc/ssh/revoked >{DROP_INS}/00-other.conf")
+    host.reload_sshd()
+    assert "00-other.conf" in host.wait_for_report(state="stale", uses_user_krl="no")["detail"]
+    revoke = ("--yes", "ssh", "revoke", alice, "--wait")
+    assert host.certmesh(*revoke, "0s", status=8)["enforced_by"] == 0
+    host.sh(f"rm {DROP_INS}/00-other.conf")
+    host.wait_for_report(uses_user_krl="unknown")  # sshd still has the other list
+    assert host.can_log_in(alice)
+    host.reload_sshd()
+    host.logins.remove(alice)
+    host.wait_for_report(**served)
+    assert host.certmesh(*revoke, "1m")["enforced_by"] == 1
+    assert not host.can_log_in(alice)
+
+    host.certmesh("--yes", "ssh", "disable")
+    assert not host.can_log_in("plain", known_hosts="/dev/null")
+
+
+def test_node_claims_only_what_it_knows_and_never_loads_an_unfinished_edit(
+    disabled_afterward: SystemdContainer,
+) -> None:
+    host = Host(disabled_afterward, "trixie", "socket")
+    private = f"{DROP_INS}/50-cloud-init.conf"
+    host.sh(f"umask 077; echo 'PasswordAuthentication no' >{private}")
+    host.enable("--allow", "deploy=admins")
+    host.wait_for_report(state="served", uses_user_krl="yes")
+    host.add_user("bob")
+    assert host.list_doctor_states() == {"ok"}
+
+    host.sh(f"printf 'Match User deploy\\nRevokedKeys /dev/null\\n' >>{private}")
+    host.reload_sshd()
+    assert private in host.wait_for_report(uses_user_krl="unknown")["detail"]
+    assert "fail" in host.list_doctor_states()  # root can read the file
+
+    # With this file, a restart would leave the host without sshd.
+    host.sh(f"echo Nonsense yes >{private}")
+    host.sh("rm /etc/ssh/ssh_host_ed25519_key*; ssh-keygen -A; cat /srv/known_hosts >/srv/earlier")
+    host.remember_host_keys()
+    host.sh("cat /srv/earlier >>/srv/known_hosts")
+    assert private in host.wait_for_report(state="stale")["detail"]
+    host.enable("--yes", status=9)
+    host.sh(f"echo 'PasswordAuthentication no' >{private}")
+    host.enable(status=2)  # the edit needs a confirmation
+    host.enable("--yes")
+    host.wait_for_report(state="served", uses_user_krl="yes")
+
+
+def test_options_on_the_command_line_of_sshd_are_seen_from_the_sandbox_and_purge_keeps_logins(
+    machine: SystemdContainer,
+) -> None:
+    host = Host(machine, "bookworm", "service")
+    host.enable("--allow", "deploy=admins")
+    host.sh(f"echo 'SSHD_OPTS=-p {PORT} -o RevokedKeys=/dev/null' >/etc/default/ssh")
+    host.sh("systemctl restart ssh")
+    assert "command line" in host.wait_for_report(uses_user_krl="no")["detail"]
+    host.certmesh("ca", "destroy", "--mesh", "home", "--yes", status=9)
+
+    host.sh("dpkg --purge certmesh")
+    host.assert_nobody_is_locked_out()
+    assert host.sh("find /etc -type f -path '*certmesh*'") == f"{openssh.USER_KRL}\n"

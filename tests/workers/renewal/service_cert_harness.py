@@ -1,0 +1,122 @@
+"""Renew and deploy service certificates against a fake primary."""
+
+import secrets
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from broker.cli.node.certificates import read_last_deployment_result
+from broker.clock import wall_clock_s
+from broker.deploy.service import ServiceCertificateConfig, read_status
+from broker.errors import NotFoundError, RenewalNotDueError
+from broker.host.service_files import SERVICES_DIR
+from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
+from broker.pki.csr import parse_csr
+from broker.pki.profile import GuestProfile
+from broker.runtime.metrics import MetricsRecorder
+from broker.runtime.paths import Paths
+from broker.settings.sections import Settings
+from broker.units import UnixSeconds
+from broker.wire.deployments import DeploymentReport
+from broker.wire.enrollment import IssuedCertificateChain
+from broker.wire.guests import RenewServiceBody
+from tests.support.cli.sample_views import membership
+from tests.support.pki.factories import create_test_ca, make_issuer_for_ca
+from workers.renewal.hook import BlockingHookWaiter
+from workers.renewal.service_certs import ServiceCertManager
+
+DAY_S = 86_400
+
+
+class ServiceCertHarness:
+    """A `ServiceCertManager` with a test CA that signs its requests unless `refuses` is set."""
+
+    def __init__(self, paths: Paths, settings: Settings) -> None:
+        self._created = create_test_ca(now=wall_clock_s() - DAY_S)
+        self._issuer, root = make_issuer_for_ca(self._created), self._created.root
+        self.others: tuple[str, ...] = ()
+        self._make: Callable[[], ServiceCertManager] = lambda: ServiceCertManager(
+            paths,
+            settings,
+            msgspec.structs.replace(
+                membership(),
+                pin=compute_sha256_fingerprint(root),
+                root_pem=der_to_pem(root),
+                other_roots=self.others,
+            ),
+            BlockingHookWaiter(),
+            MetricsRecorder(),
+        )
+        self.directory, self.trust = paths.certificates / SERVICES_DIR, paths.trust
+        self.directory.mkdir(parents=True)
+        self.trust.mkdir()
+        (self.trust / "ca.pem").write_text(der_to_pem(root))
+        self.names = self._issued_names = ("wiki.home.internal",)
+        self.services, self.refuses, self.sign_count = self._make(), False, 0
+
+    def sign_service_csr(self, _label: str, body: RenewServiceBody) -> IssuedCertificateChain:
+        """Sign the CSR as a server-only guest certificate."""
+        if body.unless_names_match and self.names == self._issued_names:
+            raise RenewalNotDueError("the names have not changed")
+        self._issued_names = self.names
+        self.sign_count += 1
+        if self.refuses:
+            raise NotFoundError("nobody has granted names", hint="certmesh guest grant wiki")
+        now = wall_clock_s()
+        profile = GuestProfile(
+            serial=(1 << 126) + self.sign_count,
+            common_name=self.names[0] if body.dns_common_name else "wiki",
+            sans=self.names,
+            not_before=now - 60,
+            not_after=now + 30 * DAY_S,
+            mesh_id="ab",
+            guest_id="cd",
+            use="server",
+        )
+        leaf = self._issuer.sign_guest_certificate(parse_csr(body.csr), profile)
+        times = (UnixSeconds(now - 60), UnixSeconds(now + 30 * DAY_S), UnixSeconds(now))
+        return IssuedCertificateChain("01", leaf, self._created.issuing, self._created.root, *times)
+
+    def configure(self, **what: object) -> None:
+        """Write the service's configuration file, as `certmesh cert add` does."""
+        config = ServiceCertificateConfig("wiki", **what)  # type: ignore[arg-type]  # any field of ServiceConfig
+        (self.directory / "wiki.json").write_bytes(msgspec.json.encode(config))
+
+    def add(self, **what: object) -> str:
+        """Do what `certmesh cert add` does, and return the error of the next iteration."""
+        self.configure(request_id=secrets.token_hex(4), **what)
+        return self.renew_due_and_get_error(new_process=True)
+
+    def replace_crl(self, text: str) -> None:
+        (self.trust / "new").write_text(text)
+        (self.trust / "new").replace(self.trust / "crl.pem")
+
+    @property
+    def state(self) -> str:
+        return read_last_deployment_result(self.directory / "wiki").state
+
+    @property
+    def live(self) -> Path:
+        return self.directory / "wiki" / "live"
+
+    def renew_due_and_get_error(self, *, new_process: bool = False) -> str:
+        """Renew due services and return the recorded error. `new_process` simulates a restart."""
+        if new_process:
+            self.services = self._make()
+        self.services.maintain(self.sign_service_csr)
+        return read_status(self.directory, "wiki").report.detail
+
+    @property
+    def report(self) -> DeploymentReport:
+        """What the node tells its broker about the service."""
+        return next(r for r in self.services.list_reports() if r.label == "wiki")
+
+
+def log_events(home: Path, condition: str = "true") -> tuple[str, ...]:
+    """Return a command that appends its event to the file `events`."""
+    return ("/bin/sh", "-c", f"{condition} && echo $CERTMESH_EVENT >> {home}/events")
+
+
+def read_events(home: Path) -> list[str]:
+    return (home / "events").read_text().split()

@@ -1,0 +1,135 @@
+"""What a node reports about a service: the failed step, and the certificate that is in use."""
+
+import shutil
+
+import pytest
+
+from broker.deploy.service import STATUS_FILE, read_status
+from broker.errors import ApprovalDeniedError, ApprovalPendingError
+from tests.support.mesh.in_process_mesh import install_fake_clock
+from tests.support.tls_devices import TLSDevice
+from tests.workers.renewal.service_cert_harness import (
+    DAY_S,
+    ServiceCertHarness,
+    log_events,
+    read_events,
+)
+
+
+@pytest.fixture
+def clock():
+    with install_fake_clock() as clock:
+        yield clock
+
+
+@pytest.fixture
+def harness(clock, paths, settings):  # noqa: ARG001 (the CA needs the fake time)
+    return ServiceCertHarness(paths, settings)
+
+
+def test_expiry_follows_the_loaded_certificate_when_no_rollback_is_possible(clock, harness, home):
+    harness.add(command=log_events(home, f"test ! -e {home}/broken"))
+    first = harness.report
+    (home / "broken").touch()
+    for days in (21, 10):  # due, and then expired
+        clock.advance(days * DAY_S * 1000)
+        harness.renew_due_and_get_error()
+        report = harness.report
+        assert (report.state, report.step) == ("failed", "reload")
+        assert (report.serial, report.not_after) == (first.serial, first.not_after)
+    assert harness.live.readlink().name == "v0002"
+    (home / "broken").unlink()
+    clock.advance(3_600_000)
+    assert harness.renew_due_and_get_error() == ""
+    assert harness.report.not_after > first.not_after
+
+
+def test_failed_copy_is_retried_as_soon_as_the_directory_is_repaired(clock, harness, home):
+    harness.add(place=str(home / "tls"))
+    for _ in range(6):
+        clock.advance(3_600_000)
+        harness.renew_due_and_get_error()
+    assert (harness.report.state, harness.report.step, harness.report.serial) == (
+        "failed",
+        "copy",
+        "",
+    )
+    (home / "tls").mkdir()
+    clock.advance(40_000)
+    assert (harness.renew_due_and_get_error(), harness.report.state) == ("", "installed")
+
+
+def test_deleted_copies_are_restored_but_a_new_neighbor_causes_no_reload(clock, harness, home):
+    tls = home / "tls"
+    harness.add(place=str(tls), created=str(tls), command=log_events(home))
+    for change, events in (((tls / "notes").touch, 1), (lambda: shutil.rmtree(tls), 2)):
+        change()
+        clock.advance(40_000)
+        assert (harness.renew_due_and_get_error(), len(read_events(home))) == ("", events)
+    assert (tls / "key.pem").read_bytes() == (harness.live / "key.pem").read_bytes()
+
+
+def test_port_is_checked_between_renewals_and_an_idle_check_writes_nothing(clock, harness, home):
+    with TLSDevice("tls12-rsa") as device:
+        options = {"key": "rsa2048", "probes": (device.target,), "probe_wait_ms": 0}
+        harness.add(**options)
+        shutil.copy(harness.live / "combined.pem", home / "old.pem")
+        harness.add(renew=True, **options)
+        device.load(harness.live / "combined.pem")
+
+        def check_again():
+            clock.advance(40_000)
+            harness.renew_due_and_get_error()
+            return harness.report.state, harness.report.step
+
+        assert check_again() == ("served", "")
+        status = harness.directory / "wiki" / STATUS_FILE
+        before = status.stat().st_ino
+        assert (check_again(), status.stat().st_ino) == (("served", ""), before)
+        device.load(home / "old.pem")
+        assert check_again() == ("stale", "probe")
+        device.load(harness.live / "combined.pem")
+        assert check_again() == ("served", "")
+        device.stop()
+        assert check_again() == ("installed", "probe")
+    assert harness.sign_count == 2
+
+
+@pytest.mark.parametrize("is_approved", [True, False])
+def test_names_are_requested_across_restarts_until_decided_and_never_block_a_renewal(
+    clock, harness, is_approved
+):
+    harness.add()
+    sign, refusal, asked = harness.sign_service_csr, ApprovalPendingError("waiting"), []
+
+    def sign_if_granted(label, body):
+        asked.append(body.names)
+        if body.names and refusal:
+            raise refusal
+        return sign(label, body)
+
+    harness.sign_service_csr, names = sign_if_granted, ("docs.home.internal",)
+    assert harness.add(names=names) != ""
+    clock.advance(21 * DAY_S * 1000)
+    harness.renew_due_and_get_error(new_process=True)
+    assert (harness.sign_count, read_status(harness.directory, "wiki").awaits_approval) == (2, True)
+
+    refusal = None if is_approved else ApprovalDeniedError("denied")
+    harness.names = names if is_approved else harness.names
+    clock.advance(2_000)
+    assert (harness.renew_due_and_get_error() == "") == is_approved
+    asked.clear()
+    clock.advance(21 * DAY_S * 1000)
+    assert (harness.renew_due_and_get_error(new_process=True), asked) == ("", [()])
+
+
+def test_missing_root_helper_is_a_failed_copy(harness, home):
+    harness.add(place=str(home), helper=str(home / "gone.sock"))
+    assert (harness.report.state, harness.report.step) == ("failed", "copy")
+
+
+def test_removed_service_is_no_longer_reported(harness):
+    harness.add()
+    assert len(harness.services.list_reports()) == 1
+    (harness.directory / "wiki.json").unlink()
+    assert harness.services.list_reports() == ()
