@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from broker import handlers
 from broker.audit.denied_requests import record_denied_request
 from broker.audit.trail import copy_journal_entry_to_process_log
 from broker.authority.bundle import sign_bundle_if_changed
@@ -10,7 +11,6 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.dispatch import Dispatcher, DispatchHooks
 from broker.core.handler import RequestHandler
-from broker.handlers import bind_handlers_to_subsystem_state
 from broker.node.standby_levels import require_replicable
 from broker.processes.caller_authorization import authorize_request, identify_caller
 from broker.processes.logic.peer_credentials import ServiceUIDAllowlist
@@ -61,7 +61,7 @@ def build_dispatcher(
     return Dispatcher(
         subsystems.core,
         DispatchHooks(
-            handlers=bind_handlers_to_subsystem_state(subsystems),
+            handlers=handlers.bind_to_subsystems(subsystems),
             identify=partial(identify_caller, processes),
             admit=admit_request,
             on_version_mismatch=on_version_mismatch,

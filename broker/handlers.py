@@ -112,7 +112,7 @@ HANDLERS = collect_declared_handlers(
 )
 
 
-def bind_handlers_to_subsystem_state(
+def bind_to_subsystems(
     subsystems: Subsystems,
 ) -> Mapping[type[Request], BoundHandler]:
     """Map each request type to its handler, bound to the state of this broker run."""

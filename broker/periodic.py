@@ -2,7 +2,7 @@
 
 from broker.acme.ca_hostname import renew_own_cert_if_missing_ca_name
 from broker.acme.challenges import fail_timed_out_challenges
-from broker.audit.journal_head_witness import record_persistent_head_mismatches
+from broker.audit import journal_head_witness
 from broker.audit.retention import start_archiving_if_due
 from broker.authority.machine_key import register_primary_machine_key
 from broker.authority.renew import journal_issuing_cert_if_unpublished
@@ -15,24 +15,17 @@ from broker.core.lockout_store import save_failed_auth_attempt_counts
 from broker.core.storage_health import check_disk_full_or_recovered
 from broker.enrollment.approvals import expire_undecided_join_requests
 from broker.errors import DeadlineError, MeshError
+from broker.failover import role, rollback
 from broker.failover.post_restore import resume_as_primary_if_poll_allows
-from broker.failover.role import (
-    can_be_replaced_as_primary,
-    is_primary_suspected_down,
-    restore_election_from_saved_state,
-    save_election_state_with_heartbeat,
-    sync_role_with_roster,
-)
-from broker.failover.rollback import cancel_rollback_recovery_if_superseded
 from broker.failover.takeover import get_failover_deadline_ms, run_periodic_failover_tasks
 from broker.guests.probes import update_probe_schedule
 from broker.node.addresses import refresh_advertised_addresses
 from broker.node.clock import check_and_log_clock_skew
 from broker.node.membership import read_membership, repair_membership_file
 from broker.node.presence import RESAVE_INTERVAL_MS, save_changed_member_presence
+from broker.notifications import outbox
 from broker.notifications.guest_probes import raise_guest_probe_alerts
 from broker.notifications.monitor import scan_for_alerts
-from broker.notifications.outbox import queue_notifications_for_new_alerts
 from broker.notifications.storage_alert import update_storage_alert
 from broker.processes.registry import release_expired_or_dead_worker_leases
 from broker.renewal.local_retry import clear_backoff_if_cert_became_valid
@@ -138,8 +131,8 @@ class PeriodicTasks:
             save_changed_member_presence(subsystems.node, batch, with_timestamps=False)
             save_failed_auth_attempt_counts(subsystems.core, batch, now)
             save_renewal_rate_limit_state(subsystems.renewal, batch, now)
-            if is_primary_suspected_down(subsystems.failover):
-                save_election_state_with_heartbeat(subsystems.failover, batch)
+            if role.is_primary_suspected_down(subsystems.failover):
+                role.save_election_state_with_heartbeat(subsystems.failover, batch)
             if now_ms >= self._next_address_check_ms:
                 self._next_address_check_ms = Millis(now_ms + ADDRESS_CHECK_INTERVAL_MS)
                 refresh_advertised_addresses(subsystems.node, batch)
@@ -158,11 +151,11 @@ class PeriodicTasks:
 
     def _save_heartbeat_state(self, batch: Batch) -> None:
         save_changed_member_presence(self._subsystems.node, batch, with_timestamps=True)
-        save_election_state_with_heartbeat(self._subsystems.failover, batch)
+        role.save_election_state_with_heartbeat(self._subsystems.failover, batch)
 
     def _run_slow_tasks(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:
         subsystems = self._subsystems
-        if can_be_replaced_as_primary(subsystems.failover):
+        if role.can_be_replaced_as_primary(subsystems.failover):
             # Not before the commit, which stores that this tick has noticed a pause.
             run = subsystems.core.paths.broker_runtime_dir
             batch.after_commit.append(lambda: last_tick.record(run, now_ms))
@@ -172,19 +165,19 @@ class PeriodicTasks:
         fail_timed_out_challenges(subsystems.acme, batch, now_ms)
         update_probe_schedule(subsystems.guests, batch, now_ms)
         raise_guest_probe_alerts(subsystems.guests, batch, now)
-        sync_role_with_roster(subsystems.failover, batch, now_ms)
+        role.sync_role_with_roster(subsystems.failover, batch, now_ms)
         merge_own_unreplicated_entries(subsystems.replication, batch, now_ms)
-        cancel_rollback_recovery_if_superseded(subsystems.failover, batch, now_ms)
+        rollback.cancel_superseded_recovery(subsystems.failover, batch, now_ms)
         resume_as_primary_if_poll_allows(subsystems.failover, batch, now_ms)
         start_backup_if_due(subsystems.backups, now_ms, now)
         update_published_ssh_ca_keys(subsystems.roster, batch)
         retire_old_ca_if_unused(subsystems.authority, batch, now_ms, now)
-        record_persistent_head_mismatches(subsystems.audit, batch, now_ms)
+        journal_head_witness.record_lasting_mismatches(subsystems.audit, batch, now_ms)
         start_archiving_if_due(subsystems.audit, now_ms, now)
         self._run_alert_scan(batch, now)
         refresh_ca_outage_tolerance_cache(subsystems.status, now_ms, now)
         prune_departed_members(subsystems.roster, batch, now)
-        queue_notifications_for_new_alerts(subsystems.notifications, batch, now_ms, now)
+        outbox.queue_new_alerts(subsystems.notifications, batch, now_ms, now)
         self._load_or_repair_membership_file(batch, now_ms)
 
     def _run_alert_scan(self, batch: Batch, now: UnixSeconds) -> None:
@@ -218,5 +211,5 @@ class PeriodicTasks:
             return
         if membership is not None:
             node.set_initial_membership_and_term(membership)
-            restore_election_from_saved_state(self._subsystems.failover, now_ms)
+            role.restore_election_from_saved_state(self._subsystems.failover, now_ms)
             batch.publish(RoleChanged(node.role, node.term))

@@ -11,10 +11,7 @@ from broker.core.loop import BrokerLoop
 from broker.dispatch_hooks import build_dispatcher
 from broker.errors import ConflictError, LedgerDamagedError, StorageError
 from broker.ledger.ledger import Ledger
-from broker.node.ledger_factory import (
-    open_and_verify_ledger_for_broker,
-    reject_both_file_and_database_ledger,
-)
+from broker.node import ledger_factory
 from broker.node.membership import get_local_node_name
 from broker.periodic import PeriodicTasks
 from broker.processes.logic.peer_credentials import ServiceUIDAllowlist
@@ -102,16 +99,14 @@ def _open_ledger_with_retry(settings: Settings, paths: Paths) -> Ledger | None:
     SQLite file that cannot be opened is not retried.
     """
     if not settings.broker.database:
-        return open_and_verify_ledger_for_broker(
-            settings, paths, node=get_local_node_name(settings)
-        )
-    reject_both_file_and_database_ledger(settings, paths)
+        return ledger_factory.open_and_verify(settings, paths, node=get_local_node_name(settings))
+    ledger_factory.reject_two_backends(settings, paths)
     last_detail = ""
     try:
         with StopSignal() as stop:
             while True:
                 try:
-                    return open_and_verify_ledger_for_broker(
+                    return ledger_factory.open_and_verify(
                         settings, paths, node=get_local_node_name(settings)
                     )
                 except StorageError as error:

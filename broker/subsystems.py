@@ -11,11 +11,12 @@ from functools import partial
 
 import msgspec
 
+from broker import work_sources
 from broker.acme.state import ACMEState
 from broker.audit.journal_head_witness import load_saved_journal_head
 from broker.audit.state import AuditState
+from broker.authority import chain_repair
 from broker.authority.bundle import reload_saved_bundle
-from broker.authority.chain_repair import repair_damaged_ca_certificate_files
 from broker.authority.revocation_memory import load_remembered_revocations
 from broker.authority.state import AuthorityState
 from broker.authority.trust import sync_trusted_roots_and_ca
@@ -37,10 +38,10 @@ from broker.failover.takeover import run_periodic_failover_tasks
 from broker.guests.service_requests import grant_approved_names
 from broker.guests.state import GuestState
 from broker.ledger.ledger import Ledger
-from broker.node.addresses import load_saved_advertised_addresses, refresh_advertised_addresses
+from broker.node import addresses
 from broker.node.deployments import load_saved_reports
 from broker.node.logic.presence import PresenceTable
-from broker.node.membership import get_local_node_name, reconcile_membership_with_ledger
+from broker.node.membership import get_local_node_name, reconcile_with_ledger
 from broker.node.presence import load_saved_member_presence
 from broker.node.state import MeshStateLearnedFromPeers, NodeState
 from broker.notifications.deduplication import list_alerts_sent_by_this_node
@@ -52,14 +53,13 @@ from broker.renewal.authorization import find_active_remote_worker_grant
 from broker.renewal.local_retry import load_serial_marked_for_renewal
 from broker.renewal.rate_limit import load_renewal_rate_limit_state
 from broker.renewal.state import RenewalState
-from broker.replication.long_poll import reject_long_polls_as_not_primary
+from broker.replication import long_poll
 from broker.replication.state import ReplicationState
 from broker.roster.state import RosterState
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.status.logic.counts import make_recorder_with_counters_at_zero
 from broker.status.state import StatusState
-from broker.work_sources import map_worker_services_to_work_sources
 
 LOCAL_BOOT = "boot"
 
@@ -110,7 +110,7 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
         random_fraction=random.random,
         meter=make_recorder_with_counters_at_zero(),
     )
-    membership = reconcile_membership_with_ledger(paths, ledger)
+    membership = reconcile_with_ledger(paths, ledger)
     node = NodeState(
         *common,
         core,
@@ -179,13 +179,13 @@ def _connect_callbacks(subsystems: Subsystems) -> None:
     )
     authority.before_lock = lambda batch, now_ms: resign_as_primary(failover, batch, "", now_ms)
     failover.on_step_down = (
-        partial(reject_long_polls_as_not_primary, subsystems.replication),
+        partial(long_poll.reject_all_as_not_primary, subsystems.replication),
         subsystems.renewal.clear_member_renewal_queues,
     )
     failover.known_alerts = partial(list_alerts_sent_by_this_node, subsystems.notifications)
     subsystems.processes.grant_of = partial(find_active_remote_worker_grant, subsystems.renewal)
     subsystems.processes.has_guest_probes = lambda: bool(subsystems.guests.probes.checks)
-    subsystems.processes.work = map_worker_services_to_work_sources(
+    subsystems.processes.work = work_sources.map_by_service(
         subsystems.enrollment, subsystems.renewal, subsystems.acme, subsystems.notifications
     )
 
@@ -194,12 +194,12 @@ def _load_state_from_previous_run(subsystems: Subsystems) -> None:
     """Load the state saved by the previous run."""
     load_failed_auth_attempt_counts(subsystems.core)
     load_renewal_rate_limit_state(subsystems.renewal)
-    repair_damaged_ca_certificate_files(subsystems.authority.paths, subsystems.node.membership)
+    chain_repair.restore_damaged_files(subsystems.authority.paths, subsystems.node.membership)
     subsystems.authority.keys.vault = load_ca_key_directory(subsystems.authority.paths.authority)
     reload_saved_bundle(subsystems.authority)
     load_remembered_revocations(subsystems.authority)
     load_saved_journal_head(subsystems.audit)
-    load_saved_advertised_addresses(subsystems.node)
+    addresses.load_advertised(subsystems.node)
     load_serial_marked_for_renewal(subsystems.renewal)
     sync_trusted_roots_and_ca(subsystems.authority, boottime_ms())
     try_unlock_ca_without_operator(subsystems.authority, os.environ)
@@ -213,7 +213,7 @@ def _resume_election_role(subsystems: Subsystems) -> None:
     batch = Batch(failover.ledger, wall_clock_s(), lambda: subsystems.node.is_active_primary)
     try:
         run_periodic_failover_tasks(failover, batch, now_ms)
-        refresh_advertised_addresses(subsystems.node, batch)
+        addresses.refresh_advertised_addresses(subsystems.node, batch)
         batch.commit()
     except StorageError:
         # A full disk must not block reads. The next tick retries the writes.

@@ -9,32 +9,28 @@ from broker.enrollment.state import EnrollmentState
 from broker.guests import probes
 from broker.notifications import outbox
 from broker.notifications.state import NotificationState
-from broker.processes.state import (
-    BoundLeasableWorkCallbacks,
-    bind_work_callbacks_to_state,
-    combine_work_sources,
-)
+from broker.processes import state
 from broker.renewal import outcomes
 from broker.renewal.state import RenewalState
 from broker.wire.ids import Service
 
 
-def map_worker_services_to_work_sources(
+def map_by_service(
     enrollment: EnrollmentState,
     renewal: RenewalState,
     acme: ACMEState,
     notifications: NotificationState,
-) -> Mapping[Service, BoundLeasableWorkCallbacks]:
+) -> Mapping[Service, state.BoundLeasableWorkCallbacks]:
     """Map each kind of worker to the broker subsystem that supplies its work items."""
     return dict(
         (
-            bind_work_callbacks_to_state(enrollment, approvals.WORK),
-            combine_work_sources(
-                bind_work_callbacks_to_state(acme, challenges.WORK),
-                bind_work_callbacks_to_state(acme.guests, probes.WORK),
+            state.bind_work_callbacks_to_state(enrollment, approvals.WORK),
+            state.combine_work_sources(
+                state.bind_work_callbacks_to_state(acme, challenges.WORK),
+                state.bind_work_callbacks_to_state(acme.guests, probes.WORK),
             ),
-            bind_work_callbacks_to_state(notifications, outbox.WORK),
-            bind_work_callbacks_to_state(renewal, outcomes.WORK),
-            bind_work_callbacks_to_state(renewal, outcomes.REMOTE_WORK),
+            state.bind_work_callbacks_to_state(notifications, outbox.WORK),
+            state.bind_work_callbacks_to_state(renewal, outcomes.WORK),
+            state.bind_work_callbacks_to_state(renewal, outcomes.REMOTE_WORK),
         )
     )

@@ -19,16 +19,11 @@ from broker.display.wordlist import load_wordlist as wordlist
 from broker.enrollment.approvals import TTL_S_MAX
 from broker.enrollment.logic import check_approval_queue_has_room
 from broker.errors import ApprovalDeniedError
-from broker.guests.grants import (
-    ID_BYTES,
-    NewGuestParams,
-    create_guest,
-    update_guest_names_and_lifetime,
-)
+from broker.guests import grants
 from broker.guests.names import check_names_allowed_and_unused
 from broker.ledger.rows import ACMEAccountRow, ApprovalRow, GuestRow
+from broker.policy import rules
 from broker.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
-from broker.policy.rules import describe_policy_warnings_for_approver
 from broker.units import UnixSeconds
 from broker.wire.events import WorkAvailable
 from broker.wire.facts import ACMEAccountBoundToGuest, ApprovalRequested
@@ -56,7 +51,7 @@ def grant_names_if_operator_approved(
     Raises:
         ApprovalDeniedError: The request was denied and the denial has not expired.
     """
-    row = _find_approval_request_for_account(acme, account, names)
+    row = _find_request(acme, account, names)
     if row is None:
         return None
     if row.state == "denied" and row.expires_at > caller.now:
@@ -68,10 +63,10 @@ def grant_names_if_operator_approved(
         return None
     guest = guest or _find_guest_granted_all_names(acme, names)
     if guest is None:
-        params = NewGuestParams(
+        params = grants.NewGuestParams(
             label=choose_guest_label(acme, names), names=names, lifetime_s=GUEST_ACME_LIFETIME_S
         )
-        guest = create_guest(acme.guests, batch, caller, params, row.operator)
+        guest = grants.create_guest(acme.guests, batch, caller, params, row.operator)
     else:
         guest = grant_guest_more_names_and_domains(
             acme, batch, caller, guest, names, (), row.operator
@@ -96,7 +91,7 @@ def request_operator_approval_of_names(
         ThrottledError: Too many pending requests come from this address.
         WithheldError: Another primary may exist, so no guest can be created.
     """
-    row = _find_approval_request_for_account(acme, account, names)
+    row = _find_request(acme, account, names)
     if row is not None and row.state == "pending" and row.expires_at > caller.now:
         return row.words
     acme.authority.get_unlocked_issuer_or_raise()
@@ -119,7 +114,7 @@ def request_operator_approval_of_names(
     guest_suffix = f" for the guest {existing_guest.label}" if existing_guest is not None else ""
     note = (
         f"{APPROVAL_NOTE.format(guest_suffix)}; "
-        f"{describe_policy_warnings_for_approver(mesh.policy, account.source, names)}"
+        f"{rules.describe_approver_warnings(mesh.policy, account.source, names)}"
     )
     fact = ApprovalRequested(
         approval_id=acme.core.random_bytes(8).hex(),
@@ -165,7 +160,7 @@ def grant_guest_more_names_and_domains(
     )
     if updated == guest:
         return guest
-    return update_guest_names_and_lifetime(acme.guests, batch, caller, updated, operator)
+    return grants.update_names_and_lifetime(acme.guests, batch, caller, updated, operator)
 
 
 def _find_guest_granted_all_names(acme: ACMEState, names: tuple[str, ...]) -> GuestRow | None:
@@ -182,7 +177,7 @@ def _find_guest_granted_all_names(acme: ACMEState, names: tuple[str, ...]) -> Gu
 def check_names_for_new_guest(acme: ACMEState, names: tuple[str, ...], now: UnixSeconds) -> str:
     """Check that a new guest could have these names, and return the label that it would get."""
     placeholder = GuestRow(
-        guest_id=acme.core.random_bytes(ID_BYTES).hex(),
+        guest_id=acme.core.random_bytes(grants.ID_BYTES).hex(),
         label=list_guest_label_candidates(acme, names)[1],
         names=names,
         use="server",
@@ -195,7 +190,7 @@ def check_names_for_new_guest(acme: ACMEState, names: tuple[str, ...], now: Unix
     return choose_guest_label(acme, names)
 
 
-def _find_approval_request_for_account(
+def _find_request(
     acme: ACMEState, account: ACMEAccountRow, names: tuple[str, ...]
 ) -> ApprovalRow | None:
     rows = (

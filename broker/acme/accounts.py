@@ -4,6 +4,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from broker import errors
 from broker.acme.eab import verify_account_binding
 from broker.acme.state import ACMEState, forget_unapproved_account
 from broker.authority.revocation import record_revocation
@@ -12,26 +13,13 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.write_limits import RateQuota
-from broker.errors import (
-    AlreadyEnrolledError,
-    EnrollmentClosedError,
-    ForbiddenError,
-    NotAMemberError,
-    RevokedError,
-    ThrottledError,
-)
 from broker.ledger.rows import ACMEAccountRow, GuestRow
+from broker.node import standby_levels
 from broker.node.logic.revocations import make_key
-from broker.node.standby_levels import list_standbys_below_format_level
 from broker.units import UnixSeconds
 from broker.wire import acme as wire
+from broker.wire import facts
 from broker.wire.fact_levels import SSH_LEVEL
-from broker.wire.facts import (
-    AccountContactChanged,
-    AccountDeactivated,
-    AccountKeyChanged,
-    ACMEAccountBoundToGuest,
-)
 from broker.wire.ids import Service
 
 UNAPPROVED_ACCOUNTS_MAX = 1024
@@ -40,7 +28,7 @@ UPDATE_QUOTA = RateQuota(10, 360_000)
 """Key and contact changes per account. Each writes a journal row."""
 
 
-def is_eab_required_for_new_accounts(acme: ACMEState) -> bool:
+def is_eab_required(acme: ACMEState) -> bool:
     """Return whether new accounts require an invitation (external account binding)."""
     mode, mesh = acme.settings.acme.mode, acme.node.get_mesh_row()
     if mode:
@@ -54,7 +42,7 @@ def get_acme_eab_requirement(
 ) -> wire.ACMEAccountRequirements:
     """Tell the ACME server whether new accounts require external account binding."""
     acme.node.require_key_holder_role()
-    return wire.ACMEAccountRequirements(invited=is_eab_required_for_new_accounts(acme))
+    return wire.ACMEAccountRequirements(invited=is_eab_required(acme))
 
 
 @handler(by=Service.ACME)
@@ -80,10 +68,12 @@ def register_account(
         return _build_account_reply(acme, existing)
     if existing is None and acme.ledger.get_acme_account(request.key) is not None:
         # An account's ID is the thumbprint of its first key, so this key would get the same ID.
-        raise RevokedError("this account key has been replaced", hint="use a new account key")
+        raise errors.RevokedError(
+            "this account key has been replaced", hint="use a new account key"
+        )
     was_deactivated = make_key(ACCOUNT_KIND, request.key) in acme.node.mesh_view.revocations.omitted
     if was_deactivated or (existing is not None and existing.ended):
-        raise RevokedError("this account was deactivated", hint="use a new account key")
+        raise errors.RevokedError("this account was deactivated", hint="use a new account key")
     # RFC 8555, 7.3.1: the binding of an existing account is ignored. Some clients send it at every
     # start, even after a rollover has replaced the EAB key.
     current = find_active_guest_for_account(acme, existing) if existing else None
@@ -93,7 +83,7 @@ def register_account(
         return _bind_account_to_invited_guest(acme, batch, request, guest)
     if existing is not None:
         return _build_account_reply(acme, existing)
-    if is_eab_required_for_new_accounts(acme):
+    if is_eab_required(acme):
         raise build_eab_required_error()
     return _build_account_reply(
         acme, _add_unapproved_account(acme, caller.now, request), created=True
@@ -111,7 +101,7 @@ def deactivate_account(
     if row.account_id in acme.unapproved_accounts:
         acme.unapproved_accounts[row.account_id] = ended
     else:
-        record_revocation(acme.ledger, batch, AccountDeactivated(row.account_id), ACTOR)
+        record_revocation(acme.ledger, batch, facts.AccountDeactivated(row.account_id), ACTOR)
     return _build_account_reply(acme, ended)
 
 
@@ -128,11 +118,9 @@ def change_account_contact(
     row = authenticate_account(acme, request.signer)
     if row.account_id in acme.unapproved_accounts:
         acme.unapproved_accounts[row.account_id] = replace(row, contact=request.contact)
-    elif request.contact != row.contact and not list_standbys_below_format_level(
-        acme.node, SSH_LEVEL
-    ):
-        _enforce_account_update_rate_limit(acme, caller, row)
-        batch.append(AccountContactChanged(row.account_id, request.contact), ACTOR)
+    elif request.contact != row.contact and not standby_levels.list_below(acme.node, SSH_LEVEL):
+        _limit_update_rate(acme, caller, row)
+        batch.append(facts.AccountContactChanged(row.account_id, request.contact), ACTOR)
     return _build_account_reply(acme, _get_account_or_raise(acme, row.account_id))
 
 
@@ -147,13 +135,15 @@ def change_account_key(
         request.key
     ) or acme.ledger.get_acme_account(request.key)
     if key_owner is not None or request.key in acme.unapproved_accounts:
-        raise AlreadyEnrolledError(
+        raise errors.AlreadyEnrolledError(
             "another account already uses this key", hint="generate a new account key"
         )
     if row.account_id in acme.unapproved_accounts:
-        raise ForbiddenError("this account has not been approved yet", hint="place an order first")
-    _enforce_account_update_rate_limit(acme, caller, row)
-    batch.append(AccountKeyChanged(row.account_id, request.key, request.jwk), ACTOR)
+        raise errors.ForbiddenError(
+            "this account has not been approved yet", hint="place an order first"
+        )
+    _limit_update_rate(acme, caller, row)
+    batch.append(facts.AccountKeyChanged(row.account_id, request.key, request.jwk), ACTOR)
     return _build_account_reply(acme, _get_account_or_raise(acme, row.account_id))
 
 
@@ -167,11 +157,15 @@ def authenticate_account(acme: ACMEState, signer: wire.ACMERequestSigner) -> ACM
     """
     row = _get_account_or_raise(acme, signer.account_id)
     if row.key != signer.key:
-        raise ForbiddenError("the request was signed with a key that this account no longer uses")
+        raise errors.ForbiddenError(
+            "the request was signed with a key that this account no longer uses"
+        )
     if row.ended:
-        raise RevokedError("this account was deactivated", hint="register again with a new key")
+        raise errors.RevokedError(
+            "this account was deactivated", hint="register again with a new key"
+        )
     if row.guest_id and find_active_guest_for_account(acme, row) is None:
-        raise RevokedError(
+        raise errors.RevokedError(
             "this account was revoked together with its guest",
             hint="register with a new account key, or with the EAB key of a new invitation",
         )
@@ -184,23 +178,21 @@ def find_active_guest_for_account(acme: ACMEState, account: ACMEAccountRow) -> G
     return guest if guest is not None and guest.is_active else None
 
 
-def build_unknown_account_error() -> NotAMemberError:
-    return NotAMemberError("this account does not exist on this CA", hint="register again")
+def build_unknown_account_error() -> errors.NotAMemberError:
+    return errors.NotAMemberError("this account does not exist on this CA", hint="register again")
 
 
-def build_eab_required_error() -> EnrollmentClosedError:
-    return EnrollmentClosedError(
+def build_eab_required_error() -> errors.EnrollmentClosedError:
+    return errors.EnrollmentClosedError(
         "this CA requires external account binding (an EAB key ID and HMAC key)",
         hint="on the CA: certmesh guest invite LABEL --name NAME",
     )
 
 
-def _enforce_account_update_rate_limit(
-    acme: ACMEState, caller: Caller, account: ACMEAccountRow
-) -> None:
+def _limit_update_rate(acme: ACMEState, caller: Caller, account: ACMEAccountRow) -> None:
     key = ("acme-account", account.account_id)
     if not acme.core.write_limiter.try_acquire(key, caller.now_ms, UPDATE_QUOTA):
-        raise ThrottledError(
+        raise errors.ThrottledError(
             "this account has been changed too often", retry_after_ms=UPDATE_QUOTA.every_ms
         )
 
@@ -238,7 +230,7 @@ def _bind_account_to_invited_guest(
     """Bind an ACME account to the guest whose invitation (EAB key) the client presented."""
     existing = acme.ledger.get_acme_account_by_key_thumbprint(request.key)
     account_id = existing.account_id if existing is not None else request.key
-    fact = ACMEAccountBoundToGuest(
+    fact = facts.ACMEAccountBoundToGuest(
         account_id=account_id,
         key=request.key,
         jwk=request.jwk,

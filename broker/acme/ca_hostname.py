@@ -5,7 +5,7 @@ from cryptography import x509
 from broker.acme.state import ACMEState
 from broker.authority.issue import KEY_HOLDERS, get_dns_name_shared_by_ca_nodes
 from broker.core.batch import Batch
-from broker.renewal.local_retry import mark_own_certificate_for_renewal
+from broker.renewal import local_retry
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
 
@@ -44,5 +44,5 @@ def renew_own_cert_if_missing_ca_name(acme: ACMEState, batch: Batch) -> None:
         return
     acme.ca_hostname_checked = True
     if name and not has_name:
-        mark_own_certificate_for_renewal(acme.renewal, batch, acme.node.own_certificate.serial)
+        local_retry.request_renewal(acme.renewal, batch, acme.node.own_certificate.serial)
         batch.publish(WorkAvailable(Service.RENEWAL))

@@ -136,7 +136,7 @@ def _find_authorization(
     return account, order, names[index], proofs[index] if proofs else GRANTED
 
 
-def _iter_due_challenge_validations(acme: ACMEState, caller: Caller) -> Iterator[Candidate]:
+def _iter_due_validations(acme: ACMEState, caller: Caller) -> Iterator[Candidate]:
     for key, attempt in acme.attempts.items():
         if attempt.next_ms <= caller.now_ms:
             yield key, attempt.item
@@ -197,7 +197,7 @@ def _discard_validation_attempt(acme: ACMEState, key: tuple[str, str]) -> None:
 WORK = LeasableWorkCallbacks(
     service=Service.VALIDATOR,
     kinds=(ValidateChallenge,),
-    offers=_iter_due_challenge_validations,
+    offers=_iter_due_validations,
     on_result=_record_challenge_result,
     next_poll_ms=_get_next_validation_delay_ms,
 )

@@ -11,7 +11,7 @@ from broker.acme.state import ACMEState
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import collect_declared_handlers, handler
-from broker.node.peer_auth import authorize_peer_as_ca_key_holder
+from broker.node import peer_auth
 from broker.wire.acme import ACMEReply, HandleRelayedACMERequest, RelayedACMEReply
 from broker.wire.ids import Service
 
@@ -23,7 +23,7 @@ def handle_acme_request_from_standby(
     acme: ACMEState, batch: Batch, caller: Caller, request: HandleRelayedACMERequest
 ) -> RelayedACMEReply:
     """Handle an ACME request that a standby CA node forwarded to this node."""
-    authorize_peer_as_ca_key_holder(acme.node, batch, caller, request.peer)
+    peer_auth.authorize_key_holder(acme.node, batch, caller, request.peer)
     acme.node.require_active_primary_role()
     answer = _RELAYED[type(request.question)].answer(acme, batch, caller, request.question)
     return RelayedACMEReply(cast("ACMEReply", answer))

@@ -5,11 +5,7 @@ certificate holder that runs no node). Its names are stored in the guest's `doma
 require a challenge, and not in its pre-authorized names, so every renewal requires a new challenge.
 """
 
-from broker.acme.account_approval import (
-    bind_account_to_guest,
-    check_names_for_new_guest,
-    grant_guest_more_names_and_domains,
-)
+from broker.acme import account_approval
 from broker.acme.authorizations import name_needs_acme_challenge
 from broker.acme.guest_labels import choose_guest_label, list_guest_label_candidates
 from broker.acme.state import ACMEState
@@ -31,7 +27,7 @@ NEW_CLIENT_ORDER_QUOTA = RateQuota(20, 60_000)
 """Orders per source address from clients without a certificate. Each writes a journal row."""
 
 
-def check_names_allowed_in_acme_open_mode(
+def check_names_allowed(
     acme: ACMEState,
     batch: Batch,
     caller: Caller,
@@ -52,7 +48,7 @@ def check_names_allowed_in_acme_open_mode(
     if new_names:
         acme.node.require_no_other_primary_possible(caller.now_ms)
     if target_guest is None:
-        check_names_for_new_guest(acme, names, caller.now)
+        account_approval.check_names_for_new_guest(acme, names, caller.now)
     else:
         challenge_names = tuple(
             name for name in names if name_needs_acme_challenge(acme, target_guest, name)
@@ -69,10 +65,10 @@ def check_names_allowed_in_acme_open_mode(
         )
     if account.account_id in acme.unapproved_accounts:
         # The order survives a broker restart, so the account must too.
-        bind_account_to_guest(acme, batch, account, "", "")
+        account_approval.bind_account_to_guest(acme, batch, account, "", "")
 
 
-def get_or_create_guest_in_open_mode(
+def get_or_create_guest(
     acme: ACMEState,
     batch: Batch,
     caller: Caller,
@@ -82,7 +78,7 @@ def get_or_create_guest_in_open_mode(
 ) -> GuestRow:
     """Record the validated names on the account's guest, creating the guest if necessary."""
     if guest is not None:
-        return grant_guest_more_names_and_domains(
+        return account_approval.grant_guest_more_names_and_domains(
             acme, batch, caller, guest, (), find_ungranted_names(guest, names), OPERATOR
         )
     guest = _find_guest_that_validated_names(acme, names)
@@ -92,7 +88,7 @@ def get_or_create_guest_in_open_mode(
             label=choose_guest_label(acme, names), lifetime_s=lifetime_s, below=names
         )
         guest = create_guest(acme.guests, batch, caller, params, OPERATOR)
-    bind_account_to_guest(acme, batch, account, guest.guest_id, "")
+    account_approval.bind_account_to_guest(acme, batch, account, guest.guest_id, "")
     return guest
 
 

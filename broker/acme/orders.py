@@ -6,26 +6,7 @@ after a dropped connection or a failover gets the same certificate.
 """
 
 from broker import errors
-from broker.acme.account_approval import (
-    grant_names_if_operator_approved,
-    request_operator_approval_of_names,
-)
-from broker.acme.accounts import (
-    ACTOR,
-    authenticate_account,
-    build_eab_required_error,
-    find_active_guest_for_account,
-    is_eab_required_for_new_accounts,
-)
-from broker.acme.authorizations import (
-    build_order_view,
-    get_order_authorizations,
-    is_acme_open_to_any_client,
-)
-from broker.acme.open_mode import (
-    check_names_allowed_in_acme_open_mode,
-    get_or_create_guest_in_open_mode,
-)
+from broker.acme import account_approval, accounts, authorizations, open_mode
 from broker.acme.state import ACMEState
 from broker.authority.issue import cap_not_after_at_cross_cert_expiry, get_issuer_chain_for_leaf
 from broker.core.batch import Batch
@@ -71,27 +52,30 @@ def place_order(
 ) -> ACMEOrderView:
     """Create an ACME order, or request operator approval if the names are not granted yet."""
     acme.node.require_active_primary_role()
-    account = authenticate_account(acme, request.signer)
+    account = accounts.authenticate_account(acme, request.signer)
     names = canonicalize_sans(request.names)
-    guest = find_active_guest_for_account(acme, account)
+    guest = accounts.find_active_guest_for_account(acme, account)
 
-    if is_acme_open_to_any_client(acme):
-        check_names_allowed_in_acme_open_mode(acme, batch, caller, account, guest, names)
+    if authorizations.is_acme_open_to_any_client(acme):
+        open_mode.check_names_allowed(acme, batch, caller, account, guest, names)
     elif guest is None or not _may_guest_order_names(acme, guest, names, caller.now):
-        if guest is None and is_eab_required_for_new_accounts(acme):
-            raise build_eab_required_error()
-        approved_guest = grant_names_if_operator_approved(
+        if guest is None and accounts.is_eab_required(acme):
+            raise accounts.build_eab_required_error()
+        approved_guest = account_approval.grant_names_if_operator_approved(
             acme, batch, caller, account, guest, names
         )
         if approved_guest is None:
             return ACMEOrderView(
-                None, request_operator_approval_of_names(acme, batch, caller, account, guest, names)
+                None,
+                account_approval.request_operator_approval_of_names(
+                    acme, batch, caller, account, guest, names
+                ),
             )
         guest = approved_guest
     _check_not_after_within_limits(acme, guest, request.not_after, caller.now)
     _require_guest_owns_replaced_cert(acme, guest, request.replaced_serial, names)
     order = _get_or_create_order(acme, batch, caller, account, request)
-    return build_order_view(acme, guest, order, caller.now)
+    return authorizations.build_order_view(acme, guest, order, caller.now)
 
 
 @handler(by=Service.ACME)
@@ -99,9 +83,11 @@ def get_order(
     acme: ACMEState, _batch: Batch, caller: Caller, request: GetACMEOrder
 ) -> ACMEOrderView:
     acme.node.require_active_primary_role()
-    account = authenticate_account(acme, request.signer)
+    account = accounts.authenticate_account(acme, request.signer)
     order = get_account_order_or_raise(acme, account, request.order_id)
-    return build_order_view(acme, find_active_guest_for_account(acme, account), order, caller.now)
+    return authorizations.build_order_view(
+        acme, accounts.find_active_guest_for_account(acme, account), order, caller.now
+    )
 
 
 @handler(by=Service.ACME)
@@ -109,7 +95,7 @@ def list_orders(
     acme: ACMEState, _batch: Batch, caller: Caller, request: ListACMEOrders
 ) -> ACMEOrderList:
     acme.node.require_active_primary_role()
-    account_id = authenticate_account(acme, request.signer).account_id
+    account_id = accounts.authenticate_account(acme, request.signer).account_id
     return ACMEOrderList(
         tuple(acme.ledger.list_acme_order_ids(account_id, caller.now, LISTED_ORDERS_MAX))
     )
@@ -121,28 +107,30 @@ def finalize_order(
 ) -> ACMEOrderView:
     """Issue the order's certificate. A retry with the same key returns the existing result."""
     acme.node.require_active_primary_role()
-    account = authenticate_account(acme, request.signer)
+    account = accounts.authenticate_account(acme, request.signer)
     order, guest = (
         get_account_order_or_raise(acme, account, request.order_id),
-        find_active_guest_for_account(acme, account),
+        accounts.find_active_guest_for_account(acme, account),
     )
     csr = parse_csr(request.csr)
     if order.serial:
         issued = acme.ledger.get_guest_certificate(order.serial)
         if issued is not None and issued.key_hash == csr.key_hash:
-            return build_order_view(acme, guest, order, caller.now)
+            return authorizations.build_order_view(acme, guest, order, caller.now)
         raise errors.ConflictError(
             "this order was already finalized with a different key", hint="place a new order"
         )
     if min(order.expires_at, order.not_after or order.expires_at) <= caller.now:
         raise errors.ConflictError("this order has expired", hint="place a new order")
     names = canonicalize_sans(order.names)
-    proven = _get_validated_names_or_raise(get_order_authorizations(acme, guest, order), names)
+    proven = _get_validated_names_or_raise(
+        authorizations.get_order_authorizations(acme, guest, order), names
+    )
     if csr.key_hash == request.own_key:
         raise errors.CSRRejectedError("the certificate key must differ from the account key")
     _check_csr_names_match_order(csr, names)
-    if is_acme_open_to_any_client(acme):
-        guest = get_or_create_guest_in_open_mode(acme, batch, caller, account, guest, names)
+    if authorizations.is_acme_open_to_any_client(acme):
+        guest = open_mode.get_or_create_guest(acme, batch, caller, account, guest, names)
     if guest is None:
         raise errors.ConflictError(
             "the guest of this account was revoked", hint="ask the CA operator for a new invitation"
@@ -157,7 +145,7 @@ def finalize_order(
         order_id=order.order_id,
     )
     issue_guest_certificate(acme.guests, batch, caller, guest, certificate_order)
-    return build_order_view(
+    return authorizations.build_order_view(
         acme, guest, get_account_order_or_raise(acme, account, order.order_id), caller.now
     )
 
@@ -169,7 +157,7 @@ def get_certificate(
     """Return the order's certificate and its issuer chain."""
     acme.node.require_active_primary_role()
     order = get_account_order_or_raise(
-        acme, authenticate_account(acme, request.signer), request.order_id
+        acme, accounts.authenticate_account(acme, request.signer), request.order_id
     )
     issued = acme.ledger.get_guest_certificate(order.serial) if order.serial else None
     if issued is None:
@@ -190,7 +178,7 @@ def _may_guest_order_names(
     try:
         unproven = list_names_needing_acme_challenge(guest, names)
     except errors.NameNotAllowedError:
-        if is_eab_required_for_new_accounts(acme):
+        if accounts.is_eab_required(acme):
             raise
         return False
     if unproven:
@@ -279,7 +267,7 @@ def _get_or_create_order(
         not_after=request.not_after,
         replaces=request.replaces,
     )
-    batch.append(fact, ACTOR)
+    batch.append(fact, accounts.ACTOR)
     return get_account_order_or_raise(acme, account, fact.order_id)
 
 

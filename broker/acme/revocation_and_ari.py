@@ -4,7 +4,7 @@ from cryptography import x509
 
 from broker.acme.accounts import ACTOR, authenticate_account, find_active_guest_for_account
 from broker.acme.state import ACMEState
-from broker.authority.revocation import build_certificate_revocation_record, record_revocation
+from broker.authority import revocation
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -55,8 +55,8 @@ def revoke_acme_certificate(
     reason = REVOCATION_REASONS.get(request.reason, "requested by its owner")
     entry = acme.ledger.find_certificate(row.serial)
     assert entry is not None
-    record_revocation(
-        acme.ledger, batch, build_certificate_revocation_record(acme.ledger, entry, reason), ACTOR
+    revocation.record_revocation(
+        acme.ledger, batch, revocation.build_certificate_record(acme.ledger, entry, reason), ACTOR
     )
     return Ack()
 

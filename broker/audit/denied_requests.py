@@ -83,9 +83,7 @@ def record_denied_request(
     actor, subject = _get_requester_name(caller, request, error), _get_request_target_name(request)
     key = (tag, actor, subject, error.code)
     by_member = not hasattr(request, "operator")
-    if not _should_audit_denial_under_rate_limit(
-        audit.core.error_throttle, key, caller, by_member=by_member
-    ):
+    if not _is_within_rate_limit(audit.core.error_throttle, key, caller, by_member=by_member):
         return
     # The quota key omits the subject, so a member cannot evade it by varying the subject.
     if not by_member or audit.core.write_limiter.try_acquire(
@@ -94,7 +92,7 @@ def record_denied_request(
         batch.append(ActionRefused(tag, subject, error.code.value), actor)
 
 
-def _should_audit_denial_under_rate_limit(
+def _is_within_rate_limit(
     throttle: PerKeyIntervalThrottle, key: tuple[str, ...], caller: Caller, *, by_member: bool
 ) -> bool:
     if not throttle.allow(key, caller.now_ms, DUPLICATE_INTERVAL_MS):

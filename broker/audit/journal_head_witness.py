@@ -36,13 +36,13 @@ def get_newest_seen_journal_head(audit: AuditState) -> JournalHeadPosition | Non
     """Return the newest signed journal head that this node has seen."""
     bundle = audit.node.mesh_view.bundle
     return pick_newest_journal_head(
-        (_get_verified_gossiped_journal_head(audit), bundle.head if bundle is not None else None)
+        (_verify_gossiped_head(audit), bundle.head if bundle is not None else None)
     )
 
 
 def save_newest_seen_journal_head(audit: AuditState, batch: Batch, now_ms: Millis) -> None:
     """Persist the newest signed head so that it survives a restart."""
-    signed, head = audit.failover.gossip.head, _get_verified_gossiped_journal_head(audit)
+    signed, head = audit.failover.gossip.head, _verify_gossiped_head(audit)
     if signed is None or head is None or head.hash == audit.failover.gossip.kept_hash:
         return
     if not audit.core.write_limiter.allow(LOCAL_WITNESS, now_ms, PERSIST_INTERVAL_MS):
@@ -72,7 +72,7 @@ def load_saved_journal_head(audit: AuditState) -> None:
     failover.gossip.head_version = JournalTermAndSequence(head.term, head.sequence)
 
 
-def compare_member_head_with_journal(
+def compare_member_head(
     audit: AuditState,
     member: MemberRow,
     head: JournalHeadPosition | None,
@@ -104,7 +104,7 @@ def compare_member_head_with_journal(
     return is_present is False
 
 
-def record_persistent_head_mismatches(audit: AuditState, batch: Batch, now_ms: Millis) -> None:
+def record_lasting_mismatches(audit: AuditState, batch: Batch, now_ms: Millis) -> None:
     """Record journal head mismatches that outlasted the grace period. Called on each tick."""
     if not audit.node.is_active_primary:
         return
@@ -143,7 +143,7 @@ def _mark_head_mismatch_unrecorded(audit: AuditState, mismatch: JournalHeadMisma
     audit.core.write_limiter.reset("broken")
 
 
-def _get_verified_gossiped_journal_head(audit: AuditState) -> JournalHeadPosition | None:
+def _verify_gossiped_head(audit: AuditState) -> JournalHeadPosition | None:
     """Return the signed journal head learned from other nodes; None if absent or invalid."""
     signed = audit.failover.gossip.head
     if signed is None:

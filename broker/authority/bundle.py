@@ -1,25 +1,15 @@
 """Sign a new trust bundle when its content changes; serve the last one while the CA is locked."""
 
+from broker.authority import revocation_memory, ssh_trust
 from broker.authority.revocation_kinds import list_non_serial_revocation_ids
 from broker.authority.revocation_limits import cut_to_fit
-from broker.authority.revocation_memory import (
-    list_revoked_serials_missing_from_journal,
-    remember_expired_serials,
-)
 from broker.authority.root_crls import list_former_root_crls
-from broker.authority.ssh_trust import build_ssh_trust_anchors_for_bundle
 from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
 from broker.errors import MeshError, StorageError
 from broker.ledger.rows import RolloverRow
 from broker.node.clock import is_clock_too_skewed_to_issue
-from broker.node.logic.revocations import (
-    MEMBER_KIND,
-    OUTGROWN_LIST,
-    SERIALS_LIST,
-    get_list_limit,
-    keep_newest_revocations,
-)
+from broker.node.logic import revocations
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.bundle import sign_bundle
 from broker.pki.cross_sign import find_earliest_not_after
@@ -72,7 +62,7 @@ def get_or_sign_trust_bundle(
     batch.set_node_local_value(LOCAL_BUNDLE, raw)
     store_retiring_ca_last_bundle(authority, batch, body)
     if previous is not None:
-        remember_expired_serials(node, batch, previous, now)
+        revocation_memory.remember_expired_serials(node, batch, previous, now)
 
     def update_cached_bundle() -> None:
         mesh_view.bundle, mesh_view.bundle_bytes = body, raw
@@ -154,7 +144,7 @@ def reload_saved_bundle(authority: AuthorityState) -> None:
         else:
             mesh_view.bundle, mesh_view.bundle_bytes = body, raw
             mesh_view.term = max(mesh_view.term, body.head.term)
-            mesh_view.primary = find_primary_endpoint_in_bundle(body)
+            mesh_view.primary = find_primary_endpoint(body)
     stored_primary = authority.ledger.get_local_value(LOCAL_PRIMARY)
     if stored_primary is not None:
         try:
@@ -169,7 +159,7 @@ def reload_saved_bundle(authority: AuthorityState) -> None:
             mesh_view.term, mesh_view.primary = known.term, known.endpoint
 
 
-def find_primary_endpoint_in_bundle(body: TrustBundleContents) -> NodeEndpoint | None:
+def find_primary_endpoint(body: TrustBundleContents) -> NodeEndpoint | None:
     """Return the endpoint of the primary listed in the bundle."""
     for holder in body.key_holders:
         if holder.role == "primary" and holder.endpoint.host == body.head.primary:
@@ -195,10 +185,17 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
         authority.ledger, node.mesh_view.revocations.omitted, valid_at
     )
     members = dict.fromkeys(authority.ledger.revoked_members(), 0)
-    lists = {SERIALS_LIST: revoked, OUTGROWN_LIST: outgrown, MEMBER_KIND: members}
-    incomplete += [name for name, ids in lists.items() if len(ids) > get_list_limit(name)]
+    lists = {
+        revocations.SERIALS_LIST: revoked,
+        revocations.OUTGROWN_LIST: outgrown,
+        revocations.MEMBER_KIND: members,
+    }
+    incomplete += [
+        name for name, ids in lists.items() if len(ids) > revocations.get_list_limit(name)
+    ]
     revoked, outgrown, members = (
-        keep_newest_revocations(ids, get_list_limit(name)) for name, ids in lists.items()
+        revocations.keep_newest_revocations(ids, revocations.get_list_limit(name))
+        for name, ids in lists.items()
     )
     return TrustBundleContents(
         mesh_id=mesh.mesh_id,
@@ -213,7 +210,7 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
         outgrown_serials=tuple(outgrown),
         serial_expiries=(*revoked.values(), *outgrown.values()),
         other_revocations=others,
-        ssh=build_ssh_trust_anchors_for_bundle(node),
+        ssh=ssh_trust.build_bundle_anchors(node),
         former_root_crls=list_former_root_crls(authority),
         incomplete=tuple(dict.fromkeys(incomplete)),
         ssh_pins=tuple(authority.ledger.list_ssh_authorities())[:SSH_PINS_MAX],
@@ -231,7 +228,7 @@ def _list_revoked_and_pre_rename_serials(
     by_kind = authority.ledger.get_revoked_expiries_by_kind(valid_at)
     renamed, revoked = (
         by_kind.pop("outgrown"),
-        list_revoked_serials_missing_from_journal(authority.node, valid_at),
+        revocation_memory.list_revoked_serials_missing_from_journal(authority.node, valid_at),
     )
     for expiries in by_kind.values():
         revoked.update(expiries)

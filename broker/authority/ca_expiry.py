@@ -7,10 +7,7 @@ created the CA.
 
 import msgspec
 
-from broker.authority.cross_certificate_status import (
-    find_last_expiring_external_chain,
-    get_cross_signed_chain_cutoff_time,
-)
+from broker.authority import cross_certificate_status
 from broker.authority.state import AuthorityState
 from broker.authority.vault import find_sealed_root_key
 from broker.pki.chain import parse_der_certificate
@@ -37,9 +34,7 @@ class CAExpiryWarning(msgspec.Struct, frozen=True):
     command: str
 
 
-def build_issuing_ca_expiry_warning(
-    authority: AuthorityState, now: UnixSeconds
-) -> CAExpiryWarning | None:
+def build_issuing_ca_warning(authority: AuthorityState, now: UnixSeconds) -> CAExpiryWarning | None:
     """Return a warning if the issuing certificate expires soon, otherwise None.
 
     Warnings never start before the second half of the validity period, which matters for
@@ -62,14 +57,14 @@ def build_issuing_ca_expiry_warning(
     )
 
 
-def build_cross_signature_expiry_warning(
+def build_cross_signature_warning(
     authority: AuthorityState, now: UnixSeconds
 ) -> CAExpiryWarning | None:
     """Return a warning if devices that trust only the external root will soon reject this mesh."""
-    chain = find_last_expiring_external_chain(authority)
+    chain = cross_certificate_status.find_last_expiring_external_chain(authority)
     if chain is None:
         return None
-    expires_at = get_cross_signed_chain_cutoff_time(authority, chain)
+    expires_at = cross_certificate_status.get_cutoff_time(authority, chain)
     step = sum(1 for threshold_s in WARNING_THRESHOLDS_S if expires_at - now < threshold_s)
     if not step:
         return None

@@ -24,7 +24,7 @@ from broker.runtime.paths import Paths
 from broker.wire.node import Membership
 
 
-def repair_damaged_ca_certificate_files(paths: Paths, membership: Membership | None) -> None:
+def restore_damaged_files(paths: Paths, membership: Membership | None) -> None:
     """Rewrite a damaged root or issuing certificate file from another local copy.
 
     A file that cannot be repaired is left alone and is rejected when the CA key directory is

@@ -9,18 +9,10 @@ certificate it covers: during a CA outage, the certificates always expire before
 
 import hashlib
 
+from broker.authority import revocation_memory, trust
 from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
-from broker.authority.revocation_memory import (
-    list_revoked_serials_missing_from_journal,
-    require_crl_keeps_revocations,
-)
 from broker.authority.root_crls import find_root_crl
 from broker.authority.state import AuthorityState
-from broker.authority.trust import (
-    list_trusted_issuing_certs,
-    read_trust_anchors_from_membership,
-    unlock_inactive_ca_issuer,
-)
 from broker.core.batch import Batch
 from broker.errors import BundleRejectedError
 from broker.ledger.ledger import Ledger
@@ -102,7 +94,7 @@ def get_or_sign_crls(authority: AuthorityState, batch: Batch, now: UnixSeconds) 
     if (
         stored is not None
         and (stored.term, stored.bundle_sequence, stored.signer) == (term, sequence, signer)
-        and _is_crl_in_first_half_of_validity(stored, now)
+        and _is_in_first_half_of_validity(stored, now)
         and stored.next_update >= max(now + lifetime_s, latest_expiry)
     ):
         return stored
@@ -145,7 +137,7 @@ def get_or_sign_crls(authority: AuthorityState, batch: Batch, now: UnixSeconds) 
             authority, _get_pinned_root_der(authority), stored.root_crl if stored else b""
         ),
         signer=signer,
-        others=_build_inactive_rollover_ca_crls(authority, number, validity, revoked),
+        others=_build_for_inactive_cas(authority, number, validity, revoked),
         replaced=replaced,
     )
     batch.set_node_local_value(LOCAL_CRL, encode_untagged_struct(updated))
@@ -191,7 +183,7 @@ def _leaf_lifetime_and_latest_expiry(authority: AuthorityState) -> tuple[int, in
     )
 
 
-def _is_crl_in_first_half_of_validity(stored: StoredCRL, now: UnixSeconds) -> bool:
+def _is_in_first_half_of_validity(stored: StoredCRL, now: UnixSeconds) -> bool:
     """Return whether the CRL is in the first half of its validity. A future-dated CRL is not."""
     return 0 <= now - stored.this_update < (stored.next_update - stored.this_update) // 2
 
@@ -232,7 +224,7 @@ def install_fetched_crls(
     if stored is not None and is_same_ca and not _is_newer_crl(stored, crl, request.source):
         return CRLInstalled(stored.number, changed=False)
     if stored is not None:
-        require_crl_keeps_revocations(
+        revocation_memory.require_crl_keeps_revocations(
             authority.node, batch, stored.crl, crl.der, request.source, now
         )
     root_crl = fetched_root_crl or (stored.root_crl if stored else b"")
@@ -273,8 +265,8 @@ def _partition_crls_by_issuer(
     Return (all other CRLs, the inactive CA's CRLs).
     """
     assert authority.node.membership is not None
-    _, *issuers = list_trusted_issuing_certs(authority) or (b"",)
-    other_cas = (*issuers, *read_trust_anchors_from_membership(authority.node.membership).others)
+    _, *issuers = trust.list_trusted_issuing_certs(authority) or (b"",)
+    other_cas = (*issuers, *trust.read_from_membership(authority.node.membership).others)
     try:
         crls = tuple(parse_pem_crls(data))
         other_crls = tuple(
@@ -285,7 +277,7 @@ def _partition_crls_by_issuer(
     return tuple(der for der in crls if der not in other_crls), other_crls[:OTHER_CRLS_MAX]
 
 
-def _build_inactive_rollover_ca_crls(
+def _build_for_inactive_cas(
     authority: AuthorityState,
     number: int,
     validity: tuple[UnixSeconds, UnixSeconds],
@@ -299,10 +291,9 @@ def _build_inactive_rollover_ca_crls(
     rollover, membership = authority.node.rollover(), authority.node.membership
     if rollover is None or membership is None:
         return ()
-    issuer = unlock_inactive_ca_issuer(authority)
+    issuer = trust.unlock_inactive_ca_issuer(authority)
     root_crls = [
-        find_root_crl(authority, root)
-        for root in read_trust_anchors_from_membership(membership).others
+        find_root_crl(authority, root) for root in trust.read_from_membership(membership).others
     ]
     if issuer is None:
         return tuple(filter(None, root_crls))
@@ -375,5 +366,8 @@ def _list_crl_entries(authority: AuthorityState, now: UnixSeconds) -> list[tuple
     revoked_at = node.restored_at() or now
     return [
         *((entry.serial, entry.at) for entry in authority.ledger.list_revocations(now)),
-        *((serial, revoked_at) for serial in list_revoked_serials_missing_from_journal(node, now)),
+        *(
+            (serial, revoked_at)
+            for serial in revocation_memory.list_revoked_serials_missing_from_journal(node, now)
+        ),
     ]

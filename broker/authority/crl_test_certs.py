@@ -9,16 +9,7 @@ minute each new CRL also lists the test serials of the CRLs it replaced. They ar
 the journal, because the CA records certificates only to be able to revoke them.
 """
 
-from broker.authority.crl import (
-    TEST_CERT_LIFETIME_S,
-    derive_serial_of_crl_test_cert,
-    get_or_sign_crls,
-)
-from broker.authority.issue import (
-    build_member_certificate_subject,
-    check_clock_accurate_enough_to_sign,
-    check_csr_names_allowed_for_subject,
-)
+from broker.authority import crl, issue
 from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -59,23 +50,23 @@ def issue_revoked_test_certificates(
         raise ThrottledError(
             "too many requests for CRL test certificates", retry_after_ms=TEST_CERT_QUOTA.every_ms
         )
-    check_clock_accurate_enough_to_sign(authority, caller)
-    csr, subject = parse_csr(request.csr), build_member_certificate_subject(member)
-    check_csr_names_allowed_for_subject(mesh, csr, subject)
-    crls = get_or_sign_crls(authority, batch, caller.now)
+    issue.check_clock_accurate_enough_to_sign(authority, caller)
+    csr, subject = parse_csr(request.csr), issue.build_member_certificate_subject(member)
+    issue.check_csr_names_allowed_for_subject(mesh, csr, subject)
+    crls = crl.get_or_sign_crls(authority, batch, caller.now)
     if crls is None or not crls.crl:
         raise NotFoundError("this CA does not serve a CRL", hint="on the CA, run: certmesh status")
     newest, always = (
         issuer.sign_member_certificate(
             csr,
             LeafProfile(
-                serial=derive_serial_of_crl_test_cert(
+                serial=crl.derive_serial_of_crl_test_cert(
                     compute_sha256_fingerprint(issuer.root_der), number
                 ),
                 host=subject.host,
                 sans=subject.sans,
                 not_before=caller.now - BACKDATE_S,
-                not_after=UnixSeconds(min(caller.now + TEST_CERT_LIFETIME_S, issuer.not_after)),
+                not_after=UnixSeconds(min(caller.now + crl.TEST_CERT_LIFETIME_S, issuer.not_after)),
                 mesh_id=mesh.mesh_id,
                 member_id=subject.member_id,
                 wildcards=mesh.policy.wildcards,

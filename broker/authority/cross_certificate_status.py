@@ -24,9 +24,7 @@ def find_last_expiring_external_chain(authority: AuthorityState) -> CrossSignedC
     return max(chains, key=lambda chain: chain.ends_at, default=None)
 
 
-def get_cross_signed_chain_cutoff_time(
-    authority: AuthorityState, chain: CrossSignedChain
-) -> UnixSeconds:
+def get_cutoff_time(authority: AuthorityState, chain: CrossSignedChain) -> UnixSeconds:
     """Return the last time at which a new leaf can still include the cross-signed chain.
 
     Leaf certificates issued later outlive the cross-signed certificate, so it is omitted from their
@@ -41,18 +39,14 @@ def get_cross_signed_chain_cutoff_time(
     return UnixSeconds(chain.ends_at - lifetime_s)
 
 
-def get_cross_signer_name_and_expiry(
-    authority: AuthorityState, pin: str
-) -> tuple[str, UnixSeconds | None]:
+def get_signer_and_expiry(authority: AuthorityState, pin: str) -> tuple[str, UnixSeconds | None]:
     """Return the external root's name and until when its cross-signature is usable.
 
     The time is None if a cross-signature was requested but has not been installed.
     """
     chain = find_last_expiring_external_chain(authority)
     if chain is not None:
-        return _format_root_subject(chain.root), get_cross_signed_chain_cutoff_time(
-            authority, chain
-        )
+        return _format_root_subject(chain.root), get_cutoff_time(authority, chain)
     external = authority.ledger.get_external_root(pin)
     return ("" if external is None else _format_root_subject(external.root)), None
 

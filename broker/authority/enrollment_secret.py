@@ -50,9 +50,7 @@ def get_totp_enrollment_secret(authority: AuthorityState) -> bytes:
     return secret
 
 
-def reencrypt_totp_enrollment_secret(
-    authority: AuthorityState, batch: Batch, key: bytes, actor: str
-) -> None:
+def reencrypt(authority: AuthorityState, batch: Batch, key: bytes, actor: str) -> None:
     """Re-encrypt the journal's enrollment secret with `key`, unless `key` already decrypts it.
 
     A secret that cannot be decrypted at all is left unchanged; `get_totp_enrollment_secret` reports

@@ -41,7 +41,7 @@ def format_crl_expiry_warning(crl: UnixSeconds | None, now: UnixSeconds) -> str:
     )
 
 
-def get_local_ca_and_crl_expiry_dates(authority: AuthorityState) -> ExpiryDates:
+def get_for_local_ca_and_crl(authority: AuthorityState) -> ExpiryDates:
     """Return the expiry dates of the CA certificates and CRLs on this host.
 
     If the ledger is unreadable, return the last known dates, since operators need the status most

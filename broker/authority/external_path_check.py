@@ -62,7 +62,7 @@ def require_external_chain_usable(
             if domains
             else NEW_ROOT_HINT,
         )
-    if cross and (reason := _try_handshake_trusting_external_root(issuer, name, chain, scratch)):
+    if cross and (reason := _try_handshake(issuer, name, chain, scratch)):
         raise FileRejectedError(
             f"clients that trust only {external.name} would reject this mesh's certificates: "
             f"{reason}",
@@ -70,9 +70,7 @@ def require_external_chain_usable(
         )
 
 
-def _try_handshake_trusting_external_root(
-    issuer: Issuer, name: str, chain: tuple[bytes, bytes], scratch: Path
-) -> str:
+def _try_handshake(issuer: Issuer, name: str, chain: tuple[bytes, bytes], scratch: Path) -> str:
     import ssl  # noqa: PLC0415 (the broker needs it for nothing else)
 
     cross, root = chain

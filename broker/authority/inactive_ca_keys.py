@@ -120,27 +120,27 @@ def delete_inactive_ca_and_keys(directory: Path, pin: str) -> None:
         raise StorageError(f"cannot remove {path}: {error.strerror}") from None
 
 
-def destroy_inactive_cas_without_root_key(directory: Path) -> None:
+def destroy_those_without_root_key(directory: Path) -> None:
     """Delete every inactive CA that has no root key, after this node stops being a key holder.
 
     Raises:
         StorageError: The deletion failed; it is safe to retry.
         LedgerDamagedError: A vault is unreadable; it was left in place.
     """
-    for pin in list_inactive_ca_fingerprint_prefixes(directory):
+    for pin in list_fingerprint_prefixes(directory):
         vault = load_ca_key_directory(get_inactive_ca_directory(directory, pin))
         if vault is not None and not vault.sealed.root_key_copies:
             delete_inactive_ca_and_keys(directory, pin)
 
 
-def require_slot_not_needed_by_inactive_ca(directory: Path, slot_id: str) -> None:
+def require_slot_unused(directory: Path, slot_id: str) -> None:
     """Reject the removal of the only passphrase slot that unlocks an inactive CA's root key.
 
     Raises:
         ConflictError: The slot is the only such passphrase.
         LedgerDamagedError: A vault is unreadable.
     """
-    for pin in list_inactive_ca_fingerprint_prefixes(directory):
+    for pin in list_fingerprint_prefixes(directory):
         vault = load_ca_key_directory(get_inactive_ca_directory(directory, pin))
         roots = vault.sealed.root_key_copies if vault is not None else ()
         passphrase_roots = [root for root in roots if root.is_passphrase_protected]
@@ -160,7 +160,7 @@ def remove_slot_from_inactive_cas(directory: Path, slot_id: str) -> None:
         StorageError: The write failed; it is safe to retry.
         LedgerDamagedError: A CA key directory is unreadable.
     """
-    for pin in list_inactive_ca_fingerprint_prefixes(directory):
+    for pin in list_fingerprint_prefixes(directory):
         vault = load_ca_key_directory(get_inactive_ca_directory(directory, pin))
         if vault is None or vault.sealed.find_slot(slot_id) is None:
             continue
@@ -174,7 +174,7 @@ def remove_slot_from_inactive_cas(directory: Path, slot_id: str) -> None:
         store_inactive_ca(directory, StoredCA(vault.root, vault.issuing, sealed))
 
 
-def list_inactive_ca_fingerprint_prefixes(directory: Path) -> tuple[str, ...]:
+def list_fingerprint_prefixes(directory: Path) -> tuple[str, ...]:
     """Return the root fingerprint prefixes of all inactive CAs stored on this node."""
     prefix = get_inactive_ca_directory(directory, "").name
     suffixes = (path.name.removeprefix(prefix) for path in directory.parent.glob(f"{prefix}*"))

@@ -12,11 +12,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
 
+from broker.authority import cross_certificate_status
 from broker.authority.bundle import get_chain_of_other_rollover_ca
-from broker.authority.cross_certificate_status import (
-    MIN_CAPPED_LIFETIME_S,
-    find_last_expiring_external_chain,
-)
 from broker.authority.name_registry import SHARED_CA_LABEL
 from broker.authority.revocation import reject_compromised_key
 from broker.authority.state import AuthorityState
@@ -244,8 +241,10 @@ def cap_not_after_at_cross_cert_expiry(
     omit that certificate, and devices that trust only the external root would reject the leaf
     immediately.
     """
-    chain = find_last_expiring_external_chain(authority)
-    should_cap = chain is not None and chain.ends_at - now >= MIN_CAPPED_LIFETIME_S
+    chain = cross_certificate_status.find_last_expiring_external_chain(authority)
+    should_cap = (
+        chain is not None and chain.ends_at - now >= cross_certificate_status.MIN_CAPPED_LIFETIME_S
+    )
     return UnixSeconds(min(not_after, chain.ends_at) if chain and should_cap else not_after)
 
 

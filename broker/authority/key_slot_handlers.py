@@ -19,57 +19,28 @@ stored, so that a retry after a crash does not add a second one.
 from collections.abc import Callable
 from functools import partial
 
-from broker.authority.inactive_ca_keys import (
-    remove_slot_from_inactive_cas,
-    require_slot_not_needed_by_inactive_ca,
-)
+from broker import errors
+from broker.authority import inactive_ca_keys, unlock
 from broker.authority.key_slot_secret_files import delete_slot_secret_file, write_slot_secret
 from broker.authority.state import AuthorityState, KeySlotChange, NewKeySlot
-from broker.authority.unlock import (
-    get_key_share_peer_hostname,
-    get_mesh_row_or_raise,
-    get_stored_ca_or_raise,
-    make_passphrase_rate_limit_key,
-)
 from broker.authority.vault import StoredCA, install_ca_key_directory
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
 from broker.display.formatting import format_datetime
-from broker.errors import (
-    BadPassphraseError,
-    BusyError,
-    ConflictError,
-    ForbiddenError,
-    InternalError,
-    MeshError,
-    NotFoundError,
-    StorageError,
-)
+from broker.pki import slots
 from broker.pki.seal import unlock_ca_keys_with_passphrase
 from broker.pki.seal_format import KDF_LANES, CASecretEncryptor, KDFCost, KeySlot, SealedKeys
-from broker.pki.slots import (
-    SECRET_BYTES,
-    PeerUnlockKeyShares,
-    add_key_slot_for_random_secret,
-    add_passphrase_slot,
-    remove_slot,
-)
 from broker.pki.totp import SECRET_BYTES as TOTP_SECRET_BYTES
 from broker.pki.totp import build_otpauth_uri, format_totp_key
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.wire import key_slots
 from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply, encode
 from broker.wire.events import CALockStateChanged, RosterSyncRequested
 from broker.wire.facts import AuthorityUnlockFailed, KeySlotAdded, KeySlotRemoved
 from broker.wire.ids import Service
-from broker.wire.key_slots import (
-    UNATTENDED_SLOT_KINDS,
-    AddKeySlot,
-    KeySlotChangeReply,
-    RemoveKeySlot,
-)
 from broker.wire.messages import ReplyEnvelope
 
 LOCAL_ADDED = "slots.added"
@@ -80,8 +51,8 @@ SlotResultCallback = Callable[[Batch, KeySlotChange, object], None]
 
 @handler(by=Service.CONSOLE, decision=True)
 def add_key_slot(
-    authority: AuthorityState, _batch: Batch, caller: Caller, request: AddKeySlot
-) -> KeySlotChangeReply | DeferredReply:
+    authority: AuthorityState, _batch: Batch, caller: Caller, request: key_slots.AddKeySlot
+) -> key_slots.KeySlotChangeReply | DeferredReply:
     """Add an unlock slot and reply once it is usable.
 
     Raises:
@@ -91,13 +62,11 @@ def add_key_slot(
         NotFoundError: The peer is not an active member.
         PeerUnreachableError: The peer did not store its key share.
     """
-    vault = get_stored_ca_or_raise(authority)
-    if (
-        deferred := _defer_reply_if_slot_change_is_retry(authority, caller, request.operator)
-    ) is not None:
+    vault = unlock.get_stored_ca_or_raise(authority)
+    if (deferred := _defer_if_retry(authority, caller, request.operator)) is not None:
         return deferred
-    if (existing := _find_slot_already_added_by_request(authority, vault, caller)) is not None:
-        return KeySlotChangeReply(
+    if (existing := _find_already_added(authority, vault, caller)) is not None:
+        return key_slots.KeySlotChangeReply(
             existing.slot_id, existing.kind, note=_format_slot_added_notice(authority, existing)
         )
     peer = _check_slot_kind_allowed(authority, vault.sealed, request)
@@ -106,18 +75,18 @@ def add_key_slot(
     )
     sealer = CASecretEncryptor(vault.sealed.mesh_id, authority.core.random_bytes, caller.now)
     job = partial(_generate_key_slot, vault.sealed, request, peer, sealer, cost)
-    return _start_slot_change_in_background(
+    return _start_in_background(
         authority,
         caller,
         request.operator,
         job,
-        partial(_commit_key_slot_or_wait_for_peer, authority),
+        partial(_commit_or_wait_for_peer, authority),
     )
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
 def handle_remove_key_slot(
-    authority: AuthorityState, _batch: Batch, caller: Caller, request: RemoveKeySlot
+    authority: AuthorityState, _batch: Batch, caller: Caller, request: key_slots.RemoveKeySlot
 ) -> DeferredReply:
     """Remove an unlock slot.
 
@@ -126,34 +95,30 @@ def handle_remove_key_slot(
         ConflictError: It is the last passphrase slot, or the only one that unlocks a root key.
         BadPassphraseError: The passphrase does not unlock any of the remaining slots.
     """
-    vault = get_stored_ca_or_raise(authority)
-    if (
-        deferred := _defer_reply_if_slot_change_is_retry(authority, caller, request.operator)
-    ) is not None:
+    vault = unlock.get_stored_ca_or_raise(authority)
+    if (deferred := _defer_if_retry(authority, caller, request.operator)) is not None:
         return deferred
     slot = vault.sealed.find_slot(request.slot_id)
     if slot is None:
-        raise NotFoundError(
+        raise errors.NotFoundError(
             f"slot {request.slot_id[:64]!r} does not exist", hint="certmesh ca slot list"
         )
-    require_slot_not_needed_by_inactive_ca(authority.paths.authority, slot.slot_id)
-    job = partial(remove_slot, vault.sealed, request.passphrase, request.slot_id)
-    return _start_slot_change_in_background(
+    inactive_ca_keys.require_slot_unused(authority.paths.authority, slot.slot_id)
+    job = partial(slots.remove_slot, vault.sealed, request.passphrase, request.slot_id)
+    return _start_in_background(
         authority, caller, request.operator, job, partial(_apply_slot_removal, authority, slot)
     )
 
 
-def journal_and_install_new_key_slot(
+def journal_and_install(
     authority: AuthorityState, batch: Batch, change: KeySlotChange, new_slot: NewKeySlot
 ) -> None:
     """Journal a new key slot. After the commit, write it to the CA key directory and reply."""
     slot = new_slot.slot
-    rollback_error = StorageError(
+    rollback_error = errors.StorageError(
         "the ledger write failed; no slot was added", hint="free up disk space"
     )
-    batch.on_rollback.append(
-        partial(abort_key_slot_change_with_error, authority, change, rollback_error)
-    )
+    batch.on_rollback.append(partial(abort_change, authority, change, rollback_error))
     if authority.node.is_active_primary:
         batch.append(KeySlotAdded(authority.node.host, slot.slot_id, slot.kind), change.operator)
     batch.set_node_local_value(LOCAL_ADDED, change.caller.request_id + slot.slot_id.encode())
@@ -168,9 +133,7 @@ def journal_and_install_new_key_slot(
     batch.publish(CALockStateChanged(authority.keys.state))
 
 
-def abort_key_slot_change_with_error(
-    authority: AuthorityState, change: KeySlotChange, error: MeshError
-) -> None:
+def abort_change(authority: AuthorityState, change: KeySlotChange, error: errors.MeshError) -> None:
     """End a key slot change and reply to its caller with `error`."""
     if authority.keys.change is change:
         authority.keys.change = None
@@ -186,7 +149,7 @@ def get_pending_key_slot_change(authority: AuthorityState, now_ms: int) -> KeySl
     return change
 
 
-def _defer_reply_if_slot_change_is_retry(
+def _defer_if_retry(
     authority: AuthorityState, caller: Caller, operator: str
 ) -> DeferredReply | None:
     """Return DEFERRED if this request is a retry of the change in progress, otherwise None.
@@ -197,17 +160,17 @@ def _defer_reply_if_slot_change_is_retry(
     change = get_pending_key_slot_change(authority, caller.now_ms)
     if change is None:
         authority.core.limiter.raise_if_local_auth_locked_out(
-            make_passphrase_rate_limit_key(operator), caller.now_ms
+            unlock.make_passphrase_rate_limit_key(operator), caller.now_ms
         )
         return None
     if change.caller.request_id == caller.request_id:
         change.until_ms = caller.now_ms + caller.ttl_ms
         authority.core.defer_reply(caller, change.until_ms)
         return DEFERRED
-    raise BusyError("another slot change is in progress", retry_after_ms=1000)
+    raise errors.BusyError("another slot change is in progress", retry_after_ms=1000)
 
 
-def _find_slot_already_added_by_request(
+def _find_already_added(
     authority: AuthorityState, vault: StoredCA, caller: Caller
 ) -> KeySlot | None:
     """Return the passphrase key slot that this request already added, if it is a retry.
@@ -222,7 +185,7 @@ def _find_slot_already_added_by_request(
     return slot if slot is not None and slot.kind == "passphrase" else None
 
 
-def _start_slot_change_in_background(
+def _start_in_background(
     authority: AuthorityState,
     caller: Caller,
     operator: str,
@@ -230,40 +193,38 @@ def _start_slot_change_in_background(
     on_result: SlotResultCallback,
 ) -> DeferredReply:
     until_ms = caller.now_ms + caller.ttl_ms
-    change = KeySlotChange(caller, operator, get_stored_ca_or_raise(authority), until_ms)
+    change = KeySlotChange(caller, operator, unlock.get_stored_ca_or_raise(authority), until_ms)
 
     def on_done(batch: Batch, outcome: object) -> None:
         if authority.keys.change is not change:
             return  # the change timed out; discard the result
-        rollback_error = StorageError(
+        rollback_error = errors.StorageError(
             "the ledger write failed; no slot was changed", hint="free up disk space"
         )
-        batch.on_rollback.append(
-            partial(abort_key_slot_change_with_error, authority, change, rollback_error)
-        )
-        error = _get_error_from_slot_change_outcome(authority, batch, change, outcome)
+        batch.on_rollback.append(partial(abort_change, authority, change, rollback_error))
+        error = _get_outcome_error(authority, batch, change, outcome)
         if error is None:
             on_result(batch, change, outcome)
         else:
             _fail_slot_change_after_batch(authority, batch, change, error)
 
     if not authority.core.background.submit(job, on_done):
-        raise BusyError("too many passphrase checks are in progress", retry_after_ms=1000)
+        raise errors.BusyError("too many passphrase checks are in progress", retry_after_ms=1000)
     authority.keys.change = change
     authority.core.defer_reply(caller, until_ms)
     return DEFERRED
 
 
-def _get_error_from_slot_change_outcome(
+def _get_outcome_error(
     authority: AuthorityState, batch: Batch, change: KeySlotChange, outcome: object
-) -> MeshError | None:
+) -> errors.MeshError | None:
     """Return the error that ends a key slot change, if any.
 
     A wrong passphrase is recorded and throttled.
     """
-    if isinstance(outcome, BadPassphraseError):
+    if isinstance(outcome, errors.BadPassphraseError):
         authority.core.limiter.record_local_auth_failure(
-            make_passphrase_rate_limit_key(change.operator), change.caller.now_ms
+            unlock.make_passphrase_rate_limit_key(change.operator), change.caller.now_ms
         )
         log(
             EventName.CA_UNLOCK_FAILED,
@@ -272,16 +233,16 @@ def _get_error_from_slot_change_outcome(
         )
         if authority.node.is_active_primary:
             batch.append(AuthorityUnlockFailed("passphrase"), change.operator)
-    if isinstance(outcome, MeshError):
+    if isinstance(outcome, errors.MeshError):
         return outcome
     if not isinstance(outcome, NewKeySlot | SealedKeys):
         log(EventName.CA_UNLOCK_FAILED, detail=f"key derivation failed: {type(outcome).__name__}")
-        return InternalError("key derivation failed", hint="see log/broker.log")
+        return errors.InternalError("key derivation failed", hint="see log/broker.log")
     return _build_ca_files_changed_error() if authority.keys.vault is not change.vault else None
 
 
 def _check_slot_kind_allowed(
-    authority: AuthorityState, sealed: SealedKeys, request: AddKeySlot
+    authority: AuthorityState, sealed: SealedKeys, request: key_slots.AddKeySlot
 ) -> tuple[str, str]:
     """Check that this kind of key slot may be added.
 
@@ -289,18 +250,21 @@ def _check_slot_kind_allowed(
     """
     kind = request.slot_kind
     if kind == "recovery":
-        raise ConflictError(
+        raise errors.ConflictError(
             "cannot add a recovery slot: the recovery secret is generated once, when the mesh "
             "is created",
             hint="keep the printed recovery kit and create a backup: certmesh backup create",
         )
-    if kind in UNATTENDED_SLOT_KINDS and not get_mesh_row_or_raise(authority).policy.unattended:
-        raise ForbiddenError(
+    if (
+        kind in key_slots.UNATTENDED_SLOT_KINDS
+        and not unlock.get_mesh_row_or_raise(authority).policy.unattended
+    ):
+        raise errors.ForbiddenError(
             f"the policy does not allow unattended unlocking, which a {kind} slot provides",
             hint="certmesh ca policy set unattended=true",
         )
     if kind in {"credential", "totp"} and sealed.list_key_slots_of_kinds(kind):
-        raise ConflictError(
+        raise errors.ConflictError(
             f"a {kind} slot already exists",
             hint="remove it first: certmesh ca slot list",
             already=True,
@@ -316,16 +280,18 @@ def _check_peer_may_hold_key_share(
     authority: AuthorityState, sealed: SealedKeys, peer: str
 ) -> tuple[str, str]:
     """Check that member `peer` may store a share of the unlock secret; return its name and ID."""
-    get_mesh_row_or_raise(authority)
+    unlock.get_mesh_row_or_raise(authority)
     if peer == authority.node.host:
-        raise ConflictError(
+        raise errors.ConflictError(
             "a node cannot be its own unlock peer", hint="specify another member with --peer HOST"
         )
     member = authority.ledger.member_by_host(peer)
     if member is None:
-        raise NotFoundError(f"{peer[:64]!r} is not an active member", hint="certmesh member list")
+        raise errors.NotFoundError(
+            f"{peer[:64]!r} is not an active member", hint="certmesh member list"
+        )
     if any(slot.peer_id == member.member_id for slot in sealed.list_key_slots_of_kinds("peer")):
-        raise ConflictError(
+        raise errors.ConflictError(
             f"a peer slot for {peer} already exists",
             hint="remove that slot first: certmesh ca slot list",
             already=True,
@@ -335,30 +301,32 @@ def _check_peer_may_hold_key_share(
 
 def _generate_key_slot(
     sealed: SealedKeys,
-    request: AddKeySlot,
+    request: key_slots.AddKeySlot,
     peer: tuple[str, str],
     sealer: CASecretEncryptor,
     cost: KDFCost,
 ) -> NewKeySlot:
     """Verify the passphrase and generate the slot. Runs in a background thread."""
     if request.slot_kind == "passphrase":
-        updated, slot = add_passphrase_slot(sealed, request.passphrase, request.new, cost, sealer)
+        updated, slot = slots.add_passphrase_slot(
+            sealed, request.passphrase, request.new, cost, sealer
+        )
         return NewKeySlot(updated, slot)
     unlocked = unlock_ca_keys_with_passphrase(sealed, request.passphrase)
-    secret, peer_share, totp_secret = sealer.entropy(SECRET_BYTES), b"", b""
+    secret, peer_share, totp_secret = sealer.entropy(slots.SECRET_BYTES), b"", b""
     slot_secret = secret
     if request.slot_kind == "peer":
-        peer_share = sealer.entropy(SECRET_BYTES)
-        slot_secret = PeerUnlockKeyShares(secret, peer_share).secret
+        peer_share = sealer.entropy(slots.SECRET_BYTES)
+        slot_secret = slots.PeerUnlockKeyShares(secret, peer_share).secret
     elif request.slot_kind == "totp":
         totp_secret = sealer.entropy(TOTP_SECRET_BYTES)
-    updated, slot = add_key_slot_for_random_secret(
+    updated, slot = slots.add_key_slot_for_random_secret(
         sealed, unlocked, request.slot_kind, slot_secret, sealer, peer=peer, guarded=totp_secret
     )
     return NewKeySlot(updated, slot, secret, peer_share, totp_secret)
 
 
-def _commit_key_slot_or_wait_for_peer(
+def _commit_or_wait_for_peer(
     authority: AuthorityState, batch: Batch, change: KeySlotChange, outcome: object
 ) -> None:
     assert isinstance(outcome, NewKeySlot)
@@ -367,26 +335,26 @@ def _commit_key_slot_or_wait_for_peer(
         change.new_slot = outcome
         batch.publish(RosterSyncRequested())
     else:
-        journal_and_install_new_key_slot(authority, batch, change, outcome)
+        journal_and_install(authority, batch, change, outcome)
 
 
 def _install_key_slot(
     authority: AuthorityState, change: KeySlotChange, new_slot: NewKeySlot
-) -> KeySlotChangeReply | ErrorReply:
+) -> key_slots.KeySlotChangeReply | ErrorReply:
     slot, vault = new_slot.slot, change.vault
     try:
         if authority.keys.vault is not vault:
             raise _build_ca_files_changed_error()
         path = write_slot_secret(authority.paths, slot, new_slot.secret)
         _replace_sealed_keys(authority, vault, new_slot.sealed)
-    except MeshError as failure:
+    except errors.MeshError as failure:
         log(EventName.STORAGE_FAILED, detail=f"cannot store slot {slot.slot_id}: {failure.detail}")
         return convert_error_to_reply(failure)
     log(EventName.CA_SLOT_ADDED, slot=slot.slot_id, kind=slot.kind, operator=change.operator)
     node, totp_secret = authority.node, new_slot.totp_secret
     mesh = f"{node.membership.mesh_name} " if node.membership else ""
     name = f"{mesh}CA on {node.host} {format_datetime(slot.created_at)}"
-    return KeySlotChangeReply(
+    return key_slots.KeySlotChangeReply(
         slot_id=slot.slot_id,
         slot_kind=slot.kind,
         secret_path=str(path) if path is not None and slot.kind != "peer" else "",
@@ -411,16 +379,16 @@ def _apply_slot_removal(
     try:
         # Update inactive vaults first: after a crash in between, the removal can be requested
         # again.
-        remove_slot_from_inactive_cas(authority.paths.authority, slot.slot_id)
+        inactive_ca_keys.remove_slot_from_inactive_cas(authority.paths.authority, slot.slot_id)
         _replace_sealed_keys(authority, change.vault, outcome)
-    except MeshError as failure:
+    except errors.MeshError as failure:
         _fail_slot_change_after_batch(authority, batch, change, failure)
         return
     delete_slot_secret_file(authority.paths, slot, outcome)
     log(EventName.CA_SLOT_REMOVED, slot=slot.slot_id, kind=slot.kind, operator=change.operator)
     if authority.node.is_active_primary:
         batch.append(KeySlotRemoved(authority.node.host, slot.slot_id, slot.kind), change.operator)
-    answer = KeySlotChangeReply(
+    answer = key_slots.KeySlotChangeReply(
         slot.slot_id, slot.kind, note=_format_slot_removed_notice(authority, slot)
     )
     request_id = change.caller.request_id
@@ -437,7 +405,8 @@ def _apply_slot_removal(
 def _format_slot_removed_notice(authority: AuthorityState, slot: KeySlot) -> str:
     if slot.kind == "peer":
         return (
-            f"{get_key_share_peer_hostname(authority, slot)} still stores its key share, but it "
+            f"{unlock.get_key_share_peer_hostname(authority, slot)} still "
+            f"stores its key share, but it "
             "no longer "
             "unlocks "
             "anything"
@@ -464,14 +433,14 @@ def _replace_sealed_keys(authority: AuthorityState, vault: StoredCA, sealed: Sea
 
 
 def _fail_slot_change_after_batch(
-    authority: AuthorityState, batch: Batch, change: KeySlotChange, error: MeshError
+    authority: AuthorityState, batch: Batch, change: KeySlotChange, error: errors.MeshError
 ) -> None:
     """Fail a key slot change when the batch ends, whether it commits or rolls back."""
-    batch.after_commit.append(partial(abort_key_slot_change_with_error, authority, change, error))
-    batch.on_rollback.append(partial(abort_key_slot_change_with_error, authority, change, error))
+    batch.after_commit.append(partial(abort_change, authority, change, error))
+    batch.on_rollback.append(partial(abort_change, authority, change, error))
 
 
-def _build_ca_files_changed_error() -> ConflictError:
-    return ConflictError(
+def _build_ca_files_changed_error() -> errors.ConflictError:
+    return errors.ConflictError(
         "the CA files changed during the slot change", hint="check the current slots and try again"
     )

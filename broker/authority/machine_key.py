@@ -14,23 +14,12 @@ member receives neither a CA key nor a certificate from the next CA until it has
 
 import contextlib
 
+from broker import errors
 from broker.authority.state import AuthorityState
 from broker.authority.vault import write_key_slot_secret
 from broker.core.batch import Batch
-from broker.errors import (
-    BadCredentialError,
-    ConflictError,
-    LedgerDamagedError,
-    MeshError,
-    NotAMemberError,
-)
 from broker.ledger.rows import MemberRow
-from broker.pki.machine_key import (
-    PUBLIC_KEY_HEX_DIGITS,
-    Purpose,
-    derive_machine_public_key,
-    is_valid_machine_key_signature,
-)
+from broker.pki import machine_key
 from broker.pki.machine_key import (
     sign_with_machine_key as create_proof,
 )
@@ -45,26 +34,28 @@ THEFT_DETECTION_WINDOW_S = 90 * 86_400
 """The theft of a key holder is assumed to be noticed within this time."""
 
 
-def get_or_create_public_machine_key(authority: AuthorityState) -> str:
+def get_or_create_public_key(authority: AuthorityState) -> str:
     """Return this node's public machine key, generating the key on first use.
 
     Raises:
         LedgerDamagedError: The key file is damaged or accessible to other users.
         StorageError: The key file could not be written.
     """
-    return derive_machine_public_key(_load_or_create_machine_key(authority))
+    return machine_key.derive_machine_public_key(_load_or_create_machine_key(authority))
 
 
-def get_public_machine_key_for_heartbeat(authority: AuthorityState) -> str:
+def get_for_heartbeat(authority: AuthorityState) -> str:
     """Return the public machine key to report in heartbeats; "" if this is not a CA node."""
     if authority.keys.vault is None:
         return ""
-    with contextlib.suppress(MeshError):
-        return get_or_create_public_machine_key(authority)
+    with contextlib.suppress(errors.MeshError):
+        return get_or_create_public_key(authority)
     return ""  # storage error; the next heartbeat retries
 
 
-def sign_with_machine_key(authority: AuthorityState, purpose: Purpose, *parts: bytes) -> bytes:
+def sign_with_machine_key(
+    authority: AuthorityState, purpose: machine_key.Purpose, *parts: bytes
+) -> bytes:
     """Sign a request with this node's machine key.
 
     Raises:
@@ -79,7 +70,7 @@ def sign_with_machine_key(authority: AuthorityState, purpose: Purpose, *parts: b
 def verify_machine_key_signature(
     authority: AuthorityState,
     member: MemberRow,
-    purpose: Purpose,
+    purpose: machine_key.Purpose,
     parts: tuple[bytes, ...],
     proof: bytes,
 ) -> None:
@@ -90,19 +81,21 @@ def verify_machine_key_signature(
         BadCredentialError: The signature does not match the registered key.
     """
     if not member.holder_key:
-        raise ConflictError(
+        raise errors.ConflictError(
             f"{member.host} has no registered machine key",
             hint=_format_renominate_standby_hint(member),
         )
     mesh_id = authority.node.require_active_primary_role().mesh_id
-    if not is_valid_machine_key_signature(member.holder_key, proof, mesh_id, purpose, parts):
-        raise BadCredentialError(
+    if not machine_key.is_valid_machine_key_signature(
+        member.holder_key, proof, mesh_id, purpose, parts
+    ):
+        raise errors.BadCredentialError(
             f"the request was not signed with the machine key registered for {member.host}",
             hint=f"if its disk was replaced: {_format_renominate_standby_hint(member)}",
         )
 
 
-def register_machine_key_on_first_use(
+def register_on_first_use(
     authority: AuthorityState, batch: Batch, member: MemberRow, public_key: str
 ) -> None:
     """Register a standby's machine key if it is eligible for trust on first use."""
@@ -126,7 +119,7 @@ def is_trusted_on_first_use(authority: AuthorityState, member: MemberRow) -> boo
 
 def register_machine_key(batch: Batch, member: MemberRow, public_key: str) -> None:
     """Record a member's machine key if it has none. Nodes running older versions send none."""
-    if len(public_key) == PUBLIC_KEY_HEX_DIGITS and not member.holder_key:
+    if len(public_key) == machine_key.PUBLIC_KEY_HEX_DIGITS and not member.holder_key:
         batch.append(
             MemberEndpointOrKeyChanged(member.member_id, member.endpoint, public_key), member.host
         )
@@ -137,7 +130,7 @@ def register_primary_machine_key(authority: AuthorityState, batch: Batch) -> Non
 
     This overwrites an existing entry, because the key changes after a restore from a backup.
     """
-    node, public_key = authority.node, get_public_machine_key_for_heartbeat(authority)
+    node, public_key = authority.node, get_for_heartbeat(authority)
     if not node.is_active_primary or not public_key or node.membership is None:
         return
     row = node.ledger.member(node.membership.member_id)
@@ -157,16 +150,14 @@ def reject_possibly_impersonated_member(
         member.member_id, now - THEFT_DETECTION_WINDOW_S
     )
     if suspect is not None:
-        raise NotAMemberError(
+        raise errors.NotAMemberError(
             f"a certificate for {member.host} was issued by {suspect[0]}, which has since been "
             "revoked, so it may be in an attacker's hands",
             hint=f"on the CA: certmesh invite create {member.host} --rejoin",
         )
 
 
-def find_standbys_with_unverified_key(
-    authority: AuthorityState, now: UnixSeconds
-) -> tuple[Host, ...]:
+def find_unverified_standbys(authority: AuthorityState, now: UnixSeconds) -> tuple[Host, ...]:
     """Return the standbys whose machine key is unregistered or may belong to an impostor."""
     others = (m for m in authority.ledger.list_ca_key_holders() if m.host != authority.node.host)
     return tuple(
@@ -208,7 +199,7 @@ def _load_or_create_machine_key(authority: AuthorityState) -> bytes:
         secret = authority.core.random_bytes(CREDENTIAL_BYTES)
         write_key_slot_secret(path, secret)
     if len(secret) != CREDENTIAL_BYTES:
-        raise LedgerDamagedError(
+        raise errors.LedgerDamagedError(
             f"{path} is damaged: expected {CREDENTIAL_BYTES} bytes",
             hint="delete the file, remove this node as a standby, and nominate it again",
         )

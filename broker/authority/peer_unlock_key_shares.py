@@ -15,36 +15,24 @@ from msgspec import Meta
 from typing_extensions import override
 
 from broker import errors
-from broker.authority.key_slot_handlers import (
-    abort_key_slot_change_with_error,
-    get_pending_key_slot_change,
-    journal_and_install_new_key_slot,
-)
+from broker.authority import key_slot_handlers
 from broker.authority.key_slot_secret_files import read_slot_secret
 from broker.authority.state import AuthorityState, KeySlotChange
 from broker.authority.unlock import activate_unlocked_keys, get_key_share_peer_hostname
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.node.peer_auth import authorize_peer_as_ca_key_holder
+from broker.node import peer_auth
 from broker.pki.seal import unlock_ca_keys_with_slot_secret
 from broker.pki.seal_format import KeySlot
 from broker.pki.slots import PeerUnlockKeyShares
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.wire import key_slots
 from broker.wire.base import Ack, Body
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import AuthorityUnlockFailed, UnlockKeyShareSentToPeer
 from broker.wire.ids import Hex, Host, Service, Text, UnixSeconds
-from broker.wire.key_slots import (
-    FetchKeyShare,
-    GetKeyShareTransferPlan,
-    KeyShare,
-    KeyShareReply,
-    KeyShareTransferPlan,
-    ReportKeyShareTransfer,
-    StoreKeyShare,
-)
 from broker.wire.node import NodeEndpoint
 
 LOCAL_HALVES = "unlock.halves"
@@ -66,7 +54,7 @@ class StoredPeerKeyShare(Body, frozen=True):
     slot_id: Text
     member_id: Hex
     host: Host
-    half: KeyShare
+    half: key_slots.KeyShare
     given: Annotated[tuple[UnixSeconds, ...], Meta(max_length=64)] = ()
 
     @override
@@ -82,49 +70,57 @@ class StoredPeerKeyShares(Body, frozen=True):
 
 @handler(by=Service.ROSTER_SYNC)
 def plan_key_share_transfer(
-    authority: AuthorityState, _batch: Batch, caller: Caller, _request: GetKeyShareTransferPlan
-) -> KeyShareTransferPlan:
+    authority: AuthorityState,
+    _batch: Batch,
+    caller: Caller,
+    _request: key_slots.GetKeyShareTransferPlan,
+) -> key_slots.KeyShareTransferPlan:
     """Tell the worker whether to deliver a key share to a peer or fetch one from it.
 
     Shares are fetched only after a boot: a CA that was locked on purpose stays locked.
     """
-    change = get_pending_key_slot_change(authority, caller.now_ms)
+    change = key_slot_handlers.get_pending_key_slot_change(authority, caller.now_ms)
     if change is not None and change.new_slot is not None and change.new_slot.peer_share:
         slot = change.new_slot.slot
-        endpoint = _find_key_share_holder_endpoint(authority, slot)
+        endpoint = _find_holder_endpoint(authority, slot)
         if endpoint is not None:
-            return KeyShareTransferPlan("give", slot.slot_id, endpoint, change.new_slot.peer_share)
-        abort_key_slot_change_with_error(
+            return key_slots.KeyShareTransferPlan(
+                "give", slot.slot_id, endpoint, change.new_slot.peer_share
+            )
+        key_slot_handlers.abort_change(
             authority, change, errors.NotFoundError(f"{slot.peer} is no longer an active member")
         )
     keys = authority.keys
     if keys.vault is None or keys.issuer is not None or keys.locks:
-        return KeyShareTransferPlan("none")
+        return key_slots.KeyShareTransferPlan("none")
     slots = keys.vault.sealed.list_key_slots_of_kinds("peer")
     if not slots:
-        return KeyShareTransferPlan("none")
+        return key_slots.KeyShareTransferPlan("none")
     slot = min(
         slots, key=lambda candidate: keys.peer_backoff.get_next_attempt_time_ms(candidate.slot_id)
     )
     wait_ms = keys.peer_backoff.get_next_attempt_time_ms(slot.slot_id) - caller.now_ms
     if wait_ms > 0:
-        return KeyShareTransferPlan("none", retry_in_ms=wait_ms)
-    endpoint = _find_key_share_holder_endpoint(authority, slot)
+        return key_slots.KeyShareTransferPlan("none", retry_in_ms=wait_ms)
+    endpoint = _find_holder_endpoint(authority, slot)
     if endpoint is None or not _has_local_key_share(authority, slot):
         keys.peer_backoff.record_failure(slot.slot_id, caller.now_ms)
-        return KeyShareTransferPlan("none", retry_in_ms=1)
-    return KeyShareTransferPlan("ask", slot.slot_id, endpoint)
+        return key_slots.KeyShareTransferPlan("none", retry_in_ms=1)
+    return key_slots.KeyShareTransferPlan("ask", slot.slot_id, endpoint)
 
 
 @handler(by=Service.ROSTER_SYNC)
 def handle_key_share_transfer_result(
-    authority: AuthorityState, batch: Batch, caller: Caller, request: ReportKeyShareTransfer
+    authority: AuthorityState,
+    batch: Batch,
+    caller: Caller,
+    request: key_slots.ReportKeyShareTransfer,
 ) -> Ack:
     """Handle the result of a share transfer: complete the new slot, or unlock the CA."""
-    change = get_pending_key_slot_change(authority, caller.now_ms)
+    change = key_slot_handlers.get_pending_key_slot_change(authority, caller.now_ms)
     if _is_pending_share_delivery(authority, change, request):
         assert change is not None
-        _handle_key_share_delivery_result(authority, batch, change, request)
+        _handle_delivery_result(authority, batch, change, request)
         return Ack()
     vault = authority.keys.vault
     slot = vault.sealed.find_slot(request.slot_id) if vault is not None else None
@@ -141,7 +137,7 @@ def handle_key_share_transfer_result(
 
 @handler(by=Service.GATEWAY)
 def store_key_share(
-    authority: AuthorityState, batch: Batch, caller: Caller, request: StoreKeyShare
+    authority: AuthorityState, batch: Batch, caller: Caller, request: key_slots.StoreKeyShare
 ) -> Ack:
     """Store a key share for a key holder of this mesh.
 
@@ -150,7 +146,7 @@ def store_key_share(
         ConflictError: The slot ID is malformed or belongs to another member.
         BusyError: This node already stores the maximum number of shares.
     """
-    holder = authorize_peer_as_ca_key_holder(authority.node, batch, caller, request.peer)
+    holder = peer_auth.authorize_key_holder(authority.node, batch, caller, request.peer)
     member_id = _get_ca_node_member_id(authority, holder.host)
     shares = _load_stored_key_shares(authority)
     if _SLOT_ID.fullmatch(request.slot_id) is None or any(
@@ -176,8 +172,8 @@ def store_key_share(
 
 @handler(by=Service.GATEWAY)
 def send_key_share_to_its_owner(
-    authority: AuthorityState, batch: Batch, caller: Caller, request: FetchKeyShare
-) -> KeyShareReply:
+    authority: AuthorityState, batch: Batch, caller: Caller, request: key_slots.FetchKeyShare
+) -> key_slots.KeyShareReply:
     """Send a CA node the secret share stored here for it, so that it can unlock its CA key once.
 
     Raises:
@@ -185,7 +181,7 @@ def send_key_share_to_its_owner(
         NotFoundError: No share is stored for that slot ID.
         ThrottledError: The share was released too often in the last hour.
     """
-    holder = authorize_peer_as_ca_key_holder(authority.node, batch, caller, request.peer)
+    holder = peer_auth.authorize_key_holder(authority.node, batch, caller, request.peer)
     shares = _load_stored_key_shares(authority)
     stored = next(
         (stored_share for stored_share in shares if stored_share.slot_id == request.slot_id), None
@@ -200,7 +196,7 @@ def send_key_share_to_its_owner(
             f"the key share was stored for a different member than the current {holder.host}",
             hint="unlock with the passphrase, then add the slot again",
         )
-    release_times = _enforce_share_release_rate_limit(authority, stored, caller.now)
+    release_times = _limit_release_rate(authority, stored, caller.now)
     updated = StoredPeerKeyShare(
         stored.slot_id, stored.member_id, holder.host, stored.half, release_times
     )
@@ -213,10 +209,10 @@ def send_key_share_to_its_owner(
     if authority.node.is_active_primary:
         batch.append(UnlockKeyShareSentToPeer(holder.host, stored.slot_id), holder.host)
     log(EventName.CA_HALF_GIVEN, host=holder.host, slot=stored.slot_id)
-    return KeyShareReply(stored.half, stored.slot_id)
+    return key_slots.KeyShareReply(stored.half, stored.slot_id)
 
 
-def _enforce_share_release_rate_limit(
+def _limit_release_rate(
     authority: AuthorityState, stored: StoredPeerKeyShare, now: UnixSeconds
 ) -> tuple[UnixSeconds, ...]:
     """Return the share's release times in the last hour, including this one.
@@ -239,19 +235,22 @@ def _enforce_share_release_rate_limit(
     return (*recent, now)
 
 
-def _handle_key_share_delivery_result(
-    authority: AuthorityState, batch: Batch, change: KeySlotChange, request: ReportKeyShareTransfer
+def _handle_delivery_result(
+    authority: AuthorityState,
+    batch: Batch,
+    change: KeySlotChange,
+    request: key_slots.ReportKeyShareTransfer,
 ) -> None:
     if request.problem:
         detail = f"cannot store the key share on {request.host}: {request.problem}"
-        abort_key_slot_change_with_error(
+        key_slot_handlers.abort_change(
             authority,
             change,
             errors.PeerUnreachableError(detail, hint="no slot was added; try again"),
         )
     else:
         assert change.new_slot is not None
-        journal_and_install_new_key_slot(authority, batch, change, change.new_slot)
+        key_slot_handlers.journal_and_install(authority, batch, change, change.new_slot)
 
 
 def _handle_key_share_fetch_result(
@@ -259,7 +258,7 @@ def _handle_key_share_fetch_result(
     batch: Batch,
     caller: Caller,
     slot: KeySlot,
-    request: ReportKeyShareTransfer,
+    request: key_slots.ReportKeyShareTransfer,
 ) -> None:
     vault, method = authority.keys.vault, f"peer:{request.host}"
     assert vault is not None
@@ -282,7 +281,9 @@ def _handle_key_share_fetch_result(
 
 
 def _is_pending_share_delivery(
-    authority: AuthorityState, change: KeySlotChange | None, request: ReportKeyShareTransfer
+    authority: AuthorityState,
+    change: KeySlotChange | None,
+    request: key_slots.ReportKeyShareTransfer,
 ) -> bool:
     new_slot = change.new_slot if change is not None else None
     if new_slot is None or request.half:
@@ -302,9 +303,7 @@ def _has_local_key_share(authority: AuthorityState, slot: KeySlot) -> bool:
     return True
 
 
-def _find_key_share_holder_endpoint(
-    authority: AuthorityState, slot: KeySlot
-) -> NodeEndpoint | None:
+def _find_holder_endpoint(authority: AuthorityState, slot: KeySlot) -> NodeEndpoint | None:
     member = (
         authority.ledger.member(slot.peer_id) if authority.node.get_mesh_row() is not None else None
     )

@@ -8,26 +8,18 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
+from broker import errors
 from broker.authority.state import AuthorityState
 from broker.certfiles.ca_certificate import CRL_PATH, get_crl_url
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
 from broker.display.formatting import format_date
-from broker.errors import (
-    BusyError,
-    ConflictError,
-    MeshError,
-    NotFoundError,
-    PolicyRefusedError,
-    StorageError,
-)
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import MeshRow
 from broker.pki.chain import parse_der_certificate
 from broker.pki.profile import read_issuer_constraints
-from broker.policy import rules
-from broker.policy.renewal_schedule import suggest_fix_for_few_renewal_attempts
+from broker.policy import renewal_schedule, rules
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import UnixSeconds
@@ -125,7 +117,7 @@ def _schedule_next_violation_scan_page(
         lambda: None,
         lambda batch, _: _continue_violation_scan(authority, batch, caller, scan, on_done),
     ):
-        raise BusyError("too many background jobs are queued", retry_after_ms=1000)
+        raise errors.BusyError("too many background jobs are queued", retry_after_ms=1000)
 
 
 def _continue_violation_scan(
@@ -143,16 +135,16 @@ def _continue_violation_scan(
             _schedule_next_violation_scan_page(authority, caller, scan, on_done)
             return
         reply = on_done(batch, scan)
-    except StorageError as failure:
+    except errors.StorageError as failure:
         core.resolve_deferred_reply(caller.request_id, convert_error_to_reply(failure))
         raise
-    except MeshError as error:
+    except errors.MeshError as error:
         core.resolve_deferred_reply(caller.request_id, convert_error_to_reply(error))
         return
     batch.after_commit.append(lambda: core.resolve_deferred_reply(caller.request_id, reply))
     batch.on_rollback.append(
         lambda: core.resolve_deferred_reply(
-            caller.request_id, convert_error_to_reply(StorageError("nothing was changed"))
+            caller.request_id, convert_error_to_reply(errors.StorageError("nothing was changed"))
         )
     )
 
@@ -165,14 +157,14 @@ def get_issuing_ca_constraints(authority: AuthorityState) -> rules.IssuerPolicyL
     """
     vault = authority.keys.vault
     if vault is None:
-        raise NotFoundError(
+        raise errors.NotFoundError(
             f"{authority.node.host} does not have the CA key yet",
             hint="certmesh standby sync, then try again",
         )
-    return read_ca_name_constraints_as_policy(vault.issuing)
+    return read_from_name_constraints(vault.issuing)
 
 
-def read_ca_name_constraints_as_policy(der: bytes) -> rules.IssuerPolicyLimits:
+def read_from_name_constraints(der: bytes) -> rules.IssuerPolicyLimits:
     """Return the limits that a name-constrained CA certificate places on a policy."""
     certificate = parse_der_certificate(der)
     constraints = read_issuer_constraints(certificate)
@@ -182,17 +174,17 @@ def read_ca_name_constraints_as_policy(der: bytes) -> rules.IssuerPolicyLimits:
     )
 
 
-def update_policy_from_reissued_ca_cert(policy: Policy, old: bytes, new: bytes) -> Policy:
+def update_from_reissued_ca(policy: Policy, old: bytes, new: bytes) -> Policy:
     """Return `policy` updated with the name constraints and CRL URL of a reissued CA certificate.
 
     Only what the issuing certificate `new` adds to or changes in `old` is applied.
 
     This is how a reissue on a standby, which cannot write to the journal, reaches the policy.
     """
-    before, after = read_ca_name_constraints_as_policy(old), read_ca_name_constraints_as_policy(new)
+    before, after = read_from_name_constraints(old), read_from_name_constraints(new)
     permitted = Policy(names=format_permitted_domains(after), networks=after.networks)
-    widened = rules.add_domains_and_networks_to_policy(
-        policy, *rules.find_policy_names_outside_constraints(permitted, before)
+    widened = rules.add_domains_and_networks(
+        policy, *rules.find_names_outside_constraints(permitted, before)
     )
     crl_url = after.crl_url if after.crl_url != before.crl_url else policy.crl_url
     return msgspec.structs.replace(widened, crl_url=crl_url)
@@ -244,15 +236,15 @@ def set_policy(
     mesh = node.require_active_primary_role()
     node.require_no_other_primary_possible(caller.now_ms)
     new_policy = rules.apply_policy_patch(mesh.policy, request.patch)
-    rules.check_policy_within_issuer_constraints(new_policy, get_issuing_ca_constraints(authority))
-    _check_policy_allows_primary_names(authority, mesh, new_policy)
+    rules.check_within_constraints(new_policy, get_issuing_ca_constraints(authority))
+    _check_allows_primary_names(authority, mesh, new_policy)
     changed = rules.list_changed_policy_fields(mesh.policy, new_policy)
 
     def apply_policy_and_reply(final_batch: Batch, scan: PolicyViolationScan) -> AnyReply:
         current = node.require_active_primary_role()
         node.require_no_other_primary_possible(caller.now_ms)
         if current.policy != mesh.policy:
-            raise ConflictError(
+            raise errors.ConflictError(
                 "the policy was changed by another request in the meantime",
                 hint="certmesh ca policy show",
             )
@@ -269,7 +261,7 @@ def set_policy(
     )
 
 
-def _check_policy_allows_primary_names(
+def _check_allows_primary_names(
     authority: AuthorityState, mesh: MeshRow, new_policy: Policy
 ) -> None:
     """Reject a policy under which the primary could not renew its own certificate."""
@@ -284,7 +276,7 @@ def _check_policy_allows_primary_names(
         if name not in before
     ]
     if newly_disallowed:
-        raise PolicyRefusedError(
+        raise errors.PolicyRefusedError(
             f"the new policy would not allow {', '.join(newly_disallowed[:8])}, so the primary "
             f"{authority.node.host} could not renew its own certificate",
             hint="keep these names and networks in the policy",
@@ -299,7 +291,7 @@ def _build_policy_view(
     changed: tuple[str, ...],
 ) -> PolicyView:
     bounds = get_issuing_ca_constraints(authority)
-    attempts = suggest_fix_for_few_renewal_attempts(
+    attempts = renewal_schedule.suggest_fix_for_few_attempts(
         scan.policy, authority.settings.renewal.attempt_every.ms
     )
     warnings = (

@@ -10,31 +10,21 @@ which a merge or a restore has left the policy wider than the intermediate.
 from functools import partial
 
 from broker import errors
+from broker.authority import renew
 from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
 from broker.authority.policy import (
     format_permitted_domains,
     journal_policy_change,
-    read_ca_name_constraints_as_policy,
-)
-from broker.authority.renew import (
-    defer_reply_if_retry_of_running_job,
-    sign_with_root_key_in_background,
+    read_from_name_constraints,
 )
 from broker.authority.state import AuthorityState
 from broker.authority.unlock import build_ca_info_view, get_stored_ca_or_raise
 from broker.authority.vault import StoredCA
-from broker.certfiles.ca_certificate import (
-    get_crl_url,
-    get_name_constraints,
-    has_critical_name_constraints,
-)
+from broker.certfiles import ca_certificate
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
-from broker.node.standby_levels import (
-    load_primary_journal_format_level,
-    require_standbys_support_format_level,
-)
+from broker.node import standby_levels
 from broker.node.state import NodeState
 from broker.pki.chain import parse_der_certificate
 from broker.pki.renew_issuer import IntermediateProfile, reissue_issuing_certificate
@@ -57,11 +47,11 @@ def reissue_intermediate(
         ConflictError: A rollover is in progress, or a standby runs an older release.
         BadPassphraseError: The passphrase does not unlock the root key; nothing was changed.
     """
-    if defer_reply_if_retry_of_running_job(authority, caller):
+    if renew.defer_reply_if_retry_of_running_job(authority, caller):
         return DEFERRED
     node, vault = authority.node, get_stored_ca_or_raise(authority)
     current = node.require_key_holder_role().policy
-    policy = _apply_reissue_request_to_policy(current, request)
+    policy = _apply_to_policy(current, request)
     if policy != current and node.role == "primary":
         node.require_active_primary_role()
         node.require_no_other_primary_possible(caller.now_ms)
@@ -71,7 +61,7 @@ def reissue_intermediate(
     permitted = policy
     if not request.narrow:
         kept = Policy(names=present.names, networks=present.networks)
-        permitted = rules.add_domains_and_networks_to_policy(kept, policy.names, policy.networks)
+        permitted = rules.add_domains_and_networks(kept, policy.names, policy.networks)
     profile = IntermediateProfile(
         names=permitted.names,
         networks=permitted.networks,
@@ -82,7 +72,7 @@ def reissue_intermediate(
     def update_policy(final_batch: Batch) -> None:
         # The policy may have changed while the root key was being decrypted.
         latest = node.require_active_primary_role().policy
-        widened = _apply_reissue_request_to_policy(latest, request)
+        widened = _apply_to_policy(latest, request)
         journal_policy_change(final_batch, latest, widened, request.operator)
 
     if profile == present:
@@ -90,7 +80,7 @@ def reissue_intermediate(
             update_policy(batch)
         return build_ca_info_view(authority)
     _require_root_constraints_allow_policy(vault, permitted)
-    _require_key_holders_accept_reissue(node)
+    _require_key_holders_accept(node)
     sign = partial(
         reissue_issuing_certificate,
         vault.issuing,
@@ -99,32 +89,32 @@ def reissue_intermediate(
         serial=make_serial_from_random_bytes(authority.core.random_bytes(SERIAL_BYTES)),
         now=caller.now,
     )
-    return sign_with_root_key_in_background(authority, caller, request, sign, update_policy)
+    return renew.sign_with_root_key_in_background(authority, caller, request, sign, update_policy)
 
 
-def _apply_reissue_request_to_policy(policy: Policy, request: ReissueIssuingCertificate) -> Policy:
-    widened = rules.add_domains_and_networks_to_policy(policy, request.domains, request.networks)
+def _apply_to_policy(policy: Policy, request: ReissueIssuingCertificate) -> Policy:
+    widened = rules.add_domains_and_networks(policy, request.domains, request.networks)
     return rules.apply_policy_patch(widened, PolicyPatch(crl_url=request.crl_url))
 
 
 def _read_intermediate_ca_profile(vault: StoredCA) -> IntermediateProfile:
     certificate, limits = (
         parse_der_certificate(vault.issuing),
-        read_ca_name_constraints_as_policy(vault.issuing),
+        read_from_name_constraints(vault.issuing),
     )
     return IntermediateProfile(
         names=format_permitted_domains(limits),
         networks=limits.networks,
-        critical=has_critical_name_constraints(certificate),
-        crl_url=get_crl_url(certificate),
+        critical=ca_certificate.has_critical_name_constraints(certificate),
+        crl_url=ca_certificate.get_crl_url(certificate),
     )
 
 
 def _require_root_constraints_allow_policy(vault: StoredCA, permitted: Policy) -> None:
-    if get_name_constraints(parse_der_certificate(vault.root)) is None:
+    if ca_certificate.get_name_constraints(parse_der_certificate(vault.root)) is None:
         return
-    names, networks = rules.find_policy_names_outside_constraints(
-        permitted, read_ca_name_constraints_as_policy(vault.root)
+    names, networks = rules.find_names_outside_constraints(
+        permitted, read_from_name_constraints(vault.root)
     )
     if names or networks:
         options = rules.format_domain_and_network_options(names, networks)
@@ -135,12 +125,12 @@ def _require_root_constraints_allow_policy(vault: StoredCA, permitted: Policy) -
         )
 
 
-def _require_key_holders_accept_reissue(node: NodeState) -> None:
+def _require_key_holders_accept(node: NodeState) -> None:
     """Refuse if a key holder runs an older release, which would keep the old certificate."""
     if node.role == "primary":
-        require_standbys_support_format_level(node, "a reissued intermediate", SSH_LEVEL)
+        standby_levels.require_support(node, "a reissued intermediate", SSH_LEVEL)
     elif (
-        primary := load_primary_journal_format_level(node)
+        primary := standby_levels.load_primary_level(node)
     ) is not None and primary.level < SSH_LEVEL:
         raise errors.ConflictError(
             f"the primary {primary.host} runs an older release that cannot use a reissued "
@@ -156,8 +146,8 @@ def _require_policy_change_derivable_from_cert(
 
     The primary learns of the change only by reading that certificate.
     """
-    limits = read_ca_name_constraints_as_policy(vault.issuing)
-    new_names, new_networks = rules.find_policy_names_outside_constraints(policy, limits)
+    limits = read_from_name_constraints(vault.issuing)
+    new_names, new_networks = rules.find_names_outside_constraints(policy, limits)
     names = [name for name in policy.names if name not in (*current.names, *new_names)]
     networks = [net for net in policy.networks if net not in (*current.networks, *new_networks)]
     if names or networks:

@@ -12,29 +12,18 @@ from collections.abc import Callable
 from functools import partial
 
 from broker import errors
+from broker.authority import trust, unlock
 from broker.authority.ca_expiry import find_root_key_host
 from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
-from broker.authority.policy import journal_policy_change, update_policy_from_reissued_ca_cert
+from broker.authority.policy import journal_policy_change, update_from_reissued_ca
 from broker.authority.state import AuthorityState
-from broker.authority.trust import (
-    adopt_issuing_certificate_if_newer,
-    get_issuing_certificate_from_bundle,
-)
-from broker.authority.unlock import (
-    build_ca_info_view,
-    get_stored_ca_or_raise,
-    make_passphrase_rate_limit_key,
-)
 from broker.authority.vault import StoredCA, find_sealed_root_key
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
 from broker.ledger.rows import MemberRow
+from broker.pki import renew_issuer
 from broker.pki.cross_sign import find_earliest_not_after
-from broker.pki.renew_issuer import (
-    extend_issuing_certificate_validity,
-    is_renewal_of_issuing_certificate,
-)
 from broker.pki.seal import SealedKeys, decrypt_root_key
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
@@ -63,16 +52,16 @@ def renew_issuing_certificate(
     """
     if defer_reply_if_retry_of_running_job(authority, caller):
         return DEFERRED
-    vault = get_stored_ca_or_raise(authority)
+    vault = unlock.get_stored_ca_or_raise(authority)
     _get_sealed_root_key_or_raise(authority, vault, "renew")
     not_after = min(
         find_earliest_not_after(vault.root), caller.now + authority.settings.ca.issuer_lifetime.s
     )
     if not_after < find_earliest_not_after(vault.issuing) + MIN_EXTENSION_S:
-        return build_ca_info_view(authority)
+        return unlock.build_ca_info_view(authority)
     serial = make_serial_from_random_bytes(authority.core.random_bytes(SERIAL_BYTES))
     sign = partial(
-        extend_issuing_certificate_validity,
+        renew_issuer.extend_issuing_certificate_validity,
         vault.issuing,
         vault.root,
         serial=serial,
@@ -101,11 +90,11 @@ def sign_with_root_key_in_background(
     `sign` takes the root key and returns the certificate. On the active primary, `on_recorded`
     runs in the batch that journals it.
     """
-    core, vault = authority.core, get_stored_ca_or_raise(authority)
+    core, vault = authority.core, unlock.get_stored_ca_or_raise(authority)
     verb = "renew" if isinstance(request, RenewIssuingCertificate) else "reissue"
     sealed = _get_sealed_root_key_or_raise(authority, vault, verb)
     core.limiter.raise_if_local_auth_locked_out(
-        make_passphrase_rate_limit_key(request.operator), caller.now_ms
+        unlock.make_passphrase_rate_limit_key(request.operator), caller.now_ms
     )
 
     def sign_with_root_key() -> bytes:
@@ -129,7 +118,7 @@ def sign_with_root_key_in_background(
         if isinstance(reply, CAInfoView) and authority.node.is_active_primary:
             try:
                 on_recorded(batch)
-                reply = build_ca_info_view(authority)  # its warnings depend on the policy
+                reply = unlock.build_ca_info_view(authority)  # its warnings depend on the policy
             except (errors.PolicyRefusedError, StandbyTooOldError) as error:
                 reply = convert_error_to_reply(error)
         batch.after_commit.append(partial(core.resolve_deferred_reply, caller.request_id, reply))
@@ -142,13 +131,13 @@ def sign_with_root_key_in_background(
 
 def journal_issuing_cert_if_unpublished(authority: AuthorityState, batch: Batch) -> None:
     """Journal the primary's issuing CA certificate if no trust bundle contains it yet."""
-    vault, published = authority.keys.vault, get_issuing_certificate_from_bundle(authority)
+    vault, published = authority.keys.vault, trust.get_issuing_certificate_from_bundle(authority)
     if (
         vault is not None
         and authority.node.is_active_primary
         and authority.keys.issuer is not None
         and authority.node.rollover() is None
-        and is_renewal_of_issuing_certificate(vault.issuing, published, vault.root)
+        and renew_issuer.is_renewal_of_issuing_certificate(vault.issuing, published, vault.root)
     ):
         _record_issuing_certificate(authority, batch, ACTOR)
 
@@ -158,8 +147,8 @@ def get_unpublished_issuing_certificate(authority: AuthorityState) -> bytes:
 
     A standby sends it to the primary in heartbeats.
     """
-    vault, published = authority.keys.vault, get_issuing_certificate_from_bundle(authority)
-    is_unpublished = vault is not None and is_renewal_of_issuing_certificate(
+    vault, published = authority.keys.vault, trust.get_issuing_certificate_from_bundle(authority)
+    is_unpublished = vault is not None and renew_issuer.is_renewal_of_issuing_certificate(
         vault.issuing, published, vault.root
     )
     return vault.issuing if vault is not None and is_unpublished else b""
@@ -176,13 +165,13 @@ def adopt_standby_issuing_cert_if_newer(
     vault = authority.keys.vault
     if not issuing or vault is None or member.role != "standby":
         return
-    if authority.node.rollover() is None and is_renewal_of_issuing_certificate(
+    if authority.node.rollover() is None and renew_issuer.is_renewal_of_issuing_certificate(
         issuing, vault.issuing, vault.root
     ):
         policy = authority.node.require_active_primary_role().policy
         # If the policy cannot take the change, the certificate is still adopted.
         with contextlib.suppress(errors.PolicyRefusedError, StandbyTooOldError):
-            widened = update_policy_from_reissued_ca_cert(policy, vault.issuing, issuing)
+            widened = update_from_reissued_ca(policy, vault.issuing, issuing)
             journal_policy_change(batch, policy, widened, member.host)
         batch.after_commit.append(
             partial(_install_issuing_certificate_from_standby, authority, issuing, member.host)
@@ -193,7 +182,7 @@ def _install_issuing_certificate_from_standby(
     authority: AuthorityState, issuing: bytes, source: str
 ) -> None:
     try:
-        adopt_issuing_certificate_if_newer(authority, issuing)
+        trust.adopt_issuing_certificate_if_newer(authority, issuing)
     except errors.MeshError as error:
         # The next heartbeat delivers it again.
         log(
@@ -237,7 +226,7 @@ def _finish_issuing_ca_renewal(
 ) -> CAInfoView | ErrorReply:
     if isinstance(outcome, errors.BadPassphraseError):
         authority.core.limiter.record_local_auth_failure(
-            make_passphrase_rate_limit_key(operator), caller.now_ms
+            unlock.make_passphrase_rate_limit_key(operator), caller.now_ms
         )
         log(
             EventName.CA_UNLOCK_FAILED,
@@ -254,13 +243,13 @@ def _finish_issuing_ca_renewal(
             errors.InternalError("signing with the root key failed", hint="see log/broker.log")
         )
     try:
-        adopt_issuing_certificate_if_newer(authority, outcome)
+        trust.adopt_issuing_certificate_if_newer(authority, outcome)
     except errors.MeshError as failure:
         return convert_error_to_reply(failure)
     if authority.node.is_active_primary:
         _record_issuing_certificate(authority, batch, operator)
     batch.publish(CALockStateChanged(authority.keys.state))
-    return build_ca_info_view(authority)
+    return unlock.build_ca_info_view(authority)
 
 
 def _record_issuing_certificate(authority: AuthorityState, batch: Batch, actor: str) -> None:

@@ -3,7 +3,7 @@
 Every revocation ends in `record_revocation`. The batch then signs a new trust bundle before it
 commits, and the next CRL lists the serials.
 
-`build_certificate_revocation_record` prefers the records that every release can replicate, so that
+`build_certificate_record` prefers the records that every release can replicate, so that
 an outdated standby gets in the way of as few revocations as possible.
 """
 
@@ -12,13 +12,7 @@ from collections.abc import Iterable, Mapping
 from broker.authority.revocation_limits import require_room
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.errors import ConflictError, CSRRejectedError
-from broker.ledger.inventory import (
-    GUEST_KINDS,
-    NO_LIMIT,
-    SSH_KINDS,
-    CertificateFilter,
-    InventoryRow,
-)
+from broker.ledger import inventory
 from broker.ledger.ledger import Ledger
 from broker.node.state import NodeState
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
@@ -68,7 +62,7 @@ def _revoke_ssh_host_keys(ledger: Ledger, batch: Batch, member: MemberRevoked, a
         batch.append(fact, actor, any_level=True)
 
 
-def build_certificate_revocation_record(ledger: Ledger, row: InventoryRow, reason: str) -> AnyFact:
+def build_certificate_record(ledger: Ledger, row: inventory.InventoryRow, reason: str) -> AnyFact:
     """Return the journal record that revokes a certificate.
 
     A member authenticates with its certificate, so revoking the one in use revokes the member.
@@ -77,9 +71,9 @@ def build_certificate_revocation_record(ledger: Ledger, row: InventoryRow, reaso
         CannotRevokeOwnCertificateError: The primary uses this certificate.
         ConflictError: It is for a compromised SSH host key that may be another host's.
     """
-    if row.kind in GUEST_KINDS:
+    if row.kind in inventory.GUEST_KINDS:
         return GuestRevoked(row.holder_id, row.holder, reason, row.serial)
-    if row.kind in SSH_KINDS:
+    if row.kind in inventory.SSH_KINDS:
         usage: SSHUsage = "host" if row.kind == "ssh-host" else "user"
         if is_key_compromise(reason):
             _require_own_host_key(ledger, row)
@@ -101,7 +95,7 @@ def build_certificate_revocation_record(ledger: Ledger, row: InventoryRow, reaso
     )
 
 
-def _require_own_host_key(ledger: Ledger, row: InventoryRow) -> None:
+def _require_own_host_key(ledger: Ledger, row: inventory.InventoryRow) -> None:
     member_id = row.holder_id.removeprefix("ssh:")
     if row.kind == "ssh-host" and row.key_hash not in ledger.list_proven_ssh_host_keys(member_id):
         fingerprint = format_fingerprint(row.key_hash)
@@ -114,14 +108,14 @@ def _require_own_host_key(ledger: Ledger, row: InventoryRow) -> None:
 
 def build_inventory_row_for_unknown_serial(
     serial: str, not_after: int, now: UnixSeconds
-) -> InventoryRow:
+) -> inventory.InventoryRow:
     """Return an inventory row for an unrecorded certificate. A `not_after` of 0 means unknown."""
     expiry = UnixSeconds(not_after or now + GUEST_LIFETIME_S_MAX)
-    return InventoryRow(serial, "unknown", "", "", "", (), UnixSeconds(0), expiry)
+    return inventory.InventoryRow(serial, "unknown", "", "", "", (), UnixSeconds(0), expiry)
 
 
 def revoke_certificate_holder(
-    node: NodeState, batch: Batch, row: InventoryRow, reason: str, actor: str
+    node: NodeState, batch: Batch, row: inventory.InventoryRow, reason: str, actor: str
 ) -> None:
     """Revoke the member, guest or service that holds a certificate, unless it already is revoked.
 
@@ -130,7 +124,7 @@ def revoke_certificate_holder(
     ledger, member = node.ledger, node.ledger.member(row.holder_id)
     if member is not None and member.state == "active":
         record_revocation(ledger, batch, MemberRevoked(row.holder_id, row.holder, reason), actor)
-    elif row.kind in GUEST_KINDS and not ledger.is_guest_revoked(row.holder_id):
+    elif row.kind in inventory.GUEST_KINDS and not ledger.is_guest_revoked(row.holder_id):
         record_revocation(ledger, batch, GuestRevoked(row.holder_id, row.holder, reason), actor)
 
 
@@ -155,7 +149,7 @@ def revoke_serials(
 
 
 def revoke_certificates_best_effort(
-    ledger: Ledger, batch: Batch, rows: Iterable[InventoryRow], reason: str, actor: str
+    ledger: Ledger, batch: Batch, rows: Iterable[inventory.InventoryRow], reason: str, actor: str
 ) -> tuple[str, ...]:
     """Revoke those of the certificates that are not revoked yet; return the serials that failed."""
     failed = []
@@ -164,7 +158,7 @@ def revoke_certificates_best_effort(
         if (ledger.find_certificate(row.serial) or row).revoked_at is None:
             try:
                 record_revocation(
-                    ledger, batch, build_certificate_revocation_record(ledger, row, reason), actor
+                    ledger, batch, build_certificate_record(ledger, row, reason), actor
                 )
             except (CannotRevokeOwnCertificateError, StandbyTooOldError):
                 failed.append(row.serial)
@@ -175,8 +169,10 @@ def revoke_certificates_of_compromised_keys(ledger: Ledger, batch: Batch, actor:
     """Revoke every unexpired certificate for a key that was revoked as compromised."""
     if not ledger.has_compromised_keys():
         return
-    selection = CertificateFilter(state="unrevoked", valid_at=batch.now, has_compromised_key=True)
-    rows = ledger.list_certificates(selection, NO_LIMIT)
+    selection = inventory.CertificateFilter(
+        state="unrevoked", valid_at=batch.now, has_compromised_key=True
+    )
+    rows = ledger.list_certificates(selection, inventory.NO_LIMIT)
     revoke_certificates_best_effort(ledger, batch, rows, SAME_KEY_REASON, actor)
 
 

@@ -9,13 +9,8 @@ from contextlib import suppress
 
 import msgspec
 
+from broker.authority import revocation_kinds
 from broker.authority.revocation import revoke_certificate_holder, revoke_serials
-from broker.authority.revocation_kinds import (
-    ACTOR,
-    KINDS,
-    find_name_removals_already_in_journal,
-    reapply_revocation,
-)
 from broker.authority.revocation_limits import NOUNS
 from broker.authority.revocation_memory import save_remembered_revocations
 from broker.core.batch import Batch, StandbyTooOldError
@@ -39,7 +34,7 @@ class ReappliedRevocationsSummary(msgspec.Struct, frozen=True):
     members: int = 0
 
 
-def add_local_revocations_to_evidence(
+def add_local_evidence(
     node: NodeState, evidence: RevocationEvidence, crl: bytes, now: UnixSeconds
 ) -> None:
     """Add every revocation that this node knows of outside its journal to `evidence`.
@@ -57,7 +52,7 @@ def add_local_revocations_to_evidence(
     evidence.add(required, is_bare=True)
 
 
-def apply_revocations_from_evidence(
+def apply_evidence(
     node: NodeState, batch: Batch, evidence: RevocationEvidence, reason: str, now: UnixSeconds
 ) -> ReappliedRevocationsSummary:
     """Apply the revocations that the journal lacks from verified trust bundles and CRLs.
@@ -70,24 +65,24 @@ def apply_revocations_from_evidence(
     ledger, memory = node.ledger, node.mesh_view.revocations
     assert node.membership is not None
     members_before = ledger.member_count()
-    missing = _find_revocations_missing_from_journal(ledger, evidence.revocations, now)
+    missing = _find_missing_from_journal(ledger, evidence.revocations, now)
     own_key = make_key(MEMBER_KIND, node.membership.member_id)
     missing.pop(own_key, None)
     descriptions = []
     for key in missing:
         with suppress(StandbyTooOldError):
-            descriptions.append(reapply_revocation(ledger, batch, key, reason))
+            descriptions.append(revocation_kinds.reapply_revocation(ledger, batch, key, reason))
     serials = {key: at for key, at in missing.items() if revocations.is_serial_revocation_key(key)}
     descriptions += _revoke_serials_and_holders(node, batch, serials, evidence.bare, reason, now)
     # An expiry that nobody stated must be bounded, or members would require the serial forever.
     latest = now + GUEST_LIFETIME_S_MAX
     bounded = {s: at or memory.omitted.get(s) or latest for s, at in serials.items()}
-    omitted = _find_revocations_missing_from_journal(
-        ledger, memory.omitted | missing | bounded, now
-    )
+    omitted = _find_missing_from_journal(ledger, memory.omitted | missing | bounded, now)
     omitted.pop(own_key, None)
     added = omitted.keys() - memory.omitted.keys()
-    repeated = find_name_removals_already_in_journal(ledger, added, revocations.REMEMBERED_MAX)
+    repeated = revocation_kinds.find_name_removals_already_in_journal(
+        ledger, added, revocations.REMEMBERED_MAX
+    )
     if unrecorded := len(added - repeated):
         descriptions.append(f"{unrecorded} other item(s) that this ledger cannot record")
     if any(descriptions) and evidence.incomplete:
@@ -103,14 +98,14 @@ def apply_revocations_from_evidence(
     )
 
 
-def _find_revocations_missing_from_journal(
+def _find_missing_from_journal(
     ledger: Ledger, candidates: revocations.Revocations, now: UnixSeconds
 ) -> dict[str, int]:
     """Return the unexpired revocations that the journal does not have."""
     if not candidates:
         return {}
     journaled = {entry.serial for entry in ledger.list_revocations(0)}
-    for name, kind in KINDS.items():
+    for name, kind in revocation_kinds.KINDS.items():
         ids = kind.list_ids(ledger, revocations.REMEMBERED_MAX)
         journaled.update(make_key(name, one) for one in ids)
     missing = {}
@@ -148,13 +143,15 @@ def _revoke_serials_and_holders(
             continue
         elif serial in bare and not _holder_has_other_valid_certificate(ledger, row, serials, now):
             with suppress(StandbyTooOldError):
-                revoke_certificate_holder(node, batch, row, reason, ACTOR)
+                revoke_certificate_holder(node, batch, row, reason, revocation_kinds.ACTOR)
                 descriptions.append(f"{row.kind} {row.holder}")
         elif row.kind != "member" and not revoke_serials(
-            node, batch, {serial: expiry}, reason, ACTOR, now
+            node, batch, {serial: expiry}, reason, revocation_kinds.ACTOR, now
         ):
             descriptions.append(f"certificate {serial} of {row.kind} {row.holder}")
-    if count := len(unknown) - len(revoke_serials(node, batch, unknown, reason, ACTOR, now)):
+    if count := len(unknown) - len(
+        revoke_serials(node, batch, unknown, reason, revocation_kinds.ACTOR, now)
+    ):
         descriptions.append(f"{count} certificate(s) that this ledger never recorded")
     return descriptions
 

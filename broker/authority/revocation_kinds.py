@@ -53,9 +53,7 @@ class RevocationKind(NamedTuple):
     plan: Callable[[Ledger, str, str], Reapplication | None]
 
 
-def _plan_reapplying_member_revocation(
-    ledger: Ledger, member_id: str, reason: str
-) -> Reapplication | None:
+def _plan_for_member(ledger: Ledger, member_id: str, reason: str) -> Reapplication | None:
     member = ledger.member(member_id)
     if member is None or member.state != "active":
         return None
@@ -63,9 +61,7 @@ def _plan_reapplying_member_revocation(
     return Reapplication(fact, f"member {member.host}")
 
 
-def _plan_reapplying_guest_revocation(
-    ledger: Ledger, guest_id: str, reason: str
-) -> Reapplication | None:
+def _plan_for_guest(ledger: Ledger, guest_id: str, reason: str) -> Reapplication | None:
     guest = ledger.get_guest(guest_id)
     if guest is None or not guest.is_active:
         return None
@@ -147,19 +143,15 @@ def _plan_reapplying_key_compromise(
     return Reapplication(fact, f"compromised key {short_id(key_hash)}")
 
 
-def _plan_reapplying_token_revocation(
-    ledger: Ledger, token_id: str, _reason: str
-) -> Reapplication | None:
+def _plan_for_token(ledger: Ledger, token_id: str, _reason: str) -> Reapplication | None:
     token = ledger.token(token_id)
     if token is None or token.revoked:
         return None
     return Reapplication(facts.TokenRevoked(token_id, token.name), f"API token {token.name}")
 
 
-def _plan_reapplying_ssh_revocation(
-    usage: SSHUsage, ledger: Ledger, item: str, reason: str
-) -> Reapplication | None:
-    fact = ssh_trust.build_ssh_revocation_record_if_missing(usage, ledger, item, reason)
+def _plan_for_ssh(usage: SSHUsage, ledger: Ledger, item: str, reason: str) -> Reapplication | None:
+    fact = ssh_trust.build_missing_revocation(usage, ledger, item, reason)
     if fact is None:
         return None
     if fact.keys:
@@ -167,9 +159,7 @@ def _plan_reapplying_ssh_revocation(
     return Reapplication(fact, f"SSH {usage} certificate {fact.serials[0].serial}")
 
 
-def _plan_reapplying_ssh_label_revocation(
-    ledger: Ledger, identifier: str, reason: str
-) -> Reapplication | None:
+def _plan_for_ssh_label(ledger: Ledger, identifier: str, reason: str) -> Reapplication | None:
     parsed = ssh_trust.parse_label_id(identifier)
     if parsed is None or ledger.has_ssh_label_revocation(*parsed):
         return None
@@ -178,20 +168,18 @@ def _plan_reapplying_ssh_label_revocation(
 
 
 KINDS: Mapping[str, RevocationKind] = {
-    MEMBER_KIND: RevocationKind(Ledger.list_revoked_member_ids, _plan_reapplying_member_revocation),
-    "guest": RevocationKind(Ledger.list_revoked_guest_ids, _plan_reapplying_guest_revocation),
+    MEMBER_KIND: RevocationKind(Ledger.list_revoked_member_ids, _plan_for_member),
+    "guest": RevocationKind(Ledger.list_revoked_guest_ids, _plan_for_guest),
     "name": RevocationKind(_list_guest_name_removal_ids, _plan_reapplying_guest_name_removal),
     ACCOUNT_KIND: RevocationKind(
         Ledger.list_deactivated_acme_account_ids, _plan_reapplying_account_deactivation
     ),
     "key": RevocationKind(Ledger.list_compromised_key_hashes, _plan_reapplying_key_compromise),
-    "token": RevocationKind(Ledger.list_revoked_token_ids, _plan_reapplying_token_revocation),
-    "ssh-user-label": RevocationKind(
-        ssh_trust.list_revoked_label_ids, _plan_reapplying_ssh_label_revocation
-    ),
+    "token": RevocationKind(Ledger.list_revoked_token_ids, _plan_for_token),
+    "ssh-user-label": RevocationKind(ssh_trust.list_revoked_label_ids, _plan_for_ssh_label),
     **{
         f"ssh-{usage}-{what}": RevocationKind(
-            partial(list_ids, usage), partial(_plan_reapplying_ssh_revocation, usage)
+            partial(list_ids, usage), partial(_plan_for_ssh, usage)
         )
         for usage in get_args(SSHUsage)
         for what, list_ids in (

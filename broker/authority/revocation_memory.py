@@ -62,7 +62,7 @@ def list_revoked_serials_missing_from_journal(node: NodeState, valid_at: int) ->
     }
 
 
-def remember_revocations_dropped_by_bundle(
+def keep_dropped_by_bundle(
     node: NodeState,
     batch: Batch,
     installed: tuple[bytes, TrustBundleContents],
@@ -72,7 +72,7 @@ def remember_revocations_dropped_by_bundle(
     """Remember the unexpired revocations of the installed bundle that `offered` does not list."""
     raw, body = installed
     pins = (offered.pin, *map(compute_sha256_fingerprint, offered.roots))
-    memory = revocations.remember_revocations_missing_from_bundle(
+    memory = revocations.remember_missing_from_bundle(
         node.mesh_view.revocations, body, raw, offered, pins, now
     )
     save_remembered_revocations(node, batch, memory)
@@ -115,7 +115,7 @@ def require_crl_keeps_revocations(
     proven = {key for kept in memory.proofs for key in kept.keys}
     unproven = {serial: at for serial, at in missing.items() if serial not in proven}
     if unproven and len(stored) <= PROOF_BYTES_MAX and view.bundle is not None:
-        memory = revocations.remember_revocations_with_proof(
+        memory = revocations.remember_with_proof(
             memory, unproven, RevocationProof(crl=stored), view.bundle.pin
         )
         save_remembered_revocations(node, batch, memory)
@@ -127,9 +127,7 @@ def require_crl_keeps_revocations(
     )
 
 
-def pick_revocation_proof_to_send_to_primary(
-    node: NodeState, now_ms: Millis
-) -> RevocationProof | None:
+def pick_proof_for_primary(node: NodeState, now_ms: Millis) -> RevocationProof | None:
     """Return the next signed bundle or CRL to send to the primary as proof of lost revocations.
 
     Return None if no report is due.
@@ -146,7 +144,7 @@ def pick_revocation_proof_to_send_to_primary(
     return proofs[view.proofs_reported % len(proofs)]
 
 
-def discard_acknowledged_revocation_proof(
+def discard_acknowledged_proof(
     node: NodeState, batch: Batch, proof: RevocationProof, answer: RevocationsAdopted
 ) -> None:
     """Discard an old trust bundle or CRL that was kept to prove revocations the primary had lost.

@@ -6,39 +6,19 @@ in a background thread and written to disk before the entry that announces them.
 them (see `broker.authority.rollover_keys`).
 """
 
+from broker import errors
+from broker.authority import (
+    enrollment_secret,
+    inactive_ca_keys,
+    machine_key,
+    rollover_readiness,
+    ssh_rollover,
+)
 from broker.authority import logic as phases
 from broker.authority.bundle import get_or_sign_trust_bundle
 from broker.authority.cross_certificate_status import external_chain_limits_path_length
-from broker.authority.enrollment_secret import reencrypt_totp_enrollment_secret
-from broker.authority.inactive_ca_keys import (
-    delete_inactive_ca_and_keys,
-    list_inactive_ca_fingerprint_prefixes,
-)
-from broker.authority.logic import (
-    RolloverReadiness,
-    RolloverStep,
-    check_rollover_can_finish,
-    check_rollover_can_start,
-    get_next_rollover_phase,
-)
-from broker.authority.machine_key import find_standbys_with_unverified_key
 from broker.authority.rollover_keys import has_ca_key, require_next_ca_wrapping_key
 from broker.authority.rollover_new_ca import NextCAParams, NextCAResult, create_next_ca
-from broker.authority.rollover_readiness import (
-    advise_on_standbys_lacking_next_key,
-    compute_rollover_readiness,
-    explain_why_old_ca_is_not_retired,
-    find_member_on_old_ca,
-    format_guests_on_old_ca,
-    format_rollover_advice_for_timer_members,
-    list_standbys_without_next_ca_key,
-)
-from broker.authority.ssh_rollover import (
-    describe_old_ssh_ca,
-    format_rollover_advice_for_ssh_hosts,
-    list_holders_relying_on_ca,
-    list_offline_ssh_hosts_lacking_next_ca,
-)
 from broker.authority.state import AuthorityState
 from broker.authority.trust import sync_trusted_roots_and_notify_workers
 from broker.authority.unlock import get_stored_ca_or_raise
@@ -48,14 +28,6 @@ from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
 from broker.display.formatting import format_date
-from broker.errors import (
-    BadPassphraseError,
-    BusyError,
-    ConflictError,
-    InternalError,
-    MeshError,
-    StorageError,
-)
 from broker.ledger.rows import MeshRow, RolloverRow
 from broker.pki.authority import CAProfile
 from broker.pki.chain import parse_der_certificate
@@ -65,27 +37,13 @@ from broker.policy.rules import apply_policy_patch
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
+from broker.wire import facts, rollover
 from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply, encode
 from broker.wire.events import BundleChanged
-from broker.wire.facts import (
-    AnyFact,
-    InviteRevoked,
-    RolloverAborted,
-    RolloverFinished,
-    RolloverOldRootRetired,
-)
 from broker.wire.ids import Host, Service, Text
 from broker.wire.messages import ReplyEnvelope
 from broker.wire.policy import PolicyPatch
-from broker.wire.rollover import (
-    AbortRollover,
-    FinishRollover,
-    GetRollover,
-    RolloverPhase,
-    RolloverView,
-    StartRollover,
-)
 
 LIMITER_KEY = "rollover"
 """Rate limiter key for wrong passphrases."""
@@ -95,8 +53,8 @@ ACTOR = "broker"
 
 @handler(by=Service.CONSOLE)
 def get_rollover_status(
-    authority: AuthorityState, _batch: Batch, caller: Caller, _request: GetRollover
-) -> RolloverView:
+    authority: AuthorityState, _batch: Batch, caller: Caller, _request: rollover.GetRollover
+) -> rollover.RolloverView:
     """Return the rollover status. Any key holder can answer; the primary has the most detail."""
     authority.node.require_key_holder_role()
     return _build_rollover_view(authority, caller.now)
@@ -104,8 +62,8 @@ def get_rollover_status(
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
 def start_rollover(
-    authority: AuthorityState, _batch: Batch, caller: Caller, request: StartRollover
-) -> RolloverView | DeferredReply:
+    authority: AuthorityState, _batch: Batch, caller: Caller, request: rollover.StartRollover
+) -> rollover.RolloverView | DeferredReply:
     """Create the next CA and announce its root.
 
     Raises:
@@ -126,7 +84,7 @@ def start_rollover(
     assert vault is not None
     core.limiter.raise_if_local_auth_locked_out(LIMITER_KEY, caller.now_ms)
     if authority.trust.is_creating_ca:
-        raise BusyError("the next CA is already being created", retry_after_ms=1000)
+        raise errors.BusyError("the next CA is already being created", retry_after_ms=1000)
     _delete_ca_keys_not_in_journal(authority)
     profile = _build_next_ca_profile(authority, mesh, request)
 
@@ -144,14 +102,14 @@ def start_rollover(
         if isinstance(outcome, NextCAResult) and authority.keys.vault is not vault:
             # The new CA was sealed for the previous slots, one of which may have been removed on
             # purpose.
-            outcome = ConflictError(
+            outcome = errors.ConflictError(
                 "the CA files changed while the next CA was being created",
                 hint="start the rollover again",
             )
         _complete_rollover_start(authority, batch, caller, request.operator, outcome)
 
     if not core.background.submit(create_ca, on_next_ca_created):
-        raise BusyError("too many background jobs are queued", retry_after_ms=1000)
+        raise errors.BusyError("too many background jobs are queued", retry_after_ms=1000)
     authority.trust.is_creating_ca = True
     core.defer_reply(caller, caller.now_ms + caller.ttl_ms)
     return DEFERRED
@@ -159,8 +117,8 @@ def start_rollover(
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
 def finish_rollover(
-    authority: AuthorityState, batch: Batch, caller: Caller, request: FinishRollover
-) -> RolloverView:
+    authority: AuthorityState, batch: Batch, caller: Caller, request: rollover.FinishRollover
+) -> rollover.RolloverView:
     """Switch signing to the next CA.
 
     Unused invites pin the old root, so a joining host could no longer verify the enrollment
@@ -173,22 +131,22 @@ def finish_rollover(
     authority.node.require_active_primary_role()
     authority.get_unlocked_issuer_or_raise()
     authority.node.require_no_other_primary_possible(caller.now_ms)
-    get_next_rollover_phase(_get_rollover_phase(authority), RolloverStep.FINISH)
+    phases.get_next_rollover_phase(_get_rollover_phase(authority), phases.RolloverStep.FINISH)
     row = authority.node.rollover()
     assert row is not None
     key = require_next_ca_wrapping_key(authority, row.pin)
-    lacking = list_standbys_without_next_ca_key(authority, row)
-    readiness = compute_rollover_readiness(authority, row, caller.now)
-    advice = advise_on_standbys_lacking_next_key(authority, row, lacking)
-    advice = advice or format_rollover_advice_for_timer_members(authority, readiness)
-    check_rollover_can_finish(
+    lacking = rollover_readiness.list_standbys_without_next_ca_key(authority, row)
+    readiness = rollover_readiness.compute_rollover_readiness(authority, row, caller.now)
+    advice = rollover_readiness.advise_on_standbys_lacking_next_key(authority, row, lacking)
+    advice = advice or rollover_readiness.format_timer_member_advice(authority, readiness)
+    phases.check_rollover_can_finish(
         readiness,
         lacking,
-        advice or format_rollover_advice_for_ssh_hosts(authority, row, readiness),
+        advice or ssh_rollover.format_host_advice(authority, row, readiness),
     )
     if not request.force:
         phases.check_no_ssh_host_is_cut_off(
-            list_offline_ssh_hosts_lacking_next_ca(authority.node, row, readiness, caller.now)
+            ssh_rollover.list_offline_without_next_ca(authority.node, row, readiness, caller.now)
         )
     rows = authority.ledger.invites(INVITES_MAX)
     invites = tuple(
@@ -204,10 +162,10 @@ def finish_rollover(
     # Sign the old CA's final bundle, which nodes that are offline now can still verify later.
     get_or_sign_trust_bundle(authority, batch, caller.now)
     for invite_id in invites:
-        batch.append(InviteRevoked(invite_id), request.operator)
-    fact = RolloverFinished(pin=row.pin, retired_pin=row.retiring_pin)
+        batch.append(facts.InviteRevoked(invite_id), request.operator)
+    fact = facts.RolloverFinished(pin=row.pin, retired_pin=row.retiring_pin)
     _record_rollover_step(authority, batch, caller, fact, request.operator)
-    reencrypt_totp_enrollment_secret(authority, batch, key, request.operator)
+    enrollment_secret.reencrypt(authority, batch, key, request.operator)
     log(EventName.CA_ROLLOVER_FINISHED, pin=row.pin, operator=request.operator)
     return _build_rollover_view(
         authority, caller.now, _describe_effect_on_invites_and_joins(len(invites), pending, "were")
@@ -216,8 +174,8 @@ def finish_rollover(
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
 def abort_rollover(
-    authority: AuthorityState, batch: Batch, caller: Caller, request: AbortRollover
-) -> RolloverView:
+    authority: AuthorityState, batch: Batch, caller: Caller, request: rollover.AbortRollover
+) -> rollover.RolloverView:
     """Cancel the rollover and destroy the next CA's keys.
 
     Raises:
@@ -225,10 +183,12 @@ def abort_rollover(
     """
     authority.node.require_active_primary_role()
     authority.node.require_no_other_primary_possible(caller.now_ms)
-    get_next_rollover_phase(_get_rollover_phase(authority), RolloverStep.ABORT)
+    phases.get_next_rollover_phase(_get_rollover_phase(authority), phases.RolloverStep.ABORT)
     row = authority.node.rollover()
     assert row is not None
-    _record_rollover_step(authority, batch, caller, RolloverAborted(row.pin), request.operator)
+    _record_rollover_step(
+        authority, batch, caller, facts.RolloverAborted(row.pin), request.operator
+    )
     log(EventName.CA_ROLLOVER_ABORTED, pin=row.pin, operator=request.operator)
     return _build_rollover_view(authority, caller.now)
 
@@ -250,28 +210,28 @@ def retire_old_ca_if_unused(
         return
     try:
         authority.node.require_no_other_primary_possible(now_ms)
-    except MeshError:
+    except errors.MeshError:
         return
     trust = authority.trust
     if not trust.scan_cursor and (
         authority.ledger.find_host_with_cert_issued_before(row.switched_sequence, now)
-        or format_guests_on_old_ca(authority, row, now)
-        or list_holders_relying_on_ca(authority.node, row.retiring_pin, now)
+        or rollover_readiness.format_guests_on_old_ca(authority, row, now)
+        or ssh_rollover.list_holders_relying_on_ca(authority.node, row.retiring_pin, now)
     ):
         return
-    has_old_certificates, trust.scan_cursor = find_member_on_old_ca(
+    has_old_certificates, trust.scan_cursor = rollover_readiness.find_member_on_old_ca(
         authority, row, trust.scan_cursor, now
     )
     if has_old_certificates or trust.scan_cursor:
         return
     assert authority.keys.opened is not None
-    reencrypt_totp_enrollment_secret(authority, batch, authority.keys.opened.wrapping_key, ACTOR)
-    batch.append(RolloverOldRootRetired(row.retiring_pin), ACTOR)
+    enrollment_secret.reencrypt(authority, batch, authority.keys.opened.wrapping_key, ACTOR)
+    batch.append(facts.RolloverOldRootRetired(row.retiring_pin), ACTOR)
     batch.publish(BundleChanged(authority.ledger.get_last_bundle_change_sequence()))
     log(EventName.CA_ROLLOVER_RETIRED, pin=row.retiring_pin)
 
 
-def _get_rollover_phase(authority: AuthorityState) -> RolloverPhase:
+def _get_rollover_phase(authority: AuthorityState) -> rollover.RolloverPhase:
     row = authority.node.rollover()
     if row is None or row.phase not in {"trusting", "switched"}:
         return "none"
@@ -284,8 +244,8 @@ def _require_rollover_can_start(
     mesh = authority.node.require_active_primary_role()
     authority.get_unlocked_issuer_or_raise()
     authority.node.require_no_other_primary_possible(now_ms)
-    get_next_rollover_phase(_get_rollover_phase(authority), RolloverStep.START)
-    check_rollover_can_start(find_standbys_with_unverified_key(authority, now))
+    phases.get_next_rollover_phase(_get_rollover_phase(authority), phases.RolloverStep.START)
+    phases.check_rollover_can_start(machine_key.find_unverified_standbys(authority, now))
     return mesh
 
 
@@ -297,13 +257,13 @@ def _delete_ca_keys_not_in_journal(authority: AuthorityState) -> None:
     known = {authority.node.require_active_primary_role().pin[:INACTIVE_PIN_DIGITS]}
     for row in authority.ledger.rollovers():
         known |= {row.pin[:INACTIVE_PIN_DIGITS], row.retiring_pin[:INACTIVE_PIN_DIGITS]}
-    for pin in list_inactive_ca_fingerprint_prefixes(authority.paths.authority):
+    for pin in inactive_ca_keys.list_fingerprint_prefixes(authority.paths.authority):
         if pin not in known:
-            delete_inactive_ca_and_keys(authority.paths.authority, pin)
+            inactive_ca_keys.delete_inactive_ca_and_keys(authority.paths.authority, pin)
 
 
 def _build_next_ca_profile(
-    authority: AuthorityState, mesh: MeshRow, request: StartRollover
+    authority: AuthorityState, mesh: MeshRow, request: rollover.StartRollover
 ) -> CAProfile:
     extension = PolicyPatch(
         names=(*mesh.policy.names, *request.names),
@@ -333,33 +293,33 @@ def _complete_rollover_start(
     """Announce the new CA if the rollover is still allowed, and reply after the commit."""
     core = authority.core
     try:
-        reply = _journal_rollover_start_or_return_error(authority, batch, caller, operator, outcome)
-    except StorageError as failure:
+        reply = _try_to_journal_start(authority, batch, caller, operator, outcome)
+    except errors.StorageError as failure:
         core.resolve_deferred_reply(caller.request_id, convert_error_to_reply(failure))
         raise
-    except MeshError as error:
+    except errors.MeshError as error:
         core.resolve_deferred_reply(caller.request_id, convert_error_to_reply(error))
         return
-    rollback_error = convert_error_to_reply(StorageError("no rollover was started"))
+    rollback_error = convert_error_to_reply(errors.StorageError("no rollover was started"))
     batch.after_commit.append(lambda: core.resolve_deferred_reply(caller.request_id, reply))
     batch.on_rollback.append(lambda: core.resolve_deferred_reply(caller.request_id, rollback_error))
 
 
-def _journal_rollover_start_or_return_error(
+def _try_to_journal_start(
     authority: AuthorityState, batch: Batch, caller: Caller, operator: str, outcome: object
-) -> RolloverView | ErrorReply:
-    if isinstance(outcome, BadPassphraseError):
+) -> rollover.RolloverView | ErrorReply:
+    if isinstance(outcome, errors.BadPassphraseError):
         authority.core.limiter.record_local_auth_failure(LIMITER_KEY, caller.now_ms)
-    if isinstance(outcome, MeshError):
+    if isinstance(outcome, errors.MeshError):
         return convert_error_to_reply(outcome)
     if not isinstance(outcome, NextCAResult):
         log(EventName.CA_ROLLOVER_ABORTED, detail=f"cannot create the next CA: {outcome!r}")
         return convert_error_to_reply(
-            InternalError("cannot create the next CA", hint="see log/broker.log")
+            errors.InternalError("cannot create the next CA", hint="see log/broker.log")
         )
     mesh = _require_rollover_can_start(authority, caller.now_ms, caller.now)
     if mesh.pin != outcome.fact.retiring_pin:
-        raise ConflictError(
+        raise errors.ConflictError(
             "the active CA changed while the next CA was being created",
             hint="start the rollover again",
         )
@@ -372,7 +332,7 @@ def _journal_rollover_start_or_return_error(
 
 
 def _record_rollover_step(
-    authority: AuthorityState, batch: Batch, caller: Caller, record: AnyFact, operator: str
+    authority: AuthorityState, batch: Batch, caller: Caller, record: facts.AnyFact, operator: str
 ) -> None:
     batch.append(record, operator)
     batch.publish(BundleChanged(authority.ledger.get_last_bundle_change_sequence()))
@@ -395,23 +355,27 @@ def _describe_effect_on_invites_and_joins(invites: int, pending: int, verb: str)
 
 def _build_rollover_view(
     authority: AuthorityState, now: UnixSeconds, detail: Text = ""
-) -> RolloverView:
+) -> rollover.RolloverView:
     row, mesh = authority.node.rollover(), authority.node.require_key_holder_role()
     if row is None:
-        return RolloverView("none", mesh.pin, "", None, 0, authority.ledger.member_count(), (), ())
-    readiness: RolloverReadiness = compute_rollover_readiness(authority, row, now)
+        return rollover.RolloverView(
+            "none", mesh.pin, "", None, 0, authority.ledger.member_count(), (), ()
+        )
+    readiness: phases.RolloverReadiness = rollover_readiness.compute_rollover_readiness(
+        authority, row, now
+    )
     lacking = (
-        list_standbys_without_next_ca_key(authority, row)
+        rollover_readiness.list_standbys_without_next_ca_key(authority, row)
         if row.phase == "trusting" and authority.node.is_active_primary
         else ()
     )
-    ssh_away = list_offline_ssh_hosts_lacking_next_ca(authority.node, row, readiness, now)
+    ssh_away = ssh_rollover.list_offline_without_next_ca(authority.node, row, readiness, now)
     progress = (
-        explain_why_old_ca_is_not_retired(authority, row, now)
+        rollover_readiness.explain_why_old_ca_is_not_retired(authority, row, now)
         if row.phase == "switched"
         else _describe_rollover_progress(authority, row, readiness, lacking, ssh_away)
     )
-    return RolloverView(
+    return rollover.RolloverView(
         phase=_get_rollover_phase(authority),
         pin=mesh.pin,
         next_pin=row.pin,
@@ -424,7 +388,7 @@ def _build_rollover_view(
         detail=detail or progress,
         outside=_describe_impact_on_external_clients(authority, row),
         ssh_away=ssh_away[: phases.HOSTS_IN_STATUS_MAX],
-        ssh=describe_old_ssh_ca(authority.node, row),
+        ssh=ssh_rollover.describe_old_ssh_ca(authority.node, row),
     )
 
 
@@ -442,7 +406,7 @@ def _describe_impact_on_external_clients(authority: AuthorityState, row: Rollove
 def _describe_rollover_progress(
     authority: AuthorityState,
     row: RolloverRow,
-    readiness: RolloverReadiness,
+    readiness: phases.RolloverReadiness,
     lacking: tuple[Host, ...],
     ssh_away: tuple[Host, ...],
 ) -> Text:
@@ -451,11 +415,13 @@ def _describe_rollover_progress(
             f"{authority.node.host} does not have the next CA key; for instructions, run: "
             "certmesh ca rollover finish"
         )
-    if prerequisite := advise_on_standbys_lacking_next_key(authority, row, lacking):
+    if prerequisite := rollover_readiness.advise_on_standbys_lacking_next_key(
+        authority, row, lacking
+    ):
         return prerequisite
     if lacking:
         return "standbys fetch the next CA key automatically as soon as they reach the primary"
-    if advice := format_rollover_advice_for_ssh_hosts(authority, row, readiness):
+    if advice := ssh_rollover.format_host_advice(authority, row, readiness):
         return advice
     if readiness.online_not_ready:
         return (

@@ -7,30 +7,14 @@ standby has it.
 
 import os
 
-from broker.authority.inactive_ca_keys import (
-    build_ca_from_legacy_rollover_row,
-    load_inactive_ca,
-    store_inactive_ca,
-)
+from broker.authority import inactive_ca_keys
 from broker.authority.key_slot_secret_files import read_local_key_slot_secrets
 from broker.authority.state import AuthorityState
 from broker.authority.vault import StoredCA
 from broker.errors import ConflictError
+from broker.pki import seal_format, wrapping_keys
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.seal import SHARED_SLOT_KINDS, PlaintextCAKeyMaterial
-from broker.pki.seal_format import (
-    ISSUING_KEY_PURPOSE,
-    TOTP_SECRET_PURPOSE,
-    CASecretEncryptor,
-    SealedKeys,
-    decrypt_blob,
-)
-from broker.pki.wrapping_keys import (
-    UnattendedUnlockSecrets,
-    decrypt_inactive_ca_wrapping_key,
-    encrypt_rollover_ca_keys,
-    update_slots_to_current_wrapping_key,
-)
 from broker.units import Millis
 
 KEY_REQUEST_INTERVAL_MS = 5_000
@@ -41,16 +25,19 @@ def find_inactive_rollover_ca(
     authority: AuthorityState, pin: str, active: StoredCA
 ) -> StoredCA | None:
     """Return the inactive CA whose root fingerprint is `pin`, or None if this node lacks it."""
-    inactive = load_inactive_ca(authority.paths.authority, pin)
+    inactive = inactive_ca_keys.load_inactive_ca(authority.paths.authority, pin)
     if inactive is not None:
         return inactive
     row = authority.ledger.find_rollover_by_new_root_pin(pin)
     if row is None or not row.ciphertext:
         return None
-    legacy, unlocked = build_ca_from_legacy_rollover_row(row, active.sealed), authority.keys.opened
+    legacy, unlocked = (
+        inactive_ca_keys.build_ca_from_legacy_rollover_row(row, active.sealed),
+        authority.keys.opened,
+    )
     usable = (
         unlocked is None
-        or decrypt_inactive_ca_wrapping_key(legacy.sealed, unlocked.wrapping_key) is not None
+        or wrapping_keys.decrypt_for_inactive_ca(legacy.sealed, unlocked.wrapping_key) is not None
     )
     return legacy if usable else None
 
@@ -64,7 +51,7 @@ def get_inactive_ca_wrapping_key(authority: AuthorityState, pin: str) -> bytes |
     return (
         None
         if inactive is None
-        else decrypt_inactive_ca_wrapping_key(inactive.sealed, unlocked.wrapping_key)
+        else wrapping_keys.decrypt_for_inactive_ca(inactive.sealed, unlocked.wrapping_key)
     )
 
 
@@ -124,7 +111,7 @@ def require_next_ca_wrapping_key(authority: AuthorityState, pin: str) -> bytes:
     return key
 
 
-def export_next_ca_keys_for_standby(
+def export_next_for_standby(
     authority: AuthorityState, pin: str, *, unattended: bool
 ) -> PlaintextCAKeyMaterial:
     """Collect the next CA's key material for transfer to a standby.
@@ -143,8 +130,12 @@ def export_next_ca_keys_for_standby(
     inactive = find_inactive_rollover_ca(authority, pin, vault)
     assert inactive is not None
     sealed = inactive.sealed
-    issuing_key = decrypt_blob(key, sealed.mesh_id, ISSUING_KEY_PURPOSE, sealed.issuing_key)
-    totp_secret = decrypt_blob(key, sealed.mesh_id, TOTP_SECRET_PURPOSE, sealed.totp)
+    issuing_key = seal_format.decrypt_blob(
+        key, sealed.mesh_id, seal_format.ISSUING_KEY_PURPOSE, sealed.issuing_key
+    )
+    totp_secret = seal_format.decrypt_blob(
+        key, sealed.mesh_id, seal_format.TOTP_SECRET_PURPOSE, sealed.totp
+    )
     assert issuing_key is not None
     assert totp_secret is not None
     return PlaintextCAKeyMaterial(
@@ -172,30 +163,34 @@ def store_next_ca(
         StorageError: The write failed; the standby requests the key again later.
     """
     sealer = create_encryptor_for_data_not_key_slots(authority, active.sealed)
-    sealed = encrypt_rollover_ca_keys(material, active.sealed, sealer)
-    sealed = update_slots_to_current_wrapping_key(
+    sealed = wrapping_keys.encrypt_rollover_ca_keys(material, active.sealed, sealer)
+    sealed = wrapping_keys.update_slots_to_current(
         sealed,
         material.wrapping_key,
         collect_unattended_slot_secrets(authority, active.sealed),
         sealer,
     )
-    store_inactive_ca(authority.paths.authority, StoredCA(material.root, material.issuing, sealed))
+    inactive_ca_keys.store_inactive_ca(
+        authority.paths.authority, StoredCA(material.root, material.issuing, sealed)
+    )
 
 
 def create_encryptor_for_data_not_key_slots(
-    authority: AuthorityState, sealed: SealedKeys
-) -> CASecretEncryptor:
+    authority: AuthorityState, sealed: seal_format.SealedKeys
+) -> seal_format.CASecretEncryptor:
     """Return a `CASecretEncryptor` that may encrypt data but must not create key slots.
 
     A key slot records its creation time, and this encryptor is not given the time.
     """
-    return CASecretEncryptor(sealed.mesh_id, authority.core.random_bytes, 0)
+    return seal_format.CASecretEncryptor(sealed.mesh_id, authority.core.random_bytes, 0)
 
 
 def collect_unattended_slot_secrets(
-    authority: AuthorityState, sealed: SealedKeys
-) -> UnattendedUnlockSecrets:
+    authority: AuthorityState, sealed: seal_format.SealedKeys
+) -> wrapping_keys.UnattendedUnlockSecrets:
     """Return the secrets that can wrap a new key on this node without operator input."""
     mesh = authority.node.get_mesh_row()
     secrets = read_local_key_slot_secrets(authority.paths, sealed, os.environ)
-    return UnattendedUnlockSecrets(secrets, mesh.recovery_key if mesh is not None else "")
+    return wrapping_keys.UnattendedUnlockSecrets(
+        secrets, mesh.recovery_key if mesh is not None else ""
+    )

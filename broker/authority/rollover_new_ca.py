@@ -14,35 +14,9 @@ from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
 from broker.authority.key_slot_secret_files import read_local_key_slot_secrets
 from broker.authority.vault import StoredCA, find_sealed_root_key
 from broker.errors import BadPassphraseError, ConflictError, NotFoundError
-from broker.pki.authority import (
-    CAProfile,
-    CreatedAuthority,
-    compute_sha256_fingerprint,
-    create_authority,
-)
+from broker.pki import authority, cross_sign, seal_format, wrapping_keys
 from broker.pki.chain import is_newer_certificate
-from broker.pki.cross_sign import (
-    cross_sign_root,
-    get_required_subject_for_next_root,
-    get_subject_shared_by_root_and_issuer,
-)
 from broker.pki.seal import PlaintextCAKeyMaterial, decrypt_root_key, unlock_ca_keys_with_passphrase
-from broker.pki.seal_format import (
-    KEY_BYTES,
-    RECOVERY_ROOT_PURPOSE,
-    SALT_BYTES,
-    CASecretEncryptor,
-    EncryptedRootKey,
-    KDFCost,
-    SealedKeys,
-)
-from broker.pki.wrapping_keys import (
-    UnattendedUnlockSecrets,
-    encrypt_blob_to_recovery_key,
-    encrypt_rollover_ca_keys,
-    encrypt_wrapping_key_with_wrapping_key,
-    update_slots_to_current_wrapping_key,
-)
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
 from broker.wire.base import RedactedRepr
@@ -64,10 +38,10 @@ class NextCAParams(RedactedRepr, msgspec.Struct, frozen=True):
     """
 
     vault: StoredCA
-    profile: CAProfile
+    profile: authority.CAProfile
     passphrase: bytes
     kit: str
-    kdf: KDFCost
+    kdf: seal_format.KDFCost
     now: UnixSeconds
     keeps_name: bool = False
 
@@ -98,18 +72,18 @@ def create_next_ca(
     )
     old_key = _unlock_current_root_key(params, paths)
     subject_name = (
-        get_required_subject_for_next_root(vault.root, bounded=params.keeps_name)
+        cross_sign.get_required_subject_for_next_root(vault.root, bounded=params.keeps_name)
         if old_key
         else None
     )
-    created = create_authority(
+    created = authority.create_authority(
         params.profile,
         now=params.now,
         serials=serials,
         root_subject=subject_name,
         issuing_subject=None
         if subject_name is None
-        else get_subject_shared_by_root_and_issuer(vault.root, vault.issuing),
+        else cross_sign.get_subject_shared_by_root_and_issuer(vault.root, vault.issuing),
     )
     if not is_newer_certificate(created.root, vault.root):
         raise ConflictError(
@@ -118,8 +92,8 @@ def create_next_ca(
             "current one",
         )
     sealer, key = (
-        CASecretEncryptor(params.profile.mesh_id, random_bytes, params.now),
-        random_bytes(KEY_BYTES),
+        seal_format.CASecretEncryptor(params.profile.mesh_id, random_bytes, params.now),
+        random_bytes(seal_format.KEY_BYTES),
     )
     material = PlaintextCAKeyMaterial(
         mesh_id=params.profile.mesh_id,
@@ -129,26 +103,34 @@ def create_next_ca(
         totp_secret=unlocked.totp_secret,
         wrapping_key=key,
         slots=(),
-        link=encrypt_wrapping_key_with_wrapping_key(sealer, unlocked.wrapping_key, key),
-        back=encrypt_wrapping_key_with_wrapping_key(sealer, key, unlocked.wrapping_key),
+        link=wrapping_keys.encrypt_wrapping_key_with_wrapping_key(
+            sealer, unlocked.wrapping_key, key
+        ),
+        back=wrapping_keys.encrypt_wrapping_key_with_wrapping_key(
+            sealer, key, unlocked.wrapping_key
+        ),
     )
     secrets = read_local_key_slot_secrets(paths, vault.sealed, os.environ)
-    available = UnattendedUnlockSecrets(
+    available = wrapping_keys.UnattendedUnlockSecrets(
         {**secrets, unlocked.slot_id: params.passphrase}, params.kit
     )
-    sealed = encrypt_rollover_ca_keys(material, vault.sealed, sealer)
-    sealed = update_slots_to_current_wrapping_key(sealed, key, available, sealer)
+    sealed = wrapping_keys.encrypt_rollover_ca_keys(material, vault.sealed, sealer)
+    sealed = wrapping_keys.update_slots_to_current(sealed, key, available, sealer)
     sealed = _add_root_key_to_sealed_keys(sealed, created, params, sealer, unlocked.slot_id)
     store_inactive_ca(paths.authority, StoredCA(created.root, created.issuing, sealed))
     serial = make_serial_from_random_bytes(random_bytes(SERIAL_BYTES))
     crl_url = params.profile.crl_url
-    cross = cross_sign_root(created.root, vault.root, old_key, serial, crl_url) if old_key else b""
+    cross = (
+        cross_sign.cross_sign_root(created.root, vault.root, old_key, serial, crl_url)
+        if old_key
+        else b""
+    )
     return NextCAResult(
         RolloverStarted(
             root=created.root,
             issuing=created.issuing,
-            pin=compute_sha256_fingerprint(created.root),
-            retiring_pin=compute_sha256_fingerprint(vault.root),
+            pin=authority.compute_sha256_fingerprint(created.root),
+            retiring_pin=authority.compute_sha256_fingerprint(vault.root),
             retiring_root=vault.root,
             retiring_issuing=vault.issuing,
             root_crl=created.root_crl,
@@ -172,20 +154,24 @@ def _unlock_current_root_key(params: NextCAParams, paths: Paths) -> bytes:
 
 
 def _add_root_key_to_sealed_keys(
-    sealed: SealedKeys,
-    created: CreatedAuthority,
+    sealed: seal_format.SealedKeys,
+    created: authority.CreatedAuthority,
     params: NextCAParams,
-    sealer: CASecretEncryptor,
+    sealer: seal_format.CASecretEncryptor,
     slot_id: str,
-) -> SealedKeys:
+) -> seal_format.SealedKeys:
     """Add the root key to `sealed`, encrypted for the passphrase and for the recovery kit."""
     root = sealer.encrypt_root_key_with_passphrase(
         created.root_key, params.passphrase, params.kdf, slot_id
     )
-    copies: tuple[EncryptedRootKey, ...] = ()
+    copies: tuple[seal_format.EncryptedRootKey, ...] = ()
     for slot in sealed.list_key_slots_of_kinds("recovery") if params.kit else ():
-        blob = encrypt_blob_to_recovery_key(
-            sealer, params.kit, RECOVERY_ROOT_PURPOSE, created.root_key
+        blob = wrapping_keys.encrypt_blob_to_recovery_key(
+            sealer, params.kit, seal_format.RECOVERY_ROOT_PURPOSE, created.root_key
         )
-        copies = (EncryptedRootKey(sealer.entropy(SALT_BYTES), 0, 0, 0, blob, slot.slot_id),)
+        copies = (
+            seal_format.EncryptedRootKey(
+                sealer.entropy(seal_format.SALT_BYTES), 0, 0, 0, blob, slot.slot_id
+            ),
+        )
     return msgspec.structs.replace(sealed, root=root, more_roots=copies)

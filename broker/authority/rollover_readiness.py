@@ -4,12 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from broker.authority import logic
-from broker.authority.machine_key import find_standbys_with_unverified_key
-from broker.authority.ssh_rollover import (
-    does_member_ssh_config_trust_ca,
-    list_holders_relying_on_ca,
-)
+from broker.authority import logic, machine_key, ssh_rollover
 from broker.authority.state import AuthorityState
 from broker.authority.trust import get_locally_trusted_root_fingerprints
 from broker.clock import boottime_ms
@@ -58,9 +53,7 @@ def list_standbys_without_next_ca_key(
         )
     # An older release started this rollover and stored the key in its journal row.
     return (
-        ()
-        if authority.ledger.is_shared
-        else _list_standbys_missing_rollover_entry(authority, row, others)
+        () if authority.ledger.is_shared else _list_standbys_missing_entry(authority, row, others)
     )
 
 
@@ -68,17 +61,17 @@ def advise_on_standbys_lacking_next_key(
     authority: AuthorityState, row: RolloverRow, lacking: tuple[Host, ...]
 ) -> str:
     """Return what the operator must do before the standbys in `lacking` can get the next CA key."""
-    if outdated := find_standbys_needing_upgrade_for_rollover(authority, row, lacking):
+    if outdated := find_outdated_standbys(authority, row, lacking):
         return logic.format_standby_upgrade_advice(outdated)
     unverified = (
-        () if row.ciphertext else find_standbys_with_unverified_key(authority, row.started_at)
+        () if row.ciphertext else machine_key.find_unverified_standbys(authority, row.started_at)
     )
     return logic.format_renominate_standby_advice(
         tuple(host for host in unverified if host in lacking)
     )
 
 
-def format_rollover_advice_for_timer_members(
+def format_timer_member_advice(
     authority: AuthorityState, readiness: logic.RolloverReadiness
 ) -> str:
     """Return advice if the CA rollover waits for a member that runs only periodically, or ""."""
@@ -88,7 +81,7 @@ def format_rollover_advice_for_timer_members(
     return ""
 
 
-def find_standbys_needing_upgrade_for_rollover(
+def find_outdated_standbys(
     authority: AuthorityState, row: RolloverRow, lacking: tuple[Host, ...]
 ) -> tuple[Host, ...]:
     """Return the standbys in `lacking` that run a version too old to fetch the next CA key."""
@@ -108,7 +101,7 @@ def _get_reported_next_ca_fingerprint(authority: AuthorityState, member: MemberR
     return presence.next_key if presence is not None else None
 
 
-def _list_standbys_missing_rollover_entry(
+def _list_standbys_missing_entry(
     authority: AuthorityState, row: RolloverRow, others: list[MemberRow]
 ) -> tuple[Host, ...]:
     """Return the standbys that have not yet replicated the CA rollover's journal entry."""
@@ -162,7 +155,7 @@ def explain_why_old_ca_is_not_retired(
             f"the old CA stays trusted while these guests use its certificates: {guests}; renew "
             "them: certmesh guest list"
         )
-    if labels := list_holders_relying_on_ca(authority.node, row.retiring_pin, now):
+    if labels := ssh_rollover.list_holders_relying_on_ca(authority.node, row.retiring_pin, now):
         return (
             "the old CA stays trusted while its SSH certificates are in use "
             f"({', '.join(labels[:GUESTS_LISTED_MAX])}); sign users' keys again: certmesh ssh sign"
@@ -181,7 +174,7 @@ def _iter_member_rollover_statuses(
             heard_at = now
         if row.phase == "trusting":
             ready = row.pin in _get_root_fingerprints_member_trusts(authority, member)
-            ready = ready and does_member_ssh_config_trust_ca(
+            ready = ready and ssh_rollover.member_trusts_ca(
                 authority.node, member.member_id, row.pin
             )
         else:

@@ -21,21 +21,19 @@ def get_member_ssh_status_report(node: NodeState, member_id: str) -> SSHHostRepo
     return None if presence is None else presence.ssh
 
 
-def does_member_ssh_config_trust_ca(node: NodeState, member_id: str, pin: str) -> bool:
+def member_trusts_ca(node: NodeState, member_id: str, pin: str) -> bool:
     """Return whether the member's SSH configuration, if it has one, trusts the CA `pin`."""
     report = get_member_ssh_status_report(node, member_id)
     return report is None or pin in report.trusts
 
 
-def format_rollover_advice_for_ssh_hosts(
+def format_host_advice(
     authority: AuthorityState, row: RolloverRow, readiness: RolloverReadiness
 ) -> str:
     """Return advice for online members whose SSH configuration lacks the next CA, or ""."""
     members = filter(None, map(authority.ledger.member_by_host, readiness.online_not_ready))
     waiting = (
-        m.host
-        for m in members
-        if not does_member_ssh_config_trust_ca(authority.node, m.member_id, row.pin)
+        m.host for m in members if not member_trusts_ca(authority.node, m.member_id, row.pin)
     )
     hosts = ", ".join(islice(waiting, HOSTS_LISTED_MAX))
     return (
@@ -43,7 +41,7 @@ def format_rollover_advice_for_ssh_hosts(
     )
 
 
-def list_offline_ssh_hosts_lacking_next_ca(
+def list_offline_without_next_ca(
     node: NodeState, row: RolloverRow, readiness: RolloverReadiness, now: int
 ) -> tuple[str, ...]:
     """Return the offline hosts that a switch to the next CA would cut off.
@@ -63,7 +61,7 @@ def list_offline_ssh_hosts_lacking_next_ca(
 
 def _is_ready_for_ca(node: NodeState, member_id: str, pin: str, now: int) -> bool:
     if node.presence.get(member_id) is not None:
-        return does_member_ssh_config_trust_ca(node, member_id, pin)
+        return member_trusts_ca(node, member_id, pin)
     return not any(r.is_valid(now) for r in node.ledger.list_ssh_certificates_of_holder(member_id))
 
 

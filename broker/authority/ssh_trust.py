@@ -26,7 +26,7 @@ _CERTIFICATE = re.compile(r"([0-9a-f]{16})@([0-9]{1,12})")
 _LABEL = re.compile(rf"({NAME_PATTERN}):([89a-f][0-9a-f]{{15}})")
 
 
-def build_ssh_trust_anchors_for_bundle(node: NodeState) -> SSHAnchors | None:
+def build_bundle_anchors(node: NodeState) -> SSHAnchors | None:
     """Return the SSH CA keys and permitted names for a trust bundle; None if SSH was never used."""
     if not (published := node.ledger.list_ssh_authorities()):
         return None
@@ -78,7 +78,7 @@ def list_revoked_certificate_ids(usage: SSHUsage, ledger: Ledger, limit: int) ->
     return [f"{entry.serial}@{entry.not_after}" for entry in serials[:limit]]
 
 
-def build_ssh_revocation_record_if_missing(
+def build_missing_revocation(
     usage: SSHUsage, ledger: Ledger, identifier: str, reason: str
 ) -> SSHRevoked | None:
     """Return the record that repeats a lost SSH revocation, or None if the ledger has it."""
@@ -90,9 +90,7 @@ def build_ssh_revocation_record_if_missing(
     return SSHRevoked(usage, "", reason, parsed.keys, parsed.serials)
 
 
-def get_ssh_ca_keys_and_revocations(
-    node: NodeState, bundle: TrustBundleContents | None
-) -> SSHTrust:
+def get_keys_and_revocations(node: NodeState, bundle: TrustBundleContents | None) -> SSHTrust:
     """Return a trust bundle's SSH CA keys and revocations, plus remembered ones that it omits."""
     keys = (*node.mesh_view.revocations.omitted, *(bundle.other_revocations if bundle else ()))
 

@@ -13,28 +13,15 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
+from broker.authority import logic, rollover_keys, unlock
 from broker.authority.inactive_ca_keys import activate_stored_ca, delete_inactive_ca_and_keys
-from broker.authority.logic import (
-    TrustAnchors,
-    compute_updated_trust_anchors,
-    is_chain_outdated_for_trusted_roots,
-)
-from broker.authority.rollover_keys import (
-    collect_unattended_slot_secrets,
-    create_encryptor_for_data_not_key_slots,
-    find_inactive_rollover_ca,
-)
 from broker.authority.state import AuthorityState
-from broker.authority.unlock import (
-    drop_unlocked_keys,
-    load_unlocked_keys,
-    try_unlock_ca_without_operator,
-)
 from broker.authority.vault import StoredCA, install_ca_key_directory
 from broker.certfiles.ca_certificate import is_later_reissue_of_same_ca_key
 from broker.core.batch import Batch
 from broker.errors import MeshError, NoMeshError, StorageError
 from broker.node.membership import write_membership
+from broker.pki import wrapping_keys
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem, pem_to_der
 from broker.pki.bundle import verify_bundle
 from broker.pki.chain import is_newer_certificate
@@ -42,11 +29,6 @@ from broker.pki.cross_sign import find_earliest_not_after
 from broker.pki.issuer import Issuer
 from broker.pki.renew_issuer import is_renewal_of_issuing_certificate
 from broker.pki.seal_format import ISSUING_KEY_PURPOSE, decrypt_blob
-from broker.pki.wrapping_keys import (
-    decrypt_inactive_ca_wrapping_key,
-    encrypt_wrapping_key_with_wrapping_key,
-    update_slots_to_current_wrapping_key,
-)
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
@@ -63,7 +45,7 @@ RENEWAL_RETRY_S = 60
 """Delay before repeating a renewal that did not bring the chain up to date."""
 
 
-def read_trust_anchors_from_membership(membership: Membership) -> TrustAnchors:
+def read_from_membership(membership: Membership) -> logic.TrustAnchors:
     """Return the trusted roots listed in the membership file.
 
     Raises:
@@ -73,30 +55,30 @@ def read_trust_anchors_from_membership(membership: Membership) -> TrustAnchors:
 
 
 @functools.lru_cache(maxsize=8)
-def _parse_trust_anchors(root_pem: str, other_roots: tuple[str, ...]) -> TrustAnchors:
-    return TrustAnchors(pem_to_der(root_pem), tuple(map(pem_to_der, other_roots)))
+def _parse_trust_anchors(root_pem: str, other_roots: tuple[str, ...]) -> logic.TrustAnchors:
+    return logic.TrustAnchors(pem_to_der(root_pem), tuple(map(pem_to_der, other_roots)))
 
 
-def get_root_fingerprints(anchors: TrustAnchors) -> tuple[str, ...]:
+def get_root_fingerprints(anchors: logic.TrustAnchors) -> tuple[str, ...]:
     """Return the fingerprints of the trusted roots, the pinned root first."""
     return tuple(compute_sha256_fingerprint(root) for root in anchors.all)
 
 
-def read_trust_anchors_from_ledger(authority: AuthorityState) -> TrustAnchors | None:
+def read_trust_anchors_from_ledger(authority: AuthorityState) -> logic.TrustAnchors | None:
     """Return the trusted roots according to the ledger, or None if it lacks the root."""
     mesh, row = authority.node.get_mesh_row(), authority.node.rollover()
     if mesh is None:
         return None
     if row is not None:
         if mesh.pin == row.pin:
-            return TrustAnchors(row.root, (row.retiring_root,))
-        return TrustAnchors(row.retiring_root, (row.root,))
+            return logic.TrustAnchors(row.root, (row.retiring_root,))
+        return logic.TrustAnchors(row.retiring_root, (row.root,))
     completed = authority.ledger.find_rollover_by_new_root_pin(mesh.pin)
     if completed is not None:
-        return TrustAnchors(completed.root)
+        return logic.TrustAnchors(completed.root)
     vault = authority.keys.vault
     return (
-        TrustAnchors(vault.root)
+        logic.TrustAnchors(vault.root)
         if vault and compute_sha256_fingerprint(vault.root) == mesh.pin
         else None
     )
@@ -154,7 +136,7 @@ def schedule_renewal_if_chain_outdated(authority: AuthorityState, now: UnixSecon
     state, certificate = authority.trust, node.own_certificate
     if node.membership is None or not certificate.present:
         return False
-    anchors = read_trust_anchors_from_membership(node.membership)
+    anchors = read_from_membership(node.membership)
     trusted = get_root_fingerprints(anchors)
     retiring = frozenset(
         compute_sha256_fingerprint(r)
@@ -164,7 +146,7 @@ def schedule_renewal_if_chain_outdated(authority: AuthorityState, now: UnixSecon
     is_reissued = is_later_reissue_of_same_ca_key(
         get_issuing_certificate_from_bundle(authority), certificate.issuing
     )
-    if not is_reissued and not is_chain_outdated_for_trusted_roots(
+    if not is_reissued and not logic.is_chain_outdated_for_trusted_roots(
         certificate.roots, trusted, retiring
     ):
         state.due_at = None
@@ -193,7 +175,7 @@ def get_locally_trusted_root_fingerprints(authority: AuthorityState) -> tuple[st
     node = authority.node
     if node.membership is None:
         return ()
-    pins = get_root_fingerprints(read_trust_anchors_from_membership(node.membership))
+    pins = get_root_fingerprints(read_from_membership(node.membership))
     return tuple(
         pin for pin in pins if not node.own_certificate.roots or pin in node.own_certificate.roots
     )
@@ -209,11 +191,13 @@ def unlock_inactive_ca_issuer(authority: AuthorityState) -> Issuer | None:
     if row is None or opened is None or vault is None:
         return None
     retiring = compute_sha256_fingerprint(vault.root) == row.pin
-    other = find_inactive_rollover_ca(authority, row.retiring_pin if retiring else row.pin, vault)
+    other = rollover_keys.find_inactive_rollover_ca(
+        authority, row.retiring_pin if retiring else row.pin, vault
+    )
     wrapping_key = (
         None
         if other is None
-        else decrypt_inactive_ca_wrapping_key(other.sealed, opened.wrapping_key)
+        else wrapping_keys.decrypt_for_inactive_ca(other.sealed, opened.wrapping_key)
     )
     if other is None or wrapping_key is None:
         return None
@@ -251,10 +235,10 @@ def _activate_ca_named_in_ledger(authority: AuthorityState) -> None:
     mesh, vault = authority.node.get_mesh_row(), authority.keys.vault
     if mesh is None or vault is None or compute_sha256_fingerprint(vault.root) == mesh.pin:
         return
-    target = find_inactive_rollover_ca(authority, mesh.pin, vault)
+    target = rollover_keys.find_inactive_rollover_ca(authority, mesh.pin, vault)
     if target is None:
         if authority.node.is_active_primary:
-            drop_unlocked_keys(authority)  # lock rather than sign with an inactive CA
+            unlock.drop_unlocked_keys(authority)  # lock rather than sign with an inactive CA
             raise StorageError(f"the keys of CA {mesh.pin[:16]} are not on this node")
         return  # a standby that has yet to receive the journal rows or the key
     _switch_active_ca(authority, vault, target)
@@ -284,7 +268,7 @@ def adopt_issuing_certificate_if_newer(authority: AuthorityState, issuing: bytes
     )
     keys.vault = vault
     if keys.opened is not None:
-        load_unlocked_keys(authority, vault, keys.opened)
+        unlock.load_unlocked_keys(authority, vault, keys.opened)
     log(EventName.CA_RENEWED, not_after=find_earliest_not_after(issuing))
 
 
@@ -293,22 +277,24 @@ def _switch_active_ca(authority: AuthorityState, active: StoredCA, target: Store
     opened, directory = authority.keys.opened, authority.paths.authority
     old_key = opened.wrapping_key if opened is not None else b""
     new_key = (
-        decrypt_inactive_ca_wrapping_key(target.sealed, old_key) if opened is not None else None
+        wrapping_keys.decrypt_for_inactive_ca(target.sealed, old_key)
+        if opened is not None
+        else None
     )
     if opened is None or new_key is None:
         authority.keys.vault = activate_stored_ca(directory, target, target.sealed.back)
         if opened is not None:
             _lock_ca_then_try_unattended_unlock(authority)
         return
-    sealer = create_encryptor_for_data_not_key_slots(authority, active.sealed)
+    sealer = rollover_keys.create_encryptor_for_data_not_key_slots(authority, active.sealed)
     link = (
-        encrypt_wrapping_key_with_wrapping_key(sealer, new_key, old_key)
+        wrapping_keys.encrypt_wrapping_key_with_wrapping_key(sealer, new_key, old_key)
         if new_key != old_key
         else None
     )
-    available = collect_unattended_slot_secrets(authority, active.sealed)
+    available = rollover_keys.collect_unattended_slot_secrets(authority, active.sealed)
     rewrap = partial(
-        update_slots_to_current_wrapping_key,
+        wrapping_keys.update_slots_to_current,
         wrapping_key=new_key,
         available=available,
         sealer=sealer,
@@ -316,7 +302,9 @@ def _switch_active_ca(authority: AuthorityState, active: StoredCA, target: Store
     authority.keys.vault = vault = activate_stored_ca(directory, target, link, rewrap)
     key = _decrypt_issuing_key(vault, new_key)
     totp, opened_by = authority.keys.totp_secret, authority.keys.opened_by
-    load_unlocked_keys(authority, vault, replace(opened, issuing_key=key, wrapping_key=new_key))
+    unlock.load_unlocked_keys(
+        authority, vault, replace(opened, issuing_key=key, wrapping_key=new_key)
+    )
     authority.keys.totp_secret, authority.keys.opened_by = totp, opened_by
 
 
@@ -325,8 +313,8 @@ def _lock_ca_then_try_unattended_unlock(authority: AuthorityState) -> None:
 
     Used when the old CA's wrapping key cannot unlock the new CA.
     """
-    drop_unlocked_keys(authority)
-    try_unlock_ca_without_operator(authority, os.environ)
+    unlock.drop_unlocked_keys(authority)
+    unlock.try_unlock_ca_without_operator(authority, os.environ)
     if authority.keys.opened is None:
         log(EventName.CA_UNLOCK_FAILED, detail="the new CA key cannot be unlocked automatically")
 
@@ -342,7 +330,7 @@ def _sync_membership_trusted_roots(authority: AuthorityState) -> None:
     """Update the trusted roots in `membership.json`, which the workers read."""
     membership = authority.node.membership
     assert membership is not None
-    current = read_trust_anchors_from_membership(membership)
+    current = read_from_membership(membership)
     target_anchors = _compute_desired_trust_anchors(authority, current)
     if target_anchors is None or target_anchors == current:
         return
@@ -362,8 +350,8 @@ def _sync_membership_trusted_roots(authority: AuthorityState) -> None:
 
 
 def _compute_desired_trust_anchors(
-    authority: AuthorityState, current: TrustAnchors
-) -> TrustAnchors | None:
+    authority: AuthorityState, current: logic.TrustAnchors
+) -> logic.TrustAnchors | None:
     """Return the roots to trust: from the ledger on a CA node, else from the trust bundle."""
     bundle, head = authority.node.mesh_view.bundle, authority.ledger.committed_head
     is_bundle_newer = bundle is not None and (bundle.head.term, bundle.head.sequence) > (
@@ -374,18 +362,18 @@ def _compute_desired_trust_anchors(
         authority.node.is_active_primary or not is_bundle_newer
     ):
         return read_trust_anchors_from_ledger(authority)
-    return _read_trust_anchors_from_bundle(bundle, current) if bundle is not None else None
+    return _read_from_bundle(bundle, current) if bundle is not None else None
 
 
-def _read_trust_anchors_from_bundle(
-    bundle: TrustBundleContents, current: TrustAnchors
-) -> TrustAnchors:
+def _read_from_bundle(
+    bundle: TrustBundleContents, current: logic.TrustAnchors
+) -> logic.TrustAnchors:
     by_pin = {compute_sha256_fingerprint(root): root for root in (*current.all, *bundle.roots)}
     pinned = by_pin.get(bundle.pin)
     if pinned is None:
         return current  # the bundle was verified under a root that is no longer trusted
-    return compute_updated_trust_anchors(
-        current, TrustAnchors(pinned, bundle.roots), is_newer_certificate
+    return logic.compute_updated_trust_anchors(
+        current, logic.TrustAnchors(pinned, bundle.roots), is_newer_certificate
     )
 
 
@@ -413,7 +401,7 @@ def verify_trust_bundle_from_peer(
     membership = authority.node.membership
     if membership is None:
         raise NoMeshError("this node belongs to no mesh")
-    anchors = read_trust_anchors_from_membership(membership)
+    anchors = read_from_membership(membership)
     return verify_bundle(
         decode_untagged_struct(raw, SignedTrustBundle),
         root=anchors.pinned,

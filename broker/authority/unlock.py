@@ -14,11 +14,8 @@ from typing import Annotated
 from msgspec import Meta
 
 from broker import errors
+from broker.authority import cross_certificate_status
 from broker.authority.ca_expiry import find_root_key_host
-from broker.authority.cross_certificate_status import (
-    get_cross_signer_name_and_expiry,
-    list_chain_compatibility_warnings,
-)
 from broker.authority.issue import read_certificate_not_after
 from broker.authority.key_slot_secret_files import read_slot_secret, read_systemd_secret
 from broker.authority.policy import format_permitted_domains, get_issuing_ca_constraints
@@ -29,15 +26,10 @@ from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
 from broker.ledger.rows import MeshRow
+from broker.pki import seal
 from broker.pki.authority import der_to_pem
 from broker.pki.chain import parse_der_certificate
 from broker.pki.issuer import Issuer
-from broker.pki.seal import (
-    DecryptedCAKeys,
-    KeySlot,
-    unlock_ca_keys_with_passphrase,
-    unlock_ca_keys_with_slot_secret,
-)
 from broker.pki.slots import TOTPAttempt, verify_totp_code
 from broker.policy.names import make_mesh_internal_domain
 from broker.runtime.log_events import EventName
@@ -58,7 +50,9 @@ from broker.wire.ids import Count, Service, Text
 from broker.wire.key_slots import SlotKind, UnlockWithTOTP
 
 
-def load_unlocked_keys(authority: AuthorityState, vault: StoredCA, opened: DecryptedCAKeys) -> None:
+def load_unlocked_keys(
+    authority: AuthorityState, vault: StoredCA, opened: seal.DecryptedCAKeys
+) -> None:
     """Make the issuing key usable in this process."""
     authority.keys.issuer = Issuer.open(
         root=vault.root, issuing=vault.issuing, issuing_key=opened.issuing_key
@@ -101,7 +95,7 @@ def try_unlock_ca_without_operator(
             return
 
 
-def describe_unlock_credential_problem(authority: AuthorityState) -> str:
+def describe_credential_problem(authority: AuthorityState) -> str:
     """Describe why the credential file is unusable and how to fix it; "" if it is fine."""
     vault = authority.keys.vault
     if vault is None or not vault.sealed.list_key_slots_of_kinds("credential"):
@@ -114,7 +108,7 @@ def describe_unlock_credential_problem(authority: AuthorityState) -> str:
 
 
 def activate_unlocked_keys(
-    authority: AuthorityState, batch: Batch, opened: DecryptedCAKeys, *, by: str, operator: str
+    authority: AuthorityState, batch: Batch, opened: seal.DecryptedCAKeys, *, by: str, operator: str
 ) -> None:
     """Activate keys that were unlocked while the broker is running, and journal the unlock.
 
@@ -136,13 +130,15 @@ def activate_unlocked_keys(
 
 def _try_unlock_with_slot_kind(
     vault: StoredCA, kind: SlotKind, read: Callable[[], bytes | None]
-) -> DecryptedCAKeys | None:
+) -> seal.DecryptedCAKeys | None:
     if not vault.sealed.list_key_slots_of_kinds(kind):
         return None
     try:
         secret = read()
         return (
-            None if secret is None else unlock_ca_keys_with_slot_secret(vault.sealed, kind, secret)
+            None
+            if secret is None
+            else seal.unlock_ca_keys_with_slot_secret(vault.sealed, kind, secret)
         )
     except errors.MeshError as error:
         log(EventName.CA_UNLOCK_FAILED, kind=kind, detail=error.detail, hint=error.hint)
@@ -187,17 +183,17 @@ def unlock_ca_with_passphrase(
         core.defer_reply(caller, caller.now_ms + caller.ttl_ms)
         return DEFERRED
 
-    def unlock_with_passphrase() -> DecryptedCAKeys:
-        return unlock_ca_keys_with_passphrase(vault.sealed, request.passphrase)
+    def unlock_with_passphrase() -> seal.DecryptedCAKeys:
+        return seal.unlock_ca_keys_with_passphrase(vault.sealed, request.passphrase)
 
     locks = authority.keys.locks
 
     def on_passphrase_checked(batch: Batch, outcome: object) -> None:
-        if isinstance(outcome, DecryptedCAKeys) and authority.keys.locks != locks:
+        if isinstance(outcome, seal.DecryptedCAKeys) and authority.keys.locks != locks:
             outcome = errors.ConflictError(
                 "the CA was locked while the passphrase was being checked", hint="unlock it again"
             )
-        elif isinstance(outcome, DecryptedCAKeys) and authority.keys.vault is not vault:
+        elif isinstance(outcome, seal.DecryptedCAKeys) and authority.keys.vault is not vault:
             # The vault was replaced by a rollover, a slot change or the removal of this standby.
             outcome = errors.ConflictError(
                 "the CA files changed while the passphrase was being checked",
@@ -244,7 +240,9 @@ def build_ca_info_view(authority: AuthorityState) -> CAInfoView:
         get_mesh_row_or_raise(authority),
         get_issuing_ca_constraints(authority),
     )
-    outside_root, outside_until = get_cross_signer_name_and_expiry(authority, mesh.pin)
+    outside_root, outside_until = cross_certificate_status.get_signer_and_expiry(
+        authority, mesh.pin
+    )
     return CAInfoView(
         state=authority.keys.state,
         mesh_name=mesh.name,
@@ -271,7 +269,7 @@ def build_ca_info_view(authority: AuthorityState) -> CAInfoView:
         outside_until=outside_until,
         critical_constraints=has_critical_name_constraints(parse_der_certificate(vault.issuing)),
         crl_url=bounds.crl_url,
-        warnings=list_chain_compatibility_warnings(authority, mesh, vault),
+        warnings=cross_certificate_status.list_chain_compatibility_warnings(authority, mesh, vault),
         root_constraints=list_permitted_subtrees(parse_der_certificate(vault.root)),
     )
 
@@ -309,7 +307,7 @@ def _apply_unlock_result(
             batch.append(AuthorityUnlockFailed("passphrase"), operator)
     if isinstance(outcome, errors.MeshError):
         return convert_error_to_reply(outcome)
-    if not isinstance(outcome, DecryptedCAKeys):
+    if not isinstance(outcome, seal.DecryptedCAKeys):
         log(EventName.CA_UNLOCK_FAILED, detail=f"key derivation failed: {outcome!r}")
         return convert_error_to_reply(
             errors.InternalError("key derivation failed", hint="see log/broker.log")
@@ -319,7 +317,7 @@ def _apply_unlock_result(
     return build_ca_info_view(authority)
 
 
-def get_key_share_peer_hostname(authority: AuthorityState, slot: KeySlot) -> str:
+def get_key_share_peer_hostname(authority: AuthorityState, slot: seal.KeySlot) -> str:
     """Return the current host name of the member that holds a share of this key slot's secret."""
     member = authority.ledger.member(slot.peer_id) if slot.peer_id else None
     return member.host if member is not None else slot.peer
@@ -413,7 +411,7 @@ def unlock_ca_with_totp_code(
         if authority.node.is_active_primary:
             batch.append(AuthorityUnlockFailed("totp"), request.operator)
         raise
-    opened = unlock_ca_keys_with_slot_secret(vault.sealed, "totp", secret, slot.slot_id)
+    opened = seal.unlock_ca_keys_with_slot_secret(vault.sealed, "totp", secret, slot.slot_id)
     batch.set_node_local_value(
         LOCAL_CODES, encode_untagged_struct(TOTPUnlockHistory(slot.slot_id, step, ()))
     )

@@ -25,12 +25,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker import errors
-from broker.pki.authority import (
-    CreatedAuthority,
-    compute_sha256_fingerprint,
-    der_to_pem,
-    pem_to_der,
-)
+from broker.pki import authority
 from broker.pki.chain import check_is_ca, check_issued_by, parse_der_certificate
 from broker.pki.seal import CREDENTIAL_BYTES, SEAL_VERSION, SealedKeys
 from broker.runtime.files import (
@@ -73,7 +68,9 @@ class SealedKeysFile(Body, frozen=True):
     body: bytes
 
 
-def create_ca_key_directory(directory: Path, created: CreatedAuthority, sealed: SealedKeys) -> None:
+def create_ca_key_directory(
+    directory: Path, created: authority.CreatedAuthority, sealed: SealedKeys
+) -> None:
     """Write the key directory of a new CA. Raises the same errors as `install_ca_key_directory`."""
     install_ca_key_directory(directory, created.root, created.issuing, sealed)
 
@@ -274,7 +271,7 @@ def _carry_over_existing_root_key(
         return sealed
     if old.root != root_der:
         inactive = load_ca_key_directory(
-            get_inactive_ca_directory(directory, compute_sha256_fingerprint(old.root))
+            get_inactive_ca_directory(directory, authority.compute_sha256_fingerprint(old.root))
         )
         if inactive is not None and inactive.root == old.root and inactive.sealed.root_key_copies:
             return sealed
@@ -317,8 +314,10 @@ def _write_staging_directory(staged: Path, root: bytes, issuing: bytes, sealed: 
     with contextlib.suppress(FileNotFoundError):
         shutil.rmtree(staged)
     ensure_private_directory(staged)
-    create_and_fsync_file(staged / ROOT_FILE, der_to_pem(root).encode(), CERTIFICATE_MODE)
-    create_and_fsync_file(staged / ISSUING_FILE, der_to_pem(issuing).encode(), CERTIFICATE_MODE)
+    create_and_fsync_file(staged / ROOT_FILE, authority.der_to_pem(root).encode(), CERTIFICATE_MODE)
+    create_and_fsync_file(
+        staged / ISSUING_FILE, authority.der_to_pem(issuing).encode(), CERTIFICATE_MODE
+    )
     body = encode_untagged_struct(sealed)
     content = encode_untagged_struct(
         SealedKeysFile(digest=hashlib.sha256(body).digest(), body=body)
@@ -329,7 +328,7 @@ def _write_staging_directory(staged: Path, root: bytes, issuing: bytes, sealed: 
 
 def _load_certificate(path: Path) -> x509.Certificate:
     try:
-        return parse_der_certificate(pem_to_der(_read_public_file(path).decode("ascii")))
+        return parse_der_certificate(authority.pem_to_der(_read_public_file(path).decode("ascii")))
     except (errors.MalformedMessageError, UnicodeDecodeError):
         raise _build_damaged_file_error(path, "expected exactly one PEM certificate") from None
     except ValueError as error:

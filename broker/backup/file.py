@@ -123,7 +123,7 @@ def write_files_to_backup_stream(stream: EncryptingWriter, files: Mapping[str, P
     stream.finish()
 
 
-def extract_files_from_backup_stream(stream: DecryptingReader, directory: Path) -> tuple[str, ...]:
+def extract_backup_files(stream: DecryptingReader, directory: Path) -> tuple[str, ...]:
     """Extract the files into `directory` with mode 0600, fsync them and return their names.
 
     Raises:
@@ -216,7 +216,7 @@ def extract_backup(
     try:
         with path.open("rb") as file:
             file.seek(len(backup_format.MAGIC))
-            return extract_files_from_backup_stream(
+            return extract_backup_files(
                 DecryptingReader(file, backup_format.ChunkCipher(key), header.body_bytes), directory
             )
     except OSError as error:

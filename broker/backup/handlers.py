@@ -2,37 +2,14 @@
 
 from pathlib import Path
 
+from broker import errors
 from broker.authority.trust import verify_trust_bundle_from_peer
-from broker.backup.schedule import (
-    CompletedBackup,
-    describe_backups,
-    get_backup_directory,
-    get_next_backup_time,
-    start_backup_in_background,
-)
+from broker.backup import schedule
 from broker.backup.state import BackupState
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
-from broker.errors import (
-    ConflictError,
-    InternalError,
-    MalformedMessageError,
-    MeshError,
-    NoMeshError,
-    NotFoundError,
-    StorageError,
-)
-from broker.failover.lost_revocations import recover_revocations_from_member_bundle
-from broker.failover.member_queries import (
-    pick_members_due_for_bundle_fetch,
-    record_member_bundle_fetch_result,
-)
-from broker.failover.post_restore import (
-    pick_endpoints_due_for_restore_poll,
-    record_post_restore_poll_answer,
-    record_post_restore_poll_failure,
-)
+from broker.failover import lost_revocations, member_queries, post_restore
 from broker.wire import backup as wire
 from broker.wire.base import Ack
 from broker.wire.codec import convert_error_to_reply, encode
@@ -57,15 +34,17 @@ def take_backup(
         _check_can_back_up(backups)
         target = _parse_target_path(request.path)
 
-        def on_backup_done(batch: Batch, outcome: CompletedBackup | MeshError) -> None:
-            if isinstance(outcome, MeshError):
+        def on_backup_done(
+            batch: Batch, outcome: schedule.CompletedBackup | errors.MeshError
+        ) -> None:
+            if isinstance(outcome, errors.MeshError):
                 core.resolve_deferred_reply(caller.request_id, convert_error_to_reply(outcome))
                 return
             reply = wire.BackupView(outcome.line, outcome.removed)
             # Store the reply so that a retried request does not create a second backup.
             batch.store_reply(caller.request_id, encode(ReplyEnvelope(caller.request_id, reply))[1])
             batch.after_commit.append(lambda: core.resolve_deferred_reply(caller.request_id, reply))
-            rollback_error = StorageError(
+            rollback_error = errors.StorageError(
                 "the backup was saved, but could not be recorded in the ledger"
             )
             batch.on_rollback.append(
@@ -74,7 +53,9 @@ def take_backup(
                 )
             )
 
-        start_backup_in_background(backups, target, request.operator, caller.now, on_backup_done)
+        schedule.start_backup_in_background(
+            backups, target, request.operator, caller.now, on_backup_done
+        )
     core.defer_reply(caller, caller.now_ms + caller.ttl_ms)
     return DEFERRED
 
@@ -85,8 +66,11 @@ def list_backups(
 ) -> DeferredReply:
     """List the backups in the configured directory, reading them in a background thread."""
     core = backups.core
-    directory, every_s = get_backup_directory(backups), backups.settings.backup.every.s
-    next_at, membership = get_next_backup_time(backups, caller.now), backups.node.membership
+    directory, every_s = schedule.get_backup_directory(backups), backups.settings.backup.every.s
+    next_at, membership = (
+        schedule.get_next_backup_time(backups, caller.now),
+        backups.node.membership,
+    )
     mesh_identity = (membership.mesh_id, membership.pin) if membership is not None else ("", "")
 
     def on_done(_batch: Batch, outcome: object) -> None:
@@ -94,12 +78,16 @@ def list_backups(
             reply = wire.BackupListView(outcome, str(directory), every_s, next_at)
             core.resolve_deferred_reply(caller.request_id, reply)
             return
-        error = outcome if isinstance(outcome, MeshError) else InternalError(f"{outcome!r}")
+        error = (
+            outcome
+            if isinstance(outcome, errors.MeshError)
+            else errors.InternalError(f"{outcome!r}")
+        )
         core.resolve_deferred_reply(caller.request_id, convert_error_to_reply(error))
 
     if caller.request_id not in core.waiting:
         core.background.run_in_dedicated_thread(
-            lambda: describe_backups(directory, *mesh_identity), on_done
+            lambda: schedule.describe_backups(directory, *mesh_identity), on_done
         )
     core.defer_reply(caller, caller.now_ms + caller.ttl_ms)
     return DEFERRED
@@ -115,8 +103,8 @@ def list_members_to_poll_after_restore(
             wire.PostRestoreMemberToQuery(
                 endpoint.host, endpoint.addresses, endpoint.enroll_port, endpoint.server_name
             )
-            for endpoint in pick_endpoints_due_for_restore_poll(backups.failover, caller.now_ms)
-            or pick_members_due_for_bundle_fetch(backups.failover, caller.now_ms)
+            for endpoint in post_restore.pick_endpoints_to_poll(backups.failover, caller.now_ms)
+            or member_queries.pick_due_for_fetch(backups.failover, caller.now_ms)
         )
     )
 
@@ -141,14 +129,14 @@ def record_member_bundle_after_restore(
             body = verify_trust_bundle_from_peer(backups.authority, request.bundle, caller.now)
     finally:
         if body is None:
-            record_post_restore_poll_failure(failover, host)
-            record_member_bundle_fetch_result(failover, batch, host, answered=False)
+            post_restore.record_poll_failure(failover, host)
+            member_queries.record_fetch_result(failover, batch, host, answered=False)
     if body is None:
         return Ack()
     if backups.node.hold_reason():
-        record_post_restore_poll_answer(failover, host, body, request.bundle)
+        post_restore.record_poll_answer(failover, host, body, request.bundle)
     else:
-        recover_revocations_from_member_bundle(failover, batch, caller, host, body)
+        lost_revocations.recover_from_member_bundle(failover, batch, caller, host, body)
     return Ack()
 
 
@@ -157,7 +145,7 @@ def _parse_target_path(path: str) -> Path | None:
         return None
     target = Path(path)
     if not target.is_absolute() or "\0" in path:
-        raise MalformedMessageError(
+        raise errors.MalformedMessageError(
             "the backup path must be absolute",
             hint="give an absolute path, or omit it to use the backup directory",
         )
@@ -167,14 +155,14 @@ def _parse_target_path(path: str) -> Path | None:
 def _check_can_back_up(backups: BackupState) -> None:
     if backups.authority.keys.vault is None:
         if backups.node.membership is None:
-            raise NoMeshError("this node is not part of a mesh", hint="certmesh init NAME")
-        raise NotFoundError(
+            raise errors.NoMeshError("this node is not part of a mesh", hint="certmesh init NAME")
+        raise errors.NotFoundError(
             f"{backups.node.host} has no CA key, so there is nothing to back up",
             hint="run this on the primary or on a standby",
         )
     mesh = backups.node.require_key_holder_role()
     if not mesh.recovery_key:
-        raise ConflictError(
+        raise errors.ConflictError(
             "this mesh was created without a recovery kit, which is required to decrypt a backup",
             hint="stop the node and copy its home directory instead",
         )

@@ -12,28 +12,19 @@ from typing import NamedTuple
 
 import msgspec
 
+from broker import errors
 from broker.backup import file
 from broker.backup.state import BackupState
 from broker.clock import boottime_ms
 from broker.core.batch import Batch
 from broker.core.subprocess_jobs import run_broker_subcommand
-from broker.errors import (
-    BusyError,
-    InternalError,
-    MeshError,
-)
+from broker.pki import backup_format
 from broker.pki.authority import compute_sha256_fingerprint
-from broker.pki.backup_format import (
-    SignedHeader,
-    build_header_bytes_to_sign,
-    decode_header,
-    verify_header,
-)
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
 from broker.units import Millis, UnixSeconds
-from broker.wire.backup import BackupListEntry, describe_rollover_effect_on_backup
+from broker.wire import backup
 from broker.wire.base import Body
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import BackupCreated
@@ -88,11 +79,11 @@ class LastBackup(Body, frozen=True):
 class CompletedBackup(NamedTuple):
     """A completed backup and the names of the older backups that were pruned."""
 
-    line: BackupListEntry
+    line: backup.BackupListEntry
     removed: tuple[str, ...]
 
 
-BackupCallback = Callable[[Batch, CompletedBackup | MeshError], None]
+BackupCallback = Callable[[Batch, CompletedBackup | errors.MeshError], None]
 
 
 def get_last_backup_time(backups: BackupState) -> UnixSeconds | None:
@@ -171,7 +162,7 @@ def start_backup_in_background(
         BusyError: A backup is already in progress.
     """
     if backups.progress.running:
-        raise BusyError("a backup is already in progress", retry_after_ms=5_000)
+        raise errors.BusyError("a backup is already in progress", retry_after_ms=5_000)
     backups.progress.running = True
     path = target or get_backup_directory(backups) / _make_backup_filename(backups, now)
     keep = backups.settings.backup.keep if target is None else 0
@@ -207,20 +198,25 @@ def _sign_staged_backup(
         _on_backup_failed(backups, job, batch, outcome)
         return
     issuer = backups.authority.keys.issuer
-    if issuer is not None and issuer.issuing_der != decode_header(outcome.header).issuing:
+    if (
+        issuer is not None
+        and issuer.issuing_der != backup_format.decode_header(outcome.header).issuing
+    ):
         # The backup names the previous CA, so a signature by the current one would not verify.
         Path(outcome.staged).unlink(missing_ok=True)
         _on_backup_failed(
             backups,
             job,
             batch,
-            BusyError("the CA was replaced during the backup", hint="try again"),
+            errors.BusyError("the CA was replaced during the backup", hint="try again"),
         )
         return
     signature = (
-        issuer.sign(build_header_bytes_to_sign(outcome.header)) if issuer is not None else b""
+        issuer.sign(backup_format.build_header_bytes_to_sign(outcome.header))
+        if issuer is not None
+        else b""
     )
-    signed = SignedHeader(outcome.header, signature)
+    signed = backup_format.SignedHeader(outcome.header, signature)
     backups.core.background.run_in_dedicated_thread(
         lambda: _finalize_backup(Path(outcome.staged), job, signed),
         partial(_record_completed_backup, backups, job),
@@ -254,11 +250,11 @@ def _record_completed_backup(
 def _on_backup_failed(backups: BackupState, job: _BackupJob, batch: Batch, outcome: object) -> None:
     error = (
         outcome
-        if isinstance(outcome, MeshError)
-        else InternalError(f"unexpected error: {outcome!r}")
+        if isinstance(outcome, errors.MeshError)
+        else errors.InternalError(f"unexpected error: {outcome!r}")
     )
     backups.progress.running, backups.progress.failure = False, error.detail
-    is_transient = isinstance(error, BusyError)
+    is_transient = isinstance(error, errors.BusyError)
     backups.progress.not_before_ms = boottime_ms() + (
         TRANSIENT_RETRY_DELAY_MS if is_transient else RETRY_DELAY_MS
     )
@@ -266,12 +262,14 @@ def _on_backup_failed(backups: BackupState, job: _BackupJob, batch: Batch, outco
     job.done(batch, error)
 
 
-def _finalize_backup(staged: Path, job: _BackupJob, signed: SignedHeader) -> CompletedBackup:
+def _finalize_backup(
+    staged: Path, job: _BackupJob, signed: backup_format.SignedHeader
+) -> CompletedBackup:
     """Write and verify the signed trailer, rename the file and prune older backups."""
-    header = decode_header(signed.header)
+    header = backup_format.decode_header(signed.header)
     file.write_signed_trailer(staged, header, signed)
     if signed.signature:
-        verify_header(file.read_signed_trailer(staged)[0], header.pin)
+        backup_format.verify_header(file.read_signed_trailer(staged)[0], header.pin)
     final = file.rename_staged_backup(staged)
     return CompletedBackup(describe_backup(final), _prune_backups(final, job.keep))
 
@@ -323,13 +321,13 @@ def _prune_backups(newest: Path, keep: int) -> tuple[str, ...]:
 def _read_backup_mesh_id_and_host(path: Path) -> tuple[str, str] | None:
     """Return the backup's mesh ID and host, or None if its header is unreadable."""
     try:
-        header = decode_header(file.read_signed_trailer(path)[0].header)
-    except MeshError:
+        header = backup_format.decode_header(file.read_signed_trailer(path)[0].header)
+    except errors.MeshError:
         return None
     return (header.mesh_id, header.host)
 
 
-def describe_backup(path: Path, mesh_id: Hex = "", pin: Hex = "") -> BackupListEntry:
+def describe_backup(path: Path, mesh_id: Hex = "", pin: Hex = "") -> backup.BackupListEntry:
     """Describe a backup file, including any problem that its trailer reveals.
 
     If the backup belongs to `mesh_id`, also check that it contains the active CA, identified by
@@ -338,17 +336,17 @@ def describe_backup(path: Path, mesh_id: Hex = "", pin: Hex = "") -> BackupListE
     name, size = path.name, path.stat().st_size
     try:
         signed, body_size = file.read_signed_trailer(path)
-        header = decode_header(signed.header)
-    except MeshError as error:
-        return BackupListEntry(name, str(path), size, UnixSeconds(0), 0, 0, "", error.detail)
+        header = backup_format.decode_header(signed.header)
+    except errors.MeshError as error:
+        return backup.BackupListEntry(name, str(path), size, UnixSeconds(0), 0, 0, "", error.detail)
     problem = "" if body_size == header.body_bytes else "the content is truncated"
     try:
-        verify_header(signed)
-    except MeshError as error:
+        backup_format.verify_header(signed)
+    except errors.MeshError as error:
         problem = problem or error.detail
     if header.mesh_id == mesh_id:
-        problem = problem or describe_rollover_effect_on_backup(header.pin, header.next_pin, pin)
-    return BackupListEntry(
+        problem = problem or backup.describe_rollover_effect(header.pin, header.next_pin, pin)
+    return backup.BackupListEntry(
         name=name,
         path=str(path),
         size_bytes=size,
@@ -360,7 +358,7 @@ def describe_backup(path: Path, mesh_id: Hex = "", pin: Hex = "") -> BackupListE
     )
 
 
-def describe_backups(directory: Path, mesh_id: Hex, pin: Hex) -> tuple[BackupListEntry, ...]:
+def describe_backups(directory: Path, mesh_id: Hex, pin: Hex) -> tuple[backup.BackupListEntry, ...]:
     """Describe the backups in a directory, newest first."""
     summaries = (
         describe_backup(path, mesh_id, pin)

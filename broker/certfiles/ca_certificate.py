@@ -17,7 +17,7 @@ SERIAL_REVISION_FLAG = 1 << 152
 """Marks a serial with a revision: this bit, 40 bits of revision and 112 random bits (20 octets)."""
 
 
-def make_ca_serial_with_reissue_number(revision: int, random_serial: int) -> int:
+def make_reissue_serial(revision: int, random_serial: int) -> int:
     """Return the serial for an intermediate certificate. Revision 0 is a plain random serial."""
     if not revision:
         return random_serial

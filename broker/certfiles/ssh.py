@@ -88,7 +88,7 @@ def parse_public_key(text: str, name: str) -> SSHPublicKey:
     return SSHPublicKey(key, line, hash_public_key(line))
 
 
-def compute_ssh_key_hash_for_revocation(text: str, name: str) -> str:
+def hash_key_for_revocation(text: str, name: str) -> str:
     """Return the key hash of a public key or certificate. Weak and FIDO keys can be revoked too.
 
     Raises:

@@ -151,9 +151,9 @@ def build_global_options(*, hidden: bool) -> list[click.Option]:
 
 
 def _run_timer_member(paths: "Paths") -> None:
-    from broker.cli.node.timer import start_timer_member_until_command_exits  # noqa: PLC0415 (rarely needed)
+    from broker.cli.node import timer  # noqa: PLC0415 (rarely needed)
 
-    start_timer_member_until_command_exits(paths)
+    timer.start_until_command_exits(paths)
 
 
 class CommandWithGlobalOptions(click.Command):

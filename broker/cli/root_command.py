@@ -11,14 +11,7 @@ import click
 from broker.cli.help import write_examples, write_options
 from broker.cli.lazy import LazyGroup
 from broker.cli.options import build_global_options
-from broker.cli.terminal.exit_status import (
-    CRASH_CODE,
-    CRASH_HINT,
-    USAGE_CODE,
-    print_error,
-    print_error_and_get_exit_status,
-)
-from broker.cli.terminal.file_errors import convert_file_error_to_user_error
+from broker.cli.terminal import exit_status, file_errors
 from broker.display.formatting import escape_for_terminal
 from broker.runtime.exit_codes import Exit
 
@@ -159,7 +152,9 @@ def _print_version(ctx: click.Context, _option: click.Parameter, is_set: bool) -
 
 def _report_usage_error(error: click.ClickException, *, as_json: bool) -> int:
     if as_json:
-        print_error("certmesh", USAGE_CODE, error.format_message(), "", as_json=True)
+        exit_status.print_error(
+            "certmesh", exit_status.USAGE_CODE, error.format_message(), "", as_json=True
+        )
     else:
         # The message quotes user input, which may contain pasted escape sequences.
         buffer = io.StringIO()
@@ -173,10 +168,14 @@ def _report_usage_error(error: click.ClickException, *, as_json: bool) -> int:
 def _report_crash(error: Exception, argv: list[str]) -> int:
     if {"-v", "--verbose"} & set(argv):
         sys.excepthook(type(error), error, error.__traceback__)
-    if isinstance(error, OSError) and (explained := convert_file_error_to_user_error(error)):
-        return print_error_and_get_exit_status("certmesh", explained, as_json="--json" in argv)
+    if isinstance(error, OSError) and (explained := file_errors.to_user_error(error)):
+        return exit_status.print_error_and_get_exit_status(
+            "certmesh", explained, as_json="--json" in argv
+        )
     detail = f"{type(error).__name__}: {error}"
-    print_error("certmesh", CRASH_CODE, detail, CRASH_HINT, as_json="--json" in argv)
+    exit_status.print_error(
+        "certmesh", exit_status.CRASH_CODE, detail, exit_status.CRASH_HINT, as_json="--json" in argv
+    )
     return Exit.FAILED
 
 

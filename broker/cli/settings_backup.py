@@ -30,7 +30,7 @@ def back_up_settings(file: Path) -> None:
             write_atomic_keep_group_read(copy, content)
 
 
-def restore_empty_settings_from_backup(file: Path) -> bool:
+def restore_if_empty(file: Path) -> bool:
     """Restore an empty settings file from its backup copy; return whether it was restored.
 
     Raises:

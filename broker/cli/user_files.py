@@ -154,7 +154,7 @@ def _switch_to_user_with_file_access(path: Path, target: Path, mode: int) -> Ite
     original = OSUser(os.geteuid(), os.getegid(), tuple(os.getgroups()))
     os.seteuid(ROOT)  # finding the candidates requires access to every parent directory
     try:
-        for user in tuple(_iter_candidate_users_for_file_access(path, original)):
+        for user in tuple(_iter_candidate_users(path, original)):
             _switch_effective_user(user)
             if os.access(target, mode, effective_ids=True):
                 break
@@ -163,7 +163,7 @@ def _switch_to_user_with_file_access(path: Path, target: Path, mode: int) -> Ite
         _switch_effective_user(original)
 
 
-def _iter_candidate_users_for_file_access(path: Path, node_user: OSUser) -> Iterator[OSUser]:
+def _iter_candidate_users(path: Path, node_user: OSUser) -> Iterator[OSUser]:
     user = get_sudo_user()
     if user is not None:
         yield user

@@ -12,17 +12,9 @@ from typing import Any, Self
 import msgspec
 import zmq
 
+from broker.client import protocol
 from broker.client.channel import LocalConnector, PlainContext
 from broker.client.client_core import ClientCore, PendingRequest
-from broker.client.protocol import (
-    REQUEST_TIMEOUT_MS,
-    R,
-    align_deadline_ms,
-    default_heartbeat_deadline_ms,
-    is_unregistered_error,
-    new_request_id,
-    unwrap_reply,
-)
 from broker.client.sync_client import BEAT_EVERY_MS, GOODBYE_TIMEOUT_MS, POLL_SLICE_MS
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import ConflictError, DeadlineError, MeshError, UnavailableError
@@ -141,11 +133,11 @@ class AsyncBrokerClient:
     async def ask(
         self,
         request: Request,
-        kind: type[R],
+        kind: type[protocol.R],
         *,
-        timeout_ms: int = REQUEST_TIMEOUT_MS,
+        timeout_ms: int = protocol.REQUEST_TIMEOUT_MS,
         request_id: bytes | None = None,
-    ) -> R:
+    ) -> protocol.R:
         """Send `request` and return the reply. Raises the same errors as `BrokerClient.ask`.
 
         Raises:
@@ -157,7 +149,9 @@ class AsyncBrokerClient:
                 hint="wait for that request to finish",
             )
         now_ms = boottime_ms()
-        call = PendingRequest(request_id or new_request_id(), request, Millis(now_ms + timeout_ms))
+        call = PendingRequest(
+            request_id or protocol.new_request_id(), request, Millis(now_ms + timeout_ms)
+        )
         waiting = _PendingReply(call, asyncio.get_running_loop().create_future())
         self._waiting[call.request_id] = waiting
         try:
@@ -165,7 +159,7 @@ class AsyncBrokerClient:
             self._schedule_reply_drain()
             self._wakeup.set()
             async with asyncio.timeout(timeout_ms / 1000):
-                return unwrap_reply(await waiting.answer, kind)
+                return protocol.unwrap_reply(await waiting.answer, kind)
         except TimeoutError:
             if not call.was_sent:
                 raise self._core.control.unreachable_error(timeout_ms) from None
@@ -200,7 +194,7 @@ class AsyncBrokerClient:
         waiting = self._waiting.get(answer.request_id)
         if waiting is None or waiting.answer.done():
             return
-        if not is_unregistered_error(
+        if not protocol.is_unregistered_error(
             answer.reply
         ):  # otherwise the core registers again and resends
             waiting.answer.set_result(answer.reply)
@@ -233,7 +227,7 @@ class AsyncBrokerClient:
             is_due = now_ms >= beat_at or self._state != self._reported_state
             if is_due and self._send_heartbeat():
                 every_ms = self._heartbeat_interval_ms()
-                beat_at = align_deadline_ms(now_ms + every_ms, every_ms)
+                beat_at = protocol.align_deadline_ms(now_ms + every_ms, every_ms)
             self._drain_replies()
             await self._wait_for_work(beat_at)
 
@@ -258,7 +252,7 @@ class AsyncBrokerClient:
         self._progress += 1
         beat = WorkerHeartbeat(
             progress=self._progress,
-            within_ms=default_heartbeat_deadline_ms(self._heartbeat_interval_ms()),
+            within_ms=protocol.default_heartbeat_deadline_ms(self._heartbeat_interval_ms()),
             last_success_at=self._last_success,
             last_error=self._last_error,
             state=self._state,

@@ -14,17 +14,8 @@ Ordering rules:
 import msgspec
 from msgspec.structs import replace
 
+from broker.client import protocol
 from broker.client.channel import Channel, Connector, PlainContext
-from broker.client.protocol import (
-    RESEND_INTERVAL_MS,
-    URGENT,
-    ClientIdentity,
-    encode_request,
-    error_from_fault,
-    is_unregistered_error,
-    new_client_identity,
-    new_request_id,
-)
 from broker.clock import boottime_ms
 from broker.errors import MeshError, UnsupportedVersionError
 from broker.runtime.metrics import MetricsRecorder
@@ -67,7 +58,9 @@ class ClientCore:
     def __init__(
         self, context: PlainContext, connector: Connector, service: Service, instance: str
     ) -> None:
-        self.client_identity: ClientIdentity = new_client_identity(service, instance)
+        self.client_identity: protocol.ClientIdentity = protocol.new_client_identity(
+            service, instance
+        )
         identity = self.client_identity.identity
         self.control, self.requests = connector.open_channels(context, identity)
         self.meter = MetricsRecorder()
@@ -104,7 +97,7 @@ class ClientCore:
 
     def channel_for(self, request: Request) -> Channel:
         """Return the control channel for urgent requests, and the request channel otherwise."""
-        return self.control if isinstance(request, URGENT) else self.requests
+        return self.control if isinstance(request, protocol.URGENT) else self.requests
 
     def send_or_resend(self, call: PendingRequest, now_ms: Millis) -> None:
         """Send or resend `call` if it is due, registering with the broker first if needed."""
@@ -122,7 +115,7 @@ class ClientCore:
         if self._pending_ready is None:
             deadline = Millis(now_ms + READY_TTL_MS)
             self._pending_ready = PendingRequest(
-                new_request_id(), self.client_identity.ready_message(), deadline
+                protocol.new_request_id(), self.client_identity.ready_message(), deadline
             )
         self._pending_ready.deadline_ms = Millis(now_ms + READY_TTL_MS)
         if self._send_when_due(self._pending_ready, now_ms):
@@ -137,7 +130,9 @@ class ClientCore:
             return False
         readings = self.meter.read_and_reset_samples()
         message = replace(request, readings=readings)
-        was_sent = self.control.send(encode_request(new_request_id(), message, ttl_ms))
+        was_sent = self.control.send(
+            protocol.encode_request(protocol.new_request_id(), message, ttl_ms)
+        )
         if not was_sent:
             self.meter.merge_samples(readings)
         return was_sent
@@ -168,11 +163,13 @@ class ClientCore:
             return False
         due = (
             call.sent_ms is None
-            or now_ms - call.sent_ms >= RESEND_INTERVAL_MS
+            or now_ms - call.sent_ms >= protocol.RESEND_INTERVAL_MS
             or (call.connection, call.welcomes) != (channel.connections, self.welcomes)
         )
         ttl_ms = max(1, call.deadline_ms - now_ms)
-        if not due or not channel.send(encode_request(call.request_id, call.request, ttl_ms)):
+        if not due or not channel.send(
+            protocol.encode_request(call.request_id, call.request, ttl_ms)
+        ):
             return False
         call.sent_ms, call.was_sent = now_ms, True
         call.connection, call.welcomes = channel.connections, self.welcomes
@@ -190,10 +187,10 @@ class ClientCore:
             self._rejection, self._pending_ready, self._outdated_ms = None, None, None
         elif isinstance(reply, WorkerHeartbeatReply):
             self._check_heartbeat_reply(reply)
-        elif is_unregistered_error(reply):
+        elif protocol.is_unregistered_error(reply):
             self.registered = False
         elif is_ready_reply and isinstance(reply, ErrorReply):
-            self._rejection = error_from_fault(reply)
+            self._rejection = protocol.error_from_fault(reply)
             if not isinstance(self._rejection, UnsupportedVersionError):
                 self._outdated_ms = None
             elif self._outdated_ms is None:

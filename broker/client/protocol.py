@@ -9,14 +9,7 @@ from typing import TypeVar
 
 import msgspec
 
-from broker.errors import (
-    ErrorCode,
-    InternalError,
-    MeshError,
-    OversizedMessageError,
-    UnavailableError,
-    map_error_codes_to_classes,
-)
+from broker import errors
 from broker.units import Millis
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import MESSAGE_BYTES_MAX, WIRE_VERSION, encode
@@ -85,7 +78,7 @@ def encode_request(request_id: bytes, request: Request, ttl_ms: int) -> list[byt
     """
     frames = encode(RequestEnvelope(request_id=request_id, ttl_ms=ttl_ms, request=request))
     if len(frames[1]) > MESSAGE_BYTES_MAX:
-        raise OversizedMessageError(f"the request is too large ({len(frames[1])} bytes)")
+        raise errors.OversizedMessageError(f"the request is too large ({len(frames[1])} bytes)")
     return frames
 
 
@@ -99,16 +92,16 @@ def unwrap_reply(reply: Reply, reply_type: type[R]) -> R:
     if isinstance(reply, ErrorReply):
         raise error_from_fault(reply)
     if not isinstance(reply, reply_type):
-        raise InternalError(f"expected {reply_type.__name__}, got {type(reply).__name__}")
+        raise errors.InternalError(f"expected {reply_type.__name__}, got {type(reply).__name__}")
     return reply
 
 
-def error_from_fault(fault: ErrorReply) -> MeshError:
+def error_from_fault(fault: ErrorReply) -> errors.MeshError:
     """Convert an `ErrorReply` to the `MeshError` subclass for its code."""
     try:
-        error_class = map_error_codes_to_classes()[ErrorCode(fault.code)]
+        error_class = errors.map_error_codes_to_classes()[errors.ErrorCode(fault.code)]
     except (ValueError, KeyError):
-        error_class = InternalError
+        error_class = errors.InternalError
     return error_class(
         fault.detail,
         hint=fault.hint,
@@ -132,9 +125,11 @@ def align_deadline_ms(due_ms: int, grid_ms: int) -> Millis:
 
 def is_unregistered_error(reply: object) -> bool:
     """Return whether the reply is an `unregistered` error, which calls for a new READY."""
-    return isinstance(reply, ErrorReply) and reply.code == ErrorCode.UNREGISTERED
+    return isinstance(reply, ErrorReply) and reply.code == errors.ErrorCode.UNREGISTERED
 
 
-def broker_unavailable_error(timeout_ms: int) -> UnavailableError:
+def broker_unavailable_error(timeout_ms: int) -> errors.UnavailableError:
     """Build the error for a request that never reached the broker."""
-    return UnavailableError(f"the broker did not respond within {timeout_ms} ms", hint=START_HINT)
+    return errors.UnavailableError(
+        f"the broker did not respond within {timeout_ms} ms", hint=START_HINT
+    )

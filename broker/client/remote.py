@@ -21,12 +21,7 @@ from zmq.utils.monitor import parse_monitor_message
 from broker.client.channel import Channel, PlainContext
 from broker.clock import boottime_ms
 from broker.errors import ForbiddenError, UnavailableError
-from broker.runtime.sockets import (
-    REMOTE_HANDSHAKE_MS,
-    connect_tcp,
-    create_remote_worker_dealer_socket,
-    open_socket_event_monitor,
-)
+from broker.runtime import sockets
 from broker.runtime.zmq_curve_keys import CurveKeyPair
 from broker.units import Millis
 
@@ -151,7 +146,9 @@ class RemoteChannel(Channel):
                 and now_ms - self._awaiting_reply_since_ms >= REPLY_TIMEOUT_MS
             )
         has_other_addresses = len(self._endpoint.ip_addresses) > 1
-        return has_other_addresses and now_ms - self._last_connected_ms >= REMOTE_HANDSHAKE_MS
+        return (
+            has_other_addresses and now_ms - self._last_connected_ms >= sockets.REMOTE_HANDSHAKE_MS
+        )
 
     def _reopen_socket(self, now_ms: Millis) -> None:
         self.close()
@@ -164,11 +161,11 @@ class RemoteChannel(Channel):
         suffix = f"/{self._sockets_opened}".encode() if self._sockets_opened else b""
         self._sockets_opened += 1
         endpoint = self._endpoint
-        socket = create_remote_worker_dealer_socket(
+        socket = sockets.create_remote_dealer(
             self._context, endpoint.pair, endpoint.server_key, self._identity + suffix
         )
-        self._monitor = open_socket_event_monitor(self._context, socket, _EVENTS)
-        connect_tcp(socket, self._current_address(), endpoint.port)
+        self._monitor = sockets.open_socket_event_monitor(self._context, socket, _EVENTS)
+        sockets.connect_tcp(socket, self._current_address(), endpoint.port)
         return socket
 
     def _read_monitor_events(self, now_ms: Millis) -> None:

@@ -10,15 +10,9 @@ from typing import Self
 
 import zmq
 
+from broker.client import protocol
 from broker.client.channel import Connector, LocalConnector, PlainContext
 from broker.client.client_core import ClientCore, PendingRequest
-from broker.client.protocol import (
-    REQUEST_TIMEOUT_MS,
-    R,
-    is_unregistered_error,
-    new_request_id,
-    unwrap_reply,
-)
 from broker.clock import boottime_ms
 from broker.errors import DeadlineError, MeshError
 from broker.runtime.metrics import MetricsRecorder
@@ -130,7 +124,13 @@ class BrokerClient:
         exchange = self._core
         return tuple(dict.fromkeys((exchange.control.socket, exchange.requests.socket)))
 
-    def ask(self, request: Request, kind: type[R], *, timeout_ms: int = REQUEST_TIMEOUT_MS) -> R:
+    def ask(
+        self,
+        request: Request,
+        kind: type[protocol.R],
+        *,
+        timeout_ms: int = protocol.REQUEST_TIMEOUT_MS,
+    ) -> protocol.R:
         """Send `request` and return the broker's reply, which must be of type `kind`.
 
         Raises:
@@ -140,7 +140,7 @@ class BrokerClient:
             InternalError: The reply has an unexpected type.
         """
         now_ms = boottime_ms()
-        call = PendingRequest(new_request_id(), request, Millis(now_ms + timeout_ms))
+        call = PendingRequest(protocol.new_request_id(), request, Millis(now_ms + timeout_ms))
         stop_ms: Millis | None = None
         while now_ms < call.deadline_ms:
             self._core.send_or_resend(call, now_ms)
@@ -148,8 +148,10 @@ class BrokerClient:
             for answer in self._core.collect():
                 if answer.request_id != call.request_id:
                     continue  # a late reply to an earlier request or a heartbeat
-                if not is_unregistered_error(answer.reply):  # otherwise register again and resend
-                    return unwrap_reply(answer.reply, kind)
+                if not protocol.is_unregistered_error(
+                    answer.reply
+                ):  # otherwise register again and resend
+                    return protocol.unwrap_reply(answer.reply, kind)
             if self._core.rejection is not None:
                 raise self._core.rejection
             now_ms = boottime_ms()
@@ -158,7 +160,7 @@ class BrokerClient:
                 call.deadline_ms = min(call.deadline_ms, stop_ms)
         raise self._timeout_error(call, timeout_ms)
 
-    def introduce(self, *, timeout_ms: int = REQUEST_TIMEOUT_MS) -> WorkerRegistered:
+    def introduce(self, *, timeout_ms: int = protocol.REQUEST_TIMEOUT_MS) -> WorkerRegistered:
         """Register with the broker and return its reply to READY.
 
         Raises:
@@ -182,13 +184,15 @@ class BrokerClient:
         self._core.keep_registered(boottime_ms())
         return self._core.registered
 
-    def post(self, request: Request, *, timeout_ms: int = REQUEST_TIMEOUT_MS) -> bytes | None:
+    def post(
+        self, request: Request, *, timeout_ms: int = protocol.REQUEST_TIMEOUT_MS
+    ) -> bytes | None:
         """Send `request` once without blocking; return its ID, or None if it could not be sent.
 
         Use `collect` to get the reply.
         """
         now_ms = boottime_ms()
-        call = PendingRequest(new_request_id(), request, Millis(now_ms + timeout_ms))
+        call = PendingRequest(protocol.new_request_id(), request, Millis(now_ms + timeout_ms))
         self._core.send_or_resend(call, now_ms)
         return call.request_id if call.was_sent else None
 

@@ -11,19 +11,13 @@ import msgspec
 import zmq
 from msgspec.structs import replace
 
+from broker import errors
 from broker.clock import boottime_ms, wall_clock_s
 from broker.core.batch import Batch, ReadOnlyBatch, WriteDeferredError
 from broker.core.caller import Caller, DeferredReply
 from broker.core.handler import BoundHandler, RequestHandler
 from broker.core.state import CoreState
 from broker.core.storage_health import record_storage_failure
-from broker.errors import (
-    ForbiddenError,
-    MeshError,
-    StorageError,
-    UnsupportedVersionError,
-    map_error_codes_to_classes,
-)
 from broker.ledger.rows import JournalRow
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
@@ -37,14 +31,14 @@ REQUEST_ID_BYTES = 16
 VERSION_MISMATCH_LOG_INTERVAL_MS = 10_000
 INVALID_MESSAGE_LOG_INTERVAL_MS = 60_000
 _RETRYABLE_CODES = frozenset(
-    code.value for code, kind in map_error_codes_to_classes().items() if kind.retryable
+    code.value for code, kind in errors.map_error_codes_to_classes().items() if kind.retryable
 )
 
 
 def _reject_unknown_request(
     _state: object, _batch: Batch, _caller: Caller, request: Request
 ) -> DeferredReply:
-    raise ForbiddenError(f"no service may send {type(request).__name__}")
+    raise errors.ForbiddenError(f"no service may send {type(request).__name__}")
 
 
 FALLBACK_HANDLER = BoundHandler(
@@ -96,7 +90,7 @@ class DispatchHooks(NamedTuple):
     identify: Callable[[IncomingMessage, bytes, int], Caller]
     admit: Callable[[Batch, Caller, Request, RequestHandler], Request]
     on_version_mismatch: Callable[[bytes], None]
-    on_error: Callable[[Batch, Caller, Request, MeshError], None]
+    on_error: Callable[[Batch, Caller, Request, errors.MeshError], None]
     on_handled: Callable[[Request, AnyReply | None], None]
     may_write: Callable[[], bool]
     require_replicable: Callable[[AnyFact], None]
@@ -130,7 +124,7 @@ class Dispatcher:
         """
         try:
             call = wire.decode_request_envelope(incoming.frames)
-        except MeshError as error:
+        except errors.MeshError as error:
             self.invalid_messages += 1
             self._log_invalid_message(incoming, error)
             request_id = wire.extract_request_id(incoming.frames)
@@ -143,9 +137,9 @@ class Dispatcher:
         writes_before, facts_before = batch.writes, len(batch.facts)
         try:
             reply = self._call_handler(batch, caller, call.request, bound)
-        except StorageError:
+        except errors.StorageError:
             raise
-        except MeshError as error:
+        except errors.MeshError as error:
             # Do not audit errors of a remote caller without a grant: its identity is unverified.
             if len(batch.facts) == facts_before and (caller.grant is not None or not caller.key):
                 self._hooks.on_error(batch, caller, call.request, error)
@@ -176,7 +170,7 @@ class Dispatcher:
             caller = self._hooks.identify(incoming, call.request_id, call.ttl_ms)
             batch = ReadOnlyBatch(self.core.ledger, wall_clock_s(), may_append=lambda: False)
             reply = self._call_handler(batch, caller, call.request, bound)
-        except (MeshError, WriteDeferredError):
+        except (errors.MeshError, WriteDeferredError):
             return None  # an error may need an audit row
         assert not isinstance(reply, DeferredReply), f"read-only handler deferred {call.request}"
         self._hooks.on_handled(call.request, reply)
@@ -191,7 +185,7 @@ class Dispatcher:
         try:
             self._hooks.before_commit(batch)
             batch.commit()
-        except StorageError as failure:
+        except errors.StorageError as failure:
             self.rollback(batch, outgoing, failure)
             return batch.events
         if batch.facts:
@@ -207,11 +201,13 @@ class Dispatcher:
         for callback in batch.after_commit:
             try:
                 callback()
-            except StorageError as failure:
+            except errors.StorageError as failure:
                 record_storage_failure(self.core, failure)
         batch.clear_callbacks()
 
-    def rollback(self, batch: Batch, outgoing: list[OutgoingReply], failure: StorageError) -> None:
+    def rollback(
+        self, batch: Batch, outgoing: list[OutgoingReply], failure: errors.StorageError
+    ) -> None:
         """Roll back the batch and replace every reply that depended on it with an error."""
         batch.rollback()
         record_storage_failure(self.core, failure)
@@ -221,7 +217,7 @@ class Dispatcher:
                 entry.reply = wire.convert_error_to_reply(failure)
 
     def reply_with_storage_error(
-        self, incoming: IncomingMessage, outgoing: list[OutgoingReply], failure: StorageError
+        self, incoming: IncomingMessage, outgoing: list[OutgoingReply], failure: errors.StorageError
     ) -> None:
         """Queue an error reply for the message that was being handled when the ledger failed."""
         request_id = wire.extract_request_id(incoming.frames)
@@ -231,9 +227,9 @@ class Dispatcher:
             caller = self._hooks.identify(replace(incoming, key=""), request_id, 0)
             outgoing.append(OutgoingReply(caller, wire.convert_error_to_reply(failure), wrote=True))
 
-    def _log_invalid_message(self, incoming: IncomingMessage, error: MeshError) -> None:
+    def _log_invalid_message(self, incoming: IncomingMessage, error: errors.MeshError) -> None:
         """Log a message that cannot be decoded (throttled)."""
-        if isinstance(error, UnsupportedVersionError) and not incoming.key:
+        if isinstance(error, errors.UnsupportedVersionError) and not incoming.key:
             # A local process runs another release. `status` reports it.
             self._hooks.on_version_mismatch(incoming.identity)
             if self.core.error_throttle.allow(

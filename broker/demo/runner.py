@@ -7,13 +7,8 @@ import msgspec
 from broker.clock import boottime_ms
 from broker.demo.checks import StepError, sleep_between_polls
 from broker.demo.context import DemoContext
+from broker.demo.steps import failover
 from broker.demo.steps.crash import kill_worker_and_wait_for_restart
-from broker.demo.steps.failover import (
-    kill_primary_and_wait_for_failover,
-    nominate_and_verify_standby,
-    renew_at_new_primary,
-    restart_old_primary,
-)
 from broker.demo.steps.join import join_with_invite, join_with_totp_and_approval
 from broker.demo.steps.revocation import revoke_member_and_check_rejected, verify_audit_log
 from broker.demo.steps.serve import check_mutual_tls, check_renewal_reloads_service
@@ -47,10 +42,10 @@ STEPS = (
     DemoStep(5, "mutual TLS", (3, 4), check_mutual_tls),
     DemoStep(6, "renewal + hook", (3, 4), check_renewal_reloads_service),
     DemoStep(7, "kill a worker", (1,), kill_worker_and_wait_for_restart),
-    DemoStep(8, "hot standby", (3,), nominate_and_verify_standby),
-    DemoStep(9, "kill the primary", (4, 8), kill_primary_and_wait_for_failover),
-    DemoStep(10, "renew at the heir", (5, 9), renew_at_new_primary),
-    DemoStep(11, "node-a returns", (9,), restart_old_primary),
+    DemoStep(8, "hot standby", (3,), failover.nominate_and_verify_standby),
+    DemoStep(9, "kill the primary", (4, 8), failover.kill_primary_and_wait_for_failover),
+    DemoStep(10, "renew at the heir", (5, 9), failover.renew_at_new_primary),
+    DemoStep(11, "node-a returns", (9,), failover.restart_old_primary),
     DemoStep(12, "revoke node-c", (4,), revoke_member_and_check_rejected),
     DemoStep(13, "audit", (2,), verify_audit_log),
 )

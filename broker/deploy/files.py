@@ -10,16 +10,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from broker.deploy.messages import Destination
-from broker.host.service_files import (
-    CERTIFICATE_FILES,
-    TRUST_FILES,
-    resolve_owner_to_uid_and_gid,
-)
-from broker.runtime.unsafe_dirs import (
-    UNTRUSTED_BYTES_MAX,
-    open_directory_safely,
-    read_file_in_untrusted_directory,
-)
+from broker.host import service_files
+from broker.runtime import unsafe_dirs
 
 KEYSTORE, KEYSTORE_PASSWORD = "keystore.p12", "keystore.password"
 PARENT_MODE = 0o755
@@ -27,7 +19,11 @@ PARENT_MODE = 0o755
 
 def list_names(destination: Destination) -> tuple[str, ...]:
     """Return the names of the files that each deployment replaces."""
-    return (*CERTIFICATE_FILES, *TRUST_FILES, *((KEYSTORE,) if destination.pkcs12 else ()))
+    return (
+        *service_files.CERTIFICATE_FILES,
+        *service_files.TRUST_FILES,
+        *((KEYSTORE,) if destination.pkcs12 else ()),
+    )
 
 
 def create_directory(destination: Destination) -> None:
@@ -87,7 +83,7 @@ def write(destination: Destination, label: str, files: Mapping[str, bytes]) -> N
             for name, temp_name in staged.items():
                 _unlink(temp_name, directory_fd)
                 with os.fdopen(os.open(temp_name, flags, 0o600, dir_fd=directory_fd), "wb") as file:
-                    mode = 0o644 if name in TRUST_FILES else private_mode
+                    mode = 0o644 if name in service_files.TRUST_FILES else private_mode
                     _set_owner_and_mode(file.fileno(), destination, mode)
                     file.write(files[name])
                     file.flush()
@@ -108,16 +104,21 @@ def find_changed(destination: Destination, files: Mapping[str, bytes]) -> list[s
     changed = [
         name
         for name, content in files.items()
-        if read_file_in_untrusted_directory(directory, name) != content[:UNTRUSTED_BYTES_MAX]
+        if unsafe_dirs.read_file_in_untrusted_directory(directory, name)
+        != content[: unsafe_dirs.UNTRUSTED_BYTES_MAX]
     ]
     keystore = (KEYSTORE, KEYSTORE_PASSWORD) if destination.pkcs12 else ()
-    return changed + [n for n in keystore if not read_file_in_untrusted_directory(directory, n)]
+    return changed + [
+        n for n in keystore if not unsafe_dirs.read_file_in_untrusted_directory(directory, n)
+    ]
 
 
 def has_foreign_ca(destination: Destination, ca_pem: bytes) -> bool:
     """Return whether the directory has a `ca.pem` with none of the certificates in `ca_pem`."""
     try:
-        existing = read_file_in_untrusted_directory(Path(destination.directory), "ca.pem")
+        existing = unsafe_dirs.read_file_in_untrusted_directory(
+            Path(destination.directory), "ca.pem"
+        )
     except FileNotFoundError:
         return False
     return bool(existing) and _split_certificates(ca_pem).isdisjoint(_split_certificates(existing))
@@ -129,7 +130,7 @@ def remove(destination: Destination) -> None:
     # An earlier `cert add --pkcs12` may have left a keystore in a directory that it created.
     keystore = (KEYSTORE, KEYSTORE_PASSWORD) if destination.pkcs12 or destination.created else ()
     with contextlib.suppress(FileNotFoundError), _open(directory) as directory_fd:
-        for name in (*CERTIFICATE_FILES, *TRUST_FILES, *keystore):
+        for name in (*service_files.CERTIFICATE_FILES, *service_files.TRUST_FILES, *keystore):
             _unlink(name, directory_fd)
     for path in (directory, *directory.parents):
         if destination.created and path.is_relative_to(destination.created):
@@ -153,7 +154,7 @@ def _build_keystore_files(
 
     from broker.certfiles.certificate_formats import generate_pkcs12_password  # noqa: PLC0415
 
-    raw = read_file_in_untrusted_directory(directory, KEYSTORE_PASSWORD)
+    raw = unsafe_dirs.read_file_in_untrusted_directory(directory, KEYSTORE_PASSWORD)
     stored = raw.decode("utf-8-sig", "replace").rstrip("\r\n")
     if not (stored.isascii() and stored.isprintable()):
         raise ValueError(f"{KEYSTORE_PASSWORD} must be one line of ASCII, which Java requires")
@@ -171,7 +172,7 @@ def _build_keystore_files(
 def _set_owner_and_mode(descriptor: int, destination: Destination, mode: int) -> None:
     # Group, mode, owner: the wrong group never has access, and a process that has given a file away
     # may lack the capability to change its mode.
-    uid, gid = resolve_owner_to_uid_and_gid(destination.owner)
+    uid, gid = service_files.resolve_owner_to_uid_and_gid(destination.owner)
     os.fchown(descriptor, -1, gid)
     os.fchmod(descriptor, mode)
     os.fchown(descriptor, uid, gid)
@@ -184,7 +185,7 @@ def _unlink(name: str, directory_fd: int) -> None:
 
 @contextlib.contextmanager
 def _open(directory: Path) -> Iterator[int]:
-    descriptor = open_directory_safely(directory)
+    descriptor = unsafe_dirs.open_directory_safely(directory)
     try:
         yield descriptor
     finally:

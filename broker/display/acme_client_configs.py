@@ -45,7 +45,7 @@ class ACMEClientConfigParams(msgspec.Struct, frozen=True):
         return f"/etc/ssl/certmesh-{self.mesh}.pem"
 
 
-def build_acme_client_config_params(invitation: GuestEABCredentials) -> ACMEClientConfigParams:
+def build_params(invitation: GuestEABCredentials) -> ACMEClientConfigParams:
     """Return the ACME client setup for a guest's external account binding credentials.
 
     If the guest has only a domain and no names, a placeholder name in that domain is used.
@@ -64,7 +64,7 @@ def build_acme_client_config_params(invitation: GuestEABCredentials) -> ACMEClie
     )
 
 
-def list_names_acme_client_cannot_order(client: str, names: tuple[str, ...]) -> tuple[str, ...]:
+def list_unorderable_names(client: str, names: tuple[str, ...]) -> tuple[str, ...]:
     """Return the wildcards and IP addresses among `names` that `client` cannot order."""
     return tuple(
         name
@@ -76,7 +76,7 @@ def list_names_acme_client_cannot_order(client: str, names: tuple[str, ...]) -> 
 
 def render_client_config(client: str, setup: ACMEClientConfigParams) -> str:
     """Return the configuration snippet for `client`, which must be a key of `CLIENTS`."""
-    unsupported = list_names_acme_client_cannot_order(client, setup.names)
+    unsupported = list_unorderable_names(client, setup.names)
     lines = [f"# {client} cannot order {', '.join(unsupported)}"] if unsupported else []
     setup = replace(setup, names=tuple(name for name in setup.names if name not in unsupported))
     if setup.names:

@@ -2,13 +2,8 @@
 
 from collections.abc import Callable
 
+from broker.display import standby_text
 from broker.display.duration import format_duration
-from broker.display.standby_text import (
-    UNRESTRICTED_POWERS,
-    explain_why_primary_refuses_requests,
-    format_unready_standby_warnings,
-    get_primary_silence_if_over_threshold_s,
-)
 from broker.wire.node import StatusView
 
 FormatCommand = Callable[[str], str]
@@ -30,7 +25,7 @@ def collect_health_problems(
         concerns.append(
             f"the CA is locked and cannot issue certificates: {format_command('ca unlock')}"
         )
-    failover = _collect_failover_health_problems(view, tick_ms, format_command)
+    failover = _collect_failover_problems(view, tick_ms, format_command)
     concerns += [text for text in failover if text not in broker_text]
     if view.approvals_pending:
         waiting = f"{view.approvals_pending} waiting for approval"
@@ -38,17 +33,21 @@ def collect_health_problems(
     # The failover concerns already describe a restricted primary, with the command to run.
     powers = view.node.powers
     concerns += [
-        text for text in view.warnings if powers in UNRESTRICTED_POWERS or powers not in text
+        text
+        for text in view.warnings
+        if powers in standby_text.UNRESTRICTED_POWERS or powers not in text
     ]
     return tuple(concerns)
 
 
 def get_primary_unresponsive_duration_s(view: StatusView, tick_ms: int) -> int:
     """Return how long the primary has not been heard from, or 0 if too short to warn about."""
-    return get_primary_silence_if_over_threshold_s(view.standbys, view.node.host, tick_ms, view.now)
+    return standby_text.get_primary_silence_if_over_threshold_s(
+        view.standbys, view.node.host, tick_ms, view.now
+    )
 
 
-def _collect_failover_health_problems(
+def _collect_failover_problems(
     view: StatusView, tick_ms: int, format_command: FormatCommand
 ) -> list[str]:
     """Describe an unresponsive or restricted primary, and standbys that cannot take over."""
@@ -61,9 +60,11 @@ def _collect_failover_health_problems(
         )
     # A storage failure also restricts the primary, but the broker already reports that.
     powers = "full" if view.node.storage else view.node.powers
-    restriction = explain_why_primary_refuses_requests(powers, format_command("standby promote"))
+    restriction = standby_text.explain_why_primary_refuses_requests(
+        powers, format_command("standby promote")
+    )
     return [
         *concerns,
         *filter(None, [restriction]),
-        *format_unready_standby_warnings(view.standbys),
+        *standby_text.format_unready_warnings(view.standbys),
     ]

@@ -57,7 +57,7 @@ def list_standbys(holders: Iterable[StandbyListEntry]) -> list[StandbyListEntry]
     return [holder for holder in sort_key_holders(holders) if holder.role != "primary"]
 
 
-def format_unready_standby_warnings(holders: Iterable[StandbyListEntry]) -> list[str]:
+def format_unready_warnings(holders: Iterable[StandbyListEntry]) -> list[str]:
     """Return a warning, with its hint, for each standby that cannot take over now."""
     return [
         f"standby {holder.host} is {format_standby_state_with_hint(holder)}"
@@ -70,7 +70,7 @@ def list_unready_standbys(holders: Iterable[StandbyListEntry]) -> list[StandbyLi
     return [holder for holder in list_standbys(holders) if holder.state in UNREADY_STATES]
 
 
-def describe_members_unable_to_reach_standby(holder: StandbyListEntry) -> str:
+def describe_cut_off_members(holder: StandbyListEntry) -> str:
     """Describe the members that cannot reach this standby; empty if all can."""
     if not holder.missed_by:
         return ""
@@ -163,12 +163,12 @@ def collect_failover_warnings(
         warnings.append(f"{view.host} is blocked from taking over: {view.withheld}")
     restrictions = describe_primary_restrictions(view, confirm_command)
     warnings += [restrictions] if restrictions else []
-    warnings += format_unready_standby_warnings(view.lines)
-    warnings += filter(None, map(describe_members_unable_to_reach_standby, view.lines))
+    warnings += format_unready_warnings(view.lines)
+    warnings += filter(None, map(describe_cut_off_members, view.lines))
     return tuple(warnings)
 
 
-def list_higher_ranked_offline_standbys(
+def list_higher_ranked_offline(
     holders: Sequence[StandbyListEntry], first: StandbyListEntry
 ) -> list[str]:
     """Return the offline standbys that precede `first` in failover order.

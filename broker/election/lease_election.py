@@ -11,22 +11,8 @@ transaction.
 import msgspec
 from typing_extensions import override
 
-from broker.election.election import (
-    CAUSE_MISSING_ROWS,
-    CAUSE_OPERATOR,
-    PRIMARY_PHASES,
-    STANDBY_PHASES,
-    Election,
-)
+from broker.election import election, phases
 from broker.election.inputs import ElectionConfig, ElectionInputs, Leader, PersistedElectionState
-from broker.election.phases import (
-    Effect,
-    Phase,
-    PhaseChangedEffect,
-    PromoteEffect,
-    TakeoverBlockedEffect,
-    TransitionReason,
-)
 from broker.units import Millis
 
 LEASE_QUERY_INTERVAL_MS = 1_000
@@ -55,7 +41,7 @@ class LeaseStatus(msgspec.Struct, frozen=True):
     successor: str = ""
 
 
-class LeasedElection(Election):
+class LeasedElection(election.Election):
     """One node's view of a leader election that is decided by the database lease."""
 
     def __init__(
@@ -69,8 +55,8 @@ class LeasedElection(Election):
         super().__init__(host, config, persisted, now_ms, downtime_ms)
         self._lease: LeaseStatus | None = None
         self._lease_expires_ms = self._next_query_ms = now_ms
-        if self.phase in PRIMARY_PHASES:
-            self.phase = Phase.PENDING  # until the database confirms the lease
+        if self.phase in election.PRIMARY_PHASES:
+            self.phase = phases.Phase.PENDING  # until the database confirms the lease
 
     def schedule_lease_query_if_due(self, now_ms: Millis) -> bool:
         """Return whether a lease query is due, and if so schedule the next one."""
@@ -89,7 +75,9 @@ class LeasedElection(Election):
             self._lease_expires_ms = Millis(queried_ms + lease.left_ms)
 
     @override
-    def complete_promotion(self, promotion: PromoteEffect, now_ms: Millis) -> PhaseChangedEffect:
+    def complete_promotion(
+        self, promotion: phases.PromoteEffect, now_ms: Millis
+    ) -> phases.PhaseChangedEffect:
         """Start serving in the new term. The promotion's transaction has acquired the lease."""
         change = super().complete_promotion(promotion, now_ms)
         duration_ms = self.config.timing.grace_ms
@@ -99,38 +87,44 @@ class LeasedElection(Election):
 
     @override
     def step_down(
-        self, cause: TransitionReason, now_ms: Millis, detail: str = ""
-    ) -> PhaseChangedEffect:
+        self, cause: phases.TransitionReason, now_ms: Millis, detail: str = ""
+    ) -> phases.PhaseChangedEffect:
         """Stop being the primary immediately and discard the cached lease status."""
         self._lease = None
         return super().step_down(cause, now_ms, detail)
 
-    def stop_serving_if_lease_expired(self, now_ms: Millis) -> tuple[Effect, ...]:
+    def stop_serving_if_lease_expired(self, now_ms: Millis) -> tuple[phases.Effect, ...]:
         """Stop serving if the lease has expired. This works even if the database is unreachable."""
         if not self.is_serving_as_primary or now_ms < self._lease_expires_ms:
             return ()
         return (
-            self._change_phase(TransitionReason.AWAY, "the leader lease was not renewed in time"),
+            self._change_phase(
+                phases.TransitionReason.AWAY, "the leader lease was not renewed in time"
+            ),
         )
 
     @override
-    def tick(self, inputs: ElectionInputs, now_ms: Millis) -> tuple[Effect, ...]:
+    def tick(self, inputs: ElectionInputs, now_ms: Millis) -> tuple[phases.Effect, ...]:
         """Act on the last lease status and the time that has passed since."""
-        effects: list[Effect] = []
+        effects: list[phases.Effect] = []
         self.pause_detector.tick(now_ms)
         self._observe_term(inputs.version.term)
         lease = self._lease
         if lease is None:
             return ()
         self._observe_term(lease.term)
-        if self.phase in PRIMARY_PHASES:
+        if self.phase in election.PRIMARY_PHASES:
             self._tick_as_lease_holding_primary(lease, inputs, now_ms, effects)
-        elif self.phase in STANDBY_PHASES:
+        elif self.phase in election.STANDBY_PHASES:
             self._tick_as_standby_awaiting_lease(lease, inputs, now_ms, effects)
         return tuple(effects)
 
     def _tick_as_lease_holding_primary(
-        self, lease: LeaseStatus, inputs: ElectionInputs, now_ms: Millis, effects: list[Effect]
+        self,
+        lease: LeaseStatus,
+        inputs: ElectionInputs,
+        now_ms: Millis,
+        effects: list[phases.Effect],
     ) -> None:
         """Keep serving while this node holds the lease, and step down as soon as it does not."""
         if (
@@ -138,47 +132,55 @@ class LeasedElection(Election):
             and not inputs.held
             and inputs.get_key_holders_except(self.host)
         ):
-            effects.append(self.step_down(TransitionReason.LOCKED, now_ms, "the CA key is locked"))
+            effects.append(
+                self.step_down(phases.TransitionReason.LOCKED, now_ms, "the CA key is locked")
+            )
         elif not lease.is_own:
             detail = f"{lease.host or 'no node'} holds the leader lease for term {lease.term}"
-            effects.append(self.step_down(TransitionReason.OUTRANKED, now_ms, detail))
+            effects.append(self.step_down(phases.TransitionReason.OUTRANKED, now_ms, detail))
         elif lease.term != self.term:
             effects.append(self._next_term_promotion(CAUSE_UNACKNOWLEDGED_PROMOTION, ""))
-        elif self.phase is Phase.PENDING:
+        elif self.phase is phases.Phase.PENDING:
             if now_ms < self._lease_expires_ms and not inputs.held:
                 self._resume_serving(inputs, now_ms, effects)
         else:
             self._tick_serving_primary(inputs, now_ms, effects)
 
     def _resume_serving(
-        self, inputs: ElectionInputs, now_ms: Millis, effects: list[Effect]
+        self, inputs: ElectionInputs, now_ms: Millis, effects: list[phases.Effect]
     ) -> None:
         self._caught_up_ms = now_ms
         if self._contested or self.highest_head > inputs.version:
-            effects.append(self._next_term_promotion(CAUSE_MISSING_ROWS, ""))
+            effects.append(self._next_term_promotion(election.CAUSE_MISSING_ROWS, ""))
         else:
             effects.append(
                 self._change_phase(
-                    TransitionReason.SETTLED,
+                    phases.TransitionReason.SETTLED,
                     f"this node holds the leader lease for term {self.term}",
                 )
             )
 
     def _tick_as_standby_awaiting_lease(
-        self, lease: LeaseStatus, inputs: ElectionInputs, now_ms: Millis, effects: list[Effect]
+        self,
+        lease: LeaseStatus,
+        inputs: ElectionInputs,
+        now_ms: Millis,
+        effects: list[phases.Effect],
     ) -> None:
         """Try to acquire a free lease. While another node holds it, treat that node as alive."""
         if not (lease.is_free or lease.is_own):
             self._record_leader_alive(Leader(lease.host, lease.term), now_ms, now_ms, effects)
             return
-        if self.phase is Phase.FOLLOWING:
-            effects.append(self._change_phase(TransitionReason.SILENCE, "the leader lease is free"))
+        if self.phase is phases.Phase.FOLLOWING:
+            effects.append(
+                self._change_phase(phases.TransitionReason.SILENCE, "the leader lease is free")
+            )
         self.withheld = reason = self._explain_why_lease_cannot_be_taken(lease, inputs, now_ms)
         if reason:
-            effects.append(TakeoverBlockedEffect(reason))
+            effects.append(phases.TakeoverBlockedEffect(reason))
             return
         old_primary = lease.host or "the previous primary"
-        cause = CAUSE_OPERATOR if self.is_promotion_requested(now_ms) else "lease"
+        cause = election.CAUSE_OPERATOR if self.is_promotion_requested(now_ms) else "lease"
         proof = (
             f"the leader lease of {old_primary} expired {max(0, -lease.left_ms) / 1000:.1f} s ago"
         )
@@ -205,7 +207,9 @@ class LeasedElection(Election):
             return f"{self.phase}: another node is or may be the primary"
         if now_ms >= self._lease_expires_ms:
             return "pending: the leader lease has expired"
-        return f"pending: {CAUSE_MISSING_ROWS}" if self.highest_head > inputs.version else ""
+        return (
+            f"pending: {election.CAUSE_MISSING_ROWS}" if self.highest_head > inputs.version else ""
+        )
 
     @override
     def restriction(self, inputs: ElectionInputs, now_ms: Millis) -> str:
@@ -218,16 +222,18 @@ class LeasedElection(Election):
     @override
     def explain_unready_standby(self, inputs: ElectionInputs) -> str:
         """Return why this standby is unable to take over. It cannot lag behind a shared journal."""
-        if self.phase not in STANDBY_PHASES:
+        if self.phase not in election.STANDBY_PHASES:
             return f"its phase is {self.phase}"
         return inputs.held or inputs.unready
 
     @override
     def _resolve_rivals(
-        self, rivals: dict[str, bool], now_ms: Millis, effects: list[Effect]
+        self, rivals: dict[str, bool], now_ms: Millis, effects: list[phases.Effect]
     ) -> None:
         """Do nothing: only the lease deposes a primary, never another node's role report."""
 
     @override
-    def _start_checking_if_still_primary(self, now_ms: Millis, effects: list[Effect]) -> None:
+    def _start_checking_if_still_primary(
+        self, now_ms: Millis, effects: list[phases.Effect]
+    ) -> None:
         """Do nothing: the database is more current than any other node's report."""

@@ -9,31 +9,18 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.display.wordlist import load_wordlist as wordlist
+from broker.enrollment import logic
 from broker.enrollment.credential import JoinCredential, mark_join_credential_used
-from broker.enrollment.logic import (
-    PENDING_MAX,
-    check_approval_queue_has_room,
-    order_round_robin_by_source_address,
-)
 from broker.enrollment.state import EnrollmentState
 from broker.errors import ApprovalExpiredError, ConflictError, NotFoundError, ThrottledError
 from broker.ledger.rows import ApprovalRow, InviteRow
 from broker.pki.csr import CertificateRequest
-from broker.policy.operators import can_operator_approve_requests, make_operator_name_required_error
-from broker.policy.rules import describe_policy_warnings_for_approver
+from broker.policy import operators, rules
 from broker.processes.leases import make_wrong_result_type_error
 from broker.processes.logic.lease import WorkLease
 from broker.processes.state import Candidate, LeasableWorkCallbacks
 from broker.units import UnixSeconds
-from broker.wire.approval import (
-    SERVICE_METHOD,
-    ApprovalListView,
-    ApprovalView,
-    DecideApproval,
-    GetApproval,
-    JoinApprovalRequest,
-    ListApprovals,
-)
+from broker.wire import approval
 from broker.wire.enrollment import JoinMeshRequest
 from broker.wire.events import WorkAvailable
 from broker.wire.facts import ApprovalDenied, ApprovalExpired, ApprovalGranted, ApprovalRequested
@@ -44,14 +31,14 @@ from broker.wire.work import ApprovalResult, RequestApproval, WorkResult
 
 APPROVALS_LISTED_MAX = 500
 OFFERED_MAX = 512
-APPROVALS_READ_MAX = 2 * PENDING_MAX
+APPROVALS_READ_MAX = 2 * logic.PENDING_MAX
 """After a split-brain merge, the queue can hold the pending requests of two primaries."""
 
 
 @handler(by=frozenset({Service.APPROVAL, Service.CONSOLE}), reads=True)
 def list_approvals(
-    enrollment: EnrollmentState, _batch: Batch, _caller: Caller, request: ListApprovals
-) -> ApprovalListView:
+    enrollment: EnrollmentState, _batch: Batch, _caller: Caller, request: approval.ListApprovals
+) -> approval.ApprovalListView:
     """List approvals with pending ones first, interleaved fairly by source address."""
     enrollment.node.require_key_holder_role()
     limit = min(request.limit, APPROVALS_LISTED_MAX)
@@ -59,35 +46,33 @@ def list_approvals(
     if request.state in {"", "pending"}:
         # Read all pending requests before applying the limit, because they are reordered here.
         pending = enrollment.ledger.approvals("pending", APPROVALS_READ_MAX)
-        rows = order_round_robin_by_source_address(pending, lambda row: row.source)[:limit]
+        rows = logic.order_round_robin_by_source_address(pending, lambda row: row.source)[:limit]
     if request.state != "pending":
         rest = enrollment.ledger.approvals(request.state, limit + len(rows))
         decided = [row for row in rest if row.state != "pending"][: limit - len(rows)]
         rows += sorted(decided, key=lambda row: row.requested_at)
-    return ApprovalListView(tuple(_convert_row_to_approval_request(row) for row in rows))
+    return approval.ApprovalListView(tuple(_convert_row(row) for row in rows))
 
 
 @handler(by=Service.CONSOLE, reads=True)
 def get_approval(
-    enrollment: EnrollmentState, _batch: Batch, _caller: Caller, request: GetApproval
-) -> ApprovalView:
-    return ApprovalView(
-        _convert_row_to_approval_request(_get_approval_or_raise(enrollment, request.approval_id))
+    enrollment: EnrollmentState, _batch: Batch, _caller: Caller, request: approval.GetApproval
+) -> approval.ApprovalView:
+    return approval.ApprovalView(
+        _convert_row(_get_approval_or_raise(enrollment, request.approval_id))
     )
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
 def approve_or_deny_join_request(
-    enrollment: EnrollmentState, batch: Batch, caller: Caller, request: DecideApproval
-) -> ApprovalView:
+    enrollment: EnrollmentState, batch: Batch, caller: Caller, request: approval.DecideApproval
+) -> approval.ApprovalView:
     """Record an operator's decision. Repeating it is a no-op; reversing it is a conflict."""
     enrollment.node.require_active_primary_role()
     enrollment.node.require_no_other_primary_possible(caller.now_ms)
     row = _get_approval_or_raise(enrollment, request.approval_id)
     record_approval_decision(enrollment, batch, caller, row, request)
-    return ApprovalView(
-        _convert_row_to_approval_request(_get_approval_or_raise(enrollment, row.approval_id))
-    )
+    return approval.ApprovalView(_convert_row(_get_approval_or_raise(enrollment, row.approval_id)))
 
 
 def record_approval_decision(
@@ -95,7 +80,7 @@ def record_approval_decision(
     batch: Batch,
     caller: Caller,
     row: ApprovalRow,
-    decision: DecideApproval,
+    decision: approval.DecideApproval,
 ) -> None:
     """Journal the decision on a pending request. Approving a service's request grants its names.
 
@@ -105,19 +90,20 @@ def record_approval_decision(
         ApprovalExpiredError: The request has expired.
     """
     if row.state == "expired" or (row.state == "pending" and row.expires_at <= caller.now):
-        hint = "certmesh approval list" if row.method == SERVICE_METHOD else "join again"
+        hint = "certmesh approval list" if row.method == approval.SERVICE_METHOD else "join again"
         raise ApprovalExpiredError(f"the request for {row.host} has expired", hint=hint)
     if row.state != "pending":
         is_same_decision = (row.state in {"approved", "issued"}) == decision.approve
         if is_same_decision:
             return
         raise ConflictError(f"the request for {row.host} is already {row.state}")
-    if decision.approve and row.method == SERVICE_METHOD:
-        if decision.method != SERVICE_METHOD:
+    if decision.approve and row.method == approval.SERVICE_METHOD:
+        if decision.method != approval.SERVICE_METHOD:
             raise ConflictError(
                 f"this request asks for the names of the service {row.host} on {row.source}, but "
                 "the approval is not one for a service",
-                hint=f'add "method": "{SERVICE_METHOD}" to the body, or run certmesh approval '
+                hint=f'add "method": "{approval.SERVICE_METHOD}" to the body, '
+                f"or run certmesh approval "
                 f"approve {row.approval_id}",
             )
         assert enrollment.grant_service_names is not None
@@ -150,8 +136,8 @@ def _get_approval_or_raise(enrollment: EnrollmentState, approval_id: str) -> App
     return row
 
 
-def _convert_row_to_approval_request(row: ApprovalRow) -> JoinApprovalRequest:
-    return JoinApprovalRequest(
+def _convert_row(row: ApprovalRow) -> approval.JoinApprovalRequest:
+    return approval.JoinApprovalRequest(
         approval_id=row.approval_id,
         host=row.host,
         sans=row.sans,
@@ -168,9 +154,7 @@ def _convert_row_to_approval_request(row: ApprovalRow) -> JoinApprovalRequest:
     )
 
 
-def _iter_pending_approval_work_items(
-    enrollment: EnrollmentState, caller: Caller
-) -> Iterator[Candidate]:
+def _iter_pending_work(enrollment: EnrollmentState, caller: Caller) -> Iterator[Candidate]:
     """Yield pending join requests as work items for an approval worker.
 
     Requests that this worker has already declined to decide are skipped.
@@ -179,7 +163,7 @@ def _iter_pending_approval_work_items(
     if not enrollment.node.is_active_primary or mesh is None:
         return
     pending = enrollment.ledger.approvals("pending", OFFERED_MAX)
-    for row in order_round_robin_by_source_address(pending, lambda row: row.source):
+    for row in logic.order_round_robin_by_source_address(pending, lambda row: row.source):
         key = ("approval", row.approval_id)
         deferred = caller.identity in enrollment.deferred_by.get(row.approval_id, ())
         if deferred or enrollment.processes.leases.is_item_leased(key):
@@ -210,7 +194,7 @@ def _apply_approval_worker_verdict(
     item, node = grant.item, enrollment.node
     if not isinstance(item, RequestApproval) or not isinstance(result, ApprovalResult):
         raise make_wrong_result_type_error(result)
-    is_meant_for_a_join = item.method == SERVICE_METHOD != result.method
+    is_meant_for_a_join = item.method == approval.SERVICE_METHOD != result.method
     if result.approve is None or (result.approve and is_meant_for_a_join):
         enrollment.deferred_by.setdefault(item.approval_id, set()).add(caller.identity)
         return
@@ -220,10 +204,10 @@ def _apply_approval_worker_verdict(
     if row is not None and row.state == "pending":
         # If the decision fails, do not offer it to this worker again: it would return the same one.
         enrollment.deferred_by.setdefault(item.approval_id, set()).add(caller.identity)
-    if result.approve and not can_operator_approve_requests(mesh.policy, result.operator):
-        raise make_operator_name_required_error()
+    if result.approve and not operators.can_operator_approve_requests(mesh.policy, result.operator):
+        raise operators.make_name_required_error()
     if row is not None:
-        decision = DecideApproval(
+        decision = approval.DecideApproval(
             item.approval_id, result.approve, result.operator, result.reason, result.method
         )
         record_approval_decision(enrollment, batch, caller, row, decision)
@@ -267,14 +251,14 @@ def queue_join_for_approval(
             the invite was used for a request too recently.
     """
     request, csr, subject = join_approval.request, join_approval.csr, join_approval.subject
-    check_approval_queue_has_room(
+    logic.check_approval_queue_has_room(
         enrollment.ledger.list_pending_approval_sources_and_hosts(), request.source, request.host
     )
     invite = join_approval.credential.invite
     if invite is None:
         mark_join_credential_used(batch, join_approval.credential, csr.key_hash, subject.member_id)
     else:
-        _rate_limit_approvals_per_invite(enrollment, batch, caller, invite)
+        _limit_rate_per_invite(enrollment, batch, caller, invite)
     batch.append(
         ApprovalRequested(
             approval_id=enrollment.core.random_bytes(8).hex(),
@@ -299,7 +283,7 @@ def queue_join_for_approval(
             ),
             invite_id=invite.invite_id if invite is not None else "",
             replaces=join_approval.replaces,
-            note=_build_approval_note_for_operator(
+            note=_build_operator_note(
                 enrollment.node.require_active_primary_role().policy, join_approval
             ),
         ),
@@ -309,7 +293,7 @@ def queue_join_for_approval(
     return enrollment.ledger.find_approval_by_host_and_key(request.host, csr.key_hash)
 
 
-def _rate_limit_approvals_per_invite(
+def _limit_rate_per_invite(
     enrollment: EnrollmentState, batch: Batch, caller: Caller, invite: InviteRow
 ) -> None:
     """Rate-limit approval requests per invite.
@@ -326,9 +310,9 @@ def _rate_limit_approvals_per_invite(
     batch.on_rollback.append(lambda: enrollment.core.write_limiter.reset(key))
 
 
-def _build_approval_note_for_operator(policy: Policy, join_approval: JoinAwaitingApproval) -> str:
+def _build_operator_note(policy: Policy, join_approval: JoinAwaitingApproval) -> str:
     """Build the note for the operator: the name conflict, if any, then the policy check."""
-    policy_text = describe_policy_warnings_for_approver(
+    policy_text = rules.describe_approver_warnings(
         policy, join_approval.request.source, join_approval.subject.sans
     )
     return "; ".join(part for part in (join_approval.note, policy_text) if part)[:NOTE_LENGTH_MAX]
@@ -337,7 +321,7 @@ def _build_approval_note_for_operator(policy: Policy, join_approval: JoinAwaitin
 WORK = LeasableWorkCallbacks(
     service=Service.APPROVAL,
     kinds=(RequestApproval,),
-    offers=_iter_pending_approval_work_items,
+    offers=_iter_pending_work,
     on_result=_apply_approval_worker_verdict,
 )
 """Work source for the approval worker, which asks an operator or a webhook."""

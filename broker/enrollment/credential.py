@@ -7,16 +7,11 @@ import hashlib
 
 import msgspec
 
+from broker import errors
 from broker.authority.enrollment_secret import get_totp_enrollment_secret
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.enrollment.state import EnrollmentState
-from broker.errors import (
-    BadCredentialError,
-    EnrollmentClosedError,
-    InviteExpiredError,
-    InviteUsedError,
-)
 from broker.ledger.rows import InviteRow
 from broker.pki.totp import find_matching_time_step
 from broker.runtime.log_events import EventName
@@ -53,11 +48,11 @@ class JoinCredential(msgspec.Struct, frozen=True):
         if not self.used:
             return
         if self.invite is not None:
-            raise InviteUsedError(
+            raise errors.InviteUsedError(
                 "this invite has already been used",
                 hint=f"create a new one: certmesh invite create {self.host}",
             )
-        raise BadCredentialError(
+        raise errors.BadCredentialError(
             "this code has already been used", hint="wait up to 30 s for the next code"
         )
 
@@ -80,7 +75,9 @@ def verify_join_credential(
         EnrollmentClosedError: TOTP enrollment is disabled.
     """
     if bool(request.invite_secret) == bool(request.totp_code):
-        raise BadCredentialError("joining requires either an invite or a TOTP code, but not both")
+        raise errors.BadCredentialError(
+            "joining requires either an invite or a TOTP code, but not both"
+        )
     if request.invite_secret:
         return _verify_invite(enrollment, request, now)
     return _verify_totp_code(enrollment, request, now)
@@ -103,19 +100,19 @@ def _verify_invite(
     # SHA-256.
     invite = enrollment.ledger.invite(hashlib.sha256(request.invite_secret.encode()).hexdigest())
     if invite is None or invite.host != request.host:
-        raise BadCredentialError(
+        raise errors.BadCredentialError(
             "this invite is not valid for this mesh or this host",
             hint=f"create one on the CA: certmesh invite create {request.host}",
         )
     if invite.state == "revoked":
-        raise InviteUsedError("this invite was revoked", hint="ask for a new invite")
+        raise errors.InviteUsedError("this invite was revoked", hint="ask for a new invite")
     if invite.state == "open" and invite.expires_at <= now:
-        raise InviteExpiredError(
+        raise errors.InviteExpiredError(
             "this invite has expired",
             hint=f"create a new one: certmesh invite create {invite.host}",
         )
     if invite.state == "open" and _is_invite_voided_by_failover(enrollment, invite):
-        raise InviteExpiredError(
+        raise errors.InviteExpiredError(
             "this invite was created before a failover and is no longer valid",
             hint=f"create a new one: certmesh invite create {invite.host}",
         )
@@ -135,7 +132,7 @@ def _verify_totp_code(
 ) -> JoinCredential:
     mesh = enrollment.node.require_active_primary_role()
     if not mesh.enrollment_open:
-        raise EnrollmentClosedError(
+        raise errors.EnrollmentClosedError(
             "TOTP enrollment is closed",
             hint="on the CA: certmesh enrollment open, or certmesh invite create",
         )
@@ -144,7 +141,7 @@ def _verify_totp_code(
         get_totp_enrollment_secret(enrollment.authority), request.totp_code, now, window
     )
     if step is None:
-        raise BadCredentialError(
+        raise errors.BadCredentialError(
             "the code is wrong or has expired",
             hint="check both clocks, then enter the current code",
         )

@@ -7,48 +7,26 @@ stored only in encrypted form.
 
 import hashlib
 
+from broker import errors
 from broker.authority.name_registry import require_member_names_unused
 from broker.authority.state import TOTP_ROTATION_TTL_MS, PendingTOTPRotation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.display.formatting import format_datetime
-from broker.enrollment.name_conflicts import (
-    check_addresses_unused,
-    reject_replacing_key_holder,
-)
+from broker.enrollment import name_conflicts
 from broker.enrollment.state import EnrollmentState
-from broker.errors import (
-    AlreadyEnrolledError,
-    BadCredentialError,
-    CALockedError,
-    ConflictError,
-    NotFoundError,
-)
 from broker.ledger.rows import InviteRow, MemberRow
 from broker.node.peer_auth import get_primary_endpoint
-from broker.pki.totp import (
-    SECRET_BYTES,
-    build_otpauth_uri,
-    encrypt_totp_secret,
-    find_matching_time_step,
-    format_totp_key,
-)
+from broker.pki import totp
 from broker.policy.names import canonicalize_sans, validate_joining_host_name
 from broker.policy.rules import build_policy_allowed_host_sans, require_sans_allowed
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
 from broker.wire import enrollment as wire
+from broker.wire import facts
 from broker.wire.base import Ack
-from broker.wire.facts import (
-    EnrollmentClosed,
-    EnrollmentOpened,
-    InviteCreated,
-    InviteRevoked,
-    TOTPRotated,
-    TOTPStepUsed,
-)
 from broker.wire.ids import Service
 
 TTL_S_MAX = 366 * 86_400
@@ -70,14 +48,14 @@ def create_invite(
         build_policy_allowed_host_sans(mesh.policy, host, mesh.domain, (), extra_sans),
     )
     require_member_names_unused(enrollment.ledger, mesh, host, extra_sans, now=caller.now)
-    check_addresses_unused(enrollment, host, extra_sans, caller.now)
+    name_conflicts.check_addresses_unused(enrollment, host, extra_sans, caller.now)
     _check_host_name_free_or_rejoinable(
         enrollment.ledger.member_by_host(host), extra_sans, rejoin=request.rejoin
     )
     if enrollment.ledger.invite(request.secret_hash) is not None:
-        raise ConflictError("this invite already exists")
+        raise errors.ConflictError("this invite already exists")
     ttl_s = min(request.ttl_s or enrollment.settings.enrollment.invite_ttl.s, TTL_S_MAX)
-    fact = InviteCreated(
+    fact = facts.InviteCreated(
         invite_id=request.secret_hash,
         host=host,
         sans=extra_sans,
@@ -112,11 +90,13 @@ def revoke_invite(
         enrollment.ledger.find_invites_by_id_prefix(request.invite_id) if request.invite_id else []
     )
     if len(matches) != 1:
-        raise NotFoundError("invite not found", hint="certmesh invite list")
+        raise errors.NotFoundError("invite not found", hint="certmesh invite list")
     if matches[0].state != "open":
         already_revoked = matches[0].state == "revoked"
-        raise ConflictError(f"this invite is already {matches[0].state}", already=already_revoked)
-    batch.append(InviteRevoked(matches[0].invite_id), request.operator)
+        raise errors.ConflictError(
+            f"this invite is already {matches[0].state}", already=already_revoked
+        )
+    batch.append(facts.InviteRevoked(matches[0].invite_id), request.operator)
     return Ack()
 
 
@@ -137,7 +117,9 @@ def open_or_close_totp_enrollment(
     mesh = enrollment.node.require_active_primary_role()
     enrollment.node.require_no_other_primary_possible(caller.now_ms)
     if mesh.enrollment_open != request.open:
-        batch.append(EnrollmentOpened() if request.open else EnrollmentClosed(), request.operator)
+        batch.append(
+            facts.EnrollmentOpened() if request.open else facts.EnrollmentClosed(), request.operator
+        )
     return wire.EnrollmentView(open=request.open, approval=mesh.approval)
 
 
@@ -152,11 +134,11 @@ def _check_host_name_free_or_rejoinable(
     if member is None:
         return
     if rejoin:
-        reject_replacing_key_holder(member)
+        name_conflicts.reject_replacing_key_holder(member)
         return
     missing = [name for name in extra_sans if name not in member.sans]
     add_options = " ".join(f"--add {name}" for name in missing)
-    raise AlreadyEnrolledError(
+    raise errors.AlreadyEnrolledError(
         f"{member.host} is already an active member"
         + (f", but its certificate does not include {', '.join(missing)}" if missing else ""),
         hint=f"certmesh member names {member.host} {add_options}"
@@ -198,13 +180,13 @@ def start_totp_rotation(
     mesh = enrollment.node.require_active_primary_role()
     enrollment.authority.get_unlocked_issuer_or_raise()
     enrollment.node.require_no_other_primary_possible(caller.now_ms)
-    secret = enrollment.core.random_bytes(SECRET_BYTES)
+    secret = enrollment.core.random_bytes(totp.SECRET_BYTES)
     enrollment.authority.keys.rotation = PendingTOTPRotation(
         secret, Millis(caller.now_ms + TOTP_ROTATION_TTL_MS)
     )
     return wire.TOTPRotationView(
-        totp_uri=build_otpauth_uri(secret, f"{mesh.name} {format_datetime(caller.now)}"),
-        totp_key=format_totp_key(secret),
+        totp_uri=totp.build_otpauth_uri(secret, f"{mesh.name} {format_datetime(caller.now)}"),
+        totp_key=totp.format_totp_key(secret),
         ttl_s=TOTP_ROTATION_TTL_MS // 1000,
     )
 
@@ -224,34 +206,34 @@ def finish_totp_rotation(
     enrollment.node.require_no_other_primary_possible(caller.now_ms)
     keys, unlocked = enrollment.authority.keys, enrollment.authority.keys.opened
     if unlocked is None:
-        raise CALockedError(
+        raise errors.CALockedError(
             f"the CA key on {enrollment.node.host} is locked", hint="certmesh ca unlock"
         )
     rotation = keys.rotation
     if rotation is None or rotation.is_expired(caller.now_ms):
         keys.rotation = None
-        raise ConflictError(
+        raise errors.ConflictError(
             "no TOTP secret rotation is pending; nothing was changed",
             hint="start again: certmesh enrollment rotate-totp",
         )
     window = enrollment.settings.enrollment.totp_window
-    step = find_matching_time_step(
+    step = totp.find_matching_time_step(
         rotation.secret, request.code.replace(" ", ""), caller.now, window
     )
     if step is None:
-        raise BadCredentialError(
+        raise errors.BadCredentialError(
             "the code does not match the new secret; the old secret is still active",
             hint="scan the new QR code, check both clocks, then enter the current code",
         )
-    encrypted = encrypt_totp_secret(
+    encrypted = totp.encrypt_totp_secret(
         unlocked.wrapping_key, mesh.mesh_id, rotation.secret, enrollment.core.random_bytes
     )
-    batch.append(TOTPRotated(encrypted.nonce, encrypted.ciphertext), request.operator)
+    batch.append(facts.TOTPRotated(encrypted.nonce, encrypted.ciphertext), request.operator)
     if not enrollment.ledger.is_totp_step_used(step):
         # Mark the code as used so that an onlooker cannot join with it. The ciphertext's hash is a
         # placeholder that matches no host key.
         placeholder_key_hash = hashlib.sha256(encrypted.ciphertext).hexdigest()
-        batch.append(TOTPStepUsed(step, placeholder_key_hash), request.operator)
+        batch.append(facts.TOTPStepUsed(step, placeholder_key_hash), request.operator)
     # Clear it now so that it cannot be confirmed twice in one batch. A rollback restores it.
     keys.rotation = None
     batch.on_rollback.append(lambda: setattr(keys, "rotation", rotation))

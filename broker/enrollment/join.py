@@ -4,18 +4,14 @@ import hashlib
 import hmac
 from collections.abc import Iterable
 
-from broker.authority.issue import (
-    CertificateSubject,
-    check_csr_names_allowed_for_subject,
-    rebuild_issuance_reply,
-    record_first_certificate,
-    sign_member_certificate,
-)
+from broker import errors
+from broker.authority import issue
 from broker.authority.name_registry import require_member_names_unused
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.lockout import get_source_lockout_key
+from broker.enrollment import name_conflicts
 from broker.enrollment.approvals import JoinAwaitingApproval, queue_join_for_approval
 from broker.enrollment.credential import (
     JoinCredential,
@@ -23,36 +19,13 @@ from broker.enrollment.credential import (
     record_failed_join_attempt,
     verify_join_credential,
 )
-from broker.enrollment.name_conflicts import (
-    check_addresses_unused,
-    find_host_name_conflict,
-    invite_permits_reusing_host_name,
-    require_name_reuse_was_approved,
-    revoke_member_replaced_by_join,
-)
 from broker.enrollment.state import EnrollmentState
-from broker.errors import (
-    ApprovalDeniedError,
-    ApprovalExpiredError,
-    BadCredentialError,
-    MeshError,
-    NameNotAllowedError,
-    NotFoundError,
-)
 from broker.ledger.rows import ApprovalRow, MeshRow
-from broker.node.peer_auth import (
-    REJECTION_AUDIT_QUOTA,
-    UNAUTHENTICATED_AUDIT_QUOTA,
-    build_local_endpoint,
-)
+from broker.node import peer_auth
 from broker.pki.csr import CertificateRequest, parse_csr
-from broker.policy.names import (
-    canonicalize_ip_address,
-    make_tls_server_name,
-    validate_joining_host_name,
-)
+from broker.policy import names
 from broker.policy.rules import ADDRESSES_MAX, build_policy_allowed_host_sans, validate_endpoint
-from broker.settings.advertised_addresses import choose_addresses_to_record_for_peer, is_routable
+from broker.settings import advertised_addresses
 from broker.text import quote_if_unprintable
 from broker.wire.enrollment import (
     IssuedCertificateChain,
@@ -84,8 +57,8 @@ def join(
     )
     try:
         return _enroll_host_or_queue_for_approval(enrollment, batch, caller, mesh, request)
-    except MeshError as error:
-        if isinstance(error, BadCredentialError):
+    except errors.MeshError as error:
+        if isinstance(error, errors.BadCredentialError):
             record_failed_join_attempt(enrollment, caller, request)
         _audit_rejected_join(enrollment, batch, caller, request, error)
         raise
@@ -100,23 +73,27 @@ def handle_pending_join_poll(
     row = enrollment.ledger.approval(request.ticket_id)
     secret_hash = hashlib.sha256(request.ticket_secret.encode()).hexdigest()
     if row is None or not hmac.compare_digest(row.ticket_hash, secret_hash):
-        raise NotFoundError("join request not found", hint="join again with a new invite or code")
+        raise errors.NotFoundError(
+            "join request not found", hint="join again with a new invite or code"
+        )
     if row.state == "denied":
         reason_suffix = f": {row.reason}" if row.reason else ""
-        raise ApprovalDeniedError(f"{row.operator or 'the CA'} denied this request{reason_suffix}")
+        raise errors.ApprovalDeniedError(
+            f"{row.operator or 'the CA'} denied this request{reason_suffix}"
+        )
     if row.state == "expired" or (row.state == "pending" and row.expires_at <= caller.now):
-        raise ApprovalExpiredError(
+        raise errors.ApprovalExpiredError(
             "the request expired before an operator approved it", hint="join again"
         )
     if row.state == "pending":
         return _build_join_reply(enrollment, mesh, row.host, ticket=row)
     enrollment.node.require_no_other_primary_possible(caller.now_ms)
     if row.state == "approved" and row.expires_at + CLAIM_GRACE_S <= caller.now:
-        raise ApprovalExpiredError(
+        raise errors.ApprovalExpiredError(
             "the request was approved, but the certificate was not fetched in time",
             hint="join again",
         )
-    return _issue_certificate_for_approved_join(enrollment, batch, caller, row)
+    return _issue_after_approval(enrollment, batch, caller, row)
 
 
 def _enroll_host_or_queue_for_approval(
@@ -126,7 +103,7 @@ def _enroll_host_or_queue_for_approval(
     mesh: MeshRow,
     request: JoinMeshRequest,
 ) -> JoinAnswer:
-    host = validate_joining_host_name(request.host, mesh.domain)
+    host = names.validate_joining_host_name(request.host, mesh.domain)
     validate_endpoint(request.addresses, request.mesh_port, request.enroll_port)
     credential = verify_join_credential(enrollment, request, caller.now)
     csr = parse_csr(request.csr)
@@ -139,9 +116,9 @@ def _enroll_host_or_queue_for_approval(
     _check_names_available(
         enrollment, mesh, caller, host, credential.granted_extra_sans, request.source
     )
-    check_csr_names_allowed_for_subject(mesh, csr, subject)
-    conflict = find_host_name_conflict(enrollment, host)
-    if conflict is not None and not invite_permits_reusing_host_name(
+    issue.check_csr_names_allowed_for_subject(mesh, csr, subject)
+    conflict = name_conflicts.find_host_name_conflict(enrollment, host)
+    if conflict is not None and not name_conflicts.invite_permits_reuse(
         enrollment, conflict, credential.invite
     ):
         join_approval = JoinAwaitingApproval(
@@ -156,42 +133,42 @@ def _enroll_host_or_queue_for_approval(
         return _build_join_reply(enrollment, mesh, host, ticket=ticket)
     endpoint = NodeEndpoint(
         host=request.host,
-        addresses=choose_addresses_to_record_for_peer(
+        addresses=advertised_addresses.choose_for_peer(
             request.addresses[:ADDRESSES_MAX], request.source
         ),
         enroll_port=request.enroll_port,
         mesh_port=request.mesh_port,
-        server_name=make_tls_server_name(request.host, mesh.domain),
+        server_name=names.make_tls_server_name(request.host, mesh.domain),
     )
-    issued = sign_member_certificate(enrollment.authority, caller, csr, subject)
-    revoke_member_replaced_by_join(enrollment, batch, conflict, host)
+    issued = issue.sign_member_certificate(enrollment.authority, caller, csr, subject)
+    name_conflicts.revoke_member_replaced_by_join(enrollment, batch, conflict, host)
     mark_join_credential_used(batch, credential, csr.key_hash, subject.member_id)
     _append_member_joined_to_journal(batch, subject, endpoint, credential.method)
-    record_first_certificate(batch, csr, subject, issued)
+    issue.record_first_certificate(batch, csr, subject, issued)
     return _build_join_reply(enrollment, mesh, host, issued=issued, member_id=subject.member_id)
 
 
 def _build_certificate_subject(
     enrollment: EnrollmentState, mesh: MeshRow, request: JoinMeshRequest, credential: JoinCredential
-) -> CertificateSubject:
+) -> issue.CertificateSubject:
     """Build the certificate subject for a joining host.
 
     The TCP connection proves the host's source address, unless the host advertises only others: it
     then belongs to a proxy or NAT gateway. Any other SAN must be granted by the invite.
     """
-    advertised = choose_addresses_to_record_for_peer(request.addresses, request.source)
-    is_own = request.source in advertised or not is_routable(request.source)
+    advertised = advertised_addresses.choose_for_peer(request.addresses, request.source)
+    is_own = request.source in advertised or not advertised_addresses.is_routable(request.source)
     sources = [request.source] if is_own else []
     sans = build_policy_allowed_host_sans(
         mesh.policy, request.host, mesh.domain, sources, credential.granted_extra_sans
     )
     disallowed = [san for san in request.sans if san not in {request.host, *sans}]
     if disallowed:
-        raise NameNotAllowedError(
+        raise errors.NameNotAllowedError(
             "this credential does not allow " + ", ".join(repr(name) for name in disallowed[:8]),
             hint=f"create an invite with --name NAME, or request only {', '.join(sans)}",
         )
-    return CertificateSubject(enrollment.core.random_bytes(16).hex(), request.host, sans)
+    return issue.CertificateSubject(enrollment.core.random_bytes(16).hex(), request.host, sans)
 
 
 def _check_names_available(
@@ -203,9 +180,9 @@ def _check_names_available(
     source: str,
 ) -> None:
     """Reject names and addresses that other members use, except the host's own source address."""
-    requested = [san for san in sans if san != canonicalize_ip_address(source)]
+    requested = [san for san in sans if san != names.canonicalize_ip_address(source)]
     require_member_names_unused(enrollment.ledger, mesh, host, requested, now=caller.now)
-    check_addresses_unused(enrollment, host, requested, caller.now)
+    name_conflicts.check_addresses_unused(enrollment, host, requested, caller.now)
 
 
 def _find_result_for_retried_join(
@@ -219,7 +196,7 @@ def _find_result_for_retried_join(
         if row is not None and credential.may_refetch_member_certificate(
             member.member_id, csr.key_hash
         ):
-            issued = rebuild_issuance_reply(enrollment.authority, row)
+            issued = issue.rebuild_issuance_reply(enrollment.authority, row)
             return _build_join_reply(
                 enrollment, mesh, host, issued=issued, member_id=member.member_id
             )
@@ -229,37 +206,37 @@ def _find_result_for_retried_join(
     return None
 
 
-def _issue_certificate_for_approved_join(
+def _issue_after_approval(
     enrollment: EnrollmentState, batch: Batch, caller: Caller, row: ApprovalRow
 ) -> JoinAnswer:
     mesh = enrollment.node.require_active_primary_role()
     if row.state == "issued":
         return _build_reply_with_already_issued_cert(enrollment, mesh, row)
-    conflict = find_host_name_conflict(enrollment, row.host)
-    require_name_reuse_was_approved(conflict, row)
-    validate_joining_host_name(row.host, mesh.domain)
+    conflict = name_conflicts.find_host_name_conflict(enrollment, row.host)
+    name_conflicts.require_reuse_approved(conflict, row)
+    names.validate_joining_host_name(row.host, mesh.domain)
     _check_names_available(enrollment, mesh, caller, row.host, row.sans, row.source)
     if enrollment.ledger.joined_with_already_spent_totp_code(row.key_hash):
-        raise ApprovalDeniedError(
+        raise errors.ApprovalDeniedError(
             "the same code was used earlier on the other side of a network partition",
             hint="join again with a new code",
         )
     csr = parse_csr(row.csr)
-    subject = CertificateSubject(enrollment.core.random_bytes(16).hex(), row.host, row.sans)
-    issued = sign_member_certificate(enrollment.authority, caller, csr, subject)
+    subject = issue.CertificateSubject(enrollment.core.random_bytes(16).hex(), row.host, row.sans)
+    issued = issue.sign_member_certificate(enrollment.authority, caller, csr, subject)
     endpoint = NodeEndpoint(
         host=row.host,
-        addresses=choose_addresses_to_record_for_peer(row.addresses[:ADDRESSES_MAX], row.source),
+        addresses=advertised_addresses.choose_for_peer(row.addresses[:ADDRESSES_MAX], row.source),
         enroll_port=row.enroll_port,
         mesh_port=row.mesh_port,
-        server_name=make_tls_server_name(row.host, mesh.domain),
+        server_name=names.make_tls_server_name(row.host, mesh.domain),
     )
-    _mark_invite_of_approved_join_used(enrollment, batch, row, subject)
-    revoke_member_replaced_by_join(enrollment, batch, conflict, row.host)
+    _use_invite_after_approval(enrollment, batch, row, subject)
+    name_conflicts.revoke_member_replaced_by_join(enrollment, batch, conflict, row.host)
     _append_member_joined_to_journal(
         batch, subject, endpoint, row.method, approval_id=row.approval_id
     )
-    record_first_certificate(batch, csr, subject, issued)
+    issue.record_first_certificate(batch, csr, subject, issued)
     return _build_join_reply(enrollment, mesh, row.host, issued=issued, member_id=subject.member_id)
 
 
@@ -269,22 +246,22 @@ def _build_reply_with_already_issued_cert(
     """Return the certificate already issued for this approval, if the host is still active."""
     member = enrollment.ledger.member(row.member_id)
     if member is None or member.state != "active":
-        raise ApprovalDeniedError(
+        raise errors.ApprovalDeniedError(
             f"{row.host} was revoked or replaced after it joined", hint="join again"
         )
     certificate = enrollment.ledger.find_certificate_by_key_hash(member.member_id, row.key_hash)
     if certificate is None:
-        raise ApprovalDeniedError(
+        raise errors.ApprovalDeniedError(
             "the certificate for this request has since been replaced", hint="join again"
         )
-    issued = rebuild_issuance_reply(enrollment.authority, certificate)
+    issued = issue.rebuild_issuance_reply(enrollment.authority, certificate)
     return _build_join_reply(
         enrollment, mesh, member.host, issued=issued, member_id=member.member_id
     )
 
 
-def _mark_invite_of_approved_join_used(
-    enrollment: EnrollmentState, batch: Batch, row: ApprovalRow, subject: CertificateSubject
+def _use_invite_after_approval(
+    enrollment: EnrollmentState, batch: Batch, row: ApprovalRow, subject: issue.CertificateSubject
 ) -> None:
     """Consume the invite behind an approved request, now that the join is succeeding.
 
@@ -295,7 +272,7 @@ def _mark_invite_of_approved_join_used(
         return
     invite = enrollment.ledger.invite(row.invite_id)
     if invite is None or invite.state != "open":
-        raise ApprovalDeniedError(
+        raise errors.ApprovalDeniedError(
             "the invite was used or revoked while the request was pending",
             hint="ask for a new invite and join again",
         )
@@ -304,7 +281,7 @@ def _mark_invite_of_approved_join_used(
 
 def _append_member_joined_to_journal(
     batch: Batch,
-    subject: CertificateSubject,
+    subject: issue.CertificateSubject,
     endpoint: NodeEndpoint,
     method: str,
     approval_id: str = "",
@@ -335,10 +312,10 @@ def _build_join_reply(
     return JoinAnswer(
         issued=issued,
         member_id=member_id,
-        server_name=make_tls_server_name(host, mesh.domain),
+        server_name=names.make_tls_server_name(host, mesh.domain),
         mesh_id=mesh.mesh_id,
         mesh_name=mesh.name,
-        primary=build_local_endpoint(enrollment.node, mesh.domain),
+        primary=peer_auth.build_local_endpoint(enrollment.node, mesh.domain),
         term=enrollment.ledger.term,
         ticket_id=ticket.approval_id if ticket else "",
         words=ticket.words if ticket else (),
@@ -351,16 +328,18 @@ def _audit_rejected_join(
     batch: Batch,
     caller: Caller,
     request: JoinMeshRequest,
-    error: MeshError,
+    error: errors.MeshError,
 ) -> None:
     """Journal a rejected join, at most once every ten seconds per source and error code."""
     key = (get_source_lockout_key(request.source), error.code)
     if not enrollment.core.error_throttle.allow(key, caller.now_ms, REJECTION_AUDIT_INTERVAL_MS):
         return
-    if not enrollment.core.write_limiter.try_acquire(key, caller.now_ms, REJECTION_AUDIT_QUOTA):
+    if not enrollment.core.write_limiter.try_acquire(
+        key, caller.now_ms, peer_auth.REJECTION_AUDIT_QUOTA
+    ):
         return
     if not enrollment.core.write_limiter.try_acquire(
-        "strangers", caller.now_ms, UNAUTHENTICATED_AUDIT_QUOTA
+        "strangers", caller.now_ms, peer_auth.UNAUTHENTICATED_AUDIT_QUOTA
     ):
         return
     claimed = quote_if_unprintable(request.host)

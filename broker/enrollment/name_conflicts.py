@@ -103,7 +103,7 @@ def reject_replacing_key_holder(member: MemberRow) -> None:
         )
 
 
-def invite_permits_reusing_host_name(
+def invite_permits_reuse(
     enrollment: EnrollmentState, conflict: NameConflict, invite: InviteRow | None
 ) -> bool:
     """Return whether the invite implies the operator's consent to this conflict.
@@ -115,7 +115,7 @@ def invite_permits_reusing_host_name(
     return enrollment.ledger.invite_is_newer_than_member(invite.invite_id, conflict.member_id)
 
 
-def require_name_reuse_was_approved(conflict: NameConflict | None, approval: ApprovalRow) -> None:
+def require_reuse_approved(conflict: NameConflict | None, approval: ApprovalRow) -> None:
     """Raise `ApprovalDeniedError` if the name has a conflict that the approval did not cover."""
     if conflict is not None and not (
         conflict.member_id == approval.replaces and approval.note.startswith(conflict.note)

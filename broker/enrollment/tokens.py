@@ -7,19 +7,13 @@ primary in caretaker mode may do either.
 
 import re
 
+from broker import errors
 from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.lockout import get_source_lockout_key
 from broker.enrollment.state import EnrollmentState
-from broker.errors import (
-    BadCredentialError,
-    ConflictError,
-    MalformedMessageError,
-    NotFoundError,
-    ThrottledError,
-)
 from broker.ledger.rows import TokenRow
 from broker.units import UnixSeconds
 from broker.wire import tokens as wire
@@ -45,7 +39,7 @@ def create_token(
     """Register a token. Its name must be unique among active tokens."""
     enrollment.node.require_active_primary_role()
     if not _NAME.fullmatch(request.name) or not _HASH.fullmatch(request.token_hash):
-        raise MalformedMessageError(
+        raise errors.MalformedMessageError(
             "a token name must be at most 64 lowercase letters, digits, dots, underscores or "
             "hyphens",
             hint="certmesh token create grafana --scope read",
@@ -54,18 +48,18 @@ def create_token(
     scopes = tuple(dict.fromkeys(request.scopes))
     existing = next((row for row in active if row.name == request.name), None)
     if existing is not None:
-        raise ConflictError(
+        raise errors.ConflictError(
             f"an active token named {request.name} already exists",
             hint=f"certmesh token revoke {request.name}, or choose another name",
             already=set(existing.scopes) == set(scopes),
         )
     if len(active) >= ACTIVE_MAX:
-        raise ConflictError(
+        raise errors.ConflictError(
             f"the limit of {ACTIVE_MAX} active tokens has been reached",
             hint="revoke unused tokens; see certmesh token list",
         )
     if enrollment.ledger.token(request.token_hash) is not None:
-        raise ConflictError("this token already exists", hint="generate a new token")
+        raise errors.ConflictError("this token already exists", hint="generate a new token")
     ttl_s = min(request.ttl_s or DEFAULT_TTL_S, TTL_S_MAX)
     expires_at = UnixSeconds(caller.now + ttl_s)
     fact = APITokenCreated(request.token_hash, request.name, scopes, expires_at)
@@ -100,7 +94,7 @@ def revoke_token(
         existed = any(
             request.name in (row.name, row.token_id) for row in enrollment.ledger.tokens(LISTED_MAX)
         )
-        raise NotFoundError(
+        raise errors.NotFoundError(
             "no active token has this name or ID", hint="certmesh token list", already=existed
         )
     for row in matches:
@@ -128,14 +122,14 @@ def authenticate_api_token(
     row = enrollment.ledger.token(request.token_hash)
     if row is not None and not row.revoked and row.expires_at > caller.now:
         return _build_token_view(row, caller.now)
-    error = BadCredentialError(
+    error = errors.BadCredentialError(
         f"this token {_explain_why_token_is_invalid(row)}",
         hint="create one on the primary: certmesh token create NAME",
     )
     _audit_rejected_token(enrollment, batch, caller, request.source)
     try:
         enrollment.bad_tokens.raise_if_local_auth_locked_out(request.source, caller.now_ms)
-    except ThrottledError as throttled:
+    except errors.ThrottledError as throttled:
         raise throttled from error
     enrollment.bad_tokens.record_local_auth_failure(request.source, caller.now_ms)
     raise error

@@ -13,7 +13,7 @@ from broker.units import Millis
 from broker.wire.signed_statements import KeyHolderRoleReport
 
 
-def record_instance_id_and_log_clones(
+def record_instance_id(
     failover: FailoverState, claim: KeyHolderRoleReport, address: str, now_ms: Millis
 ) -> None:
     """Record the instance ID in a key holder's role report, and log when it reveals a clone."""

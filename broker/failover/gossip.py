@@ -228,11 +228,11 @@ def _get_ca_statement_verifier(failover: FailoverState) -> StatementVerifier | N
     if state.verifier is None or issuing != state.issuing:
         statements = StatementVerifier(issuing[0], membership.mesh_id, *issuing[1:])
         state.verifier, state.issuing = statements, issuing
-        _drop_gossip_signed_by_retired_ca_keys(state, statements)
+        _drop_signed_by_retired_keys(state, statements)
     return state.verifier
 
 
-def _drop_gossip_signed_by_retired_ca_keys(state: GossipState, verifier: StatementVerifier) -> None:
+def _drop_signed_by_retired_keys(state: GossipState, verifier: StatementVerifier) -> None:
     """Stop relaying statements that no longer verify, which every other node would reject."""
     for host, signed in list(state.signed.items()):
         try:

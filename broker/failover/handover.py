@@ -40,7 +40,7 @@ def has_prolonged_write_failure(failover: FailoverState, now_ms: Millis) -> bool
     )
 
 
-def list_standbys_ready_for_handover(failover: FailoverState, now_ms: Millis) -> list[str]:
+def list_ready_standbys(failover: FailoverState, now_ms: Millis) -> list[str]:
     """Return the standbys that are replicating, promotable and reachable, in rank order."""
     followers, election = failover.node.followers, failover.node.election
     if followers is None or election is None:
@@ -63,7 +63,7 @@ def choose_standby_for_handover(failover: FailoverState, requested: str, now_ms:
     Raises:
         ConflictError: The requested standby is not ready, or none is.
     """
-    ready = list_standbys_ready_for_handover(failover, now_ms)
+    ready = list_ready_standbys(failover, now_ms)
     if requested and requested not in ready:
         raise ConflictError(
             f"{requested} is not ready to take over",

@@ -1,10 +1,9 @@
 """On the primary, restore revocations that its journal has lost but a member can prove."""
 
-from broker.authority.revocation_adoption import apply_revocations_from_evidence
+from broker.authority import revocation_adoption
 from broker.core.batch import Batch
 from broker.core.caller import Caller
-from broker.failover.member_queries import record_member_bundle_fetch_result
-from broker.failover.recovery_reviews import open_review_of_recovered_revocations
+from broker.failover import member_queries, recovery_reviews
 from broker.failover.rollback import start_recovery_if_journal_rolled_back
 from broker.failover.state import FailoverState
 from broker.node.logic.revocations import RevocationEvidence
@@ -14,7 +13,7 @@ from broker.wire.facts_failover import RECOVERED_RULE
 from broker.wire.roster import TrustBundleContents
 
 
-def recover_revocations_from_member_bundle(
+def recover_from_member_bundle(
     failover: FailoverState, batch: Batch, caller: Caller, host: str, body: TrustBundleContents
 ) -> None:
     """Apply the revocations in a member's verified trust bundle that the journal lacks.
@@ -29,13 +28,11 @@ def recover_revocations_from_member_bundle(
     evidence = RevocationEvidence()
     evidence.add_bundle(body)
     will_merge = body.head.primary in failover.node.get_other_key_holder_endpoints()
-    apply_member_revocations_missing_here(
-        failover, batch, caller.now, host, evidence, will_merge=will_merge
-    )
-    record_member_bundle_fetch_result(failover, batch, host, answered=True)
+    apply_missing(failover, batch, caller.now, host, evidence, will_merge=will_merge)
+    member_queries.record_fetch_result(failover, batch, host, answered=True)
 
 
-def apply_member_revocations_missing_here(
+def apply_missing(
     failover: FailoverState,
     batch: Batch,
     now: UnixSeconds,
@@ -53,10 +50,10 @@ def apply_member_revocations_missing_here(
     node = failover.node
     before = node.get_last_bundle_change_sequence()
     reason = f"revoked earlier, as proven by {host}"
-    recovered = apply_revocations_from_evidence(node, batch, evidence, reason, now).descriptions
+    recovered = revocation_adoption.apply_evidence(node, batch, evidence, reason, now).descriptions
     if recovered and not (will_merge and node.get_last_bundle_change_sequence() > before):
         lost = f"reported by {host}"
-        open_review_of_recovered_revocations(
+        recovery_reviews.open_for_revocations(
             failover.ledger, batch, RECOVERED_RULE, node.host, recovered, lost
         )
         batch.publish(BundleChanged(node.get_last_bundle_change_sequence()))

@@ -39,7 +39,7 @@ def schedule_member_bundle_fetch(
     batch.publish(RosterSyncRequested())
 
 
-def raise_busy_until_member_bundle_fetched(
+def require_bundle_fetched(
     failover: FailoverState,
     batch: Batch,
     member: MemberRow,
@@ -71,15 +71,13 @@ def raise_busy_until_member_bundle_fetched(
         )
 
 
-def has_pending_member_bundle_fetches(failover: FailoverState) -> bool:
+def has_pending_fetches(failover: FailoverState) -> bool:
     return failover.node.is_active_primary and any(
         query.is_pending for query in failover.bundle_queries.values()
     )
 
 
-def pick_members_due_for_bundle_fetch(
-    failover: FailoverState, now_ms: Millis
-) -> tuple[NodeEndpoint, ...]:
+def pick_due_for_fetch(failover: FailoverState, now_ms: Millis) -> tuple[NodeEndpoint, ...]:
     """Return the members to fetch a bundle from now, and count the attempt."""
     endpoints: list[NodeEndpoint] = []
     for host, query in failover.bundle_queries.items():
@@ -95,7 +93,7 @@ def pick_members_due_for_bundle_fetch(
     return tuple(endpoints)
 
 
-def record_member_bundle_fetch_result(
+def record_fetch_result(
     failover: FailoverState, batch: Batch, host: str, *, answered: bool
 ) -> None:
     """Record an attempt to fetch a member's trust bundle; stop on success or repeated failure."""
@@ -110,9 +108,7 @@ def record_member_bundle_fetch_result(
     batch.on_rollback.append(lambda: failover.bundle_queries.update({host: query}))
 
 
-def is_member_bundle_version_unseen(
-    failover: FailoverState, host: str, version: BundleVersion
-) -> bool:
+def is_bundle_version_unseen(failover: FailoverState, host: str, version: BundleVersion) -> bool:
     """Return whether this primary is still waiting for this version of a member's trust bundle."""
     query = failover.bundle_queries.get(host)
     return query is not None and query.version == version and not query.is_answered

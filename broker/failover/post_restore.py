@@ -9,18 +9,13 @@ identity; see `broker.failover.restored_identity`.
 
 from msgspec.structs import replace
 
-from broker.authority.bundle import LOCAL_BUNDLE, find_primary_endpoint_in_bundle
+from broker.authority.bundle import LOCAL_BUNDLE, find_primary_endpoint
 from broker.core.batch import Batch
 from broker.display.formatting import format_count
 from broker.election.phases import PromoteEffect
 from broker.errors import LedgerDamagedError, MeshError
+from broker.failover import recovery_reviews, restored_identity
 from broker.failover.logic import PostRestoreMemberPoll, PrimaryJournalPosition
-from broker.failover.recovery_reviews import open_review_of_recovered_revocations
-from broker.failover.restored_identity import (
-    ACTOR,
-    reenroll_self_with_new_member_id,
-    save_new_member_id_to_membership_file,
-)
 from broker.failover.state import FailoverState, RestoreMarker, RestoreProgress
 from broker.failover.takeover import promote_to_primary
 from broker.runtime.log_events import EventName
@@ -51,7 +46,7 @@ def load_post_restore_state(failover: FailoverState) -> None:
     except MeshError as error:
         raise LedgerDamagedError(f"the restore marker cannot be read: {error.detail}") from None
     start_post_restore_poll(failover, mark)
-    save_new_member_id_to_membership_file(failover)
+    restored_identity.save_new_member_id_to_membership_file(failover)
 
 
 def start_post_restore_poll(failover: FailoverState, mark: RestoreMarker) -> None:
@@ -69,9 +64,7 @@ def start_post_restore_poll(failover: FailoverState, mark: RestoreMarker) -> Non
     restore.poll.add_hosts(mark.silent if mark.settled else members)
 
 
-def pick_endpoints_due_for_restore_poll(
-    failover: FailoverState, now_ms: Millis
-) -> tuple[NodeEndpoint, ...]:
+def pick_endpoints_to_poll(failover: FailoverState, now_ms: Millis) -> tuple[NodeEndpoint, ...]:
     """Return the endpoints to poll now, or () if no post-restore poll is running."""
     restore = failover.restored
     if restore is None or restore.mark.settled:
@@ -86,7 +79,7 @@ def pick_endpoints_due_for_restore_poll(
     return tuple(endpoints)
 
 
-def record_post_restore_poll_answer(
+def record_poll_answer(
     failover: FailoverState, host: Host, body: TrustBundleContents, raw: bytes
 ) -> None:
     """Record the verified trust bundle that a node returned to the post-restore poll.
@@ -104,15 +97,13 @@ def record_post_restore_poll_answer(
         failover.node.mesh_view.bundle, failover.node.mesh_view.bundle_bytes = body, raw
 
 
-def record_post_restore_poll_failure(failover: FailoverState, host: Host) -> None:
+def record_poll_failure(failover: FailoverState, host: Host) -> None:
     """Record that a member did not answer the post-restore poll."""
     if failover.restored is not None:
         failover.restored.poll.record_failure(host)
 
 
-def mark_member_reconnected_after_restore(
-    failover: FailoverState, batch: Batch, host: Host
-) -> bool:
+def mark_member_reconnected(failover: FailoverState, batch: Batch, host: Host) -> bool:
     """Remove a member from the list of those that missed the poll; return whether it was there."""
     restore = failover.restored
     if restore is None or not restore.mark.settled or host not in restore.mark.silent:
@@ -137,12 +128,10 @@ def resume_as_primary_if_poll_allows(failover: FailoverState, batch: Batch, now_
     is_early = now_ms - restore.started_ms < failover.settings.failover.grace.ms
     if restore.mark.rolled_back and unheard and is_early:
         return  # a standby may still have the missing entries
-    resume_as_primary_after_restore(failover, batch, ACTOR, now_ms)
+    resume_as_primary(failover, batch, restored_identity.ACTOR, now_ms)
 
 
-def resume_as_primary_after_restore(
-    failover: FailoverState, batch: Batch, actor: str, now_ms: Millis
-) -> None:
+def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms: Millis) -> None:
     """Resume as primary: commit the new term, the poll result and all revocations together."""
     restore, election = failover.restored, failover.node.election
     assert restore is not None
@@ -158,12 +147,12 @@ def resume_as_primary_after_restore(
     # The record of a restore already counts the members.
     if rolled_back or len(adopted.descriptions) > adopted.members:
         rule = ROLLBACK_RULE if rolled_back else RECOVERED_RULE
-        open_review_of_recovered_revocations(
+        recovery_reviews.open_for_revocations(
             failover.ledger, batch, rule, node.host, adopted.descriptions, gap
         )
     if rolled_back:
         return
-    reenroll_self_with_new_member_id(failover, batch, restore.mark.member_id)
+    restored_identity.reenroll_self_with_new_member_id(failover, batch, restore.mark.member_id)
     revoked = adopted.members
     answered = poll.polled_host_count - len(poll.unresponsive_hosts)
     batch.append(
@@ -182,7 +171,7 @@ def resume_as_primary_after_restore(
     )
 
 
-def format_restore_warning_if_blocked(failover: FailoverState) -> str:
+def format_warning_if_blocked(failover: FailoverState) -> str:
     """Return the restore warning if it requires an operator's action, otherwise ""."""
     restore = failover.restored
     if (
@@ -276,7 +265,7 @@ def _find_newest_endpoint_of_host(failover: FailoverState, host: str) -> NodeEnd
     member = failover.ledger.member_by_host(host)
     if member is not None:
         return member.endpoint
-    primary = find_primary_endpoint_in_bundle(bundle) if bundle is not None else None
+    primary = find_primary_endpoint(bundle) if bundle is not None else None
     return primary if primary is not None and primary.host == host else None
 
 

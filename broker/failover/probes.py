@@ -8,41 +8,27 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from broker.authority.trust import get_root_fingerprints, read_trust_anchors_from_membership
+from broker.authority import trust
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError, ErrorCode, NotAMemberError
-from broker.failover.clone_detection import record_instance_id_and_log_clones
+from broker.failover import clone_detection, reachability
 from broker.failover.gossip import build_outgoing_gossip, verify_peer_heartbeats_and_journal_head
 from broker.failover.handover import has_prolonged_write_failure
-from broker.failover.reachability import (
-    build_last_member_contact_report,
-    reset_member_silence_timer_if_needed,
-    update_probe_history,
-)
 from broker.failover.reachability import explain_unreachable_standby as why_shut_off
 from broker.failover.state import FailoverState
 from broker.failover.takeover import feed_peer_message_to_election
-from broker.node.peer_auth import (
-    authorize_peer_as_ca_key_holder,
-    build_local_endpoint,
-    get_mesh_domain,
-)
+from broker.node import peer_auth
 from broker.node.state import NodeState
 from broker.policy.names import make_tls_server_name
 from broker.policy.rules import ADDRESSES_MAX
 from broker.settings.advertised_addresses import filter_ip_literals, split_host_and_port
 from broker.units import Millis
 from broker.wire import failover_probes as wire
+from broker.wire import mdns_name
 from broker.wire.base import Ack
 from broker.wire.ids import Service
-from broker.wire.mdns_name import (
-    build_mdns_service_label,
-    format_host_name_for_txt_record,
-    get_advertised_host,
-    is_service_advertising_host,
-)
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import AuthenticatedPeer
 from broker.wire.signed_statements import CLONES_MAX, KeyHolderRoleReport
@@ -57,7 +43,7 @@ def plan_failover_probes(
     """Tell the failover worker what to announce by mDNS, which peers to probe, and what to send."""
     node = failover.node
     membership = node.membership
-    reset_member_silence_timer_if_needed(failover, caller.now_ms)
+    reachability.reset_member_silence_timer_if_needed(failover, caller.now_ms)
     claim = build_own_role_report(failover, caller.now_ms)
     targets = (
         node.get_other_key_holder_endpoints().values()
@@ -92,10 +78,10 @@ def handle_key_holder_probe(
         failover, request.peer
     )
     if not is_removed:
-        holder = authorize_peer_as_ca_key_holder(failover.node, batch, caller, request.peer)
+        holder = peer_auth.authorize_key_holder(failover.node, batch, caller, request.peer)
         if request.claim.host != holder.host:
             raise NotAMemberError(f"{holder.host} claims to be {request.claim.host[:64]!r}")
-        record_instance_id_and_log_clones(
+        clone_detection.record_instance_id(
             failover, request.claim, request.peer.address, caller.now_ms
         )
         observation = verify_peer_heartbeats_and_journal_head(
@@ -140,7 +126,7 @@ def record_probe_results(
     node.mesh_view.hints = request.hints[:HINTS_MAX]
     if node.election is not None:
         node.election.pause_detector.count_finished_peer_probe_round()
-    update_probe_history(failover, node.mesh_view.probe_results, caller.now_ms)
+    reachability.update_probe_history(failover, node.mesh_view.probe_results, caller.now_ms)
     holders = node.get_other_key_holder_endpoints()
     for probe in node.mesh_view.probe_results:
         claim = probe.claim
@@ -148,7 +134,7 @@ def record_probe_results(
             _record_if_peer_says_we_are_revoked(node, probe)
         if claim is None or claim.host != probe.host or probe.host not in holders:
             continue
-        record_instance_id_and_log_clones(failover, claim, probe.address, caller.now_ms)
+        clone_detection.record_instance_id(failover, claim, probe.address, caller.now_ms)
         observation = verify_peer_heartbeats_and_journal_head(
             failover, caller.now_ms, probe.host, probe.gossip, claim
         )
@@ -206,7 +192,7 @@ def build_own_role_report(failover: FailoverState, now_ms: Millis) -> KeyHolderR
         called=election.is_promotion_requested(now_ms),
         life=failover.core.boot_id,
         doubled=tuple(failover.gossip.clones.find_cloned_hosts(now_ms))[:CLONES_MAX],
-        visit=build_last_member_contact_report(failover, now_ms),
+        visit=reachability.build_last_member_contact_report(failover, now_ms),
     )
 
 
@@ -243,8 +229,8 @@ def _build_mdns_announcement(failover: FailoverState) -> wire.MDNSAnnouncement |
     if mesh is None or not ready:
         return None
     endpoint, label = (
-        build_local_endpoint(node, mesh.domain),
-        build_mdns_service_label(node.host, mesh.mesh_id),
+        peer_auth.build_local_endpoint(node, mesh.domain),
+        mdns_name.build_mdns_service_label(node.host, mesh.mesh_id),
     )
     return wire.MDNSAnnouncement(
         instance=label,
@@ -253,7 +239,7 @@ def _build_mdns_announcement(failover: FailoverState) -> wire.MDNSAnnouncement |
         addresses=filter_ip_literals(endpoint.addresses) or node.addresses,
         server=f"{label}.local.",
         txt={
-            "host": format_host_name_for_txt_record(node.host),
+            "host": mdns_name.format_host_name_for_txt_record(node.host),
             "role": "primary",
             "fingerprint": mesh.pin,
             "profile": "approval" if mesh.approval else "open",
@@ -287,7 +273,7 @@ def add_fallback_addresses_to_endpoint(
         discovered = (
             hint
             for hint in _get_mdns_primaries_by_host(failover).values()
-            if is_service_advertising_host(hint, target.host)
+            if mdns_name.is_service_advertising_host(hint, target.host)
         )
         announced = next((hint.addresses for hint in discovered), ())
         fallbacks = (*announced, *_list_configured_peer_addresses(failover, target.mesh_port))
@@ -320,7 +306,7 @@ def list_unknown_mdns_primaries(
             hint.addresses,
             hint.port,
             mesh_port,
-            make_tls_server_name(host, get_mesh_domain(membership)),
+            make_tls_server_name(host, peer_auth.get_mesh_domain(membership)),
         )
         for host, hint in _get_mdns_primaries_by_host(failover).items()
         if host and host not in known
@@ -341,9 +327,9 @@ def _get_mdns_primaries_by_host(failover: FailoverState) -> dict[str, wire.Disco
     """Return the primaries of this mesh found by mDNS, by host. Long names are truncated."""
     if failover.node.membership is None:
         return {}
-    pins = get_root_fingerprints(read_trust_anchors_from_membership(failover.node.membership))
+    pins = trust.get_root_fingerprints(trust.read_from_membership(failover.node.membership))
     return {
-        get_advertised_host(hint): hint
+        mdns_name.get_advertised_host(hint): hint
         for hint in failover.node.mesh_view.hints
         if hint.role == "primary" and hint.fingerprint in pins
     }

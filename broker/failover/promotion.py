@@ -5,8 +5,8 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.election.phases import Phase
 from broker.errors import CALockedError, ConflictError, NotPrimaryError, WithheldError
+from broker.failover import post_restore
 from broker.failover.handover import choose_standby_for_handover, resign_as_primary, start_handover
-from broker.failover.post_restore import resume_as_primary_after_restore
 from broker.failover.role import apply_election_phase_change, save_election_state_if_changed
 from broker.failover.state import FailoverState
 from broker.failover.takeover import apply_election_effects, journal_end_of_caretaker_mode
@@ -110,7 +110,7 @@ def _promote_restored_node(
         )
     if request.dry_run:
         return PromotionAnswer("would", election.highest_term + 1, detail)
-    resume_as_primary_after_restore(failover, batch, request.operator, caller.now_ms)
+    post_restore.resume_as_primary(failover, batch, request.operator, caller.now_ms)
     return PromotionAnswer("promoted", election.term, detail)
 
 

@@ -139,7 +139,7 @@ def reset_member_silence_timer_if_needed(failover: FailoverState, now_ms: Millis
     failover.member_contacts.awake_ms = now_ms
 
 
-def find_standby_reachability_problem(
+def find_standby_problem(
     failover: FailoverState, host: str, now_ms: Millis
 ) -> StandbyProblem | None:
     """Return why a standby cannot take over although it reports being ready, or None."""
@@ -156,7 +156,7 @@ def find_standby_reachability_problem(
 
 def explain_unreachable_standby(failover: FailoverState, host: str, now_ms: Millis) -> str:
     """Return why members could not reach this standby if it took over, or "" if they could."""
-    problem = find_standby_reachability_problem(failover, host, now_ms)
+    problem = find_standby_problem(failover, host, now_ms)
     return problem.reason if problem is not None and problem.state == UNREACHABLE else ""
 
 
@@ -211,7 +211,7 @@ def find_unreachable_standbys(failover: FailoverState, now_ms: Millis) -> dict[s
     return reasons
 
 
-def has_run_long_enough_to_judge_reachability(failover: FailoverState, now_ms: Millis) -> bool:
+def has_run_long_enough(failover: FailoverState, now_ms: Millis) -> bool:
     """Return whether this broker has run long enough to detect unreachable standbys."""
     grace_ms = failover.settings.failover.grace.ms
     return (

@@ -25,7 +25,7 @@ _REVOKE_UNLISTED = (
 )
 
 
-def open_review_of_recovered_revocations(
+def open_for_revocations(
     ledger: Ledger, batch: Batch, rule: str, host: str, recovered: Sequence[str], lost: str
 ) -> None:
     """Add an item to `certmesh review` that reports a recovery from lost journal entries.
@@ -40,7 +40,7 @@ def open_review_of_recovered_revocations(
     batch.append(MergeConflict(review_id, rule, host, kept, lost), ACTOR)
 
 
-def describe_recovered_revocations_review(
+def describe_revocations(
     rule: str, host: str, recovered: str, lost: str
 ) -> tuple[str, tuple[str, ...]]:
     """Return the summary and advice that `certmesh review` shows for lost journal entries."""

@@ -10,8 +10,8 @@ primary that has a standby needs to do.
 
 import msgspec
 
+from broker.authority import inactive_ca_keys
 from broker.authority.bundle import LOCAL_PRIMARY, KnownPrimary
-from broker.authority.inactive_ca_keys import destroy_inactive_cas_without_root_key
 from broker.authority.unlock import drop_unlocked_keys
 from broker.authority.vault import remove_ca_key_directory
 from broker.clock import boottime_ms
@@ -249,7 +249,7 @@ def _delete_ca_key_files(failover: FailoverState) -> None:
         root_key_path = remove_ca_key_directory(failover.paths.authority)
         if root_key_path is not None:
             log(EventName.STANDBY_REMOVED, detail=f"the root key was kept in {root_key_path}")
-        destroy_inactive_cas_without_root_key(failover.paths.authority)
+        inactive_ca_keys.destroy_those_without_root_key(failover.paths.authority)
         failover.paths.ca_unlock_secret_file.unlink(missing_ok=True)
     except (MeshError, OSError) as error:
         log(EventName.STORAGE_FAILED, detail=f"cannot remove the CA key: {error}")

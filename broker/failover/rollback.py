@@ -82,9 +82,7 @@ def start_recovery_if_journal_rolled_back(
     batch.publish(RosterSyncRequested())
 
 
-def cancel_rollback_recovery_if_superseded(
-    failover: FailoverState, batch: Batch, now_ms: Millis
-) -> None:
+def cancel_superseded_recovery(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
     """Cancel rollback recovery if another CA node has the lost entries or has been primary since.
 
     The election then decides which node is the primary.

@@ -16,15 +16,10 @@ from broker.node.state import NodeState
 from broker.pki.signed_statements import StatementVerifier
 from broker.processes.state import ProcessRegistry
 from broker.units import Millis
+from broker.wire import signed_statements
 from broker.wire.base import Body
 from broker.wire.ids import Hex, Host, Sequence, Term, UnixSeconds
 from broker.wire.notifications import NotifiedAlert
-from broker.wire.signed_statements import (
-    JournalHeadPosition,
-    KeyHolderRoleReport,
-    SignedJournalHead,
-    SignedPrimaryHeartbeat,
-)
 
 
 class GossipState(msgspec.Struct):
@@ -36,8 +31,10 @@ class GossipState(msgspec.Struct):
         clones: Broker instance IDs seen for the other key holders.
     """
 
-    signed: dict[str, SignedPrimaryHeartbeat] = msgspec.field(default_factory=dict)
-    head: SignedJournalHead | None = None
+    signed: dict[str, signed_statements.SignedPrimaryHeartbeat] = msgspec.field(
+        default_factory=dict
+    )
+    head: signed_statements.SignedJournalHead | None = None
     head_version: JournalTermAndSequence = msgspec.field(
         default_factory=lambda: JournalTermAndSequence(0, 0)
     )
@@ -85,7 +82,7 @@ class RestoreProgress(msgspec.Struct):
     poll: PostRestoreMemberPoll
     started_ms: Millis = msgspec.field(default_factory=boottime_ms)
 
-    def was_head_lost_in_restore(self, head: JournalHeadPosition) -> bool:
+    def was_head_lost_in_restore(self, head: signed_statements.JournalHeadPosition) -> bool:
         """Return whether `head` names a journal entry that is missing because of the restore."""
         mark = self.mark
         is_after_backup = mark.rolled_back or head.sequence > mark.sequence
@@ -185,7 +182,9 @@ class FailoverState(Subsystem):
     processes: ProcessRegistry
     authority: AuthorityState
     gossip: GossipState = msgspec.field(default_factory=GossipState)
-    role_reports: dict[str, KeyHolderRoleReport] = msgspec.field(default_factory=dict)
+    role_reports: dict[str, signed_statements.KeyHolderRoleReport] = msgspec.field(
+        default_factory=dict
+    )
     stored_election: PersistedElectionState | None = None
     restored: RestoreProgress | None = None
     bundle_queries: dict[str, MemberBundleFetchProgress] = msgspec.field(default_factory=dict)

@@ -6,46 +6,25 @@ A step-down takes effect before it is written, so that a failing disk cannot kee
 
 from collections.abc import Iterable
 
+from broker.authority import revocation_adoption
 from broker.authority.crl import load_crls
-from broker.authority.revocation_adoption import (
-    ReappliedRevocationsSummary,
-    add_local_revocations_to_evidence,
-    apply_revocations_from_evidence,
-)
 from broker.core.batch import Batch
 from broker.core.storage_health import record_storage_failure
+from broker.election import phases
 from broker.election.election import Election
 from broker.election.inputs import PeerObservation
 from broker.election.lease_election import LeasedElection, LeaseStatus
-from broker.election.phases import (
-    Effect,
-    FollowPrimaryEffect,
-    HandOverEffect,
-    Phase,
-    PhaseChangedEffect,
-    PromoteEffect,
-    TakeoverBlockedEffect,
-    TransitionReason,
-)
 from broker.errors import StorageError
+from broker.failover import role
 from broker.failover.gossip import sign_next_leader_heartbeat, store_signed_heartbeats
 from broker.failover.handover import finish_handover, has_prolonged_write_failure, start_handover
-from broker.failover.role import (
-    apply_election_phase_change,
-    apply_leader_change,
-    save_election_state_if_changed,
-)
 from broker.failover.state import FailoverState
 from broker.node.logic.revocations import RevocationEvidence
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
+from broker.wire import facts
 from broker.wire.events import BundleChanged, CALockStateChanged, WorkAvailable
-from broker.wire.facts import (
-    AuthorityUnlocked,
-    FailoverPromoted,
-    ProvisionalPrimaryConfirmed,
-)
 from broker.wire.ids import Service
 from broker.wire.replication import JournalPosition
 from broker.wire.signed_statements import KeyHolderRoleReport, SignedStatementGossip
@@ -53,7 +32,7 @@ from broker.wire.signed_statements import KeyHolderRoleReport, SignedStatementGo
 
 def renew_or_read_leader_lease_if_due(
     failover: FailoverState, now_ms: Millis
-) -> tuple[Effect, ...]:
+) -> tuple[phases.Effect, ...]:
     """Renew or read the leader lease when due; return step-down effects if it expired.
 
     Apply those effects before reading the ledger, which may be unreachable. A failed query changes
@@ -96,7 +75,7 @@ def feed_peer_message_to_election(
     if observation.claim is not None:
         failover.role_reports[observation.sender] = observation.claim
     effects = election.observe(observation, now_ms)
-    is_promoting = any(isinstance(effect, PromoteEffect) for effect in effects)
+    is_promoting = any(isinstance(effect, phases.PromoteEffect) for effect in effects)
     if (
         not is_promoting
         and observation.claim is not None
@@ -148,54 +127,57 @@ def run_periodic_failover_tasks(failover: FailoverState, batch: Batch, now_ms: M
 def get_failover_deadline_ms(failover: FailoverState, now_ms: Millis, idle_ms: int) -> int:
     """Return when `run_periodic_failover_tasks` is next needed, or `idle_ms` from now."""
     node, election = failover.node, failover.node.election
-    if election is None or election.phase is Phase.MEMBER:
+    if election is None or election.phase is phases.Phase.MEMBER:
         return now_ms + idle_ms
     if (
         isinstance(election, LeasedElection)
-        or election.phase in (Phase.PENDING, Phase.SUSPECTING)
+        or election.phase in (phases.Phase.PENDING, phases.Phase.SUSPECTING)
         or election.is_promotion_requested(now_ms)
         or node.handover is not None
     ):
         return now_ms
-    if election.phase is Phase.FOLLOWING:
+    if election.phase is phases.Phase.FOLLOWING:
         return now_ms + election.config.timing.suspect_primary_after_ms - election.silent_ms(now_ms)
     can_sign = failover.authority.keys.issuer is not None
     return failover.gossip.next_beat_ms if can_sign else now_ms + idle_ms
 
 
 def apply_election_effects(
-    failover: FailoverState, batch: Batch, effects: Iterable[Effect], now_ms: Millis
+    failover: FailoverState, batch: Batch, effects: Iterable[phases.Effect], now_ms: Millis
 ) -> None:
     """Apply the election's effects and persist its state if that changed."""
     for effect in effects:
         match effect:
-            case PhaseChangedEffect():
-                apply_election_phase_change(failover, batch, effect)
-                if effect.cause is TransitionReason.CONFIRMED and failover.node.is_active_primary:
+            case phases.PhaseChangedEffect():
+                role.apply_election_phase_change(failover, batch, effect)
+                if (
+                    effect.cause is phases.TransitionReason.CONFIRMED
+                    and failover.node.is_active_primary
+                ):
                     journal_end_of_caretaker_mode(failover, batch, effect.detail, ACTOR)
-            case PromoteEffect():
+            case phases.PromoteEffect():
                 promote_to_primary(failover, batch, effect, now_ms)
-            case TakeoverBlockedEffect(reason=reason):
+            case phases.TakeoverBlockedEffect(reason=reason):
                 if failover.core.error_throttle.allow(
                     ("withheld", reason), now_ms, WITHHELD_LOG_INTERVAL_MS
                 ):
                     log(EventName.FAILOVER_WITHHELD, reason=reason)
-            case HandOverEffect(successor=successor):
+            case phases.HandOverEffect(successor=successor):
                 start_handover(
                     failover, batch, successor, "requested by the standby's operator", now_ms
                 )
-            case FollowPrimaryEffect(host=host, term=term):
-                apply_leader_change(failover, batch, host, term)
-    save_election_state_if_changed(failover, batch)
+            case phases.FollowPrimaryEffect(host=host, term=term):
+                role.apply_leader_change(failover, batch, host, term)
+    role.save_election_state_if_changed(failover, batch)
 
 
 def promote_to_primary(
     failover: FailoverState,
     batch: Batch,
-    promotion: PromoteEffect,
+    promotion: phases.PromoteEffect,
     now_ms: Millis,
     reported: RevocationEvidence | None = None,
-) -> ReappliedRevocationsSummary:
+) -> revocation_adoption.ReappliedRevocationsSummary:
     """Become primary, committing the new term, its first journal entry and the election state.
 
     The three are committed together. Nothing is signed in the new term until it is durable, so that
@@ -207,7 +189,7 @@ def promote_to_primary(
     assert membership is not None
     _undo_promotion_on_rollback(failover, batch, election, promotion.term)
     batch.set_term(promotion.term)
-    fact = FailoverPromoted(
+    fact = facts.FailoverPromoted(
         member_id=membership.member_id,
         host=failover.node.host,
         cause=promotion.cause,
@@ -217,8 +199,10 @@ def promote_to_primary(
     batch.append(fact, ACTOR, starts_term=True)
     silent_ms = election.silent_ms(now_ms)
     batch.after_commit.append(lambda: setattr(failover, "takeover_ms", silent_ms))
-    apply_election_phase_change(failover, batch, election.complete_promotion(promotion, now_ms))
-    save_election_state_if_changed(failover, batch)
+    role.apply_election_phase_change(
+        failover, batch, election.complete_promotion(promotion, now_ms)
+    )
+    role.save_election_state_if_changed(failover, batch)
     adopted = _apply_revocations_missing_from_journal(
         failover, batch, reported or RevocationEvidence()
     )
@@ -254,22 +238,26 @@ def _undo_promotion_on_rollback(
 
 def _apply_revocations_missing_from_journal(
     failover: FailoverState, batch: Batch, evidence: RevocationEvidence
-) -> ReappliedRevocationsSummary:
+) -> revocation_adoption.ReappliedRevocationsSummary:
     """On promotion, journal the revocations known only from trust bundles, CRLs or `evidence`."""
     node, crls = failover.node, load_crls(failover.ledger)
     if not node.is_active_primary:
-        return ReappliedRevocationsSummary()  # it was the primary already and is handing over
-    add_local_revocations_to_evidence(node, evidence, b"" if crls is None else crls.crl, batch.now)
+        return (
+            revocation_adoption.ReappliedRevocationsSummary()
+        )  # it was the primary already and is handing over
+    revocation_adoption.add_local_evidence(
+        node, evidence, b"" if crls is None else crls.crl, batch.now
+    )
     head = None if node.mesh_view.bundle is None else node.mesh_view.bundle.head
     reason = "revoked earlier" if head is None else f"revoked by {head.primary} in term {head.term}"
-    return apply_revocations_from_evidence(node, batch, evidence, reason, batch.now)
+    return revocation_adoption.apply_evidence(node, batch, evidence, reason, batch.now)
 
 
 def journal_end_of_caretaker_mode(
     failover: FailoverState, batch: Batch, reason: str, actor: str
 ) -> None:
     """Journal that this primary's takeover is confirmed, which lifts its caretaker limits."""
-    batch.append(ProvisionalPrimaryConfirmed(failover.node.host, reason), actor)
+    batch.append(facts.ProvisionalPrimaryConfirmed(failover.node.host, reason), actor)
 
 
 def _sign_heartbeat_if_due(failover: FailoverState, now_ms: Millis) -> None:
@@ -293,5 +281,5 @@ def _sign_heartbeat_if_due(failover: FailoverState, now_ms: Millis) -> None:
 def _journal_unrecorded_ca_unlock(failover: FailoverState, batch: Batch) -> None:
     """Journal a CA unlock that happened while this node could not write to the journal."""
     if failover.authority.keys.opened_by and failover.node.is_active_primary:
-        batch.append(AuthorityUnlocked(slot=failover.authority.keys.opened_by), "broker")
+        batch.append(facts.AuthorityUnlocked(slot=failover.authority.keys.opened_by), "broker")
         batch.after_commit.append(lambda: setattr(failover.authority.keys, "opened_by", ""))

@@ -7,11 +7,9 @@ by a tenth of its lifetime.
 
 import msgspec
 
-from broker.ledger.inventory import (
-    InventoryRow,
-)
+from broker.ledger import inventory
 from broker.node.state import NodeState
-from broker.policy.renewal_schedule import compute_guest_renewal_overdue_time
+from broker.policy import renewal_schedule
 from broker.renewal.deployed_certificates import list_certificates_in_use, was_removed_from_host
 from broker.units import UnixSeconds
 
@@ -35,12 +33,12 @@ class OverdueGuest(msgspec.Struct, frozen=True):
     command: str
 
 
-def find_guests_overdue_for_renewal(node: NodeState, now: UnixSeconds) -> tuple[OverdueGuest, ...]:
+def find_overdue_guests(node: NodeState, now: UnixSeconds) -> tuple[OverdueGuest, ...]:
     """Return each overdue guest once, earliest expiry first."""
     overdue: dict[str, OverdueGuest] = {}
     # No certificate is overdue before the last third of its lifetime.
     for row in list_certificates_in_use(node, now, SCAN_LIMIT, only_last_third=True):
-        late_at = compute_guest_renewal_overdue_time(
+        late_at = renewal_schedule.compute_guest_overdue_time(
             row.not_before, row.not_after, by_hand=row.method == "manual"
         )
         if now >= late_at and row.holder_id not in overdue:
@@ -54,7 +52,7 @@ def find_guests_overdue_for_renewal(node: NodeState, now: UnixSeconds) -> tuple[
     return tuple(overdue.values())
 
 
-def _format_guest_renewal_command(node: NodeState, row: InventoryRow) -> str:
+def _format_guest_renewal_command(node: NodeState, row: inventory.InventoryRow) -> str:
     service = node.ledger.get_guest(row.holder_id) if row.kind == "service" else None
     owner = node.ledger.member(service.owner) if service is not None else None
     if service is not None and owner is not None:

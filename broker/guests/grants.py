@@ -91,7 +91,7 @@ def build_new_guest(guests: GuestState, caller: Caller, params: NewGuestParams) 
     return guest
 
 
-def update_guest_names_and_lifetime(
+def update_names_and_lifetime(
     guests: GuestState, batch: Batch, caller: Caller, changed: GuestRow, operator: str
 ) -> GuestRow:
     """Update a guest's names, domains and lifetime to those of `changed`, and return it.

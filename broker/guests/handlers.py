@@ -12,12 +12,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError
-from broker.guests.grants import (
-    NewGuestParams,
-    create_guest,
-    require_active_guest,
-    update_guest_names_and_lifetime,
-)
+from broker.guests import grants
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.guests.names import require_guest_created_by_caller
 from broker.guests.served import describe_guest_probe_statuses, get_worst_guest_probe_state
@@ -126,14 +121,16 @@ def sign_guest_csr(
     reject_compromised_key(guests.ledger, csr.key_hash)  # before the guest is created
     existing = guests.ledger.find_active_guest_by_label(request.label)
     if existing is not None:
-        _check_request_leaves_guest_unchanged(existing, request)
+        _check_unchanged(existing, request)
         if request.lifetime_s and request.lifetime_s != existing.lifetime_s:
             changed = replace(existing, lifetime_s=request.lifetime_s)
-            existing = update_guest_names_and_lifetime(
+            existing = grants.update_names_and_lifetime(
                 guests, batch, caller, changed, request.operator
             )
-    spec = NewGuestParams(request.label, request.names, request.use or "server", request.lifetime_s)
-    guest = existing or create_guest(guests, batch, caller, spec, request.operator)
+    spec = grants.NewGuestParams(
+        request.label, request.names, request.use or "server", request.lifetime_s
+    )
+    guest = existing or grants.create_guest(guests, batch, caller, spec, request.operator)
     order = GuestCertificateParams(
         csr, guest.names, request.way, operator=request.operator, is_new_guest=existing is None
     )
@@ -151,9 +148,7 @@ def sign_guest_csr(
     )
 
 
-def _check_request_leaves_guest_unchanged(
-    guest: GuestRow, request: wire.IssueGuestCertificate
-) -> None:
+def _check_unchanged(guest: GuestRow, request: wire.IssueGuestCertificate) -> None:
     """Reject a request that would implicitly change an existing guest's names or use."""
     if guest.owner:
         raise ConflictError(
@@ -186,7 +181,7 @@ def change_guest_names(
         ConflictError: Nothing would change, or the guest lacks a name to be removed.
     """
     guests.node.require_active_primary_role()
-    guest = require_active_guest(guests, request.label)
+    guest = grants.require_active_guest(guests, request.label)
     add, remove = map(canonicalize_sans, (request.add, request.remove))
     absent = [name for name in remove if name not in (*guest.names, *guest.below)]
     if absent:
@@ -199,7 +194,7 @@ def change_guest_names(
     names = tuple(dict.fromkeys((*(n for n in guest.names if n not in remove), *add)))
     below = (*(domain for domain in guest.below if domain not in remove), *request.below)
     changed = replace(guest, names=names, below=below)
-    update_guest_names_and_lifetime(guests, batch, caller, changed, request.operator)
+    grants.update_names_and_lifetime(guests, batch, caller, changed, request.operator)
     return get_guest(guests, batch, caller, wire.GetGuest(guest.label))
 
 

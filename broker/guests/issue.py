@@ -2,14 +2,8 @@
 
 import msgspec
 
+from broker.authority import issue
 from broker.authority.cross_certificate_status import find_domain_that_all_cas_permit
-from broker.authority.issue import (
-    SERIAL_BYTES,
-    cap_not_after_at_cross_cert_expiry,
-    check_clock_accurate_enough_to_sign,
-    get_cross_signed_chain_valid_until,
-    make_serial_from_random_bytes,
-)
 from broker.authority.revocation import reject_compromised_key
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -73,7 +67,7 @@ def issue_guest_certificate(
     if not guest.is_active:
         raise RevokedError(f"{guest.label} was revoked", hint="create the guest again on the CA")
     reject_compromised_key(guests.ledger, order.request.key_hash)
-    check_clock_accurate_enough_to_sign(guests.authority, caller)
+    issue.check_clock_accurate_enough_to_sign(guests.authority, caller)
     names = canonicalize_sans(order.names) or guest.names
     if not names:
         raise ConflictError(
@@ -88,13 +82,13 @@ def issue_guest_certificate(
     expiry = min(caller.now + lifetime_s, issuer.not_after)
     is_server = guest.use == "server"
     not_after = (
-        cap_not_after_at_cross_cert_expiry(guests.authority, expiry, caller.now)
+        issue.cap_not_after_at_cross_cert_expiry(guests.authority, expiry, caller.now)
         if is_server
         else UnixSeconds(expiry)
     )
     common_name = _choose_common_name(guest, order, names)
     profile = GuestProfile(
-        serial=make_serial_from_random_bytes(guests.core.random_bytes(SERIAL_BYTES)),
+        serial=issue.make_serial_from_random_bytes(guests.core.random_bytes(issue.SERIAL_BYTES)),
         common_name=common_name,
         sans=_add_placeholder_dns_name_if_only_ips(guests, guest, names) if common_name else names,
         not_before=caller.now - BACKDATE_S,
@@ -129,7 +123,7 @@ def issue_guest_certificate(
         renew_at=compute_renewal_due_time(
             caller.now, not_after, fraction=mesh.policy.renew_at, jitter=0.0
         ),
-        cross=get_cross_signed_chain_valid_until(guests.authority, not_after),
+        cross=issue.get_cross_signed_chain_valid_until(guests.authority, not_after),
     )
 
 

@@ -2,12 +2,7 @@
 
 from collections.abc import Collection, Iterable
 
-from broker.authority.name_registry import (
-    NameClaim,
-    build_name_taken_error,
-    find_conflicting_name_claims,
-    find_overlapping_name_claims,
-)
+from broker.authority import name_registry
 from broker.enrollment.name_conflicts import check_addresses_unused
 from broker.errors import ConflictError, ForbiddenError, NameNotAllowedError
 from broker.guests.state import GuestState
@@ -57,11 +52,11 @@ def check_names_allowed_and_unused(
     mesh, requested = guests.node.require_key_holder_role(), tuple(names)
     require_sans_allowed(mesh.policy, mesh.domain, requested)
     for name in requested:
-        claim = NameClaim("granted", guest.guest_id, guest.label, name)
+        claim = name_registry.NameClaim("granted", guest.guest_id, guest.label, name)
         is_existing_wildcard = name in already_granted and name.startswith(WILDCARD_PREFIX)
-        for other in find_conflicting_name_claims(guests.ledger, mesh, claim, now):
+        for other in name_registry.find_conflicting_name_claims(guests.ledger, mesh, claim, now):
             if not (is_existing_wildcard and other.basis == "san" and other.name != name):
-                raise build_name_taken_error(name, other)
+                raise name_registry.build_name_taken_error(name, other)
     check_addresses_unused(guests.enrollment, guest.label, requested, now)
 
 
@@ -82,7 +77,7 @@ def require_guest_created_by_caller(
     for name in canonicalize_sans(names):
         if latest is not None and latest.is_active and name in latest.names:
             continue
-        for other in find_overlapping_name_claims(ledger, mesh, name, now):
+        for other in name_registry.find_overlapping_name_claims(ledger, mesh, name, now):
             # The same exact name is refused later, for every caller.
             if other.is_guest and (other.name != name or name.startswith(WILDCARD_PREFIX)):
                 affected[other.holder_id] = other.label

@@ -13,15 +13,11 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.write_limits import RateQuota
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError
+from broker.guests import served
 from broker.guests.grants import require_active_guest
 from broker.guests.handlers import get_guest
-from broker.guests.served import (
-    choose_worst_observation,
-    get_last_observed_certificate_state,
-    get_latest_cert_issue_time_and_method,
-)
 from broker.guests.state import GuestState, ProbeKey, ProbeTargetScheduleEntry
-from broker.node.standby_levels import require_standbys_support_format_level
+from broker.node import standby_levels
 from broker.policy.renewal_schedule import BACKDATE_S
 from broker.processes.leases import make_wrong_result_type_error
 from broker.processes.logic.lease import WorkLease
@@ -83,10 +79,10 @@ def change_guest_probes(
             hint=f"certmesh guest probe {guest.label} --remove TARGET",
         )
     if targets != before:
-        require_standbys_support_format_level(guests.node, "guest probes", SSH_LEVEL)
+        standby_levels.require_support(guests.node, "guest probes", SSH_LEVEL)
         has_new_schemes = any(t.startswith(("smtp:", "imap:", "ldap:")) for t in targets)
         if has_new_schemes:
-            require_standbys_support_format_level(guests.node, "STARTTLS probe targets")
+            standby_levels.require_support(guests.node, "STARTTLS probe targets")
         fact = GuestProbesChanged(
             guest.guest_id, guest.label, tuple(sorted(targets)), has_new_schemes
         )
@@ -187,15 +183,19 @@ def _record_guest_probe_result(
         return  # the target was removed, or another node became the primary
     answered, remark = any(not chain.key_type for chain in result.chains), ""
     if answered:
-        record, _, remark = choose_worst_observation(guests, guest, row, result.chains, caller.now)
+        record, _, remark = served.choose_worst_observation(
+            guests, guest, row, result.chains, caller.now
+        )
         limiter, quota_key = guests.core.write_limiter, ("probe", *key)
         if (record.fingerprint, record.subject) != (row.fingerprint, row.subject) and (
             check.is_running or limiter.try_acquire(quota_key, caller.now_ms, OBSERVATION_QUOTA)
         ):
             batch.append(record, guests.node.host)
             row = next(r for r in ledger.list_probes_of_guest(guest_id) if r.target == target)
-    state = get_last_observed_certificate_state(ledger, guest_id, row, caller.now)
-    age_s = caller.now - get_latest_cert_issue_time_and_method(ledger, guest_id)[0] - BACKDATE_S
+    state = served.get_last_observed_certificate_state(ledger, guest_id, row, caller.now)
+    age_s = (
+        caller.now - served.get_latest_cert_issue_time_and_method(ledger, guest_id)[0] - BACKDATE_S
+    )
     awaits_new_certificate = state != "served" and age_s < FAST_PERIOD_S
     jitter = 1 - JITTER * guests.core.random_fraction()
 

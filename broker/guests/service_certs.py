@@ -6,17 +6,12 @@ obtain and renew its certificates, and revoking the owner revokes the service.
 
 from msgspec.structs import replace
 
+from broker import errors
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.write_limits import RateQuota
-from broker.errors import (
-    ConflictError,
-    NotFoundError,
-    RenewalNotDueError,
-    ThrottledError,
-)
-from broker.guests.grants import NewGuestParams, create_guest, update_guest_names_and_lifetime
+from broker.guests import grants
 from broker.guests.handlers import get_guest
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.guests.service_requests import require_names_granted
@@ -51,25 +46,27 @@ def authorize_member_for_service_certs(
     host = request.host or guests.node.host
     member = guests.ledger.member_by_host(host)
     if member is None:
-        raise NotFoundError(f"no active member {host!r}", hint="certmesh member list")
+        raise errors.NotFoundError(f"no active member {host!r}", hint="certmesh member list")
     existing = guests.ledger.find_active_guest_by_label(request.label)
     if existing is None:
         use, lifetime_s = request.use or "server", request.lifetime_s or mesh.policy.leaf_lifetime_s
-        spec = NewGuestParams(request.label, request.names, use, lifetime_s, owner=member.member_id)
-        create_guest(guests, batch, caller, spec, request.operator)
+        spec = grants.NewGuestParams(
+            request.label, request.names, use, lifetime_s, owner=member.member_id
+        )
+        grants.create_guest(guests, batch, caller, spec, request.operator)
     elif existing.owner != member.member_id:
-        raise ConflictError(
+        raise errors.ConflictError(
             f"the label {existing.label} is in use by another guest",
             hint=f"certmesh guest show {existing.label}",
         )
     elif request.names and set(canonicalize_sans(request.names)) != set(existing.names):
-        raise ConflictError(
+        raise errors.ConflictError(
             f"{existing.label} already exists with different names: {', '.join(existing.names)}",
             hint=f"certmesh guest names {existing.label} --add NAME",
         )
     elif request.lifetime_s not in {0, existing.lifetime_s}:
         changed = replace(existing, lifetime_s=request.lifetime_s)
-        update_guest_names_and_lifetime(guests, batch, caller, changed, request.operator)
+        grants.update_names_and_lifetime(guests, batch, caller, changed, request.operator)
     return get_guest(guests, batch, caller, GetGuest(request.label))
 
 
@@ -91,7 +88,7 @@ def sign_service_csr(
     require_names_granted(guests, batch, caller, member, request)
     guest = guests.ledger.find_active_guest_by_label(request.label)
     if guest is None or guest.owner != member.member_id:
-        raise NotFoundError(
+        raise errors.NotFoundError(
             f"service {request.label} has not been granted to {member.host}",
             hint=f"on the CA: certmesh guest grant {request.label} --to {member.host} --name NAME",
         )
@@ -101,11 +98,11 @@ def sign_service_csr(
         "active",
         set(guest.names),
     ):
-        raise RenewalNotDueError(f"{guest.label} already has all its names", already=True)
+        raise errors.RenewalNotDueError(f"{guest.label} already has all its names", already=True)
     if not guests.core.write_limiter.try_acquire(
         ("service", guest.guest_id), caller.now_ms, ISSUANCE_QUOTA
     ):
-        raise ThrottledError(
+        raise errors.ThrottledError(
             f"rate limit exceeded: {guest.label} was issued {ISSUANCE_QUOTA.burst} certificates "
             "in a short time",
             retry_after_ms=ISSUANCE_QUOTA.every_ms,

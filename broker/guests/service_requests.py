@@ -10,19 +10,13 @@ import shlex
 
 from msgspec.structs import replace
 
+from broker import errors
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.logic.write_limits import RateQuota
 from broker.display.formatting import short_id
 from broker.enrollment.approvals import NOTE_LENGTH_MAX, TTL_S_MAX
 from broker.enrollment.logic import check_approval_queue_has_room
-from broker.errors import (
-    ApprovalDeniedError,
-    ApprovalPendingError,
-    ConflictError,
-    NotFoundError,
-    ThrottledError,
-)
 from broker.guests import grants
 from broker.guests.state import GuestState
 from broker.ledger.rows import ApprovalRow, GuestRow, MemberRow
@@ -121,7 +115,7 @@ def grant_approved_names(
     service = decode_untagged_struct(row.csr, ServiceRequest)
     member = guests.ledger.member(service.member_id)
     if member is None or member.state != "active":
-        raise NotFoundError(
+        raise errors.NotFoundError(
             f"{row.source}, which made this request, is no longer a member",
             hint=f"certmesh approval deny {short_id(row.approval_id)}",
         )
@@ -131,13 +125,13 @@ def grant_approved_names(
         grants.create_guest(guests, batch, caller, params, operator)
     elif not set(row.sans) <= set(guest.names):
         changed = replace(guest, names=(*guest.names, *row.sans))
-        grants.update_guest_names_and_lifetime(guests, batch, caller, changed, operator)
+        grants.update_names_and_lifetime(guests, batch, caller, changed, operator)
 
 
 def _find_service_of_member(guests: GuestState, label: str, member: MemberRow) -> GuestRow | None:
     guest = guests.ledger.find_active_guest_by_label(label)
     if guest is not None and guest.owner != member.member_id:
-        raise ConflictError(
+        raise errors.ConflictError(
             f"the label {label} is in use by another guest or service",
             hint="choose another name for the service",
         )
@@ -175,7 +169,7 @@ def _check_member_may_ask(guests: GuestState, caller: Caller, member: MemberRow)
     check_approval_queue_has_room(pending, member.host, host="")
     quota_key = ("service request", member.member_id)
     if not guests.core.write_limiter.try_acquire(quota_key, caller.now_ms, REQUEST_QUOTA):
-        raise ThrottledError(
+        raise errors.ThrottledError(
             f"rate limit exceeded: {member.host} asked for the names of {REQUEST_QUOTA.burst} "
             "services in a short time",
             hint=f"on the CA: certmesh guest grant SERVICE --to {member.host} --name NAME",
@@ -190,15 +184,15 @@ def _build_note(host: str, use: GuestUse, names: tuple[str, ...]) -> str:
     return note[:NOTE_LENGTH_MAX]
 
 
-def _make_pending_error(request: ApprovalRow | ApprovalRequested) -> ApprovalPendingError:
+def _make_pending_error(request: ApprovalRow | ApprovalRequested) -> errors.ApprovalPendingError:
     names = truncate(", ".join(request.sans), NAMES_TEXT_LENGTH_MAX)
-    return ApprovalPendingError(
+    return errors.ApprovalPendingError(
         f"service {request.host} on {request.source} is waiting for approval of {names}",
         hint=f"on the CA: certmesh approval approve {short_id(request.approval_id)}",
     )
 
 
-def _make_denial(row: ApprovalRow, guest: GuestRow | None) -> ApprovalDeniedError:
+def _make_denial(row: ApprovalRow, guest: GuestRow | None) -> errors.ApprovalDeniedError:
     command, option = (
         (f"names {row.host}", "--add")
         if guest
@@ -208,7 +202,7 @@ def _make_denial(row: ApprovalRow, guest: GuestRow | None) -> ApprovalDeniedErro
         command += " --use client"
     options = " ".join(f"{option} {shlex.quote(name)}" for name in row.sans)
     reason = f": {truncate(row.reason, NAMES_TEXT_LENGTH_MAX)}" if row.reason else ""
-    return ApprovalDeniedError(
+    return errors.ApprovalDeniedError(
         f"{row.operator or 'the CA'} denied the names of service {row.host}{reason}",
         hint=f"to grant them after all, on the CA: certmesh guest {command} {options}",
     )

@@ -13,12 +13,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from broker.settings.advertised_addresses import (
-    ADVERTISED_MAX,
-    WILDCARD_IPV4,
-    is_private_address,
-    is_routable,
-)
+from broker.settings import advertised_addresses
 
 DEFAULT_ROUTE_TARGETS = ("192.0.2.1", "2001:db8::1")
 """Documentation addresses (RFC 5737, RFC 3849), used to find the default route."""
@@ -38,7 +33,11 @@ IFF_POINTOPOINT = 0x10
 
 def routed_addresses(targets: Iterable[str] = DEFAULT_ROUTE_TARGETS) -> tuple[str, ...]:
     """Return the source addresses that this machine uses for `targets`, in the same order."""
-    return tuple(dict.fromkeys(filter(is_routable, map(_get_route_source_address, targets))))
+    return tuple(
+        dict.fromkeys(
+            filter(advertised_addresses.is_routable, map(_get_route_source_address, targets))
+        )
+    )
 
 
 def detect_addresses() -> tuple[str, ...]:
@@ -48,27 +47,25 @@ def detect_addresses() -> tuple[str, ...]:
     changes with the provider's prefix, so it is included only if there is no other. The result is
     empty if the machine has only container bridges.
     """
-    interfaces = [
-        interface for interface in _list_stable_interface_addresses() if not interface.is_internal
-    ]
+    interfaces = [interface for interface in _list_stable() if not interface.is_internal]
     tunnels = {interface.address for interface in interfaces if interface.is_tunnel}
     candidates = dict.fromkeys(
         (*routed_addresses(), *(interface.address for interface in interfaces))
     )
     stable = [address for address in candidates if not _is_global_ipv6(address)]
-    return tuple(sorted(stable or candidates, key=tunnels.__contains__))[:ADVERTISED_MAX]
+    return tuple(sorted(stable or candidates, key=tunnels.__contains__))[
+        : advertised_addresses.ADVERTISED_MAX
+    ]
 
 
 def get_bridge_or_loopback_addresses() -> tuple[str, ...]:
     """Return a last-resort address: that of any bridge, or loopback if there is none."""
-    return (
-        tuple(interface.address for interface in _list_stable_interface_addresses())[:1] or LOOPBACK
-    )
+    return tuple(interface.address for interface in _list_stable())[:1] or LOOPBACK
 
 
 def list_directly_connected_networks() -> tuple[str, ...]:
     """Return the directly connected networks in CIDR notation."""
-    import ifaddr  # noqa: PLC0415 (see `_list_stable_interface_addresses`)
+    import ifaddr  # noqa: PLC0415 (see `_list_stable`)
 
     adapter_ips = [adapter_ip for adapter in ifaddr.get_adapters() for adapter_ip in adapter.ips]
     prefixes = [
@@ -97,7 +94,11 @@ def is_local_address(address: str) -> bool:
 
 def resolve_wildcard_bind_address(host: str) -> str:
     """Return the address to bind: `::` becomes `0.0.0.0` if dual-stack IPv6 is unavailable."""
-    return WILDCARD_IPV4 if host == "::" and not socket.has_dualstack_ipv6() else host
+    return (
+        advertised_addresses.WILDCARD_IPV4
+        if host == "::" and not socket.has_dualstack_ipv6()
+        else host
+    )
 
 
 def _get_route_source_address(target: str) -> str:
@@ -122,7 +123,7 @@ class InterfaceAddress(NamedTuple):
     is_tunnel: bool
 
 
-def _list_stable_interface_addresses() -> list[InterfaceAddress]:
+def _list_stable() -> list[InterfaceAddress]:
     """Return the stable addresses of this machine that other machines could connect to."""
     import ifaddr  # noqa: PLC0415 (lazy import: few processes need it)
 
@@ -132,7 +133,11 @@ def _list_stable_interface_addresses() -> list[InterfaceAddress]:
             adapter_ip.ip if isinstance(adapter_ip.ip, str) else adapter_ip.ip[0]
             for adapter_ip in adapter.ips
         ]
-        stable = [text for text in texts if is_routable(text) and text not in unstable]
+        stable = [
+            text
+            for text in texts
+            if advertised_addresses.is_routable(text) and text not in unstable
+        ]
         if stable:
             internal, tunnel = _is_internal_bridge(adapter.name), _is_tunnel(adapter.name)
             addresses += [InterfaceAddress(text, internal, tunnel) for text in stable]
@@ -171,4 +176,4 @@ def _is_tunnel(interface: str) -> bool:
 
 
 def _is_global_ipv6(text: str) -> bool:
-    return ":" in text and not is_private_address(text)
+    return ":" in text and not advertised_addresses.is_private_address(text)

@@ -19,13 +19,13 @@ UNCHANGED_ID = -1
 _ID_MAX = 2**32 - 2
 
 
-def find_service_certificates_directory(paths: Paths, host: str) -> Path:
+def find_directory(paths: Paths, host: str) -> Path:
     """Return the directory of the service certificates, wherever they are at the moment."""
     link = _get_services_symlink_path(paths, host)
     return link if link.is_dir() and not link.is_symlink() else paths.certificates / SERVICES_DIR
 
 
-def migrate_legacy_service_certs_directory(paths: Paths, host: str) -> None:
+def migrate_legacy_directory(paths: Paths, host: str) -> None:
     """Migrate service certificates from their old location, `certs/HOST/services`.
 
     A symlink to the new directory takes its place.

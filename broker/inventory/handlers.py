@@ -6,13 +6,7 @@ import re
 from cryptography import x509
 from msgspec.structs import replace
 
-from broker.authority.revocation import (
-    SAME_KEY_REASON,
-    build_certificate_revocation_record,
-    build_inventory_row_for_unknown_serial,
-    format_revocation_reason,
-    record_revocation,
-)
+from broker.authority import revocation
 from broker.authority.revocation_limits import require_room
 from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.authority.state import AuthorityState
@@ -134,7 +128,7 @@ def revoke_certificate(
     """
     authority.node.require_active_primary_role()
     ledger = authority.ledger
-    reason = format_revocation_reason(request.reason, compromised=request.compromised)
+    reason = revocation.format_revocation_reason(request.reason, compromised=request.compromised)
     row = _find_or_build_inventory_row(authority, request, caller.now)
     if row.kind == "ssh-user" and request.by_token_or_session:
         raise ForbiddenError(
@@ -149,11 +143,12 @@ def revoke_certificate(
     elif row.not_after < caller.now:
         raise ConflictError(f"certificate {row.serial} has already expired", already=True)
     facts = [
-        build_certificate_revocation_record(ledger, row, reason),
+        revocation.build_certificate_record(ledger, row, reason),
         *_plan_member_revocation(ledger, row, reason),
     ]
     implied = [
-        build_certificate_revocation_record(ledger, other, SAME_KEY_REASON) for other in same_key
+        revocation.build_certificate_record(ledger, other, revocation.SAME_KEY_REASON)
+        for other in same_key
     ]
     for fact in (*facts, *implied):
         require_replicable(authority.node, fact)
@@ -161,7 +156,7 @@ def revoke_certificate(
         require_room(ledger, fact, caller.now)
     if not request.dry_run:
         for fact in facts:
-            record_revocation(ledger, batch, fact, request.operator)
+            revocation.record_revocation(ledger, batch, fact, request.operator)
     members = (fact.host for fact in (*facts, *implied) if isinstance(fact, MemberRevoked))
     shown = (row, *same_key[:SAME_KEY_LISTED_MAX])
     entry, *others = (
@@ -195,7 +190,7 @@ def _plan_member_revocation(ledger: Ledger, row: InventoryRow, reason: str) -> l
     current = ledger.find_certificate(member.current_serial) if member is not None else None
     if current is None or current.revoked_at is not None or current.not_before > row.not_before:
         return []
-    return [build_certificate_revocation_record(ledger, current, reason)]
+    return [revocation.build_certificate_record(ledger, current, reason)]
 
 
 def _find_or_build_inventory_row(
@@ -205,7 +200,7 @@ def _find_or_build_inventory_row(
     serial = request.serial.lower()
     row = authority.ledger.find_certificate(serial)
     if request.certificate:
-        presented = _verify_cert_and_build_inventory_row(authority, request.certificate)
+        presented = _verify_and_build_row(authority, request.certificate)
         if presented.serial != serial:
             raise MalformedMessageError(
                 f"the certificate has serial number {presented.serial}, not {serial[:80]!r}"
@@ -219,10 +214,10 @@ def _find_or_build_inventory_row(
             f"this CA has issued no certificate with serial number {serial[:80]!r}",
             hint="give all 32 hex digits, as shown by: certmesh cert list --all",
         )
-    return build_inventory_row_for_unknown_serial(serial, 0, now)
+    return revocation.build_inventory_row_for_unknown_serial(serial, 0, now)
 
 
-def _verify_cert_and_build_inventory_row(authority: AuthorityState, der: bytes) -> InventoryRow:
+def _verify_and_build_row(authority: AuthorityState, der: bytes) -> InventoryRow:
     """Verify that a currently trusted issuing CA signed the certificate, and describe it."""
     try:
         leaf = parse_der_certificate(der)

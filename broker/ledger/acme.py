@@ -8,16 +8,9 @@ places its next order.
 
 from typing import Any
 
+from broker.ledger import sql_common
 from broker.ledger.backend import Connection
 from broker.ledger.rows import ACMEAccountRow, ACMEOrderRow
-from broker.ledger.sql_common import (
-    JournalRowContext,
-    add_on_conflict_clause_if_merged,
-    decode_string_list_column,
-    encode_json_column,
-    index_journal_row_by_holder,
-    mark_trust_bundle_changed,
-)
 from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
 from broker.wire import facts
@@ -49,63 +42,65 @@ _SET_ORDER_SERIAL = "UPDATE acme_orders SET serial = ? WHERE order_id = ?"
 
 
 def apply_acme_account_bound_to_guest(
-    db: Connection, fact: facts.ACMEAccountBoundToGuest, ctx: JournalRowContext
+    db: Connection, fact: facts.ACMEAccountBoundToGuest, ctx: sql_common.JournalRowContext
 ) -> None:
     """Bind an ACME account to a guest. The latest binding wins."""
     client = (fact.source, fact.client, ctx.at, ctx.stamp.sort_key)
     key = (fact.account_id, ctx.sequence, fact.key, fact.jwk, fact.guest_id)
-    db.execute(_BIND_ACCOUNT, (*key, *client, encode_json_column(fact.contact)))
+    db.execute(_BIND_ACCOUNT, (*key, *client, sql_common.encode_json_column(fact.contact)))
     if fact.approval_id and fact.guest_id:
         db.execute(_MARK_APPROVAL_ISSUED, (fact.guest_id, fact.approval_id))
 
 
 def apply_account_key_changed(
-    db: Connection, fact: facts.AccountKeyChanged, ctx: JournalRowContext
+    db: Connection, fact: facts.AccountKeyChanged, ctx: sql_common.JournalRowContext
 ) -> None:
     db.execute(_CHANGE_KEY, (fact.key, fact.jwk, ctx.stamp.sort_key, fact.account_id))
 
 
 def apply_account_contact_changed(
-    db: Connection, fact: facts.AccountContactChanged, ctx: JournalRowContext
+    db: Connection, fact: facts.AccountContactChanged, ctx: sql_common.JournalRowContext
 ) -> None:
-    contact = encode_json_column(fact.contact)
+    contact = sql_common.encode_json_column(fact.contact)
     db.execute(_CHANGE_CONTACT, (contact, ctx.stamp.sort_key, fact.account_id))
 
 
 def apply_account_deactivated(
-    db: Connection, fact: facts.AccountDeactivated, ctx: JournalRowContext
+    db: Connection, fact: facts.AccountDeactivated, ctx: sql_common.JournalRowContext
 ) -> None:
     db.execute(_DEACTIVATE_ACCOUNT, (fact.account_id,))
-    index_journal_row_by_holder(db, fact.account_id, ctx.sequence)
-    mark_trust_bundle_changed(db, ctx.sequence)
+    sql_common.index_journal_row_by_holder(db, fact.account_id, ctx.sequence)
+    sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
-def apply_order_placed(db: Connection, fact: facts.OrderPlaced, ctx: JournalRowContext) -> None:
+def apply_order_placed(
+    db: Connection, fact: facts.OrderPlaced, ctx: sql_common.JournalRowContext
+) -> None:
     """Insert an order and delete the account's expired orders."""
     db.execute(_DELETE_EXPIRED_PROOFS, (fact.account_id, ctx.at))
     db.execute(_DELETE_EXPIRED_ORDERS, (fact.account_id, ctx.at))
     order = (
         fact.order_id,
         fact.account_id,
-        encode_json_column(fact.names),
+        sql_common.encode_json_column(fact.names),
         ctx.at,
         fact.expires_at,
     )
     db.execute(
-        add_on_conflict_clause_if_merged(_INSERT_ORDER, ctx),
+        sql_common.add_on_conflict_clause_if_merged(_INSERT_ORDER, ctx),
         (ctx.sequence, *order, fact.not_after or 0, fact.replaces),
     )
 
 
 def apply_acme_challenge_succeeded(
-    db: Connection, fact: facts.NameValidated, ctx: JournalRowContext
+    db: Connection, fact: facts.NameValidated, ctx: sql_common.JournalRowContext
 ) -> None:
     """Record a successful challenge, unless a failure was recorded first."""
     db.execute(_INSERT_VALID_PROOF, (fact.order_id, fact.name, fact.challenge, ctx.at))
 
 
 def apply_acme_challenge_failed(
-    db: Connection, fact: facts.NameValidationFailed, ctx: JournalRowContext
+    db: Connection, fact: facts.NameValidationFailed, ctx: sql_common.JournalRowContext
 ) -> None:
     """Record a failed or deactivated challenge."""
     state = "invalid" if fact.problem else "deactivated"
@@ -188,7 +183,7 @@ class ACMEQueries(Store):
 
 
 def _to_account_row(row: tuple[Any, ...]) -> ACMEAccountRow:
-    values = (*row[:7], bool(row[7]), decode_string_list_column(row[8]))
+    values = (*row[:7], bool(row[7]), sql_common.decode_string_list_column(row[8]))
     return ACMEAccountRow(*values)
 
 
@@ -197,7 +192,7 @@ def _to_order_row(row: tuple[Any, ...]) -> ACMEOrderRow:
     return ACMEOrderRow(
         order_id=order_id,
         account_id=account_id,
-        names=decode_string_list_column(names),
+        names=sql_common.decode_string_list_column(names),
         created_at=UnixSeconds(created_at),
         expires_at=UnixSeconds(expires_at),
         not_after=UnixSeconds(not_after) if not_after else None,

@@ -9,22 +9,18 @@ from typing import Any
 
 import msgspec
 
+from broker.ledger import sql_common
 from broker.ledger.backend import Connection
 from broker.ledger.rows import ApprovalRow, InviteRow, MeshRow
-from broker.ledger.sql_common import (
-    JournalRowContext,
-    add_on_conflict_clause_if_merged,
-    decode_string_list_column,
-    encode_json_column,
-    mark_trust_bundle_changed,
-)
 from broker.ledger.ssh import mark_bundle_changed_if_ssh_in_use
 from broker.ledger.transactions import Store
 from broker.wire import facts
 from broker.wire.policy import Policy
 
 
-def apply_mesh_created(db: Connection, fact: facts.MeshCreated, ctx: JournalRowContext) -> None:
+def apply_mesh_created(
+    db: Connection, fact: facts.MeshCreated, ctx: sql_common.JournalRowContext
+) -> None:
     """Insert the mesh. A second mesh violates the primary key."""
     db.execute(
         """INSERT INTO mesh (id, mesh_id, name, domain, pin, enrollment_open, policy, created_at,
@@ -36,7 +32,7 @@ def apply_mesh_created(db: Connection, fact: facts.MeshCreated, ctx: JournalRowC
             fact.domain,
             fact.pin,
             fact.enrollment_open,
-            encode_json_column(get_initial_mesh_policy(fact)),
+            sql_common.encode_json_column(get_initial_mesh_policy(fact)),
             ctx.at,
             ctx.sequence,
             ctx.stamp.sort_key,
@@ -44,7 +40,7 @@ def apply_mesh_created(db: Connection, fact: facts.MeshCreated, ctx: JournalRowC
             fact.recovery_key,
         ),
     )
-    mark_trust_bundle_changed(db, ctx.sequence)
+    sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
 def get_initial_mesh_policy(fact: facts.MeshCreated) -> Policy:
@@ -54,17 +50,21 @@ def get_initial_mesh_policy(fact: facts.MeshCreated) -> Policy:
     return Policy(names=fact.names, networks=fact.networks, approval=fact.approval)
 
 
-def apply_policy_changed(db: Connection, fact: facts.PolicyChanged, ctx: JournalRowContext) -> None:
+def apply_policy_changed(
+    db: Connection, fact: facts.PolicyChanged, ctx: sql_common.JournalRowContext
+) -> None:
     """Update the policy. The last writer wins."""
     db.execute(
         """UPDATE mesh SET policy = ?1, policy_stamp = ?2, policy_sequence = ?3
            WHERE id = 1 AND policy_stamp < ?2""",
-        (encode_json_column(fact.policy), ctx.stamp.sort_key, ctx.sequence),
+        (sql_common.encode_json_column(fact.policy), ctx.stamp.sort_key, ctx.sequence),
     )
     mark_bundle_changed_if_ssh_in_use(db, ctx)
 
 
-def apply_totp_rotated(db: Connection, fact: facts.TOTPRotated, ctx: JournalRowContext) -> None:
+def apply_totp_rotated(
+    db: Connection, fact: facts.TOTPRotated, ctx: sql_common.JournalRowContext
+) -> None:
     """Store the encrypted TOTP enrollment secret. The last writer wins."""
     db.execute(
         """UPDATE mesh SET totp_nonce = ?1, totp_ciphertext = ?2, totp_stamp = ?3,
@@ -75,18 +75,20 @@ def apply_totp_rotated(db: Connection, fact: facts.TOTPRotated, ctx: JournalRowC
 
 
 def apply_enrollment_opened(
-    db: Connection, _fact: facts.EnrollmentOpened, ctx: JournalRowContext
+    db: Connection, _fact: facts.EnrollmentOpened, ctx: sql_common.JournalRowContext
 ) -> None:
     _set_enrollment_open(db, ctx, is_open=True)
 
 
 def apply_enrollment_closed(
-    db: Connection, _fact: facts.EnrollmentClosed, ctx: JournalRowContext
+    db: Connection, _fact: facts.EnrollmentClosed, ctx: sql_common.JournalRowContext
 ) -> None:
     _set_enrollment_open(db, ctx, is_open=False)
 
 
-def _set_enrollment_open(db: Connection, ctx: JournalRowContext, *, is_open: bool) -> None:
+def _set_enrollment_open(
+    db: Connection, ctx: sql_common.JournalRowContext, *, is_open: bool
+) -> None:
     db.execute(
         """UPDATE mesh SET enrollment_open = ?1, enrollment_sequence = ?2, enrollment_stamp = ?3
            WHERE id = 1 AND enrollment_stamp < ?3""",
@@ -100,16 +102,21 @@ _INSERT_INVITE = """INSERT INTO invites (sequence, invite_id, host, sans, expire
              VALUES (?, ?, ?, ?, ?, ?, ?, ?)"""
 
 
-def apply_invite_created(db: Connection, fact: facts.InviteCreated, ctx: JournalRowContext) -> None:
+def apply_invite_created(
+    db: Connection, fact: facts.InviteCreated, ctx: sql_common.JournalRowContext
+) -> None:
     """Insert an open invite, bound to the term in which it was created."""
-    sans = encode_json_column(fact.sans)
+    sans = sql_common.encode_json_column(fact.sans)
     invite = (fact.invite_id, fact.host, sans, fact.expires_at, ctx.at, ctx.term)
     db.execute(
-        add_on_conflict_clause_if_merged(_INSERT_INVITE, ctx), (ctx.sequence, *invite, fact.rejoin)
+        sql_common.add_on_conflict_clause_if_merged(_INSERT_INVITE, ctx),
+        (ctx.sequence, *invite, fact.rejoin),
     )
 
 
-def apply_invite_used(db: Connection, fact: facts.InviteUsed, ctx: JournalRowContext) -> None:
+def apply_invite_used(
+    db: Connection, fact: facts.InviteUsed, ctx: sql_common.JournalRowContext
+) -> None:
     """Mark the invite as used. The earliest redemption wins."""
     db.execute(
         """UPDATE invites SET state = 'used', member_id = ?1, key_hash = ?2, used_sequence = ?3,
@@ -125,7 +132,9 @@ def apply_invite_used(db: Connection, fact: facts.InviteUsed, ctx: JournalRowCon
     )
 
 
-def apply_invite_revoked(db: Connection, fact: facts.InviteRevoked, ctx: JournalRowContext) -> None:
+def apply_invite_revoked(
+    db: Connection, fact: facts.InviteRevoked, ctx: sql_common.JournalRowContext
+) -> None:
     """Revoke an unused invite. `used_sequence` records the revoking row."""
     db.execute(
         """UPDATE invites SET state = 'revoked', used_sequence = ?
@@ -143,7 +152,9 @@ _INSERT_STEP_LOSER = """INSERT INTO totp_losers (step, stamp, sequence, key_hash
            ON CONFLICT (step, stamp) DO NOTHING"""
 
 
-def apply_totp_step_used(db: Connection, fact: facts.TOTPStepUsed, ctx: JournalRowContext) -> None:
+def apply_totp_step_used(
+    db: Connection, fact: facts.TOTPStepUsed, ctx: sql_common.JournalRowContext
+) -> None:
     """Mark a TOTP time step as used.
 
     Reuse violates a constraint, except in a record merged after a split brain: then the earlier use
@@ -170,23 +181,23 @@ _INSERT_APPROVAL = """INSERT INTO approvals (sequence, approval_id, host, sans, 
 
 
 def apply_approval_requested(
-    db: Connection, fact: facts.ApprovalRequested, ctx: JournalRowContext
+    db: Connection, fact: facts.ApprovalRequested, ctx: sql_common.JournalRowContext
 ) -> None:
     """Queue a join request for operator approval."""
     db.execute(
-        add_on_conflict_clause_if_merged(_INSERT_APPROVAL, ctx),
+        sql_common.add_on_conflict_clause_if_merged(_INSERT_APPROVAL, ctx),
         (
             ctx.sequence,
             fact.approval_id,
             fact.host,
-            encode_json_column(fact.sans),
+            sql_common.encode_json_column(fact.sans),
             fact.csr,
             fact.key_hash,
             fact.ticket_hash,
             fact.method,
             fact.source,
-            encode_json_column(fact.words),
-            encode_json_column(fact.addresses),
+            sql_common.encode_json_column(fact.words),
+            sql_common.encode_json_column(fact.addresses),
             fact.mesh_port,
             fact.enroll_port,
             fact.expires_at,
@@ -205,7 +216,7 @@ _DECIDE = """UPDATE approvals SET state = ?1, operator = ?2, reason = ?3, decide
 
 
 def apply_approval_granted(
-    db: Connection, fact: facts.ApprovalGranted, ctx: JournalRowContext
+    db: Connection, fact: facts.ApprovalGranted, ctx: sql_common.JournalRowContext
 ) -> None:
     """Approve the request, unless it was decided earlier."""
     db.execute(
@@ -215,7 +226,7 @@ def apply_approval_granted(
 
 
 def apply_approval_denied(
-    db: Connection, fact: facts.ApprovalDenied, ctx: JournalRowContext
+    db: Connection, fact: facts.ApprovalDenied, ctx: sql_common.JournalRowContext
 ) -> None:
     """Deny the request, unless it was decided earlier."""
     db.execute(
@@ -225,7 +236,7 @@ def apply_approval_denied(
 
 
 def apply_approval_expired(
-    db: Connection, fact: facts.ApprovalExpired, ctx: JournalRowContext
+    db: Connection, fact: facts.ApprovalExpired, ctx: sql_common.JournalRowContext
 ) -> None:
     """Expire the request, unless it was decided earlier."""
     db.execute(_DECIDE, ("expired", "", "", ctx.stamp.wall_clock_sort_key, fact.approval_id))
@@ -359,11 +370,14 @@ class EnrollmentQueries(Store):
 
 
 def _to_invite_row(row: tuple[Any, ...]) -> InviteRow:
-    values = (*row[:2], decode_string_list_column(row[2]), *row[3:9], bool(row[9]))
+    values = (*row[:2], sql_common.decode_string_list_column(row[2]), *row[3:9], bool(row[9]))
     return InviteRow(*values)
 
 
 def _to_approval_row(row: tuple[Any, ...]) -> ApprovalRow:
-    lists = (decode_string_list_column(row[8]), decode_string_list_column(row[9]))
-    values = (*row[:2], decode_string_list_column(row[2]), *row[3:8], *lists, *row[10:])
+    lists = (
+        sql_common.decode_string_list_column(row[8]),
+        sql_common.decode_string_list_column(row[9]),
+    )
+    values = (*row[:2], sql_common.decode_string_list_column(row[2]), *row[3:8], *lists, *row[10:])
     return ApprovalRow(*values)

@@ -8,14 +8,8 @@ Target lists are last-writer-wins. Observations are not merged, because the next
 from itertools import starmap
 from typing import NamedTuple
 
+from broker.ledger import inventory
 from broker.ledger.backend import Connection
-from broker.ledger.inventory import (
-    EXPIRED_RETENTION_S,
-    GUEST_KINDS,
-    CertificateFilter,
-    InventoryQueries,
-    InventoryRow,
-)
 from broker.ledger.sql_common import JournalRowContext, decode_string_list_column
 from broker.units import UnixSeconds
 from broker.wire.facts_guests import GuestCertificateObserved, GuestProbesChanged
@@ -87,7 +81,7 @@ def apply_guest_certificate_observed(
     db.execute(_OBSERVE, (*certificate, *details, fact.guest_id, fact.target))
 
 
-class GuestProbeQueries(InventoryQueries):
+class GuestProbeQueries(inventory.InventoryQueries):
     def list_probes_of_guest(self, guest_id: str) -> list[GuestProbeRow]:
         return list(starmap(GuestProbeRow, self._fetch_all(_OF_GUEST, (guest_id,))))
 
@@ -113,17 +107,17 @@ class GuestProbeQueries(InventoryQueries):
 
     def list_guest_certs_by_expiry(
         self, now: int, limit: int, guest_id: str = "", *, only_last_third: bool = False
-    ) -> list[InventoryRow]:
+    ) -> list[inventory.InventoryRow]:
         """Return the certificates that guests and services depend on, earliest expiry first.
 
         These are the active ones, including recently expired ones, and any other of the guest's
         certificates that was last seen at one of its targets. Those have `is_current` unset.
         `only_last_third` omits active ones with more than a third of their lifetime left.
         """
-        since = now - EXPIRED_RETENTION_S
+        since = now - inventory.EXPIRED_RETENTION_S
         issued = self.list_certificates(
-            CertificateFilter(
-                kinds=GUEST_KINDS,
+            inventory.CertificateFilter(
+                kinds=inventory.GUEST_KINDS,
                 state="active",
                 valid_at=since,
                 holder_id=guest_id,
@@ -133,7 +127,7 @@ class GuestProbeQueries(InventoryQueries):
         )
         only, values = (" AND p.guest_id = ?", (guest_id,)) if guest_id else ("", ())
         seen = {
-            row[0]: InventoryRow(
+            row[0]: inventory.InventoryRow(
                 row[0], row[1], row[2], row[3], "", decode_string_list_column(row[4]), *row[5:]
             )
             for row in self._fetch_all(
@@ -150,7 +144,7 @@ class GuestProbeQueries(InventoryQueries):
         ]
         return sorted((*issued, *seen.values()), key=lambda row: row.not_after)[:limit]
 
-    def _all_targets_serve_newer_unknown_cert(self, issued: InventoryRow) -> bool:
+    def _all_targets_serve_newer_unknown_cert(self, issued: inventory.InventoryRow) -> bool:
         """Return whether all of a guest's probed addresses serve a certificate newer than `issued`.
 
         Only certificates that the ledger lacks, as after a restore, count.

@@ -8,17 +8,10 @@ no longer granted is revoked, because the name may be reassigned. Revoking a mem
 guests.
 """
 
+from broker.ledger import sql_common
 from broker.ledger.acme import set_order_certificate_serial
 from broker.ledger.backend import Connection
 from broker.ledger.revocation_projection import block_keys_if_compromised
-from broker.ledger.sql_common import (
-    JournalRowContext,
-    add_on_conflict_clause_if_merged,
-    decode_string_list_column,
-    encode_json_column,
-    index_journal_row_by_holder,
-    mark_trust_bundle_changed,
-)
 from broker.wire import facts
 from broker.wire.guests import is_name_within_domains
 
@@ -58,12 +51,19 @@ _KEY_OF_SERIAL = "SELECT key_hash FROM guest_certificates WHERE serial = ?"
 _KEYS_OF_GUEST = "SELECT key_hash FROM guest_certificates WHERE guest_id = ?"
 
 
-def apply_guest_created(db: Connection, fact: facts.GuestCreated, ctx: JournalRowContext) -> None:
+def apply_guest_created(
+    db: Connection, fact: facts.GuestCreated, ctx: sql_common.JournalRowContext
+) -> None:
     """Insert a guest, as revoked if it or its owner has already been revoked."""
-    names, below = encode_json_column(fact.names), encode_json_column(fact.below)
+    names, below = (
+        sql_common.encode_json_column(fact.names),
+        sql_common.encode_json_column(fact.below),
+    )
     row = (fact.label, names, fact.use, fact.lifetime_s, fact.owner, below)
     values = (fact.guest_id, ctx.sequence, *row, ctx.at, ctx.stamp.sort_key)
-    if not db.execute(add_on_conflict_clause_if_merged(_INSERT_GUEST, ctx), values).rowcount:
+    if not db.execute(
+        sql_common.add_on_conflict_clause_if_merged(_INSERT_GUEST, ctx), values
+    ).rowcount:
         return
     revocation = db.execute(_FIRST_REVOCATION, (fact.guest_id, fact.owner)).fetchone()
     if revocation is not None:
@@ -73,47 +73,52 @@ def apply_guest_created(db: Connection, fact: facts.GuestCreated, ctx: JournalRo
 
 
 def apply_guest_names_changed(
-    db: Connection, fact: facts.GuestNamesChanged, ctx: JournalRowContext
+    db: Connection, fact: facts.GuestNamesChanged, ctx: sql_common.JournalRowContext
 ) -> None:
     """Update a guest's granted names, and revoke its certificates that have a removed name."""
-    index_journal_row_by_holder(db, fact.guest_id, ctx.sequence)
+    sql_common.index_journal_row_by_holder(db, fact.guest_id, ctx.sequence)
     stamp = ctx.stamp.sort_key
-    granted, below = encode_json_column(fact.names), encode_json_column(fact.below)
+    granted, below = (
+        sql_common.encode_json_column(fact.names),
+        sql_common.encode_json_column(fact.below),
+    )
     values = (granted, fact.lifetime_s, below, stamp, fact.guest_id, stamp)
     before = db.execute(_ACTIVE_GRANT, (fact.guest_id,)).fetchone()
     if not db.execute(_UPDATE_GRANT, values).rowcount or before is None:
         return
-    old_names, old_below = map(decode_string_list_column, before)
+    old_names, old_below = map(sql_common.decode_string_list_column, before)
     old, new = {*old_names, *old_below}, {*fact.names, *fact.below}
     changes = [(fact.guest_id, name, ctx.at, int(name in old)) for name in sorted(old ^ new)]
     db.executemany(_INSERT_NAME_CHANGE, changes)
     if set(old_names) - set(fact.names) or set(old_below) - set(fact.below):
-        mark_trust_bundle_changed(db, ctx.sequence)
+        sql_common.mark_trust_bundle_changed(db, ctx.sequence)
     db.execute(_DELETE_NAMES, (fact.guest_id,))
     _insert_granted_guest_names(db, fact.guest_id, fact.names)
     _revoke_certificates_with_ungranted_names(db, fact.guest_id, ctx)
 
 
 def _revoke_certificates_with_ungranted_names(
-    db: Connection, guest_id: str, ctx: JournalRowContext
+    db: Connection, guest_id: str, ctx: sql_common.JournalRowContext
 ) -> None:
     for serial, *columns in db.execute(_CERTIFICATES_AND_GRANT, (guest_id,)).fetchall():
-        names, granted, below = map(decode_string_list_column, columns)
+        names, granted, below = map(sql_common.decode_string_list_column, columns)
         if removed := [
             n for n in names if n not in granted and not is_name_within_domains(n, below)
         ]:
             reason = f"{removed[0]} is no longer granted"
             db.execute(_REVOKE_CERTIFICATE, (ctx.at, reason, guest_id, serial))
-            mark_trust_bundle_changed(db, ctx.sequence)
+            sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
-def apply_guest_revoked(db: Connection, fact: facts.GuestRevoked, ctx: JournalRowContext) -> None:
+def apply_guest_revoked(
+    db: Connection, fact: facts.GuestRevoked, ctx: sql_common.JournalRowContext
+) -> None:
     """Revoke a guest and all its certificates, or one certificate if a serial is given."""
     if fact.serial:
         block_keys_if_compromised(db, ctx, fact.reason, _KEY_OF_SERIAL, fact.serial)
         values = (ctx.at, fact.reason, fact.guest_id, fact.serial)
         if db.execute(_REVOKE_CERTIFICATE, values).rowcount:
-            mark_trust_bundle_changed(db, ctx.sequence)
+            sql_common.mark_trust_bundle_changed(db, ctx.sequence)
         return
     block_keys_if_compromised(db, ctx, fact.reason, _KEYS_OF_GUEST, fact.guest_id)
     insert = "INSERT INTO guest_revocations VALUES (?, ?, ?) ON CONFLICT DO NOTHING"
@@ -122,7 +127,7 @@ def apply_guest_revoked(db: Connection, fact: facts.GuestRevoked, ctx: JournalRo
 
 
 def revoke_guests_owned_by_member(
-    db: Connection, member_id: str, reason: str, ctx: JournalRowContext
+    db: Connection, member_id: str, reason: str, ctx: sql_common.JournalRowContext
 ) -> None:
     """Revoke the guests owned by a revoked member."""
     owned = "SELECT guest_id FROM guests WHERE owner = ? AND owner <> '' AND revoked_at IS NULL"
@@ -131,7 +136,7 @@ def revoke_guests_owned_by_member(
 
 
 def apply_guest_certificate_issued(
-    db: Connection, fact: facts.GuestCertificateIssued, ctx: JournalRowContext
+    db: Connection, fact: facts.GuestCertificateIssued, ctx: sql_common.JournalRowContext
 ) -> None:
     """Insert a guest's certificate.
 
@@ -143,13 +148,13 @@ def apply_guest_certificate_issued(
         ctx.sequence,
         fact.serial,
         fact.key_hash,
-        encode_json_column(fact.names),
+        sql_common.encode_json_column(fact.names),
         *period,
         fact.way,
         fact.order_id,
     )
     if not db.execute(
-        add_on_conflict_clause_if_merged(_INSERT_CERTIFICATE, ctx), (*row, fact.guest_id)
+        sql_common.add_on_conflict_clause_if_merged(_INSERT_CERTIFICATE, ctx), (*row, fact.guest_id)
     ).rowcount:
         if ctx.adopted:
             return
@@ -162,7 +167,7 @@ def apply_guest_certificate_issued(
     for revoked_at, reason in earlier:
         db.execute(_REVOKE_CERTIFICATE, (revoked_at, reason, fact.guest_id, fact.serial))
         block_keys_if_compromised(db, ctx, reason, _KEY_OF_SERIAL, fact.serial)
-        mark_trust_bundle_changed(db, ctx.sequence)
+        sql_common.mark_trust_bundle_changed(db, ctx.sequence)
     if ctx.adopted:
         _revoke_certificates_with_ungranted_names(db, fact.guest_id, ctx)
 
@@ -172,16 +177,18 @@ def _insert_granted_guest_names(db: Connection, guest_id: str, names: tuple[str,
         db.execute(_INSERT_NAME, (name, guest_id))
 
 
-def _revoke_guest(db: Connection, guest_id: str, reason: str, ctx: JournalRowContext) -> None:
+def _revoke_guest(
+    db: Connection, guest_id: str, reason: str, ctx: sql_common.JournalRowContext
+) -> None:
     if not db.execute(_REVOKE_GUEST, (ctx.at, reason, guest_id)).rowcount:
         return
     db.execute(_DELETE_NAMES, (guest_id,))
     db.execute(_REVOKE_CERTIFICATES, (ctx.at, reason, guest_id))
-    mark_trust_bundle_changed(db, ctx.sequence)
+    sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
 def _mark_superseded_certificates(
-    db: Connection, fact: facts.GuestCertificateIssued, ctx: JournalRowContext
+    db: Connection, fact: facts.GuestCertificateIssued, ctx: sql_common.JournalRowContext
 ) -> bool:
     """Mark superseded certificates, and return False if the new one is itself superseded.
 
@@ -192,9 +199,9 @@ def _mark_superseded_certificates(
     others = db.execute(_CURRENT_CERTIFICATES, (fact.guest_id, sequence)).fetchall()
     for other, serial, other_names, not_before in others:
         older = not ctx.adopted or (not_before, serial) < age
-        if older and names.issuperset(decode_string_list_column(other_names)):
+        if older and names.issuperset(sql_common.decode_string_list_column(other_names)):
             db.execute(_SUPERSEDE, (other,))
-        elif not older and names.issubset(decode_string_list_column(other_names)):
+        elif not older and names.issubset(sql_common.decode_string_list_column(other_names)):
             db.execute(_SUPERSEDE, (sequence,))
             return False
     return True

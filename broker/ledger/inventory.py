@@ -173,7 +173,7 @@ class InventoryQueries(Store):
         position = " AND (not_after, serial) > (?, ?)" if after else ""
         rows = [
             _to_inventory_row(row)
-            for source, values in _build_inventory_from_and_where_clauses(selection)
+            for source, values in _build_from_and_where(selection)
             for row in self._fetch_all(
                 f"SELECT {_COLUMNS} {source}{position} ORDER BY not_after, serial LIMIT ?",
                 (*values, *(after or ()), limit),
@@ -184,7 +184,7 @@ class InventoryQueries(Store):
     def count_certificates(self, selection: CertificateFilter) -> int:
         return sum(
             self._fetch_int(f"SELECT count(*) {source}", values)
-            for source, values in _build_inventory_from_and_where_clauses(selection)
+            for source, values in _build_from_and_where(selection)
         )
 
     def find_last_expiry_of_certs_containing_bytes(self, content: bytes, now: int) -> int:
@@ -192,7 +192,7 @@ class InventoryQueries(Store):
         selection = CertificateFilter(state="unrevoked", valid_at=now, issuer_key_id=content)
         return max(
             self._fetch_int(f"SELECT coalesce(max(not_after), 0) {source}", values)
-            for source, values in _build_inventory_from_and_where_clauses(selection)
+            for source, values in _build_from_and_where(selection)
         )
 
     def find_certificate(self, serial: str) -> InventoryRow | None:
@@ -241,7 +241,7 @@ def _to_inventory_row(row: tuple[Any, ...]) -> InventoryRow:
     return InventoryRow(*values)
 
 
-def _build_inventory_from_and_where_clauses(
+def _build_from_and_where(
     selection: CertificateFilter,
 ) -> list[tuple[str, tuple[Any, ...]]]:
     """Return SQL FROM and WHERE clauses, with parameters, for the certificates in `selection`.

@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 
 from broker.errors import ForkedError, MalformedMessageError
+from broker.ledger import trim_watermark
 from broker.ledger.backend import Connection, JournalArchive
 from broker.ledger.rows import JournalHead, JournalRow
-from broker.ledger.trim_watermark import find_first_corrupt_row_to_watermark, read_watermark
 from broker.units import UnixSeconds
 from broker.wire.hash_chain import HashedColumns, row_hash
 
@@ -147,13 +147,13 @@ def verify_hash_chain(
         archive: The archive, needed to verify from the first row. Without it, only the rows still
             in the ledger are verified.
     """
-    watermark = read_watermark(connection)
+    watermark = trim_watermark.read_watermark(connection)
     start, previous = watermark.sequence, watermark.hash
     if known is not None and known.sequence >= start and has_row(connection, known):
         start, previous = known.sequence, bytes.fromhex(known.hash)
     elif (
         start
-        and (problem := find_first_corrupt_row_to_watermark(connection, watermark, archive))
+        and (problem := trim_watermark.find_first_corrupt_row(connection, watermark, archive))
         is not None
     ):
         return ChainVerificationResult(problem[0] - 1, b"", *problem)

@@ -7,13 +7,8 @@ from broker.ledger import journal
 from broker.ledger.rows import JournalRow
 from broker.ledger.transactions import Store
 from broker.ledger.trim_watermark import SELECT_WATERMARK, TrimWatermark, decode_watermark
+from broker.wire import fact_levels
 from broker.wire.codec import decode_journal_record
-from broker.wire.fact_levels import (
-    BASE_LEVEL,
-    FIELD_LEVELS,
-    get_format_level_for_record,
-    get_format_level_for_record_tag,
-)
 
 _ROW = journal.SELECT + " WHERE sequence = ?"
 _ROWS = journal.SELECT + " WHERE sequence > ? ORDER BY sequence LIMIT ?"
@@ -67,13 +62,16 @@ class JournalQueries(Store):
         The archive is not needed: a row above the base level leaves the ledger only if a later row
         of the same type stays (see `broker.ledger.superseded_rows`).
         """
-        level = BASE_LEVEL
+        level = fact_levels.BASE_LEVEL
         for (event,) in self._fetch_all(_EVENTS, (after,)):
-            level = max(level, get_format_level_for_record_tag(event))
-            if event == "merge.adopted" or event in FIELD_LEVELS:
+            level = max(level, fact_levels.get_level_for_tag(event))
+            if event == "merge.adopted" or event in fact_levels.FIELD_LEVELS:
                 for (payload,) in self._fetch_all(_PAYLOADS, (after, event)):
                     level = max(
-                        level, get_format_level_for_record(decode_journal_record(bytes(payload)))
+                        level,
+                        fact_levels.get_format_level_for_record(
+                            decode_journal_record(bytes(payload))
+                        ),
                     )
         return level
 

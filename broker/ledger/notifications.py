@@ -13,13 +13,7 @@ import msgspec
 
 from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
-from broker.wire.facts import (
-    ACMEAccountBoundToGuest,
-    CertificateDeploymentReported,
-    FailoverPromoted,
-    RecordMergedFromFormerPrimary,
-    RenewalFailed,
-)
+from broker.wire import facts
 from broker.wire.ids import ServedState
 from broker.wire.notifications import NoticeEvent, Notification
 
@@ -42,11 +36,11 @@ _UNSENT_ABOUT_OTHERS = "FROM troubles WHERE told = 0 AND instr(about, ?) = 0"
 _ALERT_EVENT_TAGS = [
     kind.__struct_config__.tag
     for kind in (
-        RenewalFailed,
-        CertificateDeploymentReported,
-        FailoverPromoted,
-        ACMEAccountBoundToGuest,
-        RecordMergedFromFormerPrimary,
+        facts.RenewalFailed,
+        facts.CertificateDeploymentReported,
+        facts.FailoverPromoted,
+        facts.ACMEAccountBoundToGuest,
+        facts.RecordMergedFromFormerPrimary,
     )
 ]
 _EVENTS_AFTER = f"""SELECT sequence, term,

@@ -143,7 +143,7 @@ PROJECTORS: dict[type, Projector] = {
     facts.RolloverStarted: rollover.apply_rollover_started,
     facts.RolloverFinished: rollover.apply_rollover_finished,
     facts.RolloverAborted: rollover.apply_rollover_aborted,
-    facts.RolloverOldRootRetired: rollover.apply_rollover_old_root_retired,
+    facts.RolloverOldRootRetired: rollover.apply_old_root_retired,
     facts.RootCrossSigned: external_root.apply_root_cross_signed,
     facts.MeshCreated: enrollment.apply_mesh_created,
     facts.EnrollmentOpened: enrollment.apply_enrollment_opened,

@@ -1,11 +1,7 @@
 """Record revoked serial numbers and compromised keys. Entries are never removed."""
 
+from broker.ledger import sql_common
 from broker.ledger.backend import Connection
-from broker.ledger.sql_common import (
-    JournalRowContext,
-    encode_json_column,
-    mark_trust_bundle_changed,
-)
 from broker.wire import facts
 from broker.wire.facts_revocation import is_key_compromise
 
@@ -18,24 +14,24 @@ _REVOKE_GUEST_CERTIFICATE = """UPDATE guest_certificates SET revoked_at = ?, rea
 
 
 def apply_certificate_revoked(
-    db: Connection, fact: facts.CertificateRevoked, ctx: JournalRowContext
+    db: Connection, fact: facts.CertificateRevoked, ctx: sql_common.JournalRowContext
 ) -> None:
     """Revoke a serial number. A merge may add its certificate before or after this record."""
-    described = (fact.key_hash, fact.holder, encode_json_column(fact.names))
+    described = (fact.key_hash, fact.holder, sql_common.encode_json_column(fact.names))
     if fact.serial:
         values = (fact.serial, ctx.sequence, fact.not_after, ctx.at, fact.reason, *described)
         db.execute(_INSERT_SERIAL, values)
         db.execute(_REVOKE_GUEST_CERTIFICATE, (ctx.at, fact.reason, fact.serial))
     if fact.key_hash:
         block_keys_if_compromised(db, ctx, fact.reason, "SELECT ? AS key_hash", fact.key_hash)
-    mark_trust_bundle_changed(db, ctx.sequence)
+    sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
 def block_keys_if_compromised(
-    db: Connection, ctx: JournalRowContext, reason: str, keys_query: str, value: str
+    db: Connection, ctx: sql_common.JournalRowContext, reason: str, keys_query: str, value: str
 ) -> None:
     """If `reason` is a key compromise, block the key hashes that `keys_query` finds for `value`."""
     if is_key_compromise(reason):
         keys = sorted({key_hash for (key_hash,) in db.execute(keys_query, (value,)).fetchall()})
         db.executemany(_BLOCK_KEY, [(key_hash, ctx.at) for key_hash in keys])
-        mark_trust_bundle_changed(db, ctx.sequence)
+        sql_common.mark_trust_bundle_changed(db, ctx.sequence)

@@ -9,13 +9,9 @@ primary must establish itself.
 
 from typing import Any, NamedTuple
 
+from broker.ledger import sql_common
 from broker.ledger.backend import Connection
 from broker.ledger.rows import RolloverRow
-from broker.ledger.sql_common import (
-    JournalRowContext,
-    decode_and_unwrap_record,
-    mark_trust_bundle_changed,
-)
 from broker.ledger.transactions import Store
 from broker.wire import facts
 
@@ -32,7 +28,7 @@ _RETIRE = """UPDATE rollovers SET phase = 'retired'
 
 
 def apply_rollover_started(
-    db: Connection, fact: facts.RolloverStarted, ctx: JournalRowContext
+    db: Connection, fact: facts.RolloverStarted, ctx: sql_common.JournalRowContext
 ) -> None:
     """Open a rollover, provided that none is open and that it replaces the active CA."""
     row = (
@@ -48,46 +44,46 @@ def apply_rollover_started(
         fact.root_crl,
         ctx.at,
     )
-    _require_rollover_update_and_flag_bundle(db, ctx, db.execute(_START, row).rowcount)
+    _require_update_and_flag_bundle(db, ctx, db.execute(_START, row).rowcount)
 
 
 def apply_rollover_finished(
-    db: Connection, fact: facts.RolloverFinished, ctx: JournalRowContext
+    db: Connection, fact: facts.RolloverFinished, ctx: sql_common.JournalRowContext
 ) -> None:
     """Make the new CA the active one."""
     row = (ctx.sequence, fact.pin, fact.retired_pin)
     changed = db.execute(_SWITCH, row).rowcount
     if changed:
         db.execute("UPDATE mesh SET pin = ? WHERE id = 1", (fact.pin,))
-    _require_rollover_update_and_flag_bundle(db, ctx, changed)
+    _require_update_and_flag_bundle(db, ctx, changed)
 
 
 def apply_rollover_aborted(
-    db: Connection, fact: facts.RolloverAborted, ctx: JournalRowContext
+    db: Connection, fact: facts.RolloverAborted, ctx: sql_common.JournalRowContext
 ) -> None:
     """Abort a rollover whose new CA has not signed anything."""
     statement = "UPDATE rollovers SET phase = 'aborted' WHERE pin = ? AND phase = 'trusting'"
-    _require_rollover_update_and_flag_bundle(db, ctx, db.execute(statement, (fact.pin,)).rowcount)
+    _require_update_and_flag_bundle(db, ctx, db.execute(statement, (fact.pin,)).rowcount)
 
 
-def apply_rollover_old_root_retired(
-    db: Connection, fact: facts.RolloverOldRootRetired, ctx: JournalRowContext
+def apply_old_root_retired(
+    db: Connection, fact: facts.RolloverOldRootRetired, ctx: sql_common.JournalRowContext
 ) -> None:
     """Stop trusting the old CA, identified by `fact.pin`."""
     if ctx.adopted:
         return
-    _require_rollover_update_and_flag_bundle(db, ctx, db.execute(_RETIRE, (fact.pin,)).rowcount)
+    _require_update_and_flag_bundle(db, ctx, db.execute(_RETIRE, (fact.pin,)).rowcount)
 
 
-def _require_rollover_update_and_flag_bundle(
-    db: Connection, ctx: JournalRowContext, changed: int
+def _require_update_and_flag_bundle(
+    db: Connection, ctx: sql_common.JournalRowContext, changed: int
 ) -> None:
     """Mark the trust bundle as changed, or reject a rollover step that changed no row.
 
     A step from a split-brain merge is never rejected.
     """
     if changed:
-        mark_trust_bundle_changed(db, ctx.sequence)
+        sql_common.mark_trust_bundle_changed(db, ctx.sequence)
     elif not ctx.adopted:
         raise db.IntegrityError("the rollover step is not valid in the current phase")
 
@@ -169,7 +165,7 @@ class RolloverQueries(Store):
     def get_rollover_cross_certificate(self, pin: str) -> bytes:
         """Return the certificate with which the previous root cross-signed the root of `pin`."""
         row = self._fetch_one(_CROSS, (pin,))
-        fact = None if row is None else decode_and_unwrap_record(row[0])
+        fact = None if row is None else sql_common.decode_and_unwrap_record(row[0])
         return fact.cross if isinstance(fact, facts.RolloverStarted) else b""
 
 

@@ -11,17 +11,10 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
+from broker.ledger import sql_common
 from broker.ledger.backend import Connection
 from broker.ledger.guest_projection import revoke_guests_owned_by_member
 from broker.ledger.revocation_projection import block_keys_if_compromised
-from broker.ledger.sql_common import (
-    JournalRowContext,
-    add_on_conflict_clause_if_merged,
-    decode_endpoint,
-    encode_json_column,
-    index_journal_row_by_holder,
-    mark_trust_bundle_changed,
-)
 from broker.wire import facts
 
 MIN_RETAINED_CERTIFICATES = 2
@@ -59,20 +52,28 @@ _LIFT = """INSERT INTO bars (member_id, lifted) VALUES (?, ?)
            ON CONFLICT (member_id) DO UPDATE SET lifted = max(bars.lifted, excluded.lifted)"""
 
 
-def apply_member_renamed(db: Connection, fact: facts.MemberRenamed, ctx: JournalRowContext) -> None:
+def apply_member_renamed(
+    db: Connection, fact: facts.MemberRenamed, ctx: sql_common.JournalRowContext
+) -> None:
     """Change a member's host name and SANs. The last writer wins."""
-    index_journal_row_by_holder(db, fact.member_id, ctx.sequence)
+    sql_common.index_journal_row_by_holder(db, fact.member_id, ctx.sequence)
     row = db.execute(_ENDPOINT_BEFORE_RENAME, (fact.member_id, ctx.stamp.sort_key)).fetchone()
     if row is None:
         return
     new_endpoint = replace(
-        decode_endpoint(row[0]), host=fact.host, server_name=fact.endpoint.server_name
+        sql_common.decode_endpoint(row[0]), host=fact.host, server_name=fact.endpoint.server_name
     )
-    sans = encode_json_column(fact.sans)
-    values = (fact.host, sans, ctx.stamp.sort_key, ctx.sequence, encode_json_column(new_endpoint))
+    sans = sql_common.encode_json_column(fact.sans)
+    values = (
+        fact.host,
+        sans,
+        ctx.stamp.sort_key,
+        ctx.sequence,
+        sql_common.encode_json_column(new_endpoint),
+    )
     renamed = db.execute(_RENAME, (*values, fact.member_id)).fetchall()
     if renamed in ([("active", "primary")], [("active", "standby")]):
-        mark_trust_bundle_changed(db, ctx.sequence)
+        sql_common.mark_trust_bundle_changed(db, ctx.sequence)
     if fact.before == fact.host:
         _mark_member_due_for_renewal(db, fact.member_id, ctx.at)
 
@@ -84,7 +85,7 @@ def _mark_member_due_for_renewal(db: Connection, member_id: str, at: int) -> Non
 
 
 def block_reuse_of_revoked_host_name(
-    db: Connection, fact: facts.MemberRevoked, ctx: JournalRowContext
+    db: Connection, fact: facts.MemberRevoked, ctx: sql_common.JournalRowContext
 ) -> None:
     """Block a revoked member's name from reuse. The latest revocation wins."""
     if fact.cause == BARRING_CAUSE:
@@ -93,7 +94,7 @@ def block_reuse_of_revoked_host_name(
 
 
 def apply_revoked_host_name_unblocked(
-    db: Connection, fact: facts.RevokedHostNameUnblocked, ctx: JournalRowContext
+    db: Connection, fact: facts.RevokedHostNameUnblocked, ctx: sql_common.JournalRowContext
 ) -> None:
     """Allow a revoked member's name to be reused. The member itself stays revoked."""
     db.execute(_LIFT, (fact.member_id, ctx.stamp.sort_key))
@@ -111,7 +112,9 @@ _MARK_APPROVAL_ISSUED = """UPDATE approvals SET state = 'issued', member_id = ?1
                   WHERE m.member_id = approvals.member_id))"""
 
 
-def apply_member_joined(db: Connection, fact: facts.MemberJoined, ctx: JournalRowContext) -> None:
+def apply_member_joined(
+    db: Connection, fact: facts.MemberJoined, ctx: sql_common.JournalRowContext
+) -> None:
     """Insert a member, as revoked if its revocation was applied first."""
     # An adopted join never creates a primary; only a promotion does.
     role = "standby" if ctx.adopted and fact.role == "primary" else fact.role
@@ -120,15 +123,15 @@ def apply_member_joined(db: Connection, fact: facts.MemberJoined, ctx: JournalRo
         ctx.sequence,
         fact.host,
         role,
-        encode_json_column(fact.sans),
-        encode_json_column(fact.endpoint),
+        sql_common.encode_json_column(fact.sans),
+        sql_common.encode_json_column(fact.endpoint),
         ctx.at,
         fact.method,
         ctx.stamp.sort_key,
     )
     # The subquery always yields one row: the earlier revocation, or nulls.
     states = db.execute(
-        f"{add_on_conflict_clause_if_merged(_JOIN, ctx)} RETURNING state", joined
+        f"{sql_common.add_on_conflict_clause_if_merged(_JOIN, ctx)} RETURNING state", joined
     ).fetchall()
     if not states:
         return
@@ -139,7 +142,7 @@ def apply_member_joined(db: Connection, fact: facts.MemberJoined, ctx: JournalRo
     if states == [("active",)]:
         db.execute("UPDATE totals SET members_active = members_active + 1 WHERE id = 1")
         if role in {"primary", "standby"}:
-            mark_trust_bundle_changed(db, ctx.sequence)
+            sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
 _ENDPOINT_BEFORE_MOVE = (
@@ -151,7 +154,7 @@ _MOVE = """UPDATE members SET endpoint = ?, endpoint_stamp = ? WHERE member_id =
 
 
 def apply_member_endpoint_or_key_changed(
-    db: Connection, fact: facts.MemberEndpointOrKeyChanged, ctx: JournalRowContext
+    db: Connection, fact: facts.MemberEndpointOrKeyChanged, ctx: sql_common.JournalRowContext
 ) -> None:
     """Update a member's endpoint, keeping the names from the latest rename.
 
@@ -165,13 +168,13 @@ def apply_member_endpoint_or_key_changed(
         return
     host, old_endpoint = row
     new_endpoint = replace(
-        fact.endpoint, host=host, server_name=decode_endpoint(old_endpoint).server_name
+        fact.endpoint, host=host, server_name=sql_common.decode_endpoint(old_endpoint).server_name
     )
     moved = db.execute(
-        _MOVE, (encode_json_column(new_endpoint), ctx.stamp.sort_key, fact.member_id)
+        _MOVE, (sql_common.encode_json_column(new_endpoint), ctx.stamp.sort_key, fact.member_id)
     ).fetchall()
     if moved in ([("active", "primary")], [("active", "standby")]):
-        mark_trust_bundle_changed(db, ctx.sequence)
+        sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
 _ISSUE = """INSERT INTO certificates
@@ -184,7 +187,9 @@ _SET_CURRENT = """UPDATE members SET current_sequence = ?1, current_serial = ?2,
 
 
 def apply_certificate_issued(
-    db: Connection, fact: facts.CertificateIssued | facts.CertificateRenewed, ctx: JournalRowContext
+    db: Connection,
+    fact: facts.CertificateIssued | facts.CertificateRenewed,
+    ctx: sql_common.JournalRowContext,
 ) -> None:
     """Make the certificate the member's current one.
 
@@ -194,7 +199,7 @@ def apply_certificate_issued(
         _insert_non_current_certificate(db, fact, ctx)
         return
     issued = (*_make_certificate_column_values(fact, ctx), fact.member_id)
-    if not db.execute(add_on_conflict_clause_if_merged(_ISSUE, ctx), issued).rowcount:
+    if not db.execute(sql_common.add_on_conflict_clause_if_merged(_ISSUE, ctx), issued).rowcount:
         if ctx.adopted:
             return
         raise db.IntegrityError("certificate issued to an unknown member")
@@ -211,16 +216,16 @@ _MEMBER_KEYS = "SELECT key_hash FROM certificates WHERE member_id = ?"
 
 
 def _extend_revocation_to_new_certificate(
-    db: Connection, member_id: str, ctx: JournalRowContext
+    db: Connection, member_id: str, ctx: sql_common.JournalRowContext
 ) -> None:
     reasons = db.execute("SELECT reason FROM revocations WHERE member_id = ?", (member_id,))
     for (reason,) in reasons.fetchall():
         block_keys_if_compromised(db, ctx, reason, _MEMBER_KEYS, member_id)
-    mark_trust_bundle_changed(db, ctx.sequence)
+    sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
 def _make_certificate_column_values(
-    fact: facts.CertificateIssued | facts.CertificateRenewed, ctx: JournalRowContext
+    fact: facts.CertificateIssued | facts.CertificateRenewed, ctx: sql_common.JournalRowContext
 ) -> tuple[int, str, str, int, int, int]:
     period = (fact.not_before, fact.not_after, fact.renew_at)
     return (ctx.sequence, fact.serial, fact.key_hash, *period)
@@ -246,7 +251,9 @@ _LINK = """UPDATE certificates SET previous = ?
 
 
 def _insert_non_current_certificate(
-    db: Connection, fact: facts.CertificateIssued | facts.CertificateRenewed, ctx: JournalRowContext
+    db: Connection,
+    fact: facts.CertificateIssued | facts.CertificateRenewed,
+    ctx: sql_common.JournalRowContext,
 ) -> None:
     """Store a certificate from a split-brain merge without making it the current one."""
     if not db.execute(
@@ -294,7 +301,7 @@ _SELECT_NOT_BEFORE = "SELECT not_before FROM certificates WHERE sequence = ?"
 
 
 def apply_certificate_deployment_report(
-    db: Connection, fact: facts.CertificateDeploymentReported, ctx: JournalRowContext
+    db: Connection, fact: facts.CertificateDeploymentReported, ctx: sql_common.JournalRowContext
 ) -> None:
     """Record a deployment result.
 
@@ -309,7 +316,7 @@ def apply_certificate_deployment_report(
     db.execute(_SERVED, (*result, fact.member_id, ctx.at + facts.ROLLBACK_MIN_VALIDITY_S))
     if retires_old_name and fact.state in IN_USE:
         db.execute(_RETIRE_OLD_NAME, (ctx.at, fact.member_id))
-        mark_trust_bundle_changed(db, ctx.sequence)
+        sql_common.mark_trust_bundle_changed(db, ctx.sequence)
     if fact.state in IN_USE:
         _prune_expired_certificates(db, fact.member_id, fact.serial)
 
@@ -337,7 +344,7 @@ def _prune_expired_certificates(db: Connection, member_id: str, serial: str) -> 
 
 
 def apply_renewal_failed(
-    db: Connection, fact: facts.RenewalFailed, _ctx: JournalRowContext
+    db: Connection, fact: facts.RenewalFailed, _ctx: sql_common.JournalRowContext
 ) -> None:
     """Store the error of the last renewal attempt."""
     db.execute(
@@ -345,7 +352,9 @@ def apply_renewal_failed(
     )
 
 
-def apply_member_revoked(db: Connection, fact: facts.MemberRevoked, ctx: JournalRowContext) -> None:
+def apply_member_revoked(
+    db: Connection, fact: facts.MemberRevoked, ctx: sql_common.JournalRowContext
+) -> None:
     """Permanently revoke a member and its guests. The earliest revocation wins."""
     stamp = ctx.stamp.sort_key
     block_reuse_of_revoked_host_name(db, fact, ctx)
@@ -366,7 +375,7 @@ def apply_member_revoked(db: Connection, fact: facts.MemberRevoked, ctx: Journal
     else:
         db.execute(_SET_REVOKED_AT, (ctx.at, fact.member_id))
     revoke_guests_owned_by_member(db, fact.member_id, fact.reason, ctx)
-    mark_trust_bundle_changed(db, ctx.sequence)
+    sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
 _REVOKE_MEMBER = """UPDATE members SET state = 'revoked', revoked_at = ?

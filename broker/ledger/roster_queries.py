@@ -12,13 +12,9 @@ import hashlib
 from collections.abc import Iterable
 from typing import Any
 
+from broker.ledger import sql_common
 from broker.ledger.rows import CertificateRow, CertifiedKeyRow, MemberRow, RevokedHostNameRow
 from broker.ledger.split_brain_merge_queries import MergeQueries
-from broker.ledger.sql_common import (
-    decode_and_unwrap_record,
-    decode_endpoint,
-    decode_string_list_column,
-)
 from broker.wire.facts import CertificateIssued, CertificateRenewed, MemberRenamed
 
 CERTIFICATE_CACHE_SIZE = 1_024
@@ -57,7 +53,7 @@ class HostNameHistoryQueries(MergeQueries):
         """Return an active member's name before its last rename, or an empty string."""
         renamed = self._fetch_one(_RENAMED, (host,))
         row = self.get_row_at_sequence(renamed[0]) if renamed is not None else None
-        fact = decode_and_unwrap_record(row.payload) if row is not None else None
+        fact = sql_common.decode_and_unwrap_record(row.payload) if row is not None else None
         return fact.before if isinstance(fact, MemberRenamed) else ""
 
     def find_revocation_blocking_host_name(self, host: str) -> RevokedHostNameRow | None:
@@ -207,7 +203,10 @@ class RosterQueries(HostNameHistoryQueries):
         Revoked members are included so that every page costs the same.
         """
         rows = self._fetch_all(_NAMES, (after, limit))
-        return [(row[0], row[1], decode_string_list_column(row[2]), bool(row[3])) for row in rows]
+        return [
+            (row[0], row[1], sql_common.decode_string_list_column(row[2]), bool(row[3]))
+            for row in rows
+        ]
 
     def member_count(self) -> int:
         """Return the number of active members, from the precomputed total."""
@@ -334,7 +333,7 @@ class RosterQueries(HostNameHistoryQueries):
 
 
 def _to_member_row(row: tuple[Any, ...]) -> MemberRow:
-    lists = (decode_string_list_column(row[4]), decode_endpoint(row[5]))
+    lists = (sql_common.decode_string_list_column(row[4]), sql_common.decode_endpoint(row[5]))
     values = (*row[:4], *lists, *row[6:14], bool(row[14]), *row[15:_MEMBER_WIDTH])
     return MemberRow(*values)
 
@@ -351,7 +350,7 @@ def _to_certificate_row(row: tuple[Any, ...]) -> CertificateRow:
 @functools.lru_cache(maxsize=CERTIFICATE_CACHE_SIZE)
 def _extract_certificate_and_fingerprint(payload: bytes) -> tuple[bytes, str]:
     """Return the DER certificate in a journal payload, and its fingerprint."""
-    fact = decode_and_unwrap_record(payload)
+    fact = sql_common.decode_and_unwrap_record(payload)
     assert isinstance(fact, CertificateIssued | CertificateRenewed)
     return fact.certificate, hashlib.sha256(fact.certificate).hexdigest()
 

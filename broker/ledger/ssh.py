@@ -6,26 +6,11 @@ work that out with joins, so a revocation wins in whatever order a merge applies
 
 from typing import Any, NamedTuple
 
+from broker.ledger import sql_common
 from broker.ledger.backend import Connection
-from broker.ledger.sql_common import (
-    JournalRowContext,
-    add_on_conflict_clause_if_merged,
-    decode_and_unwrap_record,
-    decode_string_list_column,
-    encode_json_column,
-    mark_trust_bundle_changed,
-)
 from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
-from broker.wire.facts_ssh import (
-    SSHAuthorityPublished,
-    SSHAuthorityRetired,
-    SSHHostCertified,
-    SSHHostKeysProven,
-    SSHLabelRevoked,
-    SSHRevoked,
-    SSHUserCertified,
-)
+from broker.wire import facts_ssh
 from broker.wire.ssh_formats import hash_ca_key
 from broker.wire.ssh_trust import RevokedSSHSerial, SSHAuthority, SSHRevocations, SSHUsage
 
@@ -96,7 +81,7 @@ class SSHCertificateRow(NamedTuple):
 
 
 def apply_ssh_authority_published(
-    db: Connection, fact: SSHAuthorityPublished, ctx: JournalRowContext
+    db: Connection, fact: facts_ssh.SSHAuthorityPublished, ctx: sql_common.JournalRowContext
 ) -> None:
     """Store a CA's SSH keys.
 
@@ -107,20 +92,20 @@ def apply_ssh_authority_published(
         keys = (fact.host_ca, fact.user_ca)
         row = (fact.pin, *keys, *map(hash_ca_key, keys))
         db.execute("INSERT INTO ssh_authorities VALUES (?, ?, ?, ?, ?, 0)", row)
-        mark_trust_bundle_changed(db, ctx.sequence)
+        sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
 def apply_ssh_authority_retired(
-    db: Connection, fact: SSHAuthorityRetired, ctx: JournalRowContext
+    db: Connection, fact: facts_ssh.SSHAuthorityRetired, ctx: sql_common.JournalRowContext
 ) -> None:
     """Retire a CA's SSH keys. A merged record is ignored: it rests on another primary's view."""
     if not ctx.adopted:
         db.execute("UPDATE ssh_authorities SET retired = 1 WHERE pin = ?", (fact.pin,))
-        mark_trust_bundle_changed(db, ctx.sequence)
+        sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
 def apply_ssh_host_keys_proven(
-    db: Connection, fact: SSHHostKeysProven, _ctx: JournalRowContext
+    db: Connection, fact: facts_ssh.SSHHostKeysProven, _ctx: sql_common.JournalRowContext
 ) -> None:
     for key in fact.keys:
         db.execute(
@@ -129,19 +114,23 @@ def apply_ssh_host_keys_proven(
 
 
 def apply_ssh_certificate_issued(
-    db: Connection, fact: SSHHostCertified | SSHUserCertified, ctx: JournalRowContext
+    db: Connection,
+    fact: facts_ssh.SSHHostCertified | facts_ssh.SSHUserCertified,
+    ctx: sql_common.JournalRowContext,
 ) -> None:
     """Insert an SSH certificate and make it its holder's current one.
 
     One from a split-brain merge does not become current if the holder has a newer one.
     """
-    if isinstance(fact, SSHHostCertified):
+    if isinstance(fact, facts_ssh.SSHHostCertified):
         usage, holder_id, label, names = "host", fact.member_id, fact.host, fact.principals
     else:
         usage, holder_id, label, names = "user", fact.key_hash, fact.label, fact.roles
-    holder = (usage, holder_id, label, fact.key_hash, encode_json_column(names))
+    holder = (usage, holder_id, label, fact.key_hash, sql_common.encode_json_column(names))
     row = (ctx.sequence, fact.serial, *holder, fact.not_before, fact.not_after, fact.pin)
-    if not db.execute(add_on_conflict_clause_if_merged(_INSERT_CERTIFICATE, ctx), row).rowcount:
+    if not db.execute(
+        sql_common.add_on_conflict_clause_if_merged(_INSERT_CERTIFICATE, ctx), row
+    ).rowcount:
         return
     position = (holder_id, ctx.sequence, fact.not_before, fact.serial)
     if ctx.adopted and db.execute(_HAS_NEWER, position).fetchone():
@@ -149,38 +138,44 @@ def apply_ssh_certificate_issued(
     else:
         db.execute(_SUPERSEDE_OTHERS, (holder_id, ctx.sequence))
     if ctx.adopted:
-        mark_trust_bundle_changed(db, ctx.sequence)  # its member may have been revoked meanwhile
+        sql_common.mark_trust_bundle_changed(
+            db, ctx.sequence
+        )  # its member may have been revoked meanwhile
     elif usage == "host":
         # `broker.ledger.superseded_rows` relies on this rule.
         expired = (holder_id, fact.not_before)
         db.execute("DELETE FROM ssh_certificates WHERE holder_id = ? AND not_after < ?", expired)
 
 
-def apply_ssh_revoked(db: Connection, fact: SSHRevoked, ctx: JournalRowContext) -> None:
+def apply_ssh_revoked(
+    db: Connection, fact: facts_ssh.SSHRevoked, ctx: sql_common.JournalRowContext
+) -> None:
     """Record revoked keys and serials, whether or not the ledger has their certificates."""
     items = [*((key, 0) for key in fact.keys), *((s.serial, s.not_after) for s in fact.serials)]
     for item, not_after in items:
         row = (fact.usage, item, not_after, ctx.sequence, ctx.at, fact.reason)
         db.execute(_INSERT_REVOCATION, row)
-    mark_trust_bundle_changed(db, ctx.sequence)
+    sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
-def apply_ssh_label_revoked(db: Connection, fact: SSHLabelRevoked, ctx: JournalRowContext) -> None:
+def apply_ssh_label_revoked(
+    db: Connection, fact: facts_ssh.SSHLabelRevoked, ctx: sql_common.JournalRowContext
+) -> None:
     term = 0 if ctx.adopted or fact.recovered else ctx.term
     db.execute(
         "INSERT INTO ssh_label_revocations VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING",
         (fact.label, fact.last_serial, ctx.sequence, term, ctx.at, fact.reason),
     )
-    mark_trust_bundle_changed(db, ctx.sequence)
+    sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
-def mark_bundle_changed_if_ssh_in_use(db: Connection, ctx: JournalRowContext) -> None:
+def mark_bundle_changed_if_ssh_in_use(db: Connection, ctx: sql_common.JournalRowContext) -> None:
     """After a policy change, mark the trust bundle for re-signing if SSH is in use.
 
     The bundle then lists the policy's domains.
     """
     if db.execute("SELECT 1 FROM ssh_authorities LIMIT 1").fetchone():
-        mark_trust_bundle_changed(db, ctx.sequence)
+        sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
 class SSHQueries(Store):
@@ -259,8 +254,8 @@ class SSHQueries(Store):
     def load_ssh_host_certificate(self, row: SSHCertificateRow) -> str:
         """Return a host certificate, which is stored only in the journal."""
         payload = self._fetch_one("SELECT payload FROM journal WHERE sequence = ?", (row.sequence,))
-        fact = None if payload is None else decode_and_unwrap_record(payload[0])
-        return fact.certificate if isinstance(fact, SSHHostCertified) else ""
+        fact = None if payload is None else sql_common.decode_and_unwrap_record(payload[0])
+        return fact.certificate if isinstance(fact, facts_ssh.SSHHostCertified) else ""
 
     def _list_ssh_certificates(self, condition: str, *values: str | int) -> list[SSHCertificateRow]:
         rows = self._fetch_all(f"{_SELECT} WHERE {condition} ORDER BY 1", values)
@@ -270,4 +265,6 @@ class SSHQueries(Store):
 def _make_row(row: tuple[Any, ...]) -> SSHCertificateRow:
     *start, names, not_before, not_after, pin, is_current, revoked_at = row
     period, flags = (not_before, not_after), (bool(is_current), revoked_at is not None)
-    return SSHCertificateRow._make((*start, decode_string_list_column(names), *period, pin, *flags))
+    return SSHCertificateRow._make(
+        (*start, sql_common.decode_string_list_column(names), *period, pin, *flags)
+    )

@@ -133,13 +133,13 @@ def find_superseded_rows(lines: Iterable[ScannedRow]) -> list[int]:
             continue
         member = members.setdefault(member_id, _MemberCertificateHistory())
         if adopted is None:
-            outdated += _add_record_and_find_superseded_rows(member, sequence, at, inner)
+            outdated += _add_record(member, sequence, at, inner)
         else:
-            _exempt_member_rows_from_removal(member, sequence, inner)
+            _keep_member_rows(member, sequence, inner)
     return sorted(outdated)
 
 
-def _add_record_and_find_superseded_rows(
+def _add_record(
     member: _MemberCertificateHistory, sequence: int, at: int, fact: AnyFact
 ) -> list[int]:
     """Add a record to a member's history; return the sequence numbers that it supersedes.
@@ -156,13 +156,11 @@ def _add_record_and_find_superseded_rows(
         case facts.RenewalFailed():
             member.rows.append(_RemovalCandidate(sequence, 0))
         case _:
-            _exempt_member_rows_from_removal(member, sequence, fact)
+            _keep_member_rows(member, sequence, fact)
     return []
 
 
-def _exempt_member_rows_from_removal(
-    member: _MemberCertificateHistory, sequence: int, fact: AnyFact
-) -> None:
+def _keep_member_rows(member: _MemberCertificateHistory, sequence: int, fact: AnyFact) -> None:
     """Exempt a member's pending entries from removal if `fact` affects its certificates."""
     match fact:
         case facts.CertificateIssued() | facts.CertificateRenewed():

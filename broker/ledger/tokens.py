@@ -6,15 +6,9 @@ it precedes the token's creation in the journal.
 
 from typing import Any
 
+from broker.ledger import sql_common
 from broker.ledger.backend import Connection
 from broker.ledger.rows import TokenRow
-from broker.ledger.sql_common import (
-    JournalRowContext,
-    add_on_conflict_clause_if_merged,
-    decode_string_list_column,
-    encode_json_column,
-    mark_trust_bundle_changed,
-)
 from broker.ledger.transactions import Store
 from broker.wire import facts
 from broker.wire.codec import decode_journal_record
@@ -25,20 +19,30 @@ _INSERT_TOKEN = """INSERT INTO tokens (sequence, token_id, name, scopes, expires
 
 
 def apply_token_created(
-    db: Connection, fact: facts.APITokenCreated, ctx: JournalRowContext
+    db: Connection, fact: facts.APITokenCreated, ctx: sql_common.JournalRowContext
 ) -> None:
     """Insert a token. A duplicate ID violates a constraint."""
-    token = (fact.token_id, fact.name, encode_json_column(fact.scopes), fact.expires_at, ctx.at)
-    db.execute(add_on_conflict_clause_if_merged(_INSERT_TOKEN, ctx), (ctx.sequence, *token))
+    token = (
+        fact.token_id,
+        fact.name,
+        sql_common.encode_json_column(fact.scopes),
+        fact.expires_at,
+        ctx.at,
+    )
+    db.execute(
+        sql_common.add_on_conflict_clause_if_merged(_INSERT_TOKEN, ctx), (ctx.sequence, *token)
+    )
 
 
-def apply_token_revoked(db: Connection, fact: facts.TokenRevoked, ctx: JournalRowContext) -> None:
+def apply_token_revoked(
+    db: Connection, fact: facts.TokenRevoked, ctx: sql_common.JournalRowContext
+) -> None:
     """Permanently revoke a token, even one that this ledger has not seen yet."""
     db.execute(
         "INSERT INTO token_revocations VALUES (?, ?) ON CONFLICT (token_id) DO NOTHING",
         (fact.token_id, ctx.sequence),
     )
-    mark_trust_bundle_changed(db, ctx.sequence)
+    sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
 _SELECT_TOKEN = """SELECT t.token_id, t.name, t.scopes, t.expires_at, t.created_at, j.actor,
@@ -71,5 +75,5 @@ def _to_token_row(row: tuple[Any, ...]) -> TokenRow:
     fact = decode_journal_record(payload)
     # An adopted row's actor is the merging node; the original actor is in its origin.
     creator = fact.origin.actor if isinstance(fact, RecordMergedFromFormerPrimary) else actor
-    scopes = decode_string_list_column(scopes)
+    scopes = sql_common.decode_string_list_column(scopes)
     return TokenRow(token_id, name, scopes, expires_at, created_at, creator, bool(revoked))

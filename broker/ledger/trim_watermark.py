@@ -68,7 +68,7 @@ def digest_row_hashes(hashes: list[bytes]) -> bytes:
     return hashlib.sha256(b"".join(hashes)).digest()
 
 
-def find_first_corrupt_row_to_watermark(
+def find_first_corrupt_row(
     connection: Connection, watermark: TrimWatermark, archive: JournalArchive | None
 ) -> tuple[int, str] | None:
     """Verify rows up to the watermark, and return (first bad row, error) or None.
@@ -76,7 +76,7 @@ def find_first_corrupt_row_to_watermark(
     Without `archive`, only the rows retained in the ledger are verified.
     """
     retained: dict[int, bytes] = {}
-    for row in _iter_rows_kept_below_watermark(connection, watermark):
+    for row in _iter_kept_rows(connection, watermark):
         if row_hash(row[8], row[:_HASHED_COLUMNS]) != row[9]:
             return row[0], "the row does not match its hash"
         retained[row[0]] = bytes(row[9])
@@ -85,9 +85,7 @@ def find_first_corrupt_row_to_watermark(
     return None if archive is None else _find_first_bad_archived_row(archive, watermark, retained)
 
 
-def _iter_rows_kept_below_watermark(
-    connection: Connection, watermark: TrimWatermark
-) -> Iterator[tuple[Any, ...]]:
+def _iter_kept_rows(connection: Connection, watermark: TrimWatermark) -> Iterator[tuple[Any, ...]]:
     after = 0
     while page := connection.execute(_SELECT_RETAINED, (watermark.sequence, after)).fetchall():
         yield from page

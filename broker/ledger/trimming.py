@@ -17,19 +17,13 @@ from contextlib import closing, contextmanager
 import msgspec
 
 from broker.errors import LedgerDamagedError
-from broker.ledger import journal, projection
+from broker.ledger import journal, projection, trim_watermark
 from broker.ledger.backend import Connection, JournalArchive
 from broker.ledger.rows import JournalHead, JournalRow
 from broker.ledger.sql_common import JournalRowContext
 from broker.ledger.sqlite.archive import SEGMENT_ROWS, SQLiteJournalArchive
 from broker.ledger.superseded_rows import find_superseded_rows
 from broker.ledger.tables import PROJECTION_TABLES, recreate_derived_tables
-from broker.ledger.trim_watermark import (
-    TrimWatermark,
-    digest_row_hashes,
-    read_watermark,
-    write_watermark,
-)
 from broker.units import UnixSeconds
 from broker.wire.codec import decode_journal_record
 
@@ -75,7 +69,7 @@ def archive_old_rows(
         LedgerDamagedError: The archive is corrupt, or trimming would change the projections.
         StorageError: The archive cannot be written.
     """
-    after = read_watermark(connection).sequence
+    after = trim_watermark.read_watermark(connection).sequence
     rows = _select_archivable_rows(connection, after, before)
     if not rows:
         return None
@@ -96,7 +90,7 @@ def archive_old_rows(
             f"trimming rows up to {last.sequence} would change the projection tables",
             hint="nothing was removed; please report this as a certmesh bug",
         )
-    retained_digest = digest_row_hashes(
+    retained_digest = trim_watermark.digest_row_hashes(
         [row.hash for row in _iter_rows_until(*old) if row.sequence not in outdated]
     )
     return ArchivedRange(after, last.sequence, last.hash, retained_digest, tuple(sorted(outdated)))
@@ -125,11 +119,13 @@ def delete_archived_rows(connection: Connection, archived: ArchivedRange) -> boo
     """Delete archived rows in the caller's transaction. Return False if the journal changed."""
     row = connection.execute(_HASH, (archived.until,)).fetchone()
     is_present = row is not None and row[0] == archived.hash
-    if not is_present or read_watermark(connection).sequence != archived.after:
+    if not is_present or trim_watermark.read_watermark(connection).sequence != archived.after:
         return False
     with allow_journal_deletes(connection):
         connection.executemany(_DELETE, [(sequence,) for sequence in archived.outdated])
-    write_watermark(connection, TrimWatermark(archived.until, archived.hash, archived.stayed))
+    trim_watermark.write_watermark(
+        connection, trim_watermark.TrimWatermark(archived.until, archived.hash, archived.stayed)
+    )
     return True
 
 
@@ -143,7 +139,7 @@ def restore_from_archive(
     Raises:
         LedgerDamagedError: The archive is corrupt.
     """
-    watermark = read_watermark(connection)
+    watermark = trim_watermark.read_watermark(connection)
     old = archive.rows(0, base.sequence)
     outdated = frozenset(find_superseded_rows((row.sequence, row.at, row.payload) for row in old))
     present = {row[0] for row in connection.execute(_SELECT_SEQUENCES, (watermark.sequence,))}
@@ -157,10 +153,10 @@ def restore_from_archive(
             hashes.append(row.hash)
         if row.sequence not in present:
             journal.insert(connection, row)
-    new_watermark = TrimWatermark(
-        base.sequence, bytes.fromhex(base.hash), digest_row_hashes(hashes)
+    new_watermark = trim_watermark.TrimWatermark(
+        base.sequence, bytes.fromhex(base.hash), trim_watermark.digest_row_hashes(hashes)
     )
-    write_watermark(connection, new_watermark)
+    trim_watermark.write_watermark(connection, new_watermark)
 
 
 @contextmanager

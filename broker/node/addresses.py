@@ -22,7 +22,7 @@ ACTOR = "broker"
 LOCAL_ADDRESSES = "addresses"
 
 
-def load_saved_advertised_addresses(node: NodeState) -> None:
+def load_advertised(node: NodeState) -> None:
     """Load the addresses that this node advertised before the broker restarted."""
     stored = node.ledger.get_local_value(LOCAL_ADDRESSES)
     if stored is not None:

@@ -2,7 +2,7 @@
 
 from broker.clock import boottime_ms
 from broker.core.caller import Caller
-from broker.node.logic.clock import ClockSkew, PeerClockOffset, compute_median_peer_clock_offset
+from broker.node.logic import clock
 from broker.node.state import NodeState
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
@@ -49,12 +49,12 @@ def make_clock_skew_warning(node: NodeState, caller: Caller) -> str:
     return f"this machine's clock may be wrong{consequence}: {skew.reason}; {CLOCK_HINT}"
 
 
-def detect_local_clock_skew(node: NodeState, caller: Caller) -> ClockSkew | None:
+def detect_local_clock_skew(node: NodeState, caller: Caller) -> clock.ClockSkew | None:
     """Return the evidence that this machine's clock is wrong, or None."""
     return node.clock.detect_skew(
         caller.now, caller.now_ms, _get_median_peer_clock_offset(node, caller.now)
     )
 
 
-def _get_median_peer_clock_offset(node: NodeState, now: UnixSeconds) -> PeerClockOffset:
-    return compute_median_peer_clock_offset(node.presence.list_recent_clock_offsets_s(now))
+def _get_median_peer_clock_offset(node: NodeState, now: UnixSeconds) -> clock.PeerClockOffset:
+    return clock.median_peer_offset(node.presence.list_recent_clock_offsets_s(now))

@@ -23,7 +23,7 @@ SEPARATE_CLONE_HINT = (
 UNKNOWN_ADDRESS = "an unknown address"
 
 
-def detect_clone_and_get_original_address(
+def find_original_address(
     node: NodeState, member: MemberRow, peer: AuthenticatedPeer, instance_id: str, now_ms: Millis
 ) -> str:
     """Record a heartbeat's instance ID. If the sender is a clone, return the original's address.
@@ -76,7 +76,7 @@ def iter_cloned_member_warnings(node: NodeState, now_ms: Millis) -> Iterator[str
         )
 
 
-def iter_warning_if_this_node_is_clone(node: NodeState) -> Iterator[str]:
+def iter_warnings(node: NodeState) -> Iterator[str]:
     """Yield a warning with recovery steps if this machine is the clone."""
     if not node.mesh_view.original_address:
         return

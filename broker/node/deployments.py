@@ -11,13 +11,7 @@ import msgspec
 
 from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
-from broker.node.logic.deployments import (
-    NEVER,
-    DeploymentTable,
-    MemberDeployments,
-    compute_digest,
-    shorten_to_fit,
-)
+from broker.node.logic import deployments
 from broker.node.state import NodeState
 from broker.wire.deployments import DeploymentExchange, DeploymentReport
 from broker.wire.events import DeploymentsChanged
@@ -25,10 +19,10 @@ from broker.wire.events import DeploymentsChanged
 LOCAL_PREFIX = "deployments."
 
 
-def load_saved_reports(ledger: Ledger) -> DeploymentTable:
-    return DeploymentTable(
+def load_saved_reports(ledger: Ledger) -> deployments.DeploymentTable:
+    return deployments.DeploymentTable(
         {
-            member_id: msgspec.msgpack.decode(raw, type=MemberDeployments)
+            member_id: msgspec.msgpack.decode(raw, type=deployments.MemberDeployments)
             for member_id, raw in ledger.list_local_values(LOCAL_PREFIX).items()
         }
     )
@@ -57,8 +51,8 @@ def record_own_reports(
     before = node.deployments.get(node.membership.member_id)
     if before is not None and before.reports == reports:
         return
-    reports = shorten_to_fit(reports)
-    digest = compute_digest(reports)
+    reports = deployments.shorten_to_fit(reports)
+    digest = deployments.compute_digest(reports)
     if before is None or before.digest != digest:
         _store(node, node.membership.member_id, digest, reports)
         if before is not None or reports:
@@ -72,7 +66,7 @@ def record_peer_reports(
     if exchange is None:  # an older release, which would never correct what is stored
         node.deployments.remove([member_id])
     elif exchange.reports is not None and exchange.digest != node.deployments.get_digest(member_id):
-        _store(node, member_id, exchange.digest, shorten_to_fit(exchange.reports))
+        _store(node, member_id, exchange.digest, deployments.shorten_to_fit(exchange.reports))
 
 
 def record_copy_held_by(
@@ -124,8 +118,10 @@ def _get_own_digest(node: NodeState) -> str:
 def _store(
     node: NodeState, member_id: str, digest: str, reports: tuple[DeploymentReport, ...]
 ) -> None:
-    watch_from = min((_compute_watch_time(node.ledger, r) for r in reports), default=NEVER)
-    node.deployments.store(member_id, MemberDeployments(digest, reports, watch_from))
+    watch_from = min(
+        (_compute_watch_time(node.ledger, r) for r in reports), default=deployments.NEVER
+    )
+    node.deployments.store(member_id, deployments.MemberDeployments(digest, reports, watch_from))
 
 
 def _compute_watch_time(ledger: Ledger, report: DeploymentReport) -> int:
@@ -133,6 +129,6 @@ def _compute_watch_time(ledger: Ledger, report: DeploymentReport) -> int:
     if report.detail or report.state in {"failed", "stale"}:
         return 0
     if report.not_after is None:
-        return NEVER
+        return deployments.NEVER
     guest = ledger.find_active_guest_by_label(report.label)
     return report.not_after - (guest.lifetime_s // 3 if guest else 0)

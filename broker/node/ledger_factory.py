@@ -21,11 +21,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from broker.errors import ConflictError, LedgerDamagedError, MalformedMessageError, StorageError
-from broker.ledger.audit import (
-    AuditReport,
-    verify_journal_hash_chain,
-    verify_ledger_file_hash_chain,
-)
+from broker.ledger import audit
 from broker.ledger.copying import copy_ledger_to_sqlite_file
 from broker.ledger.journal import verify_hash_chain
 from broker.ledger.ledger import Ledger
@@ -33,7 +29,7 @@ from broker.ledger.postgres.dsn import PostgresTarget
 from broker.ledger.rows import JournalHead
 from broker.ledger.sqlite.copy import copy_ledger
 from broker.ledger.sqlite.file import translate_open_error
-from broker.node.membership import read_membership_from_file_or_ledger
+from broker.node.membership import read_from_file_or_ledger
 from broker.runtime.boot_id import boot_id
 from broker.runtime.files import write_atomic
 from broker.runtime.log_events import EventName
@@ -58,18 +54,18 @@ def open_local_ledger(
         ConflictError: The database belongs to another mesh. See also `Ledger.open`.
     """
     if not settings.broker.database:
-        _remove_zero_length_ledger_file(paths)
+        _remove_empty_file(paths)
         return Ledger.open(paths.ledger, node=node, known=known)
     ledger = Ledger(_connect_database(settings, paths, node), node)
     try:
-        _check_ledger_belongs_to_this_mesh(ledger, paths)
+        _check_belongs_to_mesh(ledger, paths)
     except BaseException:
         ledger.close()
         raise
     return ledger
 
 
-def _remove_zero_length_ledger_file(paths: Paths) -> None:
+def _remove_empty_file(paths: Paths) -> None:
     """Delete a zero-length ledger left by a power failure, on a member, which has no journal."""
     path = paths.ledger
     if paths.authority.exists() or not path.exists() or path.stat().st_size:
@@ -79,7 +75,7 @@ def _remove_zero_length_ledger_file(paths: Paths) -> None:
     log(EventName.FILE_MENDED, file=str(path), detail="the file was empty")
 
 
-def reject_both_file_and_database_ledger(settings: Settings, paths: Paths) -> None:
+def reject_two_backends(settings: Settings, paths: Paths) -> None:
     """Raise `ConflictError` if there is both a ledger file and a configured database.
 
     This happens after a restore or an interrupted migration. Only the operator knows which is
@@ -109,7 +105,7 @@ def open_postgres_backend(
     """Yield a connection to the ledger's database, for operations on the whole ledger."""
     server = _connect_database(settings, paths, node)
     try:
-        _check_ledger_belongs_to_this_mesh(Ledger(server, node), paths)
+        _check_belongs_to_mesh(Ledger(server, node), paths)
         yield server
     finally:
         server.connection.close()
@@ -125,15 +121,15 @@ def _connect_database(settings: Settings, paths: Paths, node: str) -> "PostgresB
     )
 
 
-def audit_local_ledger(settings: Settings, paths: Paths) -> AuditReport:
+def audit_local_ledger(settings: Settings, paths: Paths) -> audit.AuditReport:
     """Verify the journal over a separate connection. This is safe while the broker runs."""
     if not settings.broker.database:
-        return verify_ledger_file_hash_chain(paths.ledger)
+        return audit.verify_ledger_file_hash_chain(paths.ledger)
     with (
         closing(open_local_ledger(settings, paths, node="auditor")) as ledger,
         ledger.open_read_snapshot() as rows,
     ):
-        return verify_journal_hash_chain(rows)
+        return audit.verify_journal_hash_chain(rows)
 
 
 def copy_local_ledger(settings: Settings, paths: Paths, copy: Path) -> int:
@@ -158,9 +154,9 @@ def _require_postgres_driver() -> None:
         ) from None
 
 
-def _check_ledger_belongs_to_this_mesh(ledger: Ledger, paths: Paths) -> None:
+def _check_belongs_to_mesh(ledger: Ledger, paths: Paths) -> None:
     """Raise `ConflictError`, before anything is written, if the database is another mesh's."""
-    membership, mesh = read_membership_from_file_or_ledger(paths, ledger), ledger.mesh()
+    membership, mesh = read_from_file_or_ledger(paths, ledger), ledger.mesh()
     if membership is None or mesh is None or membership.mesh_id == mesh.mesh_id:
         return
     raise ConflictError(
@@ -210,7 +206,7 @@ class VerifiedHeadMarker(msgspec.Struct, frozen=True):
     hash: str
 
 
-def open_and_verify_ledger_for_broker(settings: Settings, paths: Paths, *, node: str) -> Ledger:
+def open_and_verify(settings: Settings, paths: Paths, *, node: str) -> Ledger:
     """Open the ledger for the broker, verifying only the rows not yet verified in this boot."""
     known = _read_last_verified_journal_head(paths)
     ledger = open_local_ledger(settings, paths, node=node, known=known)

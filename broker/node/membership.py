@@ -44,7 +44,7 @@ def read_membership(paths: Paths) -> Membership | None:
         ) from None
 
 
-def read_membership_from_file_or_ledger(paths: Paths, ledger: Ledger) -> Membership | None:
+def read_from_file_or_ledger(paths: Paths, ledger: Ledger) -> Membership | None:
     """Return this node's membership, using the ledger's copy if the file is damaged.
 
     Raises:
@@ -59,9 +59,9 @@ def read_membership_from_file_or_ledger(paths: Paths, ledger: Ledger) -> Members
         return decode_json(copy, Membership)
 
 
-def reconcile_membership_with_ledger(paths: Paths, ledger: Ledger) -> Membership | None:
+def reconcile_with_ledger(paths: Paths, ledger: Ledger) -> Membership | None:
     """Load the membership and make the file and the ledger's copy agree."""
-    membership = read_membership_from_file_or_ledger(paths, ledger)
+    membership = read_from_file_or_ledger(paths, ledger)
     if membership is not None:
         repair_membership_file(paths, membership)
         raw = encode_with_checksum(membership)

@@ -9,18 +9,11 @@ member was called at issuance, and may belong to another machine by now.
 
 from collections.abc import Mapping
 
+from broker import errors
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.logic.write_limits import RateQuota
 from broker.display.rejoin_hint import NAME_TAKEN_REASON
-from broker.errors import (
-    ErrorCode,
-    MalformedMessageError,
-    MeshError,
-    NotAMemberError,
-    NotPrimaryError,
-    RevokedError,
-)
 from broker.ledger.rows import CertificateRow, MemberRow
 from broker.node.state import NodeState
 from broker.policy.names import make_mesh_internal_domain, make_tls_server_name
@@ -59,8 +52,8 @@ def authorize_member(
     """
     try:
         return _verify_peer_against_roster(node, caller, peer)
-    except MeshError as error:
-        record_rejected_peer_in_audit_log(node, batch, caller, peer, error.code)
+    except errors.MeshError as error:
+        audit_rejection(node, batch, caller, peer, error.code)
         raise
 
 
@@ -72,7 +65,7 @@ def authorize_requesting_member(
         return authorize_member(node, batch, caller, peer)
     member = node.ledger.member_by_host(node.host)
     if caller.service is not Service.RENEWAL or member is None:
-        raise MalformedMessageError("the request does not identify a member")
+        raise errors.MalformedMessageError("the request does not identify a member")
     return member
 
 
@@ -100,7 +93,7 @@ def find_member_for_cert_not_in_roster(
     return member
 
 
-def authorize_peer_as_ca_key_holder(
+def authorize_key_holder(
     node: NodeState, batch: Batch, caller: Caller, peer: AuthenticatedPeer
 ) -> NodeEndpoint:
     """Verify that a peer is a key holder and return its endpoint.
@@ -114,8 +107,8 @@ def authorize_peer_as_ca_key_holder(
     """
     try:
         return _verify_peer_is_ca_key_holder(node, caller, peer)
-    except MeshError as error:
-        record_rejected_peer_in_audit_log(node, batch, caller, peer, error.code)
+    except errors.MeshError as error:
+        audit_rejection(node, batch, caller, peer, error.code)
         raise
 
 
@@ -132,20 +125,20 @@ def reject_revoked_peer(
     """
     try:
         _check_peer_not_revoked(node, peer)
-    except MeshError as error:
-        record_rejected_peer_in_audit_log(node, batch, caller, peer, error.code)
+    except errors.MeshError as error:
+        audit_rejection(node, batch, caller, peer, error.code)
         raise
 
 
-def record_rejected_peer_in_audit_log(
-    node: NodeState, batch: Batch, caller: Caller, peer: AuthenticatedPeer, code: ErrorCode
+def audit_rejection(
+    node: NodeState, batch: Batch, caller: Caller, peer: AuthenticatedPeer, code: errors.ErrorCode
 ) -> None:
     """Journal a rejected peer on the primary, at most once a minute per peer and error code."""
     if not node.is_active_primary:
         return
     known = node.ledger.member(peer.member_id) or node.ledger.get_guest(peer.member_id)
-    if code is ErrorCode.NOT_A_MEMBER and known is None:
-        _record_peer_missing_from_roster(node, caller, peer)
+    if code is errors.ErrorCode.NOT_A_MEMBER and known is None:
+        _record_missing_from_roster(node, caller, peer)
     if not node.core.error_throttle.allow(
         (peer.serial, code), caller.now_ms, REJECTION_AUDIT_INTERVAL_MS
     ):
@@ -159,9 +152,7 @@ def record_rejected_peer_in_audit_log(
         )
 
 
-def _record_peer_missing_from_roster(
-    node: NodeState, caller: Caller, peer: AuthenticatedPeer
-) -> None:
+def _record_missing_from_roster(node: NodeState, caller: Caller, peer: AuthenticatedPeer) -> None:
     """Track a host whose certificate is valid but unknown, as after a restore from backup."""
     if peer.not_after < caller.now:
         return
@@ -171,7 +162,7 @@ def _record_peer_missing_from_roster(
         del node.unknown_peers[next(iter(node.unknown_peers))]
 
 
-def list_recent_peers_not_in_roster(node: NodeState, now: UnixSeconds) -> tuple[str, ...]:
+def list_missing_from_roster(node: NodeState, now: UnixSeconds) -> tuple[str, ...]:
     """Return the hosts that recently connected with a certificate missing from the roster.
 
     The most recent is last. Hosts that a split-brain merge has since added, even as revoked, are
@@ -237,7 +228,7 @@ def _verify_peer_against_roster(
             raise _make_certificate_revoked_error(peer.host)
         guest = node.ledger.get_guest(peer.member_id) if node.get_mesh_row() is not None else None
         if guest is not None:
-            raise NotAMemberError(
+            raise errors.NotAMemberError(
                 f"{guest.label} is a guest, not a member of the mesh",
                 hint=f"to enroll it as a node: certmesh invite create {guest.label}-node",
             )
@@ -248,15 +239,15 @@ def _verify_peer_against_roster(
         return known
     if record is None and not node.is_active_primary:
         # The certificate may be only seconds old and not replicated yet.
-        raise NotPrimaryError(f"{node.host} has no record of this certificate yet")
+        raise errors.NotPrimaryError(f"{node.host} has no record of this certificate yet")
     if record is None or record[1].fingerprint != peer.fingerprint:
-        raise NotAMemberError(
+        raise errors.NotAMemberError(
             "this certificate is not in the roster", hint="join again: certmesh join INVITE"
         )
     member, certificate = record
     _reject_revoked_member_or_certificate(node, member, certificate)
     if certificate.not_after < caller.now:
-        raise NotAMemberError(
+        raise errors.NotAMemberError(
             f"the certificate of {member.host} has expired", hint="join again: certmesh join INVITE"
         )
     return member
@@ -278,10 +269,10 @@ def _find_member_renewed_after_backup(
     if restored_at is None or mesh is None or peer.not_after < caller.now:
         return None
     if peer.serial in node.mesh_view.revocations.omitted:
-        raise RevokedError(f"{peer.host} was revoked", hint="rejoin with a new invite")
+        raise errors.RevokedError(f"{peer.host} was revoked", hint="rejoin with a new invite")
     rollover = node.rollover()
     if rollover is not None and rollover.started_at >= restored_at:
-        raise NotAMemberError(
+        raise errors.NotAMemberError(
             f"this certificate of {peer.host} was issued after the backup that the CA was "
             "restored from, and is no longer accepted because a CA rollover has started",
             hint=f"on the CA: certmesh invite create {peer.host} --rejoin",
@@ -296,7 +287,7 @@ def _verify_peer_is_ca_key_holder(
     node: NodeState, caller: Caller, peer: AuthenticatedPeer
 ) -> NodeEndpoint:
     if peer.not_after < caller.now:
-        raise NotAMemberError(
+        raise errors.NotAMemberError(
             f"the certificate of {peer.host} has expired", hint="renew it on that host"
         )
     _check_peer_not_revoked(node, peer)
@@ -319,7 +310,7 @@ def _verify_peer_is_ca_key_holder(
         return leader  # a signed leader heartbeat outweighs a stale roster
     if node.get_mesh_row() is not None:
         _reject_revoked_member(node, node.ledger.member(peer.member_id))
-    raise NotAMemberError(
+    raise errors.NotAMemberError(
         f"{peer.host} is not a key holder of this mesh",
         hint="only the primary and standbys may send this request",
     )
@@ -339,7 +330,9 @@ def _check_peer_not_revoked(node: NodeState, peer: AuthenticatedPeer) -> None:
     bundle = node.mesh_view.bundle
     revoked_serials = bundle.revoked_serials if bundle is not None else ()
     if peer.serial in revoked_serials or peer.serial in node.mesh_view.revocations.omitted:
-        raise RevokedError(f"{peer.host} was revoked", hint="run certmesh member list on the CA")
+        raise errors.RevokedError(
+            f"{peer.host} was revoked", hint="run certmesh member list on the CA"
+        )
     if bundle is not None and peer.serial in bundle.outgrown_serials:
         raise _make_certificate_revoked_error(peer.host)
     if node.get_mesh_row() is not None:
@@ -352,7 +345,7 @@ def _check_not_revoked_in_roster(node: NodeState, peer: AuthenticatedPeer) -> No
         return
     member, certificate = record
     if certificate.fingerprint != peer.fingerprint:
-        raise NotAMemberError("the roster has a different certificate with this serial")
+        raise errors.NotAMemberError("the roster has a different certificate with this serial")
     _reject_revoked_member_or_certificate(node, member, certificate)
 
 
@@ -363,7 +356,7 @@ def _reject_revoked_member(node: NodeState, member: MemberRow | None) -> None:
         reason_suffix = f" ({reason})" if reason.startswith(MERGE_REASON_PREFIX) else ""
         if not reason_suffix and node.ledger.member_by_host(member.host) is not None:
             reason_suffix = f" ({NAME_TAKEN_REASON.format(host=member.host)})"
-        raise RevokedError(
+        raise errors.RevokedError(
             f"{member.host} was revoked{reason_suffix}",
             hint="rejoin with a new invite: certmesh join",
         )
@@ -377,9 +370,9 @@ def _reject_revoked_member_or_certificate(
         raise _make_certificate_revoked_error(member.host)
 
 
-def _make_certificate_revoked_error(host: str) -> RevokedError:
+def _make_certificate_revoked_error(host: str) -> errors.RevokedError:
     """Build the error for a certificate that was revoked although its member is active."""
-    return RevokedError(
+    return errors.RevokedError(
         f"this certificate of {host} was revoked, by an operator or when the host's names changed",
         hint=f"use the certificate in certs/{host}/live; if it is lost, rejoin with a new invite",
     )

@@ -1,8 +1,8 @@
 """Keep the primary from writing journal records that a standby's release cannot read.
 
 `Batch.append` checks every record. A handler that writes several should call
-`require_standbys_support_format_level` first, and a periodic task should ask
-`list_standbys_below_format_level`.
+`require_support` first, and a periodic task should ask
+`list_below`.
 
 A standby that already cannot read the journal blocks nothing: refusing would not bring it back in
 sync, and would break features that are in use. It is reported as not ready instead.
@@ -12,14 +12,9 @@ from broker.core.batch import Batch, StandbyTooOldError
 from broker.ledger.rows import MemberRow
 from broker.node.state import NodeState
 from broker.units import UnixSeconds
+from broker.wire import fact_levels
 from broker.wire.base import Body
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.fact_levels import (
-    BASE_LEVEL,
-    CURRENT_LEVEL,
-    get_format_level_for_record,
-    infer_node_journal_format_level,
-)
 from broker.wire.facts import AnyFact
 from broker.wire.roster import HeartbeatAnswer
 
@@ -39,71 +34,66 @@ class PrimaryJournalFormatLevel(Body, frozen=True):
     since: UnixSeconds
 
 
-def record_primary_journal_format_level(
+def record_primary_level(
     node: NodeState, batch: Batch, host: str, answer: HeartbeatAnswer, now: UnixSeconds
 ) -> None:
     """Store the primary's journal format version from its heartbeat reply, if it has changed."""
     if answer.primary is None or answer.primary.host != host:
         return
-    level = infer_node_journal_format_level(
+    level = fact_levels.infer_node_level(
         answer.fact_level, has_guests_release_field=answer.tells is not None
     )
-    known = load_primary_journal_format_level(node)
+    known = load_primary_level(node)
     # A primary omits `tells` while it hands over, which does not make it an older release.
-    if known is None or known.host != host or level not in {known.level, BASE_LEVEL}:
+    if known is None or known.host != host or level not in {known.level, fact_levels.BASE_LEVEL}:
         batch.set_node_local_value(
             LOCAL_PRIMARY_LEVEL, encode_untagged_struct(PrimaryJournalFormatLevel(host, level, now))
         )
 
 
-def load_primary_journal_format_level(node: NodeState) -> PrimaryJournalFormatLevel | None:
+def load_primary_level(node: NodeState) -> PrimaryJournalFormatLevel | None:
     raw = node.ledger.get_local_value(LOCAL_PRIMARY_LEVEL)
     return decode_untagged_struct(raw, PrimaryJournalFormatLevel) if raw else None
 
 
-def get_member_journal_format_level(node: NodeState, member: MemberRow) -> int:
+def get_member_level(node: NodeState, member: MemberRow) -> int:
     """Return the newest journal format version (fact level) that a member can read.
 
     A member that was never heard from is assumed to run the current release.
     """
     if member.host == node.host:
-        return CURRENT_LEVEL
-    presence, primary = node.presence.get(member.member_id), load_primary_journal_format_level(node)
+        return fact_levels.CURRENT_LEVEL
+    presence, primary = node.presence.get(member.member_id), load_primary_level(node)
     heard_at = presence.seen_at if presence is not None else 0
     if primary is not None and primary.host == member.host and heard_at < primary.since:
         return primary.level
     if presence is None:
-        return CURRENT_LEVEL
-    return infer_node_journal_format_level(
+        return fact_levels.CURRENT_LEVEL
+    return fact_levels.infer_node_level(
         presence.fact_level, has_guests_release_field=presence.next_key is not None
     )
 
 
 def member_supports_journal_format(node: NodeState, member: MemberRow) -> bool:
     """Return whether a member's release can read every record written so far."""
-    level = get_member_journal_format_level(node, member)
-    return level >= CURRENT_LEVEL or level >= _get_highest_format_level_in_journal(node)
+    level = get_member_level(node, member)
+    return level >= fact_levels.CURRENT_LEVEL or level >= _get_highest_in_journal(node)
 
 
-def list_standbys_below_format_level(
-    node: NodeState, level: int = CURRENT_LEVEL
-) -> tuple[str, ...]:
+def list_below(node: NodeState, level: int = fact_levels.CURRENT_LEVEL) -> tuple[str, ...]:
     """Return the standbys, including nominated ones, too old for journal format `level`."""
-    if level <= BASE_LEVEL:
+    if level <= fact_levels.BASE_LEVEL:
         return ()
     return tuple(
         member.host
         for member in (*node.ledger.list_ca_key_holders(), *node.ledger.list_nominated_standbys())
-        if get_member_journal_format_level(node, member) < level
-        and member_supports_journal_format(node, member)
+        if get_member_level(node, member) < level and member_supports_journal_format(node, member)
     )
 
 
-def require_standbys_support_format_level(
-    node: NodeState, feature: str, level: int = CURRENT_LEVEL
-) -> None:
+def require_support(node: NodeState, feature: str, level: int = fact_levels.CURRENT_LEVEL) -> None:
     """Raise `StandbyTooOldError` unless the standbys can replicate `feature` (a noun phrase)."""
-    if hosts := list_standbys_below_format_level(node, level):
+    if hosts := list_below(node, level):
         names = ", ".join(hosts)
         subject = f"standby {names} runs" if len(hosts) == 1 else f"standbys {names} run"
         raise StandbyTooOldError(
@@ -115,10 +105,8 @@ def require_standbys_support_format_level(
 
 def require_replicable(node: NodeState, fact: AnyFact) -> None:
     """Raise `StandbyTooOldError` unless the standbys can replicate this record."""
-    if (level := get_format_level_for_record(fact)) > BASE_LEVEL:
-        require_standbys_support_format_level(
-            node, f"this change ({fact.__struct_config__.tag})", level
-        )
+    if (level := fact_levels.get_format_level_for_record(fact)) > fact_levels.BASE_LEVEL:
+        require_support(node, f"this change ({fact.__struct_config__.tag})", level)
 
 
 def require_member_supports_journal_format(node: NodeState, member: MemberRow) -> None:
@@ -131,7 +119,7 @@ def require_member_supports_journal_format(node: NodeState, member: MemberRow) -
         )
 
 
-def _get_highest_format_level_in_journal(node: NodeState) -> int:
+def _get_highest_in_journal(node: NodeState) -> int:
     """Return the highest format version (fact level) of any record in the journal.
 
     Only the rows added since the last call are read.

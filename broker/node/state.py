@@ -14,13 +14,7 @@ from broker.election.inputs import ElectionInputs, JournalTermAndSequence
 from broker.election.standby_progress import StandbyProgressTracker
 from broker.errors import NoMeshError, NotPrimaryError, WithheldError
 from broker.ledger.rows import MeshRow, RolloverRow
-from broker.node.cache import (
-    CrossSignedChain,
-    MeshCache,
-    RosterSummary,
-    SingleValueCache,
-    list_other_key_holders,
-)
+from broker.node import cache
 from broker.node.logic.certificate import LocalCertificateState
 from broker.node.logic.clock import ClockJumpDetector
 from broker.node.logic.deployments import DeploymentTable
@@ -136,9 +130,9 @@ class NodeState(Subsystem):
         default_factory=lambda: CloneDetector(CLONE_TRACKING_HOSTS_MAX)
     )
     journal_level: tuple[int, str, int] = (0, "", 0)
-    _cache: MeshCache = msgspec.field(default_factory=MeshCache)
-    _election_inputs: SingleValueCache[ElectionInputs] = msgspec.field(
-        default_factory=SingleValueCache
+    _cache: cache.MeshCache = msgspec.field(default_factory=cache.MeshCache)
+    _election_inputs: cache.SingleValueCache[ElectionInputs] = msgspec.field(
+        default_factory=cache.SingleValueCache
     )
 
     @property
@@ -197,11 +191,11 @@ class NodeState(Subsystem):
     def rollover(self) -> RolloverRow | None:
         return self._cache.rollover(self.ledger)
 
-    def get_cross_signed_chains(self) -> tuple[CrossSignedChain, ...]:
+    def get_cross_signed_chains(self) -> tuple[cache.CrossSignedChain, ...]:
         """Return the cross-signed chains from the current root to other roots, best first."""
         return self._cache.get_cross_signed_chains(self.ledger)
 
-    def get_roster_summary(self) -> RosterSummary:
+    def get_roster_summary(self) -> cache.RosterSummary:
         return self._cache.get_roster_summary(self.ledger)
 
     def get_last_bundle_change_sequence(self) -> int:
@@ -377,7 +371,7 @@ class NodeState(Subsystem):
         if self.membership is not None and not holders:
             # Fall back to the primary that enrolled this node, whose member ID is not known yet.
             holders = (KeyHolder("", "primary", self.membership.primary),)
-        return list_other_key_holders(holders, self.membership, self.host)
+        return cache.list_other_key_holders(holders, self.membership, self.host)
 
     def _require_membership(self) -> Membership:
         if self.membership is None:

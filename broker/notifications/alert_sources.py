@@ -6,17 +6,13 @@ others may have read. Accounts that an operator approved explicitly are exempt.
 
 from functools import partial
 
-from broker.authority.ca_expiry import (
-    CAExpiryWarning,
-    build_cross_signature_expiry_warning,
-    build_issuing_ca_expiry_warning,
-)
+from broker.authority import ca_expiry
 from broker.core.batch import Batch
-from broker.guests.expiry import find_guests_overdue_for_renewal
+from broker.guests.expiry import find_overdue_guests
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
+from broker.notifications import outbox
 from broker.notifications.logic.alerts import DETAIL_LENGTH_MAX, Alert, sanitize_line
-from broker.notifications.outbox import is_notification_enabled_for_event
 from broker.notifications.state import NotificationState
 from broker.replication.reviews import describe_merge_conflict_review
 from broker.ssh.health import find_expiring_user_certificates, format_renewal_command
@@ -38,7 +34,7 @@ def record_new_acme_account_alert(
     if (
         guest is None
         or fact.approval_id
-        or not is_notification_enabled_for_event(notifications, ACCOUNT_EVENT)
+        or not outbox.is_event_enabled(notifications, ACCOUNT_EVENT)
     ):
         return False
     if notifications.ledger.count_alerts(ACCOUNT_EVENT) < ACCOUNT_ALERTS_MAX:
@@ -64,7 +60,7 @@ def update_ca_expiry_alerts(
         CA_SUBJECT,
         "ca.expiring",
         now,
-        build_issuing_ca_expiry_warning(authority, now),
+        ca_expiry.build_issuing_ca_warning(authority, now),
     )
     _update_expiry_alert(
         notifications,
@@ -72,7 +68,7 @@ def update_ca_expiry_alerts(
         EXTERNAL_ROOT_SUBJECT,
         "root.expiring",
         now,
-        build_cross_signature_expiry_warning(authority, now),
+        ca_expiry.build_cross_signature_warning(authority, now),
     )
 
 
@@ -82,7 +78,7 @@ def _update_expiry_alert(
     about: str,
     event: NoticeEvent,
     now: UnixSeconds,
-    expiry: CAExpiryWarning | None,
+    expiry: ca_expiry.CAExpiryWarning | None,
 ) -> None:
     stored = next(iter(notifications.ledger.list_alerts_by_subject_ids([about])), None)
     if expiry is None:
@@ -101,11 +97,9 @@ def _update_expiry_alert(
 EXPIRY_EVENT: NoticeEvent = "guest.expiring"
 
 
-def update_guest_cert_expiry_alerts(
-    notifications: NotificationState, batch: Batch, now: UnixSeconds
-) -> None:
+def update_guest_expiry(notifications: NotificationState, batch: Batch, now: UnixSeconds) -> None:
     """Raise or escalate guest expiry alerts. A different certificate starts a new alert."""
-    expiring = find_guests_overdue_for_renewal(notifications.node, now)
+    expiring = find_overdue_guests(notifications.node, now)
     if not expiring:
         return
     stored = {
@@ -124,10 +118,7 @@ def is_guest_expiry_alert_resolved(
     notifications: NotificationState, guest_id: str, now: UnixSeconds
 ) -> bool:
     """Return whether the guest no longer has a certificate that is about to expire."""
-    return all(
-        guest.guest_id != guest_id
-        for guest in find_guests_overdue_for_renewal(notifications.node, now)
-    )
+    return all(guest.guest_id != guest_id for guest in find_overdue_guests(notifications.node, now))
 
 
 def update_ssh_expiry_alerts(
@@ -171,7 +162,7 @@ def record_merge_conflict_alerts(
         event: NoticeEvent = (
             "revocation.recovered" if row.rule in RECOVERY_RULES else "merge.review"
         )
-        if not is_notification_enabled_for_event(notifications, event):
+        if not outbox.is_event_enabled(notifications, event):
             continue
         review = describe_merge_conflict_review(ledger, row)
         losing_host = review.lost_side.host if review.lost_side is not None else ""

@@ -13,8 +13,8 @@ from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
 from broker.node.state import NodeState
+from broker.notifications import outbox
 from broker.notifications.logic import alerts
-from broker.notifications.outbox import is_notification_enabled_for_event
 from broker.notifications.state import NotificationState
 from broker.roster.deployments import list_services
 from broker.units import UnixSeconds
@@ -73,7 +73,7 @@ def update_for_member(
         for alert in changes.resolved:
             row = AlertRow(*alert.database_column_values)
             batch.run_unreplicated_ledger_write(partial(Ledger.delete_alert, alert=row))
-        is_wanted = not delegated and is_notification_enabled_for_event(notifications, RECOVERED)
+        is_wanted = not delegated and outbox.is_event_enabled(notifications, RECOVERED)
         if changes.recovered and changes.was_notified and is_wanted:
             detail = f"resolved: {', '.join(changes.recovered)}"
             _save(batch, alerts.Alert(RECOVERED, about, host, now, detail=detail))

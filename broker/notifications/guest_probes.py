@@ -7,19 +7,12 @@ ledger shows no problem, so a new primary neither repeats nor loses it.
 from functools import partial
 
 from broker.core.batch import Batch
-from broker.guests.served import (
-    get_last_observed_certificate_state,
-    get_probe_state_if_alert_is_due,
-)
+from broker.guests import served
 from broker.guests.state import GuestState
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
-from broker.notifications.logic.alerts import (
-    DETAIL_LENGTH_MAX,
-    GUEST_SUBJECT_PREFIX,
-    sanitize_line,
-)
-from broker.notifications.outbox import is_notification_enabled_for_event
+from broker.notifications import outbox
+from broker.notifications.logic import alerts
 from broker.notifications.state import NotificationState
 from broker.units import UnixSeconds
 from broker.wire.guests import PROBE_PROBLEMS
@@ -42,38 +35,42 @@ def raise_guest_probe_alerts(guests: GuestState, batch: Batch, now: UnixSeconds)
         row = next((r for r in ledger.list_probes_of_guest(guest_id) if r.target == target), None)
         if guest is None or check is None or row is None:
             continue
-        state = get_probe_state_if_alert_is_due(ledger, guest_id, row, check.checked_at or now)
+        state = served.get_probe_state_if_alert_is_due(
+            ledger, guest_id, row, check.checked_at or now
+        )
         if not state or (state == "foreign" and check.foreign_count < FOREIGN_CHECKS_MIN):
             continue
-        about, step = GUEST_SUBJECT_PREFIX + guest_id, 1 if state == "stale" else 2
+        about, step = alerts.GUEST_SUBJECT_PREFIX + guest_id, 1 if state == "stale" else 2
         stored = [
             alert for alert in ledger.list_alerts_by_subject_ids([about]) if alert.event == EVENT
         ]
         if all(alert.step < step for alert in stored):
-            detail = sanitize_line(f"{target} serves {PROBE_PROBLEMS[state]}", DETAIL_LENGTH_MAX)
+            detail = alerts.sanitize_line(
+                f"{target} serves {PROBE_PROBLEMS[state]}", alerts.DETAIL_LENGTH_MAX
+            )
             alert = AlertRow(EVENT, about, guest.label, now, step, "", detail, told=False)
             batch.run_unreplicated_ledger_write(partial(Ledger.save_alert, alert=alert))
 
 
-def clear_guest_probe_alert_if_resolved(
+def clear_resolved_alert(
     notifications: NotificationState, batch: Batch, alert: AlertRow, now: UnixSeconds
 ) -> None:
     """Clear a device's wrong-certificate alert once no probe shows a problem.
 
     If the device was fixed, also notify the operator of the recovery.
     """
-    ledger, guest_id = notifications.ledger, alert.about.removeprefix(GUEST_SUBJECT_PREFIX)
+    ledger, guest_id = notifications.ledger, alert.about.removeprefix(alerts.GUEST_SUBJECT_PREFIX)
     guest = ledger.get_guest(guest_id)
     rows = ledger.list_probes_of_guest(guest_id) if guest is not None and guest.is_active else []
     states = {
-        get_last_observed_certificate_state(ledger, guest_id, row, now)
+        served.get_last_observed_certificate_state(ledger, guest_id, row, now)
         for row in rows
         if row.was_own
     }
     if alert.event != EVENT or not states.isdisjoint(PROBE_PROBLEMS):
         return
     batch.run_unreplicated_ledger_write(partial(Ledger.delete_alert, alert=alert))
-    if states and alert.told and is_notification_enabled_for_event(notifications, RECOVERED):
+    if states and alert.told and outbox.is_event_enabled(notifications, RECOVERED):
         detail = "it serves its current certificate"
         recovery = AlertRow(RECOVERED, alert.about, alert.host, now, 0, "", detail, told=False)
         batch.run_unreplicated_ledger_write(partial(Ledger.save_alert, alert=recovery))

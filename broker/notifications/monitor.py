@@ -15,40 +15,24 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.acme.account_approval import APPROVAL_METHOD as BY_ACME
-from broker.authority.expiry_dates import (
-    CRL_WARNING_S,
-    format_crl_expiry_warning,
-    get_local_ca_and_crl_expiry_dates,
-)
+from broker.authority import expiry_dates
 from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.clock import boottime_ms, wall_clock_s
 from broker.core.batch import Batch
+from broker.failover import reachability
 from broker.failover.clone_detection import find_cloned_key_holders
-from broker.failover.reachability import (
-    find_unreachable_standbys,
-    has_run_long_enough_to_judge_reachability,
-)
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow, CertificateStateRow
 from broker.ledger.sql_common import decode_and_unwrap_record
 from broker.node.clone_detection import find_cloned_members
-from broker.notifications import deployment_alerts
-from broker.notifications.alert_sources import (
-    is_guest_expiry_alert_resolved,
-    record_merge_conflict_alerts,
-    record_new_acme_account_alert,
-    update_ca_expiry_alerts,
-    update_guest_cert_expiry_alerts,
-    update_ssh_expiry_alerts,
+from broker.notifications import (
+    alert_sources,
+    deduplication,
+    deployment_alerts,
+    guest_probes,
+    outbox,
 )
-from broker.notifications.deduplication import (
-    are_own_alerts_sent_by_primary,
-    copy_sent_alerts_from_primary,
-    list_alerts_sent_by_primary,
-)
-from broker.notifications.guest_probes import clear_guest_probe_alert_if_resolved
 from broker.notifications.logic import alerts
-from broker.notifications.outbox import is_notification_enabled_for_event
 from broker.notifications.redundancy import update_redundancy_alert
 from broker.notifications.state import AlertScanAndRetryState, NotificationState
 from broker.renewal.due_renewals import get_own_cert_renewal_due_time
@@ -57,15 +41,9 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.ssh.health import find_expiring_user_certificates
 from broker.units import Millis, UnixSeconds
+from broker.wire import facts
 from broker.wire.approval import SERVICE_METHOD
 from broker.wire.codec import decode_journal_record
-from broker.wire.facts import (
-    ACMEAccountBoundToGuest,
-    AnyFact,
-    CertificateDeploymentReported,
-    FailoverPromoted,
-    RenewalFailed,
-)
 from broker.wire.notifications import NoticeEvent
 
 LOCAL_READ_TO = "notices.read_to"
@@ -111,10 +89,10 @@ def scan_for_alerts(notifications: NotificationState, batch: Batch, now: UnixSec
         _drop_unsent_alerts_of_other_members(
             batch, notifications.ledger, notifications.node.membership.member_id
         )
-        known = list_alerts_sent_by_primary(notifications)
+        known = deduplication.list_alerts_sent_by_primary(notifications)
         if known is not None:
             notifications.cursor.primary_report_ms = boottime_ms()
-            copy_sent_alerts_from_primary(notifications, batch, known, now)
+            deduplication.copy_sent_alerts_from_primary(notifications, batch, known, now)
         elif notifications.node.role != "primary" or notifications.node.hold_reason():
             # A returning primary first has to learn whether it has been replaced.
             _update_alerts_for_own_certificate(notifications, batch, now)
@@ -140,12 +118,12 @@ def scan_for_alerts(notifications: NotificationState, batch: Batch, now: UnixSec
             )
         _update_member_alerts(batch, scan, case, failed.get(member_id, ""))
     _record_pending_approval_alerts(notifications, batch, now)
-    record_merge_conflict_alerts(notifications, batch, now)
+    alert_sources.record_merge_conflict_alerts(notifications, batch, now)
     _record_key_holder_problem_alerts(notifications, batch, now)
     update_redundancy_alert(notifications, batch, now)
-    update_ca_expiry_alerts(notifications, batch, now)
-    update_guest_cert_expiry_alerts(notifications, batch, now)
-    update_ssh_expiry_alerts(notifications, batch, now)
+    alert_sources.update_ca_expiry_alerts(notifications, batch, now)
+    alert_sources.update_guest_expiry(notifications, batch, now)
+    alert_sources.update_ssh_expiry_alerts(notifications, batch, now)
 
 
 def _record_alert_scan_start_after_gap(cursor: AlertScanAndRetryState, now_ms: Millis) -> None:
@@ -205,10 +183,10 @@ def _update_alerts_for_own_certificate(
 ) -> None:
     """Update the stored alerts about this node's own certificate."""
     own, membership = notifications.node.own_certificate, notifications.node.membership
-    delegated = are_own_alerts_sent_by_primary(notifications, boottime_ms())
+    delegated = deduplication.are_own_alerts_sent_by_primary(notifications, boottime_ms())
     if membership is None or not own.known or delegated is None:
         return
-    crl_expiry = get_local_ca_and_crl_expiry_dates(notifications.renewal.authority).crl
+    crl_expiry = expiry_dates.get_for_local_ca_and_crl(notifications.renewal.authority).crl
     case = alerts.CertificateState(
         member_id=membership.member_id,
         host=notifications.node.host,
@@ -251,9 +229,9 @@ def _scan_new_journal_rows_for_alerts(
         reached = sequence
         row = decode_journal_record(payload) if payload is not None else None
         fact = decode_and_unwrap_record(payload) if payload is not None else None
-        if isinstance(fact, RenewalFailed):
+        if isinstance(fact, facts.RenewalFailed):
             failures[fact.member_id] = fact.detail
-        elif isinstance(fact, CertificateDeploymentReported):
+        elif isinstance(fact, facts.CertificateDeploymentReported):
             failures.setdefault(fact.member_id, "")
         elif row is not None and term == ledger.term:
             # The term check skips rows of earlier terms that were merged after a partition.
@@ -282,15 +260,19 @@ def _get_alert_scan_start_sequence(ledger: Ledger) -> int:
 
 
 def _record_alert_for_journal_event(
-    notifications: NotificationState, batch: Batch, fact: AnyFact, sequence: int, now: UnixSeconds
+    notifications: NotificationState,
+    batch: Batch,
+    fact: facts.AnyFact,
+    sequence: int,
+    now: UnixSeconds,
 ) -> bool:
     """Record a one-time alert for a journal record.
 
     Return whether scanning the record again would duplicate the alert.
     """
-    if isinstance(fact, ACMEAccountBoundToGuest):
-        return record_new_acme_account_alert(notifications, batch, fact, now)
-    return isinstance(fact, FailoverPromoted) and _record_promotion_alert(
+    if isinstance(fact, facts.ACMEAccountBoundToGuest):
+        return alert_sources.record_new_acme_account_alert(notifications, batch, fact, now)
+    return isinstance(fact, facts.FailoverPromoted) and _record_promotion_alert(
         notifications, batch, fact, sequence, now
     )
 
@@ -298,11 +280,11 @@ def _record_alert_for_journal_event(
 def _record_promotion_alert(
     notifications: NotificationState,
     batch: Batch,
-    fact: FailoverPromoted,
+    fact: facts.FailoverPromoted,
     sequence: int,
     now: UnixSeconds,
 ) -> bool:
-    if fact.host != notifications.node.host or not is_notification_enabled_for_event(
+    if fact.host != notifications.node.host or not outbox.is_event_enabled(
         notifications, "failover.promoted"
     ):
         return False
@@ -351,7 +333,7 @@ def _recheck_next_page_of_stored_alerts(
     # again.
     detectors = (
         KEY_HOLDER_DETECTORS
-        if has_run_long_enough_to_judge_reachability(notifications.failover, boottime_ms())
+        if reachability.has_run_long_enough(notifications.failover, boottime_ms())
         else {}
     )
     of_services = [row for row in rows if row.about.startswith(alerts.SERVICE_SUBJECT_PREFIX)]
@@ -360,13 +342,13 @@ def _recheck_next_page_of_stored_alerts(
     of_guests = [row for row in rows if row.about.startswith(alerts.GUEST_SUBJECT_PREFIX)]
     for row in rows:
         if row in of_guests:
-            clear_guest_probe_alert_if_resolved(notifications, batch, row, now)
+            guest_probes.clear_resolved_alert(notifications, batch, row, now)
         elif row.event == "approval.pending":
             approval = ledger.approval(row.about)
             if approval is None or approval.state != "pending":
                 _clear_alert(batch, row)
         elif row.event == "guest.expiring":
-            if is_guest_expiry_alert_resolved(notifications, row.about, now):
+            if alert_sources.is_guest_expiry_alert_resolved(notifications, row.about, now):
                 _clear_alert(batch, row)
         elif row.event == "ssh.expiring":
             expiring = find_expiring_user_certificates(notifications.node, now)
@@ -388,7 +370,7 @@ def _record_ssh_recovery(
     event: NoticeEvent = "renewal.recovered"
     report = get_member_ssh_status_report(notifications.node, resolved.about)
     works = report is not None and not report.detail and not report.outdated
-    if works and resolved.told and is_notification_enabled_for_event(notifications, event):
+    if works and resolved.told and outbox.is_event_enabled(notifications, event):
         detail = f"resolved: {resolved.event}"
         _save_alert(batch, alerts.Alert(event, resolved.about, resolved.host, now, detail=detail))
 
@@ -402,7 +384,7 @@ def _fetch_next_members_with_expiring_crl(
     """
     cursor = notifications.cursor
     expiring = notifications.node.presence.iter_members_with_expiring_crl(
-        UnixSeconds(now + CRL_WARNING_S)
+        UnixSeconds(now + expiry_dates.CRL_WARNING_S)
     )
     member_ids = set(islice(expiring, cursor.crl_page_offset, cursor.crl_page_offset + PAGE_SIZE))
     cursor.crl_page_offset = (
@@ -419,7 +401,7 @@ def _get_member_crl_expiry_warning(
 
 
 def _format_crl_expiry_warning(crl: UnixSeconds | None, now: UnixSeconds) -> str:
-    warning = format_crl_expiry_warning(crl, now)
+    warning = expiry_dates.format_crl_expiry_warning(crl, now)
     return f"its {warning}" if warning else ""
 
 
@@ -436,7 +418,7 @@ def _update_member_alerts(
 ) -> None:
     """Update a member's stored alerts to match its current state."""
     stored = scan.stored.get(case.member_id, {})
-    current = alerts.drop_redundant_renewal_failed_alert(
+    current = alerts.drop_redundant_renewal_failure(
         alerts.evaluate_member_alerts(case, scan.now, stored, failed), scan.enabled
     )
     changes = alerts.diff_alerts(stored, current, active=case.active)
@@ -489,7 +471,7 @@ def _find_cloned_hosts(notifications: NotificationState) -> dict[str, str]:
 
 
 def _find_unreachable_standbys(notifications: NotificationState) -> dict[str, str]:
-    return find_unreachable_standbys(notifications.failover, boottime_ms())
+    return reachability.find_unreachable_standbys(notifications.failover, boottime_ms())
 
 
 def _find_failing_ssh_hosts(notifications: NotificationState) -> dict[str, str]:

@@ -18,17 +18,8 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import NotFoundError, StorageError
 from broker.ledger.notifications import OutboxRow
+from broker.notifications.logic import delivery
 from broker.notifications.logic.alerts import ONE_SHOT_EVENTS, Alert, sanitize_line
-from broker.notifications.logic.delivery import (
-    ERROR_LENGTH_MAX,
-    OUTBOX_ENTRIES_MAX,
-    RETRY_MS_MAX,
-    TARGET_PAUSE_MS,
-    NotificationBuilder,
-    NotificationRateLimitWindow,
-    OutboxEntry,
-    compute_retry_delay_ms,
-)
 from broker.notifications.state import NotificationState
 from broker.processes.leases import make_wrong_result_type_error
 from broker.processes.logic.lease import WorkLease
@@ -53,13 +44,13 @@ PRUNE_INTERVAL_MS = 10_000
 POLL_DELAY_MS_MAX = 60_000
 
 
-def is_notification_enabled_for_event(notifications: NotificationState, event: NoticeEvent) -> bool:
+def is_event_enabled(notifications: NotificationState, event: NoticeEvent) -> bool:
     """Return whether a target is configured and notifications for this event are enabled."""
     notify = notifications.settings.notify
     return bool(notify.configured_target_names) and (event == "notify.test" or event in notify.on)
 
 
-def queue_notifications_for_new_alerts(
+def queue_new_alerts(
     notifications: NotificationState, batch: Batch, now_ms: Millis, now: UnixSeconds
 ) -> None:
     """Queue notifications for new alerts, and prune the outbox periodically."""
@@ -74,9 +65,9 @@ def queue_notifications_for_new_alerts(
 
 def make_notification_builder(
     notifications: NotificationState, now: UnixSeconds
-) -> NotificationBuilder:
+) -> delivery.NotificationBuilder:
     mesh = notifications.node.membership.mesh_name if notifications.node.membership else ""
-    return NotificationBuilder(mesh, notifications.node.host, now)
+    return delivery.NotificationBuilder(mesh, notifications.node.host, now)
 
 
 def queue_notification(
@@ -89,10 +80,10 @@ def queue_notification(
     batch.run_unreplicated_ledger_write(lambda ledger: ledger.enqueue_notification(notice, targets))
     dropped: list[OutboxRow] = []
     batch.run_unreplicated_ledger_write(
-        lambda ledger: dropped.extend(ledger.trim_outbox(OUTBOX_ENTRIES_MAX))
+        lambda ledger: dropped.extend(ledger.trim_outbox(delivery.OUTBOX_ENTRIES_MAX))
     )
     for row in dropped:
-        _log_dropped_notification(batch, OutboxEntry(*row), "the outbox is full")
+        _log_dropped_notification(batch, delivery.OutboxEntry(*row), "the outbox is full")
     batch.publish(WorkAvailable(Service.NOTIFY))
 
 
@@ -105,12 +96,12 @@ def _queue_alerts_of_event_type(
     notifications: NotificationState,
     batch: Batch,
     event: NoticeEvent,
-    builder: NotificationBuilder,
+    builder: delivery.NotificationBuilder,
     now_ms: Millis,
 ) -> None:
     cursor, ledger = notifications.cursor, notifications.ledger
     waiting = ledger.count_unsent_alerts(event)
-    previous = cursor.windows.get(event, NotificationRateLimitWindow())
+    previous = cursor.windows.get(event, delivery.NotificationRateLimitWindow())
     window, singles, send_summary = previous.apply_rate_limit(waiting, now_ms)
     if not singles and not send_summary:
         return
@@ -196,7 +187,7 @@ def record_delivery_result(
     entry = previous.copy_with_delivery_attempt_result(
         delivered,
         item.waiting,
-        sanitize_line(sent.detail, ERROR_LENGTH_MAX),
+        sanitize_line(sent.detail, delivery.ERROR_LENGTH_MAX),
         permanent=sent.permanent,
     )
     if sent.permanent:
@@ -205,24 +196,27 @@ def record_delivery_result(
         batch.after_commit.append(lambda: setattr(notifications.cursor, "unwritten", (entry,)))
     else:
         _save_outbox_entry(batch, entry)
-    retry_after_ms = min(sent.retry_after_ms, RETRY_MS_MAX)
+    retry_after_ms = min(sent.retry_after_ms, delivery.RETRY_MS_MAX)
     batch.after_commit.append(
         lambda: _back_off_failed_targets(notifications, entry, item, caller.now_ms + retry_after_ms)
     )
 
 
 def _back_off_failed_targets(
-    notifications: NotificationState, entry: OutboxEntry, item: SendNotification, from_ms: int
+    notifications: NotificationState,
+    entry: delivery.OutboxEntry,
+    item: SendNotification,
+    from_ms: int,
 ) -> None:
     """Delay this notification's retry for each target that failed, and pause that target."""
     cursor = notifications.cursor
     for target in item.waiting:
         failures, _ = entry.tries.get(target, (0, ""))
         if target in entry.pending_targets:
-            cursor.retry_at_ms[(entry.notice.notice_id, target)] = from_ms + compute_retry_delay_ms(
-                failures
+            cursor.retry_at_ms[(entry.notice.notice_id, target)] = (
+                from_ms + delivery.compute_retry_delay_ms(failures)
             )
-            cursor.paused_until_ms[target] = from_ms + TARGET_PAUSE_MS
+            cursor.paused_until_ms[target] = from_ms + delivery.TARGET_PAUSE_MS
         else:
             cursor.retry_at_ms.pop((entry.notice.notice_id, target), None)
             cursor.paused_until_ms.pop(target, None)
@@ -247,7 +241,7 @@ def _prune_outbox(notifications: NotificationState, batch: Batch, now: UnixSecon
         del notifications.cursor.retry_at_ms[key]
 
 
-def _log_dropped_notification(batch: Batch, entry: OutboxEntry, reason: str) -> None:
+def _log_dropped_notification(batch: Batch, entry: delivery.OutboxEntry, reason: str) -> None:
     batch.after_commit.append(
         lambda: log(
             EventName.NOTICE_DROPPED,
@@ -260,16 +254,20 @@ def _log_dropped_notification(batch: Batch, entry: OutboxEntry, reason: str) -> 
     )
 
 
-def _save_outbox_entry(batch: Batch, entry: OutboxEntry) -> None:
+def _save_outbox_entry(batch: Batch, entry: delivery.OutboxEntry) -> None:
     row = OutboxRow(entry.number, entry.notice, entry.state, entry.attempts, dict(entry.tries))
     batch.run_unreplicated_ledger_write(lambda ledger: ledger.update_outbox_entry(row))
 
 
-def _read_pending_entries_from_ledger(notifications: NotificationState) -> list[OutboxEntry]:
-    return [OutboxEntry(*row) for row in notifications.ledger.list_pending_outbox_entries()]
+def _read_pending_entries_from_ledger(
+    notifications: NotificationState,
+) -> list[delivery.OutboxEntry]:
+    return [
+        delivery.OutboxEntry(*row) for row in notifications.ledger.list_pending_outbox_entries()
+    ]
 
 
-def _list_pending_outbox_entries(notifications: NotificationState) -> list[OutboxEntry]:
+def _list_pending_outbox_entries(notifications: NotificationState) -> list[delivery.OutboxEntry]:
     """Return pending in-memory entries, plus the stored ones if the ledger is readable."""
     in_memory = [entry for entry in notifications.cursor.unwritten if entry.state == "waiting"]
     try:
@@ -278,12 +276,14 @@ def _list_pending_outbox_entries(notifications: NotificationState) -> list[Outbo
         return in_memory
 
 
-def _find_outbox_entry(notifications: NotificationState, notice_id: str) -> OutboxEntry | None:
+def _find_outbox_entry(
+    notifications: NotificationState, notice_id: str
+) -> delivery.OutboxEntry | None:
     for entry in notifications.cursor.unwritten:
         if entry.notice.notice_id == notice_id:
             return entry
     row = notifications.ledger.get_outbox_entry(notice_id)
-    return None if row is None else OutboxEntry(*row)
+    return None if row is None else delivery.OutboxEntry(*row)
 
 
 LISTED_MAX = 100
@@ -300,7 +300,7 @@ def list_notifications(
 ) -> NotificationsView:
     """Return this node's most recent notifications."""
     return _build_notification_list_view(
-        notifications, min(request.limit, LISTED_MAX, OUTBOX_ENTRIES_MAX)
+        notifications, min(request.limit, LISTED_MAX, delivery.OUTBOX_ENTRIES_MAX)
     )
 
 
@@ -333,7 +333,7 @@ def _build_notification_list_view(
 ) -> NotificationsView:
     entries = [
         *notifications.cursor.unwritten,
-        *(OutboxEntry(*row) for row in notifications.ledger.list_outbox_entries(limit)),
+        *(delivery.OutboxEntry(*row) for row in notifications.ledger.list_outbox_entries(limit)),
     ]
     return NotificationsView(
         notices=tuple(entry.line for entry in entries),

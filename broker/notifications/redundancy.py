@@ -9,11 +9,11 @@ from functools import partial
 from broker.clock import boottime_ms
 from broker.core.batch import Batch
 from broker.display.standby_text import format_standby_state
-from broker.failover.reachability import UNREACHABLE, has_run_long_enough_to_judge_reachability
+from broker.failover import reachability
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
+from broker.notifications import outbox
 from broker.notifications.logic.alerts import DETAIL_LENGTH_MAX, sanitize_line
-from broker.notifications.outbox import is_notification_enabled_for_event
 from broker.notifications.state import NotificationState
 from broker.replication.standbys import describe_standbys
 from broker.units import UnixSeconds
@@ -33,7 +33,7 @@ def update_redundancy_alert(
     The loss must last for a grace period, because every standby is briefly unready after a restart
     or a switchover.
     """
-    if not is_notification_enabled_for_event(notifications, LOST):
+    if not outbox.is_event_enabled(notifications, LOST):
         return
     cursor, now_ms = notifications.cursor, boottime_ms()
     holders = describe_standbys(notifications.replication, now_ms, now)
@@ -43,7 +43,7 @@ def update_redundancy_alert(
     if ready is not None or not standbys:
         cursor.no_standby_since_ms = None
         # Right after a restart, an unreachable standby still looks ready.
-        can_judge = has_run_long_enough_to_judge_reachability(notifications.failover, now_ms)
+        can_judge = reachability.has_run_long_enough(notifications.failover, now_ms)
         if ready is not None and LOST in stored and can_judge:
             _resolve_redundancy_alert(notifications, batch, stored[LOST], ready.host, now)
         return
@@ -65,8 +65,8 @@ def _raise_redundancy_alert(
     if unsent_recovery is not None:
         batch.run_unreplicated_ledger_write(partial(Ledger.delete_alert, alert=unsent_recovery))
     is_known = unsent_recovery is not None or (
-        is_notification_enabled_for_event(notifications, "standby.unreachable")
-        and all(standby.state == UNREACHABLE for standby in standbys)
+        outbox.is_event_enabled(notifications, "standby.unreachable")
+        and all(standby.state == reachability.UNREACHABLE for standby in standbys)
     )
     reasons = "; ".join(f"{line.host} is {format_standby_state(line)}" for line in standbys)
     detail = sanitize_line(reasons, DETAIL_LENGTH_MAX)
@@ -78,6 +78,6 @@ def _resolve_redundancy_alert(
     notifications: NotificationState, batch: Batch, lost: AlertRow, standby: str, now: UnixSeconds
 ) -> None:
     batch.run_unreplicated_ledger_write(partial(Ledger.delete_alert, alert=lost))
-    if lost.told and is_notification_enabled_for_event(notifications, RESTORED):
+    if lost.told and outbox.is_event_enabled(notifications, RESTORED):
         row = AlertRow(RESTORED, SUBJECT, standby, now, 0, "", "", told=False)
         batch.run_unreplicated_ledger_write(partial(Ledger.save_alert, alert=row))

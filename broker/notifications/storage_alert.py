@@ -14,14 +14,9 @@ from broker.core.state import StorageFailure
 from broker.errors import ErrorCode
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import OutboxRow
+from broker.notifications import outbox
 from broker.notifications.logic.alerts import DETAIL_LENGTH_MAX, Alert, sanitize_line
 from broker.notifications.logic.delivery import OutboxEntry
-from broker.notifications.outbox import (
-    generate_notification_id,
-    is_notification_enabled_for_event,
-    make_notification_builder,
-    queue_notification,
-)
 from broker.notifications.state import NotificationState
 from broker.units import Millis
 from broker.wire.events import WorkAvailable
@@ -37,13 +32,13 @@ def update_storage_alert(notifications: NotificationState, batch: Batch, now_ms:
     failure, cursor = notifications.core.storage, notifications.cursor
     if failure is None:
         if cursor.unwritten:
-            _flush_alerts_after_storage_recovery(notifications, batch)
+            _flush_after_recovery(notifications, batch)
         return
     due = now_ms - failure.since_ms >= ALERT_DELAY_MS and not cursor.unwritten
     if (
         not due
-        or not is_notification_enabled_for_event(notifications, "storage.failed")
-        or _is_storage_failure_reported_by_primary(notifications)
+        or not outbox.is_event_enabled(notifications, "storage.failed")
+        or _is_reported_by_primary(notifications)
     ):
         return
     notice = _build_storage_failure_notice(notifications, failure)
@@ -52,7 +47,7 @@ def update_storage_alert(notifications: NotificationState, batch: Batch, now_ms:
     batch.publish(WorkAvailable(Service.NOTIFY), even_on_rollback=True)
 
 
-def _is_storage_failure_reported_by_primary(notifications: NotificationState) -> bool:
+def _is_reported_by_primary(notifications: NotificationState) -> bool:
     """Return whether this standby can rely on the primary to report a shared database failure."""
     election = notifications.node.election
     if not notifications.ledger.is_shared or election is None or election.role == "primary":
@@ -71,13 +66,13 @@ def _build_storage_failure_notice(
     host = notifications.node.host
     detail = sanitize_line(failure.detail, DETAIL_LENGTH_MAX)
     alert = Alert("storage.failed", host, host, failure.at, detail=detail)
-    notice = make_notification_builder(notifications, failure.at).build_alert_notification(
-        generate_notification_id(notifications), alert
+    notice = outbox.make_notification_builder(notifications, failure.at).build_alert_notification(
+        outbox.generate_notification_id(notifications), alert
     )
     return replace(notice, hint=failure.hint)
 
 
-def _flush_alerts_after_storage_recovery(notifications: NotificationState, batch: Batch) -> None:
+def _flush_after_recovery(notifications: NotificationState, batch: Batch) -> None:
     """Move in-memory notifications to the outbox, and report that storage works again."""
     cursor, host = notifications.cursor, notifications.node.host
     entries, cursor.unwritten = cursor.unwritten, ()
@@ -86,13 +81,13 @@ def _flush_alerts_after_storage_recovery(notifications: NotificationState, batch
     for entry in entries:
         row = OutboxRow(0, entry.notice, entry.state, entry.attempts, dict(entry.tries))
         batch.run_unreplicated_ledger_write(partial(Ledger.insert_outbox_entry, entry=row))
-    if is_notification_enabled_for_event(notifications, "storage.recovered"):
+    if outbox.is_event_enabled(notifications, "storage.recovered"):
         now = wall_clock_s()
         recovery = Alert("storage.recovered", host, host, now)
-        queue_notification(
+        outbox.queue_notification(
             notifications,
             batch,
-            make_notification_builder(notifications, now).build_alert_notification(
-                generate_notification_id(notifications), recovery
+            outbox.make_notification_builder(notifications, now).build_alert_notification(
+                outbox.generate_notification_id(notifications), recovery
             ),
         )

@@ -44,15 +44,8 @@ from broker.node.ledger_factory import copy_local_ledger
 from broker.node.membership import read_membership
 from broker.oneshot.json_command import run_json_command
 from broker.oneshot.snapshot import copy_ca_key_directory
+from broker.pki import backup_format
 from broker.pki.authority import compute_sha256_fingerprint
-from broker.pki.backup_format import (
-    KEY_BYTES,
-    VERSION,
-    BackupHeader,
-    BackupKeyHPKEContext,
-    SignedHeader,
-    encrypt_backup_content_key,
-)
 from broker.runtime.files import ensure_private_directory
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
@@ -91,7 +84,7 @@ def make_backup(settings: Settings, paths: Paths, params: BackupParams) -> Stage
     staged = get_backup_staging_path(target)
     try:
         target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _remove_interrupted_backup_files(paths, target.parent)
+        _remove_interrupted_files(paths, target.parent)
         with _create_private_work_directory(paths) as workdir:
             return _write_backup(settings, paths, workdir, staged)
     except OSError as error:
@@ -134,13 +127,13 @@ def _write_backup(settings: Settings, paths: Paths, workdir: Path, staged: Path)
             "this mesh was created without a recovery kit, so a backup could not be decrypted",
             hint="stop the node and copy its home directory instead",
         )
-    key = os.urandom(KEY_BYTES)
-    identity = BackupKeyHPKEContext(
+    key = os.urandom(backup_format.KEY_BYTES)
+    identity = backup_format.BackupKeyHPKEContext(
         mesh.mesh_id, membership.host, head.term, head.sequence, head.hash
     )
     size, digest = write_encrypted_backup_body(staged, key, files)
-    header = BackupHeader(
-        version=VERSION,
+    header = backup_format.BackupHeader(
+        version=backup_format.VERSION,
         mesh_id=mesh.mesh_id,
         mesh_name=mesh.name,
         pin=mesh.pin,
@@ -150,7 +143,7 @@ def _write_backup(settings: Settings, paths: Paths, workdir: Path, staged: Path)
         sequence=head.sequence,
         head_hash=head.hash,
         recipient=mesh.recovery_key,
-        sealed_key=encrypt_backup_content_key(key, mesh.recovery_key, identity),
+        sealed_key=backup_format.encrypt_backup_content_key(key, mesh.recovery_key, identity),
         body_bytes=size,
         digest=digest,
         root=vault.root,
@@ -158,7 +151,7 @@ def _write_backup(settings: Settings, paths: Paths, workdir: Path, staged: Path)
         next_pin=rollover.pin if rollover is not None and rollover.phase == "trusting" else "",
     )
     raw = encode_untagged_struct(header)
-    write_signed_trailer(staged, header, SignedHeader(raw))
+    write_signed_trailer(staged, header, backup_format.SignedHeader(raw))
     _verify_backup(staged, header, key, workdir)
     return StagedBackup(str(staged), raw)
 
@@ -208,7 +201,9 @@ def _verify_ledger_copy(copy: Path, host: str) -> tuple[MeshRow, RolloverRow | N
         return mesh, ledger.rollover(), ledger.head
 
 
-def _verify_backup(staged: Path, header: BackupHeader, key: bytes, workdir: Path) -> None:
+def _verify_backup(
+    staged: Path, header: backup_format.BackupHeader, key: bytes, workdir: Path
+) -> None:
     """Decrypt the finished file as a restore would, and compare it with the original files."""
     signed, size = read_signed_trailer(staged)
     if signed.header != encode_untagged_struct(header):
@@ -244,7 +239,7 @@ def _create_private_work_directory(paths: Paths) -> Iterator[Path]:
         shutil.rmtree(workdir, ignore_errors=True)
 
 
-def _remove_interrupted_backup_files(paths: Paths, directory: Path) -> None:
+def _remove_interrupted_files(paths: Paths, directory: Path) -> None:
     """Remove files left by a killed backup process. Only one runs at a time."""
     for workdir in paths.data.glob(f"{WORKDIR_PREFIX}*"):
         shutil.rmtree(workdir, ignore_errors=True)

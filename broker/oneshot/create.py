@@ -26,6 +26,7 @@ from broker.node.ledger_factory import open_local_ledger
 from broker.node.membership import get_local_node_name, read_membership, write_membership
 from broker.node.peer_auth import build_endpoint
 from broker.oneshot.json_command import run_json_command
+from broker.pki import external_root, recovery_kit
 from broker.pki.authority import (
     CAProfile,
     CreatedAuthority,
@@ -34,33 +35,15 @@ from broker.pki.authority import (
     der_to_pem,
 )
 from broker.pki.external_constraints import ExternalChain
-from broker.pki.external_root import (
-    build_chain_to_external_root,
-    cross_sign_mesh_root,
-    get_ca_subjects_for_path_length,
-    list_tls_client_compatibility_warnings,
-    require_chain_valid_at,
-)
 from broker.pki.issuer import Issuer
-from broker.pki.recovery_kit import (
-    RECOVERY_BYTES,
-    derive_recovery_public_key,
-    format_recovery_secret,
-)
 from broker.pki.seal import encrypt_new_ca_keys
 from broker.pki.seal_format import make_argon2_cost
 from broker.pki.totp import build_otpauth_uri, format_totp_key
-from broker.policy.ca_outage_budget import suggest_settings_to_survive_ca_outage
+from broker.policy import ca_outage_budget, renewal_schedule, rules
 from broker.policy.names import (
     check_mesh_name_is_dns_label,
     make_mesh_internal_domain,
     validate_joining_host_name,
-)
-from broker.policy.renewal_schedule import suggest_fix_for_few_renewal_attempts
-from broker.policy.rules import (
-    add_domains_and_networks_to_policy,
-    build_policy_allowed_host_sans,
-    require_sans_allowed,
 )
 from broker.runtime.files import ensure_private_directory
 from broker.runtime.paths import Paths
@@ -122,13 +105,13 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
     ensure_private_directory(paths.data)
     mesh_id, now = secrets.token_hex(16), wall_clock_s()
     external_chain = (
-        build_chain_to_external_root(request.outside, request.outside_key)
+        external_root.build_chain_to_external_root(request.outside, request.outside_key)
         if request.outside
         else ()
     )
-    require_chain_valid_at(external_chain, now)
+    external_root.require_chain_valid_at(external_chain, now)
     names, serials = (
-        get_ca_subjects_for_path_length(external_chain),
+        external_root.get_ca_subjects_for_path_length(external_chain),
         (_generate_certificate_serial(), _generate_certificate_serial()),
     )
     authority = create_authority(
@@ -156,7 +139,7 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         for fact in cross_facts
         for text in _check_external_chain(fact, authority, request, now, paths)
     ]
-    totp, recovery = os.urandom(TOTP_SECRET_BYTES), os.urandom(RECOVERY_BYTES)
+    totp, recovery = os.urandom(TOTP_SECRET_BYTES), os.urandom(recovery_kit.RECOVERY_BYTES)
     _write_ca_key_directory(settings, paths, authority, mesh_id, totp, request, recovery)
     pin = compute_sha256_fingerprint(authority.root)
     member_id = secrets.token_hex(16)
@@ -171,7 +154,7 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         networks=request.policy.networks,
         policy=request.policy,
         root_crl=authority.root_crl,
-        recovery_key=derive_recovery_public_key(recovery),
+        recovery_key=recovery_kit.derive_recovery_public_key(recovery),
     )
     joined = MemberJoined(
         member_id=member_id,
@@ -203,10 +186,12 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         host=host,
         totp_uri=build_otpauth_uri(totp, f"{request.name} {format_datetime(wall_clock_s())}"),
         totp_key=format_totp_key(totp),
-        recovery=format_recovery_secret(recovery),
+        recovery=recovery_kit.format_recovery_secret(recovery),
         warnings=(
             *_collect_policy_warnings(settings, request),
-            *list_tls_client_compatibility_warnings(names, signs=bool(request.outside_key)),
+            *external_root.list_tls_client_compatibility_warnings(
+                names, signs=bool(request.outside_key)
+            ),
             *cross_warnings,
         ),
         permitted_names=request.policy.names,
@@ -215,7 +200,7 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
 
 
 def _build_initial_policy(request: CreateMeshParams) -> Policy:
-    policy = add_domains_and_networks_to_policy(request.policy, request.domains, request.networks)
+    policy = rules.add_domains_and_networks(request.policy, request.domains, request.networks)
     return replace(policy, crl_url=normalize_crl_url(request.crl_url))
 
 
@@ -231,7 +216,7 @@ def _build_external_root_journal_records(
             (_generate_certificate_serial(), _generate_certificate_serial()),
             (authority.root, authority.issuing),
         )
-        cross = cross_sign_mesh_root(external_chain, key, mesh_chain, serials)
+        cross = external_root.cross_sign_mesh_root(external_chain, key, mesh_chain, serials)
     return (RootCrossSigned(pin, external_chain[-1] if cross else b"".join(external_chain), cross),)
 
 
@@ -250,8 +235,8 @@ def _collect_policy_warnings(settings: Settings, request: CreateMeshParams) -> t
     """Return warnings about a valid policy that the operator should see before any host joins."""
     every_ms = settings.renewal.attempt_every.ms
     warnings = (
-        suggest_settings_to_survive_ca_outage(request.policy),
-        suggest_fix_for_few_renewal_attempts(request.policy, every_ms),
+        ca_outage_budget.suggest_settings(request.policy),
+        renewal_schedule.suggest_fix_for_few_attempts(request.policy, every_ms),
     )
     return tuple(text for text in warnings if text)
 
@@ -260,12 +245,12 @@ def _build_first_node_sans(
     settings: Settings, policy: Policy, endpoint: NodeEndpoint, domain: str
 ) -> tuple[str, ...]:
     """Return the first node's SANs, checking up front that the CA can issue its own certificate."""
-    sans = build_policy_allowed_host_sans(
+    sans = rules.build_policy_allowed_host_sans(
         policy, endpoint.host, domain, endpoint.addresses, settings.node.sans
     )
     # Wildcards can only be granted by an operator's invite; a host cannot claim one for itself.
     try:
-        require_sans_allowed(replace(policy, wildcards=False), domain, sans)
+        rules.require_sans_allowed(replace(policy, wildcards=False), domain, sans)
     except NameNotAllowedError as error:
         # There is no CA to reissue yet, and `init` takes the same options.
         _, has_command, options = error.hint.partition("certmesh ca reissue")

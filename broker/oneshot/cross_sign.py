@@ -15,29 +15,19 @@ from broker.certfiles.pem import split_concatenated_der
 from broker.clock import wall_clock_s
 from broker.errors import NoMeshError, NotFoundError
 from broker.oneshot.json_command import run_json_command
-from broker.pki.external_root import (
-    build_chain_to_external_root,
-    create_cross_sign_csr,
-    cross_sign_mesh_root,
-    require_chain_valid_at,
-)
+from broker.pki import external_root
 from broker.pki.seal import decrypt_root_key
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
-from broker.wire.cross_sign_and_migrate import (
-    CrossSignCSRParams,
-    CrossSignCSRResult,
-    CrossSignParams,
-    CrossSignResult,
-)
+from broker.wire import cross_sign_and_migrate
 
 
 def run_cross_signing_csr_command(_settings: Settings, paths: Paths) -> int:
     """Read `CrossSignCSRParams` from stdin and print a CSR for the mesh's root."""
 
-    def build_cross_signing_csr(raw: bytes) -> CrossSignCSRResult:
+    def build_cross_signing_csr(raw: bytes) -> cross_sign_and_migrate.CrossSignCSRResult:
         params, vault = (
-            msgspec.json.decode(raw, type=CrossSignCSRParams),
+            msgspec.json.decode(raw, type=cross_sign_and_migrate.CrossSignCSRParams),
             _require_ca_key_directory(paths),
         )
         sealed = find_sealed_root_key(paths.authority, vault)
@@ -48,7 +38,9 @@ def run_cross_signing_csr_command(_settings: Settings, paths: Paths) -> int:
                 "run: certmesh ca request",
             )
         key = decrypt_root_key(sealed, params.passphrase.encode())
-        return CrossSignCSRResult(create_cross_sign_csr(vault.root, key), vault.root)
+        return cross_sign_and_migrate.CrossSignCSRResult(
+            external_root.create_cross_sign_csr(vault.root, key), vault.root
+        )
 
     return run_json_command(lambda: build_cross_signing_csr(sys.stdin.buffer.read()))
 
@@ -56,20 +48,22 @@ def run_cross_signing_csr_command(_settings: Settings, paths: Paths) -> int:
 def run_cross_sign_root_command(_settings: Settings, paths: Paths) -> int:
     """Read `CrossSignParams` from stdin, cross-sign the mesh's root and print the result."""
 
-    def sign_with_external_root(raw: bytes) -> CrossSignResult:
+    def sign_with_external_root(raw: bytes) -> cross_sign_and_migrate.CrossSignResult:
         params, vault = (
-            msgspec.json.decode(raw, type=CrossSignParams),
+            msgspec.json.decode(raw, type=cross_sign_and_migrate.CrossSignParams),
             _require_ca_key_directory(paths),
         )
-        chain = build_chain_to_external_root(params.outside, params.key)
-        require_chain_valid_at(chain, wall_clock_s())
+        chain = external_root.build_chain_to_external_root(params.outside, params.key)
+        external_root.require_chain_valid_at(chain, wall_clock_s())
         serials = (
             make_serial_from_random_bytes(os.urandom(SERIAL_BYTES)),
             make_serial_from_random_bytes(os.urandom(SERIAL_BYTES)),
         )
-        return CrossSignResult(
+        return cross_sign_and_migrate.CrossSignResult(
             split_concatenated_der(
-                cross_sign_mesh_root(chain, params.key, (vault.root, vault.issuing), serials)
+                external_root.cross_sign_mesh_root(
+                    chain, params.key, (vault.root, vault.issuing), serials
+                )
             ),
             chain,
         )

@@ -59,7 +59,7 @@ def migrate_ledger_to_other_backend(
     """
     host, new_settings = _plan_migration(settings, paths, params)
     copied = (
-        _migrate_ledger_to_database_server(new_settings, paths, host)
+        _copy_to_database_server(new_settings, paths, host)
         if params.database
         else _migrate_ledger_to_sqlite_file(settings, paths, host)
     )
@@ -128,9 +128,7 @@ def _require_no_ledger_file(paths: Paths) -> None:
         )
 
 
-def _migrate_ledger_to_database_server(
-    new_settings: Settings, paths: Paths, host: str
-) -> CopySummary:
+def _copy_to_database_server(new_settings: Settings, paths: Paths, host: str) -> CopySummary:
     _require_ledger_file_exists(paths)
     with closing(Ledger.open(paths.ledger, node=host)) as source:
         _require_no_unreplicated_entries(source)

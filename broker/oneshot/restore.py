@@ -22,6 +22,7 @@ from pathlib import Path
 
 import msgspec
 
+from broker import errors
 from broker.authority.vault import (
     StoredCA,
     install_ca_key_directory,
@@ -43,13 +44,6 @@ from broker.core.lock import hold_broker_lock
 from broker.election.election import PRIMARY_PHASES
 from broker.election.inputs import PersistedElectionState
 from broker.election.phases import Phase
-from broker.errors import (
-    BackupRejectedError,
-    LedgerDamagedError,
-    MalformedMessageError,
-    MeshExistsError,
-    StorageError,
-)
 from broker.failover.post_restore import LOCAL_RESTORED
 from broker.failover.role import LOCAL_ELECTION
 from broker.failover.state import RestoreMarker
@@ -59,24 +53,12 @@ from broker.ledger.sqlite.file import assign_new_incarnation_id
 from broker.node.membership import read_membership, write_membership
 from broker.oneshot.create import move_aside_interrupted_setup_files
 from broker.oneshot.json_command import run_json_command
+from broker.pki import backup_format, seal_format
 from broker.pki.authority import compute_sha256_fingerprint
-from broker.pki.backup_format import (
-    BackupHeader,
-    SignedHeader,
-    decode_header,
-    decrypt_backup_content_key,
-    verify_header,
-)
 from broker.pki.issuer import Issuer
 from broker.pki.recover_keys import RestoredKeySlotSecrets, rebuild_key_slots
 from broker.pki.recovery_kit import parse_recovery_secret
 from broker.pki.seal import unlock_ca_keys_with_recovery_secret
-from broker.pki.seal_format import (
-    CREDENTIAL_BYTES,
-    CASecretEncryptor,
-    DecryptedCAKeys,
-    make_argon2_cost,
-)
 from broker.runtime.files import ensure_private_directory, fsync_directory
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
@@ -107,10 +89,10 @@ class ExtractedBackup(RedactedRepr, msgspec.Struct, frozen=True):
     """A decrypted and fully verified backup in a private temporary directory."""
 
     workdir: Path
-    header: BackupHeader
+    header: backup_format.BackupHeader
     membership: Membership
     vault: StoredCA
-    opened: DecryptedCAKeys
+    opened: seal_format.DecryptedCAKeys
     mesh: MeshRow
     rows: int
     members: int
@@ -128,7 +110,7 @@ def restore_backup(
         StorageError: A write failed; nothing was restored.
     """
     if not params.verify_only and read_membership(paths) is not None:
-        raise MeshExistsError(
+        raise errors.MeshExistsError(
             "cannot restore: this node is already in a mesh",
             hint="use a different --home, or destroy the mesh first: certmesh ca destroy",
         )
@@ -136,48 +118,50 @@ def restore_backup(
         file, accept_unsigned=params.unsigned or params.verify_only
     )
     if params.verify_only and not params.kit:
-        return _build_restore_result_from_header(header, signed)
+        return _build_result_from_header(header, signed)
     secret = parse_recovery_secret(params.kit)
-    key = decrypt_backup_content_key(header, secret)
+    key = backup_format.decrypt_backup_content_key(header, secret)
     try:
         with _create_private_work_directory(paths) as workdir:
             extract_backup(file, header, key, workdir)
             backup = _verify_extracted_files(workdir, header, secret)
             if not params.verify_only:
                 _install_restored_files(settings, paths, backup, params, secret)
-            return _build_restore_result_from_backup(backup, signed, params)
+            return _build_result_from_backup(backup, signed, params)
     except OSError as error:
-        raise StorageError(
+        raise errors.StorageError(
             f"cannot restore into {paths.data}: {error.strerror}", hint="free up disk space"
         ) from None
 
 
 def _read_verified_header(
     file: Path, *, accept_unsigned: bool
-) -> tuple[SignedHeader, BackupHeader]:
+) -> tuple[backup_format.SignedHeader, backup_format.BackupHeader]:
     """Verify the backup's signature and digest, and return its header."""
     signed, size = read_signed_trailer(file)
-    header = decode_header(signed.header)
+    header = backup_format.decode_header(signed.header)
     if signed.signature or not accept_unsigned:
-        verify_header(signed)
+        backup_format.verify_header(signed)
     check_body_digest(file, header, size)
     return signed, header
 
 
-def _verify_extracted_files(workdir: Path, header: BackupHeader, secret: bytes) -> ExtractedBackup:
+def _verify_extracted_files(
+    workdir: Path, header: backup_format.BackupHeader, secret: bytes
+) -> ExtractedBackup:
     """Check the extracted files against each other, the recovery kit and the root fingerprint."""
     try:
         membership = decode_json((workdir / MEMBERSHIP).read_bytes(), Membership)
         vault = load_ca_key_directory(workdir / AUTHORITY)
-    except (OSError, MalformedMessageError, LedgerDamagedError) as error:
-        raise BackupRejectedError(f"the backup contains an unusable file: {error}") from None
+    except (OSError, errors.MalformedMessageError, errors.LedgerDamagedError) as error:
+        raise errors.BackupRejectedError(f"the backup contains an unusable file: {error}") from None
     if vault is None:
-        raise BackupRejectedError("the backup contains no CA")
+        raise errors.BackupRejectedError("the backup contains no CA")
     pins = {header.pin, membership.pin, compute_sha256_fingerprint(vault.root)}
     meshes = {header.mesh_id, membership.mesh_id, vault.sealed.mesh_id}
     hosts = {header.host, membership.host}
     if (len(pins), len(meshes), len(hosts)) != (1, 1, 1) or vault.issuing != header.issuing:
-        raise BackupRejectedError("the files in this backup belong to different meshes")
+        raise errors.BackupRejectedError("the files in this backup belong to different meshes")
     # Unlocking the keys with the kit proves which mesh the backup is from, even if it is unsigned.
     opened = unlock_ca_keys_with_recovery_secret(vault.sealed, secret)
     Issuer.open(root=vault.root, issuing=vault.issuing, issuing_key=opened.issuing_key)
@@ -186,25 +170,27 @@ def _verify_extracted_files(workdir: Path, header: BackupHeader, secret: bytes) 
             mesh = _verify_ledger_matches_backup_header(ledger, header, membership)
             rows, members = ledger.head.sequence, ledger.member_count()
             return ExtractedBackup(workdir, header, membership, vault, opened, mesh, rows, members)
-    except LedgerDamagedError as error:
-        raise BackupRejectedError(
+    except errors.LedgerDamagedError as error:
+        raise errors.BackupRejectedError(
             f"the journal in this backup is damaged: {error.detail}"
         ) from None
 
 
 def _verify_ledger_matches_backup_header(
-    ledger: Ledger, header: BackupHeader, membership: Membership
+    ledger: Ledger, header: backup_format.BackupHeader, membership: Membership
 ) -> MeshRow:
     """Check a backup's ledger against its header and membership file; return the mesh record."""
     mesh, head = ledger.mesh(), ledger.head
     if (head.term, head.sequence, head.hash) != (header.term, header.sequence, header.head_hash):
-        raise BackupRejectedError("the journal in this backup does not match the header")
+        raise errors.BackupRejectedError("the journal in this backup does not match the header")
     if mesh is None or mesh.mesh_id != header.mesh_id or mesh.pin != header.pin:
-        raise BackupRejectedError("the journal in this backup belongs to a different mesh")
+        raise errors.BackupRejectedError("the journal in this backup belongs to a different mesh")
     if mismatched := ledger.find_corrupt_derived_tables():
-        raise BackupRejectedError(f"these tables do not match the journal: {mismatched}")
+        raise errors.BackupRejectedError(f"these tables do not match the journal: {mismatched}")
     if ledger.member(membership.member_id) is None:
-        raise BackupRejectedError("the backed-up node is not a member in this backup's journal")
+        raise errors.BackupRejectedError(
+            "the backed-up node is not a member in this backup's journal"
+        )
     return mesh
 
 
@@ -213,10 +199,12 @@ def _install_restored_files(
 ) -> None:
     """Move the restored files into place, writing the membership file last."""
     move_aside_interrupted_setup_files(paths)
-    credential = secrets.token_bytes(CREDENTIAL_BYTES) if backup.mesh.policy.unattended else None
+    credential = (
+        secrets.token_bytes(seal_format.CREDENTIAL_BYTES) if backup.mesh.policy.unattended else None
+    )
     unlock_secrets = RestoredKeySlotSecrets(secret, credential, params.new_passphrase.encode())
-    kdf = make_argon2_cost(settings.ca.kdf_memory, settings.ca.kdf_passes)
-    sealer = CASecretEncryptor(backup.mesh.mesh_id, os.urandom, wall_clock_s())
+    kdf = seal_format.make_argon2_cost(settings.ca.kdf_memory, settings.ca.kdf_passes)
+    sealer = seal_format.CASecretEncryptor(backup.mesh.mesh_id, os.urandom, wall_clock_s())
     sealed = rebuild_key_slots(backup.vault.sealed, backup.opened, unlock_secrets, kdf, sealer)
     _mark_ledger_as_restored(backup)
     if credential is not None:
@@ -252,12 +240,12 @@ def _mark_ledger_as_restored(backup: ExtractedBackup) -> None:
         ledger.set_local_value(LOCAL_RESTORED, encode_untagged_struct(marker))
         ledger.set_local_value(
             LOCAL_ELECTION,
-            encode_untagged_struct(_build_election_state_after_restore(ledger, header.host)),
+            encode_untagged_struct(_build_election_state(ledger, header.host)),
         )
         ledger.commit()
 
 
-def _build_election_state_after_restore(ledger: Ledger, host: str) -> PersistedElectionState:
+def _build_election_state(ledger: Ledger, host: str) -> PersistedElectionState:
     """Return the restored node's election state. A former primary does not resume serving."""
     raw, term = ledger.get_local_value(LOCAL_ELECTION), ledger.term
     stored = (
@@ -270,7 +258,9 @@ def _build_election_state_after_restore(ledger: Ledger, host: str) -> PersistedE
     return stored
 
 
-def _build_restore_result_from_header(header: BackupHeader, signed: SignedHeader) -> RestoreResult:
+def _build_result_from_header(
+    header: backup_format.BackupHeader, signed: backup_format.SignedHeader
+) -> RestoreResult:
     """Build a `RestoreResult` from the backup header alone, which needs no recovery kit."""
     return RestoreResult(
         mesh_id=header.mesh_id,
@@ -289,10 +279,10 @@ def _build_restore_result_from_header(header: BackupHeader, signed: SignedHeader
     )
 
 
-def _build_restore_result_from_backup(
-    backup: ExtractedBackup, signed: SignedHeader, params: RestoreParams
+def _build_result_from_backup(
+    backup: ExtractedBackup, signed: backup_format.SignedHeader, params: RestoreParams
 ) -> RestoreResult:
-    summary = _build_restore_result_from_header(backup.header, signed)
+    summary = _build_result_from_header(backup.header, signed)
     file = backup.workdir / SETTINGS
     text = (
         _decode_settings_file_text(file.read_bytes()[:SETTINGS_BYTES_MAX]) if file.exists() else ""

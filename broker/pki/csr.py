@@ -85,7 +85,7 @@ def parse_csr(der: bytes) -> CertificateRequest:
         raise CSRRejectedError("the CSR is not a single DER-encoded PKCS #10 request") from None
     if not has_canonical_signature_encoding(der, request.signature):
         raise CSRRejectedError("the CSR's signature is not a whole number of bytes")
-    public_key = _validate_and_get_csr_public_key(request)
+    public_key = _validate_public_key(request)
     _check_signature(request, public_key)
     spki = encode_public_key_info(public_key)
     return CertificateRequest(
@@ -97,7 +97,7 @@ def parse_csr(der: bytes) -> CertificateRequest:
     )
 
 
-def _validate_and_get_csr_public_key(request: x509.CertificateSigningRequest) -> LeafKey:
+def _validate_public_key(request: x509.CertificateSigningRequest) -> LeafKey:
     try:
         key = request.public_key()
     except PARSE_ERRORS:

@@ -93,7 +93,7 @@ class Issuer:
             CSRRejectedError: Another field of the profile is invalid.
             InternalError: The signed certificate failed verification and was discarded.
         """
-        profile.lint_member_certificate_profile(leaf, self.facts)
+        profile.lint_member_certificate(leaf, self.facts)
         # Put the host name first: the first SAN identifies a host whose name is too long for a CN.
         names = sorted(leaf.sans, key=lambda san: san != leaf.host)
         extensions = [*self._common_extensions, *_build_per_leaf_extensions(request, names)]

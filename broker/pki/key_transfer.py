@@ -41,7 +41,7 @@ __all__ = [
     "collect_ca_keys_for_transfer",
     "decrypt_key_material",
     "encrypt_key_material",
-    "generate_ephemeral_transfer_key_pair",
+    "generate_ephemeral_key_pair",
     "verify_key_material",
 ]
 
@@ -83,7 +83,7 @@ class KeyTransferContext(msgspec.Struct, frozen=True):
         return b"".join([LABEL, *framed, self.term.to_bytes(TERM_BYTES)])
 
 
-def generate_ephemeral_transfer_key_pair(pin: str = "") -> EphemeralTransferKeyPair:
+def generate_ephemeral_key_pair(pin: str = "") -> EphemeralTransferKeyPair:
     """Generate a one-time key pair for receiving a CA key from the primary.
 
     `pin` is the root fingerprint of the requested CA, or empty for the active CA.

@@ -15,14 +15,8 @@ from broker.certfiles.ber import CONTEXT_0, Element, read_element
 from broker.certfiles.csr_fields import CSR_BYTES_MAX, CSRFields, read_csr_fields
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.errors import CSRRejectedError
+from broker.pki import csr
 from broker.pki.chain import CHECK_ERRORS, encode_public_key_info
-from broker.pki.csr import (
-    RSA_BITS_MIN,
-    RSA_EXPONENT_MAX,
-    RSA_EXPONENT_MIN,
-    CertificateRequest,
-    LeafKey,
-)
 
 RSA_BITS_MAX = 16_384
 """OpenSSL's limit."""
@@ -53,7 +47,7 @@ _HASHES: dict[str, type[hashes.HashAlgorithm]] = {
 }
 
 
-def parse_operator_csr(der: bytes) -> CertificateRequest:
+def parse_operator_csr(der: bytes) -> csr.CertificateRequest:
     """Parse a CSR leniently and verify its key and signature.
 
     Raises:
@@ -79,7 +73,7 @@ def parse_operator_csr(der: bytes) -> CertificateRequest:
             "the CSR's signature does not match its public key", hint=NEW_KEY_HINT
         ) from None
     spki = encode_public_key_info(key)
-    return CertificateRequest(
+    return csr.CertificateRequest(
         public_key=key,
         spki=spki,
         key_hash=hashlib.sha256(spki).hexdigest(),
@@ -91,7 +85,7 @@ def parse_operator_csr(der: bytes) -> CertificateRequest:
     )
 
 
-def _load_public_key_and_check_strength(spki: Element) -> tuple[LeafKey, bool]:
+def _load_public_key_and_check_strength(spki: Element) -> tuple[csr.LeafKey, bool]:
     """Return the key, and whether it is an RSA key restricted to PSS (RFC 4055 1.2)."""
     algorithm, bits = spki.list_children()
     oid, *_parameters = algorithm.list_children()
@@ -99,15 +93,15 @@ def _load_public_key_and_check_strength(spki: Element) -> tuple[LeafKey, bool]:
         # Like OpenSSL, read the numbers as unsigned: some firmware omits the leading zero.
         numbers = read_element(bits.content[1:]).list_children()
         modulus, exponent = (int.from_bytes(number.content) for number in numbers)
-        if not RSA_BITS_MIN <= modulus.bit_length() <= RSA_BITS_MAX:
+        if not csr.RSA_BITS_MIN <= modulus.bit_length() <= RSA_BITS_MAX:
             raise _make_key_rejected_error(f"an RSA key of {modulus.bit_length()} bits")
-        if not RSA_EXPONENT_MIN <= exponent <= RSA_EXPONENT_MAX:
+        if not csr.RSA_EXPONENT_MIN <= exponent <= csr.RSA_EXPONENT_MAX:
             raise _make_key_rejected_error("an RSA key with an unusual public exponent")
         return rsa.RSAPublicNumbers(exponent, modulus).public_key(), oid.read_oid() == _RSA_PSS
     key = load_der_public_key(spki.raw)
     if isinstance(key, ec.EllipticCurvePublicKey) and key.key_size < CURVE_BITS_MIN:
         raise _make_key_rejected_error(f"an elliptic-curve key on {key.curve.name}")
-    if not isinstance(key, LeafKey):
+    if not isinstance(key, csr.LeafKey):
         raise _make_key_rejected_error(
             f"a key of type {type(key).__name__.removesuffix('PublicKey')}"
         )
@@ -116,13 +110,13 @@ def _load_public_key_and_check_strength(spki: Element) -> tuple[LeafKey, bool]:
 
 def _make_key_rejected_error(description: str) -> CSRRejectedError:
     return CSRRejectedError(
-        f"{description} is not accepted; use RSA with at least {RSA_BITS_MIN} bits, or an "
+        f"{description} is not accepted; use RSA with at least {csr.RSA_BITS_MIN} bits, or an "
         f"elliptic curve with at least {CURVE_BITS_MIN}",
         hint=NEW_KEY_HINT,
     )
 
 
-def _verify_signature(fields: CSRFields, key: LeafKey) -> None:
+def _verify_signature(fields: CSRFields, key: csr.LeafKey) -> None:
     oid, *parameters = fields.algorithm.list_children()
     if isinstance(key, ed25519.Ed25519PublicKey | ed448.Ed448PublicKey):
         key.verify(fields.signature, fields.signed)

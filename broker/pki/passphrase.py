@@ -18,7 +18,7 @@ def normalize_passphrase(passphrase: bytes) -> bytes:
         return passphrase
 
 
-def list_passphrase_variants_to_try(passphrase: bytes) -> tuple[bytes, ...]:
+def list_variants(passphrase: bytes) -> tuple[bytes, ...]:
     """Return the forms of a passphrase to try, most likely first, because each attempt is slow."""
     normalized = normalize_passphrase(passphrase)
     forms = (normalized, passphrase, normalized + b" ")

@@ -118,7 +118,7 @@ def read_issuer_constraints(issuing: x509.Certificate) -> IssuerConstraints:
     )
 
 
-def lint_member_certificate_profile(leaf: LeafProfile, constraints: IssuerConstraints) -> None:
+def lint_member_certificate(leaf: LeafProfile, constraints: IssuerConstraints) -> None:
     """Validate a member certificate's profile against the issuing CA's constraints.
 
     Raises:
@@ -141,7 +141,7 @@ def lint_member_certificate_profile(leaf: LeafProfile, constraints: IssuerConstr
 def lint_guest_certificate_profile(guest: GuestProfile, constraints: IssuerConstraints) -> None:
     """Validate a guest certificate's profile.
 
-    Raises the same errors as `lint_member_certificate_profile`.
+    Raises the same errors as `lint_member_certificate`.
     """
     other_problems = [
         *_find_validity_period_problems(guest, constraints),

@@ -8,16 +8,9 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.errors import ConflictError, NameNotAllowedError
+from broker.pki import seal_format
 from broker.pki.passphrase import normalize_passphrase
 from broker.pki.seal import SHARED_SLOT_KINDS, decrypt_root_key_with_recovery_kit
-from broker.pki.seal_format import (
-    SLOTS_MAX,
-    CASecretEncryptor,
-    DecryptedCAKeys,
-    EncryptedRootKey,
-    KDFCost,
-    SealedKeys,
-)
 from broker.pki.slots import PASSPHRASE_LENGTH_MIN
 from broker.wire.base import RedactedRepr
 
@@ -37,12 +30,12 @@ class RestoredKeySlotSecrets(RedactedRepr, msgspec.Struct, frozen=True):
 
 
 def rebuild_key_slots(
-    sealed: SealedKeys,
-    opened: DecryptedCAKeys,
+    sealed: seal_format.SealedKeys,
+    opened: seal_format.DecryptedCAKeys,
     secrets: RestoredKeySlotSecrets,
-    kdf: KDFCost,
-    sealer: CASecretEncryptor,
-) -> SealedKeys:
+    kdf: seal_format.KDFCost,
+    sealer: seal_format.CASecretEncryptor,
+) -> seal_format.SealedKeys:
     """Return the sealed keys with the new machine's slots. Slow if a passphrase is added.
 
     Raises:
@@ -51,7 +44,7 @@ def rebuild_key_slots(
         BadPassphraseError: The recovery kit does not unlock the root key.
     """
     slots = [slot for slot in sealed.slots if slot.kind in SHARED_SLOT_KINDS]
-    copies: tuple[EncryptedRootKey, ...] = ()
+    copies: tuple[seal_format.EncryptedRootKey, ...] = ()
     if secrets.credential is not None:
         slots.append(
             sealer.create_key_slot_for_random_secret(
@@ -77,8 +70,9 @@ def rebuild_key_slots(
                     root_key, secrets.passphrase, kdf, slot.slot_id
                 ),
             )
-    if len(slots) > SLOTS_MAX:
+    if len(slots) > seal_format.SLOTS_MAX:
         raise ConflictError(
-            f"the restored CA would have {len(slots)} unlock slots; the maximum is {SLOTS_MAX}"
+            f"the restored CA would have {len(slots)} unlock slots; the maximum "
+            f"is {seal_format.SLOTS_MAX}"
         )
     return replace(sealed, slots=tuple(slots), more_roots=(*sealed.more_roots, *copies))

@@ -14,12 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.certfiles.ca_certificate import (
-    build_crl_distribution_point,
-    get_ca_reissue_number,
-    get_name_constraints,
-    make_ca_serial_with_reissue_number,
-)
+from broker.certfiles import ca_certificate
 from broker.pki.authority import build_name_constraints
 from broker.pki.chain import (
     check_issued_by,
@@ -58,7 +53,9 @@ def extend_issuing_certificate_validity(
     """
     current, issuer = parse_der_certificate(issuing), parse_der_certificate(root)
     end = min(convert_to_utc_datetime(not_after), issuer.not_valid_after_utc)
-    serial = make_ca_serial_with_reissue_number(get_ca_reissue_number(current), serial)
+    serial = ca_certificate.make_reissue_serial(
+        ca_certificate.get_ca_reissue_number(current), serial
+    )
     return _sign(current, issuer, root_key, serial, end, current.extensions)
 
 
@@ -84,10 +81,12 @@ def reissue_issuing_certificate(
     extensions = _list_extensions_kept_on_reissue(current)
     extensions.append(x509.Extension(constraints.oid, profile.critical, constraints))
     if profile.crl_url:
-        point = build_crl_distribution_point(profile.crl_url, get_subject_key_identifier(root))
+        point = ca_certificate.build_crl_distribution_point(
+            profile.crl_url, get_subject_key_identifier(root)
+        )
         extensions.append(x509.Extension(point.oid, critical=False, value=point))
-    serial = make_ca_serial_with_reissue_number(
-        max(now, get_ca_reissue_number(current) + 1), serial
+    serial = ca_certificate.make_reissue_serial(
+        max(now, ca_certificate.get_ca_reissue_number(current) + 1), serial
     )
     return _sign(current, issuer, root_key, serial, current.not_valid_after_utc, extensions)
 
@@ -108,10 +107,10 @@ def is_renewal_of_issuing_certificate(candidate: bytes, current: bytes, root: by
         return False
     if new.subject != old.subject or new.public_key() != old.public_key():
         return False
-    if get_ca_reissue_number(new) != get_ca_reissue_number(old):
+    if ca_certificate.get_ca_reissue_number(new) != ca_certificate.get_ca_reissue_number(old):
         return (
-            get_ca_reissue_number(new) > get_ca_reissue_number(old)
-            and get_name_constraints(new) is not None
+            ca_certificate.get_ca_reissue_number(new) > ca_certificate.get_ca_reissue_number(old)
+            and ca_certificate.get_name_constraints(new) is not None
             and _list_extensions_kept_on_reissue(new) == _list_extensions_kept_on_reissue(old)
         )
     return new.not_valid_after_utc > old.not_valid_after_utc and list(new.extensions) == list(

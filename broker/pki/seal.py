@@ -20,7 +20,7 @@ from typing_extensions import override
 
 from broker.errors import BadPassphraseError, LedgerDamagedError, NotFoundError
 from broker.pki.authority import CreatedAuthority
-from broker.pki.passphrase import list_passphrase_variants_to_try
+from broker.pki.passphrase import list_variants
 from broker.pki.recovery_kit import decrypt_with_recovery_kit
 from broker.pki.seal_format import (
     CREDENTIAL_BYTES,
@@ -216,7 +216,7 @@ def unlock_ca_keys_with_passphrase(
         for slot in sealed.list_key_slots_of_kinds("passphrase")
         if slot.slot_id != exclude_slot
     ]
-    for variant, slot in product(list_passphrase_variants_to_try(passphrase), slots):
+    for variant, slot in product(list_variants(passphrase), slots):
         wrapping_key = _decrypt_wrapping_key_in_slot(
             sealed, slot, derive_passphrase_key(slot, variant)
         )
@@ -280,7 +280,7 @@ def decrypt_root_key(sealed: SealedKeys, passphrase: bytes) -> bytes:
     """
     _require_root_key_present(sealed)
     copies = [root for root in sealed.root_key_copies if root.is_passphrase_protected]
-    for variant, root in product(list_passphrase_variants_to_try(passphrase), copies):
+    for variant, root in product(list_variants(passphrase), copies):
         opened = decrypt_blob(
             derive_passphrase_key(root, variant), sealed.mesh_id, ROOT_PURPOSE, root.box
         )

@@ -97,21 +97,13 @@ class StatementVerifier:
 
     def __init__(self, issuing_der: bytes, mesh_id: str, *others: bytes) -> None:
         keys = [get_p256_public_key(parse_der_certificate(der)) for der in (issuing_der, *others)]
-        self._beats = [
-            _make_statement_signature_verifier(key, mesh_id, BEAT, wire.PrimaryHeartbeat)
-            for key in keys
-        ]
+        self._beats = [_make_verifier(key, mesh_id, BEAT, wire.PrimaryHeartbeat) for key in keys]
         self._heads = [
-            _make_statement_signature_verifier(key, mesh_id, HEAD, wire.JournalHeadStatement)
-            for key in keys
+            _make_verifier(key, mesh_id, HEAD, wire.JournalHeadStatement) for key in keys
         ]
-        self._names = [
-            _make_statement_signature_verifier(key, mesh_id, NAME, wire.MemberNameStatement)
-            for key in keys
-        ]
+        self._names = [_make_verifier(key, mesh_id, NAME, wire.MemberNameStatement) for key in keys]
         self._mandates = [
-            _make_statement_signature_verifier(key, mesh_id, MANDATE, wire.RenewalAuthorization)
-            for key in keys
+            _make_verifier(key, mesh_id, MANDATE, wire.RenewalAuthorization) for key in keys
         ]
 
     def verify_leader_heartbeat(self, signed: wire.SignedPrimaryHeartbeat) -> wire.PrimaryHeartbeat:
@@ -144,7 +136,7 @@ def _verify_with_any_key(
     return last(body, signature)
 
 
-def _make_statement_signature_verifier(
+def _make_verifier(
     key: ec.EllipticCurvePublicKey, mesh_id: str, label: str, statement_type: type[S]
 ) -> Callable[[bytes, bytes], S]:
     context = _make_domain_separation_prefix(label)

@@ -187,7 +187,7 @@ def remove_slot(sealed: SealedKeys, passphrase: bytes, slot_id: str) -> SealedKe
     unlock_ca_keys_with_passphrase(sealed, passphrase, exclude_slot=slot_id)
     roots = sealed.root_key_copies
     if roots and slot.kind == "passphrase":
-        roots = _root_key_copies_after_slot_removal(sealed, slot_id, passphrase)
+        roots = _root_key_copies_after_removal(sealed, slot_id, passphrase)
     elif slot.kind == "recovery":
         roots = tuple(root for root in roots if root.slot_id != slot_id)
     slots = tuple(other for other in sealed.slots if other.slot_id != slot_id)
@@ -247,7 +247,7 @@ def _copy_keys_with_added_slot(
     )
 
 
-def _root_key_copies_after_slot_removal(
+def _root_key_copies_after_removal(
     sealed: SealedKeys, slot_id: str, passphrase: bytes
 ) -> tuple[EncryptedRootKey, ...]:
     """Return the root key copies that remain after a passphrase slot is removed.

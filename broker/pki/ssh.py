@@ -8,11 +8,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import SSHCertificateBuilder, SSHCertificateType
 
-from broker.certfiles.ssh import (
-    SSHCertificateInfo,
-    SSHPublicKey,
-    parse_certificate,
-)
+from broker.certfiles import ssh
 from broker.errors import InternalError
 from broker.pki.issuer import Issuer
 from broker.wire.ssh_trust import SSHUsage
@@ -44,7 +40,7 @@ def get_ssh_ca_public_key(issuer: Issuer, usage: SSHUsage) -> str:
     return _derive_ca_key(issuer, usage).public_key().public_bytes_raw().hex()
 
 
-def sign_ssh_certificate(issuer: Issuer, key: SSHPublicKey, profile: SSHProfile) -> str:
+def sign_ssh_certificate(issuer: Issuer, key: ssh.SSHPublicKey, profile: SSHProfile) -> str:
     """Return a certificate as a line of a `-cert.pub` file.
 
     Raises:
@@ -68,8 +64,8 @@ def sign_ssh_certificate(issuer: Issuer, key: SSHPublicKey, profile: SSHProfile)
         builder = builder.add_extension(extension, b"")
     line = builder.sign(_derive_ca_key(issuer, profile.usage)).public_bytes().decode()
     period = (profile.not_before, profile.not_after)
-    expected = SSHCertificateInfo(profile.serial, key.key_hash, profile.principals, *period)
-    if parse_certificate(line) != expected:
+    expected = ssh.SSHCertificateInfo(profile.serial, key.key_hash, profile.principals, *period)
+    if ssh.parse_certificate(line) != expected:
         raise InternalError("the signed SSH certificate failed verification and was discarded")
     return line
 

@@ -12,13 +12,7 @@ from cryptography.hazmat.primitives.hashes import SHA1
 from cryptography.hazmat.primitives.twofactor.hotp import HOTP
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
-from broker.pki.seal_format import (
-    NONCE_BYTES,
-    CASecretEncryptor,
-    EncryptedBlob,
-    Entropy,
-    decrypt_blob,
-)
+from broker.pki import seal_format
 
 SECRET_BYTES = 20
 """RFC 4226 section 4, R6: 160 bits recommended."""
@@ -65,10 +59,10 @@ ROTATED_SECRET_PURPOSE = "totp rotated"
 
 
 def encrypt_totp_secret(
-    wrapping_key: bytes, mesh_id: str, secret: bytes, entropy: Entropy
-) -> EncryptedBlob:
+    wrapping_key: bytes, mesh_id: str, secret: bytes, entropy: seal_format.Entropy
+) -> seal_format.EncryptedBlob:
     """Encrypt the TOTP enrollment secret under the wrapping key that all CA nodes share."""
-    return CASecretEncryptor(mesh_id, entropy, 0).encrypt(
+    return seal_format.CASecretEncryptor(mesh_id, entropy, 0).encrypt(
         wrapping_key, ROTATED_SECRET_PURPOSE, secret
     )
 
@@ -78,8 +72,8 @@ def decrypt_totp_secret(
 ) -> bytes | None:
     """Decrypt the enrollment secret from (nonce, ciphertext); None if the key is wrong."""
     nonce, ciphertext = box
-    if len(nonce) != NONCE_BYTES:
+    if len(nonce) != seal_format.NONCE_BYTES:
         return None
-    return decrypt_blob(
-        wrapping_key, mesh_id, ROTATED_SECRET_PURPOSE, EncryptedBlob(nonce, ciphertext)
+    return seal_format.decrypt_blob(
+        wrapping_key, mesh_id, ROTATED_SECRET_PURPOSE, seal_format.EncryptedBlob(nonce, ciphertext)
     )

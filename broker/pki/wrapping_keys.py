@@ -15,27 +15,12 @@ from collections.abc import Iterator, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from broker.pki.passphrase import list_passphrase_variants_to_try
+from broker.pki import passphrase, seal_format
 from broker.pki.recovery_kit import encrypt_to_recovery_public_key
 from broker.pki.seal import PlaintextCAKeyMaterial
-from broker.pki.seal_format import (
-    ISSUING_KEY_PURPOSE,
-    LINK_PURPOSE,
-    NONCE_BYTES,
-    TOTP_SECRET_PURPOSE,
-    CASecretEncryptor,
-    EncryptedBlob,
-    KeySlot,
-    SealedKeys,
-    decrypt_blob,
-    derive_hkdf_key,
-    derive_passphrase_key,
-    make_aead_associated_data,
-    make_key_slot_binding_label,
-)
 from broker.wire.base import RedactedRepr
 
-UNUSED_NONCE = bytes(NONCE_BYTES)
+UNUSED_NONCE = bytes(seal_format.NONCE_BYTES)
 """Placeholder nonce for blobs encrypted to the public recovery key; HPKE derives its own."""
 
 
@@ -51,23 +36,27 @@ class UnattendedUnlockSecrets(RedactedRepr, msgspec.Struct, frozen=True):
 
 
 def encrypt_wrapping_key_with_wrapping_key(
-    sealer: CASecretEncryptor, key: bytes, target: bytes
-) -> EncryptedBlob:
+    sealer: seal_format.CASecretEncryptor, key: bytes, target: bytes
+) -> seal_format.EncryptedBlob:
     """Encrypt the wrapping key `target` under the wrapping key `key`."""
-    return sealer.encrypt(key, LINK_PURPOSE, target)
+    return sealer.encrypt(key, seal_format.LINK_PURPOSE, target)
 
 
-def decrypt_inactive_ca_wrapping_key(sealed: SealedKeys, key: bytes) -> bytes | None:
+def decrypt_for_inactive_ca(sealed: seal_format.SealedKeys, key: bytes) -> bytes | None:
     """Return an inactive CA's wrapping key, given the active CA's; None if that fails.
 
     A CA created by an early release's rollover has no link and shares the active CA's key.
     """
     wrapping_key = (
-        key if sealed.link is None else decrypt_blob(key, sealed.mesh_id, LINK_PURPOSE, sealed.link)
+        key
+        if sealed.link is None
+        else seal_format.decrypt_blob(key, sealed.mesh_id, seal_format.LINK_PURPOSE, sealed.link)
     )
     if (
         wrapping_key is None
-        or decrypt_blob(wrapping_key, sealed.mesh_id, ISSUING_KEY_PURPOSE, sealed.issuing_key)
+        or seal_format.decrypt_blob(
+            wrapping_key, sealed.mesh_id, seal_format.ISSUING_KEY_PURPOSE, sealed.issuing_key
+        )
         is None
     ):
         return None
@@ -75,20 +64,24 @@ def decrypt_inactive_ca_wrapping_key(sealed: SealedKeys, key: bytes) -> bytes | 
 
 
 def encrypt_rollover_ca_keys(
-    material: PlaintextCAKeyMaterial, active: SealedKeys, sealer: CASecretEncryptor
-) -> SealedKeys:
+    material: PlaintextCAKeyMaterial,
+    active: seal_format.SealedKeys,
+    sealer: seal_format.CASecretEncryptor,
+) -> seal_format.SealedKeys:
     """Encrypt a rollover's new CA keys so that the active CA's key slots can unlock them.
 
     The root key is excluded. The slots in `material` already wrap the new wrapping key.
     """
-    sealed = SealedKeys(
+    sealed = seal_format.SealedKeys(
         version=active.version,
         mesh_id=active.mesh_id,
         root=None,
         issuing_key=sealer.encrypt(
-            material.wrapping_key, ISSUING_KEY_PURPOSE, material.issuing_key
+            material.wrapping_key, seal_format.ISSUING_KEY_PURPOSE, material.issuing_key
         ),
-        totp=sealer.encrypt(material.wrapping_key, TOTP_SECRET_PURPOSE, material.totp_secret),
+        totp=sealer.encrypt(
+            material.wrapping_key, seal_format.TOTP_SECRET_PURPOSE, material.totp_secret
+        ),
         slots=material.slots,
         link=material.link,
         back=material.back,
@@ -96,7 +89,9 @@ def encrypt_rollover_ca_keys(
     return sync_key_slots_from_active_ca(sealed, active)
 
 
-def sync_key_slots_from_active_ca(sealed: SealedKeys, active: SealedKeys) -> SealedKeys:
+def sync_key_slots_from_active_ca(
+    sealed: seal_format.SealedKeys, active: seal_format.SealedKeys
+) -> seal_format.SealedKeys:
     """Return an inactive CA's sealed keys, with its key slots synced to the active CA's.
 
     A slot that the inactive CA lacks is copied from the active CA. The copy also stores a link: the
@@ -110,12 +105,12 @@ def sync_key_slots_from_active_ca(sealed: SealedKeys, active: SealedKeys) -> Sea
     return replace(sealed, slots=slots)
 
 
-def update_slots_to_current_wrapping_key(
-    sealed: SealedKeys,
+def update_slots_to_current(
+    sealed: seal_format.SealedKeys,
     wrapping_key: bytes,
     available: UnattendedUnlockSecrets,
-    sealer: CASecretEncryptor,
-) -> SealedKeys:
+    sealer: seal_format.CASecretEncryptor,
+) -> seal_format.SealedKeys:
     """Re-encrypt the current wrapping key into key slots that still hold an older one.
 
     Such a slot reaches `wrapping_key` only through a chain of encrypted keys (links). A slot is
@@ -129,12 +124,12 @@ def update_slots_to_current_wrapping_key(
 
 
 def _rewrap_slot(
-    slot: KeySlot,
+    slot: seal_format.KeySlot,
     wrapping_key: bytes,
     available: UnattendedUnlockSecrets,
-    sealer: CASecretEncryptor,
-) -> KeySlot | None:
-    purpose = make_key_slot_binding_label(slot.kind, slot.slot_id)
+    sealer: seal_format.CASecretEncryptor,
+) -> seal_format.KeySlot | None:
+    purpose = seal_format.make_key_slot_binding_label(slot.kind, slot.slot_id)
     if slot.kind == "recovery" and available.kit:
         blob = encrypt_blob_to_recovery_key(sealer, available.kit, purpose, wrapping_key)
         return replace(slot, box=blob, links=())
@@ -142,26 +137,28 @@ def _rewrap_slot(
     if secret is None:
         return None
     for key in _derive_candidate_slot_keys(slot, secret, sealer.mesh_id):
-        if decrypt_blob(key, sealer.mesh_id, purpose, slot.box) is not None:
+        if seal_format.decrypt_blob(key, sealer.mesh_id, purpose, slot.box) is not None:
             return replace(slot, box=sealer.encrypt(key, purpose, wrapping_key), links=())
     return None  # not this slot's secret, so keep the link
 
 
-def _derive_candidate_slot_keys(slot: KeySlot, secret: bytes, mesh_id: str) -> Iterator[bytes]:
+def _derive_candidate_slot_keys(
+    slot: seal_format.KeySlot, secret: bytes, mesh_id: str
+) -> Iterator[bytes]:
     if slot.kind == "passphrase":
         yield from (
-            derive_passphrase_key(slot, variant)
-            for variant in list_passphrase_variants_to_try(secret)
+            seal_format.derive_passphrase_key(slot, variant)
+            for variant in passphrase.list_variants(secret)
         )
     else:
-        yield derive_hkdf_key(slot.salt, mesh_id, slot.kind, secret)
+        yield seal_format.derive_hkdf_key(slot.salt, mesh_id, slot.kind, secret)
 
 
 def encrypt_blob_to_recovery_key(
-    sealer: CASecretEncryptor, kit: str, purpose: str, secret: bytes
-) -> EncryptedBlob:
+    sealer: seal_format.CASecretEncryptor, kit: str, purpose: str, secret: bytes
+) -> seal_format.EncryptedBlob:
     """Encrypt `secret` to the public recovery key `kit`."""
     sealed = encrypt_to_recovery_public_key(
-        kit, secret, make_aead_associated_data(sealer.mesh_id, purpose)
+        kit, secret, seal_format.make_aead_associated_data(sealer.mesh_id, purpose)
     )
-    return EncryptedBlob(UNUSED_NONCE, sealed)
+    return seal_format.EncryptedBlob(UNUSED_NONCE, sealed)

@@ -11,11 +11,7 @@ serves rather than the last one issued. The grace period after expiry does not c
 requires a CA.
 """
 
-from broker.display.duration import (
-    format_duration_ceil,
-    format_duration_floor,
-    round_seconds_up_to_display_unit,
-)
+from broker.display import duration
 from broker.policy.renewal_schedule import PULL_DELAY_FRACTION
 from broker.units import UnixSeconds
 from broker.wire.expiry_dates import CRL_PARTS
@@ -42,7 +38,7 @@ def _compute_outage_tolerance_s(lifetime_s: int, renew_at: float) -> int:
     return int(lifetime_s * max(0.0, 1 - renew_at - PULL_DELAY_FRACTION))
 
 
-def suggest_settings_to_survive_ca_outage(policy: Policy) -> str:
+def suggest_settings(policy: Policy) -> str:
     """Suggest settings with which members survive the CA outage that the policy requires.
 
     Returns "" if that outage budget is already met. Each suggested value is rounded conservatively
@@ -51,30 +47,31 @@ def suggest_settings_to_survive_ca_outage(policy: Policy) -> str:
     plan_s, budget_s = compute_survivable_ca_outage_s(policy), policy.outage_budget_s
     if plan_s >= budget_s:
         return ""
-    first, *others = _suggest_settings_to_meet_outage_budget(policy)
+    first, *others = _suggest_for_budget(policy)
     alternatives = f" (or {', or '.join(others)})" if others else ""
     return (
-        f"a member that renews on time keeps working for only {format_duration_floor(plan_s)} "
-        f"without a CA, but outage_budget is {format_duration_floor(budget_s)}: "
+        f"a member that renews on time keeps working for only "
+        f"{duration.format_duration_floor(plan_s)} "
+        f"without a CA, but outage_budget is {duration.format_duration_floor(budget_s)}: "
         f"{POLICY_SET_COMMAND} "
         f"{first}{alternatives}"
     )
 
 
-def _suggest_settings_to_meet_outage_budget(policy: Policy) -> list[str]:
+def _suggest_for_budget(policy: Policy) -> list[str]:
     budget_s, suggestions = policy.outage_budget_s, []
     reserve = 1 - policy.renew_at - PULL_DELAY_FRACTION
     if reserve > 0:
         # Add two seconds, because both the quotient and the resulting tolerance are rounded down.
         needed_s = int(budget_s / reserve) + 2
-        if round_seconds_up_to_display_unit(needed_s) <= LIFETIME_S_MAX:
-            suggestions.append(f"leaf_lifetime={format_duration_ceil(needed_s)}")
+        if duration.round_seconds_up_to_display_unit(needed_s) <= LIFETIME_S_MAX:
+            suggestions.append(f"leaf_lifetime={duration.format_duration_ceil(needed_s)}")
     fraction = int((1 - PULL_DELAY_FRACTION - budget_s / policy.leaf_lifetime_s) * 100) / 100
     if fraction > 0 and _compute_outage_tolerance_s(policy.leaf_lifetime_s, fraction) >= budget_s:
         suggestions.append(f"renew_at={fraction:g}")
     return [
         *suggestions,
-        f"outage_budget={format_duration_floor(compute_survivable_ca_outage_s(policy))}",
+        f"outage_budget={duration.format_duration_floor(compute_survivable_ca_outage_s(policy))}",
     ]
 
 
@@ -102,14 +99,13 @@ def assess_outage_tolerance(
     budget_s = policy.outage_budget_s
     until = weakest.survives_until if weakest is not None else None
     if weakest is None or until is None:
-        return OutageToleranceView(
-            budget_s, plan_s, met=False, advice=suggest_settings_to_survive_ca_outage(policy)
-        )
+        return OutageToleranceView(budget_s, plan_s, met=False, advice=suggest_settings(policy))
     met = until - now >= budget_s
-    advice = suggest_settings_to_survive_ca_outage(policy)
+    advice = suggest_settings(policy)
     if not advice and timer_s and timer_plan_s < budget_s:
         advice = (
-            f"a timer member that runs every {format_duration_floor(timer_s)} renews too late for "
+            f"a timer member that runs every "
+            f"{duration.format_duration_floor(timer_s)} renews too late for "
             "the outage budget: choose a shorter --every on the hosts shown as timer"
         )
     if not advice and not met and ca_not_after is not None and ca_not_after < now + budget_s:

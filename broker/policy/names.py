@@ -11,21 +11,14 @@ from collections.abc import Iterable, Sequence
 from functools import cache
 
 from broker.errors import NameNotAllowedError
-from broker.wire.hostname import (
-    HOST_LENGTH_MAX,
-    LABEL,
-    LABEL_LENGTH_MAX,
-    is_dns_name,
-    looks_like_ip_address,
-    normalize_dns_name,
-)
+from broker.wire import hostname
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 MDNS_DOMAIN = "local"
 """The multicast DNS domain (RFC 6762 section 3). Every short host name is also valid under it."""
 
-_LABEL = re.compile(LABEL)
+_LABEL = re.compile(hostname.LABEL)
 
 
 def validate_host_name_syntax(text: str) -> str:
@@ -35,13 +28,13 @@ def validate_host_name_syntax(text: str) -> str:
         NameNotAllowedError: It is empty, is longer than 253 characters, looks like an IP address,
             or has a label that RFC 1123 2.1 does not allow.
     """
-    if not text or len(text) > HOST_LENGTH_MAX:
+    if not text or len(text) > hostname.HOST_LENGTH_MAX:
         raise NameNotAllowedError(
-            f"a host name must have 1 to {HOST_LENGTH_MAX} characters, but this one has "
+            f"a host name must have 1 to {hostname.HOST_LENGTH_MAX} characters, but this one has "
             f"{len(text)}",
             hint="use the short name of the machine, such as nas",
         )
-    if looks_like_ip_address(text):
+    if hostname.looks_like_ip_address(text):
         raise NameNotAllowedError(
             f"{text!r} is not a valid host name: clients would parse it as an IP address",
             hint="use a name such as nas; the IP address is added to the certificate automatically",
@@ -76,7 +69,9 @@ def check_mesh_name_is_dns_label(text: str) -> None:
         NameNotAllowedError: The name is invalid. The hint suggests a valid one.
     """
     if not _LABEL.fullmatch(text):
-        suggestion = "-".join(re.findall("[a-z0-9]+", text.lower()))[:LABEL_LENGTH_MAX].strip("-")
+        suggestion = "-".join(re.findall("[a-z0-9]+", text.lower()))[
+            : hostname.LABEL_LENGTH_MAX
+        ].strip("-")
         raise NameNotAllowedError(
             f"invalid mesh name {text!r}: it must be a DNS label, like 'home' in nas.home.internal",
             hint=f"use letters, digits and hyphens: certmesh init {suggestion or 'home'}",
@@ -121,14 +116,14 @@ def is_permitted_san(san: str, *, names: Sequence[str], networks: Sequence[str])
     if address is not None:
         parsed = _parse_networks(tuple(networks))
         return any(address in net for net in parsed if net.version == address.version)
-    if "." not in san or not is_dns_name(san):
+    if "." not in san or not hostname.is_dns_name(san):
         return False
     return any(_is_in_domain(san, pattern) for pattern in names)
 
 
 def canonicalize_sans(texts: Iterable[str]) -> tuple[str, ...]:
     """Convert DNS names and IP addresses to the form that certificates use."""
-    return tuple(canonicalize_ip_address(normalize_dns_name(text)) for text in texts)
+    return tuple(canonicalize_ip_address(hostname.normalize_dns_name(text)) for text in texts)
 
 
 def filter_addresses_in_networks(

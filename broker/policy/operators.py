@@ -5,8 +5,8 @@ membership, trust or permissions must carry an operator's name.
 """
 
 from broker.errors import ForbiddenError
+from broker.wire import operator_names
 from broker.wire.base import Request
-from broker.wire.operator_names import is_operator_an_identified_person
 from broker.wire.policy import Policy
 
 
@@ -20,19 +20,19 @@ def require_operator_name(policy: Policy | None, request: Request) -> None:
     """
     if policy is None or not policy.operator_required:
         return
-    if getattr(request, "dry_run", False) or is_operator_an_identified_person(
+    if getattr(request, "dry_run", False) or operator_names.is_identified_person(
         getattr(request, "operator", "")
     ):
         return
-    raise make_operator_name_required_error()
+    raise make_name_required_error()
 
 
 def can_operator_approve_requests(policy: Policy, operator: str) -> bool:
     """Return whether `operator` may approve a request. A denial needs no operator name."""
-    return not policy.operator_required or is_operator_an_identified_person(operator)
+    return not policy.operator_required or operator_names.is_identified_person(operator)
 
 
-def make_operator_name_required_error() -> ForbiddenError:
+def make_name_required_error() -> ForbiddenError:
     return ForbiddenError(
         "this mesh requires an operator name for the audit log, and the current account is shared",
         hint="pass --operator NAME, or set CERTMESH_OPERATOR",

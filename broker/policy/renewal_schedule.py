@@ -14,11 +14,7 @@ from collections import OrderedDict
 import msgspec
 from msgspec.structs import replace
 
-from broker.display.duration import (
-    format_duration_ceil,
-    format_duration_floor,
-    round_seconds_up_to_display_unit,
-)
+from broker.display import duration
 from broker.units import Millis, UnixSeconds
 from broker.wire.policy import Policy
 
@@ -65,9 +61,7 @@ def compute_renewal_due_time(
     return UnixSeconds(int(issued_at + used_s - (lifetime_s - used_s) * jitter))
 
 
-def compute_guest_renewal_overdue_time(
-    not_before: int, not_after: int, *, by_hand: bool
-) -> UnixSeconds:
+def compute_guest_overdue_time(not_before: int, not_after: int, *, by_hand: bool) -> UnixSeconds:
     """Return the time at which a guest's certificate becomes overdue for replacement.
 
     Most ACME clients renew at two thirds of the lifetime; manual replacement needs more notice.
@@ -77,7 +71,7 @@ def compute_guest_renewal_overdue_time(
     return UnixSeconds(not_after - notice_s)
 
 
-def compute_member_initiated_renewal_time(
+def compute_member_initiated_time(
     due_at: UnixSeconds, not_before: UnixSeconds, not_after: UnixSeconds
 ) -> UnixSeconds:
     """Return when a member stops waiting for a CA-initiated renewal and requests one."""
@@ -129,7 +123,7 @@ ATTEMPTS_MIN = 3
 LIFETIME_S_MAX = 366 * 86_400
 
 
-def compute_min_renewal_interval_ms(attempt_every_ms: int, lifetime_s: int) -> int:
+def compute_min_interval_ms(attempt_every_ms: int, lifetime_s: int) -> int:
     """Return the minimum time between two renewal attempts for a host."""
     return min(attempt_every_ms, lifetime_s * 1000 // LIFETIME_DIVISOR)
 
@@ -148,26 +142,26 @@ def compute_issuance_cooldown_left_ms(
     return max(0, every_ms - max(0, elapsed_s - 1) * 1000)  # allow for truncated seconds
 
 
-def count_renewal_attempts_before_expiry(policy: Policy, attempt_every_ms: int) -> int:
+def count_attempts_before_expiry(policy: Policy, attempt_every_ms: int) -> int:
     """Return how many renewal attempts fit between a certificate's due date and expiry."""
-    every_ms = compute_min_renewal_interval_ms(attempt_every_ms, policy.leaf_lifetime_s)
+    every_ms = compute_min_interval_ms(attempt_every_ms, policy.leaf_lifetime_s)
     reserve_ms = int(policy.leaf_lifetime_s * 1000 * (1 - policy.renew_at))
     return 1 + max(0, reserve_ms - 1) // max(1, every_ms)
 
 
-def suggest_fix_for_few_renewal_attempts(policy: Policy, attempt_every_ms: int) -> str:
+def suggest_fix_for_few_attempts(policy: Policy, attempt_every_ms: int) -> str:
     """Suggest settings if the policy leaves too few renewal attempts; otherwise return "".
 
     Each suggested value is sufficient on its own.
     """
-    attempts = count_renewal_attempts_before_expiry(policy, attempt_every_ms)
+    attempts = count_attempts_before_expiry(policy, attempt_every_ms)
     if attempts >= ATTEMPTS_MIN:
         return ""
     count_text = f"{attempts} attempts" if attempts > 1 else "one attempt"
     suggestions = _suggest_settings_for_more_retries(policy, attempt_every_ms)
     settings = " (or ".join(suggestions) + ")" * (len(suggestions) - 1)
     return (
-        f"leaf_lifetime {format_duration_floor(policy.leaf_lifetime_s)} with renew_at "
+        f"leaf_lifetime {duration.format_duration_floor(policy.leaf_lifetime_s)} with renew_at "
         f"{policy.renew_at:g} leaves time for only {count_text} to renew, but at least "
         f"{ATTEMPTS_MIN} are recommended: certmesh ca policy set {settings}"
     )
@@ -176,27 +170,23 @@ def suggest_fix_for_few_renewal_attempts(policy: Policy, attempt_every_ms: int) 
 def _suggest_settings_for_more_retries(policy: Policy, attempt_every_ms: int) -> list[str]:
     """Return settings, rounded conservatively, that would each leave enough attempts."""
     suggestions = []
-    every_ms = compute_min_renewal_interval_ms(attempt_every_ms, policy.leaf_lifetime_s)
+    every_ms = compute_min_interval_ms(attempt_every_ms, policy.leaf_lifetime_s)
     needed = (ATTEMPTS_MIN - 1) * every_ms / (policy.leaf_lifetime_s * 1000)
     fraction = (int((1 - needed) * 100) - 1) / 100
-    if fraction > 0 and _allows_enough_renewal_attempts(
-        policy, attempt_every_ms, renew_at=fraction
-    ):
+    if fraction > 0 and _allows_enough_attempts(policy, attempt_every_ms, renew_at=fraction):
         suggestions.append(f"renew_at={fraction:g}")
     needed_s = int((ATTEMPTS_MIN - 1) * attempt_every_ms / 1000 / (1 - policy.renew_at)) + 2
-    lifetime_s = round_seconds_up_to_display_unit(needed_s)
-    if lifetime_s <= LIFETIME_S_MAX and _allows_enough_renewal_attempts(
+    lifetime_s = duration.round_seconds_up_to_display_unit(needed_s)
+    if lifetime_s <= LIFETIME_S_MAX and _allows_enough_attempts(
         policy, attempt_every_ms, leaf_lifetime_s=lifetime_s
     ):
-        suggestions.append(f"leaf_lifetime={format_duration_ceil(needed_s)}")
+        suggestions.append(f"leaf_lifetime={duration.format_duration_ceil(needed_s)}")
     return suggestions
 
 
-def _allows_enough_renewal_attempts(
-    policy: Policy, attempt_every_ms: int, **changed: float
-) -> bool:
+def _allows_enough_attempts(policy: Policy, attempt_every_ms: int, **changed: float) -> bool:
     changed_policy: Policy = replace(policy, **changed)
-    return count_renewal_attempts_before_expiry(changed_policy, attempt_every_ms) >= ATTEMPTS_MIN
+    return count_attempts_before_expiry(changed_policy, attempt_every_ms) >= ATTEMPTS_MIN
 
 
 class SavedRateLimits(msgspec.Struct, frozen=True):

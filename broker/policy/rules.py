@@ -17,7 +17,7 @@ from msgspec.structs import asdict, replace
 
 from broker.display.duration import format_duration_floor
 from broker.errors import CSRRejectedError, MeshError, NameNotAllowedError, PolicyRefusedError
-from broker.policy.ca_outage_budget import suggest_settings_to_survive_ca_outage
+from broker.policy import ca_outage_budget
 from broker.policy.names import (
     MDNS_DOMAIN,
     build_host_san_list,
@@ -28,13 +28,8 @@ from broker.policy.names import (
     validate_host_name_syntax,
 )
 from broker.units import UnixSeconds
+from broker.wire import hostname
 from broker.wire.approval import WITHIN_POLICY_NOTE
-from broker.wire.hostname import (
-    SANS_MAX,
-    is_char_forbidden_in_dns_label,
-    is_dns_name,
-    normalize_dns_name,
-)
 from broker.wire.policy import PATTERNS_MAX, Policy, PolicyPatch, normalize_crl_url
 from broker.wire.profiles import PROFILES
 
@@ -54,7 +49,7 @@ PRIVATE_DOMAINS = (
 PRIVATE_NETWORKS = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")
 
 
-def describe_policy_warnings_for_approver(policy: Policy, source: str, sans: Iterable[str]) -> str:
+def describe_approver_warnings(policy: Policy, source: str, sans: Iterable[str]) -> str:
     """Summarize the policy's concerns about an enrollment request, for the approver.
 
     `source` is the client address seen by the gateway, and `sans` are the certificate's names.
@@ -95,9 +90,10 @@ def require_sans_allowed(policy: Policy, domain: str, sans: Iterable[str]) -> No
             them.
     """
     names = tuple(sans)
-    if len(names) > SANS_MAX:  # it could never be renewed
+    if len(names) > hostname.SANS_MAX:  # it could never be renewed
         raise NameNotAllowedError(
-            f"{len(names)} names are too many for one certificate; the maximum is {SANS_MAX}",
+            f"{len(names)} names are too many for one certificate; the maximum "
+            f"is {hostname.SANS_MAX}",
             hint="use a wildcard, if the policy allows it",
         )
     disallowed = find_disallowed_sans(policy, domain, names)
@@ -118,7 +114,7 @@ def require_sans_allowed(policy: Policy, domain: str, sans: Iterable[str]) -> No
 
 def _describe_forbidden_character(san: str) -> str:
     letters = san.removeprefix(WILDCARD_PREFIX).lower().replace(".", "")
-    forbidden = next(filter(is_char_forbidden_in_dns_label, letters), "")
+    forbidden = next(filter(hostname.is_char_forbidden_in_dns_label, letters), "")
     return f" (a host name cannot contain {forbidden!r})" if forbidden else ""
 
 
@@ -133,7 +129,7 @@ def _advise_on_disallowed_sans(policy: Policy, domain: str, sans: Sequence[str])
             continue
         if _is_dotted_name(base):
             domains.append(_suggest_domain_to_allow(base))
-        elif base == san and is_dns_name(san):
+        elif base == san and hostname.is_dns_name(san):
             advice.append(f"a name needs a domain, such as {san}.{domain}")
         elif base == san:
             networks.append(_suggest_network_to_allow(san))
@@ -147,7 +143,7 @@ def _advise_on_disallowed_sans(policy: Policy, domain: str, sans: Sequence[str])
 
 
 def _is_dotted_name(text: str) -> bool:
-    return "." in text and is_dns_name(text)
+    return "." in text and hostname.is_dns_name(text)
 
 
 def _suggest_domain_to_allow(name: str) -> str:
@@ -172,7 +168,9 @@ def format_domain_and_network_options(names: Iterable[str], networks: Iterable[s
 
 def _is_valid_san(san: str) -> bool:
     """Return whether `san` is a syntactically valid DNS name or IP address."""
-    return is_dns_name(san) or bool(filter_addresses_in_networks((san,), ("0.0.0.0/0", "::/0")))
+    return hostname.is_dns_name(san) or bool(
+        filter_addresses_in_networks((san,), ("0.0.0.0/0", "::/0"))
+    )
 
 
 def build_policy_allowed_host_sans(
@@ -199,7 +197,7 @@ def build_policy_allowed_host_sans(
         if san not in required
         and (san != mdns or is_permitted_san(san, names=policy.names, networks=()))
     ]
-    included = required | set(automatic[: max(0, SANS_MAX - len(required))])
+    included = required | set(automatic[: max(0, hostname.SANS_MAX - len(required))])
     return tuple(san for san in sans if san in included)
 
 
@@ -266,7 +264,7 @@ def apply_policy_patch(policy: Policy, patch: PolicyPatch) -> Policy:
     return replace(policy, **changes)
 
 
-def add_domains_and_networks_to_policy(
+def add_domains_and_networks(
     policy: Policy, domains: Sequence[str], networks: Sequence[str]
 ) -> Policy:
     """Add the domains and networks that the policy does not cover yet.
@@ -280,7 +278,7 @@ def add_domains_and_networks_to_policy(
     )
     covered = tuple(name.removeprefix(WILDCARD_PREFIX) for name in policy.names)
     valid_networks = _canonicalize_networks(policy.networks)
-    names, added = find_policy_names_outside_constraints(
+    names, added = find_names_outside_constraints(
         requested, IssuerPolicyLimits(covered, valid_networks, 0)
     )
     widened = replace(policy, names=policy.names + names, networks=policy.networks + added)
@@ -294,7 +292,7 @@ def add_domains_and_networks_to_policy(
     return widened
 
 
-def find_policy_names_outside_constraints(
+def find_names_outside_constraints(
     policy: Policy, bounds: IssuerPolicyLimits
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the policy's names and networks that a CA certificate does not permit."""
@@ -305,13 +303,13 @@ def find_policy_names_outside_constraints(
     return tuple(names), tuple(networks)
 
 
-def check_policy_within_issuer_constraints(policy: Policy, bounds: IssuerPolicyLimits) -> None:
+def check_within_constraints(policy: Policy, bounds: IssuerPolicyLimits) -> None:
     """Reject a policy that exceeds the issuing certificate's name constraints.
 
     Raises:
         PolicyRefusedError: The detail lists the offending names and networks.
     """
-    names, networks = find_policy_names_outside_constraints(policy, bounds)
+    names, networks = find_names_outside_constraints(policy, bounds)
     if names or networks:
         raise PolicyRefusedError(
             "not permitted by the issuing certificate's name constraints: "
@@ -326,7 +324,7 @@ def list_risky_policy_warnings(
 ) -> tuple[str, ...]:
     """Return warnings for the operator about a policy that is valid but risky."""
     warnings = []
-    names, networks = find_policy_names_outside_constraints(policy, bounds)
+    names, networks = find_names_outside_constraints(policy, bounds)
     if names or networks:
         warnings.append(
             f"the issuing certificate does not permit {_format_names(names + networks)}, which "
@@ -337,7 +335,7 @@ def list_risky_policy_warnings(
             "the issuing certificate does not have this crl_url, which matters to clients that "
             "check the whole chain, such as Java: certmesh ca reissue"
         )
-    if advice := suggest_settings_to_survive_ca_outage(policy):
+    if advice := ca_outage_budget.suggest_settings(policy):
         warnings.append(advice)
     if now + policy.leaf_lifetime_s > bounds.not_after:
         left_s = max(0, bounds.not_after - now)
@@ -382,7 +380,11 @@ def _canonicalize_domain_patterns(names: Sequence[str]) -> tuple[str, ...]:
         )
     canonical = []
     for name in names:
-        base = normalize_dns_name(name.strip()).removeprefix(WILDCARD_PREFIX).removeprefix(".")
+        base = (
+            hostname.normalize_dns_name(name.strip())
+            .removeprefix(WILDCARD_PREFIX)
+            .removeprefix(".")
+        )
         if base.rpartition(".")[2].isdigit():
             raise PolicyRefusedError(
                 f"{name[:80]!r} is a number, not a domain",

@@ -11,14 +11,10 @@ from broker.core.dispatch import IncomingMessage
 from broker.core.handler import RequestHandler
 from broker.errors import ForbiddenError, UnregisteredError
 from broker.policy.operators import require_operator_name
+from broker.processes import remote
 from broker.processes.logic.peer_credentials import ServiceUIDAllowlist, make_local_connection_id
 from broker.processes.logic.remote import may_send_request
 from broker.processes.registry import authenticate_worker_registration
-from broker.processes.remote import (
-    authorize_remote_request,
-    log_denied_remote_worker_request,
-    look_up_remote_worker_connection,
-)
 from broker.processes.state import ProcessRegistry
 from broker.wire.base import Request
 from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
@@ -30,7 +26,7 @@ def identify_caller(
     """Identify the sender of a message."""
     grant, identity = None, incoming.identity
     if incoming.key:
-        connection = look_up_remote_worker_connection(processes, incoming.key, incoming.identity)
+        connection = remote.look_up_connection(processes, incoming.key, incoming.identity)
         grant, identity = connection.grant, connection.identity
     elif incoming.address:
         identity = make_local_connection_id(incoming.identity, incoming.address)
@@ -65,7 +61,7 @@ def authorize_request(
         MeshError: A remote worker's key or registration was rejected.
     """
     if caller.key:
-        request = authorize_remote_request(processes, caller, request)
+        request = remote.authorize_remote_request(processes, caller, request)
     elif isinstance(request, RegisterWorker):
         request = authenticate_worker_registration(processes, batch, caller, request, service_users)
     if caller.service is None and not isinstance(
@@ -94,5 +90,5 @@ def _check_service_may_send_request(
         return
     error = ForbiddenError(f"{service} may not send {type(request).__name__}")
     if caller.key:
-        log_denied_remote_worker_request(processes, caller, error)
+        remote.log_denied_request(processes, caller, error)
     raise error

@@ -2,16 +2,10 @@
 
 from msgspec.structs import replace
 
+from broker import errors
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import ALL_SERVICES, handler
-from broker.errors import (
-    ConflictError,
-    ForbiddenError,
-    NotFoundError,
-    UnavailableError,
-    UnsupportedVersionError,
-)
 from broker.processes.leases import publish_work_available
 from broker.processes.logic.liveness import find_workers_late_to_register
 from broker.processes.logic.peer_credentials import ServiceUIDAllowlist, parse_unix_peer_credentials
@@ -19,35 +13,21 @@ from broker.processes.state import ProcessRegistry
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
+from broker.wire import liveness, watchdog
 from broker.wire.base import Ack
 from broker.wire.codec import WIRE_VERSION
 from broker.wire.events import WorkAvailable
 from broker.wire.facts import ActionRefused
 from broker.wire.ids import Service
-from broker.wire.liveness import (
-    HEARTBEATS_PER_DEADLINE,
-    Goodbye,
-    RegisterWorker,
-    WorkerHeartbeat,
-    WorkerHeartbeatReply,
-    WorkerRegistered,
-)
-from broker.wire.watchdog import (
-    OverdueProcess,
-    OverdueProcessesView,
-    PendingProcessRestart,
-    ReportProcesses,
-    RestartProcess,
-)
 
 
 @handler(by=ALL_SERVICES)
 def register_worker(
-    processes: ProcessRegistry, batch: Batch, caller: Caller, request: RegisterWorker
-) -> WorkerRegistered:
+    processes: ProcessRegistry, batch: Batch, caller: Caller, request: liveness.RegisterWorker
+) -> liveness.WorkerRegistered:
     """Register a worker, releasing the leases of any earlier run of the same instance."""
     if request.wire != WIRE_VERSION:
-        raise UnsupportedVersionError(
+        raise errors.UnsupportedVersionError(
             f"{request.instance} uses wire version {request.wire}, but this broker uses "
             f"{WIRE_VERSION}",
             hint="restart the node after an upgrade: certmesh down; certmesh up",
@@ -55,26 +35,26 @@ def register_worker(
     for earlier in processes.workers.register(caller.identity, request, caller.now_ms, caller.key):
         publish_work_available(processes, batch, processes.leases.pop_leases_held_by(earlier))
     timeout_ms = processes.settings.broker.worker_dead_after.ms
-    return WorkerRegistered(
+    return liveness.WorkerRegistered(
         broker_boot_id=processes.core.boot_id,
-        beat_every_ms=max(50, timeout_ms // HEARTBEATS_PER_DEADLINE),
+        beat_every_ms=max(50, timeout_ms // liveness.HEARTBEATS_PER_DEADLINE),
         node=processes.node.host,
     )
 
 
 @handler(by=ALL_SERVICES)
 def record_worker_heartbeat(
-    processes: ProcessRegistry, _batch: Batch, caller: Caller, request: WorkerHeartbeat
-) -> WorkerHeartbeatReply:
+    processes: ProcessRegistry, _batch: Batch, caller: Caller, request: liveness.WorkerHeartbeat
+) -> liveness.WorkerHeartbeatReply:
     """Record a worker's heartbeat and metric samples."""
     processes.core.meter.merge_samples(request.readings)
     known = processes.workers.record_heartbeat(caller.identity, request, caller.now_ms)
-    return WorkerHeartbeatReply(broker_boot_id=processes.core.boot_id, registered=known)
+    return liveness.WorkerHeartbeatReply(broker_boot_id=processes.core.boot_id, registered=known)
 
 
 @handler(by=ALL_SERVICES)
 def unregister_worker(
-    processes: ProcessRegistry, batch: Batch, caller: Caller, request: Goodbye
+    processes: ProcessRegistry, batch: Batch, caller: Caller, request: liveness.Goodbye
 ) -> Ack:
     """Record a worker's clean shutdown and release its leases immediately."""
     processes.core.meter.merge_samples(request.readings)
@@ -99,8 +79,8 @@ def release_expired_or_dead_worker_leases(
 
 @handler(by=Service.WATCHDOG)
 def handle_watchdog_process_report(
-    processes: ProcessRegistry, _batch: Batch, caller: Caller, request: ReportProcesses
-) -> OverdueProcessesView:
+    processes: ProcessRegistry, _batch: Batch, caller: Caller, request: watchdog.ReportProcesses
+) -> watchdog.OverdueProcessesView:
     """Store the process table; return overdue or unregistered workers and pending restarts."""
     processes.programs = {line.program: line for line in request.processes}
     workers = processes.workers.list_all_workers()
@@ -108,10 +88,10 @@ def handle_watchdog_process_report(
     known = live_instances | {w.pid for w in workers}
     uptime_ms = Millis(caller.now_ms - processes.core.started_ms)
     overdue = (
-        OverdueProcess(w.instance, w.pid, w.boot_id, caller.now_ms - w.seen_ms)
+        watchdog.OverdueProcess(w.instance, w.pid, w.boot_id, caller.now_ms - w.seen_ms)
         for w in processes.workers.list_unresponsive_local_workers()
     )
-    return OverdueProcessesView(
+    return watchdog.OverdueProcessesView(
         (*overdue, *find_workers_late_to_register(request.processes, known, uptime_ms)),
         processes.restarts.pending(processes.programs, caller.now_ms),
         tuple(line.pid for line in request.processes if line.pid in known),
@@ -122,7 +102,7 @@ def handle_watchdog_process_report(
 
 @handler(by=Service.CONSOLE)
 def queue_process_restart(
-    processes: ProcessRegistry, batch: Batch, caller: Caller, request: RestartProcess
+    processes: ProcessRegistry, batch: Batch, caller: Caller, request: watchdog.RestartProcess
 ) -> Ack:
     """Queue a restart, which the watchdog receives in the reply to its next report.
 
@@ -132,16 +112,18 @@ def queue_process_restart(
         ConflictError: The process is stopping.
     """
     if not processes.workers.has_live_worker(Service.WATCHDOG):
-        raise UnavailableError(
+        raise errors.UnavailableError(
             "cannot restart the process: the watchdog is not responding",
             hint="certmesh ps; certmesh up",
         )
     line = processes.programs.get(request.process)
     if line is None:
-        raise NotFoundError(f"this node has no process named {request.process}", hint="certmesh ps")
+        raise errors.NotFoundError(
+            f"this node has no process named {request.process}", hint="certmesh ps"
+        )
     if line.state == "STOPPING":
-        raise ConflictError(f"{request.process} is being stopped", hint="certmesh ps")
-    restart = PendingProcessRestart(line.program, line.pid, request.operator)
+        raise errors.ConflictError(f"{request.process} is being stopped", hint="certmesh ps")
+    restart = watchdog.PendingProcessRestart(line.program, line.pid, request.operator)
     processes.restarts.add(restart, caller.request_id, caller.now_ms)
     batch.publish(WorkAvailable(Service.WATCHDOG), even_on_rollback=True)
     return Ack()
@@ -155,9 +137,9 @@ def authenticate_worker_registration(
     processes: ProcessRegistry,
     batch: Batch,
     caller: Caller,
-    request: RegisterWorker,
+    request: liveness.RegisterWorker,
     service_users: ServiceUIDAllowlist | None,
-) -> RegisterWorker:
+) -> liveness.RegisterWorker:
     """Check a local registration's user, and replace its PID with the one the kernel reports.
 
     Raises:
@@ -167,7 +149,7 @@ def authenticate_worker_registration(
         return request
     try:
         peer = service_users.authorize_peer(request.service, caller.address)
-    except ForbiddenError as error:
+    except errors.ForbiddenError as error:
         _record_denied_registration(processes, batch, caller, request, error)
         raise
     return replace(request, pid=peer.pid) if peer.pid else request
@@ -177,8 +159,8 @@ def _record_denied_registration(
     processes: ProcessRegistry,
     batch: Batch,
     caller: Caller,
-    request: RegisterWorker,
-    error: ForbiddenError,
+    request: liveness.RegisterWorker,
+    error: errors.ForbiddenError,
 ) -> None:
     peer = parse_unix_peer_credentials(caller.address)
     actor = f"uid {peer.uid}" if peer else "unknown"

@@ -12,38 +12,22 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
+from broker import errors
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.remote_grant import RemoteWorkerGrant
-from broker.errors import (
-    ForbiddenError,
-    KeyRejectedError,
-    MeshError,
-    NotFoundError,
-    UnavailableError,
-)
 from broker.ledger.rows import MemberRow, WorkerGrantRow
 from broker.node.peer_auth import authorize_member
 from broker.processes.leases import publish_work_available
-from broker.processes.logic.remote import (
-    check_workers_per_host_limit,
-    format_remote_worker_name,
-    make_remote_connection_id,
-    require_grant_allows_request,
-)
+from broker.processes.logic import remote
 from broker.processes.state import ProcessRegistry
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.text import quote_if_unprintable
+from broker.wire import facts
 from broker.wire import remote_workers as wire
 from broker.wire.base import Request
-from broker.wire.facts import (
-    ActionRefused,
-    RemoteWorkerGrantRevoked,
-    RemoteWorkerHostAuthorized,
-    RemoteWorkerKeyRegistered,
-)
 from broker.wire.ids import Service
 from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 
@@ -59,9 +43,7 @@ class RemoteConnection(msgspec.Struct, frozen=True):
     identity: bytes
 
 
-def look_up_remote_worker_connection(
-    processes: ProcessRegistry, key: str, route: bytes
-) -> RemoteConnection:
+def look_up_connection(processes: ProcessRegistry, key: str, route: bytes) -> RemoteConnection:
     """Look up the current grant for a CURVE connection.
 
     Args:
@@ -70,7 +52,7 @@ def look_up_remote_worker_connection(
         route: The connection's routing identity.
     """
     grant = processes.grant_of(key)
-    return RemoteConnection(key, grant, make_remote_connection_id(grant, route))
+    return RemoteConnection(key, grant, remote.make_remote_connection_id(grant, route))
 
 
 def authorize_remote_request(
@@ -85,17 +67,17 @@ def authorize_remote_request(
         BusyError: The machine has too many registered workers.
     """
     try:
-        grant = require_grant_allows_request(caller.grant, request)
-    except MeshError as error:
-        log_denied_remote_worker_request(processes, caller, error)
+        grant = remote.require_grant_allows_request(caller.grant, request)
+    except errors.MeshError as error:
+        log_denied_request(processes, caller, error)
         raise
     if isinstance(request, RegisterWorker):
-        check_workers_per_host_limit(
+        remote.check_workers_per_host_limit(
             processes.workers.count_workers_using_curve_key(caller.key, excluding=caller.identity)
         )
         return replace(
             request,
-            instance=format_remote_worker_name(grant, request.instance),
+            instance=remote.format_remote_worker_name(grant, request.instance),
             boot_id=quote_if_unprintable(request.boot_id),
         )
     if isinstance(request, WorkerHeartbeat):
@@ -108,9 +90,7 @@ def authorize_remote_request(
     return replace(request, readings=()) if isinstance(request, Goodbye) else request
 
 
-def log_denied_remote_worker_request(
-    processes: ProcessRegistry, caller: Caller, error: MeshError
-) -> None:
+def log_denied_request(processes: ProcessRegistry, caller: Caller, error: errors.MeshError) -> None:
     """Log a rejected remote request, with rate limiting. Nothing is written to the audit log."""
     if processes.core.error_throttle.allow(
         ("remote", caller.key), caller.now_ms, DENIAL_LOG_INTERVAL_MS
@@ -125,7 +105,9 @@ def unregister_revoked_workers(processes: ProcessRegistry, batch: Batch) -> None
         if not worker.key:
             continue
         grant = processes.grant_of(worker.key)
-        if grant is None or not worker.identity.startswith(make_remote_connection_id(grant, b"")):
+        if grant is None or not worker.identity.startswith(
+            remote.make_remote_connection_id(grant, b"")
+        ):
             processes.workers.leave(worker.identity)
             publish_work_available(
                 processes, batch, processes.leases.pop_leases_held_by(worker.identity)
@@ -154,7 +136,9 @@ def authorize_remote_worker_host(
     processes.node.require_active_primary_role()
     member = processes.ledger.member_by_host(request.host)
     if member is None:
-        raise NotFoundError(f"no active member {request.host!r}", hint="certmesh member list")
+        raise errors.NotFoundError(
+            f"no active member {request.host!r}", hint="certmesh member list"
+        )
     if request.dry_run:
         return wire.RemoteWorkerView(
             grant_id="",
@@ -170,7 +154,7 @@ def authorize_remote_worker_host(
     )
     grant_id = processes.core.random_bytes(GRANT_ID_BYTES).hex()
     batch.append(
-        RemoteWorkerHostAuthorized(grant_id, member.member_id, member.host), request.operator
+        facts.RemoteWorkerHostAuthorized(grant_id, member.member_id, member.host), request.operator
     )
     _log_after_commit(batch, EventName.WORKER_ENROLLED, member.host, request.operator)
     (row, *_) = processes.ledger.list_worker_grants_for_member(member.member_id)
@@ -194,7 +178,7 @@ def revoke_remote_worker_host(
         else []
     )
     if not grants:
-        raise NotFoundError(
+        raise errors.NotFoundError(
             f"no renewal worker on {request.host!r} is authorized",
             hint="certmesh worker list",
             already=any(row.host == request.host for row in processes.ledger.workers(LISTED_MAX)),
@@ -234,15 +218,15 @@ def register_remote_worker_public_key(
     member = authorize_member(node, batch, caller, request.peer)
     try:
         grant = _find_grant_for_key_registration(processes, member, request.public_key)
-    except (ForbiddenError, KeyRejectedError) as error:
+    except (errors.ForbiddenError, errors.KeyRejectedError) as error:
         key = ("worker", member.member_id, error.code)
         if processes.core.error_throttle.allow(key, caller.now_ms, BIND_DENIAL_LOG_INTERVAL_MS):
             log(EventName.WORKER_REFUSED, host=member.host, detail=error.detail)
-            batch.append(ActionRefused("bind-worker", member.host, error.code), member.host)
+            batch.append(facts.ActionRefused("bind-worker", member.host, error.code), member.host)
         raise
     listener = processes.remote_port
     if not listener.port:
-        raise UnavailableError(
+        raise errors.UnavailableError(
             f"{node.host} is not listening for remote renewal workers"
             + (f": {listener.error}" if listener.error else ""),
             hint=f"on {node.host}: set workers under [listen], such as 0.0.0.0:7645, and restart",
@@ -250,7 +234,7 @@ def register_remote_worker_public_key(
         )
     if not grant.public_key:
         batch.append(
-            RemoteWorkerKeyRegistered(grant.grant_id, grant.member_id, request.public_key),
+            facts.RemoteWorkerKeyRegistered(grant.grant_id, grant.member_id, request.public_key),
             member.host,
         )
         _log_after_commit(batch, EventName.WORKER_BOUND, member.host, member.host)
@@ -272,13 +256,15 @@ def _find_grant_for_key_registration(
         return unbound
     hint = f"on the CA: certmesh worker enroll {member.host}"
     if unbound is not None:
-        raise KeyRejectedError(
+        raise errors.KeyRejectedError(
             f"this worker key of {member.host} was already used with another grant",
             hint="wait for the worker to generate a new key",
         )
     if grants:
-        raise ForbiddenError(f"the grant for {member.host} is bound to a different key", hint=hint)
-    raise ForbiddenError(f"renewal workers on {member.host} are not authorized", hint=hint)
+        raise errors.ForbiddenError(
+            f"the grant for {member.host} is bound to a different key", hint=hint
+        )
+    raise errors.ForbiddenError(f"renewal workers on {member.host} are not authorized", hint=hint)
 
 
 def _revoke_remote_worker_grants(
@@ -286,7 +272,9 @@ def _revoke_remote_worker_grants(
 ) -> None:
     """Revoke remote worker grants in the journal. A periodic check then ends their leases."""
     for row in grants:
-        batch.append(RemoteWorkerGrantRevoked(row.grant_id, row.member_id, row.host), operator)
+        batch.append(
+            facts.RemoteWorkerGrantRevoked(row.grant_id, row.member_id, row.host), operator
+        )
 
 
 def _build_remote_worker_view(

@@ -17,37 +17,22 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec.structs import replace
 
+from broker import errors
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.logic.remote_grant import RemoteWorkerGrant
-from broker.errors import (
-    BadCredentialError,
-    ForbiddenError,
-    MeshError,
-    NoMeshError,
-    NotAMemberError,
-    StaleTermError,
-)
 from broker.failover.gossip import verify_signed_renewal_authorization
 from broker.ledger.rows import MemberRow
-from broker.node.peer_auth import (
-    authorize_peer_as_ca_key_holder,
-    record_rejected_peer_in_audit_log,
-    reject_revoked_peer,
-)
+from broker.node import peer_auth
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.chain import get_p256_public_key, parse_der_certificate
 from broker.pki.signed_statements import sign_renewal_authorization
 from broker.renewal.state import RenewalState
 from broker.units import UnixSeconds
+from broker.wire import signed_statements
 from broker.wire.renewal import RenewWithLease, StartCertificateInstall, StartRekey
 from broker.wire.renewal_proofs import build_rekey_proof_statement
 from broker.wire.roster import AuthenticatedPeer
-from broker.wire.signed_statements import (
-    CSROwnershipProof,
-    RenewalAuthorization,
-    SignedRenewalAuthorization,
-)
 from broker.wire.work import RenewMember
 
 CLOCK_SKEW_S_MAX = 60
@@ -70,7 +55,7 @@ def authorize_push_renewal_peer(
         StaleTermError: The request comes from a superseded primary.
     """
     if request.mandate is None:
-        authorize_peer_as_ca_key_holder(renewal.node, batch, caller, request.peer)
+        peer_auth.authorize_key_holder(renewal.node, batch, caller, request.peer)
         reject_stale_primary_term(renewal, request.term)
         return
     statement = _authorize_remote_worker(renewal, batch, caller, request.peer, request.mandate)
@@ -83,7 +68,7 @@ def reject_stale_primary_term(renewal: RenewalState, term: int) -> None:
     node = renewal.node
     highest = max(node.election.highest_term if node.election else 0, node.term)
     if term < highest:
-        raise StaleTermError(
+        raise errors.StaleTermError(
             f"term {term} is stale: {node.host} has seen term {highest}",
             hint="this primary was replaced and will step down when it learns of the new term",
         )
@@ -94,13 +79,13 @@ def _authorize_remote_worker(
     batch: Batch,
     caller: Caller,
     peer: AuthenticatedPeer,
-    mandate: SignedRenewalAuthorization,
-) -> RenewalAuthorization:
-    reject_revoked_peer(renewal.node, batch, caller, peer)
+    mandate: signed_statements.SignedRenewalAuthorization,
+) -> signed_statements.RenewalAuthorization:
+    peer_auth.reject_revoked_peer(renewal.node, batch, caller, peer)
     try:
         return _verify_renewal_delegation(renewal, caller, peer, mandate)
-    except MeshError as error:
-        record_rejected_peer_in_audit_log(renewal.node, batch, caller, peer, error.code)
+    except errors.MeshError as error:
+        peer_auth.audit_rejection(renewal.node, batch, caller, peer, error.code)
         raise
 
 
@@ -108,23 +93,25 @@ def _verify_renewal_delegation(
     renewal: RenewalState,
     caller: Caller,
     peer: AuthenticatedPeer,
-    mandate: SignedRenewalAuthorization,
-) -> RenewalAuthorization:
+    mandate: signed_statements.SignedRenewalAuthorization,
+) -> signed_statements.RenewalAuthorization:
     if peer.not_after < caller.now:
-        raise NotAMemberError(
+        raise errors.NotAMemberError(
             f"the certificate of {peer.host} has expired", hint="renew it on that host"
         )
     if renewal.node.membership is None:
-        raise NoMeshError("this node belongs to no mesh", hint="certmesh join INVITE")
+        raise errors.NoMeshError("this node belongs to no mesh", hint="certmesh join INVITE")
     statement = verify_signed_renewal_authorization(renewal.failover, mandate)
     if not _is_delegation_issued_to_peer(statement, peer):
-        raise ForbiddenError(f"this mandate was issued to {statement.agent}, not to {peer.host}")
+        raise errors.ForbiddenError(
+            f"this mandate was issued to {statement.agent}, not to {peer.host}"
+        )
     if statement.member_id != renewal.node.membership.member_id:
-        raise ForbiddenError(
+        raise errors.ForbiddenError(
             f"this mandate is for renewing {statement.host}, not {renewal.node.host}"
         )
     if statement.expires_at + CLOCK_SKEW_S_MAX < caller.now:
-        raise ForbiddenError(
+        raise errors.ForbiddenError(
             f"the mandate of {peer.host} has expired",
             hint="request the work again; if the mandate is new, compare the clocks of "
             "CA and member",
@@ -132,7 +119,9 @@ def _verify_renewal_delegation(
     return statement
 
 
-def _is_delegation_issued_to_peer(statement: RenewalAuthorization, peer: AuthenticatedPeer) -> bool:
+def _is_delegation_issued_to_peer(
+    statement: signed_statements.RenewalAuthorization, peer: AuthenticatedPeer
+) -> bool:
     """Return whether the signed renewal delegation (mandate) was issued to this peer."""
     if statement.agent_id:
         return statement.agent_id == peer.member_id
@@ -156,13 +145,13 @@ def find_active_remote_worker_grant(
     return RemoteWorkerGrant(row.grant_id, row.host, row.member_id, row.public_key)
 
 
-def attach_signed_renewal_delegation(
+def attach_signed_delegation(
     renewal: RenewalState, grant: RemoteWorkerGrant, item: RenewMember, now: UnixSeconds
 ) -> RenewMember:
     """Return `item` with a signed delegation (mandate) to renew the member remotely."""
     issuer, membership = renewal.authority.get_unlocked_issuer_or_raise(), renewal.node.membership
     assert membership is not None, "a primary must have a membership"
-    statement = RenewalAuthorization(
+    statement = signed_statements.RenewalAuthorization(
         mesh_id=membership.mesh_id,
         agent=grant.host,
         host=item.host,
@@ -206,7 +195,7 @@ def require_proof_member_created_csr(
             renewal, member, request.proof, renewal.node.membership.mesh_id, request.csr
         )
     except (ValueError, InvalidSignature):
-        raise BadCredentialError(
+        raise errors.BadCredentialError(
             f"{member.host} did not prove that it created this CSR",
             hint="a remote worker must relay the member's proof; older releases do not send one",
         ) from None
@@ -215,7 +204,7 @@ def require_proof_member_created_csr(
 def _verify_member_created_csr(
     renewal: RenewalState,
     member: MemberRow,
-    proof: CSROwnershipProof | None,
+    proof: signed_statements.CSROwnershipProof | None,
     mesh_id: str,
     csr: bytes,
 ) -> None:

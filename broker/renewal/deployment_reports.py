@@ -79,7 +79,7 @@ def record_deployment_report(
     if (
         source != "work"
         and not clears_error
-        and not _try_consume_report_journal_quota(renewal, batch, member, latest)
+        and not _try_consume_journal_quota(renewal, batch, member, latest)
     ):
         core.write_limiter.defer_served_cert_report(member_id, latest)
         return
@@ -104,7 +104,7 @@ def record_deployment_report(
         batch.after_commit.append(lambda: _clear_renewal_failure(renewal, member))
 
 
-def overlay_latest_deployment_report(renewal: RenewalState, member: MemberRow) -> MemberRow:
+def overlay_latest(renewal: RenewalState, member: MemberRow) -> MemberRow:
     """Return the member row updated with its latest report, even if that is not journaled yet."""
     report = renewal.core.write_limiter.get_deferred_cert_report(member.member_id)
     if report is None:
@@ -138,7 +138,7 @@ def _is_old_cert_too_near_expiry(member: MemberRow, report: ServedCertificateRep
     return is_newest and member.serving_until <= report.at + ROLLBACK_MIN_VALIDITY_S
 
 
-def _try_consume_report_journal_quota(
+def _try_consume_journal_quota(
     renewal: RenewalState, batch: Batch, member: MemberRow, report: ServedCertificateReport
 ) -> bool:
     """Apply the per-member rate limit on journaling deployment reports.

@@ -16,19 +16,8 @@ from broker.core.caller import Caller
 from broker.node.peer_auth import get_primary_endpoint
 from broker.node.presence import compute_heartbeat_timeout_s
 from broker.processes.state import POLL_DELAY_MS_MAX, Candidate
-from broker.renewal.authorization import attach_signed_renewal_delegation
+from broker.renewal import authorization, local_retry, rate_limit
 from broker.renewal.hook_events import list_runnable_hook_work_items
-from broker.renewal.local_retry import (
-    adjust_due_time_for_local_failures,
-    build_expired_cert_renewal_work,
-    is_own_certificate_not_yet_valid,
-    must_sign_renewal_request_with_old_key,
-)
-from broker.renewal.rate_limit import (
-    OWN_CERTIFICATE_KEY,
-    get_earliest_own_renewal_time_ms,
-    get_earliest_push_renewal_time_ms,
-)
 from broker.renewal.state import DueRow, RenewalState
 from broker.units import UnixSeconds
 from broker.wire.work import RenewMember, RenewOwnCertificate
@@ -68,19 +57,17 @@ def iter_members_due_for_renewal(renewal: RenewalState, caller: Caller) -> Itera
     if not renewal.node.is_active_primary or renewal.authority.keys.issuer is None:
         return
     for _ in range(PAGES_PER_REQUEST):
-        if not renewal.due and not _queue_next_page_of_due_members(renewal, caller):
+        if not renewal.due and not _queue_next_page(renewal, caller):
             break
         while renewal.due:
-            yield from _yield_member_if_renewal_still_due(renewal, renewal.due.popleft(), caller)
+            yield from _yield_if_still_due(renewal, renewal.due.popleft(), caller)
     for _ in range(OFFLINE_CHECKS_PER_REQUEST):
         if renewal.due_after != SCAN_START or not renewal.due_offline:
             break
-        yield from _yield_member_if_renewal_still_due(
-            renewal, renewal.due_offline.popleft(), caller
-        )
+        yield from _yield_if_still_due(renewal, renewal.due_offline.popleft(), caller)
 
 
-def get_next_due_member_scan_delay_ms(renewal: RenewalState, caller: Caller) -> int | None:
+def get_next_scan_delay_ms(renewal: RenewalState, caller: Caller) -> int | None:
     """Return the delay until a scan could find a due member, or None if unknown.
 
     The delay is exact, so members that are backing off, rate-limited or expired cause no polling.
@@ -100,7 +87,7 @@ def get_next_due_member_scan_delay_ms(renewal: RenewalState, caller: Caller) -> 
     return min(waits, default=None)
 
 
-def _queue_next_page_of_due_members(renewal: RenewalState, caller: Caller) -> bool:
+def _queue_next_page(renewal: RenewalState, caller: Caller) -> bool:
     """Queue the next page of members due for renewal; return whether to keep scanning.
 
     After the last page, the scan restarts from the beginning shortly afterward. Paging keeps each
@@ -115,7 +102,7 @@ def _queue_next_page_of_due_members(renewal: RenewalState, caller: Caller) -> bo
     rows = renewal.ledger.members_due_for_renewal(caller.now, SCAN_PAGE_SIZE, renewal.due_after)
     online_since = caller.now - compute_heartbeat_timeout_s(renewal.node)
     for row in rows:
-        if _can_attempt_member_renewal_now(renewal, row, caller):
+        if _can_attempt_now(renewal, row, caller):
             _queue_due_member(renewal, row, online_since)
     if len(rows) < SCAN_PAGE_SIZE:
         renewal.due_after = SCAN_START
@@ -136,7 +123,7 @@ def _queue_due_member(renewal: RenewalState, row: DueRow, online_since: int) -> 
         renewal.due_offline.append(row)
 
 
-def _can_attempt_member_renewal_now(renewal: RenewalState, row: DueRow, caller: Caller) -> bool:
+def _can_attempt_now(renewal: RenewalState, row: DueRow, caller: Caller) -> bool:
     """Return whether the member may be renewed now. If it must wait, record when to wake up."""
     member, certificate = row
     expired = certificate.not_after <= caller.now
@@ -144,16 +131,14 @@ def _can_attempt_member_renewal_now(renewal: RenewalState, row: DueRow, caller: 
     has_no_listener = member.member_id in renewal.node.presence.timer_ids
     if member.host == renewal.node.host or expired or is_leased or has_no_listener:
         return False
-    allowed_at_ms = get_earliest_push_renewal_time_ms(renewal, member, certificate, caller)
+    allowed_at_ms = rate_limit.get_earliest_push_ms(renewal, member, certificate, caller)
     if allowed_at_ms > caller.now_ms:
         renewal.due_wake_ms = min(renewal.due_wake_ms or allowed_at_ms, allowed_at_ms)
         return False
     return True
 
 
-def _yield_member_if_renewal_still_due(
-    renewal: RenewalState, row: DueRow, caller: Caller
-) -> Iterator[DueRow]:
+def _yield_if_still_due(renewal: RenewalState, row: DueRow, caller: Caller) -> Iterator[DueRow]:
     """Reload a queued member from the ledger and yield it if it is still ready for renewal."""
     member, certificate = row
     fresh = renewal.ledger.member(member.member_id)
@@ -162,7 +147,7 @@ def _yield_member_if_renewal_still_due(
         and fresh.state == "active"
         and fresh.current_serial == certificate.serial
         and UnixSeconds(certificate.renew_at) <= caller.now
-        and _can_attempt_member_renewal_now(renewal, (fresh, certificate), caller)
+        and _can_attempt_now(renewal, (fresh, certificate), caller)
     ):
         yield fresh, certificate
 
@@ -175,7 +160,7 @@ def iter_work_for_local_worker(renewal: RenewalState, caller: Caller) -> Iterato
     """Yield the work for a local renewal worker, highest priority first."""
     yield from _iter_work_items_for_this_node(renewal, caller)
     for row in iter_members_due_for_renewal(renewal, caller):
-        yield _build_member_renewal_work_item(renewal, row)
+        yield _build_member_work_item(renewal, row)
 
 
 def iter_work_for_remote_worker(renewal: RenewalState, caller: Caller) -> Iterator[Candidate]:
@@ -190,8 +175,11 @@ def iter_work_for_remote_worker(renewal: RenewalState, caller: Caller) -> Iterat
     for row in iter_members_due_for_renewal(renewal, caller):
         member = row[0]
         if member.role not in KEY_HOLDER_ROLES and not member.nominated:
-            key, item = _build_member_renewal_work_item(renewal, row)
-            yield key, attach_signed_renewal_delegation(renewal, caller.grant, item, caller.now)
+            key, item = _build_member_work_item(renewal, row)
+            yield (
+                key,
+                authorization.attach_signed_delegation(renewal, caller.grant, item, caller.now),
+            )
 
 
 def has_unclaimed_work_for_this_node(renewal: RenewalState, caller: Caller) -> bool:
@@ -209,13 +197,13 @@ def get_local_worker_poll_delay_ms(renewal: RenewalState, caller: Caller) -> int
     """
     return _clamp_poll_delay(
         _get_ms_until_own_cert_renewal(renewal, caller),
-        get_next_due_member_scan_delay_ms(renewal, caller),
+        get_next_scan_delay_ms(renewal, caller),
     )
 
 
 def get_remote_worker_poll_delay_ms(renewal: RenewalState, caller: Caller) -> int:
     """Return how long a remote worker should wait before it polls for renewal work again."""
-    return _clamp_poll_delay(get_next_due_member_scan_delay_ms(renewal, caller))
+    return _clamp_poll_delay(get_next_scan_delay_ms(renewal, caller))
 
 
 def _clamp_poll_delay(*waits: int | None) -> int:
@@ -229,30 +217,26 @@ def _clamp_poll_delay(*waits: int | None) -> int:
 
 def _get_ms_until_own_cert_renewal(renewal: RenewalState, caller: Caller) -> int | None:
     """Return the delay until this node may renew its certificate, or None if it is blocked."""
-    due = adjust_due_time_for_local_failures(
-        renewal, get_own_cert_renewal_due_time(renewal, caller.now)
-    )
+    due = local_retry.adjust_due_time(renewal, get_own_cert_renewal_due_time(renewal, caller.now))
     if (
         due is None
         or renewal.node.membership is None
-        or renewal.processes.leases.is_item_leased(OWN_CERTIFICATE_KEY)
+        or renewal.processes.leases.is_item_leased(rate_limit.OWN_CERTIFICATE_KEY)
     ):
         return None
     if _is_issuer_unavailable(renewal, caller.now):
         return None
     allowed_at_ms = (
-        get_earliest_own_renewal_time_ms(renewal, caller.now_ms, caller.now) - caller.now_ms
+        rate_limit.get_earliest_own_ms(renewal, caller.now_ms, caller.now) - caller.now_ms
     )
     if renewal.force_renewal:
         return max(0, allowed_at_ms)
-    backoff = renewal.backoff.get(OWN_CERTIFICATE_KEY)
+    backoff = renewal.backoff.get(rate_limit.OWN_CERTIFICATE_KEY)
     backoff_ms = backoff.not_before_ms - caller.now_ms if backoff is not None else 0
     return max(0, (due - caller.now) * 1000, allowed_at_ms, backoff_ms)
 
 
-def get_planned_own_cert_renewal_time(
-    renewal: RenewalState, now: UnixSeconds
-) -> UnixSeconds | None:
+def get_own_planned_time(renewal: RenewalState, now: UnixSeconds) -> UnixSeconds | None:
     """Return when the CA plans to initiate this node's next renewal, for display."""
     return get_own_cert_renewal_due_time(renewal, now, pulls=False)
 
@@ -265,7 +249,7 @@ def get_own_cert_renewal_due_time(
     If `pulls` is true, the node first leaves the CA time to initiate the renewal. It defaults to
     true except on the primary.
     """
-    if is_own_certificate_not_yet_valid(renewal, now) or (
+    if local_retry.is_own_certificate_not_yet_valid(renewal, now) or (
         renewal.outdated and renewal.outdated == renewal.node.own_certificate.serial
     ):
         return UnixSeconds(0)
@@ -299,36 +283,34 @@ def _iter_work_items_for_this_node(renewal: RenewalState, caller: Caller) -> Ite
 def _iter_own_cert_renewal_work(renewal: RenewalState, caller: Caller) -> Iterator[Candidate]:
     """Yield the work item that renews this node's own certificate, if it can start now."""
     node = renewal.node
-    due = adjust_due_time_for_local_failures(
-        renewal, get_own_cert_renewal_due_time(renewal, caller.now)
-    )
+    due = local_retry.adjust_due_time(renewal, get_own_cert_renewal_due_time(renewal, caller.now))
     if (
         due is None
         or node.membership is None
-        or renewal.processes.leases.is_item_leased(OWN_CERTIFICATE_KEY)
+        or renewal.processes.leases.is_item_leased(rate_limit.OWN_CERTIFICATE_KEY)
     ):
         return
     if node.mesh_view.original_address and node.role != "primary":
         return  # this node is a clone; only the original machine may renew
     if not renewal.force_renewal and (
-        due > caller.now or _is_backing_off(renewal, OWN_CERTIFICATE_KEY, caller)
+        due > caller.now or _is_backing_off(renewal, rate_limit.OWN_CERTIFICATE_KEY, caller)
     ):
         return
-    if get_earliest_own_renewal_time_ms(renewal, caller.now_ms, caller.now) > caller.now_ms:
+    if rate_limit.get_earliest_own_ms(renewal, caller.now_ms, caller.now) > caller.now_ms:
         return
     if _is_issuer_unavailable(renewal, caller.now):
         return
     is_primary = node.role == "primary"
     sans: tuple[str, ...] = (node.membership.server_name,)
-    if must_sign_renewal_request_with_old_key(renewal, caller.now):
-        work = build_expired_cert_renewal_work(renewal, caller, sans)
+    if local_retry.must_sign_with_old_key(renewal, caller.now):
+        work = local_retry.build_work_for_expired_cert(renewal, caller, sans)
         yield (
-            OWN_CERTIFICATE_KEY,
+            rate_limit.OWN_CERTIFICATE_KEY,
             msgspec.structs.replace(work, renew_at=get_renew_at_lifetime_fraction(renewal)),
         )
         return
     yield (
-        OWN_CERTIFICATE_KEY,
+        rate_limit.OWN_CERTIFICATE_KEY,
         RenewOwnCertificate(
             host=node.host,
             sans=sans,
@@ -345,14 +327,12 @@ def _is_issuer_unavailable(renewal: RenewalState, now: UnixSeconds) -> bool:
     node = renewal.node
     if node.role == "primary":
         return renewal.authority.keys.issuer is None or not node.is_active_primary
-    return get_primary_endpoint(node) is None and not must_sign_renewal_request_with_old_key(
+    return get_primary_endpoint(node) is None and not local_retry.must_sign_with_old_key(
         renewal, now
     )
 
 
-def _build_member_renewal_work_item(
-    renewal: RenewalState, row: DueRow
-) -> tuple[Hashable, RenewMember]:
+def _build_member_work_item(renewal: RenewalState, row: DueRow) -> tuple[Hashable, RenewMember]:
     """Return the work lease key and the work item for renewing a member's certificate."""
     member, certificate = row
     return (

@@ -11,27 +11,13 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from broker import errors
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.lockout import get_source_lockout_key
-from broker.errors import (
-    BadCredentialError,
-    CertificateExpiredError,
-    ConflictError,
-    ErrorCode,
-    MeshError,
-    NotAMemberError,
-    RenewalNotDueError,
-    RevokedError,
-)
 from broker.ledger.rows import CertificateRow, MemberRow, MeshRow
-from broker.node.peer_auth import (
-    REJECTION_AUDIT_QUOTA,
-    REMOTE_REJOIN_HINT,
-    UNAUTHENTICATED_AUDIT_QUOTA,
-    record_rejected_peer_in_audit_log,
-)
+from broker.node import peer_auth
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.chain import (
     convert_to_utc_datetime,
@@ -46,10 +32,10 @@ from broker.renewal.handlers import renew_on_member_request
 from broker.renewal.state import RenewalState
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.wire import renewal_proofs
 from broker.wire.facts import PeerCertificateRejected
 from broker.wire.ids import Service
 from broker.wire.renewal import RenewalAnswer, RenewExpiredCertificate
-from broker.wire.renewal_proofs import build_expired_cert_renewal_statement
 from broker.wire.roster import AuthenticatedPeer
 
 REJECTION_AUDIT_INTERVAL_MS = 10_000
@@ -77,14 +63,14 @@ def renew_expired_certificate(
     renewal.core.limiter.raise_if_expired_renewal_locked_out(request.source, caller.now_ms)
     try:
         member, certificate = _verify_key_possession(renewal, mesh, request)
-    except MeshError as error:
+    except errors.MeshError as error:
         _audit_failed_key_possession_proof(renewal, batch, caller, request, error)
         raise
     try:
         _reject_revoked_or_superseded_cert(renewal, member, certificate)
-        _check_expired_within_grace_period(mesh, caller, member, certificate)
-    except MeshError as error:
-        if error.code is not ErrorCode.RENEWAL_NOT_DUE:
+        _check_grace_period(mesh, caller, member, certificate)
+    except errors.MeshError as error:
+        if error.code is not errors.ErrorCode.RENEWAL_NOT_DUE:
             peer = AuthenticatedPeer(
                 certificate.serial,
                 member.host,
@@ -93,7 +79,7 @@ def renew_expired_certificate(
                 request.source,
                 member.member_id,
             )
-            record_rejected_peer_in_audit_log(renewal.node, batch, caller, peer, error.code)
+            peer_auth.audit_rejection(renewal.node, batch, caller, peer, error.code)
         raise
     _reject_csr_for_old_host_name(member, request.csr)
     return RenewalAnswer(
@@ -109,23 +95,23 @@ def _verify_key_possession(
         leaf = parse_der_certificate(request.leaf)
         key = get_p256_public_key(leaf)
     except ValueError as error:
-        raise NotAMemberError(
+        raise errors.NotAMemberError(
             f"not a certificate of this mesh: {error}",
             hint="only ECDSA P-256 keys can renew after expiry",
         ) from None
     record = renewal.ledger.certificate(format_serial(leaf))
     if record is None or record[1].fingerprint != compute_sha256_fingerprint(request.leaf):
-        raise NotAMemberError(
+        raise errors.NotAMemberError(
             "this certificate is not in the roster", hint="join again: certmesh join INVITE"
         )
     try:
         key.verify(
             request.signature,
-            build_expired_cert_renewal_statement(mesh.mesh_id, request.leaf, request.csr),
+            renewal_proofs.build_expired_cert_statement(mesh.mesh_id, request.leaf, request.csr),
             _ECDSA,
         )
     except InvalidSignature:
-        raise BadCredentialError(
+        raise errors.BadCredentialError(
             "the request is not signed by the key of the expired certificate",
             hint=_format_rejoin_instructions(record[0].host),
         ) from None
@@ -138,17 +124,17 @@ def _reject_revoked_or_superseded_cert(
     """Reject a certificate that is revoked, superseded, or issued by a retired CA."""
     hint = _format_rejoin_instructions(member.host)
     if member.state != "active" or certificate.state == "revoked":
-        raise RevokedError(f"{member.host} was revoked or has left", hint=hint)
+        raise errors.RevokedError(f"{member.host} was revoked or has left", hint=hint)
     # The DER comes from the roster, so its authority key identifier can be trusted.
     if not any(
         was_leaf_issued_by_key_id(certificate.certificate, get_subject_key_identifier(der))
         for der in _get_active_issuing_certificates(renewal)
     ):
-        raise NotAMemberError(
+        raise errors.NotAMemberError(
             f"the certificate of {member.host} was issued by a CA that has been replaced", hint=hint
         )
     if certificate.serial not in get_member_newest_and_served_serials(renewal, member):
-        raise NotAMemberError(
+        raise errors.NotAMemberError(
             f"this certificate of {member.host} has been superseded by newer ones",
             hint=f"if its disk was restored, rejoin; {hint}",
         )
@@ -164,7 +150,7 @@ def _get_active_issuing_certificates(renewal: RenewalState) -> set[bytes]:
     return {renewal.authority.get_unlocked_issuer_or_raise().issuing_der, *both} - {b""}
 
 
-def _check_expired_within_grace_period(
+def _check_grace_period(
     mesh: MeshRow, caller: Caller, member: MemberRow, certificate: CertificateRow
 ) -> None:
     """Require that the certificate has expired and is still within the grace period.
@@ -177,20 +163,20 @@ def _check_expired_within_grace_period(
     overdue_s = caller.now - certificate.not_after
     grace_s, expiry = mesh.policy.expired_grace_s, _format_utc(certificate.not_after)
     if overdue_s < 0:
-        raise RenewalNotDueError(
+        raise errors.RenewalNotDueError(
             f"the certificate of {member.host} is valid until {expiry}; the CA's time is "
             f"{_format_utc(caller.now)}",
             hint="renew over the mesh port; if the host sees it as expired, its clock is wrong",
         )
     if not grace_s:
-        raise CertificateExpiredError(
+        raise errors.CertificateExpiredError(
             f"the certificate of {member.host} expired at {expiry}, and this mesh does not allow "
             "renewal after expiry (expired_grace 0s)",
             hint=_format_rejoin_instructions(member.host),
         )
     if overdue_s > grace_s:
         # Use timestamps, not durations, so that repeated errors are identical and reported once.
-        raise CertificateExpiredError(
+        raise errors.CertificateExpiredError(
             f"the certificate of {member.host} expired at {expiry}, and the grace period for "
             f"renewal ended at {_format_utc(certificate.not_after + grace_s)} (expired_grace)",
             hint=_format_rejoin_instructions(member.host),
@@ -201,7 +187,7 @@ def _reject_csr_for_old_host_name(member: MemberRow, csr: bytes) -> None:
     """Reject a CSR for a renamed member's old name. The host could not use the new certificate."""
     name = parse_csr(csr).common_name
     if name and name != member.host and name not in member.sans:
-        raise ConflictError(
+        raise errors.ConflictError(
             f"the CSR is for {name!r}, but that member is now named {member.host}",
             hint=_format_rejoin_instructions(member.host),
         )
@@ -212,7 +198,10 @@ def _format_utc(at: int) -> str:
 
 
 def _format_rejoin_instructions(host: str) -> str:
-    return f"on the CA: certmesh invite create {host} --rejoin; on this host: {REMOTE_REJOIN_HINT}"
+    return (
+        f"on the CA: certmesh invite create {host} --rejoin; on this host: "
+        f"{peer_auth.REMOTE_REJOIN_HINT}"
+    )
 
 
 def _audit_failed_key_possession_proof(
@@ -220,7 +209,7 @@ def _audit_failed_key_possession_proof(
     batch: Batch,
     caller: Caller,
     request: RenewExpiredCertificate,
-    error: MeshError,
+    error: errors.MeshError,
 ) -> None:
     """Count a failed proof toward the source's lockout, and journal it within the audit quotas."""
     core = renewal.core
@@ -230,7 +219,9 @@ def _audit_failed_key_possession_proof(
     key = ("expired", get_source_lockout_key(request.source), error.code)
     if not core.error_throttle.allow(key, caller.now_ms, REJECTION_AUDIT_INTERVAL_MS):
         return
-    if not core.write_limiter.try_acquire(key, caller.now_ms, REJECTION_AUDIT_QUOTA):
+    if not core.write_limiter.try_acquire(key, caller.now_ms, peer_auth.REJECTION_AUDIT_QUOTA):
         return
-    if core.write_limiter.try_acquire("strangers", caller.now_ms, UNAUTHENTICATED_AUDIT_QUOTA):
+    if core.write_limiter.try_acquire(
+        "strangers", caller.now_ms, peer_auth.UNAUTHENTICATED_AUDIT_QUOTA
+    ):
         batch.append(PeerCertificateRejected(request.source[:64], "", error.code.value), "gateway")

@@ -3,14 +3,7 @@
 from collections.abc import Sequence
 
 from broker import errors
-from broker.authority.issue import (
-    build_member_certificate_subject,
-    check_clock_accurate_enough_to_sign,
-    issue_first_certificate,
-    journal_certificate_renewal,
-    rebuild_issuance_reply,
-    sign_member_certificate,
-)
+from broker.authority import issue
 from broker.authority.machine_key import reject_possibly_impersonated_member
 from broker.authority.trust import schedule_renewal_if_chain_outdated
 from broker.core.batch import Batch
@@ -24,33 +17,18 @@ from broker.node.peer_auth import authorize_member
 from broker.pki.csr import CertificateRequest, parse_csr
 from broker.policy.renewal_schedule import compute_issuance_cooldown_left_ms
 from broker.processes.state import AwaitedWorkerTask
-from broker.renewal.authorization import (
-    authorize_push_renewal_peer,
-    require_proof_member_created_csr,
-)
+from broker.renewal import authorization, rate_limit
 from broker.renewal.deployment_reports import record_deployment_report
 from broker.renewal.hook_events import detect_hook_events
 from broker.renewal.local_retry import update_backoff_after_own_deployment
-from broker.renewal.rate_limit import (
-    enforce_own_renewal_rate_limit,
-    rate_limit_member_renewal_request,
-    record_renewal_attempt_success,
-    reserve_next_renewal_slot_for_member,
-)
 from broker.renewal.state import RenewalState
 from broker.wire import renewal as wire
+from broker.wire import work
 from broker.wire.base import Ack
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.events import CertificateChanged, DeploymentsChanged, WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.ssh_trust import UNCHECKED
-from broker.wire.work import (
-    DryRunHook,
-    GenerateKeyAndCSR,
-    InstallCertificate,
-    RenewMember,
-    RenewOwnCertificate,
-)
 
 THROTTLE_CERTIFICATE_COUNT = 16
 """Above this many valid certificates a member is throttled. A healthy member has two."""
@@ -71,20 +49,20 @@ def renew_certificate_for_work_lease(
     renewal.authority.get_unlocked_issuer_or_raise()
     serial = ""
     match grant.item:
-        case RenewMember(member_id=member_id, serial=serial):
+        case work.RenewMember(member_id=member_id, serial=serial):
             member = renewal.ledger.member(member_id)
-        case RenewOwnCertificate(via_broker=True):
+        case work.RenewOwnCertificate(via_broker=True):
             member = renewal.ledger.member_by_host(renewal.node.host)
         case _:
             raise errors.ForbiddenError("this lease is not for a renewal at this broker")
     if member is None or member.state != "active":
         raise errors.NotAMemberError("the member was revoked during the renewal")
-    require_proof_member_created_csr(renewal, caller, member, request)
+    authorization.require_proof_member_created_csr(renewal, caller, member, request)
     csr = parse_csr(request.csr)
     if serial and member.current_serial != serial:
         _require_same_key_if_already_renewed(renewal, member, csr)
     issued = _issue_or_reuse_certificate(renewal, batch, caller, member, csr)
-    record_renewal_attempt_success(renewal, batch, member, pulled=False)
+    rate_limit.record_renewal_attempt_success(renewal, batch, member, pulled=False)
     return wire.RenewalAnswer(issued)
 
 
@@ -130,7 +108,7 @@ def renew_on_member_request(
     """
     csr = parse_csr(csr_der)
     if renewal.processes.leases.is_item_leased(("member", member.member_id)):
-        reserve_next_renewal_slot_for_member(renewal, member, caller.now_ms)
+        rate_limit.reserve_next_slot(renewal, member, caller.now_ms)
         raise errors.RenewalInProgressError(
             f"the CA is renewing {member.host} right now", retry_after_ms=5000
         )
@@ -138,7 +116,7 @@ def renew_on_member_request(
     if any(key.key_hash == csr.key_hash for key in keys):
         return _issue_or_reuse_certificate(renewal, batch, caller, member, csr)
     _enforce_valid_certificate_limit(renewal, caller, member, keys)
-    with rate_limit_member_renewal_request(
+    with rate_limit.rate_limit_member_renewal_request(
         renewal, batch, caller, member, keys[0] if keys else None
     ):
         return _issue_certificate_for_new_key(
@@ -259,8 +237,8 @@ def force_own_certificate_renewal(
     if renewal.node.membership is None:
         raise errors.NoMeshError("this node belongs to no mesh", hint="certmesh join INVITE")
     if renewal.node.role == "primary":
-        check_clock_accurate_enough_to_sign(renewal.authority, caller)
-    enforce_own_renewal_rate_limit(renewal, caller)
+        issue.check_clock_accurate_enough_to_sign(renewal.authority, caller)
+    rate_limit.enforce_own_renewal_rate_limit(renewal, caller)
     renewal.request_forced_renewal()
     renewal.own_failure = ""
     batch.publish(WorkAvailable(Service.RENEWAL))
@@ -272,9 +250,9 @@ def queue_key_and_csr_generation(
     renewal: RenewalState, batch: Batch, caller: Caller, request: wire.StartRekey
 ) -> DeferredReply:
     """Have the local renewal worker generate a key and CSR, and reply when it has."""
-    authorize_push_renewal_peer(renewal, batch, caller, request)
+    authorization.authorize_push_renewal_peer(renewal, batch, caller, request)
     return _queue_task_for_local_worker(
-        renewal, batch, caller, GenerateKeyAndCSR(renewal.node.host)
+        renewal, batch, caller, work.GenerateKeyAndCSR(renewal.node.host)
     )
 
 
@@ -283,8 +261,8 @@ def queue_certificate_install(
     renewal: RenewalState, batch: Batch, caller: Caller, request: wire.StartCertificateInstall
 ) -> DeferredReply:
     """Have the local renewal worker install a certificate, and reply when it is deployed."""
-    authorize_push_renewal_peer(renewal, batch, caller, request)
-    item = InstallCertificate(renewal.node.host, request.leaf, request.issuing, request.cross)
+    authorization.authorize_push_renewal_peer(renewal, batch, caller, request)
+    item = work.InstallCertificate(renewal.node.host, request.leaf, request.issuing, request.cross)
     return _queue_task_for_local_worker(renewal, batch, caller, item)
 
 
@@ -305,7 +283,7 @@ def start_hook_test(
             "no renewal process is running, so hooks cannot run", hint="certmesh ps"
         )
     return _queue_task_for_local_worker(
-        renewal, batch, caller, DryRunHook(renewal.node.host, request.hook)
+        renewal, batch, caller, work.DryRunHook(renewal.node.host, request.hook)
     )
 
 
@@ -313,7 +291,7 @@ def _queue_task_for_local_worker(
     renewal: RenewalState,
     batch: Batch,
     caller: Caller,
-    item: GenerateKeyAndCSR | InstallCertificate | DryRunHook,
+    item: work.GenerateKeyAndCSR | work.InstallCertificate | work.DryRunHook,
 ) -> DeferredReply:
     renewal.processes.tasks.add(AwaitedWorkerTask(caller.request_id, item))
     renewal.core.defer_reply(caller, caller.now_ms + caller.ttl_ms)
@@ -340,7 +318,7 @@ def _issue_or_reuse_certificate(
     if existing is None:
         return _issue_certificate_for_new_key(renewal, batch, caller, member, csr)
     if existing.serial == member.current_serial and existing.not_after > caller.now:
-        return rebuild_issuance_reply(renewal.authority, existing)
+        return issue.rebuild_issuance_reply(renewal.authority, existing)
     raise errors.CSRRejectedError(
         "renewal requires a new key, but this key has already been certified",
         hint="remove the pending key and try again",
@@ -359,11 +337,11 @@ def _issue_certificate_for_new_key(
     """Issue a certificate for a key that has never been certified."""
     _reject_possibly_forged_member(renewal, member)
     if not member.current_serial:
-        return issue_first_certificate(
-            renewal.authority, batch, caller, csr, build_member_certificate_subject(member)
+        return issue.issue_first_certificate(
+            renewal.authority, batch, caller, csr, issue.build_member_certificate_subject(member)
         )
-    issued = sign_member_certificate(
-        renewal.authority, caller, csr, build_member_certificate_subject(member)
+    issued = issue.sign_member_certificate(
+        renewal.authority, caller, csr, issue.build_member_certificate_subject(member)
     )
-    journal_certificate_renewal(batch, member, csr, issued, by_old_key=by_old_key)
+    issue.journal_certificate_renewal(batch, member, csr, issued, by_old_key=by_old_key)
     return issued

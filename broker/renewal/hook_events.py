@@ -15,8 +15,8 @@ import hashlib
 
 import msgspec
 
+from broker.authority import trust
 from broker.authority.crl import load_crls
-from broker.authority.trust import get_root_fingerprints, read_trust_anchors_from_membership
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.errors import MeshError
@@ -132,8 +132,7 @@ def _detect_ca_change(renewal: RenewalState, events: StoredHookEventState) -> St
     if (
         not roots
         or roots == events.roots
-        or roots
-        != get_root_fingerprints(read_trust_anchors_from_membership(renewal.node.membership))
+        or roots != trust.get_root_fingerprints(trust.read_from_membership(renewal.node.membership))
     ):
         return events
     updated = msgspec.structs.replace(events, roots=roots)

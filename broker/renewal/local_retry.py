@@ -34,9 +34,7 @@ REJOIN_HINT = (
 UNDEPLOYED_STATES: frozenset[ServedState] = frozenset({"failed", "stale"})
 
 
-def adjust_due_time_for_local_failures(
-    renewal: RenewalState, due_at: UnixSeconds | None
-) -> UnixSeconds | None:
+def adjust_due_time(renewal: RenewalState, due_at: UnixSeconds | None) -> UnixSeconds | None:
     """Return when this node must renew its certificate, taking local failures into account.
 
     The result is 0 (now) if the deployment failed or the newest certificate version is damaged, and
@@ -47,7 +45,7 @@ def adjust_due_time_for_local_failures(
     return UnixSeconds(0) if due_at is not None and wants_now else due_at
 
 
-def extend_own_cert_renewal_backoff(renewal: RenewalState, caller: Caller) -> None:
+def extend_backoff(renewal: RenewalState, caller: Caller) -> None:
     """Extend the backoff for this node's own renewal after a failed deployment."""
     settings, own = renewal.settings.renewal, renewal.node.own_certificate
     renewal.backoff[OWN_CERTIFICATE_KEY] = renewal.backoff.get(
@@ -75,7 +73,7 @@ def update_backoff_after_own_deployment(
     ) or renewal.processes.leases.is_item_leased(OWN_CERTIFICATE_KEY):
         return
     if own.state in UNDEPLOYED_STATES:
-        extend_own_cert_renewal_backoff(renewal, caller)
+        extend_backoff(renewal, caller)
     elif own.state in DEPLOYED_STATES and (
         before.state in UNDEPLOYED_STATES or _expires_later_than_previous_cert(own, before)
     ):
@@ -96,7 +94,7 @@ ENDPOINTS_MAX = 8
 """Endpoints tried per attempt. Each can take a full request timeout."""
 
 
-def must_sign_renewal_request_with_old_key(renewal: RenewalState, now: UnixSeconds) -> bool:
+def must_sign_with_old_key(renewal: RenewalState, now: UnixSeconds) -> bool:
     """Return whether this node must authenticate its renewal by signing with its old key.
 
     That is needed when peers reject its certificate for mutual TLS. It never applies to the
@@ -129,7 +127,7 @@ def clear_backoff_if_cert_became_valid(renewal: RenewalState, now: UnixSeconds) 
     renewal.was_valid = is_valid
 
 
-def build_expired_cert_renewal_work(
+def build_work_for_expired_cert(
     renewal: RenewalState, caller: Caller, sans: tuple[str, ...]
 ) -> RenewOwnCertificate:
     """Build the work item that renews this node with the key of its expired certificate."""
@@ -179,7 +177,7 @@ def describe_certificate_recovery(renewal: RenewalState, now: UnixSeconds) -> st
     return "it will renew with its old key if the policy sets expired_grace"
 
 
-def mark_own_certificate_for_renewal(renewal: RenewalState, batch: Batch, serial: str) -> None:
+def request_renewal(renewal: RenewalState, batch: Batch, serial: str) -> None:
     """Mark this node's certificate for immediate renewal, for example after its SANs changed.
 
     The mark survives a restart. For other members, the roster triggers a push renewal instead.

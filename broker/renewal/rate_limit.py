@@ -12,12 +12,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.errors import MeshError, StorageError, ThrottledError
 from broker.ledger.rows import CertificateRow, CertifiedKeyRow, MemberRow
-from broker.policy.renewal_schedule import (
-    BACKDATE_S,
-    compute_issuance_cooldown_left_ms,
-    compute_member_initiated_renewal_time,
-    compute_min_renewal_interval_ms,
-)
+from broker.policy import renewal_schedule
 from broker.processes.logic.lease import WorkLease
 from broker.renewal.state import RenewalState
 from broker.units import Millis, UnixSeconds
@@ -31,14 +26,14 @@ FORCED_RETRY_MS = 15_000
 """Retry delay for a forced renewal. With `DEFERRALS_MAX` retries it outlasts an election."""
 
 
-def get_min_member_renewal_interval_ms(renewal: RenewalState) -> int:
+def get_member_interval_ms(renewal: RenewalState) -> int:
     """Return the minimum interval between renewal attempts for a member."""
     mesh, settings = renewal.node.get_mesh_row(), renewal.settings
     lifetime_s = mesh.policy.leaf_lifetime_s if mesh else settings.policy.leaf_lifetime.s
-    return compute_min_renewal_interval_ms(settings.renewal.attempt_every.ms, lifetime_s)
+    return renewal_schedule.compute_min_interval_ms(settings.renewal.attempt_every.ms, lifetime_s)
 
 
-def get_earliest_pull_renewal_time_ms(
+def get_earliest_pull_ms(
     renewal: RenewalState,
     member_id: str,
     newest: CertificateRow | CertifiedKeyRow | None,
@@ -48,12 +43,14 @@ def get_earliest_pull_renewal_time_ms(
 
     A time in the past means that it may do so now.
     """
-    interval_ms = get_min_member_renewal_interval_ms(renewal)
+    interval_ms = get_member_interval_ms(renewal)
     allowed_at_ms = renewal.rate_limiter.get_next_allowed_attempt_ms(member_id, interval_ms)
     if allowed_at_ms is None:
         # After a restart or failover, derive the last attempt from the newest certificate.
         wait_ms = (
-            compute_issuance_cooldown_left_ms(newest.not_before, caller.now, interval_ms)
+            renewal_schedule.compute_issuance_cooldown_left_ms(
+                newest.not_before, caller.now, interval_ms
+            )
             if newest
             else 0
         )
@@ -61,7 +58,7 @@ def get_earliest_pull_renewal_time_ms(
     return allowed_at_ms
 
 
-def get_earliest_push_renewal_time_ms(
+def get_earliest_push_ms(
     renewal: RenewalState, member: MemberRow, newest: CertificateRow, caller: Caller
 ) -> int:
     """Return the earliest boot-clock time at which the CA may initiate a member's renewal.
@@ -73,53 +70,51 @@ def get_earliest_push_renewal_time_ms(
     backoff = renewal.backoff.get(("member", member.member_id))
     reserved_until_ms = renewal.rate_limiter.get_reservation_end_ms(member.member_id)
     if renewal.rate_limiter.is_renewal_host_initiated(member.member_id):
-        issued_at = UnixSeconds(newest.not_before + BACKDATE_S)
+        issued_at = UnixSeconds(newest.not_before + renewal_schedule.BACKDATE_S)
         not_after = UnixSeconds(newest.not_after)
-        pull_due_at = compute_member_initiated_renewal_time(
-            _get_renewal_due_time_without_jitter(renewal, newest), issued_at, not_after
+        pull_due_at = renewal_schedule.compute_member_initiated_time(
+            _get_due_time_without_jitter(renewal, newest), issued_at, not_after
         )
         pull_due_ms = caller.now_ms + (pull_due_at - caller.now) * 1000
-        reserved_until_ms = max(
-            reserved_until_ms, pull_due_ms + get_min_member_renewal_interval_ms(renewal)
-        )
+        reserved_until_ms = max(reserved_until_ms, pull_due_ms + get_member_interval_ms(renewal))
     return max(
-        get_earliest_pull_renewal_time_ms(renewal, member.member_id, newest, caller),
+        get_earliest_pull_ms(renewal, member.member_id, newest, caller),
         reserved_until_ms,
         backoff.not_before_ms if backoff is not None else 0,
     )
 
 
-def _get_renewal_due_time_without_jitter(
-    renewal: RenewalState, newest: CertificateRow
-) -> UnixSeconds:
+def _get_due_time_without_jitter(renewal: RenewalState, newest: CertificateRow) -> UnixSeconds:
     """Return when the member considers its certificate due. It does not know the CA's jitter."""
-    mesh, issued_at = renewal.node.get_mesh_row(), newest.not_before + BACKDATE_S
+    mesh, issued_at = renewal.node.get_mesh_row(), newest.not_before + renewal_schedule.BACKDATE_S
     used_s = (newest.not_after - issued_at) * mesh.policy.renew_at if mesh is not None else 0
     return UnixSeconds(max(newest.renew_at, int(issued_at + used_s)))
 
 
-def get_min_own_renewal_interval_ms(renewal: RenewalState) -> int:
+def get_own_interval_ms(renewal: RenewalState) -> int:
     """Return the minimum interval between this node's own renewal attempts."""
     own, interval_ms = renewal.node.own_certificate, renewal.settings.renewal.attempt_every.ms
     if not own.present or own.not_before is None or own.not_after is None:
         return interval_ms
-    return compute_min_renewal_interval_ms(
-        interval_ms, max(0, own.not_after - own.not_before - BACKDATE_S)
+    return renewal_schedule.compute_min_interval_ms(
+        interval_ms, max(0, own.not_after - own.not_before - renewal_schedule.BACKDATE_S)
     )
 
 
-def get_earliest_own_renewal_time_ms(
-    renewal: RenewalState, now_ms: Millis, now: UnixSeconds
-) -> int:
+def get_earliest_own_ms(renewal: RenewalState, now_ms: Millis, now: UnixSeconds) -> int:
     """Return the earliest boot-clock time for this node's next renewal, ignoring backoff."""
-    own, interval_ms = renewal.node.own_certificate, get_min_own_renewal_interval_ms(renewal)
+    own, interval_ms = renewal.node.own_certificate, get_own_interval_ms(renewal)
     allowed_at_ms = renewal.rate_limiter.get_next_allowed_attempt_ms(
         _OWN_RATE_LIMIT_KEY, interval_ms
     )
     if allowed_at_ms is None:
         known = own.present and own.not_before is not None
         wait_ms = (
-            compute_issuance_cooldown_left_ms(own.not_before or 0, now, interval_ms) if known else 0
+            renewal_schedule.compute_issuance_cooldown_left_ms(
+                own.not_before or 0, now, interval_ms
+            )
+            if known
+            else 0
         )
         allowed_at_ms = now_ms + wait_ms
     return allowed_at_ms
@@ -127,7 +122,7 @@ def get_earliest_own_renewal_time_ms(
 
 def enforce_own_renewal_rate_limit(renewal: RenewalState, caller: Caller) -> None:
     """Raise `ThrottledError` if the rate limit does not allow a forced renewal right now."""
-    wait_ms = get_earliest_own_renewal_time_ms(renewal, caller.now_ms, caller.now) - caller.now_ms
+    wait_ms = get_earliest_own_ms(renewal, caller.now_ms, caller.now) - caller.now_ms
     if wait_ms <= 0:
         return
     began_ms = renewal.rate_limiter.get_last_attempt_start_ms(_OWN_RATE_LIMIT_KEY)
@@ -135,9 +130,13 @@ def enforce_own_renewal_rate_limit(renewal: RenewalState, caller: Caller) -> Non
         ago_s = max(0, caller.now_ms - began_ms) // 1000
         last_attempt = f"the last attempt to renew {renewal.node.host} started {ago_s} s ago"
     else:
-        ago_s = max(0, caller.now - ((renewal.node.own_certificate.not_before or 0) + BACKDATE_S))
+        ago_s = max(
+            0,
+            caller.now
+            - ((renewal.node.own_certificate.not_before or 0) + renewal_schedule.BACKDATE_S),
+        )
         last_attempt = f"the certificate of {renewal.node.host} was issued {ago_s} s ago"
-    raise _make_throttled_error(last_attempt, wait_ms, get_min_own_renewal_interval_ms(renewal))
+    raise _make_throttled_error(last_attempt, wait_ms, get_own_interval_ms(renewal))
 
 
 @contextmanager
@@ -156,15 +155,13 @@ def rate_limit_member_renewal_request(
     Raises:
         ThrottledError: The request is too early.
     """
-    allowed_at_ms = get_earliest_pull_renewal_time_ms(renewal, member.member_id, newest, caller)
+    allowed_at_ms = get_earliest_pull_ms(renewal, member.member_id, newest, caller)
     wait_ms = allowed_at_ms - caller.now_ms
     if wait_ms > 0:
-        reserve_next_renewal_slot_for_member(renewal, member, allowed_at_ms)
+        reserve_next_slot(renewal, member, allowed_at_ms)
         last_attempt = f"the last attempt to renew {member.host} was too recent"
-        raise _make_throttled_error(
-            last_attempt, wait_ms, get_min_member_renewal_interval_ms(renewal)
-        )
-    _record_attempt_in_rate_limiter(renewal, batch, member.member_id, caller)
+        raise _make_throttled_error(last_attempt, wait_ms, get_member_interval_ms(renewal))
+    _record_attempt(renewal, batch, member.member_id, caller)
     try:
         yield
     except StorageError:
@@ -175,11 +172,9 @@ def rate_limit_member_renewal_request(
     record_renewal_attempt_success(renewal, batch, member, pulled=True)
 
 
-def reserve_next_renewal_slot_for_member(
-    renewal: RenewalState, member: MemberRow, allowed_at_ms: int
-) -> None:
+def reserve_next_slot(renewal: RenewalState, member: MemberRow, allowed_at_ms: int) -> None:
     """Reserve the next renewal attempt for a member whose own request was just deferred."""
-    interval_ms = get_min_member_renewal_interval_ms(renewal)
+    interval_ms = get_member_interval_ms(renewal)
     opens_ms = max(
         allowed_at_ms,
         renewal.rate_limiter.get_next_allowed_attempt_ms(member.member_id, interval_ms) or 0,
@@ -191,30 +186,30 @@ def record_renewal_attempt_start(
     renewal: RenewalState, batch: Batch, caller: Caller, grant: WorkLease
 ) -> None:
     """Record the start of a renewal attempt, if the leased work item is a renewal or rekey."""
-    key = _get_rate_limit_key_for_work_item(grant.item)
+    key = _get_key(grant.item)
     if key:
         # Persist the attempt before it starts, so that it still counts after a crash.
-        _record_attempt_in_rate_limiter(renewal, batch, key, caller)
+        _record_attempt(renewal, batch, key, caller)
         save_renewal_rate_limit_state(renewal, batch, caller.now)
 
 
-def undo_renewal_attempt_on_lease_release(
+def undo_released_attempt(
     renewal: RenewalState, _batch: Batch, _caller: Caller, grant: WorkLease
 ) -> None:
     """Undo the recorded renewal attempt when a worker gives up its work lease.
 
     The next worker can then start at once.
     """
-    key = _get_rate_limit_key_for_work_item(grant.item)
+    key = _get_key(grant.item)
     if key and isinstance(grant.item, RenewMember | RenewOwnCertificate):
         renewal.rate_limiter.cancel_attempt(key, None)
 
 
-def allow_early_retry_of_forced_renewal(renewal: RenewalState, now_ms: Millis) -> None:
+def allow_forced_retry(renewal: RenewalState, now_ms: Millis) -> None:
     """Let a forced renewal retry before the rate limit ends, after the CA deferred it."""
     renewal.rate_limiter.cancel_attempt(
         _OWN_RATE_LIMIT_KEY,
-        Millis(now_ms + FORCED_RETRY_MS - get_min_own_renewal_interval_ms(renewal)),
+        Millis(now_ms + FORCED_RETRY_MS - get_own_interval_ms(renewal)),
     )
 
 
@@ -246,16 +241,14 @@ def save_renewal_rate_limit_state(renewal: RenewalState, batch: Batch, now: Unix
         batch.set_node_local_value(LOCAL_RATE_LIMIT, raw)
 
 
-def _record_attempt_in_rate_limiter(
-    renewal: RenewalState, batch: Batch, key: str, caller: Caller
-) -> None:
+def _record_attempt(renewal: RenewalState, batch: Batch, key: str, caller: Caller) -> None:
     before = renewal.rate_limiter.start_attempt(
         key, caller.now_ms, renewal.settings.renewal.attempt_every.ms
     )
     batch.on_rollback.append(lambda: renewal.rate_limiter.cancel_attempt(key, before))
 
 
-def _get_rate_limit_key_for_work_item(item: WorkItem) -> str:
+def _get_key(item: WorkItem) -> str:
     match item:
         case RenewMember(member_id=member_id):
             return member_id

@@ -8,11 +8,7 @@ granted name is revoked. One that loses a validated name loses only its certific
 import hashlib
 from collections.abc import Iterable, Iterator
 
-from broker.authority.name_registry import (
-    NameClaim,
-    find_conflicting_name_claims,
-    list_member_name_claims,
-)
+from broker.authority import name_registry
 from broker.authority.revocation import record_revocation, revoke_certificates_best_effort
 from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
@@ -20,7 +16,7 @@ from broker.ledger.rows import GuestRow, MeshRow
 from broker.units import UnixSeconds
 from broker.wire import facts
 
-Conflict = tuple[NameClaim, NameClaim]
+Conflict = tuple[name_registry.NameClaim, name_registry.NameClaim]
 
 
 def resolve_guest_conflicts(
@@ -33,7 +29,7 @@ def resolve_guest_conflicts(
     conflicts = {
         tuple(sorted(pair, key=lambda claim: _name_claim_precedence_key(ledger, claim)))
         for fact in merged
-        for pair in _find_name_conflicts_for_record(ledger, mesh, fact, batch.now)
+        for pair in _find_for_record(ledger, mesh, fact, batch.now)
     }
     # Winners are visited strongest first, so a guest that has lost cannot displace another.
     for kept, lost in sorted(
@@ -61,21 +57,26 @@ def open_merge_conflict_review(
         batch.append(facts.MergeConflict(review_id, rule, subject, kept, lost, *sides), actor)
 
 
-def _find_name_conflicts_for_record(
+def _find_for_record(
     ledger: Ledger, mesh: MeshRow, fact: facts.AnyFact, now: int
 ) -> Iterator[Conflict]:
     """Yield the current name conflicts of the member or guest that a journal record is about."""
-    claims: list[NameClaim] = []
+    claims: list[name_registry.NameClaim] = []
     if isinstance(fact, facts.MemberJoined | facts.MemberRenamed):
         member = ledger.member(fact.member_id)
         if member is not None and member.state == "active":
             # As in a join, a member's own addresses reserve nothing.
             sans = [name for name in member.sans if name not in member.endpoint.addresses]
-            claims = list_member_name_claims(mesh, member.host, sans, member.member_id)
+            claims = name_registry.list_member_name_claims(
+                mesh, member.host, sans, member.member_id
+            )
             yield from _find_guest_label_conflicts(ledger, member.host)
     elif isinstance(fact, facts.GuestCreated | facts.GuestNamesChanged):
         if (guest := ledger.get_guest(fact.guest_id)) is not None and guest.is_active:
-            claims = [NameClaim("granted", guest.guest_id, guest.label, n) for n in guest.names]
+            claims = [
+                name_registry.NameClaim("granted", guest.guest_id, guest.label, n)
+                for n in guest.names
+            ]
             yield from _find_guest_label_conflicts(ledger, guest.label)
     elif isinstance(fact, facts.GuestCertificateIssued):
         guest, row = ledger.get_guest(fact.guest_id), ledger.find_certificate(fact.serial)
@@ -86,25 +87,30 @@ def _find_name_conflicts_for_record(
             and row.not_after >= now
         ):
             validated = (name for name in fact.names if name not in guest.names)
-            claims = [NameClaim("validated", guest.guest_id, guest.label, n) for n in validated]
+            claims = [
+                name_registry.NameClaim("validated", guest.guest_id, guest.label, n)
+                for n in validated
+            ]
     for claim in claims:
-        for other in find_conflicting_name_claims(ledger, mesh, claim, now):
+        for other in name_registry.find_conflicting_name_claims(ledger, mesh, claim, now):
             if claim.is_guest or other.is_guest:
                 yield claim, other
 
 
 def _find_guest_label_conflicts(ledger: Ledger, label: str) -> Iterator[Conflict]:
     claims = [
-        NameClaim("granted", guest.guest_id, label, label)
+        name_registry.NameClaim("granted", guest.guest_id, label, label)
         for guest in ledger.list_active_guests_by_label(label)
     ]
     if (member := ledger.member_by_host(label)) is not None:
-        claims.append(NameClaim("host", member.member_id, label, label))
+        claims.append(name_registry.NameClaim("host", member.member_id, label, label))
     for index, claim in enumerate(claims):
         yield from ((claim, other) for other in claims[:index])
 
 
-def _name_claim_precedence_key(ledger: Ledger, claim: NameClaim) -> tuple[int, int, str, bool, str]:
+def _name_claim_precedence_key(
+    ledger: Ledger, claim: name_registry.NameClaim
+) -> tuple[int, int, str, bool, str]:
     """Return a sort key that orders competing claims to a name, strongest first.
 
     Members come before guests, and a holder's label before its other names.
@@ -117,7 +123,11 @@ def _name_claim_precedence_key(ledger: Ledger, claim: NameClaim) -> tuple[int, i
 
 
 def _revoke_name_conflict_loser(
-    ledger: Ledger, batch: Batch, kept: NameClaim, lost: NameClaim, actor: str
+    ledger: Ledger,
+    batch: Batch,
+    kept: name_registry.NameClaim,
+    lost: name_registry.NameClaim,
+    actor: str,
 ) -> None:
     reason = f"{facts.MERGE_REASON_PREFIX}{lost.name} belongs to {kept.label}, which had it first"
     if lost.basis == "granted":
@@ -129,15 +139,15 @@ def _revoke_name_conflict_loser(
             ledger, batch, (row for row in held if lost.name in row.names), reason, actor
         )
     sides = (
-        _build_conflict_side_for_name_holder(ledger, kept),
-        _build_conflict_side_for_name_holder(ledger, lost),
+        _build_side_for_holder(ledger, kept),
+        _build_side_for_holder(ledger, lost),
     )
     open_merge_conflict_review(
         ledger, batch, rule, lost.name, sides, (kept.holder_id, lost.holder_id), actor
     )
 
 
-def _build_conflict_side_for_name_holder(ledger: Ledger, claim: NameClaim) -> facts.ConflictSide:
+def _build_side_for_holder(ledger: Ledger, claim: name_registry.NameClaim) -> facts.ConflictSide:
     if (guest := ledger.get_guest(claim.holder_id)) is not None:
         return _build_conflict_side_for_guest(guest)
     member = ledger.member(claim.holder_id)

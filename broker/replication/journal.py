@@ -2,44 +2,25 @@
 
 from msgspec.structs import replace
 
-from broker.authority.machine_key import (
-    get_or_create_public_machine_key,
-    sign_with_machine_key,
-    verify_machine_key_signature,
-)
-from broker.authority.revocation_memory import pick_revocation_proof_to_send_to_primary
+from broker import errors
+from broker.authority import machine_key, revocation_memory
 from broker.authority.rollover_keys import get_fingerprint_of_ca_to_fetch
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
 from broker.election.phases import PromoteEffect
-from broker.errors import (
-    ConflictError,
-    ForkedError,
-    MalformedMessageError,
-    NotAMemberError,
-    NotPrimaryError,
-)
+from broker.failover import member_queries
 from broker.failover.gossip import verify_journal_head
 from broker.failover.handover import finish_handover
-from broker.failover.member_queries import has_pending_member_bundle_fetches
 from broker.failover.role import sync_role_with_roster
 from broker.failover.takeover import promote_to_primary
 from broker.ledger.journal_pages import build_rows_from_replicated_entries, get_journal_position
 from broker.ledger.rows import JournalRow
-from broker.node.peer_auth import authorize_peer_as_ca_key_holder
-from broker.pki.key_transfer import EphemeralTransferKeyPair, generate_ephemeral_transfer_key_pair
+from broker.node import peer_auth
+from broker.pki import key_transfer
+from broker.replication import long_poll
+from broker.replication.logic import pages
 from broker.replication.logic.conflict_resolution import UnreplicatedEntry
-from broker.replication.logic.pages import (
-    decompress_journal_page,
-    pack_unreplicated_entries,
-    unpack_unreplicated_entries,
-)
-from broker.replication.long_poll import (
-    read_journal_page_after_position,
-    record_follower_position,
-    register_journal_long_poll,
-)
 from broker.replication.orphans import (
     mark_entries_merged_by_new_primary,
     merge_entries,
@@ -65,16 +46,16 @@ def serve_journal_entries_to_standby(
     replication: ReplicationState, batch: Batch, caller: Caller, request: wire.ReadJournal
 ) -> wire.JournalPageReply | DeferredReply:
     """Return the journal entries that a standby lacks, or long-poll for the next commit."""
-    holder = authorize_peer_as_ca_key_holder(replication.node, batch, caller, request.peer)
+    holder = peer_auth.authorize_key_holder(replication.node, batch, caller, request.peer)
     if replication.node.handover is None:
         replication.node.require_active_primary_role()
     if replication.ledger.is_shared:
-        raise ConflictError(
+        raise errors.ConflictError(
             f"this mesh uses a shared database, but {holder.host} is not configured to use it",
             hint="set broker.database on that node to the same value as on "
             f"{replication.node.host}",
         )
-    common_position = record_follower_position(
+    common_position = long_poll.record_follower_position(
         replication, holder.host, request.locator, caller.now_ms
     )
     finish_handover(replication.failover, batch, caller.now_ms)
@@ -84,9 +65,9 @@ def serve_journal_entries_to_standby(
         or not timeout_ms
         or not replication.node.is_active_primary
     ):
-        return read_journal_page_after_position(replication, common_position, caller.now)
+        return long_poll.read_journal_page_after_position(replication, common_position, caller.now)
     until_ms = caller.now_ms + timeout_ms
-    register_journal_long_poll(
+    long_poll.register_journal_long_poll(
         replication, caller.request_id, JournalLongPoll(holder.host, request.locator, until_ms)
     )
     replication.core.defer_reply(caller, caller.now_ms + caller.ttl_ms)
@@ -103,7 +84,7 @@ def get_next_replication_task(
     sync_role_with_roster(failover, batch, caller.now_ms)
     if failover.restored is not None and failover.restored.promotion_blocked_reason:
         return wire.RosterSyncPlan("collect", reason=failover.restored.promotion_blocked_reason)
-    if has_pending_member_bundle_fetches(failover):
+    if member_queries.has_pending_fetches(failover):
         return wire.RosterSyncPlan("collect", reason="a member may know of lost revocations")
     if node.membership is None or node.role == "primary":
         return wire.RosterSyncPlan(
@@ -125,7 +106,7 @@ def get_next_replication_task(
         return plan  # a former primary returns its journal entries instead of a proof
     return replace(
         plan,
-        report=pick_revocation_proof_to_send_to_primary(node, caller.now_ms),
+        report=revocation_memory.pick_proof_for_primary(node, caller.now_ms),
         retry_report=True,
     )
 
@@ -140,8 +121,8 @@ def _plan_standby_sync(
         and replication.ledger.count_unreplicated_entries()
         and now_ms >= replication.resubmit_at_ms
     ):
-        page = pack_unreplicated_entries(read_next_unreplicated_entries_page(replication))
-        proof = sign_with_machine_key(replication.authority, "adopt", page)
+        page = pages.pack_unreplicated_entries(read_next_unreplicated_entries_page(replication))
+        proof = machine_key.sign_with_machine_key(replication.authority, "adopt", page)
         return wire.RosterSyncPlan("return", source, orphans=page, proof=proof)
     if pin := get_fingerprint_of_ca_to_fetch(replication.authority, now_ms):
         return _plan_ca_key_fetch(replication, source, pin)
@@ -168,8 +149,8 @@ def _plan_ca_key_fetch(
 ) -> wire.RosterSyncPlan:
     """Return the sync task that fetches the key of the CA `pin`; "" means the active CA."""
     public = get_or_create_transfer_key(replication, pin).public
-    proof = sign_with_machine_key(replication.authority, "accept", public, pin.encode())
-    holder_key = get_or_create_public_machine_key(replication.authority)
+    proof = machine_key.sign_with_machine_key(replication.authority, "accept", public, pin.encode())
+    holder_key = machine_key.get_or_create_public_key(replication.authority)
     return wire.RosterSyncPlan(
         "accept", source, public_key=public, pin=pin, proof=proof, holder_key=holder_key
     )
@@ -189,10 +170,10 @@ def append_replicated_journal_page(
     """
     leader = replication.node.get_remote_primary_endpoint()
     if replication.node.role != "standby" or leader is None or request.source != leader.host:
-        raise NotPrimaryError(f"{request.source} is not the primary that this node follows")
+        raise errors.NotPrimaryError(f"{request.source} is not the primary that this node follows")
     if replication.rejecting_since_ms is None:
         replication.rejecting_since_ms = caller.now_ms  # cleared below, unless something raises
-    page = decompress_journal_page(request.page)
+    page = pages.decompress_journal_page(request.page)
     rows = build_rows_from_replicated_entries(page.after, page.lines)
     _verify_signed_head_matches_page(replication, page, rows)
     if request.asked_after != replication.ledger.head.hash:
@@ -229,12 +210,12 @@ def merge_unreplicated_entries(
     Raises:
         BadCredentialError: The request is not signed with the key holder's machine key.
     """
-    holder = authorize_peer_as_ca_key_holder(replication.node, batch, caller, request.peer)
+    holder = peer_auth.authorize_key_holder(replication.node, batch, caller, request.peer)
     replication.node.require_active_primary_role()
     _require_machine_key_signature(replication, holder, request)
     orphans = [
         UnreplicatedEntry.from_submitted_entry(line)
-        for line in unpack_unreplicated_entries(request.page).lines
+        for line in pages.unpack_unreplicated_entries(request.page).lines
     ]
     _advance_term_past_merged_entries(replication, batch, caller, orphans)
     facts = merge_entries(replication, batch, orphans, holder.host)
@@ -259,9 +240,9 @@ def _require_machine_key_signature(
     """
     member = replication.ledger.member_by_host(holder.host)
     if member is None:
-        raise NotAMemberError(f"{holder.host} is not in the roster")
+        raise errors.NotAMemberError(f"{holder.host} is not in the roster")
     if member.holder_key or replication.node.rollover() is not None:
-        verify_machine_key_signature(
+        machine_key.verify_machine_key_signature(
             replication.authority, member, "adopt", (request.page,), request.proof
         )
 
@@ -293,17 +274,17 @@ def record_entries_merged(
     These are journal entries that were never replicated before a split brain. They stay pending
     until the merge has been replicated back to this node.
     """
-    replication.submitted_orphans = unpack_unreplicated_entries(request.page).lines
+    replication.submitted_orphans = pages.unpack_unreplicated_entries(request.page).lines
     replication.resubmit_at_ms = caller.now_ms + RESUBMIT_DELAY_MS
     return Ack()
 
 
 def get_or_create_transfer_key(
     replication: ReplicationState, pin: str = ""
-) -> EphemeralTransferKeyPair:
+) -> key_transfer.EphemeralTransferKeyPair:
     """Return the ephemeral key for receiving a CA key. It is never written to disk."""
     if replication.transfer is None or replication.transfer.pin != pin:
-        replication.transfer = generate_ephemeral_transfer_key_pair(pin)
+        replication.transfer = key_transfer.generate_ephemeral_key_pair(pin)
     return replication.transfer
 
 
@@ -314,7 +295,7 @@ def _verify_signed_head_matches_page(
     head = verify_journal_head(replication.failover, page.head)
     last = wire.JournalPosition(rows[-1].sequence, rows[-1].hash.hex()) if rows else page.after
     if (head.sequence, head.hash) != (last.sequence, last.hash):
-        raise MalformedMessageError("the page's signed head does not match its last row")
+        raise errors.MalformedMessageError("the page's signed head does not match its last row")
 
 
 def _set_aside_divergent_entries(
@@ -328,7 +309,7 @@ def _set_aside_divergent_entries(
     assert election is not None
     own_term = replication.ledger.head.term
     if election.highest_term <= own_term:
-        raise ForkedError(
+        raise errors.ForkedError(
             f"the journals differ at row {after.sequence + 1} within term {own_term}",
             hint="two nodes wrote in the same term; run this on both: certmesh audit verify",
         )

@@ -5,14 +5,8 @@ the mesh, both nodes' certificates and the term. An existing standby must also s
 key with its machine key, because a certificate is not enough (see `broker.authority.machine_key`).
 """
 
+from broker.authority import machine_key, rollover_keys, trust
 from broker.authority.inactive_ca_keys import store_inactive_ca
-from broker.authority.machine_key import (
-    is_trusted_on_first_use,
-    register_machine_key,
-    verify_machine_key_signature,
-)
-from broker.authority.rollover_keys import export_next_ca_keys_for_standby, store_next_ca
-from broker.authority.trust import get_root_fingerprints, read_trust_anchors_from_membership
 from broker.authority.unlock import load_unlocked_keys
 from broker.authority.vault import (
     install_ca_key_directory,
@@ -25,20 +19,8 @@ from broker.core.handler import handler
 from broker.errors import ConflictError, KeyRejectedError, NotPrimaryError
 from broker.ledger.rows import MemberRow
 from broker.node.peer_auth import authorize_member
+from broker.pki import key_transfer, seal
 from broker.pki.authority import compute_sha256_fingerprint, pem_to_der
-from broker.pki.key_transfer import (
-    KeyTransferContext,
-    collect_ca_keys_for_transfer,
-    decrypt_key_material,
-    encrypt_key_material,
-    verify_key_material,
-)
-from broker.pki.seal import (
-    CREDENTIAL_BYTES,
-    DecryptedCAKeys,
-    PlaintextCAKeyMaterial,
-    encrypt_ca_keys_for_standby_storage,
-)
 from broker.replication.standbys import require_standby_nomination
 from broker.replication.state import ReplicationState
 from broker.runtime.log_events import EventName
@@ -78,23 +60,25 @@ def send_ca_key(
     unattended = mesh.policy.unattended
     if request.pin in {"", mesh.pin}:
         chain = {"root": vault.root, "issuing": vault.issuing}
-        material = collect_ca_keys_for_transfer(
+        material = key_transfer.collect_ca_keys_for_transfer(
             vault.sealed, opened, **chain, unattended=unattended
         )
     elif member.role == "standby":
-        material = export_next_ca_keys_for_standby(authority, request.pin, unattended=unattended)
+        material = rollover_keys.export_next_for_standby(
+            authority, request.pin, unattended=unattended
+        )
     else:
         raise ConflictError(
             f"{member.host} is not a standby yet", hint="the request is retried automatically"
         )
-    register_machine_key(batch, member, request.holder_key)
-    binding = KeyTransferContext(
+    machine_key.register_machine_key(batch, member, request.holder_key)
+    binding = key_transfer.KeyTransferContext(
         mesh.mesh_id, sender_fingerprint, request.peer.fingerprint, replication.ledger.term
     )
     detail = f"sent the encrypted key of CA {compute_sha256_fingerprint(material.root)[:16]}"
     log(EventName.STANDBY_NOMINATED, host=member.host, detail=detail)
     return EncryptedCAKeyPackage(
-        encrypt_key_material(material, request.public_key, binding),
+        key_transfer.encrypt_key_material(material, request.public_key, binding),
         replication.ledger.term,
         sender_fingerprint,
     )
@@ -106,13 +90,13 @@ def _authorize_key_request(
     """Authenticate the requester and check that it may receive a CA key."""
     member = authorize_member(replication.node, batch, caller, request.peer)
     if member.role == "standby":
-        needs_proof = not is_trusted_on_first_use(replication.authority, member)
+        needs_proof = not machine_key.is_trusted_on_first_use(replication.authority, member)
     else:
         require_standby_nomination(replication, member, caller.now)
         needs_proof = bool(member.holder_key)
     if needs_proof:
         signed_parts = (request.public_key, request.pin.encode())
-        verify_machine_key_signature(
+        machine_key.verify_machine_key_signature(
             replication.authority, member, "accept", signed_parts, request.proof
         )
     return member
@@ -147,17 +131,19 @@ def install_received_ca_key(
         raise KeyRejectedError(
             f"the key package is from term {package.term}, but this node is in term {node.term}"
         )
-    binding = KeyTransferContext(
+    binding = key_transfer.KeyTransferContext(
         membership.mesh_id, package.giver, receiver_fingerprint, package.term
     )
-    material = decrypt_key_material(package.sealed, key, binding)
+    material = key_transfer.decrypt_key_material(package.sealed, key, binding)
     # During a rollover, the primary may be one step ahead of this node's pin.
     trusted, offered = (
-        get_root_fingerprints(read_trust_anchors_from_membership(membership)),
+        trust.get_root_fingerprints(trust.read_from_membership(membership)),
         compute_sha256_fingerprint(material.root),
     )
     pin = offered if offered in trusted else membership.pin
-    verify_key_material(material, pin=key.pin or pin, mesh_id=membership.mesh_id, now=caller.now)
+    key_transfer.verify_key_material(
+        material, pin=key.pin or pin, mesh_id=membership.mesh_id, now=caller.now
+    )
     if material.link is not None:
         _store_next_ca_key(replication, material)
         return Ack()
@@ -170,8 +156,8 @@ def install_received_ca_key(
             hint=AWAITING_ROW_HINT,
         )
     unattended = replication.settings.standby.unattended and material.unattended
-    secret = replication.core.random_bytes(CREDENTIAL_BYTES) if unattended else None
-    sealed = encrypt_ca_keys_for_standby_storage(
+    secret = replication.core.random_bytes(seal.CREDENTIAL_BYTES) if unattended else None
+    sealed = seal.encrypt_ca_keys_for_standby_storage(
         material, credential=secret, entropy=replication.core.random_bytes, now=caller.now
     )
     if (
@@ -194,7 +180,9 @@ def install_received_ca_key(
     return Ack()
 
 
-def _store_next_ca_key(replication: ReplicationState, material: PlaintextCAKeyMaterial) -> None:
+def _store_next_ca_key(
+    replication: ReplicationState, material: seal.PlaintextCAKeyMaterial
+) -> None:
     """Store the next CA's key, if the journal still shows that rollover as pending.
 
     Raises:
@@ -204,17 +192,19 @@ def _store_next_ca_key(replication: ReplicationState, material: PlaintextCAKeyMa
     pin = compute_sha256_fingerprint(material.root)
     if row is None or vault is None or (row.phase, row.pin) != ("trusting", pin):
         raise KeyRejectedError(f"CA {pin[:16]} is no longer the next CA")
-    store_next_ca(replication.authority, vault, material)
+    rollover_keys.store_next_ca(replication.authority, vault, material)
     log(EventName.STANDBY_KEY_RECEIVED, detail=f"received the key of the next CA, {pin[:16]}")
 
 
-def _load_received_ca_keys(replication: ReplicationState, material: PlaintextCAKeyMaterial) -> None:
+def _load_received_ca_keys(
+    replication: ReplicationState, material: seal.PlaintextCAKeyMaterial
+) -> None:
     """Load the newly installed CA key directory and unlock it with the received key."""
     vault = load_ca_key_directory(replication.paths.authority)
     assert vault is not None
     replication.authority.keys.vault = vault
     slot = vault.sealed.slots[-1].slot_id
-    opened = DecryptedCAKeys(
+    opened = seal.DecryptedCAKeys(
         slot, material.issuing_key, material.totp_secret, material.wrapping_key
     )
     load_unlocked_keys(replication.authority, vault, opened)

@@ -114,7 +114,7 @@ def reply_to_expired_long_polls(
             )
 
 
-def reject_long_polls_as_not_primary(replication: ReplicationState) -> None:
+def reject_all_as_not_primary(replication: ReplicationState) -> None:
     """Reject all waiting followers because this node is no longer the primary."""
     error = NotPrimaryError(f"{replication.node.host} is no longer the primary")
     while replication.polls:

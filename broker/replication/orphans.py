@@ -9,15 +9,10 @@ from broker.core.batch import Batch
 from broker.errors import MalformedMessageError, UnknownKindError
 from broker.ledger.journal_pages import convert_row_to_replicated_entry
 from broker.ledger.rows import JournalRow
+from broker.replication import withdrawals
 from broker.replication.guest_conflicts import resolve_guest_conflicts
-from broker.replication.logic.conflict_resolution import (
-    UnreplicatedEntry,
-    find_ca_rollover_conflicts,
-    plan_merge_of_unreplicated_entries,
-    select_renames_for_unreplicated_page,
-)
+from broker.replication.logic import conflict_resolution
 from broker.replication.state import ReplicationState
-from broker.replication.withdrawals import reapply_withdrawals_after_merge
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
@@ -59,9 +54,9 @@ def _find_renames_missing_from_batch(
     """Return the later host renames that must be added to a page of unreplicated entries."""
     joins = [line for line in page if line.line.event == "member.joined"]
     try:
-        later = select_renames_for_unreplicated_page(
-            map(UnreplicatedEntry.from_submitted_entry, joins),
-            map(UnreplicatedEntry.from_submitted_entry, renames),
+        later = conflict_resolution.select_renames_for_unreplicated_page(
+            map(conflict_resolution.UnreplicatedEntry.from_submitted_entry, joins),
+            map(conflict_resolution.UnreplicatedEntry.from_submitted_entry, renames),
             lambda member_id: replication.ledger.member(member_id) is not None,
         )
     except (MalformedMessageError, UnknownKindError):
@@ -89,7 +84,7 @@ def mark_entries_merged_by_new_primary(replication: ReplicationState, batch: Bat
         line.hash
         for line in submitted
         if replication.ledger.contains_original_entry(
-            UnreplicatedEntry.from_submitted_entry(line).origin
+            conflict_resolution.UnreplicatedEntry.from_submitted_entry(line).origin
         )
     ]
     batch.mark_unreplicated_entries_merged([bytes.fromhex(row_hash) for row_hash in adopted])
@@ -108,7 +103,9 @@ def merge_own_unreplicated_entries(
         return
     page = read_next_unreplicated_entries_page(replication)
     try:
-        orphans = [UnreplicatedEntry.from_submitted_entry(line) for line in page.lines]
+        orphans = [
+            conflict_resolution.UnreplicatedEntry.from_submitted_entry(line) for line in page.lines
+        ]
         merge_entries(replication, batch, orphans, ACTOR)
     except (MalformedMessageError, UnknownKindError) as error:
         # Written by another release. Leave them in the archive table and keep running.
@@ -124,7 +121,10 @@ def merge_own_unreplicated_entries(
 
 
 def merge_entries(
-    replication: ReplicationState, batch: Batch, orphans: Sequence[UnreplicatedEntry], actor: str
+    replication: ReplicationState,
+    batch: Batch,
+    orphans: Sequence[conflict_resolution.UnreplicatedEntry],
+    actor: str,
 ) -> Sequence[AnyFact]:
     """Merge a page of unreplicated entries, and return the records that were appended.
 
@@ -135,19 +135,19 @@ def merge_entries(
     ledger, start = replication.ledger, len(batch.facts)
     mesh = replication.node.require_key_holder_role()
     for fact in (
-        *plan_merge_of_unreplicated_entries(orphans, ledger),
+        *conflict_resolution.plan_merge_of_unreplicated_entries(orphans, ledger),
         *_make_rollover_conflict_reviews(replication, orphans),
     ):
         batch.append(fact, actor, any_level=True)
     # This includes entries merged before, in case a failover cut off their corrections.
     merged = [orphan.fact for orphan in orphans]
-    reapply_withdrawals_after_merge(ledger, batch, mesh, merged, actor)
+    withdrawals.reapply_after_merge(ledger, batch, mesh, merged, actor)
     resolve_guest_conflicts(ledger, batch, mesh, merged, actor)
     return batch.facts[start:]
 
 
 def _make_rollover_conflict_reviews(
-    replication: ReplicationState, orphans: Sequence[UnreplicatedEntry]
+    replication: ReplicationState, orphans: Sequence[conflict_resolution.UnreplicatedEntry]
 ) -> tuple[MergeConflict, ...]:
     """Return new reviews for unreplicated CA rollover steps that conflict with this ledger."""
     ledger, row = replication.ledger, replication.node.rollover()
@@ -159,7 +159,7 @@ def _make_rollover_conflict_reviews(
     new_orphans = [
         orphan for orphan in orphans if not ledger.contains_original_entry(orphan.origin)
     ]
-    reviews = find_ca_rollover_conflicts(
+    reviews = conflict_resolution.find_ca_rollover_conflicts(
         new_orphans, get_rollover_phase, row.pin if row is not None else ""
     )
     return tuple(review for review in reviews if not ledger.has_review(review.review_id))

@@ -6,22 +6,16 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import NotFoundError
-from broker.failover.recovery_reviews import describe_recovered_revocations_review
+from broker.failover import recovery_reviews
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import ConflictReviewRow
 from broker.replication.logic.conflict_messages import describe_conflict, parse_legacy_conflict_side
 from broker.replication.state import ReplicationState
 from broker.units import UnixSeconds
+from broker.wire import failover
 from broker.wire.base import Ack
 from broker.wire.facts import ConflictSide, MergeConflictReviewed
 from broker.wire.facts_failover import RECOVERED_RULE, RECOVERY_RULES, ROLLBACK_RULE
-from broker.wire.failover import (
-    CloseMergeConflictReview,
-    ListMergeConflictReviews,
-    MergeConflictListEntry,
-    MergeConflictListView,
-    MergeConflictSideView,
-)
 from broker.wire.ids import Service
 
 REVIEWS_MAX = 500
@@ -29,28 +23,33 @@ REVIEWS_MAX = 500
 
 @handler(by=Service.CONSOLE, reads=True)
 def list_merge_conflict_reviews(
-    replication: ReplicationState, _batch: Batch, _caller: Caller, request: ListMergeConflictReviews
-) -> MergeConflictListView:
+    replication: ReplicationState,
+    _batch: Batch,
+    _caller: Caller,
+    request: failover.ListMergeConflictReviews,
+) -> failover.MergeConflictListView:
     """Return the open reviews, oldest first."""
     replication.node.require_key_holder_role()
     rows = replication.ledger.reviews(max(1, min(request.limit, REVIEWS_MAX)), match=request.match)
     lines = tuple(describe_merge_conflict_review(replication.ledger, row) for row in rows)
-    return MergeConflictListView(lines, replication.ledger.count_open_conflict_reviews())
+    return failover.MergeConflictListView(lines, replication.ledger.count_open_conflict_reviews())
 
 
 def describe_merge_conflict_review(
     ledger: Ledger, row: ConflictReviewRow
-) -> MergeConflictListEntry:
+) -> failover.MergeConflictListEntry:
     """Describe a split-brain conflict for review, with current host names and addresses."""
     kept = _build_conflict_side_view(ledger, row.kept_side or parse_legacy_conflict_side(row.kept))
     lost = _build_conflict_side_view(ledger, row.lost_side or parse_legacy_conflict_side(row.lost))
     summary, actions = (
-        describe_recovered_revocations_review(row.rule, row.subject, row.kept, row.lost)
+        recovery_reviews.describe_revocations(row.rule, row.subject, row.kept, row.lost)
         if row.rule in RECOVERY_RULES
         else describe_conflict(row.rule, row.subject, kept, lost)
     )
     texts = (row.review_id, row.rule, row.subject, row.kept, row.lost)
-    return MergeConflictListEntry(*texts, row.at, row.sequence, summary, actions, kept, lost)
+    return failover.MergeConflictListEntry(
+        *texts, row.at, row.sequence, summary, actions, kept, lost
+    )
 
 
 def iter_review_warnings(ledger: Ledger) -> Iterator[str]:
@@ -69,20 +68,27 @@ def iter_review_warnings(ledger: Ledger) -> Iterator[str]:
         yield f"{count} review after a network partition: certmesh review list"
 
 
-def _build_conflict_side_view(ledger: Ledger, side: ConflictSide | None) -> MergeConflictSideView:
+def _build_conflict_side_view(
+    ledger: Ledger, side: ConflictSide | None
+) -> failover.MergeConflictSideView:
     """Add the host's name and last known addresses to one side of a conflict."""
     if side is None:
-        return MergeConflictSideView("", UnixSeconds(0))
+        return failover.MergeConflictSideView("", UnixSeconds(0))
     member = ledger.member(side.member_id) if side.member_id else None
     if member is None:
-        return MergeConflictSideView(side.by, side.at, side.member_id, value=side.value)
+        return failover.MergeConflictSideView(side.by, side.at, side.member_id, value=side.value)
     at, addresses = side.at or member.joined_at, member.endpoint.addresses
-    return MergeConflictSideView(side.by, at, side.member_id, member.host, addresses, side.value)
+    return failover.MergeConflictSideView(
+        side.by, at, side.member_id, member.host, addresses, side.value
+    )
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
 def close_merge_conflict_review(
-    replication: ReplicationState, batch: Batch, _caller: Caller, request: CloseMergeConflictReview
+    replication: ReplicationState,
+    batch: Batch,
+    _caller: Caller,
+    request: failover.CloseMergeConflictReview,
 ) -> Ack:
     """Close a review, identified by its ID or by an unambiguous prefix.
 

@@ -5,20 +5,10 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError, MeshError, NotFoundError
-from broker.failover.reachability import (
-    UNREACHABLE,
-    did_probing_start_recently,
-    explain_why_primary_cannot_reach_us,
-    find_standby_reachability_problem,
-    format_endpoint_host_and_port,
-    list_nodes_unable_to_reach_host,
-)
+from broker.failover import reachability
 from broker.ledger.rows import MemberRow
+from broker.node import standby_levels
 from broker.node.peer_auth import authorize_member, build_local_endpoint, get_mesh_domain
-from broker.node.standby_levels import (
-    member_supports_journal_format,
-    require_member_supports_journal_format,
-)
 from broker.replication.state import ReplicationState
 from broker.units import Millis, UnixSeconds
 from broker.wire.base import Ack, Body
@@ -100,7 +90,7 @@ def nominate_standby(
             hint=f"run certmesh up on {member.host}, then try again",
         )
     reject_possibly_impersonated_member(replication.authority, member, caller.now)
-    require_member_supports_journal_format(replication.node, member)
+    standby_levels.require_member_supports_journal_format(replication.node, member)
     if not member.nominated or is_role_from_merged_journal_entry(replication, member):
         batch.append(StandbyNominated(member.member_id, member.host), request.operator)
     return Ack()
@@ -166,7 +156,7 @@ def require_standby_nomination(
     if is_role_from_merged_journal_entry(replication, member):
         raise ConflictError(f"{member.host} was nominated only by a former primary", hint=hint)
     reject_possibly_impersonated_member(replication.authority, member, now)
-    require_member_supports_journal_format(replication.node, member)
+    standby_levels.require_member_supports_journal_format(replication.node, member)
 
 
 def is_role_from_merged_journal_entry(replication: ReplicationState, member: MemberRow) -> bool:
@@ -245,7 +235,7 @@ def _build_key_holder_list_entry(
     assert election is not None
     is_leader = election.leader is not None and election.leader.host == host
     if host == replication.node.host:
-        return _build_local_node_standby_entry(replication, member, rank, now_ms)
+        return _build_local_entry(replication, member, rank, now_ms)
     report, heard_ms = (
         replication.failover.role_reports.get(host),
         election.contacts.get_last_contact_time_ms(host),
@@ -255,14 +245,14 @@ def _build_key_holder_list_entry(
         line_state, reason = "nominated", "has not fetched the CA key yet"
     hint = (
         _make_unreachable_standby_hint(replication, host, reason)
-        if line_state == UNREACHABLE
+        if line_state == reachability.UNREACHABLE
         else ""
     )
     if line_state in {"ready", "lagging"} and (
         stall := _explain_replication_stall(replication, member, now_ms)
     ):
         line_state, (reason, hint) = "lagging", stall
-    lag = _get_replication_lag_in_entries(replication, host, report)
+    lag = _get_lag_entries(replication, host, report)
     return StandbyListEntry(
         host=host,
         member_id=member_id,
@@ -276,7 +266,7 @@ def _build_key_holder_list_entry(
         last_heard_at=_convert_boot_ms_to_unix_time(now_ms, now, heard_ms),
         reason=reason,
         hint=hint,
-        missed_by=list_nodes_unable_to_reach_host(replication.failover, host, now_ms)
+        missed_by=reachability.list_nodes_unable_to_reach_host(replication.failover, host, now_ms)
         if line_state == "ready"
         else (),
     )
@@ -287,7 +277,7 @@ def _explain_replication_stall(
 ) -> tuple[str, str] | None:
     """Return the reason and a hint if a standby has stopped advancing, however small its lag."""
     node, host = replication.node, member.host
-    if not member_supports_journal_format(node, member):
+    if not standby_levels.member_supports_journal_format(node, member):
         reason = "lagging: its certmesh release is too old to replicate this mesh"
         return reason, f"upgrade certmesh on {host} and restart it"
     head = replication.ledger.head.sequence
@@ -298,7 +288,7 @@ def _explain_replication_stall(
     return None
 
 
-def _build_local_node_standby_entry(
+def _build_local_entry(
     replication: ReplicationState, member: MemberRow, rank: int, now_ms: Millis
 ) -> StandbyListEntry:
     node = replication.node
@@ -315,7 +305,7 @@ def _build_local_node_standby_entry(
             reason or f"lagging: cannot store the rows after {replication.ledger.head.sequence}"
         )
     unreachable = (
-        explain_why_primary_cannot_reach_us(replication.failover)
+        reachability.explain_why_primary_cannot_reach_us(replication.failover)
         if node.role == "standby" and not reason
         else ""
     )
@@ -325,9 +315,9 @@ def _build_local_node_standby_entry(
         role=node.role,
         state="primary"
         if node.role == "primary"
-        else UNREACHABLE
+        else reachability.UNREACHABLE
         if unreachable
-        else _map_unready_reason_to_standby_state(reason),
+        else _map_unready_reason_to_state(reason),
         ca=replication.authority.keys.state,
         lag=0 if node.role == "primary" else replication.behind,
         sequence=replication.ledger.head.sequence,
@@ -351,7 +341,7 @@ def _get_standby_readiness(
         election.contacts.get_last_contact_time_ms(host),
     )
     grace_ms = replication.settings.failover.grace.ms
-    if report is None and did_probing_start_recently(failover, host, now_ms):
+    if report is None and reachability.did_probing_start_recently(failover, host, now_ms):
         return "unready", "waiting for replication status"
     if report is None or heard_ms is None or now_ms - heard_ms > grace_ms:
         return "away", "no contact for a full grace period"
@@ -366,10 +356,10 @@ def _get_standby_readiness(
         return "unready", "has not started replicating in this term yet"
     if (
         report.promotable
-        and (problem := find_standby_reachability_problem(failover, host, now_ms)) is not None
+        and (problem := reachability.find_standby_problem(failover, host, now_ms)) is not None
     ):
         return problem
-    return _map_unready_reason_to_standby_state(
+    return _map_unready_reason_to_state(
         "" if report.promotable else report.reason or "unready"
     ), report.reason
 
@@ -383,7 +373,7 @@ def _make_unreachable_standby_hint(replication: ReplicationState, host: str, rea
     if "refused" in reason:
         listen = (
             "[listen] mesh in its certmesh.toml must include "
-            f"{format_endpoint_host_and_port(endpoint)}"
+            f"{reachability.format_endpoint_host_and_port(endpoint)}"
         )
         return f"on {host}: certmesh doctor; {listen}"
     ports = f"{endpoint.enroll_port}, {endpoint.mesh_port}"
@@ -394,14 +384,14 @@ def _make_unreachable_standby_hint(replication: ReplicationState, host: str, rea
     )
 
 
-def _map_unready_reason_to_standby_state(reason: str) -> str:
+def _map_unready_reason_to_state(reason: str) -> str:
     """Map the reason why a standby cannot take over to its state; "" means `ready`."""
     if not reason:
         return "ready"
     return next((state for state in ("locked", "lagging") if reason.startswith(state)), "unready")
 
 
-def _get_replication_lag_in_entries(
+def _get_lag_entries(
     replication: ReplicationState, host: str, report: KeyHolderRoleReport | None
 ) -> int | None:
     if replication.ledger.is_shared:

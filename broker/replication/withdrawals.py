@@ -10,12 +10,8 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from broker.authority import revocation
 from broker.authority.name_registry import list_names_derived_from_host
-from broker.authority.revocation import (
-    record_revocation,
-    revoke_certificates_best_effort,
-    revoke_certificates_of_compromised_keys,
-)
 from broker.core.batch import Batch
 from broker.ledger.inventory import InventoryRow
 from broker.ledger.ledger import Ledger
@@ -90,7 +86,7 @@ class _History(msgspec.Struct, frozen=True):
         return [old for old in changes[:-1] if not self.had_seen(changes[-1].record, old.record)]
 
 
-def reapply_withdrawals_after_merge(
+def reapply_after_merge(
     ledger: Ledger, batch: Batch, mesh: MeshRow, merged: Sequence[facts.AnyFact], actor: str
 ) -> None:
     """After a merge, journal the name removals and revocations that the other primary missed."""
@@ -114,7 +110,7 @@ def reapply_withdrawals_after_merge(
                 _revoke_member_if_its_serial_is_revoked(ledger, batch, fact.serial, actor)
             case _:
                 pass
-    revoke_certificates_of_compromised_keys(ledger, batch, actor)
+    revocation.revoke_certificates_of_compromised_keys(ledger, batch, actor)
 
 
 def _iter_affected_guest_ids(ledger: Ledger, merged: Sequence[facts.AnyFact]) -> Iterator[str]:
@@ -155,7 +151,7 @@ def _reapply_overwritten_guest_name_removals(
         fact = facts.GuestNamesChanged(
             guest.guest_id, guest.label, grant.names, guest.lifetime_s, grant.below
         )
-        record_revocation(history.ledger, batch, fact, actor)
+        revocation.record_revocation(history.ledger, batch, fact, actor)
     for index, change in enumerate(overridden):
         lost = _apply_name_removals_to_grant(
             change.after - change.before - grant, overridden[index + 1 :]
@@ -178,17 +174,13 @@ def _revoke_withdrawn_certificates(
 ) -> None:
     ledger = history.ledger
     for row in ledger.list_unrevoked_certificates_of_guest(guest.guest_id):
-        if row.not_after >= batch.now and (
-            why := _find_withdrawal_unseen_by_issuer(history, row, changes)
-        ):
-            revoke_certificates_best_effort(
+        if row.not_after >= batch.now and (why := _find_unseen_by_issuer(history, row, changes)):
+            revocation.revoke_certificates_best_effort(
                 ledger, batch, (row,), facts.MERGE_REASON_PREFIX + why, actor
             )
 
 
-def _find_withdrawal_unseen_by_issuer(
-    history: _History, row: InventoryRow, changes: Sequence[_Change]
-) -> str:
+def _find_unseen_by_issuer(history: _History, row: InventoryRow, changes: Sequence[_Change]) -> str:
     """Return why a guest's certificate must be revoked after a merge, or "" if it need not be.
 
     The reason is a removed name or a deactivated ACME account that the issuing primary had not
@@ -220,7 +212,7 @@ def _reapply_overwritten_member_san_removals(
     sans = tuple(name for name in member.sans if name in remaining or name in own)
     if sans != member.sans:
         fact = facts.MemberRenamed(member_id, member.host, member.host, sans, member.endpoint)
-        record_revocation(history.ledger, batch, fact, actor)
+        revocation.record_revocation(history.ledger, batch, fact, actor)
 
 
 def _revoke_member_if_its_serial_is_revoked(
@@ -235,7 +227,7 @@ def _revoke_member_if_its_serial_is_revoked(
     if member is not None and member.state == "active" and member.role != "primary":
         reason = f"{facts.MERGE_REASON_PREFIX}its certificate {serial} was revoked"
         fact = facts.MemberRevoked(member.member_id, member.host, reason)
-        record_revocation(ledger, batch, fact, actor)
+        revocation.record_revocation(ledger, batch, fact, actor)
 
 
 def _open_reviews_for_domains_granted_twice(

@@ -1,30 +1,21 @@
 """Serve, verify and install the trust bundle, which the primary signs and all nodes store."""
 
-from broker.authority import bundle
+from broker.authority import bundle, revocation_memory, trust
 from broker.authority.logic import TrustAnchors
-from broker.authority.revocation_memory import remember_revocations_dropped_by_bundle
-from broker.authority.trust import (
-    read_trust_anchors_from_membership,
-    sync_trusted_roots_and_notify_workers,
-    verify_trust_bundle_from_peer,
-)
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.election.inputs import PeerObservation
 from broker.errors import BundleRejectedError, BusyError, NoMeshError
+from broker.failover import member_queries
 from broker.failover.logic import POLL_RETRY_MS
-from broker.failover.member_queries import raise_busy_until_member_bundle_fetched
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.node.peer_auth import authorize_member, get_primary_endpoint, reject_revoked_peer
 from broker.pki.authority import compute_sha256_fingerprint, pem_to_der
 from broker.pki.chain import is_newer_certificate
 from broker.roster.state import RosterState
+from broker.wire import enrollment
 from broker.wire import roster as wire
-from broker.wire.enrollment import (
-    GetPublicMeshInfo,
-    PublicMeshInfoReply,
-)
 from broker.wire.events import BundleChanged, RoleChanged
 from broker.wire.ids import Service
 from broker.wire.signed_statements import SignedStatementGossip
@@ -52,7 +43,7 @@ def get_trust_bundle_if_newer(
     if request.peer is not None and node.is_active_primary:
         member = authorize_member(node, batch, caller, request.peer)
         version = (request.after_term, request.after)
-        raise_busy_until_member_bundle_fetched(roster.failover, batch, member, version, caller.now)
+        member_queries.require_bundle_fetched(roster.failover, batch, member, version, caller.now)
     elif request.peer is not None:
         reject_revoked_peer(node, batch, caller, request.peer)
         if reason := node.hold_reason():
@@ -78,9 +69,9 @@ def verify_and_install_trust_bundle(
     membership = node.membership
     if membership is None:
         raise NoMeshError("this node belongs to no mesh")
-    body = verify_trust_bundle_from_peer(roster.authority, request.bundle, caller.now)
+    body = trust.verify_trust_bundle_from_peer(roster.authority, request.bundle, caller.now)
     if node.role == "member":
-        _reject_bundle_from_retired_ca(body, read_trust_anchors_from_membership(membership))
+        _reject_bundle_from_retired_ca(body, trust.read_from_membership(membership))
     installed = batch.installing or node.mesh_view.bundle
     if installed is not None and not _check_offered_bundle_is_newer(
         installed, body, request.source
@@ -96,12 +87,12 @@ def verify_and_install_trust_bundle(
     )
     if installed is not None:
         replaced = (roster.ledger.get_local_value(bundle.LOCAL_BUNDLE) or b"", installed)
-        remember_revocations_dropped_by_bundle(node, batch, replaced, body, caller.now)
+        revocation_memory.keep_dropped_by_bundle(node, batch, replaced, body, caller.now)
     batch.set_node_local_value(bundle.LOCAL_BUNDLE, request.bundle)
     bundle.store_retiring_ca_last_bundle(roster.authority, batch, body)
     batch.after_commit.append(lambda: activate_trust_bundle(roster, request.bundle, body))
     batch.after_commit.append(
-        lambda: sync_trusted_roots_and_notify_workers(
+        lambda: trust.sync_trusted_roots_and_notify_workers(
             roster.authority, batch, caller.now_ms, caller.now
         )
     )
@@ -133,22 +124,20 @@ def activate_trust_bundle(roster: RosterState, raw: bytes, body: wire.TrustBundl
     node.mesh_view.bundle, node.mesh_view.bundle_bytes = body, raw
     node.mesh_view.term = max(node.mesh_view.term, body.head.term)
     if newer_term:
-        node.mesh_view.primary = (
-            bundle.find_primary_endpoint_in_bundle(body) or node.mesh_view.primary
-        )
+        node.mesh_view.primary = bundle.find_primary_endpoint(body) or node.mesh_view.primary
 
 
 @handler(by=Service.GATEWAY)
 def get_public_mesh_info(
-    roster: RosterState, _batch: Batch, _caller: Caller, _request: GetPublicMeshInfo
-) -> PublicMeshInfoReply:
+    roster: RosterState, _batch: Batch, _caller: Caller, _request: enrollment.GetPublicMeshInfo
+) -> enrollment.PublicMeshInfoReply:
     """Return the mesh's public information for enrollment."""
     node = roster.node
     membership = node.membership
     if membership is None:
         raise NoMeshError("this node belongs to no mesh")
     mesh = node.get_mesh_row()
-    return PublicMeshInfoReply(
+    return enrollment.PublicMeshInfoReply(
         mesh_id=membership.mesh_id,
         pin=membership.pin,
         term=node.term,

@@ -22,15 +22,7 @@ from broker.roster.member_views import MemberSummaryBuilder, build_local_node_su
 from broker.roster.state import RosterState
 from broker.text import truncate
 from broker.units import UnixSeconds
-from broker.wire.deployments import (
-    Deployment,
-    DeploymentReport,
-    DeploymentState,
-    DeploymentStep,
-    DeploymentsView,
-    ListDeployments,
-    judge_report,
-)
+from broker.wire import deployments
 from broker.wire.ids import Service
 from broker.wire.node import MemberListEntry
 from broker.wire.ssh_trust import SSHHostReport
@@ -45,8 +37,8 @@ SSH_OUTDATED = "its SSH configuration is incomplete or out of date (sudo certmes
 
 @handler(by=Service.CONSOLE, reads=True)
 def list_deployments(
-    roster: RosterState, _batch: Batch, caller: Caller, request: ListDeployments
-) -> DeploymentsView:
+    roster: RosterState, _batch: Batch, caller: Caller, request: deployments.ListDeployments
+) -> deployments.DeploymentsView:
     """Return one page of deployments. A host's deployments are never split between pages.
 
     Raises:
@@ -58,19 +50,19 @@ def list_deployments(
         raise NotFoundError(
             f"this node knows no active member {request.host[:80]!r}", hint="certmesh status"
         )
-    entries: list[Deployment] = []
+    entries: list[deployments.Deployment] = []
     size_bytes = 0
     for number, member in enumerate(members):
         if number == limit or size_bytes > PAGE_BYTES_MAX:
-            return DeploymentsView(tuple(entries), members[number - 1].host)
+            return deployments.DeploymentsView(tuple(entries), members[number - 1].host)
         of_member = list_of_member(roster.node, member, caller.now)
         entries += of_member
         size_bytes += len(msgspec.msgpack.encode(of_member))
-    return DeploymentsView(tuple(entries))
+    return deployments.DeploymentsView(tuple(entries))
 
 
 def _list_members(
-    roster: RosterState, request: ListDeployments, limit: int, now: UnixSeconds
+    roster: RosterState, request: deployments.ListDeployments, limit: int, now: UnixSeconds
 ) -> list[MemberListEntry]:
     node, ledger = roster.node, roster.ledger
     if node.role not in {"primary", "standby"}:
@@ -89,7 +81,7 @@ def _list_members(
 
 def list_overview(
     roster: RosterState, troubled: Iterable[MemberListEntry], now: UnixSeconds
-) -> tuple[Deployment, ...]:
+) -> tuple[deployments.Deployment, ...]:
     """Return this node's deployments and, on the primary, all others that need attention.
 
     `troubled` are the members whose host certificate may have a problem.
@@ -114,12 +106,14 @@ def list_overview(
     return tuple(entries)
 
 
-def _is_offline(roster: RosterState, entry: Deployment, now: UnixSeconds) -> bool:
+def _is_offline(roster: RosterState, entry: deployments.Deployment, now: UnixSeconds) -> bool:
     member = roster.ledger.member_by_host(entry.host)
     return member is not None and MemberSummaryBuilder(roster, now).is_offline(member)
 
 
-def list_of_member(node: NodeState, member: MemberListEntry, now: UnixSeconds) -> list[Deployment]:
+def list_of_member(
+    node: NodeState, member: MemberListEntry, now: UnixSeconds
+) -> list[deployments.Deployment]:
     """Return a member's host certificate, its services by label, and its SSH setup."""
     if member.state == "revoked":
         return []
@@ -129,26 +123,30 @@ def list_of_member(node: NodeState, member: MemberListEntry, now: UnixSeconds) -
     ]
     if node.deployments.get(member.member_id) is None:  # an older release, or not heard from yet
         granted = node.ledger.list_guests_owned_by_member(member.member_id)
-        entries += [Deployment(member.host, "service", g.label, "unknown") for g in granted]
+        entries += [
+            deployments.Deployment(member.host, "service", g.label, "unknown") for g in granted
+        ]
     if (report := get_member_ssh_status_report(node, member.member_id)) is not None:
         entries.append(_describe_ssh(node, member.host, report, now))
     return [replace(entry, offline=True) for entry in entries] if entries[0].offline else entries
 
 
-def list_services(node: NodeState, member_id: str, host: str, now: UnixSeconds) -> list[Deployment]:
+def list_services(
+    node: NodeState, member_id: str, host: str, now: UnixSeconds
+) -> list[deployments.Deployment]:
     """Return the service deployments that a member has reported, by label."""
     row = node.deployments.get(member_id)
     reports = {report.label: report for report in row.reports} if row else {}
     return [_describe_service(host, reports[label], now) for label in sorted(reports)]
 
 
-def _iter_failing_services(node: NodeState, now: UnixSeconds) -> Iterator[Deployment]:
+def _iter_failing_services(node: NodeState, now: UnixSeconds) -> Iterator[deployments.Deployment]:
     watched = node.deployments.list_watched_members(now)
     for member_id, host in _iter_judged_members(node, watched):
         yield from (e for e in list_services(node, member_id, host, now) if e.problem)
 
 
-def iter_failing_ssh(node: NodeState, now: UnixSeconds) -> Iterator[Deployment]:
+def iter_failing_ssh(node: NodeState, now: UnixSeconds) -> Iterator[deployments.Deployment]:
     """Yield each SSH setup that needs attention. Nothing is scanned unless SSH is in use."""
     bundle = node.mesh_view.bundle
     is_scanned = node.role == "primary" and bundle is not None and bundle.ssh is not None
@@ -175,18 +173,20 @@ def _iter_judged_members(node: NodeState, member_ids: Iterable[str]) -> Iterator
         yield from ((row.member_id, row.host) for row in islice(active, HOSTS_MAX))
 
 
-def describe_host(member: MemberListEntry, now: UnixSeconds) -> Deployment:
+def describe_host(member: MemberListEntry, now: UnixSeconds) -> deployments.Deployment:
     """Describe the deployment of a member's own certificate."""
     host, problem, hint = member.host, "", f"certmesh member show {member.host}"
-    state: DeploymentState = member.served if member.delivery == "away" else member.delivery
+    state: deployments.DeploymentState = (
+        member.served if member.delivery == "away" else member.delivery
+    )
     if state == "expired":
         problem = f"{host}'s certificate has expired"
     elif member.served in {"stale", "failed"}:
         problem, hint = _describe_host_failure(member, now), f"certmesh hook log, on {host}"
     elif state == "stale":
         problem = f"{host} still serves its previous certificate"
-    step: DeploymentStep = "probe" if member.served == "stale" else ""
-    return Deployment(
+    step: deployments.DeploymentStep = "probe" if member.served == "stale" else ""
+    return deployments.Deployment(
         host=host,
         kind="host",
         name="host",
@@ -212,12 +212,16 @@ def _describe_host_failure(member: MemberListEntry, now: UnixSeconds) -> str:
     return f"{member.host} serves an old certificate ({detail})"
 
 
-def _describe_service(host: str, report: DeploymentReport, now: UnixSeconds) -> Deployment:
+def _describe_service(
+    host: str, report: deployments.DeploymentReport, now: UnixSeconds
+) -> deployments.Deployment:
     is_expired = report.not_after is not None and report.not_after <= now
-    state: DeploymentState = "expired" if is_expired else judge_report(report)
+    state: deployments.DeploymentState = (
+        "expired" if is_expired else deployments.judge_report(report)
+    )
     problem = _describe_service_problem(report, now)
     command = "list" if state == "waiting" else f"renew {shlex.quote(report.label)}"
-    return Deployment(
+    return deployments.Deployment(
         host=host,
         kind="service",
         name=report.label,
@@ -235,13 +239,13 @@ def _describe_service(host: str, report: DeploymentReport, now: UnixSeconds) -> 
     )
 
 
-def _describe_service_problem(report: DeploymentReport, now: UnixSeconds) -> str:
+def _describe_service_problem(report: deployments.DeploymentReport, now: UnixSeconds) -> str:
     """Return the rest of a sentence about a service, or "" if it needs no attention."""
     failure = {
         "waiting": "is waiting",
         "stale": "does not serve its new certificate",
         "failed": f"failed at the {report.step} step" if report.step else "failed",
-    }.get(judge_report(report), "")
+    }.get(deployments.judge_report(report), "")
     if report.detail:
         failure += f" ({truncate(report.detail, REASON_LENGTH_MAX)})"
     if report.not_after is not None and report.not_after <= now:
@@ -261,15 +265,15 @@ def _get_ssh_problem(report: SSHHostReport | None) -> str:
 
 def _describe_ssh(
     node: NodeState, host: str, report: SSHHostReport, now: UnixSeconds
-) -> Deployment:
+) -> deployments.Deployment:
     certificate, detail = node.ledger.find_certificate(report.serial), _get_ssh_problem(report)
     not_after = certificate.not_after if certificate else None
-    state: DeploymentState = report.state
+    state: deployments.DeploymentState = report.state
     if not_after is not None and not_after <= now:
         state = "expired"
     elif detail and state != "failed":
         state = "stale"
-    return Deployment(
+    return deployments.Deployment(
         host=host,
         kind="ssh",
         name="ssh",

@@ -9,61 +9,32 @@ from functools import partial
 
 import msgspec
 
-from broker.audit.journal_head_witness import (
-    compare_member_head_with_journal,
-    get_newest_seen_journal_head,
-    save_newest_seen_journal_head,
-)
+from broker.audit import journal_head_witness
+from broker.authority import expiry_dates, machine_key, renew, trust
 from broker.authority.bundle import LOCAL_PRIMARY, KnownPrimary, get_or_sign_trust_bundle
-from broker.authority.expiry_dates import get_local_ca_and_crl_expiry_dates
-from broker.authority.machine_key import (
-    get_public_machine_key_for_heartbeat,
-    register_machine_key_on_first_use,
-)
-from broker.authority.renew import (
-    adopt_standby_issuing_cert_if_newer,
-    get_unpublished_issuing_certificate,
-)
 from broker.authority.rollover_keys import next_ca_pin_if_held
-from broker.authority.trust import (
-    get_locally_trusted_root_fingerprints,
-    get_rollover_ca_fingerprints,
-)
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.write_limits import RateQuota
 from broker.errors import MeshError, NameNotAllowedError, NotAMemberError, NotFoundError
+from broker.failover import member_queries, post_restore, reachability
 from broker.failover.gossip import build_outgoing_gossip, verify_peer_heartbeats_and_journal_head
-from broker.failover.member_queries import (
-    is_member_bundle_version_unseen,
-    schedule_member_bundle_fetch,
-)
-from broker.failover.post_restore import mark_member_reconnected_after_restore
 from broker.failover.probes import add_fallback_addresses_to_endpoint, list_unknown_mdns_primaries
-from broker.failover.reachability import (
-    record_hosts_caller_cannot_reach,
-    record_inbound_member_heartbeat,
-)
 from broker.failover.rollback import recover_if_peer_saw_lost_journal_head
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.ledger.rows import MemberRow
-from broker.node import deployments, peer_auth
-from broker.node.clone_detection import detect_clone_and_get_original_address
+from broker.node import clone_detection, deployments, peer_auth, standby_levels
 from broker.node.logic.presence import MemberPresence
 from broker.node.presence import compute_heartbeat_interval_ms
-from broker.node.standby_levels import record_primary_journal_format_level
 from broker.node.state import AlertDelegationToPrimary, NodeState
 from broker.policy.names import make_tls_server_name
 from broker.policy.rules import validate_endpoint
+from broker.renewal import local_retry
 from broker.renewal.deployment_reports import record_deployment_report
-from broker.renewal.local_retry import mark_own_certificate_for_renewal
-from broker.roster.lifecycle import (
-    apply_primary_signed_host_rename,
-    sign_new_name_for_renamed_member,
-)
+from broker.roster import lifecycle
 from broker.roster.state import RosterState
-from broker.settings.advertised_addresses import choose_addresses_to_record_for_peer
+from broker.settings import advertised_addresses
 from broker.units import Millis, UnixSeconds
 from broker.wire.base import Ack
 from broker.wire.codec import encode_untagged_struct
@@ -120,7 +91,7 @@ def record_heartbeat(
         ssh=request.ssh,
         fact_level=request.fact_level,
     )
-    original_address = detect_clone_and_get_original_address(
+    original_address = clone_detection.find_original_address(
         node, member, request.peer, request.life, caller.now_ms
     )
     if not original_address:
@@ -131,18 +102,18 @@ def record_heartbeat(
         _pass_member_observations_to_election(roster, batch, caller, member, request)
     if node.is_active_primary and not original_address:
         _update_member_endpoint(roster, batch, caller, member, request)
-        if mark_member_reconnected_after_restore(roster.failover, batch, member.host):
-            schedule_member_bundle_fetch(
+        if post_restore.mark_member_reconnected(roster.failover, batch, member.host):
+            member_queries.schedule_member_bundle_fetch(
                 roster.failover, batch, member, _get_bundle_version(request)
             )
-        register_machine_key_on_first_use(roster.authority, batch, member, request.holder_key)
-        adopt_standby_issuing_cert_if_newer(roster.authority, batch, member, request.issuing)
+        machine_key.register_on_first_use(roster.authority, batch, member, request.holder_key)
+        renew.adopt_standby_issuing_cert_if_newer(roster.authority, batch, member, request.issuing)
         if request.served_serial:
-            _record_served_cert_from_heartbeat(roster, batch, member, request)
+            _record_served_cert(roster, batch, member, request)
     _, bundle = get_or_sign_trust_bundle(roster.authority, batch, caller.now)
     return HeartbeatAnswer(
         valid=request.pin == mesh.pin
-        or request.pin in get_rollover_ca_fingerprints(roster.authority),
+        or request.pin in trust.get_rollover_ca_fingerprints(roster.authority),
         primary=peer_auth.get_primary_endpoint(node),
         term=node.term,
         bundle_sequence=bundle.bundle_sequence if bundle else 0,
@@ -155,10 +126,10 @@ def record_heartbeat(
         renew_serial=_get_serial_due_for_renewal(roster, member, caller.now)
         if presence.timer_s
         else "",
-        named=sign_new_name_for_renamed_member(roster, member, request),
+        named=lifecycle.sign_new_name_for_renamed_member(roster, member, request),
         renew_at=mesh.policy.renew_at,
         twin=original_address,
-        wants_bundle=is_member_bundle_version_unseen(
+        wants_bundle=member_queries.is_bundle_version_unseen(
             roster.failover, member.host, _get_bundle_version(request)
         ),
         tells=request.audience == roster.settings.notify.recipients_checksum != ""
@@ -185,8 +156,10 @@ def _pass_member_observations_to_election(
         roster.failover, batch, observation, request.gossip, caller.now_ms
     )
     if member.role == "member":
-        record_inbound_member_heartbeat(roster.failover, member.host, caller.now_ms)
-    record_hosts_caller_cannot_reach(roster.failover, member.host, request.missed, caller.now_ms)
+        reachability.record_inbound_member_heartbeat(roster.failover, member.host, caller.now_ms)
+    reachability.record_hosts_caller_cannot_reach(
+        roster.failover, member.host, request.missed, caller.now_ms
+    )
 
 
 def _get_serial_due_for_renewal(roster: RosterState, member: MemberRow, now: UnixSeconds) -> str:
@@ -198,10 +171,12 @@ def _start_recovery_if_journal_lacks_entries(
     roster: RosterState, batch: Batch, caller: Caller, member: MemberRow, request: RecordHeartbeat
 ) -> None:
     """On the primary, start recovery if a member has seen journal entries that are now missing."""
-    if compare_member_head_with_journal(
+    if journal_head_witness.compare_member_head(
         roster.audit, member, request.witness, caller.now_ms, caller.now
     ):
-        schedule_member_bundle_fetch(roster.failover, batch, member, _get_bundle_version(request))
+        member_queries.schedule_member_bundle_fetch(
+            roster.failover, batch, member, _get_bundle_version(request)
+        )
         recover_if_peer_saw_lost_journal_head(
             roster.failover, batch, request.gossip, caller.now_ms, caller.now
         )
@@ -230,7 +205,7 @@ def _record_contact_from_unknown_certificate(
         _start_recovery_if_journal_lacks_entries(roster, batch, caller, member, request)
 
 
-def _record_served_cert_from_heartbeat(
+def _record_served_cert(
     roster: RosterState, batch: Batch, member: MemberRow, request: RecordHeartbeat
 ) -> None:
     """Treat a heartbeat as a deployment report, so that a lost report is repaired."""
@@ -265,7 +240,7 @@ def _update_member_endpoint(
         return
     endpoint = NodeEndpoint(
         host=member.host,
-        addresses=choose_addresses_to_record_for_peer(addresses, request.peer.address),
+        addresses=advertised_addresses.choose_for_peer(addresses, request.peer.address),
         enroll_port=offered.enroll_port,
         mesh_port=offered.mesh_port,
         server_name=member.endpoint.server_name,
@@ -310,13 +285,13 @@ def prepare_heartbeat(
         bundle_sequence=view.bundle.bundle_sequence if view.bundle else 0,
         term=node.term,
         gossip=build_outgoing_gossip(roster.failover, caller.now_ms, caller.now),
-        trusts=get_locally_trusted_root_fingerprints(roster.authority),
-        witness=get_newest_seen_journal_head(roster.audit),
+        trusts=trust.get_locally_trusted_root_fingerprints(roster.authority),
+        witness=journal_head_witness.get_newest_seen_journal_head(roster.audit),
         bundle_term=view.bundle.head.term if view.bundle else 0,
         next_key=next_ca_pin_if_held(roster.authority),
-        holder_key=get_public_machine_key_for_heartbeat(roster.authority),
-        crl_until=get_local_ca_and_crl_expiry_dates(roster.authority).crl,
-        issuing=get_unpublished_issuing_certificate(roster.authority),
+        holder_key=machine_key.get_for_heartbeat(roster.authority),
+        crl_until=expiry_dates.get_for_local_ca_and_crl(roster.authority).crl,
+        issuing=renew.get_unpublished_issuing_certificate(roster.authority),
         life=roster.core.boot_id,
         audience=roster.settings.notify.recipients_checksum if node.role == "member" else "",
         missed=missed,
@@ -370,7 +345,7 @@ def handle_heartbeat_reply(
         raise NotAMemberError(f"{request.host} is not a key holder of this mesh")
     observation = msgspec.structs.replace(observation, is_reply=True)
     feed_peer_message_to_election(roster.failover, batch, observation, answer.gossip, caller.now_ms)
-    save_newest_seen_journal_head(roster.audit, batch, caller.now_ms)
+    journal_head_witness.save_newest_seen_journal_head(roster.audit, batch, caller.now_ms)
     _record_clock_offset(roster, caller, request)
     _update_primary_endpoint(roster, batch, answer)
     view.rejected_by.pop(request.host, None)
@@ -384,16 +359,16 @@ def handle_heartbeat_reply(
         if primary_id := _get_primary_id_if_standby(node):
             deployments.record_peer_reports(node, primary_id, answer.deployments)
         if answer.renew_serial and answer.renew_serial != roster.renewal.outdated:
-            mark_own_certificate_for_renewal(roster.renewal, batch, answer.renew_serial)
+            local_retry.request_renewal(roster.renewal, batch, answer.renew_serial)
         view.is_bundle_requested = answer.wants_bundle
         if answer.wants_bundle:
             batch.publish(RosterSyncRequested())
-        record_primary_journal_format_level(node, batch, leader.host, answer, caller.now)
+        standby_levels.record_primary_level(node, batch, leader.host, answer, caller.now)
         if answer.tells is not None:
             view.notify_delegation = AlertDelegationToPrimary(caller.now_ms, answer.tells)
     if request.host in {leader.host if leader is not None else "", node.host}:
         # A node renamed while offline mistakes the new owner of its old name for itself.
-        apply_primary_signed_host_rename(roster, batch, answer.named)
+        lifecycle.apply_primary_signed_host_rename(roster, batch, answer.named)
     installed = (view.bundle.head.term, view.bundle.bundle_sequence) if view.bundle else (0, 0)
     offered = (answer.term, answer.bundle_sequence)
     is_plausible = answer.bundle_sequence and answer.term <= node.term
@@ -473,7 +448,7 @@ def get_calling_peer_identity_and_role(
             serial=request.peer.serial,
             state=member.state,
         )
-    holder = peer_auth.authorize_peer_as_ca_key_holder(node, batch, caller, request.peer)
+    holder = peer_auth.authorize_key_holder(node, batch, caller, request.peer)
     return WhoAmIAnswer(holder.host, "", "primary", request.peer.serial, "active")
 
 

@@ -16,24 +16,14 @@ from pathlib import Path
 from cryptography import x509
 from msgspec.structs import replace
 
+from broker import errors
 from broker.authority.name_registry import require_member_names_unused
 from broker.authority.revocation import record_revocation
 from broker.clock import boottime_ms
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.enrollment.name_conflicts import (
-    check_addresses_unused,
-    reject_replacing_key_holder,
-)
-from broker.errors import (
-    AlreadyEnrolledError,
-    ClaimRejectedError,
-    ConflictError,
-    MeshError,
-    NameNotAllowedError,
-    NotFoundError,
-)
+from broker.enrollment import name_conflicts
 from broker.failover.gossip import verify_signed_member_name
 from broker.failover.role import restore_election_from_saved_state
 from broker.ledger.rows import MemberRow, MeshRow
@@ -51,7 +41,7 @@ from broker.policy.names import (
     validate_joining_host_name,
 )
 from broker.policy.rules import build_policy_allowed_host_sans, require_sans_allowed
-from broker.renewal.local_retry import mark_own_certificate_for_renewal
+from broker.renewal import local_retry
 from broker.roster.member_views import build_member_summary
 from broker.roster.state import RosterState
 from broker.runtime.files import fsync_directory
@@ -74,7 +64,7 @@ ARCHIVED_NAME_LENGTH_MAX = 200
 """Leaves room for a suffix within the 255-byte limit on file names."""
 
 
-CERTIFICATE_READ_ERRORS = (OSError, ValueError, MeshError, x509.ExtensionNotFound)
+CERTIFICATE_READ_ERRORS = (OSError, ValueError, errors.MeshError, x509.ExtensionNotFound)
 
 
 def sign_new_name_for_renamed_member(
@@ -113,7 +103,7 @@ def apply_primary_signed_host_rename(
         return
     try:
         statement = verify_signed_member_name(roster.failover, signed)
-    except ClaimRejectedError as error:
+    except errors.ClaimRejectedError as error:
         log(EventName.ROSTER_REJECTED, reason=f"rejected a new name for this node: {error.detail}")
         return
     if statement.member_id != membership.member_id:
@@ -164,7 +154,7 @@ def _rename_local_node_after_commit(
     try:
         # The name becomes a directory name, so validate it even though the primary signed it.
         name = make_tls_server_name(validate_host_name_syntax(host), get_mesh_domain(membership))
-    except NameNotAllowedError:
+    except errors.NameNotAllowedError:
         return
     batch.after_commit.append(lambda: _apply_new_host_name(roster, host, name))
     batch.publish(RoleChanged(roster.node.role, roster.node.term))
@@ -217,9 +207,9 @@ def leave_mesh(roster: RosterState, batch: Batch, caller: Caller, request: wire.
     roster.node.require_active_primary_role()
     member = authorize_member(roster.node, batch, caller, request.peer)
     try:
-        reject_replacing_key_holder(member)
-    except AlreadyEnrolledError as error:
-        raise ConflictError(error.detail, hint=error.hint) from None
+        name_conflicts.reject_replacing_key_holder(member)
+    except errors.AlreadyEnrolledError as error:
+        raise errors.ConflictError(error.detail, hint=error.hint) from None
     fact = MemberRevoked(member.member_id, member.host, "left at its own request", "left")
     record_revocation(roster.ledger, batch, fact, member.host)
     return Ack()
@@ -238,12 +228,14 @@ def unblock_revoked_host_name(
     roster.node.require_no_other_primary_possible(caller.now_ms)
     host = request.host
     if roster.ledger.member_by_host(host) is not None:
-        raise ConflictError(f"{host} is an active member and does not need to be reinstated")
+        raise errors.ConflictError(f"{host} is an active member and does not need to be reinstated")
     if roster.ledger.find_latest_member_by_host(host) is None:
-        raise ConflictError(f"no member has ever been named {host!r}", hint="certmesh member list")
+        raise errors.ConflictError(
+            f"no member has ever been named {host!r}", hint="certmesh member list"
+        )
     revocation = roster.ledger.find_revocation_blocking_host_name(host)
     if revocation is None:
-        raise ConflictError(
+        raise errors.ConflictError(
             f"the name {host} is already free",
             hint=f"certmesh invite create {host}",
             already=True,
@@ -268,7 +260,9 @@ def rename_member(
     new = validate_joining_host_name(request.new_host, mesh.domain)
     is_absent = roster.ledger.member_by_host(request.host) is None
     if is_absent and roster.ledger.get_name_before_rename(new) == request.host:
-        raise ConflictError(f"{request.host} has already been renamed to {new}", already=True)
+        raise errors.ConflictError(
+            f"{request.host} has already been renamed to {new}", already=True
+        )
     member = _require_active_member(roster, request.host)
     _reject_key_holder_rename(member)
     _check_host_name_free(roster, member, new)
@@ -301,7 +295,7 @@ def change_member_sans(
     if added := [san for san in sans if san not in member.sans]:
         require_member_names_unused(roster.ledger, mesh, member.host, added, now=caller.now)
     new = set(sans) - {*member.sans, *member.endpoint.addresses}
-    check_addresses_unused(roster.enrollment, member.host, new, caller.now)
+    name_conflicts.check_addresses_unused(roster.enrollment, member.host, new, caller.now)
     if not request.dry_run:
         fact = MemberRenamed(member.member_id, member.host, member.host, sans, member.endpoint)
         batch.append(fact, request.operator)
@@ -309,7 +303,7 @@ def change_member_sans(
             lambda: roster.renewal.rate_limiter.make_next_renewal_ca_initiated(member.member_id)
         )
         if member.host == roster.node.host:
-            mark_own_certificate_for_renewal(roster.renewal, batch, member.current_serial)
+            local_retry.request_renewal(roster.renewal, batch, member.current_serial)
         batch.publish(WorkAvailable(Service.RENEWAL))
     return _build_member_view(roster, caller, replace(member, sans=sans))
 
@@ -317,7 +311,7 @@ def change_member_sans(
 def _require_active_member(roster: RosterState, host: str) -> MemberRow:
     member = roster.ledger.member_by_host(host)
     if member is None:
-        raise NotFoundError(f"no active member named {host!r}", hint="certmesh member list")
+        raise errors.NotFoundError(f"no active member named {host!r}", hint="certmesh member list")
     return member
 
 
@@ -331,7 +325,7 @@ def _apply_san_changes(member: MemberRow, request: wire.ChangeMemberSANs) -> tup
     """Return the member's SANs after the requested change, in their original order."""
     add, remove = map(canonicalize_sans, (request.add, request.remove))
     if member.endpoint.server_name in remove:
-        raise ConflictError(
+        raise errors.ConflictError(
             f"cannot remove {member.endpoint.server_name}: other nodes use it to reach "
             f"{member.host}",
             hint=f"certmesh member rename {member.host} NEW",
@@ -339,7 +333,7 @@ def _apply_san_changes(member: MemberRow, request: wire.ChangeMemberSANs) -> tup
     remaining = [name for name in member.sans if name not in remove]
     names = tuple(dict.fromkeys((*remaining, *add)))
     if names == member.sans:
-        raise ConflictError(
+        raise errors.ConflictError(
             f"{member.host} already has these names: {', '.join(names)}", already=True
         )
     return names
@@ -351,9 +345,9 @@ def _reject_key_holder_rename(member: MemberRow) -> None:
     Leader heartbeats, role reports and key packages use its name.
     """
     try:
-        reject_replacing_key_holder(member)
-    except AlreadyEnrolledError as error:
-        raise ConflictError(
+        name_conflicts.reject_replacing_key_holder(member)
+    except errors.AlreadyEnrolledError as error:
+        raise errors.ConflictError(
             f"{error.detail}; key holders cannot be renamed",
             hint=f"{error.hint}; then rename it as a plain member",
         ) from None
@@ -361,11 +355,11 @@ def _reject_key_holder_rename(member: MemberRow) -> None:
 
 def _check_host_name_free(roster: RosterState, member: MemberRow, new: str) -> None:
     if new == member.host:
-        raise ConflictError(f"the member is already named {new}", already=True)
+        raise errors.ConflictError(f"the member is already named {new}", already=True)
     if roster.ledger.member_by_host(new) is not None:
-        raise ConflictError(f"{new} is an active member", hint="choose another name")
+        raise errors.ConflictError(f"{new} is an active member", hint="choose another name")
     if roster.ledger.find_revocation_blocking_host_name(new) is not None:
-        raise ConflictError(
+        raise errors.ConflictError(
             f"the name {new} was revoked", hint=f"to free it: certmesh member reinstate {new}"
         )
 

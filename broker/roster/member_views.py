@@ -2,15 +2,14 @@
 
 from msgspec.structs import replace
 
-from broker.authority.expiry_dates import get_local_ca_and_crl_expiry_dates
+from broker.authority import expiry_dates
 from broker.clock import boottime_ms
 from broker.ledger.rows import CertificateRow, MemberRow
 from broker.node.logic.certificate import DeploymentStatusInputs, compute_deployment_status
 from broker.node.logic.presence import compute_member_liveness_state
 from broker.node.presence import compute_possibly_online_timeout_s
 from broker.policy.renewal_schedule import BACKDATE_S, compute_renewal_due_time
-from broker.renewal.deployment_reports import overlay_latest_deployment_report
-from broker.renewal.due_renewals import get_planned_own_cert_renewal_time
+from broker.renewal import deployment_reports, due_renewals
 from broker.roster.state import RosterState
 from broker.units import Millis, UnixSeconds
 from broker.wire.expiry_dates import EarliestHostExpiry, find_earliest_expiry
@@ -24,7 +23,7 @@ class MemberSummaryBuilder:
         self._roster = roster
         self._now = now
         self._silent_s = compute_possibly_online_timeout_s(roster.node)
-        self._expiry_dates = get_local_ca_and_crl_expiry_dates(roster.authority)
+        self._expiry_dates = expiry_dates.get_for_local_ca_and_crl(roster.authority)
         mesh = roster.node.get_mesh_row()
         self._fraction = mesh.policy.renew_at if mesh is not None else None
 
@@ -32,7 +31,7 @@ class MemberSummaryBuilder:
         self, row: MemberRow, certificate: CertificateRow | None
     ) -> MemberListEntry:
         row, seen_at = (
-            overlay_latest_deployment_report(self._roster.renewal, row),
+            deployment_reports.overlay_latest(self._roster.renewal, row),
             self._get_member_last_seen_time(row),
         )
         active, end = row.state == "active", self.get_earliest_expiry(row)
@@ -173,7 +172,7 @@ def build_local_node_summary(roster: RosterState, now: UnixSeconds) -> MemberLis
     serving = own.serving_until or own.not_after if own.present else None
     expired = serving is not None and serving <= now
     end = find_earliest_expiry(
-        replace(get_local_ca_and_crl_expiry_dates(roster.authority), certificate=serving)
+        replace(expiry_dates.get_for_local_ca_and_crl(roster.authority), certificate=serving)
     )
     return MemberListEntry(
         host=node.host,
@@ -183,7 +182,7 @@ def build_local_node_summary(roster: RosterState, now: UnixSeconds) -> MemberLis
         serial=own.serial,
         not_before=own.not_before if own.present else None,
         not_after=own.not_after if own.present else None,
-        renew_at=get_planned_own_cert_renewal_time(roster.renewal, now) if own.present else None,
+        renew_at=due_renewals.get_own_planned_time(roster.renewal, now) if own.present else None,
         served=own.state,
         served_serial=own.serial,
         last_seen_at=None,

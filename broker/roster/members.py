@@ -6,7 +6,7 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from broker.authority.expiry_dates import get_local_ca_and_crl_expiry_dates
+from broker.authority import expiry_dates
 from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -57,22 +57,20 @@ def get_revocation_propagation(
     coverage = roster.node.presence.classify_members_by_bundle_version(
         version, now, compute_possibly_online_timeout_s(roster.node)
     )
-    lacking = _list_host_names_of_active_members(
+    lacking = _list_active_host_names(
         roster, (member_id for member_id in coverage.lacking if member_id not in excluded)
     )
     offline = islice(
         (member_id for member_id in coverage.away if member_id not in excluded), OFFLINE_SCAN_MAX
     )
     away = {
-        *_list_host_names_of_active_members(roster, offline),
+        *_list_active_host_names(roster, offline),
         *_list_hosts_without_any_heartbeat(roster, excluded),
     }
     return RevocationPropagation(coverage.enforcing, lacking, tuple(sorted(away)[:HOSTS_MAX]))
 
 
-def _list_host_names_of_active_members(
-    roster: RosterState, member_ids: Iterable[str]
-) -> tuple[str, ...]:
+def _list_active_host_names(roster: RosterState, member_ids: Iterable[str]) -> tuple[str, ...]:
     rows = (roster.ledger.member(member_id) for member_id in member_ids)
     hosts = (row.host for row in rows if row is not None and row.state == "active")
     return tuple(sorted(islice(hosts, HOSTS_MAX)))
@@ -141,7 +139,9 @@ def _can_use_expiry_index(roster: RosterState, before: UnixSeconds) -> bool:
     That is the case if no CRL or CA certificate expires by then.
     """
     shared = find_earliest_expiry(
-        replace(get_local_ca_and_crl_expiry_dates(roster.authority), certificate=UnixSeconds(NEVER))
+        replace(
+            expiry_dates.get_for_local_ca_and_crl(roster.authority), certificate=UnixSeconds(NEVER)
+        )
     )
     with_old_list = next(roster.node.presence.iter_members_with_expiring_crl(before), None)
     return with_old_list is None and shared is not None and shared.at >= before

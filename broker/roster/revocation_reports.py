@@ -4,18 +4,15 @@ The primary adopts only what this CA has signed: a trust bundle or a CRL. A memb
 revokes nothing.
 """
 
+from broker.authority import revocation_memory
 from broker.authority.bundle import get_or_sign_trust_bundle
-from broker.authority.revocation_memory import discard_acknowledged_revocation_proof
 from broker.authority.trust import list_trusted_issuing_certs, verify_trust_bundle_from_peer
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.write_limits import RateQuota
 from broker.errors import BundleRejectedError, ThrottledError
-from broker.failover.lost_revocations import (
-    apply_member_revocations_missing_here,
-    recover_revocations_from_member_bundle,
-)
+from broker.failover import lost_revocations
 from broker.node.logic.revocations import NO_EXPIRY, RevocationEvidence, select_expired_revocations
 from broker.node.peer_auth import authorize_member
 from broker.pki.crl import list_crl_serials, verify_crl
@@ -47,7 +44,9 @@ def apply_revocations_reported_by_member(
         raise ThrottledError("too many reports", retry_after_ms=REPORT_QUOTA.every_ms)
     if request.proof.bundle:
         body = verify_trust_bundle_from_peer(roster.authority, request.proof.bundle, caller.now)
-        recover_revocations_from_member_bundle(roster.failover, batch, caller, member.host, body)
+        lost_revocations.recover_from_member_bundle(
+            roster.failover, batch, caller, member.host, body
+        )
         roster.node.require_active_primary_role()  # the bundle may have revealed a rollback
     else:
         _require_crl_signed_by_this_ca(roster, request.proof.crl)
@@ -58,9 +57,7 @@ def apply_revocations_reported_by_member(
         expired = select_expired_revocations(memory.departed, caller.now)
         serials = sorted(list_crl_serials(request.proof.crl, skip_tests=True) - expired.keys())
         evidence.add(dict.fromkeys(serials, NO_EXPIRY), is_bare=True)
-        apply_member_revocations_missing_here(
-            roster.failover, batch, caller.now, member.host, evidence
-        )
+        lost_revocations.apply_missing(roster.failover, batch, caller.now, member.host, evidence)
     get_or_sign_trust_bundle(roster.authority, batch, caller.now)
     return wire.RevocationsAdopted(
         roster.ledger.term, roster.node.get_last_bundle_change_sequence()
@@ -82,5 +79,5 @@ def record_revocation_proof_accepted(
     roster: RosterState, batch: Batch, _caller: Caller, request: wire.MarkRevocationsReported
 ) -> Ack:
     """Record that the primary has accepted this node's evidence of revocations it had lost."""
-    discard_acknowledged_revocation_proof(roster.node, batch, request.proof, request.answer)
+    revocation_memory.discard_acknowledged_proof(roster.node, batch, request.proof, request.answer)
     return Ack()

@@ -6,22 +6,11 @@ between a node's processes in parts.
 
 from msgspec.structs import replace
 
-from broker.authority.crl import (
-    StoredCRL,
-    get_issuing_certificate_der,
-    get_or_sign_crls,
-    install_fetched_crls,
-)
-from broker.authority.trust import read_trust_anchors_from_membership
+from broker import errors
+from broker.authority import crl, trust
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.errors import (
-    BusyError,
-    MalformedMessageError,
-    NoMeshError,
-    OversizedMessageError,
-)
 from broker.pki.chain import is_newer_certificate
 from broker.roster.state import RosterState
 from broker.units import UnixSeconds
@@ -41,12 +30,12 @@ def get_ca_certificates_and_crls(
     """Return the root, the issuing certificate and the CRLs, omitting CRLs that are too large."""
     membership = roster.node.membership
     if membership is None:
-        raise NoMeshError("this node belongs to no mesh")
+        raise errors.NoMeshError("this node belongs to no mesh")
     issuing, anchors = (
-        get_issuing_certificate_der(roster.authority),
-        read_trust_anchors_from_membership(membership),
+        crl.get_issuing_certificate_der(roster.authority),
+        trust.read_from_membership(membership),
     )
-    root, crls = anchors.pinned, get_or_sign_crls(roster.authority, batch, caller.now)
+    root, crls = anchors.pinned, crl.get_or_sign_crls(roster.authority, batch, caller.now)
     next_root = next((other for other in anchors.others if is_newer_certificate(other, root)), b"")
     if crls is None:
         return wire.CACertificatesAndCRLsReply(root, issuing, b"", 0, next_root=next_root)
@@ -77,15 +66,15 @@ def get_crl_chunk(
     Raises:
         BusyError: A newer CRL has been signed in the meantime.
     """
-    crls = get_or_sign_crls(roster.authority, batch, caller.now)
+    crls = crl.get_or_sign_crls(roster.authority, batch, caller.now)
     if crls is None or crls.number != request.crl_number:
-        raise BusyError(
+        raise errors.BusyError(
             "a newer revocation list was signed during the transfer", retry_after_ms=100
         )
     return wire.CRLChunk(_encode_crls(crls)[request.after : request.after + PART_BYTES])
 
 
-def _encode_crls(crls: StoredCRL) -> bytes:
+def _encode_crls(crls: crl.StoredCRL) -> bytes:
     return encode_untagged_struct(wire.CRLSet(crls.crl, crls.others))
 
 
@@ -102,16 +91,18 @@ def install_crl(
     """
     membership = roster.node.membership
     if membership is None:
-        raise NoMeshError("this node belongs to no mesh")
+        raise errors.NoMeshError("this node belongs to no mesh")
     received, roster.partial_crls = roster.partial_crls, b""
     if request.after > len(received):
-        raise MalformedMessageError("a part of the revocation lists arrived out of order")
+        raise errors.MalformedMessageError("a part of the revocation lists arrived out of order")
     combined = received[: request.after] + request.lists
     if len(combined) > wire.CRLS_BYTES_MAX:
-        raise OversizedMessageError(f"the revocation lists exceed {wire.CRLS_BYTES_MAX} bytes")
+        raise errors.OversizedMessageError(
+            f"the revocation lists exceed {wire.CRLS_BYTES_MAX} bytes"
+        )
     if request.more:
         roster.partial_crls = combined
         return wire.CRLInstalled(0, changed=False)
-    return install_fetched_crls(
+    return crl.install_fetched_crls(
         roster.authority, batch, caller.now, replace(request, lists=combined)
     )

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from broker.errors import SettingsError
+from broker.runtime import restart_backoff
 from broker.runtime.exit_codes import Exit
 from broker.runtime.logs import log_crash
 from broker.runtime.parent_death import die_with_parent
@@ -17,10 +18,6 @@ from broker.runtime.privileges import (
     RequiredPrivileges,
     disable_memory_dumps,
     drop_privileges,
-)
-from broker.runtime.restart_backoff import (
-    record_loaded_settings_checksums,
-    wait_for_restart_backoff,
 )
 from broker.settings.loading import load_settings
 from broker.settings.sections import Settings
@@ -58,12 +55,12 @@ def run_process(
         disable_memory_dumps()
         if is_managed:
             die_with_parent()
-            wait_for_restart_backoff(Path(positional[0]).parent)
+            restart_backoff.wait_for_restart_backoff(Path(positional[0]).parent)
         settings = load_settings(Path(positional[0]))
         paths = resolve_node_paths(Path(positional[0]), settings)
         _raise_descriptor_limit()
         if is_managed:
-            record_loaded_settings_checksums(paths.home, settings)
+            restart_backoff.record_loaded_settings_checksums(paths.home, settings)
             drop_privileges(privileges, paths, settings)
         gc.freeze()  # imported objects are permanent, so exclude them from collections
         gc.set_threshold(*GC_THRESHOLDS)

@@ -44,9 +44,7 @@ def read_private_file(path: Path, bytes_max: int, forbidden_bits: int = OWNER_ON
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         with os.fdopen(descriptor, "rb") as file:
-            _check_file_mode_owner_and_size(
-                path, os.fstat(file.fileno()), bytes_max, forbidden_bits
-            )
+            _check_mode_owner_and_size(path, os.fstat(file.fileno()), bytes_max, forbidden_bits)
             return file.read(bytes_max + 1)[:bytes_max]
     except FileNotFoundError:
         raise
@@ -100,7 +98,7 @@ def _to_utf8(raw: bytes) -> bytes:
         return raw
 
 
-def _check_file_mode_owner_and_size(
+def _check_mode_owner_and_size(
     path: Path, status: os.stat_result, bytes_max: int, forbidden_bits: int
 ) -> None:
     mode = stat.S_IMODE(status.st_mode)

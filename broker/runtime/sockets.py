@@ -165,7 +165,7 @@ def create_router_for_remote_workers(
     return socket
 
 
-def create_remote_worker_dealer_socket(
+def create_remote_dealer(
     context: "zmq.Context[SocketT]", pair: CurveKeyPair, server_key: str, identity: bytes
 ) -> SocketT:
     """Create a remote worker's DEALER socket, without connecting it.

@@ -50,7 +50,7 @@ def choose_advertised_addresses(
     return tuple(address for address in detected if not (ipv4_only and ":" in address))
 
 
-def choose_addresses_to_record_for_peer(offered: Sequence[str], source: str) -> tuple[str, ...]:
+def choose_for_peer(offered: Sequence[str], source: str) -> tuple[str, ...]:
     """Return the addresses to record for a peer, best first.
 
     Args:

@@ -17,12 +17,10 @@ import msgspec
 
 from broker.display.duration import Duration
 from broker.errors import SettingsError
+from broker.settings import validation
 from broker.settings.hooks import fill_in_default_hook_events
 from broker.settings.sections import Settings
 from broker.settings.toml_parsing import parse_lenient_toml, read_toml_text
-from broker.settings.validation import (
-    SettingsSection,
-)
 from broker.settings.values import ADDRESS_LISTS, iter_unusable_items, parse_setting_text
 
 
@@ -44,10 +42,10 @@ def load_settings(path: Path, environ: Mapping[str, str] | None = None) -> Setti
         ) from None
     except tomllib.TOMLDecodeError as error:
         raise SettingsError(f"{path}: {error}", hint="fix the syntax error in the file") from None
-    return parse_settings_with_environment(raw, environ or os.environ, str(path))
+    return parse_with_environment(raw, environ or os.environ, str(path))
 
 
-def parse_settings_with_environment(
+def parse_with_environment(
     raw: dict[str, Any], environ: Mapping[str, str], source: str
 ) -> Settings:
     """Validate parsed TOML with the environment's overrides. An error names its own source."""
@@ -127,7 +125,7 @@ def get_setting_types() -> Mapping[str, object]:
     return {
         f"{section}.{key}": field
         for section, kind in get_type_hints(Settings).items()
-        if isinstance(kind, type) and issubclass(kind, SettingsSection)
+        if isinstance(kind, type) and issubclass(kind, validation.SettingsSection)
         for key, field in get_type_hints(kind).items()
     }
 

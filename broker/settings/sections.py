@@ -9,14 +9,11 @@ from urllib.parse import urlsplit
 from msgspec import Meta
 
 from broker.display.duration import Duration
+from broker.settings import validation
 from broker.settings.hooks import DEFAULT_EVENTS, HookEvent
 from broker.settings.notify_targets import OPTION_KEYS, ORIGINAL_KINDS, NotifyTarget
 from broker.settings.probe_target import parse_tls_probe_target
 from broker.settings.users import UserAccountSettings
-from broker.settings.validation import (
-    SettingsSection,
-    validate_database_url,
-)
 
 Fraction = Annotated[float, Meta(gt=0.0, lt=1.0)]
 DEFAULT_NAMES = ("*.home.arpa", "*.local", "*.internal")
@@ -29,7 +26,7 @@ DEFAULT_NETWORKS = (
 )
 
 
-class NodeSettings(SettingsSection, frozen=True):
+class NodeSettings(validation.SettingsSection, frozen=True):
     """`[node]`: identity and directories. An empty `name` means this machine's host name.
 
     `hook_user` is the account that runs a `[[hook]]` without a `user` when the node runs as root.
@@ -43,7 +40,7 @@ class NodeSettings(SettingsSection, frozen=True):
     hook_user: str = "nobody"
 
 
-class ListenSettings(SettingsSection, frozen=True):
+class ListenSettings(validation.SettingsSection, frozen=True):
     """`[listen]`: `host:port` for each listener, or empty to disable it.
 
     `[::]` means all IPv4 and IPv6 addresses, and `0.0.0.0` means all IPv4 addresses. TLS listeners
@@ -64,7 +61,7 @@ class ListenSettings(SettingsSection, frozen=True):
     http: str = ""
 
 
-class CASettings(SettingsSection, frozen=True):
+class CASettings(validation.SettingsSection, frozen=True):
     """`[ca]`: CA lifetimes and passphrase hashing cost, read at CA creation and renewal."""
 
     root_lifetime: Duration = Duration.parse("3650d")
@@ -73,7 +70,7 @@ class CASettings(SettingsSection, frozen=True):
     kdf_passes: Annotated[int, Meta(ge=1)] = 3
 
 
-class PolicySettings(SettingsSection, frozen=True):
+class PolicySettings(validation.SettingsSection, frozen=True):
     """`[policy]`: the initial mesh policy. After init, use `certmesh ca policy set`."""
 
     leaf_lifetime: Duration = Duration.parse("30d")
@@ -85,7 +82,7 @@ class PolicySettings(SettingsSection, frozen=True):
     networks: tuple[str, ...] = DEFAULT_NETWORKS
 
 
-class EnrollmentSettings(SettingsSection, frozen=True):
+class EnrollmentSettings(validation.SettingsSection, frozen=True):
     """`[enrollment]`: approval and invite lifetimes, and limits on failed attempts."""
 
     approval_ttl: Duration = Duration.parse("24h")
@@ -100,13 +97,13 @@ ACME_URL_PATTERN = (
 )
 
 
-class SSHSettings(SettingsSection, frozen=True):
+class SSHSettings(validation.SettingsSection, frozen=True):
     """`[ssh]`: set by `certmesh ssh enable` and `certmesh ssh disable`."""
 
     enabled: bool = False
 
 
-class ACMESettings(SettingsSection, frozen=True):
+class ACMESettings(validation.SettingsSection, frozen=True):
     """`[acme]`: which clients may use `listen.acme`. The primary's settings apply.
 
     With `mode = "invited"`, clients need an external account binding (EAB) key from an operator.
@@ -131,7 +128,7 @@ class ACMESettings(SettingsSection, frozen=True):
             raise ValueError("url must not end in /acme/directory, which is appended to it")
 
 
-class ApprovalSettings(SettingsSection, frozen=True):
+class ApprovalSettings(validation.SettingsSection, frozen=True):
     """`[approval]`: how requests are approved. Without this section, they are denied.
 
     `operator` is the name recorded for answers at the prompt when the login account is shared.
@@ -163,7 +160,7 @@ class ApprovalSettings(SettingsSection, frozen=True):
             )
 
 
-class RenewalSettings(SettingsSection, frozen=True):
+class RenewalSettings(validation.SettingsSection, frozen=True):
     """`[renewal]`: scheduling, retries and deployment checks.
 
     `attempt_every` is the minimum interval between any two attempts for one host. `in_flight` is
@@ -187,7 +184,7 @@ class RenewalSettings(SettingsSection, frozen=True):
             parse_tls_probe_target(text)
 
 
-class WorkerPoolSettings(SettingsSection, frozen=True):
+class WorkerPoolSettings(validation.SettingsSection, frozen=True):
     """`[pool]`: the number of processes of each scalable kind, applied by `certmesh up`.
 
     `remote_renewal` workers serve a CA on another machine; see `certmesh worker`.
@@ -229,7 +226,7 @@ NOTIFY_TIMEOUT_MS = range(100, 40_001)
 """Shorter than a notification's lease, so that the lease outlasts the wait for a target."""
 
 
-class NotifySettings(SettingsSection, frozen=True):
+class NotifySettings(validation.SettingsSection, frozen=True):
     """`[notify]`: notification targets. Secrets go in separate files with mode 0600.
 
     `webhook` receives a JSON object by POST, and `ntfy` a short text message in the format of
@@ -316,7 +313,7 @@ class NotifySettings(SettingsSection, frozen=True):
         )
 
 
-class HookSettings(SettingsSection, frozen=True):
+class HookSettings(validation.SettingsSection, frozen=True):
     """One `[[hook]]`. `command` is an argument list and is never run through a shell.
 
     An empty `user` means the node's user, or `[node] hook_user` if the node runs as root. Without
@@ -332,7 +329,7 @@ class HookSettings(SettingsSection, frozen=True):
     retries: Annotated[int, Meta(ge=0, le=10)] = 0
 
 
-class HeartbeatSettings(SettingsSection, frozen=True):
+class HeartbeatSettings(validation.SettingsSection, frozen=True):
     """`[heartbeat]`: member heartbeats and the clock skew warning."""
 
     interval: Duration = Duration.parse("10s")
@@ -340,7 +337,7 @@ class HeartbeatSettings(SettingsSection, frozen=True):
     skew_warn: Duration = Duration.parse("5s")
 
 
-class TrustBundleSyncSettings(SettingsSection, frozen=True):
+class TrustBundleSyncSettings(validation.SettingsSection, frozen=True):
     """`[sync]`: how often a node polls for a new trust bundle.
 
     Announced changes are fetched immediately.
@@ -349,7 +346,7 @@ class TrustBundleSyncSettings(SettingsSection, frozen=True):
     every: Duration = Duration.parse("5m")
 
 
-class StandbySettings(SettingsSection, frozen=True):
+class StandbySettings(validation.SettingsSection, frozen=True):
     """`[standby]`: behavior as a standby. `lag_warn` is a number of journal rows.
 
     `unattended` stores a secret that unlocks the received CA key automatically. Without it, a
@@ -360,7 +357,7 @@ class StandbySettings(SettingsSection, frozen=True):
     lag_warn: Annotated[int, Meta(ge=0)] = 10
 
 
-class FailoverSettings(SettingsSection, frozen=True):
+class FailoverSettings(validation.SettingsSection, frozen=True):
     """`[failover]`: how an unresponsive primary is replaced.
 
     `grace` should be at least three ticks, or a single lost probe looks like a failure. A node that
@@ -378,7 +375,7 @@ class FailoverSettings(SettingsSection, frozen=True):
     skew_refuse: Duration = Duration.parse("60s")
 
 
-class Discovery(SettingsSection, frozen=True):
+class Discovery(validation.SettingsSection, frozen=True):
     """`[discovery]`: how peers are found. mDNS provides addresses only, never trust."""
 
     mdns: bool = True
@@ -387,7 +384,7 @@ class Discovery(SettingsSection, frozen=True):
     peers: tuple[str, ...] = ()
 
 
-class BackupSettings(SettingsSection, frozen=True):
+class BackupSettings(validation.SettingsSection, frozen=True):
     """`[backup]`: scheduled backups on a node that holds the CA key.
 
     `every = "0s"` disables them. An empty `directory` means `backup/`.
@@ -398,14 +395,14 @@ class BackupSettings(SettingsSection, frozen=True):
     keep: Annotated[int, Meta(ge=1, le=1000)] = 14
 
 
-class LogSettings(SettingsSection, frozen=True):
+class LogSettings(validation.SettingsSection, frozen=True):
     """`[log]`: log level and format."""
 
     level: Literal["debug", "info", "warning", "error"] = "info"
     format: Literal["auto", "console", "json"] = "auto"
 
 
-class BrokerSettings(SettingsSection, frozen=True):
+class BrokerSettings(validation.SettingsSection, frozen=True):
     """`[broker]`: `database` is a `postgresql://` URL, or empty for a local SQLite ledger.
 
     `keep_rows` is how long journal rows stay in the SQLite file before they are archived.
@@ -416,10 +413,10 @@ class BrokerSettings(SettingsSection, frozen=True):
     keep_rows: Duration = Duration.parse("7d")
 
     def __post_init__(self) -> None:
-        validate_database_url(self.database)
+        validation.validate_database_url(self.database)
 
 
-class Settings(SettingsSection, frozen=True):
+class Settings(validation.SettingsSection, frozen=True):
     """The contents of certmesh.toml."""
 
     node: NodeSettings = NodeSettings()

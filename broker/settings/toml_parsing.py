@@ -54,7 +54,7 @@ def parse_lenient_toml(text: str) -> dict[str, Any]:
         raise tomllib.TOMLDecodeError(f"{error}{_format_typographic_quote_hint(text)}") from None
 
 
-def normalize_whitespace_if_invalid_toml(text: str) -> str:
+def normalize_if_invalid(text: str) -> str:
     """Normalize whitespace if the text is not strictly valid TOML, so any parser can read it."""
     try:
         parse_strict_toml(text)

@@ -12,12 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Literal, get_args, get_origin
 
 from broker.display.duration import Duration, format_duration_exact
-from broker.settings.advertised_addresses import (
-    filter_ip_literals,
-    is_host_or_address,
-    join_host_port,
-    split_host_and_port,
-)
+from broker.settings import advertised_addresses
 from broker.settings.probe_target import PORT_MAX
 from broker.settings.toml_parsing import parse_lenient_toml
 
@@ -151,24 +146,30 @@ def _remove_ipv6_brackets(text: str) -> str:
 
 def _parse_node_address(text: str) -> str:
     text = _remove_ipv6_brackets(text)
-    if not is_host_or_address(text):
+    if not advertised_addresses.is_host_or_address(text):
         raise ValueError(f'"{text}" is not an IP address or host name without a port or netmask')
     return text
 
 
 def _parse_interface_address(text: str) -> str:
-    if not filter_ip_literals([text]):
+    if not advertised_addresses.filter_ip_literals([text]):
         raise ValueError(f'"{text}" is not an IP address; give the address of the interface')
     return text
 
 
 def _parse_peer(text: str) -> str:
     text = _remove_ipv6_brackets(text)
-    if is_host_or_address(text):
-        return join_host_port(text, DEFAULT_MESH_PORT)
+    if advertised_addresses.is_host_or_address(text):
+        return advertised_addresses.join_host_port(text, DEFAULT_MESH_PORT)
     host, _, port = text.rpartition(":")
     is_port = re.fullmatch("[0-9]{1,5}", port) and 0 < int(port) <= PORT_MAX
-    if not (host and is_port and is_host_or_address(split_host_and_port(text)[0])):
+    if not (
+        host
+        and is_port
+        and advertised_addresses.is_host_or_address(
+            advertised_addresses.split_host_and_port(text)[0]
+        )
+    ):
         raise ValueError(f'"{text}" is not ADDRESS:PORT, such as 192.168.1.10:7643')
     return text
 

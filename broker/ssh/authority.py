@@ -1,17 +1,9 @@
 """Publish the SSH CA keys, sign with them, and journal revocations."""
 
+from broker.authority import issue, ssh_trust
 from broker.authority.bundle import get_or_sign_trust_bundle
-from broker.authority.issue import (
-    check_clock_accurate_enough_to_sign,
-    make_serial_from_random_bytes,
-)
 from broker.authority.revocation import record_revocation
 from broker.authority.ssh_rollover import list_holders_relying_on_ca
-from broker.authority.ssh_trust import (
-    get_ssh_ca_keys_and_revocations,
-    has_ssh_ca_ended,
-    is_ssh_ca_key_revoked,
-)
 from broker.authority.trust import unlock_inactive_ca_issuer
 from broker.certfiles.ssh_proof import format_subject
 from broker.core.batch import Batch
@@ -19,22 +11,14 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError
 from broker.ledger.ssh import SSHCertificateRow
-from broker.node.standby_levels import (
-    list_standbys_below_format_level,
-    require_standbys_support_format_level,
-)
+from broker.node import standby_levels
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.issuer import Issuer
 from broker.pki.ssh import get_ssh_ca_public_key
 from broker.roster.state import RosterState
+from broker.wire import facts_ssh
 from broker.wire.events import BundleChanged, WorkAvailable
 from broker.wire.fact_levels import SSH_LEVEL
-from broker.wire.facts_ssh import (
-    SSHAuthorityPublished,
-    SSHAuthorityRetired,
-    SSHLabelRevoked,
-    SSHRevoked,
-)
 from broker.wire.ids import Service
 from broker.wire.ssh import GetSSHTrust, SSHTrustView
 from broker.wire.ssh_trust import RevokedSSHSerial, SSHAuthority, SSHUsage
@@ -49,7 +33,7 @@ def get_ssh_trust_view(
 ) -> SSHTrustView:
     """Return the SSH CA keys and revocations. Any node can answer, from its verified bundle."""
     _, bundle = get_or_sign_trust_bundle(roster.authority, batch, caller.now)
-    trust = get_ssh_ca_keys_and_revocations(roster.node, bundle)
+    trust = ssh_trust.get_keys_and_revocations(roster.node, bundle)
     membership = roster.node.membership
     subject = format_subject(membership.mesh_id, roster.node.host) if membership else ""
     if bundle is None:
@@ -67,10 +51,10 @@ def prepare_ssh_ca_for_signing(
     This also publishes the SSH CA keys.
     """
     issuer = roster.authority.get_unlocked_issuer_or_raise()
-    check_clock_accurate_enough_to_sign(roster.authority, caller)
+    issue.check_clock_accurate_enough_to_sign(roster.authority, caller)
     publish_ssh_ca_keys_in_bundle(roster, batch)
     pin = compute_sha256_fingerprint(issuer.root_der)
-    if is_ssh_ca_key_revoked(roster.ledger, pin, usage):
+    if ssh_trust.is_ssh_ca_key_revoked(roster.ledger, pin, usage):
         raise ConflictError(
             f"the SSH {usage} CA key is revoked, so its certificates would be refused",
             hint="replace the CA: certmesh ca rollover start, then certmesh ca rollover finish",
@@ -78,15 +62,15 @@ def prepare_ssh_ca_for_signing(
     return issuer, pin
 
 
-def generate_ssh_certificate_serial(roster: RosterState) -> str:
-    return f"{make_serial_from_random_bytes(roster.core.random_bytes(SERIAL_BYTES)):016x}"
+def generate_serial(roster: RosterState) -> str:
+    return f"{issue.make_serial_from_random_bytes(roster.core.random_bytes(SERIAL_BYTES)):016x}"
 
 
 def publish_ssh_ca_keys_in_bundle(roster: RosterState, batch: Batch) -> None:
     """Add any missing SSH CA keys to the trust bundle. A rollover has keys for both CAs."""
-    require_standbys_support_format_level(roster.node, "SSH certificates", SSH_LEVEL)
+    standby_levels.require_support(roster.node, "SSH certificates", SSH_LEVEL)
     for ca in derive_unpublished_ssh_ca_keys(roster).values():
-        batch.append(SSHAuthorityPublished(ca.pin, ca.host_ca, ca.user_ca), ACTOR)
+        batch.append(facts_ssh.SSHAuthorityPublished(ca.pin, ca.host_ca, ca.user_ca), ACTOR)
         batch.publish(BundleChanged(roster.ledger.get_last_bundle_change_sequence()))
 
 
@@ -106,7 +90,10 @@ def derive_unpublished_ssh_ca_keys(roster: RosterState) -> dict[str, SSHAuthorit
 
 
 def record_ssh_revocation(
-    roster: RosterState, batch: Batch, fact: SSHRevoked | SSHLabelRevoked, actor: str
+    roster: RosterState,
+    batch: Batch,
+    fact: facts_ssh.SSHRevoked | facts_ssh.SSHLabelRevoked,
+    actor: str,
 ) -> None:
     """Journal an SSH revocation, and wake the renewal worker to report it as enforced here."""
     publish_ssh_ca_keys_in_bundle(roster, batch)
@@ -114,13 +101,13 @@ def record_ssh_revocation(
     batch.publish(WorkAvailable(Service.RENEWAL))
 
 
-def revoke_outdated_ssh_certificates(
+def revoke_outdated_certificates(
     roster: RosterState, batch: Batch, rows: list[SSHCertificateRow], reason: str, actor: str
 ) -> None:
     """Revoke SSH certificates of one host or user by serial, without revoking their keys."""
     if rows:
         serials = tuple(RevokedSSHSerial(row.serial, row.not_after) for row in rows)
-        fact = SSHRevoked(rows[0].usage, rows[0].label, reason, serials=serials)
+        fact = facts_ssh.SSHRevoked(rows[0].usage, rows[0].label, reason, serials=serials)
         record_ssh_revocation(roster, batch, fact, actor)
 
 
@@ -137,16 +124,16 @@ def update_published_ssh_ca_keys(roster: RosterState, batch: Batch) -> None:
         return  # the usual case needs no query
     published = ledger.list_ssh_authorities()
     is_due = rollover is not None if published else ledger.has_ssh_revocations()
-    if not is_due or list_standbys_below_format_level(node, SSH_LEVEL):
+    if not is_due or standby_levels.list_below(node, SSH_LEVEL):
         return
     publish_ssh_ca_keys_in_bundle(roster, batch)
-    if rollover is None or rollover.phase != "switched" or list_standbys_below_format_level(node):
+    if rollover is None or rollover.phase != "switched" or standby_levels.list_below(node):
         return
     pin = rollover.retiring_pin
     if (
         pin in published
-        and not has_ssh_ca_ended(ledger, pin)
+        and not ssh_trust.has_ssh_ca_ended(ledger, pin)
         and not list_holders_relying_on_ca(node, pin, batch.now)
     ):
-        batch.append(SSHAuthorityRetired(pin), ACTOR)
+        batch.append(facts_ssh.SSHAuthorityRetired(pin), ACTOR)
         batch.publish(BundleChanged(ledger.get_last_bundle_change_sequence()))

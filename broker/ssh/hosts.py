@@ -18,11 +18,7 @@ from broker.pki.ssh_identities import make_host_key_id
 from broker.policy.renewal_schedule import BACKDATE_S
 from broker.policy.rules import find_disallowed_sans
 from broker.roster.state import RosterState
-from broker.ssh.authority import (
-    generate_ssh_certificate_serial,
-    prepare_ssh_ca_for_signing,
-    revoke_outdated_ssh_certificates,
-)
+from broker.ssh import authority
 from broker.units import UnixSeconds
 from broker.wire.facts_ssh import SSHHostCertified, SSHHostKeysProven
 from broker.wire.ids import Service
@@ -51,14 +47,14 @@ def certify_ssh_host(
     """
     mesh = roster.node.require_active_primary_role()
     member = authorize_requesting_member(roster.node, batch, caller, request.peer)
-    issuer, pin = prepare_ssh_ca_for_signing(roster, batch, caller, "host")
+    issuer, pin = authority.prepare_ssh_ca_for_signing(roster, batch, caller, "host")
     if not request.public_key:
         return SSHHostCertificate("")
     key = parse_public_key(request.public_key, "the host key")
     principals = _choose_principals(roster, mesh, member)
     subject = format_subject(mesh.mesh_id, member.host)
     proven = set(filter(None, (verify_proof(proof, subject) for proof in request.proofs)))
-    _reject_revoked_or_duplicate_host_key(roster, member, key, proven, caller.now)
+    _reject_revoked_or_duplicate(roster, member, key, proven, caller.now)
     _record_proven_keys(roster, batch, member, proven)
     rows = roster.ledger.list_ssh_certificates_of_holder(member.member_id)
     valid = [row for row in rows if row.is_valid(caller.now)]
@@ -74,7 +70,7 @@ def certify_ssh_host(
             if request.served_serial != row.serial:
                 return SSHHostCertificate(certificate, needs_confirmation=bool(outdated))
             reason = "replaced by a certificate with another key or other names"
-            revoke_outdated_ssh_certificates(roster, batch, outdated, reason, member.host)
+            authority.revoke_outdated_certificates(roster, batch, outdated, reason, member.host)
             return SSHHostCertificate(certificate)
     if sum(row.not_after >= caller.now for row in rows) >= UNEXPIRED_MAX:
         raise ConflictError(
@@ -83,7 +79,7 @@ def certify_ssh_host(
         )
     not_before = UnixSeconds(caller.now - BACKDATE_S)
     not_after = UnixSeconds(caller.now + max(mesh.policy.leaf_lifetime_s, LIFETIME_S_MIN))
-    fields = (generate_ssh_certificate_serial(roster), principals, not_before, not_after)
+    fields = (authority.generate_serial(roster), principals, not_before, not_after)
     profile = SSHProfile("host", make_host_key_id(member.member_id), *fields)
     certificate = sign_ssh_certificate(issuer, key, profile)
     fact = SSHHostCertified(member.member_id, member.host, key.key_hash, *fields, pin, certificate)
@@ -112,7 +108,7 @@ def _is_loopback(name: str) -> bool:
     return address is not None and address.is_loopback
 
 
-def _reject_revoked_or_duplicate_host_key(
+def _reject_revoked_or_duplicate(
     roster: RosterState, member: MemberRow, key: SSHPublicKey, proven: set[str], now: int
 ) -> None:
     """Refuse a key that is revoked or another member's. A proof outranks a mere claim."""

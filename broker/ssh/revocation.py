@@ -2,12 +2,9 @@
 
 import re
 
+from broker.authority import ssh_rollover
 from broker.authority.revocation import record_revocation
 from broker.authority.revocation_limits import RevocationListFullError, require_room
-from broker.authority.ssh_rollover import (
-    get_member_ssh_status_report,
-    list_holders_relying_on_ca,
-)
 from broker.authority.ssh_trust import list_revoked_key_ids, list_revoked_label_ids
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.core.caller import Caller
@@ -19,12 +16,7 @@ from broker.node.standby_levels import require_replicable
 from broker.pki.ssh_identities import choose_last_revoked_serial
 from broker.roster.members import HOSTS_MAX
 from broker.roster.state import RosterState
-from broker.ssh import enforcement
-from broker.ssh.authority import (
-    derive_unpublished_ssh_ca_keys,
-    publish_ssh_ca_keys_in_bundle,
-    record_ssh_revocation,
-)
+from broker.ssh import authority, enforcement
 from broker.units import UnixSeconds
 from broker.wire import ssh as wire
 from broker.wire.events import WorkAvailable
@@ -73,7 +65,7 @@ def revoke_ssh_user(
     if obstacles and not possible and not _is_already_enforced(ledger, usage, request.label, keys):
         raise obstacles[0]
     for record in () if request.dry_run else possible:
-        record_ssh_revocation(roster, batch, record, request.operator)
+        authority.record_ssh_revocation(roster, batch, record, request.operator)
     is_pending = request.dry_run and bool(possible)
     hosts = (
         enforcement.Enforcement()
@@ -216,7 +208,7 @@ def revoke_ssh_ca(
     """
     mesh, ledger = roster.node.require_active_primary_role(), roster.ledger
     rollover = roster.node.rollover()
-    published = ledger.list_ssh_authorities() | derive_unpublished_ssh_ca_keys(roster)
+    published = ledger.list_ssh_authorities() | authority.derive_unpublished_ssh_ca_keys(roster)
     in_use = {mesh.pin, rollover.pin if rollover is not None else ""}
     targets: list[tuple[SSHUsage, str, str]] = []
     for pin, ca in published.items():
@@ -242,10 +234,10 @@ def revoke_ssh_ca(
     holders = {
         holder
         for usage, pin, _ in new
-        for holder in list_holders_relying_on_ca(roster.node, pin, caller.now, usage)
+        for holder in ssh_rollover.list_holders_relying_on_ca(roster.node, pin, caller.now, usage)
     }
     if new and not request.dry_run:
-        publish_ssh_ca_keys_in_bundle(roster, batch)
+        authority.publish_ssh_ca_keys_in_bundle(roster, batch)
     for usage, pin, key in () if request.dry_run else new:
         fact = SSHRevoked(usage, f"CA {pin[:16]}", request.reason, (key,))
         record_revocation(ledger, batch, fact, request.operator, may_overfill=True)
@@ -262,7 +254,7 @@ def revoke_ssh_ca(
 def _list_hosts_trusting_only(roster: RosterState, pins: set[str]) -> tuple[str, ...]:
     """Return the hosts that accept user certificates, but only from the CAs `pins`."""
     reports = (
-        (host, get_member_ssh_status_report(roster.node, member_id))
+        (host, ssh_rollover.get_member_ssh_status_report(roster.node, member_id))
         for member_id, host in roster.ledger.list_active_member_ids_and_hosts()
     )
     hosts = [

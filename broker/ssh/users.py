@@ -14,11 +14,7 @@ from broker.pki import ssh_identities
 from broker.pki.ssh import SSHProfile, sign_ssh_certificate
 from broker.policy.renewal_schedule import BACKDATE_S
 from broker.roster.state import RosterState
-from broker.ssh.authority import (
-    generate_ssh_certificate_serial,
-    prepare_ssh_ca_for_signing,
-    revoke_outdated_ssh_certificates,
-)
+from broker.ssh import authority
 from broker.units import UnixSeconds
 from broker.wire import ssh as wire
 from broker.wire.facts_ssh import SSHRevoked, SSHUserCertified
@@ -64,13 +60,13 @@ def sign_ssh_user_key(
     if outdated:
         serials = tuple(RevokedSSHSerial(row.serial, row.not_after) for row in outdated)
         require_room(roster.ledger, SSHRevoked("user", label, "", serials=serials), caller.now)
-    issuer, pin = prepare_ssh_ca_for_signing(roster, batch, caller, "user")
+    issuer, pin = authority.prepare_ssh_ca_for_signing(roster, batch, caller, "user")
     period = (UnixSeconds(caller.now - BACKDATE_S), UnixSeconds(caller.now + request.lifetime_s))
     key_id, serial = choose_key_id_and_serial(roster, label, caller.now)
     fields = (serial, roles, *period)
     certificate = sign_ssh_certificate(issuer, key, SSHProfile("user", key_id, *fields))
     batch.append(SSHUserCertified(label, key.key_hash, *fields, pin), request.operator)
-    revoke_outdated_ssh_certificates(
+    authority.revoke_outdated_certificates(
         roster, batch, outdated, "a role was removed", request.operator
     )
     row = roster.ledger.list_ssh_certificates_of_holder(key.key_hash)[-1]
@@ -83,7 +79,7 @@ def choose_key_id_and_serial(roster: RosterState, label: str, now: int) -> tuple
     """Return what identifies a new user certificate, clear of any revocation of its label."""
     revoked = roster.ledger.get_last_ssh_label_revocation(label)
     if revoked is None:
-        return label, generate_ssh_certificate_serial(roster)
+        return label, authority.generate_serial(roster)
     used = (
         revoked.last_serial,
         *(r.serial for r in roster.ledger.list_ssh_user_certificates(label)),

@@ -6,11 +6,7 @@ Only the primary reports mesh-wide metrics, so that they are not counted twice.
 import functools
 from collections.abc import Iterator
 
-from broker.authority.cross_certificate_status import (
-    find_last_expiring_external_chain,
-    get_cross_signed_chain_cutoff_time,
-)
-from broker.authority.expiry_dates import get_local_ca_and_crl_expiry_dates
+from broker.authority import cross_certificate_status, expiry_dates
 from broker.backup.schedule import get_last_backup_time
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -174,9 +170,7 @@ def _parse_certificate_expiry_timestamp(der: bytes) -> float:
     return parse_der_certificate(der).not_valid_after_utc.timestamp()
 
 
-def collect_journal_and_backup_metrics(
-    status: StatusState, caller: Caller
-) -> Iterator[MetricSample]:
+def collect_journal_and_backup(status: StatusState, caller: Caller) -> Iterator[MetricSample]:
     """Yield metrics for backups, the audit log and replication."""
     if (backup_at := get_last_backup_time(status.backups)) is not None:
         yield make_metric_sample(Metric.BACKUP_LAST_SUCCESS_TIMESTAMP_SECONDS, backup_at)
@@ -203,12 +197,12 @@ def _collect_guest_metrics(status: StatusState, now: UnixSeconds) -> Iterator[Me
         yield make_metric_sample(Metric.GUEST_NOT_BEFORE_TIMESTAMP_SECONDS, row.not_before, label)
 
 
-def _collect_crl_and_cross_signature_metrics(status: StatusState) -> Iterator[MetricSample]:
-    dates = get_local_ca_and_crl_expiry_dates(status.authority)
+def _collect_crl_and_cross_signature(status: StatusState) -> Iterator[MetricSample]:
+    dates = expiry_dates.get_for_local_ca_and_crl(status.authority)
     if crl_expiries := [at for at in (dates.crl, dates.root_crl) if at]:
         yield make_metric_sample(Metric.CRL_NEXT_UPDATE_TIMESTAMP_SECONDS, min(crl_expiries))
-    if chain := find_last_expiring_external_chain(status.authority):
-        until = get_cross_signed_chain_cutoff_time(status.authority, chain)
+    if chain := cross_certificate_status.find_last_expiring_external_chain(status.authority):
+        until = cross_certificate_status.get_cutoff_time(status.authority, chain)
         yield make_metric_sample(Metric.CROSS_SIGNATURE_USABLE_UNTIL_TIMESTAMP_SECONDS, until)
 
 
@@ -257,9 +251,7 @@ def collect_mesh_metrics(
             yield make_metric_sample(Metric.MEMBERS, count, role, state)
 
 
-def collect_outage_tolerance_metrics(
-    status: StatusState, now: UnixSeconds
-) -> Iterator[MetricSample]:
+def collect_outage_tolerance(status: StatusState, now: UnixSeconds) -> Iterator[MetricSample]:
     """Yield the time until which the members keep working without the CA."""
     if status.node.role == "primary":
         member = find_first_expiring_member(status, now)
@@ -324,11 +316,11 @@ def _collect_metrics_from_ledger(
         count_next_page_of_members(status, caller.now_ms, now)
     hosts = collect_host_metrics(status, now)
     samples = (
-        *collect_journal_and_backup_metrics(status, caller),
+        *collect_journal_and_backup(status, caller),
         *collect_mesh_metrics(status, hosts, caller.now),
         *_collect_deployment_metrics(status, now),
-        *_collect_crl_and_cross_signature_metrics(status),
-        *collect_outage_tolerance_metrics(status, now),
+        *_collect_crl_and_cross_signature(status),
+        *collect_outage_tolerance(status, now),
         *collect_queue_depth_metrics(status, now),
     )
     return samples, hosts

@@ -7,22 +7,16 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import ALL_SERVICES, handler
 from broker.errors import StorageError
-from broker.failover.post_restore import format_restore_warning_if_blocked
+from broker.failover import post_restore
 from broker.node.peer_auth import get_mesh_domain, get_primary_endpoint
 from broker.processes.logic.liveness import RegisteredWorker
 from broker.renewal.deployed_certificates import list_certificates_in_use
 from broker.replication.standbys import describe_standbys
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
+from broker.status import warnings
 from broker.status.ca_outage_tolerance import build_outage_tolerance_view
 from broker.status.state import StatusState
 from broker.status.unreadable_ledger_status import build_status_without_ledger
-from broker.status.warnings import (
-    TEXT_LENGTH_MAX,
-    collect_warnings,
-    find_key_holders_not_answering,
-    get_replication_lag_if_over_limit,
-    list_deployment_overview,
-)
 from broker.units import Millis, UnixSeconds
 from broker.wire import node as wire
 from broker.wire.ids import Service
@@ -52,10 +46,10 @@ def get_local_node_view(
 def _get_current_node_view(status: StatusState, caller: Caller) -> wire.NodeView:
     volatile = VolatileNodeState(
         powers=_get_primary_restriction_level(status, caller.now_ms),
-        lagging=get_replication_lag_if_over_limit(status) > 0,
+        lagging=warnings.get_replication_lag_if_over_limit(status) > 0,
         storage=status.core.storage.detail if status.core.storage is not None else "",
         put_out=status.node.get_membership_rejection_reason(),
-        held=format_restore_warning_if_blocked(status.failover),
+        held=post_restore.format_warning_if_blocked(status.failover),
     )
     return status.get_cached_node_view(volatile, lambda: _build_node_view(status, volatile))
 
@@ -90,7 +84,7 @@ def _build_node_view(status: StatusState, volatile: VolatileNodeState) -> wire.N
         powers=volatile.powers,
         expires_at=node.own_certificate.not_after if node.own_certificate.present else None,
         lagging=volatile.lagging,
-        storage=volatile.storage[:TEXT_LENGTH_MAX],
+        storage=volatile.storage[: warnings.TEXT_LENGTH_MAX],
         put_out=volatile.put_out,
         held=volatile.held,
     )
@@ -126,14 +120,14 @@ def _build_status_view(
         outage = build_outage_tolerance_view(status, mesh, caller.now)
         survives_until = outage.survives_until
     pending = status.ledger.count_pending_approvals() if mesh is not None else 0
-    deployments = list_deployment_overview(status, caller.now)
+    deployments = warnings.list_deployment_overview(status, caller.now)
     return wire.StatusView(
         node=node,
         enrollment_open=bool(mesh and mesh.enrollment_open),
         approvals_pending=pending,
         members=members,
         member_count=count,
-        warnings=collect_warnings(status, outage, deployments, caller),
+        warnings=warnings.collect_warnings(status, outage, deployments, caller),
         survives_until=survives_until,
         own=own,
         now=caller.now,
@@ -142,7 +136,7 @@ def _build_status_view(
         else (),
         outage=outage,
         guests=_build_guests_summary(status, caller) if mesh is not None else None,
-        unreachable=tuple(find_key_holders_not_answering(status, caller)),
+        unreachable=tuple(warnings.find_key_holders_not_answering(status, caller)),
         deployments=deployments,
     )
 

@@ -7,9 +7,9 @@ outage tolerance is therefore cached and reported together with this node's own 
 from broker.core.caller import Caller
 from broker.errors import StorageError
 from broker.roster.member_views import build_local_node_summary
+from broker.status import warnings
 from broker.status.ca_outage_tolerance import build_outage_tolerance_view
 from broker.status.state import CachedOutageTolerance, StatusState
-from broker.status.warnings import collect_warnings_without_ledger
 from broker.units import Millis, UnixSeconds
 from broker.wire.node import NodeView, StatusView
 
@@ -45,7 +45,7 @@ def build_status_without_ledger(
         approvals_pending=0,
         members=(own,) if own is not None else (),
         member_count=cached.members if cached is not None else 1,
-        warnings=collect_warnings_without_ledger(status, caller, failure),
+        warnings=warnings.collect_without_ledger(status, caller, failure),
         survives_until=outage.survives_until if outage is not None else survives_until,
         own=own,
         now=caller.now,

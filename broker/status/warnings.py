@@ -7,17 +7,8 @@ bounded index scan, so the cost does not grow with the size of the mesh.
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
-from broker.authority.ca_expiry import (
-    build_cross_signature_expiry_warning,
-    build_issuing_ca_expiry_warning,
-)
-from broker.authority.cross_certificate_status import get_cross_signer_name_and_expiry
-from broker.authority.expiry_dates import (
-    format_crl_expiry_warning,
-    get_local_ca_and_crl_expiry_dates,
-)
+from broker.authority import ca_expiry, cross_certificate_status, expiry_dates, unlock
 from broker.authority.revocation_limits import iter_limit_warnings
-from broker.authority.unlock import describe_unlock_credential_problem
 from broker.backup.schedule import build_backup_warning
 from broker.core.caller import Caller
 from broker.core.state import StorageFailure
@@ -28,20 +19,13 @@ from broker.election.phases import Phase
 from broker.errors import StorageError
 from broker.failover.clone_detection import iter_cloned_key_holder_warnings
 from broker.failover.post_restore import format_post_restore_warning
-from broker.guests.expiry import find_guests_overdue_for_renewal
+from broker.guests.expiry import find_overdue_guests
 from broker.guests.served import iter_probe_warnings
 from broker.ledger.rows import CertificateRow, MemberRow
+from broker.node import clone_detection, peer_auth
 from broker.node.clock import make_clock_skew_warning
-from broker.node.clone_detection import (
-    iter_cloned_member_warnings,
-    iter_warning_if_this_node_is_clone,
-)
-from broker.node.peer_auth import REMOTE_REJOIN_HINT, list_recent_peers_not_in_roster
 from broker.node.presence import compute_heartbeat_timeout_s
-from broker.renewal.local_retry import (
-    describe_certificate_recovery,
-    is_own_certificate_not_yet_valid,
-)
+from broker.renewal import local_retry
 from broker.replication.reviews import iter_review_warnings
 from broker.roster import deployments
 from broker.roster.member_views import MemberSummaryBuilder
@@ -113,7 +97,7 @@ def collect_warnings(
     if status.node.role == "primary":
         for member in iter_members_with_cert_problems(status, caller.now):
             warnings.extend(_collect_member_warnings(member, caller))
-        warnings.extend(_collect_expired_hosts_warnings(status, caller))
+        warnings.extend(_collect_expired_hosts(status, caller))
         warnings.extend(_collect_guest_expiry_warnings(status, caller))
         warnings.extend(
             islice(iter_probe_warnings(status.ledger, caller.now), PROBLEMS_PER_KIND_MAX)
@@ -121,36 +105,32 @@ def collect_warnings(
     warnings.extend(iter_ssh_warnings(status.node, caller.now))
     warnings.extend(iter_limit_warnings(status.node, caller.now))
     if outage is not None:
-        warnings.extend(_collect_outage_tolerance_warnings(outage, warnings))
+        warnings.extend(_collect_outage_tolerance(outage, warnings))
     if len(warnings) > WARNINGS_MAX:
         warnings[WARNINGS_MAX:] = [f"and {len(warnings) - WARNINGS_MAX} more warnings"]
     return tuple(text[:TEXT_LENGTH_MAX] for text in warnings)
 
 
-def collect_warnings_without_ledger(
+def collect_without_ledger(
     status: StatusState, caller: Caller, failure: StorageError
 ) -> tuple[str, ...]:
     """Return the warnings of a node whose ledger cannot be read."""
     error = status.core.storage or failure
     location = error.detail.partition(": ")[0]
     # Drop worker errors that only repeat the same storage failure.
-    others = (
-        text for text in _iter_process_and_own_cert_warnings(status, caller) if location not in text
-    )
-    warnings = [_format_storage_failure_warning(status, error), *others]
+    others = (text for text in _iter_process_and_own_cert(status, caller) if location not in text)
+    warnings = [_format_storage_failure(status, error), *others]
     return tuple(text[:TEXT_LENGTH_MAX] for text in warnings[:WARNINGS_MAX])
 
 
-def _iter_process_and_own_cert_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
+def _iter_process_and_own_cert(status: StatusState, caller: Caller) -> Iterable[str]:
     """Yield the warnings that need no ledger: processes and this node's own certificate."""
     yield from _iter_process_warnings(status, caller)
     if status.node.membership is not None and status.node.own_certificate.known:
-        yield from _collect_own_certificate_warnings(status, caller)
+        yield from _collect_own_certificate(status, caller)
 
 
-def _format_storage_failure_warning(
-    status: StatusState, error: StorageFailure | StorageError
-) -> str:
+def _format_storage_failure(status: StatusState, error: StorageFailure | StorageError) -> str:
     """Describe a ledger write failure, its effect and how to fix it."""
     is_primary = status.node.role == "primary"
     effect = (
@@ -169,12 +149,12 @@ def _node_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
             f"rejoin: {format_rejoin_hint(node.host, reason)}"
         )
     if status.core.storage is not None:
-        yield _format_storage_failure_warning(status, status.core.storage)
+        yield _format_storage_failure(status, status.core.storage)
     if status.authority.keys.state == "locked" and node.role == "standby":
         yield "the CA key is locked, so this standby cannot take over: certmesh ca unlock"
     elif status.authority.keys.state == "locked":
         yield "the CA key is locked, so nothing can be issued or renewed: certmesh ca unlock"
-    yield from filter(None, (describe_unlock_credential_problem(status.authority),))
+    yield from filter(None, (unlock.describe_credential_problem(status.authority),))
     yield from filter(
         None,
         (
@@ -187,21 +167,21 @@ def _node_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
         (
             make_clock_skew_warning(node, caller),
             _format_ca_expiry_warning(status, caller),
-            _format_cross_signature_warning(status, caller),
+            _format_cross_signature(status, caller),
         ),
     )
     yield from iter_cloned_key_holder_warnings(status.failover, caller.now_ms)
     yield from (
-        *iter_warning_if_this_node_is_clone(node),
-        *iter_cloned_member_warnings(node, caller.now_ms),
+        *clone_detection.iter_warnings(node),
+        *clone_detection.iter_cloned_member_warnings(node, caller.now_ms),
     )
     yield from _collect_unknown_host_warnings(status, caller)
     yield from _collect_failover_warnings(status, caller)
-    yield from _collect_unresponsive_standby_warnings(status, caller)
+    yield from _collect_unresponsive_standbys(status, caller)
     if node.membership is not None and node.own_certificate.known:
-        yield from _collect_own_certificate_warnings(status, caller)
-    if crl_warning := format_crl_expiry_warning(
-        get_local_ca_and_crl_expiry_dates(status.authority).crl, caller.now
+        yield from _collect_own_certificate(status, caller)
+    if crl_warning := expiry_dates.format_crl_expiry_warning(
+        expiry_dates.get_for_local_ca_and_crl(status.authority).crl, caller.now
     ):
         yield f"this node's {crl_warning}: certmesh doctor"
     if status.renewal.own_failure and status.renewal.own_failure != node.own_certificate.detail:
@@ -211,7 +191,7 @@ def _node_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
 def _collect_unknown_host_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
     """Warn about hosts that have a valid certificate but are missing from a restored roster."""
     hosts = (
-        list_recent_peers_not_in_roster(status.node, caller.now)
+        peer_auth.list_missing_from_roster(status.node, caller.now)
         if status.node.role == "primary"
         else ()
     )
@@ -219,16 +199,16 @@ def _collect_unknown_host_warnings(status: StatusState, caller: Caller) -> Itera
         yield (
             f"{host} has a certificate from this CA but is not in the roster, which can happen "
             f"after a restore: certmesh invite create {host}; then on that host: "
-            f"{REMOTE_REJOIN_HINT}"
+            f"{peer_auth.REMOTE_REJOIN_HINT}"
         )
     if len(hosts) > UNKNOWN_HOSTS_SHOWN:
         yield f"and {len(hosts) - UNKNOWN_HOSTS_SHOWN} more unknown hosts: certmesh events"
 
 
-def _collect_own_certificate_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
+def _collect_own_certificate(status: StatusState, caller: Caller) -> Iterable[str]:
     own, recovery_hint = (
         status.node.own_certificate,
-        describe_certificate_recovery(status.renewal, caller.now),
+        local_retry.describe_certificate_recovery(status.renewal, caller.now),
     )
     if own.damage and not own.present:
         yield (
@@ -241,7 +221,7 @@ def _collect_own_certificate_warnings(status: StatusState, caller: Caller) -> It
         )
     elif own.is_expired(caller.now):
         yield f"this node's certificate has expired, so peers reject it: {recovery_hint}"
-    elif is_own_certificate_not_yet_valid(status.renewal, caller.now):
+    elif local_retry.is_own_certificate_not_yet_valid(status.renewal, caller.now):
         clock = f"the local time is {format_rfc3339(caller.now)}"
         yield (
             f"this node's certificate is not yet valid, so peers reject it: {clock}; if that is "
@@ -254,7 +234,7 @@ def _collect_own_certificate_warnings(status: StatusState, caller: Caller) -> It
 
 
 def _format_ca_expiry_warning(status: StatusState, caller: Caller) -> str:
-    expiry = build_issuing_ca_expiry_warning(status.authority, caller.now)
+    expiry = ca_expiry.build_issuing_ca_warning(status.authority, caller.now)
     if expiry is None:
         return ""
     left_s = expiry.not_after - caller.now
@@ -266,15 +246,15 @@ def _format_ca_expiry_warning(status: StatusState, caller: Caller) -> str:
     return f"the CA certificate {when}: {expiry.command}"
 
 
-def _format_cross_signature_warning(status: StatusState, caller: Caller) -> str:
+def _format_cross_signature(status: StatusState, caller: Caller) -> str:
     """Warn if the cross-signature from an external root is pending or expiring."""
     mesh = status.node.get_mesh_row()
-    name, until = get_cross_signer_name_and_expiry(
+    name, until = cross_certificate_status.get_signer_and_expiry(
         status.authority, "" if mesh is None else mesh.pin
     )
     if name and until is None:
         return f'waiting for "{name}" to cross-sign the CA: certmesh ca install FILE'
-    expiry = build_cross_signature_expiry_warning(status.authority, caller.now)
+    expiry = ca_expiry.build_cross_signature_warning(status.authority, caller.now)
     if expiry is None:
         return ""
     left_s = expiry.not_after - caller.now
@@ -336,7 +316,7 @@ def find_key_holders_not_answering(status: StatusState, caller: Caller) -> dict[
     return {host: silent_s for host, silent_s in silences_s.items() if silent_s > limit_s}
 
 
-def _collect_unresponsive_standby_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
+def _collect_unresponsive_standbys(status: StatusState, caller: Caller) -> Iterable[str]:
     """Warn about standbys that have stopped answering this node's heartbeats.
 
     This applies only while the primary answers, which shows that this node is online.
@@ -409,7 +389,7 @@ def _collect_member_warnings(member: MemberListEntry, caller: Caller) -> Iterabl
         yield f"{host} is overdue for renewal"
 
 
-def _collect_expired_hosts_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
+def _collect_expired_hosts(status: StatusState, caller: Caller) -> Iterable[str]:
     """If several hosts' certificates have expired, suggest a grace period for renewing them.
 
     The grace period applies retroactively.
@@ -433,15 +413,13 @@ def _collect_expired_hosts_warnings(status: StatusState, caller: Caller) -> Iter
 
 
 def _collect_guest_expiry_warnings(status: StatusState, caller: Caller) -> Iterable[str]:
-    for guest in find_guests_overdue_for_renewal(status.node, caller.now)[:PROBLEMS_PER_KIND_MAX]:
+    for guest in find_overdue_guests(status.node, caller.now)[:PROBLEMS_PER_KIND_MAX]:
         left_s = guest.not_after - caller.now
         when = f"expires in {format_duration_floor(left_s)}" if left_s > 0 else "has expired"
         yield f"the certificate of guest {guest.label} {when}: {guest.command}"
 
 
-def _collect_outage_tolerance_warnings(
-    outage: OutageToleranceView, existing: list[str]
-) -> Iterable[str]:
+def _collect_outage_tolerance(outage: OutageToleranceView, existing: list[str]) -> Iterable[str]:
     """Warn if members would not survive the CA outage that the policy requires.
 
     Advice that an `existing` warning already covers is omitted.

@@ -13,7 +13,7 @@ MID_ROLLOVER_PROBLEM = (
 )
 
 
-def describe_rollover_effect_on_backup(pin: Hex, next_pin: Hex, current_pin: Hex) -> Text:
+def describe_rollover_effect(pin: Hex, next_pin: Hex, current_pin: Hex) -> Text:
     """Describe how a CA rollover affects a backup, or return "" if its CA is still active.
 
     Args:

@@ -9,13 +9,7 @@ from typing import TypeVar
 
 import msgspec
 
-from broker.errors import (
-    MalformedMessageError,
-    MeshError,
-    OversizedMessageError,
-    UnknownKindError,
-    UnsupportedVersionError,
-)
+from broker import errors
 from broker.wire.base import Body, ErrorReply
 from broker.wire.facts import AnyFact
 from broker.wire.messages import AnyEvent, ReplyEnvelope, RequestEnvelope
@@ -92,7 +86,9 @@ def encode_untagged_struct(body: Body) -> bytes:
 def decode_untagged_struct(raw: bytes, kind: type[B], bytes_max: int = MESSAGE_BYTES_MAX) -> B:
     """Decode an untagged struct. Raises the same errors as `decode_request_envelope`."""
     if len(raw) > bytes_max:
-        raise OversizedMessageError(f"message too large: {len(raw)} bytes (limit {bytes_max})")
+        raise errors.OversizedMessageError(
+            f"message too large: {len(raw)} bytes (limit {bytes_max})"
+        )
     decoder: msgspec.msgpack.Decoder[B] = msgspec.msgpack.Decoder(kind)
     return _decode_untrusted(raw, decoder)
 
@@ -119,14 +115,14 @@ class _RequestIDOnlyEnvelope(Body, frozen=True):
 
 def _decode_frames(frames: Sequence[bytes], decoder: msgspec.msgpack.Decoder[T]) -> T:
     if len(frames) != len((VERSION_FRAME, b"")):
-        raise MalformedMessageError(f"expected 2 frames, got {len(frames)}")
+        raise errors.MalformedMessageError(f"expected 2 frames, got {len(frames)}")
     version, body = frames
     if len(body) > MESSAGE_BYTES_MAX:
-        raise OversizedMessageError(
+        raise errors.OversizedMessageError(
             f"message too large: {len(body)} bytes (limit {MESSAGE_BYTES_MAX})"
         )
     if version != VERSION_FRAME:
-        raise UnsupportedVersionError(
+        raise errors.UnsupportedVersionError(
             f"unsupported wire version {version[:8].hex() or 'missing'}; expected {WIRE_VERSION}",
             hint="install the same release on both sides and restart them",
         )
@@ -139,16 +135,16 @@ def _decode_untrusted(body: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T:
         return decoder.decode(body)
     except msgspec.ValidationError as error:
         if "Invalid value" in str(error) and "kind" in str(error):
-            raise UnknownKindError(
+            raise errors.UnknownKindError(
                 f"message of an unknown kind: {str(error)[:REASON_LENGTH_MAX]!a}",
                 hint="one side is newer; install the same release on both and restart them",
             ) from None
-        raise MalformedMessageError(f"not a valid message: {error}") from None
+        raise errors.MalformedMessageError(f"not a valid message: {error}") from None
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
-        raise MalformedMessageError("not a valid certmesh message") from None
+        raise errors.MalformedMessageError("not a valid certmesh message") from None
 
 
-def convert_error_to_reply(error: MeshError) -> ErrorReply:
+def convert_error_to_reply(error: errors.MeshError) -> ErrorReply:
     """Convert an error to its wire form."""
     return ErrorReply(
         code=error.code.value,

@@ -55,7 +55,7 @@ A field counts only in records where it is set, so its default must be empty, ze
 """
 
 
-def get_format_level_for_record_tag(tag: str) -> int:
+def get_level_for_tag(tag: str) -> int:
     """Return the journal format version that a node needs to replicate records with this tag."""
     return _TAG_LEVELS.get(tag, CURRENT_LEVEL)
 
@@ -65,14 +65,14 @@ def get_format_level_for_record(fact: AnyFact) -> int:
     if isinstance(fact, RecordMergedFromFormerPrimary):
         return get_format_level_for_record(decode_journal_record(fact.payload))
     tag = str(fact.__struct_config__.tag)
-    level = get_format_level_for_record_tag(tag)
+    level = get_level_for_tag(tag)
     for field, field_level in FIELD_LEVELS.get(tag, {}).items():
         if getattr(fact, field):
             level = max(level, field_level)
     return level
 
 
-def infer_node_journal_format_level(reported: int, *, has_guests_release_field: bool) -> int:
+def infer_node_level(reported: int, *, has_guests_release_field: bool) -> int:
     """Return the journal format version that a node reported, or infer it for an old release.
 
     Releases that report none are told apart by the fields that they send.

@@ -1,23 +1,16 @@
 """Journal records about SSH certificates."""
 
+from broker.wire import ssh_trust
 from broker.wire.base import JournalRecord
 from broker.wire.ids import Hex, Host, Text, UnixSeconds
-from broker.wire.ssh_trust import (
-    CAPublicKey,
-    KeyHash,
-    OpenSSHLine,
-    RevokedSSHSerial,
-    Serial,
-    SSHUsage,
-)
 
 
 class SSHAuthorityPublished(JournalRecord, frozen=True, tag="ssh.authority_published"):
     """The SSH CA keys of the CA `pin` were added to the trust bundle."""
 
     pin: Hex
-    host_ca: CAPublicKey
-    user_ca: CAPublicKey
+    host_ca: ssh_trust.CAPublicKey
+    user_ca: ssh_trust.CAPublicKey
 
 
 class SSHHostCertified(JournalRecord, frozen=True, tag="ssh.host_certified"):
@@ -25,21 +18,21 @@ class SSHHostCertified(JournalRecord, frozen=True, tag="ssh.host_certified"):
 
     member_id: Hex
     host: Host
-    key_hash: KeyHash
-    serial: Serial
+    key_hash: ssh_trust.KeyHash
+    serial: ssh_trust.Serial
     principals: tuple[Text, ...]
     not_before: UnixSeconds
     not_after: UnixSeconds
     pin: Hex
-    certificate: OpenSSHLine
+    certificate: ssh_trust.OpenSSHLine
 
 
 class SSHUserCertified(JournalRecord, frozen=True, tag="ssh.user_certified"):
     """A user's SSH key was certified for some roles by the CA `pin`."""
 
     label: Host
-    key_hash: KeyHash
-    serial: Serial
+    key_hash: ssh_trust.KeyHash
+    serial: ssh_trust.Serial
     roles: tuple[Text, ...]
     not_before: UnixSeconds
     not_after: UnixSeconds
@@ -49,11 +42,11 @@ class SSHUserCertified(JournalRecord, frozen=True, tag="ssh.user_certified"):
 class SSHRevoked(JournalRecord, frozen=True, tag="ssh.revoked"):
     """SSH keys were permanently revoked, or single certificates until they expire."""
 
-    usage: SSHUsage
+    usage: ssh_trust.SSHUsage
     label: Text
     reason: Text
-    keys: tuple[KeyHash, ...] = ()
-    serials: tuple[RevokedSSHSerial, ...] = ()
+    keys: tuple[ssh_trust.KeyHash, ...] = ()
+    serials: tuple[ssh_trust.RevokedSSHSerial, ...] = ()
 
 
 class SSHLabelRevoked(JournalRecord, frozen=True, tag="ssh.label_revoked"):
@@ -64,7 +57,7 @@ class SSHLabelRevoked(JournalRecord, frozen=True, tag="ssh.label_revoked"):
     """
 
     label: Host
-    last_serial: Serial
+    last_serial: ssh_trust.Serial
     reason: Text
     recovered: bool = False
 
@@ -74,7 +67,7 @@ class SSHHostKeysProven(JournalRecord, frozen=True, tag="ssh.host_keys_proven"):
 
     member_id: Hex
     host: Host
-    keys: tuple[KeyHash, ...]
+    keys: tuple[ssh_trust.KeyHash, ...]
 
 
 class SSHAuthorityRetired(JournalRecord, frozen=True, tag="ssh.authority_retired"):

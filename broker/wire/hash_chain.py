@@ -65,11 +65,7 @@ def verify_audit_export(lines: Iterable[AuditLogEntry]) -> AuditExportVerificati
     """
     rows, first, last, previous = 0, 0, 0, b""
     for line in lines:
-        expected = (
-            (last + 1, previous)
-            if rows
-            else (line.sequence, _get_hash_before_first_export_entry(line))
-        )
+        expected = (last + 1, previous) if rows else (line.sequence, _get_hash_before_export(line))
         if problem := _describe_entry_problem(line, *expected):
             # For an out-of-order row, report the expected sequence number.
             return AuditExportVerification(rows, first, last, previous.hex(), expected[0], problem)
@@ -78,7 +74,7 @@ def verify_audit_export(lines: Iterable[AuditLogEntry]) -> AuditExportVerificati
     return AuditExportVerification(rows, first, last, previous.hex())
 
 
-def _get_hash_before_first_export_entry(line: AuditLogEntry) -> bytes:
+def _get_hash_before_export(line: AuditLogEntry) -> bytes:
     """Return the expected `previous_hash` of the first entry in an audit log export."""
     return GENESIS if line.sequence == 1 else _decode_hex_or_empty(line.previous_hash)
 

@@ -9,16 +9,10 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from broker.wire import ids
+from broker.wire import ids, signed_statements
 from broker.wire.base import Body, RedactedRepr, with_schema_name
 from broker.wire.deployments import DeploymentExchange
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, NodeEndpoint
-from broker.wire.signed_statements import (
-    JournalHeadPosition,
-    KeyHolderRoleReport,
-    SignedRenewalAuthorization,
-    SignedStatementGossip,
-)
 from broker.wire.ssh_trust import SSHHostReport
 from broker.wire.timer import INTERVAL_S_MAX
 
@@ -75,9 +69,9 @@ class HeartbeatBody(Body, frozen=True):
     term: ids.Term
     served_not_after: ids.UnixSeconds | None = None
     endpoint: NodeEndpoint | None = None
-    gossip: SignedStatementGossip = SignedStatementGossip()
+    gossip: signed_statements.SignedStatementGossip = signed_statements.SignedStatementGossip()
     trusts: Annotated[tuple[ids.Hex, ...], Meta(max_length=4)] = ()
-    witness: JournalHeadPosition | None = None
+    witness: signed_statements.JournalHeadPosition | None = None
     bundle_term: ids.Term = 0
     next_key: ids.Hex | None = None
     holder_key: ids.Hex = ""
@@ -97,7 +91,7 @@ class RekeyCSRRequestBody(Body, frozen=True):
     """Body of POST /v1/renewal/csr. `term` is the calling primary's term."""
 
     term: ids.Term
-    mandate: SignedRenewalAuthorization | None = None
+    mandate: signed_statements.SignedRenewalAuthorization | None = None
 
 
 @with_schema_name("InstallBody")
@@ -107,7 +101,7 @@ class InstallCertificateBody(Body, frozen=True):
     leaf: ids.DER
     issuing: ids.DER
     term: ids.Term
-    mandate: SignedRenewalAuthorization | None = None
+    mandate: signed_statements.SignedRenewalAuthorization | None = None
     cross: ids.DER = b""
 
 
@@ -123,8 +117,8 @@ class RenewExpiredBody(Body, frozen=True):
 class KeyHolderProbeBody(Body, frozen=True):
     """Body of POST /v1/hello, the liveness probe that CA key holders send to each other."""
 
-    claim: KeyHolderRoleReport
-    gossip: SignedStatementGossip = SignedStatementGossip()
+    claim: signed_statements.KeyHolderRoleReport
+    gossip: signed_statements.SignedStatementGossip = signed_statements.SignedStatementGossip()
 
 
 @with_schema_name("Problem")

@@ -41,6 +41,6 @@ def format_operator(account: str, claimed: str) -> str:
     return f"{validate_operator_name(claimed) if claimed else _UNNAMED} (as {account})"
 
 
-def is_operator_an_identified_person(operator: str) -> bool:
+def is_identified_person(operator: str) -> bool:
     """Return whether `operator` identifies a person, not just a shared account."""
     return bool(operator.strip()) and not operator.startswith(f"{_UNNAMED} (as ")

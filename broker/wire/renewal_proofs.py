@@ -13,7 +13,7 @@ _EXPIRED_LABEL = b"certmesh renew-expired 1\x00"
 _REKEY_LABEL = b"certmesh rekey 1\x00"
 
 
-def build_expired_cert_renewal_statement(mesh_id: Hex, leaf: DER, csr: DER) -> bytes:
+def build_expired_cert_statement(mesh_id: Hex, leaf: DER, csr: DER) -> bytes:
     """Return the bytes to sign (ECDSA with SHA-256) to renew an expired certificate.
 
     Args:

@@ -4,16 +4,11 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from broker.wire import ids
+from broker.wire import ids, signed_statements
 from broker.wire.base import Body, Reply, Request, with_schema_name
 from broker.wire.deployments import DeploymentExchange
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, MemberListEntry, NodeEndpoint
 from broker.wire.policy import Fraction
-from broker.wire.signed_statements import (
-    JournalHeadPosition,
-    SignedMemberName,
-    SignedStatementGossip,
-)
 from broker.wire.ssh_trust import SSHAnchors, SSHHostReport
 from broker.wire.timer import INTERVAL_S_MAX
 
@@ -183,7 +178,7 @@ class TrustBundleContents(Body, frozen=True):
 
     mesh_id: ids.Hex
     pin: ids.Hex
-    head: JournalHeadPosition
+    head: signed_statements.JournalHeadPosition
     bundle_sequence: ids.Sequence
     key_holders: tuple[KeyHolder, ...]
     revoked_serials: tuple[ids.Hex, ...]
@@ -287,9 +282,9 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
     clock: ids.UnixSeconds
     bundle_sequence: ids.Sequence
     term: ids.Term
-    gossip: SignedStatementGossip = SignedStatementGossip()
+    gossip: signed_statements.SignedStatementGossip = signed_statements.SignedStatementGossip()
     trusts: Annotated[tuple[ids.Hex, ...], Meta(max_length=4)] = ()
-    witness: JournalHeadPosition | None = None
+    witness: signed_statements.JournalHeadPosition | None = None
     bundle_term: ids.Term = 0
     next_key: ids.Hex | None = None
     holder_key: ids.Hex = ""
@@ -323,9 +318,9 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     bundle_sequence: ids.Sequence
     clock: ids.UnixSeconds
     next_beat_ms: ids.Count
-    gossip: SignedStatementGossip = SignedStatementGossip()
+    gossip: signed_statements.SignedStatementGossip = signed_statements.SignedStatementGossip()
     nominated: bool = False
-    named: SignedMemberName | None = None
+    named: signed_statements.SignedMemberName | None = None
     renew_at: Fraction | None = None
     twin: ids.Text = ""
     tells: bool | None = None
@@ -353,9 +348,9 @@ class HeartbeatPlan(Reply, frozen=True, tag="heartbeat-plan"):
     endpoint: NodeEndpoint | None
     bundle_sequence: ids.Sequence
     term: ids.Term
-    gossip: SignedStatementGossip = SignedStatementGossip()
+    gossip: signed_statements.SignedStatementGossip = signed_statements.SignedStatementGossip()
     trusts: Annotated[tuple[ids.Hex, ...], Meta(max_length=4)] = ()
-    witness: JournalHeadPosition | None = None
+    witness: signed_statements.JournalHeadPosition | None = None
     bundle_term: ids.Term = 0
     next_key: ids.Hex | None = None
     holder_key: ids.Hex = ""

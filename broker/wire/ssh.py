@@ -4,18 +4,10 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from broker.wire import ids
+from broker.wire import ids, ssh_trust
 from broker.wire.base import Body, Reply, Request
 from broker.wire.policy import LifetimeS
 from broker.wire.roster import AuthenticatedPeer
-from broker.wire.ssh_trust import (
-    KeyHash,
-    OpenSSHLine,
-    SSHHostKeyProofs,
-    SSHHostReport,
-    SSHTrust,
-    SSHUsage,
-)
 
 USER_LIFETIME_S = 90 * 86_400
 USER_LIFETIME_S_MAX = 366 * 86_400
@@ -37,7 +29,7 @@ class SSHTrustView(Reply, frozen=True, tag="ssh-trust-view"):
     `ssh_pins` names the mesh's CAs that have had SSH keys, including replaced ones.
     """
 
-    trust: SSHTrust
+    trust: ssh_trust.SSHTrust
     pin: ids.Hex
     term: ids.Term
     bundle_sequence: ids.Sequence
@@ -52,9 +44,9 @@ class SSHTrustView(Reply, frozen=True, tag="ssh-trust-view"):
 class SSHHostKeyBody(Body, frozen=True):
     """Body of POST /v1/ssh/host."""
 
-    public_key: OpenSSHLine
+    public_key: ssh_trust.OpenSSHLine
     served_serial: ids.Hex = ""
-    proofs: SSHHostKeyProofs = ()
+    proofs: ssh_trust.SSHHostKeyProofs = ()
 
 
 class CertifySSHHost(Request, frozen=True, tag="certify-ssh-host"):
@@ -65,16 +57,16 @@ class CertifySSHHost(Request, frozen=True, tag="certify-ssh-host"):
     `proofs` cover all of sshd's host keys. Only a proven key is revoked along with the member.
     """
 
-    public_key: OpenSSHLine
+    public_key: ssh_trust.OpenSSHLine
     served_serial: ids.Hex = ""
     peer: AuthenticatedPeer | None = None
-    proofs: SSHHostKeyProofs = ()
+    proofs: ssh_trust.SSHHostKeyProofs = ()
 
 
 class SSHHostCertificate(Reply, frozen=True, tag="ssh-host-certificate"):
     """A host certificate. `needs_confirmation` asks the member to report once it is served."""
 
-    certificate: OpenSSHLine
+    certificate: ssh_trust.OpenSSHLine
     needs_confirmation: bool = False
 
 
@@ -82,7 +74,7 @@ class SignSSHUserKeyBody(Body, frozen=True):
     """Body of POST /v1/ssh/sign."""
 
     label: ids.Host
-    public_key: OpenSSHLine
+    public_key: ssh_trust.OpenSSHLine
     roles: Roles
     lifetime_s: LifetimeS = USER_LIFETIME_S
 
@@ -91,7 +83,7 @@ class SignSSHUserKey(Request, frozen=True, tag="sign-ssh-user-key"):
     """Certify a user's key. Its earlier certificates with other roles are revoked."""
 
     label: ids.Host
-    public_key: OpenSSHLine
+    public_key: ssh_trust.OpenSSHLine
     roles: Roles
     lifetime_s: LifetimeS
     operator: ids.Text
@@ -104,20 +96,20 @@ class SSHCertificateEntry(Body, frozen=True):
     for a user and for a host on which SSH is disabled.
     """
 
-    usage: SSHUsage
+    usage: ssh_trust.SSHUsage
     label: ids.Host
     fingerprint: ids.Text
     serial: ids.Hex
     principals: tuple[ids.Text, ...]
     not_after: ids.UnixSeconds
     state: Literal["active", "expired", "revoked"]
-    report: SSHHostReport | None = None
+    report: ssh_trust.SSHHostReport | None = None
 
 
 class SSHUserCertificate(Reply, frozen=True, tag="ssh-user-certificate"):
     """A new user certificate, and the number of earlier ones that it made the CA revoke."""
 
-    certificate: OpenSSHLine
+    certificate: ssh_trust.OpenSSHLine
     entry: SSHCertificateEntry
     revoked: ids.Count = 0
 
@@ -143,7 +135,7 @@ class RevokeSSHUserBody(Body, frozen=True):
     """
 
     label: ids.Text = ""
-    key_hash: KeyHash | None = None
+    key_hash: ssh_trust.KeyHash | None = None
     reason: ids.Text = ""
     dry_run: bool = False
     force: bool = False
@@ -154,7 +146,7 @@ class RevokeSSHUser(Request, frozen=True, tag="revoke-ssh-user"):
     """Permanently revoke a label's certificates and keys, or one key. Idempotent."""
 
     label: ids.Text
-    key_hash: KeyHash | None
+    key_hash: ssh_trust.KeyHash | None
     reason: ids.Text
     dry_run: bool
     operator: ids.Text

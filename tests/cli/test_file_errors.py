@@ -4,7 +4,7 @@ import errno
 import os
 from types import SimpleNamespace
 
-from broker.cli.terminal.file_errors import convert_file_error_to_user_error
+from broker.cli.terminal import file_errors
 
 
 def test_up_on_a_read_only_disk_names_the_cause(member_home, certmesh, monkeypatch):
@@ -20,7 +20,7 @@ def test_permission_error_on_another_users_directory_suggests_chown(tmp_path, mo
     other = os.geteuid() + 1
     monkeypatch.setattr(os, "geteuid", lambda: other)
     monkeypatch.setattr(os, "access", lambda *_: False)
-    error = convert_file_error_to_user_error(
+    error = file_errors.to_user_error(
         PermissionError(errno.EACCES, "denied", tmp_path / "new" / "file")
     )
     assert f"chown {other} {tmp_path};" in error.hint
@@ -31,9 +31,9 @@ def test_chmod_error_on_a_group_writable_volume_suggests_using_a_subdirectory(
 ):
     other = os.geteuid() + 1
     monkeypatch.setattr(os, "geteuid", lambda: other)
-    error = convert_file_error_to_user_error(PermissionError(errno.EPERM, "chmod", tmp_path))
+    error = file_errors.to_user_error(PermissionError(errno.EPERM, "chmod", tmp_path))
     assert error.hint.endswith(f"--home {tmp_path}/node")
 
 
 def test_explain_file_error_returns_none_for_an_unrecognized_errno():
-    assert convert_file_error_to_user_error(OSError(errno.EBADF, "bad descriptor")) is None
+    assert file_errors.to_user_error(OSError(errno.EBADF, "bad descriptor")) is None

@@ -8,29 +8,9 @@ import msgspec
 
 from broker.errors import AlreadyEnrolledError, MalformedMessageError, MeshError
 from broker.text import replace_unprintable
-from broker.wire.acme import (
-    ACMEAccount,
-    ACMEOrderList,
-    ACMERequestSigner,
-    ChangeACMEContact,
-    ChangeACMEKey,
-    CreateOrFindACMEAccount,
-    DeactivateACMEAccount,
-    ExternalAccountBinding,
-    ListACMEOrders,
-)
+from broker.wire import acme
 from workers.acme.authentication import JWSVerifier, VerifiedJWS, require_valid_account
-from workers.acme.logic import resources
-from workers.acme.logic.jws import (
-    FlattenedJWS,
-    ParsedJWS,
-    PublicKey,
-    check_protected_header,
-    decode_base64url,
-    decode_jws,
-    parse_jwk,
-    verify_signature,
-)
+from workers.acme.logic import jws, resources
 from workers.acme.logic.problems import CONFLICT, FORBIDDEN, ACMEError, make_malformed_error
 from workers.acme.logic.urls import BaseURL
 from workers.acme.primary_client import PrimaryClient
@@ -55,7 +35,7 @@ class AccountHandler:
         if signed.account_id:
             raise make_malformed_error("a new-account request must use jwk, not kid")
         content = signed.decoded_payload
-        broker_request = CreateOrFindACMEAccount(
+        broker_request = acme.CreateOrFindACMEAccount(
             jwk=signed.key.jwk,
             key=signed.key.thumbprint,
             source=request.caller.source,
@@ -64,7 +44,9 @@ class AccountHandler:
             binding=parse_external_account_binding(content, signed),
             contact=resources.parse_contact(content) or (),
         )
-        account = require_valid_account(await self._primary.request(broker_request, ACMEAccount))
+        account = require_valid_account(
+            await self._primary.request(broker_request, acme.ACMEAccount)
+        )
         binding = content.get("externalAccountBinding") if account.created else None
         return _build_account_response(signed.base_url, account, binding)
 
@@ -74,21 +56,23 @@ class AccountHandler:
         """Return the account that signed the request, change its contact or deactivate it."""
         signer, content = _require_own_account(request, signed), signed.decoded_payload
         if content.get("status") == "deactivated":
-            account = await self._primary.request(DeactivateACMEAccount(signer), ACMEAccount)
+            account = await self._primary.request(
+                acme.DeactivateACMEAccount(signer), acme.ACMEAccount
+            )
             self._verifier.evict_account_key(signer.account_id)
             return _build_account_response(signed.base_url, account)
         account = await self._verifier.load_valid_account(signed)
         contact = resources.parse_contact(content)
         if contact is not None and contact != account.contact:
             with suppress(MalformedMessageError):  # an older primary stores no contacts
-                change = ChangeACMEContact(signer, contact)
-                account = await self._primary.request(change, ACMEAccount)
+                change = acme.ChangeACMEContact(signer, contact)
+                account = await self._primary.request(change, acme.ACMEAccount)
         return _build_account_response(signed.base_url, account)
 
     async def list_orders(self, request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:
         """Return the URLs of the account's orders (RFC 8555, 7.1.2.1)."""
         signer = _require_own_account(request, signed)
-        listed = await self._primary.request(ListACMEOrders(signer), ACMEOrderList)
+        listed = await self._primary.request(acme.ListACMEOrders(signer), acme.ACMEOrderList)
         urls = [signed.base_url.url("order", order_id) for order_id in listed.order_ids]
         return HTTPResponse(msgspec.json.encode({"orders": urls}))
 
@@ -97,18 +81,21 @@ class AccountHandler:
         signer, inner = signed.signing_account, _parse_payload_as_jws(signed.message.payload)
         if inner.header.jwk is None:
             raise make_malformed_error("the inner JWS must contain the new key in jwk")
-        check_protected_header(inner.header, signed.message.header.url)
-        key = parse_jwk(inner.header.jwk)
-        verify_signature(inner, key)
+        jws.check_protected_header(inner.header, signed.message.header.url)
+        key = jws.parse_jwk(inner.header.jwk)
+        jws.verify_signature(inner, key)
         content = inner.decode_json_payload()
         old_key = content.get("oldKey")
         if content.get("account") != signed.message.header.kid:
             raise make_malformed_error("the inner JWS names a different account")
-        if not isinstance(old_key, dict) or parse_jwk(old_key).thumbprint != signed.key.thumbprint:
+        if (
+            not isinstance(old_key, dict)
+            or jws.parse_jwk(old_key).thumbprint != signed.key.thumbprint
+        ):
             raise make_malformed_error("oldKey in the inner JWS does not match the account key")
-        broker_request = ChangeACMEKey(signer, key.jwk, key.thumbprint)
+        broker_request = acme.ChangeACMEKey(signer, key.jwk, key.thumbprint)
         try:
-            account = await self._primary.request(broker_request, ACMEAccount)
+            account = await self._primary.request(broker_request, acme.ACMEAccount)
         except AlreadyEnrolledError as error:
             location = signed.base_url.url("account", await self._find_account_id(key))
             raise ACMEError(
@@ -117,16 +104,16 @@ class AccountHandler:
         self._verifier.evict_account_key(signer.account_id)
         return _build_account_response(signed.base_url, account)
 
-    async def _find_account_id(self, key: PublicKey) -> str:
+    async def _find_account_id(self, key: jws.PublicKey) -> str:
         """Return the ID of the account that has this key, or that was created with it."""
-        lookup = CreateOrFindACMEAccount(key.jwk, key.thumbprint, source="", existing=True)
+        lookup = acme.CreateOrFindACMEAccount(key.jwk, key.thumbprint, source="", existing=True)
         try:
-            return (await self._primary.request(lookup, ACMEAccount)).account_id
+            return (await self._primary.request(lookup, acme.ACMEAccount)).account_id
         except MeshError:
             return key.thumbprint
 
 
-def _require_own_account(request: HTTPRequest, signed: VerifiedJWS) -> ACMERequestSigner:
+def _require_own_account(request: HTTPRequest, signed: VerifiedJWS) -> acme.ACMERequestSigner:
     signer = signed.signing_account
     if request.parameters["account"] != signer.account_id:
         raise ACMEError("unauthorized", FORBIDDEN, "this account belongs to a different key")
@@ -135,7 +122,7 @@ def _require_own_account(request: HTTPRequest, signed: VerifiedJWS) -> ACMEReque
 
 def parse_external_account_binding(
     content: Mapping[str, Any], signed: VerifiedJWS
-) -> ExternalAccountBinding | None:
+) -> acme.ExternalAccountBinding | None:
     """Parse the external account binding of a new-account request, or return None if absent.
 
     The MAC is verified by the broker, which alone has the secret.
@@ -156,14 +143,14 @@ def parse_external_account_binding(
         raise make_malformed_error(
             "the external account binding must have a kid, the URL of this request and no nonce"
         )
-    if parse_jwk(inner.decode_json_payload()).thumbprint != signed.key.thumbprint:
+    if jws.parse_jwk(inner.decode_json_payload()).thumbprint != signed.key.thumbprint:
         raise make_malformed_error("the external account binding is for a different account key")
     envelope = inner.envelope
-    return ExternalAccountBinding(
+    return acme.ExternalAccountBinding(
         kid=header.kid,
         algorithm=header.alg,  # type: ignore[arg-type]  # checked above
         signed=f"{envelope.protected}.{envelope.payload}".encode(),
-        mac=decode_base64url(envelope.signature, "signature")[:64],
+        mac=jws.decode_base64url(envelope.signature, "signature")[:64],
     )
 
 
@@ -173,22 +160,22 @@ def get_sanitized_user_agent(request: HTTPRequest) -> str:
     return agent[:CLIENT_LENGTH_MAX]
 
 
-def _parse_payload_as_jws(payload: bytes) -> ParsedJWS:
+def _parse_payload_as_jws(payload: bytes) -> jws.ParsedJWS:
     try:
         return _parse_nested_jws(msgspec.json.decode(payload), "payload")
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
         raise make_malformed_error("the payload is not a JWS") from None
 
 
-def _parse_nested_jws(value: object, field: str) -> ParsedJWS:
+def _parse_nested_jws(value: object, field: str) -> jws.ParsedJWS:
     try:
-        return decode_jws(msgspec.convert(value, FlattenedJWS))
+        return jws.decode_jws(msgspec.convert(value, jws.FlattenedJWS))
     except msgspec.ValidationError as error:
         raise make_malformed_error(f"{field} is not a JWS: {error}") from None
 
 
 def _build_account_response(
-    base_url: BaseURL, account: ACMEAccount, verified_binding: object = None
+    base_url: BaseURL, account: acme.ACMEAccount, verified_binding: object = None
 ) -> HTTPResponse:
     content = resources.build_account_object(base_url, account)
     if verified_binding is not None:  # RFC 8555, 7.3.4

@@ -8,22 +8,8 @@ import msgspec
 
 from broker.clock import boottime_ms
 from broker.wire.acme import ACMEAccount, ACMERequestSigner, FindACMEAccount
-from workers.acme.logic.jws import (
-    ParsedJWS,
-    PublicKey,
-    check_protected_header,
-    parse_jwk,
-    parse_jws,
-    verify_signature,
-)
+from workers.acme.logic import jws, problems
 from workers.acme.logic.nonces import NonceStore
-from workers.acme.logic.problems import (
-    FORBIDDEN,
-    UNAUTHORIZED,
-    ACMEError,
-    make_bad_nonce_error,
-    make_malformed_error,
-)
 from workers.acme.logic.urls import BaseURL
 from workers.acme.primary_client import PrimaryClient
 from workers.shared.httpserver.routes import HTTPRequest
@@ -37,8 +23,8 @@ class VerifiedJWS(msgspec.Struct, frozen=True):
     """A verified JWS and its signing key. `account_id` is empty if it used `jwk`, not `kid`."""
 
     base_url: BaseURL
-    message: ParsedJWS
-    key: PublicKey
+    message: jws.ParsedJWS
+    key: jws.PublicKey
     account_id: str = ""
 
     @property
@@ -54,7 +40,7 @@ class VerifiedJWS(msgspec.Struct, frozen=True):
             ACMEError: The request used `jwk`, so it does not identify an account.
         """
         if not self.account_id:
-            raise make_malformed_error(
+            raise problems.make_malformed_error(
                 "this request must be signed by an account: use kid, not jwk"
             )
         return ACMERequestSigner(self.account_id, self.key.thumbprint)
@@ -66,7 +52,7 @@ class JWSVerifier:
     def __init__(self, primary: PrimaryClient, nonces: NonceStore) -> None:
         self._primary = primary
         self._nonces = nonces
-        self._keys: OrderedDict[str, PublicKey] = OrderedDict()
+        self._keys: OrderedDict[str, jws.PublicKey] = OrderedDict()
 
     async def verify_request(
         self, request: HTTPRequest, base_urls: Sequence[BaseURL], raw: bytes
@@ -80,16 +66,18 @@ class JWSVerifier:
             MeshError: The account lookup failed.
         """
         if request.head.media != JOSE:
-            raise ACMEError("malformed", UNSUPPORTED_MEDIA_TYPE, f"the content type must be {JOSE}")
-        message = parse_jws(raw)
+            raise problems.ACMEError(
+                "malformed", UNSUPPORTED_MEDIA_TYPE, f"the content type must be {JOSE}"
+            )
+        message = jws.parse_jws(raw)
         by_url = {base.build_request_url(request.head.target): base for base in base_urls}
         base_url = by_url.get(message.header.url, base_urls[0])
-        check_protected_header(message.header, base_url.build_request_url(request.head.target))
+        jws.check_protected_header(message.header, base_url.build_request_url(request.head.target))
         if not self._nonces.consume(message.header.nonce, boottime_ms()):
-            raise make_bad_nonce_error()
+            raise problems.make_bad_nonce_error()
         if message.header.jwk is not None:
-            key = parse_jwk(message.header.jwk)
-            verify_signature(message, key)
+            key = jws.parse_jwk(message.header.jwk)
+            jws.verify_signature(message, key)
             return VerifiedJWS(base_url, message, key)
         account_id = message.account_id
         return VerifiedJWS(
@@ -106,27 +94,31 @@ class JWSVerifier:
         account = await self._primary.request(FindACMEAccount(signer.account_id), ACMEAccount)
         if account.key != signer.key:
             self.evict_account_key(signer.account_id)
-            raise ACMEError("unauthorized", FORBIDDEN, "this account no longer uses this key")
+            raise problems.ACMEError(
+                "unauthorized", problems.FORBIDDEN, "this account no longer uses this key"
+            )
         return require_valid_account(account)
 
     def evict_account_key(self, account_id: str) -> None:
         """Remove an account's key from the cache."""
         self._keys.pop(account_id, None)
 
-    async def _verify_with_account_key(self, message: ParsedJWS, account_id: str) -> PublicKey:
+    async def _verify_with_account_key(
+        self, message: jws.ParsedJWS, account_id: str
+    ) -> jws.PublicKey:
         cached = self._keys.get(account_id)
         if cached is not None:
             try:
-                verify_signature(message, cached)
-            except ACMEError:
+                jws.verify_signature(message, cached)
+            except problems.ACMEError:
                 # The key may have been changed through another node.
                 self.evict_account_key(account_id)
             else:
                 self._keys.move_to_end(account_id)
                 return cached
         account = await self._primary.request(FindACMEAccount(account_id), ACMEAccount)
-        key = parse_jwk(msgspec.json.decode(account.jwk, type=dict[str, Any]))
-        verify_signature(message, key)
+        key = jws.parse_jwk(msgspec.json.decode(account.jwk, type=dict[str, Any]))
+        jws.verify_signature(message, key)
         self._keys[account_id] = key
         if len(self._keys) > CACHED_KEYS_MAX:
             self._keys.popitem(last=False)
@@ -136,9 +128,9 @@ class JWSVerifier:
 def require_valid_account(account: ACMEAccount) -> ACMEAccount:
     """Return the account, or raise ACMEError if it is no longer valid (RFC 8555, 7.3.6)."""
     if account.state != "valid":
-        raise ACMEError(
+        raise problems.ACMEError(
             "unauthorized",
-            UNAUTHORIZED,
+            problems.UNAUTHORIZED,
             f"this account was {account.state}",
             hint="register again with a new key",
         )

@@ -13,15 +13,8 @@ from broker.wire.base import Ack
 from broker.wire.challenges import ChallengeKind, get_challenge_types_for_name
 from workers.acme.accounts import get_sanitized_user_agent
 from workers.acme.authentication import JWSVerifier, VerifiedJWS
-from workers.acme.logic import resources
+from workers.acme.logic import problems, resources
 from workers.acme.logic.jws import decode_base64url
-from workers.acme.logic.problems import (
-    BAD_REQUEST,
-    CONFLICT,
-    FORBIDDEN,
-    ACMEError,
-    make_malformed_error,
-)
 from workers.acme.logic.urls import BaseURL
 from workers.acme.primary_client import PrimaryClient
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, HTTPResponse
@@ -48,12 +41,16 @@ class OrderHandler:
         """Create an order. Its names may be granted already, need a challenge or need approval."""
         content = signed.decoded_payload
         if content.get("profile"):
-            raise ACMEError(
-                "invalidProfile", BAD_REQUEST, "this CA does not support certificate profiles"
+            raise problems.ACMEError(
+                "invalidProfile",
+                problems.BAD_REQUEST,
+                "this CA does not support certificate profiles",
             )
         not_before = resources.parse_timestamp(content, "notBefore")
         if not_before is not None and abs(not_before - wall_clock_s()) > NOT_BEFORE_SKEW_S:
-            raise make_malformed_error("notBefore must be the current time", hint="omit notBefore")
+            raise problems.make_malformed_error(
+                "notBefore must be the current time", hint="omit notBefore"
+            )
         replaces = content.get("replaces") or ""
         replaced_serial = resources.parse_certificate_id(replaces)[1] if replaces else ""
         broker_request = wire.PlaceACMEOrder(
@@ -68,15 +65,17 @@ class OrderHandler:
         try:
             view = await self._primary.request(broker_request, wire.ACMEOrderView)
         except AlreadyEnrolledError as error:
-            raise ACMEError("alreadyReplaced", CONFLICT, error.detail, hint=error.hint) from None
+            raise problems.ACMEError(
+                "alreadyReplaced", problems.CONFLICT, error.detail, hint=error.hint
+            ) from None
         except ConflictError as error:  # elsewhere, a conflict means orderNotReady
-            raise ACMEError(
-                "rejectedIdentifier", FORBIDDEN, error.detail, hint=error.hint
+            raise problems.ACMEError(
+                "rejectedIdentifier", problems.FORBIDDEN, error.detail, hint=error.hint
             ) from None
         if view.order is None:
-            raise ACMEError(
+            raise problems.ACMEError(
                 "userActionRequired",
-                FORBIDDEN,
+                problems.FORBIDDEN,
                 f"an operator must approve these names; verification words: {' '.join(view.words)}",
                 hint="compare them on the CA with certmesh approval list, approve the "
                 "request and try again",
@@ -92,7 +91,7 @@ class OrderHandler:
         """Submit the CSR and return the order with its certificate URL."""
         csr = signed.decoded_payload.get("csr")
         if not isinstance(csr, str):
-            raise make_malformed_error("the csr field is missing")
+            raise problems.make_malformed_error("the csr field is missing")
         order_id = request.parameters["order"]
         csr_der, own_key = decode_base64url(csr, "csr"), signed.key.spki_hash
         broker_request = wire.FinalizeACMEOrder(signed.signing_account, order_id, csr_der, own_key)
@@ -160,11 +159,11 @@ class OrderHandler:
         content = signed.decoded_payload
         certificate, reason = content.get("certificate"), content.get("reason")
         if not isinstance(certificate, str):
-            raise make_malformed_error("the certificate field is missing")
+            raise problems.make_malformed_error("the certificate field is missing")
         if reason is not None and (type(reason) is not int or reason not in REVOCATION_REASONS):
-            raise ACMEError(
+            raise problems.ACMEError(
                 "badRevocationReason",
-                BAD_REQUEST,
+                problems.BAD_REQUEST,
                 "the revocation reason must be 0, 1, 3, 4 or 5 (RFC 5280 5.3.1)",
             )
         broker_request = wire.RevokeACMECertificate(
@@ -178,7 +177,7 @@ class OrderHandler:
         except RevokedError as error:
             if signed.account_id:  # the error may be about the account
                 await self._verifier.load_valid_account(signed)
-            raise ACMEError("alreadyRevoked", BAD_REQUEST, error.detail) from None
+            raise problems.ACMEError("alreadyRevoked", problems.BAD_REQUEST, error.detail) from None
         return HTTPResponse(b"")
 
     async def get_renewal_info(

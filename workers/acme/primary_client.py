@@ -8,14 +8,8 @@ or certificate, and at worst leaves an unused order.
 import asyncio
 from typing import TypeVar
 
+from broker import errors
 from broker.clock import boottime_ms
-from broker.errors import (
-    ErrorCode,
-    InternalError,
-    MeshError,
-    NotPrimaryError,
-    WithheldError,
-)
 from broker.wire.acme import ACMERequest
 from broker.wire.base import Reply
 from broker.wire.node import GetNode, NodeView
@@ -28,12 +22,12 @@ REQUEST_TIMEOUT_MS = 5_000
 RETRY_DELAY_S = 0.25
 TRANSIENT_ERRORS = frozenset(
     {
-        ErrorCode.NOT_PRIMARY,
-        ErrorCode.UNAVAILABLE,
-        ErrorCode.UNREGISTERED,
-        ErrorCode.PEER_UNREACHABLE,
-        ErrorCode.TIMEOUT,
-        ErrorCode.STALE_TERM,
+        errors.ErrorCode.NOT_PRIMARY,
+        errors.ErrorCode.UNAVAILABLE,
+        errors.ErrorCode.UNREGISTERED,
+        errors.ErrorCode.PEER_UNREACHABLE,
+        errors.ErrorCode.TIMEOUT,
+        errors.ErrorCode.STALE_TERM,
     }
 )
 """Transient errors during a change of primary, which are retried."""
@@ -65,8 +59,8 @@ class PrimaryClient:
                 async with asyncio.timeout(left_ms / 1000):
                     return await self._send_locally_or_relay(request, reply_type)
             except TimeoutError:
-                raise NotPrimaryError("no primary is available") from None
-            except MeshError as error:
+                raise errors.NotPrimaryError("no primary is available") from None
+            except errors.MeshError as error:
                 if (
                     error.code not in TRANSIENT_ERRORS
                     or boottime_ms() + RETRY_DELAY_S * 1000 >= deadline_ms
@@ -77,11 +71,11 @@ class PrimaryClient:
     async def _send_locally_or_relay(self, request: ACMERequest, reply_type: type[R]) -> R:
         try:
             return await self._broker.ask(request, reply_type, timeout_ms=REQUEST_TIMEOUT_MS)
-        except NotPrimaryError:
+        except errors.NotPrimaryError:
             node = await self._broker.ask(GetNode(), NodeView, timeout_ms=REQUEST_TIMEOUT_MS)
             primary = node.mesh.primary if node.mesh else None
             if node.role in {"none", "member"}:
-                raise WithheldError(
+                raise errors.WithheldError(
                     f"{node.host} does not hold the CA key and cannot issue certificates",
                     hint="use the primary or a standby",
                 ) from None
@@ -89,5 +83,5 @@ class PrimaryClient:
                 raise
         reply = await self._relay.request(primary, request)
         if not isinstance(reply, reply_type):
-            raise InternalError("the primary sent an unexpected reply")
+            raise errors.InternalError("the primary sent an unexpected reply")
         return reply

@@ -28,33 +28,19 @@ from workers.acme.orders import PEM_CHAIN, OrderHandler
 from workers.acme.primary_client import PrimaryClient
 from workers.acme.relay import PrimaryRelay
 from workers.shared.certificates.listener_chain import get_tls_listener_chain_path
+from workers.shared.httpserver import routes, tls
 from workers.shared.httpserver.connection import Connection, make_response_with_default_headers
 from workers.shared.httpserver.dispatch import RequestDispatcher
 from workers.shared.httpserver.health import HealthHandler
 from workers.shared.httpserver.limits import HTTPServerLimits
 from workers.shared.httpserver.listener import open_tcp_listener, parse_host_and_port
 from workers.shared.httpserver.problem import PROBLEM_TYPE, HTTPError
-from workers.shared.httpserver.routes import (
-    BrokerRequester,
-    Caller,
-    HTTPRequest,
-    HTTPResponse,
-    Route,
-    RouteTable,
-    Serve,
-)
 from workers.shared.httpserver.server import HTTPServer
-from workers.shared.httpserver.tls import (
-    TLSMaterial,
-    build_server_tls_context,
-    load_tls_material,
-    translate_certificate_load_errors,
-)
 
 NO_CONTENT = 204
 NONCE_BYTES = 16
 
-SignedHandler = Callable[[HTTPRequest, VerifiedJWS], Awaitable[HTTPResponse]]
+SignedHandler = Callable[[routes.HTTPRequest, VerifiedJWS], Awaitable[routes.HTTPResponse]]
 
 
 class RawBody(Body, frozen=True):
@@ -67,7 +53,11 @@ class ACMEServer:
     """The ACME server of one node."""
 
     def __init__(
-        self, settings: Settings, paths: Paths, broker: BrokerRequester, limits: HTTPServerLimits
+        self,
+        settings: Settings,
+        paths: Paths,
+        broker: routes.BrokerRequester,
+        limits: HTTPServerLimits,
     ) -> None:
         self._address = settings.listen.acme
         self._port = parse_host_and_port(self._address)[1]  # fail at startup if invalid
@@ -75,13 +65,13 @@ class ACMEServer:
         self._paths = paths
         self._broker = broker
         self._limits = limits
-        self._material: TLSMaterial | None = None
+        self._material: tls.TLSMaterial | None = None
         self._names: frozenset[str] = frozenset()
         self._nonces = NonceStore(lambda: secrets.token_urlsafe(NONCE_BYTES))
         self._relay = PrimaryRelay(paths)
         primary = PrimaryClient(broker, self._relay)
         self._verifier = JWSVerifier(primary, self._nonces)
-        table = RouteTable(self._build_routes(primary) + HealthHandler().routes())
+        table = routes.RouteTable(self._build_routes(primary) + HealthHandler().routes())
         self._dispatcher = RequestDispatcher(
             table,
             broker,
@@ -103,9 +93,9 @@ class ACMEServer:
             UnavailableError: The certificate or port is unavailable. An open listener is
                 unaffected.
         """
-        material = load_tls_material(self._paths)
+        material = tls.load_tls_material(self._paths)
         if material != self._material:
-            with translate_certificate_load_errors(material):
+            with tls.translate_certificate_load_errors(material):
                 context = _build_tls_context(material)
                 self._names = _read_server_certificate_sans(material)
             self._material = material
@@ -114,7 +104,7 @@ class ACMEServer:
                 version = material.directory.name
                 log(EventName.LISTENER_RELOADED, listener=self.server.name, version=version)
         if not self.server.is_open:
-            with translate_certificate_load_errors(material):
+            with tls.translate_certificate_load_errors(material):
                 self._open_listener(_build_tls_context(material), material.directory.name)
 
     async def close(self) -> None:
@@ -151,7 +141,7 @@ class ACMEServer:
         direct = build_base_url_from_host_header(host, self._names, self._port)
         return (BaseURL(self._public_url), direct) if self._public_url else (direct,)
 
-    def _build_routes(self, primary: PrimaryClient) -> tuple[Route, ...]:
+    def _build_routes(self, primary: PrimaryClient) -> tuple[routes.Route, ...]:
         accounts = AccountHandler(primary, self._verifier)
         orders = OrderHandler(primary, self._verifier)
         signed = (
@@ -210,25 +200,29 @@ class ACMEServer:
             ),
         )
 
-    def _wrap_handler_for_post_as_get(self, serve: Serve) -> SignedHandler:
+    def _wrap_handler_for_post_as_get(self, serve: routes.Serve) -> SignedHandler:
         """Return a handler that answers a signed request like a GET (RFC 8555, 6.3)."""
 
-        async def handle(request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:
+        async def handle(request: routes.HTTPRequest, signed: VerifiedJWS) -> routes.HTTPResponse:
             if signed.account_id:
                 await self._verifier.load_valid_account(signed)
             return await serve(request, self._broker)
 
         return handle
 
-    def _build_jws_verified_route(self, path: str, summary: str, handler: SignedHandler) -> Route:
-        async def serve(request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
+    def _build_jws_verified_route(
+        self, path: str, summary: str, handler: SignedHandler
+    ) -> routes.Route:
+        async def serve(
+            request: routes.HTTPRequest, _broker: routes.BrokerRequester
+        ) -> routes.HTTPResponse:
             raw = request.get_typed_body(RawBody).content
             base_urls = self._list_base_urls(request.head.host)
             return await handler(
                 request, await self._verifier.verify_request(request, base_urls, raw)
             )
 
-        return Route(
+        return routes.Route(
             method="POST",
             path=path,
             summary=summary,
@@ -239,41 +233,47 @@ class ACMEServer:
             scope="none",
         )
 
-    async def _serve_directory(self, request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+    async def _serve_directory(
+        self, request: routes.HTTPRequest, broker: routes.BrokerRequester
+    ) -> routes.HTTPResponse:
         requirements = await broker.ask(GetACMERequirements(), ACMEAccountRequirements)
         content = resources.build_directory_object(
             self._list_base_urls(request.head.host)[0], invited=requirements.invited
         )
-        return HTTPResponse(msgspec.json.encode(content))
+        return routes.HTTPResponse(msgspec.json.encode(content))
 
     async def _serve_root_certificate(
-        self, _request: HTTPRequest, _broker: BrokerRequester
-    ) -> HTTPResponse:
+        self, _request: routes.HTTPRequest, _broker: routes.BrokerRequester
+    ) -> routes.HTTPResponse:
         assert self._material is not None, "loaded before the listener opens"
-        return HTTPResponse(self._material.root_pem.encode(), content_type=PEM_CHAIN)
+        return routes.HTTPResponse(self._material.root_pem.encode(), content_type=PEM_CHAIN)
 
 
-def _build_tls_context(material: TLSMaterial) -> ssl.SSLContext:
+def _build_tls_context(material: tls.TLSMaterial) -> ssl.SSLContext:
     """Build the ACME server's TLS context, with the cross-certificates in its chain.
 
     A client may trust only a previous or an imported root.
     """
-    return build_server_tls_context(material, ssl.TLSVersion.TLSv1_2, cross_signed=True)
+    return tls.build_server_tls_context(material, ssl.TLSVersion.TLSv1_2, cross_signed=True)
 
 
-def identify_caller_by_address(connection: Connection) -> Caller:
+def identify_caller_by_address(connection: Connection) -> routes.Caller:
     """Identify the caller by address only. The JWS signature authenticates it later."""
-    return Caller(source=connection.origin.source)
+    return routes.Caller(source=connection.origin.source)
 
 
-def _build_unauthenticated_route(method: str, path: str, summary: str, serve: Serve) -> Route:
-    return Route(
+def _build_unauthenticated_route(
+    method: str, path: str, summary: str, serve: routes.Serve
+) -> routes.Route:
+    return routes.Route(
         method=method, path=path, summary=summary, reply=RawBody, serve=serve, scope="none"
     )
 
 
-async def _serve_new_nonce(request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
-    return HTTPResponse(b"", 200 if request.head.method == "HEAD" else NO_CONTENT)
+async def _serve_new_nonce(
+    request: routes.HTTPRequest, _broker: routes.BrokerRequester
+) -> routes.HTTPResponse:
+    return routes.HTTPResponse(b"", 200 if request.head.method == "HEAD" else NO_CONTENT)
 
 
 def _build_acme_error_response(
@@ -289,7 +289,7 @@ def _build_acme_error_response(
     return response
 
 
-def _read_server_certificate_sans(material: TLSMaterial) -> frozenset[str]:
+def _read_server_certificate_sans(material: tls.TLSMaterial) -> frozenset[str]:
     """Return the SANs of the certificate that this server presents."""
     chain = x509.load_pem_x509_certificates(
         get_tls_listener_chain_path(material.directory).read_bytes()

@@ -78,6 +78,6 @@ def make_denial_for_decider_exception(error: Exception) -> ApprovalResult:
     return make_denial(f"the decider failed: {type(error).__name__}")
 
 
-def describe_pending_approval_count(pending: int) -> str:
+def describe_pending_count(pending: int) -> str:
     """Return the worker's state text for `certmesh ps`."""
     return f"{pending} waiting for approval" if pending else "no pending requests"

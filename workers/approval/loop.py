@@ -12,12 +12,9 @@ from broker.wire.approval import ApprovalListView, ListApprovals
 from broker.wire.base import Ack, Event
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
+from workers.approval import logic
 from workers.approval.decider import ApprovalDecider
 from workers.approval.lease_renewer import LeaseRenewer
-from workers.approval.logic import (
-    describe_pending_approval_count,
-    make_denial_for_decider_exception,
-)
 from workers.shared.loop import IterationResult, WorkerContext
 
 PERIOD_MS = 10_000
@@ -84,7 +81,7 @@ class ApprovalLoop:
             raise
         except Exception as error:  # noqa: BLE001 (any decider failure is a denial)
             log_crash(error)
-            decision = make_denial_for_decider_exception(error)
+            decision = logic.make_denial_for_decider_exception(error)
             log(EventName.DECIDER_CRASHED, host=item.host, reason=decision.reason)
             return decision
 
@@ -120,4 +117,4 @@ class ApprovalLoop:
             return ""
         except (NoMeshError, NotPrimaryError):
             return "idle (only the primary handles approvals)"
-        return describe_pending_approval_count(len(view.approvals))
+        return logic.describe_pending_count(len(view.approvals))

@@ -9,14 +9,7 @@ from broker.errors import LeaseLostError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.wire.work import ApprovalResult, RequestApproval
-from workers.approval.logic import (
-    AUTO_DENY_REASON,
-    describe_join_request,
-    format_approval_prompt,
-    make_approval,
-    make_denial,
-    parse_yes_no,
-)
+from workers.approval import logic
 from workers.approval.terminal import Terminal, TerminalGoneError
 
 if TYPE_CHECKING:
@@ -44,14 +37,19 @@ class PromptDecider:
         try:
             terminal = self._open_terminal()
         except OSError:
-            log(EventName.APPROVAL_DENIED, level="warning", host=item.host, reason=AUTO_DENY_REASON)
-            return make_denial(AUTO_DENY_REASON)
+            log(
+                EventName.APPROVAL_DENIED,
+                level="warning",
+                host=item.host,
+                reason=logic.AUTO_DENY_REASON,
+            )
+            return logic.make_denial(logic.AUTO_DENY_REASON)
         with terminal:
             try:
                 self._show_prompt(terminal, item)
                 return self._wait_for_answer(terminal, waiter, item.method)
             except TerminalGoneError:
-                return make_denial(
+                return logic.make_denial(
                     "the terminal was closed before the operator answered", self._operator
                 )
             except LeaseLostError:
@@ -59,11 +57,11 @@ class PromptDecider:
                 raise
 
     def _show_prompt(self, terminal: Terminal, item: RequestApproval) -> None:
-        terminal.write(describe_join_request(item))
+        terminal.write(logic.describe_join_request(item))
         # Input typed before the request was displayed must not count as the answer.
         terminal.discard_input()
         terminal.write(
-            format_approval_prompt(item.host, self._timeout.s, has_words=bool(item.words))
+            logic.format_approval_prompt(item.host, self._timeout.s, has_words=bool(item.words))
         )
 
     def _wait_for_answer(
@@ -76,12 +74,12 @@ class PromptDecider:
                 return None
             waiter.wait(left_ms, terminal.fileno())
             line = terminal.read_line()
-            answer = None if line is None else parse_yes_no(line)
+            answer = None if line is None else logic.parse_yes_no(line)
             if answer:
-                return make_approval(self._operator, method)
+                return logic.make_approval(self._operator, method)
             if answer is False:
-                return make_denial("denied by the operator", self._operator)
+                return logic.make_denial("denied by the operator", self._operator)
             if line is not None:
                 terminal.write("Please type yes or no: ")
         terminal.write("\nNo answer: denied.\n")
-        return make_denial(f"no answer within {self._timeout.s} s")
+        return logic.make_denial(f"no answer within {self._timeout.s} s")

@@ -17,32 +17,19 @@ from broker.runtime.secret_file import read_secret_file
 from broker.settings.sections import ApprovalSettings
 from broker.wire.base import RedactedRepr
 from broker.wire.work import ApprovalResult, RequestApproval
+from workers.approval import webhook_protocol
 from workers.approval.logic import make_leave_pending_result
-from workers.approval.webhook_protocol import (
-    SIGNATURE_HEADER,
-    RetryableWebhookError,
-    SignedRequest,
-    build_signed_request,
-    verify_and_parse_response,
-)
+from workers.shared.peers import external_post, threaded_calls
 from workers.shared.peers.abortable_sockets import OpenSockets
-from workers.shared.peers.external_post import (
-    ExternalResponse,
-    build_default_trust_tls_context,
-    build_external_client_tls_context,
-    open_session_to_external_server,
-    post_to_external_server,
-)
-from workers.shared.peers.threaded_calls import (
-    Waiter,
-    WorkerShuttingDownError,
-    run_blocking_call_with_heartbeats,
-)
 
 
 def post_webhook_request(
-    waiter: Waiter, context: ssl.SSLContext, url: str, request: SignedRequest, timeout_ms: int
-) -> ExternalResponse:
+    waiter: threaded_calls.Waiter,
+    context: ssl.SSLContext,
+    url: str,
+    request: webhook_protocol.SignedRequest,
+    timeout_ms: int,
+) -> external_post.ExternalResponse:
     """POST a signed request to the webhook and return the HTTP response.
 
     `timeout_ms` covers the whole exchange. The connection is aborted if the call is abandoned.
@@ -60,16 +47,16 @@ def post_webhook_request(
         **request.headers,
     }
 
-    def send_request() -> ExternalResponse:
+    def send_request() -> external_post.ExternalResponse:
         try:
-            with contextlib.closing(
-                open_session_to_external_server(context, url, sockets)
-            ) as session:
-                return post_to_external_server(
+            with contextlib.closing(external_post.open_session(context, url, sockets)) as session:
+                return external_post.post_to_external_server(
                     session, url, request.body, headers, timeout_ms / 1000
                 )
         except requests.RequestException as error:
-            raise RetryableWebhookError(f"{type(error).__name__}: {str(error)[-160:]}") from None
+            raise webhook_protocol.RetryableWebhookError(
+                f"{type(error).__name__}: {str(error)[-160:]}"
+            ) from None
         except MeshError:
             raise
         except Exception as error:  # noqa: BLE001 (a library failure must not count as a decision)
@@ -78,9 +65,9 @@ def post_webhook_request(
             ) from None
 
     try:
-        return run_blocking_call_with_heartbeats(waiter, sockets, send_request, timeout_ms)
+        return threaded_calls.run_with_heartbeats(waiter, sockets, send_request, timeout_ms)
     except PeerUnreachableError:
-        raise RetryableWebhookError("timed out") from None
+        raise webhook_protocol.RetryableWebhookError("timed out") from None
 
 
 NONCE_BYTES = 16
@@ -110,7 +97,7 @@ def load_webhook_config(settings: ApprovalSettings, paths: Paths) -> WebhookConf
     """
     ca_file = paths.home / settings.webhook_ca_file if settings.webhook_ca_file else None
     try:
-        pinned = build_external_client_tls_context(ca_file) if ca_file else None
+        pinned = external_post.build_tls_context(ca_file) if ca_file else None
     except OSError as error:
         raise SettingsError(
             f"approval.webhook_ca_file: cannot load {ca_file}: {error}",
@@ -119,7 +106,7 @@ def load_webhook_config(settings: ApprovalSettings, paths: Paths) -> WebhookConf
     return WebhookConfig(
         url=settings.webhook,
         secret=read_secret_file(paths.home / settings.webhook_secret_file, SECRET_FILE_SETTING),
-        get_context=lambda: pinned or build_default_trust_tls_context(paths),
+        get_context=lambda: pinned or external_post.build_default_trust_tls_context(paths),
         timeout_ms=settings.webhook_timeout.ms,
         retries=settings.webhook_retries,
         total_ms=settings.timeout.ms,
@@ -132,7 +119,7 @@ class WebhookDecider:
     def __init__(self, config: WebhookConfig) -> None:
         self._config = config
 
-    def decide(self, item: RequestApproval, waiter: Waiter) -> ApprovalResult | None:
+    def decide(self, item: RequestApproval, waiter: threaded_calls.Waiter) -> ApprovalResult | None:
         """Return the webhook's decision, a deferral, or None if the process is stopping."""
         deadline_ms = boottime_ms() + self._config.total_ms
         last_error = "timed out"
@@ -144,7 +131,7 @@ class WebhookDecider:
                 return self._post_join_request_once(
                     item, waiter, min(left_ms, self._config.timeout_ms)
                 )
-            except RetryableWebhookError as error:
+            except webhook_protocol.RetryableWebhookError as error:
                 last_error = str(error)
             except MalformedMessageError as error:
                 last_error = error.detail
@@ -165,26 +152,26 @@ class WebhookDecider:
         return make_leave_pending_result()
 
     def _post_join_request_once(
-        self, item: RequestApproval, waiter: Waiter, timeout_ms: int
+        self, item: RequestApproval, waiter: threaded_calls.Waiter, timeout_ms: int
     ) -> ApprovalResult | None:
         """Post the join request to the webhook once, with a fresh nonce and signature."""
         config = self._config
-        request = build_signed_request(
+        request = webhook_protocol.build_signed_request(
             item, config.secret, secrets.token_hex(NONCE_BYTES), wall_clock_s()
         )
         try:
             reply = post_webhook_request(
                 waiter, config.get_context(), config.url, request, timeout_ms
             )
-        except WorkerShuttingDownError:
+        except threaded_calls.WorkerShuttingDownError:
             return None
-        signature = reply.headers.get(SIGNATURE_HEADER.lower(), "")
-        return verify_and_parse_response(
+        signature = reply.headers.get(webhook_protocol.SIGNATURE_HEADER.lower(), "")
+        return webhook_protocol.verify_and_parse_response(
             reply.status, reply.body, signature, config.secret, request
         )
 
 
-def _sleep_unless_stopped(waiter: Waiter, pause_ms: int) -> bool:
+def _sleep_unless_stopped(waiter: threaded_calls.Waiter, pause_ms: int) -> bool:
     """Wait for `pause_ms`. Return False if the process was asked to stop."""
     deadline_ms = boottime_ms() + pause_ms
     while (left_ms := deadline_ms - boottime_ms()) > 0 and not waiter.stopping():

@@ -3,13 +3,7 @@
 from broker.wire.backup import BackupListView, BackupView, CreateBackupBody, ListBackups, TakeBackup
 from broker.wire.enrollment import CACertificatesAndCRLsReply
 from workers.console.request_builder import make_broker_request_builder
-from workers.shared.httpserver.routes import (
-    BrokerRequester,
-    HTTPRequest,
-    HTTPResponse,
-    Route,
-    make_json_response,
-)
+from workers.shared.httpserver import routes
 from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
 
 CREATE_TIMEOUT_MS = 600_000
@@ -20,12 +14,14 @@ LIST_TIMEOUT_MS = 30_000
 _trust = CACertificateAndCRLCache()
 
 
-async def _get_ca_certificates(_request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
-    return make_json_response(await _trust.read(broker))
+async def _get_ca_certificates(
+    _request: routes.HTTPRequest, broker: routes.BrokerRequester
+) -> routes.HTTPResponse:
+    return routes.make_json_response(await _trust.read(broker))
 
 
 BACKUP_ROUTES = (
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/ca/trust",
         summary="Get the root and intermediate certificates and their CRLs.",
@@ -33,7 +29,7 @@ BACKUP_ROUTES = (
         serve=_get_ca_certificates,
         scope="read",
     ),
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/backups",
         summary="List the backups in the configured directory, newest first.",
@@ -41,7 +37,7 @@ BACKUP_ROUTES = (
         reply=BackupListView,
         timeout_ms=LIST_TIMEOUT_MS,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/backups",
         idempotent=False,

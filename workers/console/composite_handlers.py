@@ -20,17 +20,8 @@ from broker.wire import console_api as wire
 from broker.wire.enrollment import InviteView
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.renewal import StartHookTest
-from workers.console.logic import (
-    build_certificate_view,
-    build_hook_list_entry,
-    build_invite_request,
-    build_invite_with_secret,
-    parse_hook_runs,
-)
-from workers.shared.httpserver.idempotency import (
-    IdempotentSecretGenerator,
-    check_secret_matches_stored_hash,
-)
+from workers.console import logic
+from workers.shared.httpserver import idempotency
 from workers.shared.httpserver.routes import (
     BrokerRequester,
     HTTPRequest,
@@ -53,7 +44,7 @@ class LocalNodeAPIHandler:
     """Handlers that use this machine's settings and files, and that create invites."""
 
     def __init__(
-        self, settings: Settings, paths: Paths, secret_source: IdempotentSecretGenerator
+        self, settings: Settings, paths: Paths, secret_source: idempotency.IdempotentSecretGenerator
     ) -> None:
         self._settings = settings
         self._paths = paths
@@ -65,12 +56,12 @@ class LocalNodeAPIHandler:
         secret = base64.urlsafe_b64encode(secret_bytes).decode().rstrip("=")
         body = request.get_typed_body(wire.CreateInviteBody)
         ttl_s = self._settings.enrollment.invite_ttl.s
-        broker_request = build_invite_request(body, secret, request.caller.operator, ttl_s)
+        broker_request = logic.build_invite_request(body, secret, request.caller.operator, ttl_s)
         view = await broker.ask(
             validate_request(broker_request), InviteView, request_id=request.request_id
         )
-        check_secret_matches_stored_hash(view.invite_id, broker_request.secret_hash)
-        response = make_json_response(build_invite_with_secret(view, secret))
+        idempotency.check_secret_matches_stored_hash(view.invite_id, broker_request.secret_hash)
+        response = make_json_response(logic.build_invite_with_secret(view, secret))
         return HTTPResponse(response.body, CREATED)
 
     async def certificate(self, _request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
@@ -78,7 +69,9 @@ class LocalNodeAPIHandler:
         status = await broker.ask(GetStatus(limit=1), StatusView)
         live = self._paths.certificates / status.node.host / "live"
         files = {name: str(live / f"{name}.pem") for name in CERTIFICATE_FILES}
-        return make_json_response(build_certificate_view(status, files if live.exists() else {}))
+        return make_json_response(
+            logic.build_certificate_view(status, files if live.exists() else {})
+        )
 
     async def hooks(self, _request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
         """Return the currently configured hooks."""
@@ -113,7 +106,7 @@ class LocalNodeAPIHandler:
 
 def load_hooks(paths: Paths) -> wire.HooksView:
     """Reread the settings and `hooks.d` and return this node's hooks."""
-    lines = tuple(build_hook_list_entry(hook) for hook in load_settings(paths.settings).hook)
+    lines = tuple(logic.build_hook_list_entry(hook) for hook in load_settings(paths.settings).hook)
     idle = tuple(
         wire.IgnoredHookFile(name, reason) for name, reason in list_non_executable_hooks(paths.home)
     )
@@ -122,7 +115,9 @@ def load_hooks(paths: Paths) -> wire.HooksView:
 
 def read_recent_hook_runs(paths: Paths, name: str, limit: int) -> wire.HookRunsView:
     """Return the most recent hook runs, filtered by `name` unless it is empty."""
-    return wire.HookRunsView(parse_hook_runs(_read_last_lines(paths.hook_log_file), name, limit))
+    return wire.HookRunsView(
+        logic.parse_hook_runs(_read_last_lines(paths.hook_log_file), name, limit)
+    )
 
 
 def _iter_hook_directory_entries(home: Path) -> Iterator[wire.HookListEntry]:

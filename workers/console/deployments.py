@@ -1,21 +1,18 @@
 """The API route that lists deployments."""
 
 from broker.wire.deployments import DeploymentsView, ListDeployments
-from workers.shared.httpserver.routes import (
-    HTTPRequest,
-    IntQueryParameter,
-    Route,
-    StrQueryParameter,
-)
+from workers.shared.httpserver import routes
 
 DEPLOYMENTS_QUERY = (
-    StrQueryParameter(name="host", summary="Only the deployments of this host."),
-    IntQueryParameter(name="limit", summary="Maximum number of hosts, up to 64.", default=50),
-    StrQueryParameter(name="after", summary="The `next_after` value of the previous page."),
+    routes.StrQueryParameter(name="host", summary="Only the deployments of this host."),
+    routes.IntQueryParameter(
+        name="limit", summary="Maximum number of hosts, up to 64.", default=50
+    ),
+    routes.StrQueryParameter(name="after", summary="The `next_after` value of the previous page."),
 )
 
 
-def build_list_deployments_request(request: HTTPRequest) -> ListDeployments:
+def build_list_deployments_request(request: routes.HTTPRequest) -> ListDeployments:
     return ListDeployments(
         host=request.query.get("host", "").lower(),
         after=request.query.get("after", ""),
@@ -24,7 +21,7 @@ def build_list_deployments_request(request: HTTPRequest) -> ListDeployments:
 
 
 DEPLOYMENT_ROUTES = (
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/deployments",
         summary="List the deployed host, service and SSH certificates with their state, by host.",

@@ -1,13 +1,7 @@
 """API routes for guests (external devices and services) and their ACME credentials."""
 
+from broker.wire import acme
 from broker.wire import guests as wire
-from broker.wire.acme import (
-    ACMEEndpointsView,
-    CreateGuestEABCredentials,
-    GetACMEEndpoints,
-    GuestEABCredentials,
-    GuestInvitationBody,
-)
 from broker.wire.base import Ack
 from workers.console.request_builder import make_broker_request_builder
 from workers.shared.httpserver.routes import IntQueryParameter, Route, StrQueryParameter
@@ -19,17 +13,19 @@ ACME_ROUTES = (
         method="GET",
         path="/v1/acme",
         summary="Get the mesh's ACME endpoints and their access mode.",
-        build_request=make_broker_request_builder(GetACMEEndpoints),
-        reply=ACMEEndpointsView,
+        build_request=make_broker_request_builder(acme.GetACMEEndpoints),
+        reply=acme.ACMEEndpointsView,
         scope="read",
     ),
     Route(
         method="POST",
         path="/v1/guests/{name}/invitation",
         summary="Get the EAB credentials for a guest's ACME client, creating the guest if needed.",
-        body=GuestInvitationBody,
-        build_request=make_broker_request_builder(CreateGuestEABCredentials, path=NAME_AS_LABEL),
-        reply=GuestEABCredentials,
+        body=acme.GuestInvitationBody,
+        build_request=make_broker_request_builder(
+            acme.CreateGuestEABCredentials, path=NAME_AS_LABEL
+        ),
+        reply=acme.GuestEABCredentials,
         scope="invite",
     ),
 )

@@ -14,21 +14,13 @@ from broker.clock import boottime_ms
 from broker.errors import ConflictError
 from broker.host.addresses import detect_addresses
 from broker.runtime.paths import Paths
-from broker.settings.advertised_addresses import (
-    choose_advertised_addresses,
-    join_host_port,
-    split_host_and_port,
-)
+from broker.settings import advertised_addresses
 from broker.settings.sections import Settings
 from broker.wire.console_api import DEFAULT_DASHBOARD_HTTPS_PORT
 from workers.console.dashboard_server import DashboardServer
 from workers.console.listen import start_http_server_on_port
 from workers.console.sessions import SessionStore
-from workers.shared.httpserver.tls import (
-    build_server_tls_context,
-    load_tls_material,
-    translate_certificate_load_errors,
-)
+from workers.shared.httpserver import tls
 
 
 class HTTPSDashboard:
@@ -58,17 +50,18 @@ class HTTPSDashboard:
         if server.is_open:
             server.swap_tls_context(context)
         else:
-            host, _ = split_host_and_port(listen.enroll or listen.mesh)
-            address = join_host_port(host or "::", port or DEFAULT_DASHBOARD_HTTPS_PORT)
+            host, _ = advertised_addresses.split_host_and_port(listen.enroll or listen.mesh)
+            address = advertised_addresses.join_host_port(
+                host or "::", port or DEFAULT_DASHBOARD_HTTPS_PORT
+            )
             start_http_server_on_port(server, address, "the port with --port", context)
-        _, open_port = split_host_and_port(server.address)
+        _, open_port = advertised_addresses.split_host_and_port(server.address)
         if port not in (0, open_port):
             raise ConflictError(
                 f"the dashboard is already open on port {open_port}", hint="leave out --port"
             )
-        return (
-            f"https://{join_host_port(self._choose_host_from_certificate_sans(names), open_port)}"
-        )
+        host = self._choose_host_from_certificate_sans(names)
+        return f"https://{advertised_addresses.join_host_port(host, open_port)}"
 
     def round(self) -> None:
         """Close the listener if nobody can log in, or else pick up a renewed certificate."""
@@ -77,7 +70,7 @@ class HTTPSDashboard:
             return
         if not self.sessions.is_in_use(boottime_ms()):
             self._closing = asyncio.create_task(server.close())
-        elif load_tls_material(self._paths).directory != self._version:
+        elif tls.load_tls_material(self._paths).directory != self._version:
             server.swap_tls_context(self._load_certificate()[0])
 
     async def close(self) -> None:
@@ -86,9 +79,9 @@ class HTTPSDashboard:
         await self._dashboard.close()
 
     def _load_certificate(self) -> tuple[ssl.SSLContext, x509.SubjectAlternativeName]:
-        material = load_tls_material(self._paths)
-        with translate_certificate_load_errors(material):
-            context = build_server_tls_context(material)
+        material = tls.load_tls_material(self._paths)
+        with tls.translate_certificate_load_errors(material):
+            context = tls.build_server_tls_context(material)
             leaf = x509.load_pem_x509_certificate((material.directory / "cert.pem").read_bytes())
         self._version = material.directory
         return context, leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -99,7 +92,7 @@ class HTTPSDashboard:
         An IP address is preferred, because it needs no DNS record.
         """
         listen = self._settings.listen
-        current = choose_advertised_addresses(
+        current = advertised_addresses.choose_advertised_addresses(
             self._settings.node.addresses, (listen.enroll or listen.mesh,), detect_addresses()
         )
         dns_names = names.get_values_for_type(x509.DNSName)

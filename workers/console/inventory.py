@@ -4,27 +4,24 @@ from typing import cast, get_args
 
 from broker.wire import inventory as wire
 from workers.console.request_builder import make_broker_request_builder
-from workers.shared.httpserver.routes import (
-    HTTPRequest,
-    IntQueryParameter,
-    Route,
-    StrQueryParameter,
-)
+from workers.shared.httpserver import routes
 
 CERTIFICATES_QUERY = (
-    StrQueryParameter(
+    routes.StrQueryParameter(
         name="state",
         summary="Only certificates in this state. By default, all that have not expired.",
         choices=tuple(filter(None, get_args(wire.CertificateStateFilter))),
     ),
-    StrQueryParameter(name="kind", summary="Only certificates of this kind of holder."),
-    StrQueryParameter(name="holder", summary="Only certificates of the holder with this name."),
-    IntQueryParameter(name="limit", summary="Maximum number of certificates.", default=200),
-    StrQueryParameter(name="after", summary="The `next_after` value of the previous page."),
+    routes.StrQueryParameter(name="kind", summary="Only certificates of this kind of holder."),
+    routes.StrQueryParameter(
+        name="holder", summary="Only certificates of the holder with this name."
+    ),
+    routes.IntQueryParameter(name="limit", summary="Maximum number of certificates.", default=200),
+    routes.StrQueryParameter(name="after", summary="The `next_after` value of the previous page."),
 )
 
 
-def build_list_certificates_request(request: HTTPRequest) -> wire.ListCertificates:
+def build_list_certificates_request(request: routes.HTTPRequest) -> wire.ListCertificates:
     return wire.ListCertificates(
         state=cast("wire.CertificateStateFilter", request.query.get("state", "")),
         holder_kind=request.query.get("kind", ""),
@@ -35,7 +32,7 @@ def build_list_certificates_request(request: HTTPRequest) -> wire.ListCertificat
 
 
 INVENTORY_ROUTES = (
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/certificates",
         summary="List the certificates of all holders, earliest expiry first.",
@@ -44,7 +41,7 @@ INVENTORY_ROUTES = (
         scope="read",
         query=CERTIFICATES_QUERY,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/certificates/{serial}/revoke",
         summary="Revoke any certificate of this CA. Supports dry_run.",

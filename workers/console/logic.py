@@ -7,13 +7,7 @@ from broker.errors import ForbiddenError, MalformedMessageError, UnavailableErro
 from broker.settings.advertised_addresses import join_host_port
 from broker.settings.sections import HookSettings
 from broker.text import normalize_text
-from broker.wire.console_api import (
-    CertificateView,
-    CreateInviteBody,
-    HookListEntry,
-    HookRun,
-    InviteCreated,
-)
+from broker.wire import console_api
 from broker.wire.enrollment import CreateInvite, InviteView
 from broker.wire.invite import encode_invite
 from broker.wire.json_files import decode_json
@@ -39,7 +33,7 @@ def require_node_user_or_root(uid: int | None, own_uid: int) -> int:
 
 
 def build_invite_request(
-    body: CreateInviteBody, secret: str, operator: str, default_ttl_s: int
+    body: console_api.CreateInviteBody, secret: str, operator: str, default_ttl_s: int
 ) -> CreateInvite:
     """Build the broker request for a new invite. It carries only the hash of the secret."""
     return CreateInvite(
@@ -52,7 +46,7 @@ def build_invite_request(
     )
 
 
-def build_invite_with_secret(view: InviteView, secret: str) -> InviteCreated:
+def build_invite_with_secret(view: InviteView, secret: str) -> console_api.InviteCreated:
     """Build the invite, including its secret, for display to the operator.
 
     Raises:
@@ -78,7 +72,7 @@ def build_invite_with_secret(view: InviteView, secret: str) -> InviteCreated:
         sans=view.sans,
         server_name=view.primary.server_name,
     )
-    return InviteCreated(
+    return console_api.InviteCreated(
         invite=encode_invite(ticket),
         invite_id=view.invite_id,
         host=view.host,
@@ -91,10 +85,12 @@ def build_invite_with_secret(view: InviteView, secret: str) -> InviteCreated:
     )
 
 
-def build_certificate_view(status: StatusView, files: dict[str, str]) -> CertificateView:
+def build_certificate_view(
+    status: StatusView, files: dict[str, str]
+) -> console_api.CertificateView:
     """Combine this node's certificate status with its file paths."""
     own = status.own
-    return CertificateView(
+    return console_api.CertificateView(
         host=status.node.host,
         present=bool(own and own.serial),
         serial=own.serial if own else "",
@@ -109,9 +105,9 @@ def build_certificate_view(status: StatusView, files: dict[str, str]) -> Certifi
     )
 
 
-def build_hook_list_entry(hook: HookSettings) -> HookListEntry:
+def build_hook_list_entry(hook: HookSettings) -> console_api.HookListEntry:
     """Convert a configured hook to its API representation."""
-    return HookListEntry(
+    return console_api.HookListEntry(
         name=hook.name,
         command=hook.command,
         event=hook.event,
@@ -121,12 +117,14 @@ def build_hook_list_entry(hook: HookSettings) -> HookListEntry:
     )
 
 
-def parse_hook_runs(lines: Iterable[bytes], name: str, limit: int) -> tuple[HookRun, ...]:
+def parse_hook_runs(
+    lines: Iterable[bytes], name: str, limit: int
+) -> tuple[console_api.HookRun, ...]:
     """Parse the hook log, newest first, skipping damaged lines. An empty `name` matches all."""
     runs = []
     for line in lines:
         try:
-            run = decode_json(line[:RUN_LINE_BYTES_MAX], HookRun)
+            run = decode_json(line[:RUN_LINE_BYTES_MAX], console_api.HookRun)
         except MalformedMessageError:
             continue
         if name in ("", run.hook):

@@ -4,32 +4,31 @@ from broker.wire import roster as wire
 from broker.wire.base import Ack
 from broker.wire.console_api import ChangeMemberSANsBody, RenameMemberBody, RevokeMemberBody
 from workers.console.request_builder import make_broker_request_builder
-from workers.shared.httpserver.routes import (
-    HTTPRequest,
-    IntQueryParameter,
-    Route,
-    StrQueryParameter,
-)
+from workers.shared.httpserver import routes
 
-LIMIT_MEMBERS = IntQueryParameter(name="limit", summary="Maximum number of members.", default=500)
+LIMIT_MEMBERS = routes.IntQueryParameter(
+    name="limit", summary="Maximum number of members.", default=500
+)
 MEMBERS_QUERY = (
-    StrQueryParameter(
+    routes.StrQueryParameter(
         name="after", summary="Start after this host, or pass `next_after` from the previous page."
     ),
-    StrQueryParameter(
+    routes.StrQueryParameter(
         name="order",
         summary="Sort by name, or sort active members by the expiry of the served certificate.",
         choices=("host", "expiry"),
     ),
-    IntQueryParameter(
+    routes.IntQueryParameter(
         name="expiring_s",
         summary="Only members whose certificate expires within this many seconds.",
     ),
-    StrQueryParameter(name="state", summary="Only members with this state or delivery status."),
+    routes.StrQueryParameter(
+        name="state", summary="Only members with this state or delivery status."
+    ),
 )
 
 
-def build_list_members_request(request: HTTPRequest) -> wire.ListMembers:
+def build_list_members_request(request: routes.HTTPRequest) -> wire.ListMembers:
     """Build the broker request for one page of the member list."""
     return wire.ListMembers(
         after=request.query.get("after", ""),
@@ -41,7 +40,7 @@ def build_list_members_request(request: HTTPRequest) -> wire.ListMembers:
 
 
 ROSTER_ROUTES = (
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/members",
         summary="List members, paginated with ?after and ?limit.",
@@ -50,7 +49,7 @@ ROSTER_ROUTES = (
         scope="read",
         query=(LIMIT_MEMBERS, *MEMBERS_QUERY),
     ),
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/members/{host}",
         summary="Get a member and its certificates.",
@@ -58,7 +57,7 @@ ROSTER_ROUTES = (
         reply=wire.MemberView,
         scope="read",
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/members/{host}/revoke",
         summary="Revoke a member permanently. Supports dry_run.",
@@ -67,7 +66,7 @@ ROSTER_ROUTES = (
         reply=wire.RevocationAnswer,
         scope="admin",
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/members/{host}/reinstate",
         summary="Release the name of a revoked member for reuse.",
@@ -75,7 +74,7 @@ ROSTER_ROUTES = (
         reply=Ack,
         scope="admin",
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/members/{host}/rename",
         summary="Rename a member. Supports dry_run.",
@@ -84,7 +83,7 @@ ROSTER_ROUTES = (
         reply=wire.MemberView,
         scope="admin",
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/members/{host}/names",
         summary="Add or remove SANs in a member's certificate.",

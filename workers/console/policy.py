@@ -1,12 +1,7 @@
 """API routes for the mesh policy and the TOTP enrollment secret."""
 
+from broker.wire import enrollment
 from broker.wire.console_api import ConfirmTOTPCodeBody
-from broker.wire.enrollment import (
-    EnrollmentView,
-    FinishTOTPRotation,
-    StartTOTPRotation,
-    TOTPRotationView,
-)
 from broker.wire.policy import GetPolicy, PolicyView, SetPolicy, SetPolicyBody
 from workers.console.request_builder import make_broker_request_builder
 from workers.shared.httpserver.routes import Route
@@ -40,8 +35,8 @@ POLICY_ROUTES = (
         path="/v1/enrollment/totp/rotate",
         idempotent=False,
         summary="Generate a new TOTP enrollment secret. It is returned only once.",
-        build_request=make_broker_request_builder(StartTOTPRotation),
-        reply=TOTPRotationView,
+        build_request=make_broker_request_builder(enrollment.StartTOTPRotation),
+        reply=enrollment.TOTPRotationView,
         scope="uid",
     ),
     Route(
@@ -49,8 +44,8 @@ POLICY_ROUTES = (
         path="/v1/enrollment/totp/confirm",
         summary="Confirm the new TOTP secret with a code, which invalidates the old secret.",
         body=ConfirmTOTPCodeBody,
-        build_request=make_broker_request_builder(FinishTOTPRotation),
-        reply=EnrollmentView,
+        build_request=make_broker_request_builder(enrollment.FinishTOTPRotation),
+        reply=enrollment.EnrollmentView,
         scope="uid",
     ),
 )

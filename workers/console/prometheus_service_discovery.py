@@ -11,21 +11,17 @@ from broker.settings.sections import ListenSettings
 from broker.wire.console_api import PrometheusTargetGroup
 from broker.wire.node import MemberListEntry
 from broker.wire.roster import ListMembers, MembersView
+from workers.shared.httpserver import routes
 from workers.shared.httpserver.listener import PORT_MAX, parse_host_and_port
-from workers.shared.httpserver.routes import (
-    BrokerRequester,
-    HTTPRequest,
-    HTTPResponse,
-    IntQueryParameter,
-    Route,
-)
 
 META_LABEL_PREFIX = "__meta_certmesh_"
 PAGE_SIZE = 500
 DEFAULT_METRICS_PORT = parse_host_and_port(ListenSettings().metrics)[1]
 
 
-async def _list_scrape_targets(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+async def _list_scrape_targets(
+    request: routes.HTTPRequest, broker: routes.BrokerRequester
+) -> routes.HTTPResponse:
     """Return all active members, fetched in pages so that the broker stays responsive."""
     port, groups, after = request.get_int_query_parameter("port"), [], ""
     while True:
@@ -35,7 +31,7 @@ async def _list_scrape_targets(request: HTTPRequest, broker: BrokerRequester) ->
         ]
         after = page.next_after
         if not after:
-            return HTTPResponse(msgspec.json.encode(groups))
+            return routes.HTTPResponse(msgspec.json.encode(groups))
 
 
 def _iter_member_target_groups(
@@ -61,7 +57,7 @@ def _iter_member_target_groups(
 
 
 DISCOVERY_ROUTES = (
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/sd",
         summary="List members as Prometheus targets, labeled with their certificate expiry.",
@@ -70,7 +66,7 @@ DISCOVERY_ROUTES = (
         serve=_list_scrape_targets,
         scope="read",
         query=(
-            IntQueryParameter(
+            routes.IntQueryParameter(
                 name="port",
                 summary="The port to scrape on each target.",
                 default=DEFAULT_METRICS_PORT,

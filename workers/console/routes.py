@@ -1,34 +1,8 @@
 """The admin API's route table: node, CA and enrollment routes, plus those of other modules."""
 
+from broker.wire import approval, console_api, enrollment
 from broker.wire import authority as wire
-from broker.wire.approval import (
-    ApprovalListView,
-    ApprovalView,
-    DecideApproval,
-    GetApproval,
-    ListApprovals,
-)
 from broker.wire.base import Ack
-from broker.wire.console_api import (
-    ApprovalDecisionBody,
-    CAPassphraseBody,
-    CertificateView,
-    CreateInviteBody,
-    HookRunsView,
-    HooksView,
-    InstallCrossCertificateBody,
-    InviteCreated,
-    RunHookTestBody,
-    SetEnrollmentOpenBody,
-)
-from broker.wire.enrollment import (
-    EnrollmentView,
-    GetEnrollmentStatus,
-    InviteListView,
-    ListInvites,
-    RevokeInvite,
-    SetTOTPEnrollmentOpen,
-)
 from broker.wire.failover_probes import ListPeers, PeersView
 from broker.wire.node import GetNode, GetStatus, ListWorkers, NodeView, StatusView, WorkersView
 from broker.wire.renewal import ForceRenewal, HookTestReply
@@ -124,7 +98,7 @@ AUTHORITY_ROUTES = (
         method="POST",
         path="/v1/ca/unlock",
         summary="Unlock the CA key with a passphrase.",
-        body=CAPassphraseBody,
+        body=console_api.CAPassphraseBody,
         build_request=make_broker_request_builder(wire.UnlockAuthority, utf8=("passphrase",)),
         reply=wire.CAInfoView,
         timeout_ms=UNLOCK_TIMEOUT_MS,
@@ -144,7 +118,7 @@ AUTHORITY_ROUTES = (
         method="POST",
         path="/v1/ca/renew",
         summary="Renew the intermediate CA certificate under the same root.",
-        body=CAPassphraseBody,
+        body=console_api.CAPassphraseBody,
         build_request=make_broker_request_builder(
             wire.RenewIssuingCertificate, utf8=("passphrase",)
         ),
@@ -155,7 +129,7 @@ AUTHORITY_ROUTES = (
         method="POST",
         path="/v1/ca/install",
         summary="Install a CA certificate cross-signed by an external root.",
-        body=InstallCrossCertificateBody,
+        body=console_api.InstallCrossCertificateBody,
         build_request=make_broker_request_builder(wire.InstallCrossCertificate),
         reply=wire.CAInfoView,
     ),
@@ -174,8 +148,10 @@ ENROLLMENT_ROUTES = (
         method="GET",
         path="/v1/invites",
         summary="List current invites.",
-        build_request=lambda request: ListInvites(limit=request.get_int_query_parameter("limit")),
-        reply=InviteListView,
+        build_request=lambda request: enrollment.ListInvites(
+            limit=request.get_int_query_parameter("limit")
+        ),
+        reply=enrollment.InviteListView,
         scope="invite",
         query=(LIMIT_ENROLLMENT,),
     ),
@@ -183,7 +159,9 @@ ENROLLMENT_ROUTES = (
         method="DELETE",
         path="/v1/invites/{id}",
         summary="Revoke an unused invite.",
-        build_request=make_broker_request_builder(RevokeInvite, path={"id": "invite_id"}),
+        build_request=make_broker_request_builder(
+            enrollment.RevokeInvite, path={"id": "invite_id"}
+        ),
         reply=Ack,
         scope="invite",
     ),
@@ -191,27 +169,27 @@ ENROLLMENT_ROUTES = (
         method="GET",
         path="/v1/enrollment",
         summary="Get whether TOTP enrollment is enabled.",
-        build_request=make_broker_request_builder(GetEnrollmentStatus),
-        reply=EnrollmentView,
+        build_request=make_broker_request_builder(enrollment.GetEnrollmentStatus),
+        reply=enrollment.EnrollmentView,
         scope="read",
     ),
     Route(
         method="PUT",
         path="/v1/enrollment",
         summary="Enable or disable TOTP enrollment.",
-        body=SetEnrollmentOpenBody,
-        build_request=make_broker_request_builder(SetTOTPEnrollmentOpen),
-        reply=EnrollmentView,
+        body=console_api.SetEnrollmentOpenBody,
+        build_request=make_broker_request_builder(enrollment.SetTOTPEnrollmentOpen),
+        reply=enrollment.EnrollmentView,
         scope="admin",
     ),
     Route(
         method="GET",
         path="/v1/approvals",
         summary="List pending and decided approval requests.",
-        build_request=lambda request: ListApprovals(
+        build_request=lambda request: approval.ListApprovals(
             state=request.query.get("state", ""), limit=request.get_int_query_parameter("limit")
         ),
-        reply=ApprovalListView,
+        reply=approval.ApprovalListView,
         scope="approve",
         query=(
             StrQueryParameter(
@@ -224,30 +202,30 @@ ENROLLMENT_ROUTES = (
         method="GET",
         path="/v1/approvals/{id}",
         summary="Get an approval request.",
-        build_request=make_broker_request_builder(GetApproval, path={"id": "approval_id"}),
-        reply=ApprovalView,
+        build_request=make_broker_request_builder(approval.GetApproval, path={"id": "approval_id"}),
+        reply=approval.ApprovalView,
         scope="approve",
     ),
     Route(
         method="POST",
         path="/v1/approvals/{id}/approve",
         summary="Approve a request.",
-        body=ApprovalDecisionBody,
+        body=console_api.ApprovalDecisionBody,
         build_request=make_broker_request_builder(
-            DecideApproval, path={"id": "approval_id"}, constants={"approve": True}
+            approval.DecideApproval, path={"id": "approval_id"}, constants={"approve": True}
         ),
-        reply=ApprovalView,
+        reply=approval.ApprovalView,
         scope="approve",
     ),
     Route(
         method="POST",
         path="/v1/approvals/{id}/deny",
         summary="Deny a request.",
-        body=ApprovalDecisionBody,
+        body=console_api.ApprovalDecisionBody,
         build_request=make_broker_request_builder(
-            DecideApproval, path={"id": "approval_id"}, constants={"approve": False}
+            approval.DecideApproval, path={"id": "approval_id"}, constants={"approve": False}
         ),
-        reply=ApprovalView,
+        reply=approval.ApprovalView,
         scope="approve",
     ),
 )
@@ -260,8 +238,8 @@ def build_local_node_routes(handler: LocalNodeAPIHandler) -> tuple[Route, ...]:
             method="POST",
             path="/v1/invites",
             summary="Create a single-use invite. Its secret is returned only once.",
-            body=CreateInviteBody,
-            reply=InviteCreated,
+            body=console_api.CreateInviteBody,
+            reply=console_api.InviteCreated,
             serve=handler.create_invite,
             scope="invite",
             statuses=(201,),
@@ -270,7 +248,7 @@ def build_local_node_routes(handler: LocalNodeAPIHandler) -> tuple[Route, ...]:
             method="GET",
             path="/v1/certificate",
             summary="Get this node's certificate details and file paths.",
-            reply=CertificateView,
+            reply=console_api.CertificateView,
             serve=handler.certificate,
             scope="read",
         ),
@@ -278,7 +256,7 @@ def build_local_node_routes(handler: LocalNodeAPIHandler) -> tuple[Route, ...]:
             method="GET",
             path="/v1/hooks",
             summary="List this node's hooks.",
-            reply=HooksView,
+            reply=console_api.HooksView,
             serve=handler.hooks,
         ),
         Route(
@@ -286,7 +264,7 @@ def build_local_node_routes(handler: LocalNodeAPIHandler) -> tuple[Route, ...]:
             path="/v1/hooks/test",
             idempotent=False,
             summary="Run a hook of this node now, with CERTMESH_DRY_RUN=1.",
-            body=RunHookTestBody,
+            body=console_api.RunHookTestBody,
             build_request=handler.build_hook_test_request,
             defer=handler.get_hook_test_timeout_ms,
             reply=HookTestReply,
@@ -296,7 +274,7 @@ def build_local_node_routes(handler: LocalNodeAPIHandler) -> tuple[Route, ...]:
             method="GET",
             path="/v1/hooks/runs",
             summary="List hook runs, newest first.",
-            reply=HookRunsView,
+            reply=console_api.HookRunsView,
             serve=handler.list_hook_runs,
             query=(
                 StrQueryParameter(name="name", summary="Only runs of this hook."),

@@ -54,7 +54,7 @@ class SessionStore:
 
     def create_login_link(self, operator: str, scopes: tuple[Scope, ...], now_ms: Millis) -> str:
         """Create a single-use login link and return its secret."""
-        return _store_session_under_new_secret(
+        return _store_under_new_secret(
             self._links, Session(operator, scopes, Millis(now_ms + LINK_TTL_MS))
         )
 
@@ -70,7 +70,7 @@ class SessionStore:
                 "this link was already used or is more than two minutes old",
                 hint="run `certmesh open` to get a new one",
             )
-        return _store_session_under_new_secret(
+        return _store_under_new_secret(
             self._open, replace(link_session, ends_ms=Millis(now_ms + SESSION_TTL_MS))
         )
 
@@ -92,7 +92,7 @@ class SessionStore:
                 del self._open[digest]
 
 
-def _store_session_under_new_secret(store: OrderedDict[str, Session], session: Session) -> str:
+def _store_under_new_secret(store: OrderedDict[str, Session], session: Session) -> str:
     secret = secrets.token_urlsafe(SECRET_BYTES)
     store[_hash_secret(secret)] = session
     while len(store) > ENTRIES_MAX:

@@ -7,10 +7,7 @@ from broker.wire import tokens as wire
 from broker.wire.base import Ack
 from workers.console.dashboard_auth import TOKEN_PREFIX, hash_token
 from workers.console.request_builder import make_broker_request_builder
-from workers.shared.httpserver.idempotency import (
-    IdempotentSecretGenerator,
-    check_secret_matches_stored_hash,
-)
+from workers.shared.httpserver import idempotency
 from workers.shared.httpserver.routes import (
     BrokerRequester,
     HTTPRequest,
@@ -27,7 +24,7 @@ SECRET_BYTES = 32
 class TokenHandler:
     """Handlers for creating, listing and revoking API tokens."""
 
-    def __init__(self, secret_source: IdempotentSecretGenerator) -> None:
+    def __init__(self, secret_source: idempotency.IdempotentSecretGenerator) -> None:
         self._secrets = secret_source
 
     def routes(self) -> tuple[Route, ...]:
@@ -73,7 +70,7 @@ class TokenHandler:
         view = await broker.ask(
             validate_request(params), wire.TokenView, request_id=request.request_id
         )
-        check_secret_matches_stored_hash(view.token_id, params.token_hash)
+        idempotency.check_secret_matches_stored_hash(view.token_id, params.token_hash)
         created = wire.TokenCreated(
             token=token,
             token_id=view.token_id,

@@ -6,13 +6,7 @@ from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import CALockedError, MeshError, PeerUnreachableError
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import TrustBundleContents
-from workers.enroll.key_holders import (
-    find_ca_key_holder_by_certificate,
-    find_primary_endpoint,
-    get_certificate_owner_name,
-    is_newer_trust_bundle,
-    verify_trust_bundle,
-)
+from workers.enroll import key_holders
 from workers.shared.certificates.leaf_validation import parse_certificate
 from workers.shared.peers.session import PinnedSession, build_https_urls
 from workers.shared.peers.transport import IDENTITY_MISMATCH
@@ -44,7 +38,9 @@ class KeyHolderVerifier:
                 hint="unlock the CA (on the CA: certmesh ca unlock), then join again",
             )
         self._bundle_server = parse_certificate(leaf, "server certificate")
-        self._body = self._fetch_newest_trust_bundle(verify_trust_bundle(raw, root, wall_clock_s()))
+        self._body = self._fetch_newest_trust_bundle(
+            key_holders.verify_trust_bundle(raw, root, wall_clock_s())
+        )
 
     def get_verified_primary_endpoint(
         self, claimed: NodeEndpoint | None = None
@@ -53,7 +49,7 @@ class KeyHolderVerifier:
 
         `claimed` is the node that the server named as primary, which is not authenticated.
         """
-        return find_primary_endpoint(self._body, claimed)
+        return key_holders.find_primary_endpoint(self._body, claimed)
 
     def verify_server_is_ca_key_holder(self, leaf: bytes) -> None:
         """Raise ssl.SSLCertVerificationError unless the DER certificate belongs to a key holder."""
@@ -61,8 +57,8 @@ class KeyHolderVerifier:
             certificate = parse_certificate(leaf, "server certificate")
         except MeshError as error:
             raise ssl.SSLCertVerificationError(error.detail) from None
-        if find_ca_key_holder_by_certificate(self._body, certificate) is None:
-            self._rejected_names.append(get_certificate_owner_name(certificate))
+        if key_holders.find_by_certificate(self._body, certificate) is None:
+            self._rejected_names.append(key_holders.get_certificate_owner_name(certificate))
             raise ssl.SSLCertVerificationError(
                 "CERTIFICATE_VERIFY_FAILED: the server is not a CA node"
             )
@@ -94,10 +90,10 @@ class KeyHolderVerifier:
         """
         if (
             IDENTITY_MISMATCH not in error.detail
-            or find_ca_key_holder_by_certificate(self._body, self._bundle_server) is not None
+            or key_holders.find_by_certificate(self._body, self._bundle_server) is not None
         ):
             return []
-        return [get_certificate_owner_name(self._bundle_server)]
+        return [key_holders.get_certificate_owner_name(self._bundle_server)]
 
     def _fetch_newest_trust_bundle(self, body: TrustBundleContents) -> TrustBundleContents:
         """Ask the other CA nodes for a newer trust bundle than `body`, and return the newest.
@@ -105,7 +101,7 @@ class KeyHolderVerifier:
         Failed or invalid replies are ignored.
         """
         source, deadline_ms = (
-            find_ca_key_holder_by_certificate(body, self._bundle_server),
+            key_holders.find_by_certificate(body, self._bundle_server),
             boottime_ms() + OTHER_HOLDERS_TIMEOUT_MS,
         )
         for holder in body.key_holders:
@@ -118,10 +114,14 @@ class KeyHolderVerifier:
                 raw, _ = self._fetch_trust_bundle_and_server_cert(
                     urls, endpoint.server_name, left_ms
                 )
-                candidate = verify_trust_bundle(raw, self._root, wall_clock_s()) if raw else body
+                candidate = (
+                    key_holders.verify_trust_bundle(raw, self._root, wall_clock_s())
+                    if raw
+                    else body
+                )
             except MeshError:
                 continue
-            body = candidate if is_newer_trust_bundle(candidate, body) else body
+            body = candidate if key_holders.is_newer_trust_bundle(candidate, body) else body
         return body
 
     def _fetch_trust_bundle_and_server_cert(

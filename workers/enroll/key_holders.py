@@ -18,13 +18,7 @@ from broker.errors import BundleRejectedError, MeshError
 from broker.wire.codec import decode_untagged_struct
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import BUNDLE_LABEL, KeyHolder, SignedTrustBundle, TrustBundleContents
-from workers.shared.certificates.leaf_validation import (
-    format_serial_hex,
-    is_issued_to_member,
-    is_signed_by,
-    parse_certificate,
-    to_unix_seconds,
-)
+from workers.shared.certificates import leaf_validation
 from workers.shared.certificates.root import compute_sha256_fingerprint
 
 REJECTED_HINT = (
@@ -42,8 +36,10 @@ def verify_trust_bundle(raw: bytes, root: bytes, now: int) -> TrustBundleContent
     """
     try:
         signed = decode_untagged_struct(raw, SignedTrustBundle)
-        issuing = parse_certificate(signed.issuing, "issuing certificate")
-        _check_issuing_certificate(issuing, parse_certificate(root, "root certificate"), now)
+        issuing = leaf_validation.parse_certificate(signed.issuing, "issuing certificate")
+        _check_issuing_certificate(
+            issuing, leaf_validation.parse_certificate(root, "root certificate"), now
+        )
         _check_trust_bundle_signature(issuing, signed)
         body = decode_untagged_struct(signed.body, TrustBundleContents)
         if body.pin != compute_sha256_fingerprint(root):
@@ -60,20 +56,23 @@ def is_newer_trust_bundle(body: TrustBundleContents, than: TrustBundleContents) 
     return (body.head.term, body.bundle_sequence) > (than.head.term, than.bundle_sequence)
 
 
-def find_ca_key_holder_by_certificate(
-    body: TrustBundleContents, leaf: x509.Certificate
-) -> KeyHolder | None:
+def find_by_certificate(body: TrustBundleContents, leaf: x509.Certificate) -> KeyHolder | None:
     """Return the unrevoked key holder that owns this certificate, or None.
 
     The match is by member ID, because an older certificate of another host may have the same name.
     """
-    if format_serial_hex(leaf) in body.revoked_serials:
+    if leaf_validation.format_serial_hex(leaf) in body.revoked_serials:
         return None
     unrevoked = (
         holder for holder in body.key_holders if holder.member_id not in body.revoked_members
     )
     return next(
-        (holder for holder in unrevoked if is_issued_to_member(leaf, holder.member_id)), None
+        (
+            holder
+            for holder in unrevoked
+            if leaf_validation.is_issued_to_member(leaf, holder.member_id)
+        ),
+        None,
     )
 
 
@@ -110,12 +109,12 @@ def _check_issuing_certificate(issuing: x509.Certificate, root: x509.Certificate
         raise BundleRejectedError("its issuing certificate is not a CA certificate") from None
     if not basic.ca or not usage.key_cert_sign:
         raise BundleRejectedError("its issuing certificate is not a CA certificate")
-    if not is_signed_by(issuing, root):
+    if not leaf_validation.is_signed_by(issuing, root):
         raise BundleRejectedError("its issuing certificate was not signed by the pinned root")
     if (
-        not to_unix_seconds(issuing.not_valid_before_utc)
+        not leaf_validation.to_unix_seconds(issuing.not_valid_before_utc)
         <= now
-        <= to_unix_seconds(issuing.not_valid_after_utc)
+        <= leaf_validation.to_unix_seconds(issuing.not_valid_after_utc)
     ):
         raise BundleRejectedError(
             "its issuing certificate is expired or not yet valid; check the clock"

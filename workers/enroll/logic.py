@@ -10,15 +10,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from broker import errors
 from broker.display.formatting import format_rfc3339
-from broker.errors import (
-    ClockSkewError,
-    ErrorCode,
-    InviteExpiredError,
-    MalformedMessageError,
-    MeshError,
-    NameNotAllowedError,
-)
 from broker.runtime.exit_codes import Exit
 from broker.units import UnixSeconds
 from broker.wire.enrollment import JoinAnswer
@@ -50,24 +43,26 @@ Method = Literal["invite", "totp"]
 
 REJECTION_CODES = frozenset(
     {
-        ErrorCode.BAD_CREDENTIAL,
-        ErrorCode.INVITE_EXPIRED,
-        ErrorCode.INVITE_USED,
-        ErrorCode.INVITE_MALFORMED,
-        ErrorCode.ENROLLMENT_CLOSED,
-        ErrorCode.NAME_NOT_ALLOWED,
-        ErrorCode.ALREADY_ENROLLED,
-        ErrorCode.CSR_REJECTED,
-        ErrorCode.APPROVAL_DENIED,
-        ErrorCode.APPROVAL_EXPIRED,
-        ErrorCode.FORBIDDEN,
-        ErrorCode.REVOKED,
-        ErrorCode.PIN_MISMATCH,
+        errors.ErrorCode.BAD_CREDENTIAL,
+        errors.ErrorCode.INVITE_EXPIRED,
+        errors.ErrorCode.INVITE_USED,
+        errors.ErrorCode.INVITE_MALFORMED,
+        errors.ErrorCode.ENROLLMENT_CLOSED,
+        errors.ErrorCode.NAME_NOT_ALLOWED,
+        errors.ErrorCode.ALREADY_ENROLLED,
+        errors.ErrorCode.CSR_REJECTED,
+        errors.ErrorCode.APPROVAL_DENIED,
+        errors.ErrorCode.APPROVAL_EXPIRED,
+        errors.ErrorCode.FORBIDDEN,
+        errors.ErrorCode.REVOKED,
+        errors.ErrorCode.PIN_MISMATCH,
     }
 )
 """Errors for which retrying the same request cannot succeed."""
 
-TRANSIENT_CODES = frozenset({ErrorCode.CA_LOCKED, ErrorCode.NOT_PRIMARY, ErrorCode.STORAGE})
+TRANSIENT_CODES = frozenset(
+    {errors.ErrorCode.CA_LOCKED, errors.ErrorCode.NOT_PRIMARY, errors.ErrorCode.STORAGE}
+)
 """Errors that do not end the wait for approval, in addition to all retryable errors."""
 
 
@@ -145,7 +140,7 @@ def parse_enroll_request(raw: bytes) -> EnrollRequest:
     try:
         return msgspec.json.decode(raw, type=EnrollRequest)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
-        raise MalformedMessageError(
+        raise errors.MalformedMessageError(
             f"standard input is not a valid join request: {error}"
         ) from None
 
@@ -161,7 +156,7 @@ def build_join_target(request: EnrollRequest, host: str) -> JoinTarget:
     if request.invite:
         return _build_join_target_from_invite(decode_invite(request.invite), request, host)
     if not request.pin:
-        raise MalformedMessageError(
+        raise errors.MalformedMessageError(
             "joining with a TOTP code requires the CA's fingerprint",
             hint="get the fingerprint from `certmesh ca show` on the CA, and pass it with --pin",
         )
@@ -186,9 +181,9 @@ def check_clock_skew_and_invite_expiry(
         f"{format_rfc3339(now)}"
     )
     if local_time <= now - MAX_CLOCK_BEHIND_S or local_time > not_after:
-        raise ClockSkewError(f"{clocks}; nothing was sent", hint=CLOCK_HINT)
+        raise errors.ClockSkewError(f"{clocks}; nothing was sent", hint=CLOCK_HINT)
     if target.until is not None and now >= target.until:
-        raise InviteExpiredError(
+        raise errors.InviteExpiredError(
             f"this invite for {target.host} expired {now - target.until} s ago",
             hint=f"create a new one on the CA: certmesh invite create {target.host}",
         )
@@ -199,7 +194,7 @@ def _build_join_target_from_invite(
     ticket: InviteTicket, request: EnrollRequest, host: str
 ) -> JoinTarget:
     if ticket.host != host:
-        raise NameNotAllowedError(
+        raise errors.NameNotAllowedError(
             f"this invite is for {ticket.host}, but this host is {host}; it was not sent",
             hint=f"use --node-name {ticket.host}, or create a new invite: certmesh "
             f"invite create {host}",
@@ -227,7 +222,7 @@ def parse_ca_url(url: str) -> tuple[str, int]:
     except ValueError:
         parts, port = urlsplit(""), 0
     if parts.scheme != "https" or not parts.hostname or parts.path not in {"", "/"}:
-        raise MalformedMessageError(
+        raise errors.MalformedMessageError(
             f"{url!r} is not a valid CA URL", hint="use the form https://HOST:7642"
         )
     return parts.hostname, port
@@ -270,26 +265,26 @@ def clamp_poll_interval_ms(retry_after_ms: int) -> int:
     return max(POLL_MS_MIN, min(retry_after_ms or DEFAULT_POLL_MS, POLL_MS_MAX))
 
 
-def is_transient_error(error: MeshError) -> bool:
+def is_transient_error(error: errors.MeshError) -> bool:
     """Return whether to keep waiting for approval after `error`."""
     return error.retryable or error.code in TRANSIENT_CODES
 
 
-def does_error_invalidate_join_ticket(error: MeshError) -> bool:
+def does_error_invalidate_join_ticket(error: errors.MeshError) -> bool:
     """Return whether an error from polling means that the saved join request cannot be resumed."""
     return error.code in {
-        ErrorCode.APPROVAL_DENIED,
-        ErrorCode.APPROVAL_EXPIRED,
-        ErrorCode.NOT_FOUND,
+        errors.ErrorCode.APPROVAL_DENIED,
+        errors.ErrorCode.APPROVAL_EXPIRED,
+        errors.ErrorCode.NOT_FOUND,
     }
 
 
-def is_permanent_rejection(error: MeshError) -> bool:
+def is_permanent_rejection(error: errors.MeshError) -> bool:
     """Return whether the CA rejected the join permanently, so its saved state can be deleted."""
-    return error.code in REJECTION_CODES - {ErrorCode.PIN_MISMATCH}
+    return error.code in REJECTION_CODES - {errors.ErrorCode.PIN_MISMATCH}
 
 
-def get_exit_status_for_error(error: MeshError) -> int:
+def get_exit_status_for_error(error: errors.MeshError) -> int:
     """Return the exit status for a failed join."""
     return Exit.REFUSED if error.code in REJECTION_CODES else Exit.FAILED
 

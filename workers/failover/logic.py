@@ -14,12 +14,7 @@ import msgspec
 from broker.errors import ErrorCode, MeshError, PeerUnreachableError
 from broker.settings.advertised_addresses import is_in_networks, is_private_address
 from broker.text import replace_unprintable
-from broker.wire.failover_probes import (
-    DiscoveredMDNSService,
-    FailoverPlan,
-    HelloAnswer,
-    PeerProbeResult,
-)
+from broker.wire import failover_probes
 from broker.wire.hostname import HOST_LENGTH_MAX, LABEL_LENGTH_MAX
 from broker.wire.mdns_name import is_service_advertising_host
 from broker.wire.mesh_api import KeyHolderProbeBody
@@ -48,7 +43,7 @@ def parse_mdns_record(
     port: int | None,
     txt: Mapping[bytes, bytes | None],
     networks: Sequence[str] = (),
-) -> DiscoveredMDNSService | None:
+) -> failover_probes.DiscoveredMDNSService | None:
     """Convert a resolved mDNS record, or return None if it has no usable address and port.
 
     `networks` lists this machine's own networks, because some LANs use public addresses.
@@ -58,7 +53,7 @@ def parse_mdns_record(
         return None
     role, term = _decode_txt_record_value(txt, b"role"), _decode_txt_record_value(txt, b"term")
     fingerprint = _decode_txt_record_value(txt, b"fingerprint")
-    return DiscoveredMDNSService(
+    return failover_probes.DiscoveredMDNSService(
         instance=sanitize_text(instance, LABEL_LENGTH_MAX),
         addresses=dialable,
         port=port,
@@ -70,8 +65,11 @@ def parse_mdns_record(
 
 
 def add_discovered_service(
-    hints: dict[str, DiscoveredMDNSService], name: str, hint: DiscoveredMDNSService, pin: str
-) -> dict[str, DiscoveredMDNSService]:
+    hints: dict[str, failover_probes.DiscoveredMDNSService],
+    name: str,
+    hint: failover_probes.DiscoveredMDNSService,
+    pin: str,
+) -> dict[str, failover_probes.DiscoveredMDNSService]:
     """Return a copy of `hints` with `hint` added under `name`, limited to `HINTS_MAX` entries.
 
     When the table is full, a record of another CA is evicted. If all records advertise our CA, the
@@ -86,13 +84,13 @@ def add_discovered_service(
     return {key: value for key, value in updated.items() if key != foreign}
 
 
-def advertises_root_fingerprint(hint: DiscoveredMDNSService, pin: str) -> bool:
+def advertises_root_fingerprint(hint: failover_probes.DiscoveredMDNSService, pin: str) -> bool:
     """Return whether the record advertises our root fingerprint. This is unauthenticated."""
     return bool(pin) and hmac.compare_digest(hint.fingerprint.encode(), pin.encode())
 
 
 def list_endpoints_to_probe(
-    plan: FailoverPlan, hints: Sequence[DiscoveredMDNSService]
+    plan: failover_probes.FailoverPlan, hints: Sequence[failover_probes.DiscoveredMDNSService]
 ) -> tuple[NodeEndpoint, ...]:
     """Return the endpoints to probe: each peer's known addresses, then those found by mDNS."""
     endpoints: list[NodeEndpoint] = []
@@ -103,7 +101,7 @@ def list_endpoints_to_probe(
     return tuple(endpoints)
 
 
-def list_other_ca_key_holders(plan: FailoverPlan) -> tuple[NodeEndpoint, ...]:
+def list_other_ca_key_holders(plan: failover_probes.FailoverPlan) -> tuple[NodeEndpoint, ...]:
     """Return the CA nodes that the broker asked to probe, without duplicates or this node."""
     unique: dict[str, NodeEndpoint] = {}
     for target in plan.targets:
@@ -112,7 +110,9 @@ def list_other_ca_key_holders(plan: FailoverPlan) -> tuple[NodeEndpoint, ...]:
     return tuple(unique.values())[:TARGETS_MAX]
 
 
-def make_probe_result(target: NodeEndpoint, answer: HelloAnswer | Exception) -> PeerProbeResult:
+def make_probe_result(
+    target: NodeEndpoint, answer: failover_probes.HelloAnswer | Exception
+) -> failover_probes.PeerProbeResult:
     """Build the result of one probe. A role report that names another host counts as a failure.
 
     Args:
@@ -121,9 +121,9 @@ def make_probe_result(target: NodeEndpoint, answer: HelloAnswer | Exception) -> 
     """
     address = target.addresses[0] if target.addresses else ""
     match answer:
-        case HelloAnswer(claim=claim) if claim.host.lower() == target.host.lower():
+        case failover_probes.HelloAnswer(claim=claim) if claim.host.lower() == target.host.lower():
             unreached_here = sanitize_text(answer.unreached, REASON_MAX)
-            return PeerProbeResult(
+            return failover_probes.PeerProbeResult(
                 host=target.host,
                 address=address,
                 claim=claim,
@@ -131,7 +131,7 @@ def make_probe_result(target: NodeEndpoint, answer: HelloAnswer | Exception) -> 
                 unreached_here=unreached_here,
                 known=answer.known,
             )
-        case HelloAnswer(claim=claim):
+        case failover_probes.HelloAnswer(claim=claim):
             error: Exception = PeerUnreachableError(
                 f"peer identified itself as {sanitize_text(claim.host)}"
             )
@@ -139,7 +139,7 @@ def make_probe_result(target: NodeEndpoint, answer: HelloAnswer | Exception) -> 
             error = answer
     code = error.code if isinstance(error, MeshError) else ErrorCode.PEER_UNREACHABLE
     error_code = "" if code is ErrorCode.PEER_UNREACHABLE else code.value
-    return PeerProbeResult(
+    return failover_probes.PeerProbeResult(
         target.host, address, claim=None, error=format_probe_error(error), refusal=error_code
     )
 
@@ -150,7 +150,7 @@ def format_probe_error(error: Exception) -> str:
     return sanitize_text(detail, REASON_MAX)
 
 
-def build_key_holder_probe_body(plan: FailoverPlan) -> KeyHolderProbeBody | None:
+def build_key_holder_probe_body(plan: failover_probes.FailoverPlan) -> KeyHolderProbeBody | None:
     """Build the body of the probe sent to other CA key holders (POST /v1/hello).
 
     Return None if this node has no role to report.
@@ -159,26 +159,28 @@ def build_key_holder_probe_body(plan: FailoverPlan) -> KeyHolderProbeBody | None
 
 
 def mark_probe_result_if_unreachable(
-    result: PeerProbeResult,
-    plan: FailoverPlan,
-    answers: Mapping[NodeEndpoint, HelloAnswer | Exception],
-) -> PeerProbeResult:
+    result: failover_probes.PeerProbeResult,
+    plan: failover_probes.FailoverPlan,
+    answers: Mapping[NodeEndpoint, failover_probes.HelloAnswer | Exception],
+) -> failover_probes.PeerProbeResult:
     """Set `unreached` on a probe result if the peer is unreachable at its advertised addresses."""
     advertised = next(
         target for target in list_other_ca_key_holders(plan) if target.host == result.host
     )
     answer = answers.get(advertised, PeerUnreachableError("no address is known"))
-    if isinstance(answer, MeshError | HelloAnswer) and not isinstance(answer, PeerUnreachableError):
+    if isinstance(answer, MeshError | failover_probes.HelloAnswer) and not isinstance(
+        answer, PeerUnreachableError
+    ):
         return result
     assert isinstance(answer, Exception)
     return msgspec.structs.replace(result, unreached=format_probe_error(answer))
 
 
 def select_best_probe_result_per_host(
-    sightings: Iterable[PeerProbeResult],
-) -> tuple[PeerProbeResult, ...]:
+    sightings: Iterable[failover_probes.PeerProbeResult],
+) -> tuple[failover_probes.PeerProbeResult, ...]:
     """Return one probe result per host, preferring a verified role report to any failure."""
-    chosen: dict[str, PeerProbeResult] = {}
+    chosen: dict[str, failover_probes.PeerProbeResult] = {}
     for result in sightings:
         if result.host not in chosen or (
             chosen[result.host].claim is None and result.claim is not None
@@ -188,7 +190,7 @@ def select_best_probe_result_per_host(
 
 
 def _list_mdns_only_endpoints(
-    target: NodeEndpoint, hints: Sequence[DiscoveredMDNSService], pin: str
+    target: NodeEndpoint, hints: Sequence[failover_probes.DiscoveredMDNSService], pin: str
 ) -> list[NodeEndpoint]:
     """Return endpoints for `target` at addresses known only from mDNS.
 

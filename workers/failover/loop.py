@@ -14,26 +14,13 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
+from broker.wire import failover_probes
 from broker.wire.base import Ack, Event
 from broker.wire.events import BundleChanged, CALockStateChanged, CertificateChanged, RoleChanged
-from broker.wire.failover_probes import (
-    DiscoveredMDNSService,
-    FailoverPlan,
-    GetFailoverPlan,
-    HelloAnswer,
-    PeerProbeResult,
-    ReportProbeResults,
-)
 from broker.wire.ids import Service
 from broker.wire.mesh_api import KeyHolderProbeBody
 from broker.wire.node import Membership, NodeEndpoint
-from workers.failover.logic import (
-    build_key_holder_probe_body,
-    list_endpoints_to_probe,
-    make_probe_result,
-    mark_probe_result_if_unreachable,
-    select_best_probe_result_per_host,
-)
+from workers.failover import logic
 from workers.failover.mdns_thread import MDNSThread
 from workers.shared.log_dedup import LogDeduplicator
 from workers.shared.loop import InterruptibleWait, IterationResult, WorkerContext
@@ -67,7 +54,7 @@ class FailoverLoop:
         self._mdns = mdns
         self._fanout: ParallelPeerCaller[NodeEndpoint] = ParallelPeerCaller(open_session)
         self._log_dedup = LogDeduplicator()
-        self._reported: tuple[str, ReportProbeResults] | None = None
+        self._reported: tuple[str, failover_probes.ReportProbeResults] | None = None
 
     def run_iteration(self, ctx: WorkerContext) -> IterationResult:
         """Update the mDNS announcement, probe the other CA nodes, and report to the broker."""
@@ -75,14 +62,14 @@ class FailoverLoop:
         if not ctx.is_in_mesh():
             self._update_mdns_announcement(None)
             return IterationResult(state="no mesh")
-        plan = ctx.ask(GetFailoverPlan(), FailoverPlan)
+        plan = ctx.ask(failover_probes.GetFailoverPlan(), failover_probes.FailoverPlan)
         self._update_mdns_announcement(plan)
         hints = self._mdns.get_discovered_services() if self._mdns is not None else ()
         waiter = InterruptibleWait(ctx, INTERRUPT_GRACE_MS)
         sightings = self._probe_peers(waiter, plan, hints)
         if ctx.stopping():
             return IterationResult()
-        report = ReportProbeResults(sightings=sightings, hints=hints)
+        report = failover_probes.ReportProbeResults(sightings=sightings, hints=hints)
         # A plain member probes nobody, so it has news only when the mDNS records change.
         if plan.claim is not None or self._reported != (ctx.broker_boot_id(), report):
             ctx.ask(report, Ack)
@@ -94,7 +81,7 @@ class FailoverLoop:
             state=self._format_probe_summary(plan, sightings, hints),
         )
 
-    def _update_mdns_announcement(self, plan: FailoverPlan | None) -> None:
+    def _update_mdns_announcement(self, plan: failover_probes.FailoverPlan | None) -> None:
         """Tell the mDNS thread what to announce.
 
         The thread withdraws the announcement unless this is called regularly.
@@ -114,21 +101,21 @@ class FailoverLoop:
     def _probe_peers(
         self,
         waiter: InterruptibleWait,
-        plan: FailoverPlan,
-        hints: tuple[DiscoveredMDNSService, ...],
-    ) -> tuple[PeerProbeResult, ...]:
-        body = build_key_holder_probe_body(plan)
-        targets = list_endpoints_to_probe(plan, hints) if body is not None else ()
+        plan: failover_probes.FailoverPlan,
+        hints: tuple[failover_probes.DiscoveredMDNSService, ...],
+    ) -> tuple[failover_probes.PeerProbeResult, ...]:
+        body = logic.build_key_holder_probe_body(plan)
+        targets = logic.list_endpoints_to_probe(plan, hints) if body is not None else ()
         self._fanout.close_idle_sessions_except(set(targets))
         if body is None or not targets:
             return ()
         calls = {target: partial(_send_key_holder_probe, target, body) for target in targets}
-        answers: Mapping[NodeEndpoint, HelloAnswer | Exception]
+        answers: Mapping[NodeEndpoint, failover_probes.HelloAnswer | Exception]
         answers = self._fanout.call_peers_in_parallel(
             calls, waiter, compute_probe_timeout_ms(self.period_ms)
         )
-        results = select_best_probe_result_per_host(
-            make_probe_result(target, answer) for target, answer in answers.items()
+        results = logic.select_best_probe_result_per_host(
+            logic.make_probe_result(target, answer) for target, answer in answers.items()
         )
         if waiter.stopping():
             # The iteration was interrupted, so a missing response proves nothing. The next
@@ -137,9 +124,11 @@ class FailoverLoop:
             results = tuple(result for result in results if result.claim is not None)
         for result in results:
             self._log_probe_result(result)
-        return tuple(mark_probe_result_if_unreachable(result, plan, answers) for result in results)
+        return tuple(
+            logic.mark_probe_result_if_unreachable(result, plan, answers) for result in results
+        )
 
-    def _log_probe_result(self, result: PeerProbeResult) -> None:
+    def _log_probe_result(self, result: failover_probes.PeerProbeResult) -> None:
         if result.claim is None:
             if self._log_dedup.should_log(result.host, result.error):
                 log(EventName.PEER_UNREACHABLE, host=result.host, reason=result.error)
@@ -148,9 +137,9 @@ class FailoverLoop:
 
     def _format_probe_summary(
         self,
-        plan: FailoverPlan,
-        sightings: tuple[PeerProbeResult, ...],
-        hints: tuple[DiscoveredMDNSService, ...],
+        plan: failover_probes.FailoverPlan,
+        sightings: tuple[failover_probes.PeerProbeResult, ...],
+        hints: tuple[failover_probes.DiscoveredMDNSService, ...],
     ) -> str:
         announcing = self._mdns is not None and self._mdns.is_announcing()
         responding = sum(1 for result in sightings if result.claim is not None)
@@ -170,5 +159,5 @@ def compute_probe_timeout_ms(tick_ms: int) -> int:
 
 def _send_key_holder_probe(
     target: NodeEndpoint, hello: KeyHolderProbeBody, session: PeerSessionProtocol
-) -> HelloAnswer:
-    return session.call(target, "POST", "/v1/hello", hello, HelloAnswer)
+) -> failover_probes.HelloAnswer:
+    return session.call(target, "POST", "/v1/hello", hello, failover_probes.HelloAnswer)

@@ -2,12 +2,7 @@
 
 import re
 
-from broker.errors import (
-    BadCredentialError,
-    MalformedMessageError,
-    NotAMemberError,
-    NotFoundError,
-)
+from broker import errors
 from broker.units import UnixSeconds
 from broker.wire.enrollment import JoinAnswer
 from broker.wire.mesh_api import REPLY_JSON, JoinBody
@@ -37,7 +32,7 @@ def check_peer_certificate_not_expired(peer: AuthenticatedPeer, now: UnixSeconds
     A certificate is still valid at exactly `not_after` (RFC 5280, 4.1.2.5).
     """
     if now > peer.not_after:
-        raise NotAMemberError(
+        raise errors.NotAMemberError(
             "the client certificate has expired",
             hint="run `certmesh cert renew` on that node, or join again",
         )
@@ -46,7 +41,9 @@ def check_peer_certificate_not_expired(peer: AuthenticatedPeer, now: UnixSeconds
 def require_either_invite_or_totp(body: JoinBody) -> JoinBody:
     """Return `body`, or raise MalformedMessageError unless it has exactly one credential."""
     if bool(body.invite) == bool(body.totp):
-        raise MalformedMessageError("request body: exactly one of `invite` and `totp` is required")
+        raise errors.MalformedMessageError(
+            "request body: exactly one of `invite` and `totp` is required"
+        )
     return body
 
 
@@ -56,7 +53,7 @@ def require_join_ticket_bearer_secret(request: HTTPRequest) -> str:
     Raises `BadCredentialError` if it is missing.
     """
     if not request.bearer:
-        raise BadCredentialError(
+        raise errors.BadCredentialError(
             "the ticket secret is missing", hint="send it as `Authorization: Bearer ...`"
         )
     return request.bearer
@@ -104,7 +101,7 @@ def build_journal_page_response(answer: JournalPageReply, _request: HTTPRequest)
 def build_der_crl_response(crl: bytes, crl_number: int, etag: str) -> HTTPResponse:
     """Return the latest CRL as DER, or raise NotFoundError if there is none."""
     if not crl:
-        raise NotFoundError("no CRL has been issued yet")
+        raise errors.NotFoundError("no CRL has been issued yet")
     return _build_crl_or_not_modified_response(crl, CRL_TYPE, crl_number, etag)
 
 
@@ -115,7 +112,7 @@ def build_pem_crl_response(crls: tuple[bytes, ...], crl_number: int, etag: str) 
         NotFoundError: The intermediate CA has not issued a CRL yet.
     """
     if not crls[0]:
-        raise NotFoundError("no CRL has been issued yet")
+        raise errors.NotFoundError("no CRL has been issued yet")
     text = "".join(encode_crl_pem(der) for der in crls if der)
     return _build_crl_or_not_modified_response(text.encode("ascii"), PEM_TYPE, crl_number, etag)
 

@@ -24,15 +24,11 @@ def identify_peer(connection: Connection) -> AuthenticatedPeer:
     """
     if connection.peer is None:
         der, decoded = _get_client_certificate(connection)
-        connection.peer = build_peer_identity_from_certificate(
-            der, decoded, connection.origin.source
-        )
+        connection.peer = read_from_certificate(der, decoded, connection.origin.source)
     return connection.peer
 
 
-def build_peer_identity_from_certificate(
-    der: bytes, decoded: dict[str, Any], address: str
-) -> AuthenticatedPeer:
+def read_from_certificate(der: bytes, decoded: dict[str, Any], address: str) -> AuthenticatedPeer:
     """Build the peer identity from a client certificate.
 
     Args:

@@ -1,15 +1,9 @@
 """Mutual TLS routes between CA key holders: replication, key transfers and ACME relay."""
 
+from broker.wire import key_slots
 from broker.wire import replication as wire
 from broker.wire.acme import ACMERelayBody, HandleRelayedACMERequest, RelayedACMEReply
 from broker.wire.base import Ack
-from broker.wire.key_slots import (
-    FetchKeyShare,
-    KeyShareReply,
-    KeyShareRequestBody,
-    StoreKeyShare,
-    StoreKeyShareBody,
-)
 from broker.wire.revocation_reports import ReportRevocations, RevocationProof, RevocationsAdopted
 from workers.gateway.logic import OCTET_STREAM, build_journal_page_response
 from workers.shared.httpserver.routes import HTTPRequest, Route
@@ -52,14 +46,14 @@ def _build_fetch_ca_key_request(request: HTTPRequest) -> wire.FetchCAKey:
     )
 
 
-def _build_store_key_share_request(request: HTTPRequest) -> StoreKeyShare:
-    body = request.get_typed_body(StoreKeyShareBody)
-    return StoreKeyShare(peer=request.peer, slot_id=body.slot_id, half=body.half)
+def _build_store_key_share_request(request: HTTPRequest) -> key_slots.StoreKeyShare:
+    body = request.get_typed_body(key_slots.StoreKeyShareBody)
+    return key_slots.StoreKeyShare(peer=request.peer, slot_id=body.slot_id, half=body.half)
 
 
-def _build_fetch_key_share_request(request: HTTPRequest) -> FetchKeyShare:
-    return FetchKeyShare(
-        peer=request.peer, slot_id=request.get_typed_body(KeyShareRequestBody).slot_id
+def _build_fetch_key_share_request(request: HTTPRequest) -> key_slots.FetchKeyShare:
+    return key_slots.FetchKeyShare(
+        peer=request.peer, slot_id=request.get_typed_body(key_slots.KeyShareRequestBody).slot_id
     )
 
 
@@ -125,7 +119,7 @@ REPLICA_ROUTES = (
         method="POST",
         path="/v1/unlock/keep",
         summary="Store a key holder's share of a slot secret on this node.",
-        body=StoreKeyShareBody,
+        body=key_slots.StoreKeyShareBody,
         build_request=_build_store_key_share_request,
         reply=Ack,
     ),
@@ -133,9 +127,9 @@ REPLICA_ROUTES = (
         method="POST",
         path="/v1/unlock/ask",
         summary="Retrieve the caller's key share to unlock its CA key. Denied once it is revoked.",
-        body=KeyShareRequestBody,
+        body=key_slots.KeyShareRequestBody,
         build_request=_build_fetch_key_share_request,
-        reply=KeyShareReply,
+        reply=key_slots.KeyShareReply,
     ),
     Route(
         method="POST",

@@ -3,63 +3,23 @@
 import ssl
 
 from broker.wire import enrollment as wire
+from broker.wire import mesh_api, remote_workers, renewal, roster
 from broker.wire.base import Ack
 from broker.wire.deployments import REPORTS_BYTES_MAX
 from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe
 from broker.wire.guests import IssueServiceCertificate, RenewServiceBody
-from broker.wire.mesh_api import (
-    CRLTestCertificatesBody,
-    HeartbeatBody,
-    InstallCertificateBody,
-    JoinBody,
-    KeyHolderProbeBody,
-    RekeyCSRRequestBody,
-    RenewCertificateBody,
-    RenewExpiredBody,
-    ReportInstalledCertificateBody,
-)
-from broker.wire.remote_workers import (
-    RegisterRemoteWorkerKey,
-    RegisterRemoteWorkerKeyBody,
-    RemoteWorkerConnectionInfo,
-)
-from broker.wire.renewal import (
-    CertificateInstallReply,
-    CRLTestCertificatesReply,
-    IssueCRLTestCertificates,
-    RekeyCSRReply,
-    RenewalAnswer,
-    RenewCallerCertificate,
-    RenewExpiredCertificate,
-    ReportInstalledCertificate,
-    StartCertificateInstall,
-    StartRekey,
-)
-from broker.wire.roster import (
-    GetTrustBundle,
-    HeartbeatAnswer,
-    LeaveMesh,
-    RecordHeartbeat,
-    TrustBundleReply,
-    WhoAmI,
-    WhoAmIAnswer,
-)
 from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
 from workers.gateway import logic
 from workers.gateway.replication import GOSSIP_BODY_BYTES, REPLICA_ROUTES, SIGNING_TIMEOUT_MS
-from workers.shared.httpserver.routes import (
-    BrokerRequester,
-    HTTPRequest,
-    HTTPResponse,
-    IntQueryParameter,
-    Route,
-)
+from workers.shared.httpserver import routes
 from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
 
 PEM_CHAIN = "application/pem-certificate-chain"
 BUNDLE_VERSION_QUERY = (
-    IntQueryParameter(name="after", summary="Sequence number of the caller's current bundle."),
-    IntQueryParameter(name="term", summary="Term of the caller's current bundle."),
+    routes.IntQueryParameter(
+        name="after", summary="Sequence number of the caller's current bundle."
+    ),
+    routes.IntQueryParameter(name="term", summary="Term of the caller's current bundle."),
 )
 REKEY_TIMEOUT_MS = 30_000
 INSTALL_TIMEOUT_MS = 120_000
@@ -75,12 +35,14 @@ TEST_PAGE = b"""<!doctype html>
 """
 
 
-async def _serve_trust_test_page(_request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
-    return HTTPResponse(TEST_PAGE, content_type=logic.HTML_TYPE, headers=logic.HTML_HEADERS)
+async def _serve_trust_test_page(
+    _request: routes.HTTPRequest, _broker: routes.BrokerRequester
+) -> routes.HTTPResponse:
+    return routes.HTTPResponse(TEST_PAGE, content_type=logic.HTML_TYPE, headers=logic.HTML_HEADERS)
 
 
-def _build_join_request(request: HTTPRequest) -> wire.JoinMeshRequest:
-    body = logic.require_either_invite_or_totp(request.get_typed_body(JoinBody))
+def _build_join_request(request: routes.HTTPRequest) -> wire.JoinMeshRequest:
+    body = logic.require_either_invite_or_totp(request.get_typed_body(mesh_api.JoinBody))
     return wire.JoinMeshRequest(
         host=body.host,
         csr=body.csr,
@@ -96,7 +58,7 @@ def _build_join_request(request: HTTPRequest) -> wire.JoinMeshRequest:
     )
 
 
-def _build_poll_pending_join_request(request: HTTPRequest) -> wire.PollPendingJoinRequest:
+def _build_poll_pending_join_request(request: routes.HTTPRequest) -> wire.PollPendingJoinRequest:
     return wire.PollPendingJoinRequest(
         ticket_id=request.parameters["ticket"],
         ticket_secret=logic.require_join_ticket_bearer_secret(request),
@@ -104,33 +66,39 @@ def _build_poll_pending_join_request(request: HTTPRequest) -> wire.PollPendingJo
 
 
 def _build_root_pem_response(
-    answer: wire.CACertificatesAndCRLsReply, _request: HTTPRequest
-) -> HTTPResponse:
+    answer: wire.CACertificatesAndCRLsReply, _request: routes.HTTPRequest
+) -> routes.HTTPResponse:
     pem = ssl.DER_cert_to_PEM_cert(answer.root)
-    return HTTPResponse(pem.encode(), content_type=PEM_CHAIN)
+    return routes.HTTPResponse(pem.encode(), content_type=PEM_CHAIN)
 
 
 _trust = CACertificateAndCRLCache()
 
 
-async def _serve_der_crl(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+async def _serve_der_crl(
+    request: routes.HTTPRequest, broker: routes.BrokerRequester
+) -> routes.HTTPResponse:
     answer = await _trust.read(broker)
     return logic.build_der_crl_response(answer.crl, answer.crl_number, request.etag)
 
 
-async def _serve_pem_crls(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+async def _serve_pem_crls(
+    request: routes.HTTPRequest, broker: routes.BrokerRequester
+) -> routes.HTTPResponse:
     answer = await _trust.read(broker)
     crls = (answer.crl, answer.root_crl, *answer.other_lists)
     return logic.build_pem_crl_response(crls, answer.crl_number, request.etag)
 
 
-def _build_renew_request(request: HTTPRequest) -> RenewCallerCertificate:
-    return RenewCallerCertificate(
-        peer=request.peer, csr=request.get_typed_body(RenewCertificateBody).csr
+def _build_renew_request(request: routes.HTTPRequest) -> renewal.RenewCallerCertificate:
+    return renewal.RenewCallerCertificate(
+        peer=request.peer, csr=request.get_typed_body(mesh_api.RenewCertificateBody).csr
     )
 
 
-def _build_renew_service_certificate_request(request: HTTPRequest) -> IssueServiceCertificate:
+def _build_renew_service_certificate_request(
+    request: routes.HTTPRequest,
+) -> IssueServiceCertificate:
     body = request.get_typed_body(RenewServiceBody)
     return IssueServiceCertificate(
         request.parameters["name"],
@@ -143,36 +111,42 @@ def _build_renew_service_certificate_request(request: HTTPRequest) -> IssueServi
     )
 
 
-def _build_certify_ssh_host_request(request: HTTPRequest) -> CertifySSHHost:
+def _build_certify_ssh_host_request(request: routes.HTTPRequest) -> CertifySSHHost:
     body = request.get_typed_body(SSHHostKeyBody)
     return CertifySSHHost(body.public_key, body.served_serial, request.peer, body.proofs)
 
 
-def _build_renew_expired_certificate_request(request: HTTPRequest) -> RenewExpiredCertificate:
+def _build_renew_expired_certificate_request(
+    request: routes.HTTPRequest,
+) -> renewal.RenewExpiredCertificate:
     """Build the broker request that renews an already expired certificate."""
-    body = request.get_typed_body(RenewExpiredBody)
-    return RenewExpiredCertificate(
+    body = request.get_typed_body(mesh_api.RenewExpiredBody)
+    return renewal.RenewExpiredCertificate(
         leaf=body.leaf, csr=body.csr, signature=body.signature, source=request.caller.source
     )
 
 
-def _build_request_for_revoked_test_certs(request: HTTPRequest) -> IssueCRLTestCertificates:
+def _build_request_for_revoked_test_certs(
+    request: routes.HTTPRequest,
+) -> renewal.IssueCRLTestCertificates:
     """Build the broker request for revoked certificates that test a service's CRL."""
-    return IssueCRLTestCertificates(
-        peer=request.peer, csr=request.get_typed_body(CRLTestCertificatesBody).csr
+    return renewal.IssueCRLTestCertificates(
+        peer=request.peer, csr=request.get_typed_body(mesh_api.CRLTestCertificatesBody).csr
     )
 
 
-def _build_report_installed_certificate_request(request: HTTPRequest) -> ReportInstalledCertificate:
-    body = request.get_typed_body(ReportInstalledCertificateBody)
-    return ReportInstalledCertificate(
+def _build_report_installed_certificate_request(
+    request: routes.HTTPRequest,
+) -> renewal.ReportInstalledCertificate:
+    body = request.get_typed_body(mesh_api.ReportInstalledCertificateBody)
+    return renewal.ReportInstalledCertificate(
         serial=body.serial, state=body.state, detail=body.detail, peer=request.peer
     )
 
 
-def _build_heartbeat_request(request: HTTPRequest) -> RecordHeartbeat:
-    body = request.get_typed_body(HeartbeatBody)
-    return RecordHeartbeat(
+def _build_heartbeat_request(request: routes.HTTPRequest) -> roster.RecordHeartbeat:
+    body = request.get_typed_body(mesh_api.HeartbeatBody)
+    return roster.RecordHeartbeat(
         peer=request.peer,
         pin=body.pin,
         served_serial=body.served_serial,
@@ -200,24 +174,26 @@ def _build_heartbeat_request(request: HTTPRequest) -> RecordHeartbeat:
     )
 
 
-def _build_key_holder_probe_request(request: HTTPRequest) -> KeyHolderProbe:
-    body = request.get_typed_body(KeyHolderProbeBody)
+def _build_key_holder_probe_request(request: routes.HTTPRequest) -> KeyHolderProbe:
+    body = request.get_typed_body(mesh_api.KeyHolderProbeBody)
     return KeyHolderProbe(peer=request.peer, claim=body.claim, gossip=body.gossip)
 
 
-def _build_trust_bundle_request(request: HTTPRequest) -> GetTrustBundle:
+def _build_trust_bundle_request(request: routes.HTTPRequest) -> roster.GetTrustBundle:
     term, sequence = logic.parse_client_trust_bundle_version(request)
-    return GetTrustBundle(after=sequence, after_term=term, peer=request.caller.peer)
+    return roster.GetTrustBundle(after=sequence, after_term=term, peer=request.caller.peer)
 
 
-def _build_rekey_request(request: HTTPRequest) -> StartRekey:
-    body = request.get_typed_body(RekeyCSRRequestBody)
-    return StartRekey(peer=request.peer, term=body.term, mandate=body.mandate)
+def _build_rekey_request(request: routes.HTTPRequest) -> renewal.StartRekey:
+    body = request.get_typed_body(mesh_api.RekeyCSRRequestBody)
+    return renewal.StartRekey(peer=request.peer, term=body.term, mandate=body.mandate)
 
 
-def _build_certificate_install_request(request: HTTPRequest) -> StartCertificateInstall:
-    body = request.get_typed_body(InstallCertificateBody)
-    return StartCertificateInstall(
+def _build_certificate_install_request(
+    request: routes.HTTPRequest,
+) -> renewal.StartCertificateInstall:
+    body = request.get_typed_body(mesh_api.InstallCertificateBody)
+    return renewal.StartCertificateInstall(
         peer=request.peer,
         leaf=body.leaf,
         issuing=body.issuing,
@@ -227,14 +203,17 @@ def _build_certificate_install_request(request: HTTPRequest) -> StartCertificate
     )
 
 
-def _build_register_worker_key_request(request: HTTPRequest) -> RegisterRemoteWorkerKey:
-    return RegisterRemoteWorkerKey(
-        peer=request.peer, public_key=request.get_typed_body(RegisterRemoteWorkerKeyBody).public_key
+def _build_register_worker_key_request(
+    request: routes.HTTPRequest,
+) -> remote_workers.RegisterRemoteWorkerKey:
+    return remote_workers.RegisterRemoteWorkerKey(
+        peer=request.peer,
+        public_key=request.get_typed_body(remote_workers.RegisterRemoteWorkerKeyBody).public_key,
     )
 
 
 ENROLL_ROUTES = (
-    Route(
+    routes.Route(
         method="GET",
         path="/",
         summary="Show a page that opens without a warning once a browser trusts the root.",
@@ -242,25 +221,25 @@ ENROLL_ROUTES = (
         serve=_serve_trust_test_page,
         media="text/html",
     ),
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/mesh",
         summary="Get the mesh ID, root fingerprint, term and whether enrollment is open.",
         build_request=lambda _request: wire.GetPublicMeshInfo(),
         reply=wire.PublicMeshInfoReply,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/join",
         summary="Submit a CSR and a credential; returns a certificate or a ticket to poll.",
-        body=JoinBody,
+        body=mesh_api.JoinBody,
         build_request=_build_join_request,
         reply=wire.JoinAnswer,
         render=logic.build_join_response,
         statuses=(200, 202),
         timeout_ms=SIGNING_TIMEOUT_MS,
     ),
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/join/{ticket}",
         summary="Poll a pending join request. Requires the ticket secret as a bearer token.",
@@ -270,16 +249,16 @@ ENROLL_ROUTES = (
         statuses=(200, 202),
         timeout_ms=SIGNING_TIMEOUT_MS,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/renew-expired",
         summary="Renew an expired or not yet valid certificate by signing with its key.",
-        body=RenewExpiredBody,
+        body=mesh_api.RenewExpiredBody,
         build_request=_build_renew_expired_certificate_request,
-        reply=RenewalAnswer,
+        reply=renewal.RenewalAnswer,
         timeout_ms=SIGNING_TIMEOUT_MS,
     ),
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/ca.pem",
         summary="Download the root certificate. Verify its fingerprint before trusting it.",
@@ -288,7 +267,7 @@ ENROLL_ROUTES = (
         render=_build_root_pem_response,
         media=PEM_CHAIN,
     ),
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/crl.der",
         summary="Download the latest CRL as DER.",
@@ -297,7 +276,7 @@ ENROLL_ROUTES = (
         media=logic.CRL_TYPE,
         statuses=(200, 304),
     ),
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/crl.pem",
         summary="Download the intermediate and root CRLs as PEM, for nginx or PostgreSQL.",
@@ -306,23 +285,23 @@ ENROLL_ROUTES = (
         media=logic.PEM_TYPE,
         statuses=(200, 304),
     ),
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/bundle",
         summary="Get the signed trust bundle if it is newer than ?term and ?after.",
         build_request=_build_trust_bundle_request,
-        reply=TrustBundleReply,
+        reply=roster.TrustBundleReply,
         render=logic.build_trust_bundle_response,
         statuses=(200, 304),
         query=BUNDLE_VERSION_QUERY,
         media=logic.OCTET_STREAM,
     ),
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/handover",
         summary="Get the last bundle of a replaced CA, for nodes that missed the rollover.",
-        build_request=lambda _request: GetTrustBundle(handover=True),
-        reply=TrustBundleReply,
+        build_request=lambda _request: roster.GetTrustBundle(handover=True),
+        reply=roster.TrustBundleReply,
         render=logic.build_trust_bundle_response,
         media=logic.OCTET_STREAM,
         statuses=(200, 304),
@@ -330,25 +309,25 @@ ENROLL_ROUTES = (
 )
 
 MESH_ROUTES = (
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/renew",
         summary="Renew the caller's own certificate from a new CSR.",
-        body=RenewCertificateBody,
+        body=mesh_api.RenewCertificateBody,
         build_request=_build_renew_request,
-        reply=RenewalAnswer,
+        reply=renewal.RenewalAnswer,
         timeout_ms=SIGNING_TIMEOUT_MS,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/services/{name}/renew",
         summary="Renew the certificate of one of the caller's services, with its granted names.",
         body=RenewServiceBody,
         build_request=_build_renew_service_certificate_request,
-        reply=RenewalAnswer,
+        reply=renewal.RenewalAnswer,
         timeout_ms=SIGNING_TIMEOUT_MS,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/ssh/host",
         summary="Get a certificate for the caller's SSH host key, renewing it if it is due.",
@@ -357,52 +336,52 @@ MESH_ROUTES = (
         reply=SSHHostCertificate,
         timeout_ms=SIGNING_TIMEOUT_MS,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/listed",
         summary="Issue two already revoked certificates to test which CRL a service has loaded.",
-        body=CRLTestCertificatesBody,
+        body=mesh_api.CRLTestCertificatesBody,
         build_request=_build_request_for_revoked_test_certs,
-        reply=CRLTestCertificatesReply,
+        reply=renewal.CRLTestCertificatesReply,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/installed",
         summary="Report which certificate the caller serves after an installation.",
-        body=ReportInstalledCertificateBody,
+        body=mesh_api.ReportInstalledCertificateBody,
         build_request=_build_report_installed_certificate_request,
         reply=Ack,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/heartbeat",
         summary="Send a member heartbeat. The reply identifies the primary.",
-        body=HeartbeatBody,
+        body=mesh_api.HeartbeatBody,
         body_bytes=GOSSIP_BODY_BYTES + REPORTS_BYTES_MAX,
         build_request=_build_heartbeat_request,
-        reply=HeartbeatAnswer,
+        reply=roster.HeartbeatAnswer,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/hello",
         summary="Exchange role reports and signed leader heartbeats between key holders.",
-        body=KeyHolderProbeBody,
+        body=mesh_api.KeyHolderProbeBody,
         body_bytes=GOSSIP_BODY_BYTES,
         build_request=_build_key_holder_probe_request,
         reply=HelloAnswer,
     ),
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/bundle",
         summary="Get the signed trust bundle if it is newer than ?term and ?after.",
         build_request=_build_trust_bundle_request,
-        reply=TrustBundleReply,
+        reply=roster.TrustBundleReply,
         render=logic.build_trust_bundle_response,
         statuses=(200, 304),
         query=BUNDLE_VERSION_QUERY,
         media=logic.OCTET_STREAM,
     ),
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/crl.pem",
         summary="Download the intermediate and root CRLs as PEM.",
@@ -411,45 +390,45 @@ MESH_ROUTES = (
         media=logic.PEM_TYPE,
         statuses=(200, 304),
     ),
-    Route(
+    routes.Route(
         method="GET",
         path="/v1/whoami",
         summary="Get the caller's name, serial number and role as known to the CA.",
-        build_request=lambda request: WhoAmI(peer=request.peer),
-        reply=WhoAmIAnswer,
+        build_request=lambda request: roster.WhoAmI(peer=request.peer),
+        reply=roster.WhoAmIAnswer,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/leave",
         summary="Leave the mesh, revoking the caller's certificates and releasing its name.",
-        build_request=lambda request: LeaveMesh(peer=request.peer),
+        build_request=lambda request: roster.LeaveMesh(peer=request.peer),
         reply=Ack,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/renewal/csr",
         summary="Request a CSR with a new key from this member. Called by a key holder.",
-        body=RekeyCSRRequestBody,
+        body=mesh_api.RekeyCSRRequestBody,
         build_request=_build_rekey_request,
-        reply=RekeyCSRReply,
+        reply=renewal.RekeyCSRReply,
         timeout_ms=REKEY_TIMEOUT_MS,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/renewal/install",
         summary="Deliver a renewed certificate to this member. Called by a key holder.",
-        body=InstallCertificateBody,
+        body=mesh_api.InstallCertificateBody,
         build_request=_build_certificate_install_request,
-        reply=CertificateInstallReply,
+        reply=renewal.CertificateInstallReply,
         timeout_ms=INSTALL_TIMEOUT_MS,
     ),
-    Route(
+    routes.Route(
         method="POST",
         path="/v1/worker",
         summary="Bind the CURVE key of the caller's renewal workers to its grant.",
-        body=RegisterRemoteWorkerKeyBody,
+        body=remote_workers.RegisterRemoteWorkerKeyBody,
         build_request=_build_register_worker_key_request,
-        reply=RemoteWorkerConnectionInfo,
+        reply=remote_workers.RemoteWorkerConnectionInfo,
     ),
     *REPLICA_ROUTES,
 )

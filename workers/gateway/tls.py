@@ -8,11 +8,7 @@ import ssl
 
 import msgspec
 
-from workers.shared.httpserver.tls import (
-    TLSMaterial,
-    build_server_tls_context,
-    translate_certificate_load_errors,
-)
+from workers.shared.httpserver import tls
 
 
 class TLSContexts(msgspec.Struct, frozen=True):
@@ -22,19 +18,21 @@ class TLSContexts(msgspec.Struct, frozen=True):
     mesh: ssl.SSLContext
 
 
-def build_tls_contexts(material: TLSMaterial) -> TLSContexts:
+def build_tls_contexts(material: tls.TLSMaterial) -> TLSContexts:
     """Build a new TLS context for each listener.
 
     Raises:
         UnavailableError: A file is missing or damaged, or the key does not match the certificate.
     """
-    with translate_certificate_load_errors(material):
-        return TLSContexts(build_server_tls_context(material), build_mutual_tls_context(material))
+    with tls.translate_certificate_load_errors(material):
+        return TLSContexts(
+            tls.build_server_tls_context(material), build_mutual_tls_context(material)
+        )
 
 
-def build_mutual_tls_context(material: TLSMaterial) -> ssl.SSLContext:
+def build_mutual_tls_context(material: tls.TLSMaterial) -> ssl.SSLContext:
     """Return a server context that requires a client certificate under the pinned root."""
-    context = build_server_tls_context(material)
+    context = tls.build_server_tls_context(material)
     context.load_verify_locations(cadata=material.root_pem)
     context.verify_mode = ssl.CERT_REQUIRED
     return context

@@ -79,7 +79,7 @@ def omit_unneeded_reports(beat: HeartbeatBody, plan: HeartbeatPlan, host: str) -
     return replace(beat, deployments=replace(beat.deployments, reports=None))
 
 
-def compute_next_heartbeat_delay_ms(answers: Iterable[HeartbeatAnswer], interval_ms: int) -> int:
+def compute_next_delay_ms(answers: Iterable[HeartbeatAnswer], interval_ms: int) -> int:
     """Return the delay until the next heartbeat: the shortest one requested, within bounds.
 
     Responses from a different CA are ignored.

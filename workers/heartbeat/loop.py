@@ -19,27 +19,14 @@ from broker.runtime.logs import log
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.units import UnixSeconds
+from broker.wire import roster
 from broker.wire.base import Ack, Event
 from broker.wire.events import CertificateChanged, DeploymentsChanged, RoleChanged
 from broker.wire.ids import Service
 from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import Membership, NodeEndpoint
-from broker.wire.roster import (
-    GetHeartbeatPlan,
-    HeartbeatAnswer,
-    HeartbeatPlan,
-    ReportHeartbeatReply,
-    ReportMembershipRejected,
-)
 from broker.wire.timer import INTERVAL_VARIABLE
-from workers.heartbeat.logic import (
-    build_heartbeat,
-    compute_clock_skew_s,
-    compute_next_heartbeat_delay_ms,
-    get_reason_to_skip_heartbeat,
-    omit_unneeded_reports,
-    select_heartbeat_recipients,
-)
+from workers.heartbeat import logic
 from workers.shared.log_dedup import LogDeduplicator
 from workers.shared.loop import InterruptibleWait, IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import ParallelPeerCaller, PeerSessionProtocol
@@ -83,9 +70,9 @@ class HeartbeatLoop:
         node = ctx.node()
         if node.mesh is None:
             return IterationResult(state="no mesh")
-        plan = ctx.ask(GetHeartbeatPlan(), HeartbeatPlan)
-        targets = select_heartbeat_recipients(plan, node.host)
-        if reason := get_reason_to_skip_heartbeat(plan, targets):
+        plan = ctx.ask(roster.GetHeartbeatPlan(), roster.HeartbeatPlan)
+        targets = logic.select_heartbeat_recipients(plan, node.host)
+        if reason := logic.get_reason_to_skip_heartbeat(plan, targets):
             # A node that has just joined gets its first bundle shortly, which triggers another
             # iteration. Log only if that one is skipped too.
             if node.role in SENDING_ROLES and self._skipped_last:
@@ -104,7 +91,7 @@ class HeartbeatLoop:
                 next_in_ms=0, error=ctx.status.last_error, state=ctx.status.state
             )
         outcome = replies.to_iteration_result()
-        next_ms = compute_next_heartbeat_delay_ms(replies.answers, self.period_ms) - (
+        next_ms = logic.compute_next_delay_ms(replies.answers, self.period_ms) - (
             boottime_ms() - started_ms
         )
         return IterationResult(next_in_ms=max(0, next_ms), error=outcome.error, state=outcome.state)
@@ -114,15 +101,15 @@ class HeartbeatLoop:
         ctx: WorkerContext,
         waiter: InterruptibleWait,
         targets: tuple[NodeEndpoint, ...],
-        plan: HeartbeatPlan,
+        plan: roster.HeartbeatPlan,
     ) -> "HeartbeatResponses":
         """Send the heartbeat to all targets and handle each response as it arrives."""
         replies = HeartbeatResponses()
         on_response = partial(self._handle_response, ctx, replies)
-        beat = build_heartbeat(plan, self._wall(), self._timer_s)
+        beat = logic.build_heartbeat(plan, self._wall(), self._timer_s)
         calls = {
             target.host: partial(
-                _post_heartbeat, target, omit_unneeded_reports(beat, plan, target.host)
+                _post_heartbeat, target, logic.omit_unneeded_reports(beat, plan, target.host)
             )
             for target in targets
         }
@@ -144,7 +131,7 @@ class HeartbeatLoop:
         ctx: WorkerContext,
         replies: "HeartbeatResponses",
         host: str,
-        answer: HeartbeatAnswer | Exception,
+        answer: roster.HeartbeatAnswer | Exception,
     ) -> None:
         """Report one response or error to the broker, and log it."""
         if isinstance(answer, Exception):
@@ -156,23 +143,23 @@ class HeartbeatLoop:
             is_rejected = isinstance(answer, RevokedError | NotAMemberError)
             if is_rejected and not isinstance(answer, NoClientCertificateError):
                 with suppress(UnknownKindError):  # older brokers do not know this message
-                    ctx.ask(ReportMembershipRejected(host=host, detail=error), Ack)
+                    ctx.ask(roster.ReportMembershipRejected(host=host, detail=error), Ack)
         else:
             error = _report_response_to_broker(ctx, host, answer)
             replies.answers.append(answer)
         replies.errors_by_host[host] = error
         if error:
             self._log_unless_repeated(EventName.HEARTBEAT_FAILED, host, error)
-        elif isinstance(answer, HeartbeatAnswer):
+        elif isinstance(answer, roster.HeartbeatAnswer):
             self._log_response(host, answer)
 
-    def _log_response(self, host: str, answer: HeartbeatAnswer) -> None:
+    def _log_response(self, host: str, answer: roster.HeartbeatAnswer) -> None:
         if not answer.valid:
             self._log_unless_repeated(EventName.HEARTBEAT_MISMATCHED, host, CA_MISMATCH)
             return
         level = "info" if self._log_dedup.clear(host) else "debug"
         log(EventName.HEARTBEAT_ANSWERED, level=level, host=host, term=answer.term)
-        ahead_s = compute_clock_skew_s(answer, self._wall())
+        ahead_s = logic.compute_clock_skew_s(answer, self._wall())
         if abs(ahead_s) < self._skew_warn_s:
             self._log_dedup.clear(f"clock {host}")
         elif self._log_dedup.should_log(f"clock {host}", "skewed"):
@@ -187,7 +174,7 @@ class HeartbeatResponses(msgspec.Struct):
     """The responses of one iteration, and the error for each host (empty on success)."""
 
     errors_by_host: dict[str, str] = msgspec.field(default_factory=dict)
-    answers: list[HeartbeatAnswer] = msgspec.field(default_factory=list)
+    answers: list[roster.HeartbeatAnswer] = msgspec.field(default_factory=list)
 
     def to_iteration_result(self) -> IterationResult:
         """Return the iteration's result, which fails on a CA mismatch or if all hosts failed."""
@@ -208,14 +195,16 @@ def compute_request_timeout_ms(interval_ms: int) -> int:
 
 def _post_heartbeat(
     target: NodeEndpoint, beat: HeartbeatBody, session: PeerSessionProtocol
-) -> HeartbeatAnswer:
-    return session.call(target, "POST", "/v1/heartbeat", beat, HeartbeatAnswer)
+) -> roster.HeartbeatAnswer:
+    return session.call(target, "POST", "/v1/heartbeat", beat, roster.HeartbeatAnswer)
 
 
-def _report_response_to_broker(ctx: WorkerContext, host: str, answer: HeartbeatAnswer) -> str:
+def _report_response_to_broker(
+    ctx: WorkerContext, host: str, answer: roster.HeartbeatAnswer
+) -> str:
     """Pass a response to the broker. Return the broker's error if it rejects it, else ""."""
     try:
-        ctx.ask(ReportHeartbeatReply(host=host, answer=answer), Ack)
+        ctx.ask(roster.ReportHeartbeatReply(host=host, answer=answer), Ack)
     except NotAMemberError as error:
         return error.detail
     return ""

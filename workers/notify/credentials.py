@@ -6,10 +6,7 @@ from broker.runtime.paths import Paths
 from broker.runtime.secret_file import read_secret_file
 from broker.settings.notify_targets import OPTION_KEYS, NotifyTarget
 from workers.notify.logic import NotificationSendError
-from workers.shared.peers.external_post import (
-    build_default_trust_tls_context,
-    build_external_client_tls_context,
-)
+from workers.shared.peers import external_post
 
 UNKNOWN_ISSUER_CODES = frozenset({2, 18, 19, 20, 21})
 """OpenSSL's X509_V_ERR codes for a chain that leads to no trusted root."""
@@ -40,8 +37,8 @@ def build_tls_context(target: NotifyTarget, paths: Paths) -> ssl.SSLContext:
     ca_file = paths.home / target.ca_file if target.ca_file else None
     try:
         if target.trusts_only_ca_file:
-            return build_external_client_tls_context(ca_file)
-        return build_default_trust_tls_context(paths, ca_file)
+            return external_post.build_tls_context(ca_file)
+        return external_post.build_default_trust_tls_context(paths, ca_file)
     except OSError as error:
         raise NotificationSendError(
             f"cannot load the CA file {ca_file}: {error}; repeat certmesh notify add with --ca-file"

@@ -17,18 +17,10 @@ from broker.runtime.secret_file import SECRET_BYTES_MIN
 from broker.settings.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token
 from broker.units import UnixSeconds
 from broker.wire.notifications import Notification
-from workers.notify import chat, credentials
-from workers.notify.logic import (
-    NotificationSendError,
-    build_ntfy_headers,
-    format_push_notification_body,
-)
+from workers.notify import chat, credentials, logic
 from workers.notify.responses import check_http_response
+from workers.shared.peers import external_post
 from workers.shared.peers.abortable_sockets import OpenSockets
-from workers.shared.peers.external_post import (
-    open_session_to_external_server,
-    post_to_external_server,
-)
 
 TIMESTAMP_HEADER = "X-Certmesh-Timestamp"
 SIGNATURE_HEADER = "X-Certmesh-Signature"
@@ -67,28 +59,31 @@ class HTTPSender(msgspec.Struct, frozen=True):
         """
         target = self.target
         if target.kind == "ntfy":
-            body = format_push_notification_body(notice).encode()
-            headers = {"Content-Type": "text/plain; charset=utf-8", **build_ntfy_headers(notice)}
+            body = logic.format_push_notification_body(notice).encode()
+            headers = {
+                "Content-Type": "text/plain; charset=utf-8",
+                **logic.build_ntfy_headers(notice),
+            }
         else:
             body = msgspec.json.encode(chat.BODY_BUILDERS[target.kind](notice))
             headers = {"Content-Type": "application/json", NOTICE_HEADER: notice.notice_id}
         authentication = self._build_authentication_headers(body)
         url, context = _build_post_url(target), credentials.build_tls_context(target, self.paths)
         try:
-            session = open_session_to_external_server(
+            session = external_post.open_session(
                 context, url, sockets, allow_http=target.allow_http
             )
             with contextlib.closing(session):
-                reply = post_to_external_server(
+                reply = external_post.post_to_external_server(
                     session, url, body, headers | authentication, self.timeout_s
                 )
         except requests.RequestException as error:
             if rejection := _find_certificate_error(error):
                 detail = credentials.describe_certificate_error(target, rejection)
-                raise NotificationSendError(detail) from None
-            raise NotificationSendError(describe_request_error(error)) from None
+                raise logic.NotificationSendError(detail) from None
+            raise logic.NotificationSendError(describe_request_error(error)) from None
         except MalformedMessageError as error:
-            raise NotificationSendError(error.detail) from None
+            raise logic.NotificationSendError(error.detail) from None
         # Error pages may repeat the request, and the reason is logged.
         tokens = [value.rpartition(" ")[2] for value in authentication.values()]
         secrets = (*_list_url_secrets(target.url), *tokens)
@@ -110,7 +105,7 @@ class HTTPSender(msgspec.Struct, frozen=True):
         token = secret.decode(errors="replace").strip()
         if not is_valid_token(token):
             key = OPTION_KEYS[target.kind]["secret_file"]
-            raise NotificationSendError(f"notify.{key} does not contain a valid token")
+            raise logic.NotificationSendError(f"notify.{key} does not contain a valid token")
         if target.kind == "gotify":
             return {"X-Gotify-Key": token}
         return {"Authorization": f"Bearer {token}"}

@@ -8,16 +8,11 @@ import fcntl
 import os
 
 from broker.errors import StorageError
+from broker.runtime import zmq_curve_keys
 from broker.runtime.paths import Paths
-from broker.runtime.zmq_curve_keys import (
-    CurveKeyPair,
-    get_curve_key_directory,
-    get_worker_key_path,
-    load_worker_key_pair,
-)
 
 
-def replace_rejected_curve_key(paths: Paths, rejected_public: str) -> CurveKeyPair:
+def replace_rejected_curve_key(paths: Paths, rejected_public: str) -> zmq_curve_keys.CurveKeyPair:
     """Return a key pair whose public key differs from the rejected one, generating it if needed.
 
     Raises:
@@ -26,21 +21,22 @@ def replace_rejected_curve_key(paths: Paths, rejected_public: str) -> CurveKeyPa
     """
     try:
         directory_fd = os.open(
-            get_curve_key_directory(paths), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+            zmq_curve_keys.get_curve_key_directory(paths),
+            os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC,
         )
     except OSError as error:
         raise StorageError(
-            f"cannot open {get_curve_key_directory(paths)}: {error.strerror}"
+            f"cannot open {zmq_curve_keys.get_curve_key_directory(paths)}: {error.strerror}"
         ) from None
     try:
         # Two processes that were rejected at the same time must not overwrite each other's new key.
         fcntl.flock(directory_fd, fcntl.LOCK_EX)
-        if load_worker_key_pair(paths).public == rejected_public:
-            get_worker_key_path(paths).unlink(missing_ok=True)
-        return load_worker_key_pair(paths)
+        if zmq_curve_keys.load_worker_key_pair(paths).public == rejected_public:
+            zmq_curve_keys.get_worker_key_path(paths).unlink(missing_ok=True)
+        return zmq_curve_keys.load_worker_key_pair(paths)
     except OSError as error:
         raise StorageError(
-            f"cannot replace {get_worker_key_path(paths)}: {error.strerror}"
+            f"cannot replace {zmq_curve_keys.get_worker_key_path(paths)}: {error.strerror}"
         ) from None
     finally:
         os.close(directory_fd)

@@ -32,13 +32,9 @@ from workers.remote_renewal.remote_context import RemoteWorkerContext
 from workers.shared.log_dedup import LogDeduplicator
 from workers.shared.loop import IterationResult, WorkerContext, get_process_instance_name
 from workers.shared.membership import load_membership
+from workers.shared.peers import threaded_calls
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
 from workers.shared.peers.session_factory import make_peer_session_factory
-from workers.shared.peers.threaded_calls import (
-    GRACE_MS,
-    WorkerShuttingDownError,
-    run_blocking_call_with_heartbeats,
-)
 from workers.shared.push_renewal.report import RenewalStats
 from workers.shared.push_renewal.runner import PushRenewalRunner
 
@@ -114,7 +110,7 @@ class RemoteRenewalLoop:
             return IterationResult(state=logic.describe_why_worker_is_idle(node))
         try:
             return self._run_renewals_on_behalf_of_primary(ctx, membership, primary_term)
-        except WorkerShuttingDownError:
+        except threaded_calls.WorkerShuttingDownError:
             return IterationResult()
         except MeshError as error:
             return self._disconnect_and_plan_retry(error, membership.host)
@@ -198,7 +194,9 @@ class RemoteRenewalLoop:
                 RemoteWorkerConnectionInfo,
                 timeout_s=timeout_ms / 1000,
             )
-            return run_blocking_call_with_heartbeats(ctx, session, call, timeout_ms + GRACE_MS)
+            return threaded_calls.run_with_heartbeats(
+                ctx, session, call, timeout_ms + threaded_calls.GRACE_MS
+            )
 
     def _disconnect(self) -> None:
         if self._connection is not None:

@@ -17,10 +17,10 @@ def main() -> int:
     """Run the renewal loop or one of the `--test-*` modes, and return the exit status."""
     argv = sys.argv[1:]
     if TEST_LISTS in argv:
-        from workers.renewal.crl_check import report_crl_loaded_by_each_service  # noqa: PLC0415 (saves memory)
+        from workers.renewal import crl_check  # noqa: PLC0415 (saves memory)
 
         argv.remove(TEST_LISTS)
-        return run_process(report_crl_loaded_by_each_service, [*argv, FOREGROUND])
+        return run_process(crl_check.report_each_service, [*argv, FOREGROUND])
     if TEST_HOOK not in argv:
         return run_worker(RenewalLoop, HOOK_PRIVILEGES)
     from workers.renewal.hook_dry_run import dry_run_hook, pop_test_hook_option_from_argv  # noqa: PLC0415 (saves 8 MB)

@@ -32,27 +32,10 @@ from broker.wire.ids import ServedState
 from broker.wire.json_files import decode_json
 from broker.wire.renewal import ReportOwnCertificate
 from broker.wire.work import DryRunHookResult, InstallResult
+from workers.renewal import logic, reusable_certificate
 from workers.renewal.hookset import HookSet, build_hook_environment
-from workers.renewal.logic import (
-    DETAIL_LENGTH_MAX,
-    DeploymentRecord,
-    FailedStep,
-    HookEvent,
-    ProbeResult,
-    can_roll_back_to,
-    choose_issued_or_renewed_hook_event,
-    describe_hook_failure,
-    describe_hook_failures,
-    find_failed_step,
-    format_deployment_status_message,
-)
 from workers.renewal.probe import TLSPortProber
 from workers.renewal.probe_policy import ProbePolicy, get_next_check_ms
-from workers.renewal.reusable_certificate import (
-    CertificateDeploymentRequirements,
-    find_newer_undeployed_certificate,
-    is_certificate_reusable,
-)
 from workers.shared.certificates.leaf_validation import parse_certificate
 from workers.shared.certificates.store import CertificateStore, RepairResult
 from workers.shared.certificates.versions import LiveCertificate
@@ -84,9 +67,9 @@ class _Attempt(msgspec.Struct, frozen=True):
     """A deployment in progress, the version to roll back to, and the record from before it."""
 
     live: LiveCertificate
-    event: HookEvent
+    event: logic.HookEvent
     previous: str
-    earlier: DeploymentRecord | None
+    earlier: logic.DeploymentRecord | None
 
 
 class CertificateDeployer(msgspec.Struct):
@@ -115,7 +98,7 @@ class CertificateDeployer(msgspec.Struct):
             MeshError: The certificate was not installed, and nothing changed.
         """
         before = self.store.load_live_certificate()
-        event = choose_issued_or_renewed_hook_event(before)
+        event = logic.choose_issued_or_renewed_hook_event(before)
         self._run_pre_hooks(event, before)
         # Hold the lock so that a worker starting now does not treat this deployment as interrupted.
         with self._try_lock_deployment():
@@ -129,7 +112,7 @@ class CertificateDeployer(msgspec.Struct):
             return self._run_deploy_hooks_and_probes(live, event, installed.previous)
 
     def find_undeployed_certificate(
-        self, criteria: CertificateDeploymentRequirements, now: UnixSeconds
+        self, criteria: reusable_certificate.CertificateDeploymentRequirements, now: UnixSeconds
     ) -> LiveCertificate | None:
         """Return a certificate on disk that still has to be deployed, if there is one.
 
@@ -138,7 +121,7 @@ class CertificateDeployer(msgspec.Struct):
         certificate (`criteria.max_age_s`).
         """
         pending, record = (
-            find_newer_undeployed_certificate(self.store, criteria, now),
+            reusable_certificate.find_newer_undeployed(self.store, criteria, now),
             self.read_live_cert_deployment_record(),
         )
         if (
@@ -149,14 +132,19 @@ class CertificateDeployer(msgspec.Struct):
         ):
             return pending
         live = self.store.load_live_certificate()
-        return live if live is not None and is_certificate_reusable(live, criteria, now) else None
+        return (
+            live
+            if live is not None
+            and reusable_certificate.is_certificate_reusable(live, criteria, now)
+            else None
+        )
 
     def redeploy(self, certificate: LiveCertificate) -> InstallResult:
         """Deploy a previously installed certificate again. Raises the same errors as `install`."""
         before = self.store.load_live_certificate()
         is_live = before is not None and before.version == certificate.version
         first = is_live and not self.store.get_previous_version_name()
-        event: HookEvent = "issued" if first else "renewed"
+        event: logic.HookEvent = "issued" if first else "renewed"
         self._run_pre_hooks(event, before)
         with self._try_lock_deployment():
             live = (
@@ -179,7 +167,7 @@ class CertificateDeployer(msgspec.Struct):
         with self._try_lock_deployment() as acquired:
             if acquired and self.read_live_cert_deployment_record() is None:
                 previous = self.store.get_previous_version_name()
-                event: HookEvent = "renewed" if previous else "issued"
+                event: logic.HookEvent = "renewed" if previous else "issued"
                 self._run_deploy_hooks_and_probes(live, event, previous)
 
     def repair_live_certificate(self, roots: Sequence[bytes]) -> bool:
@@ -239,7 +227,7 @@ class CertificateDeployer(msgspec.Struct):
             attempt = _Attempt(live, "renewed", record.roll_back_to, record)
             self._conclude(attempt, (), probes, self.probing.slow_wait_ms)
 
-    def _is_port_check_due(self, record: DeploymentRecord) -> bool:
+    def _is_port_check_due(self, record: logic.DeploymentRecord) -> bool:
         interval_ms = self.probing.get_check_interval_ms(record, wall_clock_s(), boottime_ms())
         if interval_ms is None:
             return False
@@ -247,7 +235,10 @@ class CertificateDeployer(msgspec.Struct):
         return checked_ms is None or boottime_ms() >= get_next_check_ms(checked_ms, interval_ms)
 
     def _record_port_check(
-        self, live: LiveCertificate, record: DeploymentRecord, probes: Sequence[ProbeResult]
+        self,
+        live: LiveCertificate,
+        record: logic.DeploymentRecord,
+        probes: Sequence[logic.ProbeResult],
     ) -> None:
         state, detail = self.probing.judge_port_check(record, probes)
         if (state, detail) == (record.state, record.detail):
@@ -258,7 +249,7 @@ class CertificateDeployer(msgspec.Struct):
         if step:
             log(EventName.CERTIFICATE_SERVED_MISMATCH, host=live.host, detail=detail)
 
-    def _probe(self, live: LiveCertificate, *, wait: bool) -> list[ProbeResult]:
+    def _probe(self, live: LiveCertificate, *, wait: bool) -> list[logic.ProbeResult]:
         targets_by_name: dict[str, list[str]] = {}
         for target in self.policy.probe:
             name = self.server_name or choose_server_name(target, live.sans)
@@ -270,7 +261,7 @@ class CertificateDeployer(msgspec.Struct):
             for result in probe(targets, live.serial, name)
         ]
 
-    def describe_state(self) -> DeploymentRecord | None:
+    def describe_state(self) -> logic.DeploymentRecord | None:
         """Return the record of the last deployment, with the certificate that is in use."""
         record = self._read_deployment_record()
         if record is None or record.in_use_until is not None:
@@ -282,7 +273,9 @@ class CertificateDeployer(msgspec.Struct):
             in_use_until=in_use.not_after if in_use else None,
         )
 
-    def _find_certificate_in_use(self, record: DeploymentRecord | None) -> CertificateInUse | None:
+    def _find_certificate_in_use(
+        self, record: logic.DeploymentRecord | None
+    ) -> CertificateInUse | None:
         """Return the certificate that the service last loaded, according to `record`."""
         if record is None:
             return None
@@ -351,18 +344,18 @@ class CertificateDeployer(msgspec.Struct):
             self.policy.probe
         )
 
-    def _run_pre_hooks(self, event: HookEvent, before: LiveCertificate | None) -> None:
+    def _run_pre_hooks(self, event: logic.HookEvent, before: LiveCertificate | None) -> None:
         self.hooks.clear_finished_hook_attempts()
         runs = self.hooks.run("pre", event, build_hook_environment(self.store, before))
         failures = _filter_failed_hook_runs(runs)
         if failures:
             raise CSRRejectedError(
-                f"certificate not installed: {describe_hook_failures(failures)}",
+                f"certificate not installed: {logic.describe_hook_failures(failures)}",
                 hint="fix or remove the hook in hooks.d/pre",
             )
 
     def _run_deploy_hooks_and_probes(
-        self, live: LiveCertificate, event: HookEvent, previous: str
+        self, live: LiveCertificate, event: logic.HookEvent, previous: str
     ) -> InstallResult:
         """Run the hooks and probes for the live certificate, and roll back if they fail."""
         attempt = _Attempt(live, event, previous, self._read_deployment_record())
@@ -385,9 +378,9 @@ class CertificateDeployer(msgspec.Struct):
         self,
         attempt: _Attempt,
         failures: Sequence[HookRun],
-        probes: Sequence[ProbeResult],
+        probes: Sequence[logic.ProbeResult],
         took_ms: int,
-    ) -> DeploymentRecord:
+    ) -> logic.DeploymentRecord:
         """Roll back if the hooks or probes call for it, run the post hooks, and record it."""
         live, previous = attempt.live, self.store.version(attempt.previous)
         probes = [  # the previous certificate is not unrelated, even if it has other names
@@ -397,7 +390,7 @@ class CertificateDeployer(msgspec.Struct):
             for probe in probes
         ]
         attempts_ms = ROLLBACK_MARGIN_ATTEMPTS * (self.policy.attempt_every.ms + took_ms)
-        may_roll_back = self.policy.rollback and can_roll_back_to(
+        may_roll_back = self.policy.rollback and logic.can_roll_back_to(
             previous, attempts_ms, wall_clock_s()
         )
         outcome = self.probing.decide_outcome(
@@ -412,7 +405,7 @@ class CertificateDeployer(msgspec.Struct):
                 attempt.previous, live, attempt.event, failures
             )
         error_text = error_text or self._run_post_hooks(attempt.event, restored or live)
-        detail = format_deployment_status_message(
+        detail = logic.format_deployment_status_message(
             outcome, restored.serial if restored else "", error_text
         )
         state = "failed" if restored and self.probing.is_strict else outcome.state
@@ -422,7 +415,7 @@ class CertificateDeployer(msgspec.Struct):
             in_use if state in RETRYABLE_STATES else live,
             state,
             detail,
-            find_failed_step(failures, probes),
+            logic.find_failed_step(failures, probes),
         )
         record = msgspec.structs.replace(record, is_final=bool(restored or error_text or failures))
         self._write_deployment_record(record)
@@ -434,7 +427,7 @@ class CertificateDeployer(msgspec.Struct):
         self,
         previous: str,
         failed: LiveCertificate,
-        event: HookEvent,
+        event: logic.HookEvent,
         earlier_failures: Sequence[HookRun],
     ) -> tuple[LiveCertificate | None, str]:
         """Restore the previous version and rerun its deploy hooks.
@@ -458,25 +451,25 @@ class CertificateDeployer(msgspec.Struct):
             # certificate in the meantime.
             self._deployment_record_path.unlink(missing_ok=True)
             raise
-        known = set(map(describe_hook_failure, earlier_failures))
-        what = next((run.step for run in failures if isinstance(run, FailedStep)), "hook")
+        known = set(map(logic.describe_hook_failure, earlier_failures))
+        what = next((run.step for run in failures if isinstance(run, logic.FailedStep)), "hook")
         messages = dict.fromkeys(
             f"the {what} also fails with the previous certificate"
             if text in known
             else f"after the rollback, {text}"
-            for text in map(describe_hook_failure, failures)
+            for text in map(logic.describe_hook_failure, failures)
         )
         return restored, "; ".join(messages)
 
-    def _run_post_hooks(self, event: HookEvent, live: LiveCertificate) -> str:
+    def _run_post_hooks(self, event: logic.HookEvent, live: LiveCertificate) -> str:
         # A failed post hook is reported but causes no rollback, because the certificate is
         # deployed.
         runs = self.hooks.run("post", event, build_hook_environment(self.store, live))
-        return describe_hook_failures(_filter_failed_hook_runs(runs))
+        return logic.describe_hook_failures(_filter_failed_hook_runs(runs))
 
     def _load_last_deployed_certificate(
         self,
-    ) -> tuple[LiveCertificate | None, DeploymentRecord | None]:
+    ) -> tuple[LiveCertificate | None, logic.DeploymentRecord | None]:
         """Return the most recently deployed certificate and its record, if there is one."""
         live, last = self.store.load_live_certificate(), self._read_deployment_record()
         if live is None or last is None or last.serial == live.serial:
@@ -490,21 +483,21 @@ class CertificateDeployer(msgspec.Struct):
             return live, None
         return previous_certificate, last
 
-    def read_live_cert_deployment_record(self) -> DeploymentRecord | None:
+    def read_live_cert_deployment_record(self) -> logic.DeploymentRecord | None:
         """Return the live certificate's deployment record, or None if it is unfinished."""
         live, last = self.store.load_live_certificate(), self._read_deployment_record()
         return (
             last if live is not None and last is not None and last.serial == live.serial else None
         )
 
-    def _read_deployment_record(self) -> DeploymentRecord | None:
+    def _read_deployment_record(self) -> logic.DeploymentRecord | None:
         try:
             with open(f"{self.store.directory}/{RECORD_FILE}", "rb", buffering=0) as file:  # noqa: PTH123 (runs often, and Path is slow)
-                return decode_json(file.read(), DeploymentRecord)
+                return decode_json(file.read(), logic.DeploymentRecord)
         except (OSError, MalformedMessageError):
             return None
 
-    def _write_deployment_record(self, record: DeploymentRecord) -> None:
+    def _write_deployment_record(self, record: logic.DeploymentRecord) -> None:
         live = self.store.load_live_certificate()
         if live is None or live.serial != record.serial:
             return  # this worker was suspended, and another one has deployed a certificate since
@@ -541,10 +534,10 @@ def _build_record(
     state: ServedState,
     detail: str,
     step: DeploymentStep,
-) -> DeploymentRecord:
+) -> logic.DeploymentRecord:
     serial, not_after = (in_use.serial, in_use.not_after) if in_use else ("", None)
-    return DeploymentRecord(
-        live.serial, state, detail[:DETAIL_LENGTH_MAX], 0, step, serial, not_after
+    return logic.DeploymentRecord(
+        live.serial, state, detail[: logic.DETAIL_LENGTH_MAX], 0, step, serial, not_after
     )
 
 

@@ -31,13 +31,7 @@ from broker.wire.console_api import CRLProbeReport, CRLProbeResult
 from broker.wire.mesh_api import CRLTestCertificatesBody
 from broker.wire.node import NodeEndpoint
 from broker.wire.renewal import CRLTestCertificatesReply
-from workers.renewal.logic import (
-    REFUSED,
-    SILENT,
-    UNREACHABLE,
-    ServiceResponse,
-    infer_crl_loaded_by_service,
-)
+from workers.renewal import logic
 from workers.shared.certificates.key import make_key_and_csr
 from workers.shared.certificates.pem import encode_certificate_pem
 from workers.shared.certificates.store import CertificateStore
@@ -52,7 +46,7 @@ STATUS_LENGTH: Final = 12
 """Length of `HTTP/1.1 200`."""
 
 
-def report_crl_loaded_by_each_service(settings: Settings, paths: Paths) -> int:
+def report_each_service(settings: Settings, paths: Paths) -> int:
     """Check each port in `[renewal] probe`, print a `CRLProbeReport` and return the exit status.
 
     The primary's `NodeEndpoint` is read as JSON from standard input.
@@ -96,7 +90,7 @@ def _probe_crls_loaded_by_services(
         results = tuple(
             CRLProbeResult(
                 target,
-                infer_crl_loaded_by_service(
+                logic.infer_crl_loaded_by_service(
                     _make_client_certificate_probe(
                         parse_tls_probe_target(target), membership.server_name, pairs
                     )
@@ -109,14 +103,14 @@ def _probe_crls_loaded_by_services(
 
 def _make_client_certificate_probe(
     target: TLSProbeTarget, name: str, pairs: dict[str, tuple[Path, Path] | None]
-) -> Callable[[str], ServiceResponse]:
+) -> Callable[[str], logic.ServiceResponse]:
     """Return a function that connects to `target` with a named certificate from `pairs`."""
     return lambda which: probe_service_with_client_cert(target, name, pairs[which])
 
 
 def probe_service_with_client_cert(
     target: TLSProbeTarget, name: str, pair: tuple[Path, Path] | None
-) -> ServiceResponse:
+) -> logic.ServiceResponse:
     """Connect with the given client certificate and key, and return how the service responds.
 
     The result is the first bytes of the response, or one of `REFUSED`, `SILENT` and `UNREACHABLE`.
@@ -131,7 +125,7 @@ def probe_service_with_client_cert(
     try:
         tcp_socket = connect_and_prepare_for_tls_handshake(target, DIAL_TIMEOUT_S)
     except OSError:
-        return UNREACHABLE
+        return logic.UNREACHABLE
     try:
         with tcp_socket, context.wrap_socket(tcp_socket, server_hostname=name) as tls_socket:
             if tls_socket.selected_alpn_protocol() is not None:
@@ -140,7 +134,7 @@ def probe_service_with_client_cert(
             tls_socket.settimeout(REJECTION_TIMEOUT_S)
             response = tls_socket.recv(STATUS_LENGTH)
     except TimeoutError:
-        return SILENT
+        return logic.SILENT
     except OSError:
-        return REFUSED
-    return response.decode("latin-1") or REFUSED
+        return logic.REFUSED
+    return response.decode("latin-1") or logic.REFUSED

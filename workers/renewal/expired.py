@@ -29,22 +29,17 @@ from broker.errors import (
     PeerUnreachableError,
     RenewalNotDueError,
 )
+from broker.wire import renewal_proofs
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.mesh_api import RenewCertificateBody, RenewExpiredBody
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.renewal import RenewalAnswer
-from broker.wire.renewal_proofs import build_expired_cert_renewal_statement
 from broker.wire.work import RenewOwnCertificate
-from workers.shared.certificates.leaf_validation import (
-    check_leaf_is_valid_for_host,
-    check_leaf_matches_csr_key,
-    is_signed_by,
-    parse_certificate,
-)
+from workers.shared.certificates import leaf_validation
 from workers.shared.certificates.versions import READ_ERRORS, LiveCertificate
 from workers.shared.loop import WorkerContext
+from workers.shared.peers import threaded_calls
 from workers.shared.peers.session import PinnedSession, RedirectToPrimaryError, build_https_urls
-from workers.shared.peers.threaded_calls import run_blocking_call_with_heartbeats
 
 PATH = "/v1/renew-expired"
 REJOIN_HINT = (
@@ -83,7 +78,7 @@ def sign_renewal_request(live: LiveCertificate, mesh_id: str, csr: bytes) -> Ren
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
         raise _make_unusable_key_error(live.host, "is not an ECDSA P-256 key")
     signature = key.sign(
-        build_expired_cert_renewal_statement(mesh_id, leaf, csr), ec.ECDSA(hashes.SHA256())
+        renewal_proofs.build_expired_cert_statement(mesh_id, leaf, csr), ec.ECDSA(hashes.SHA256())
     )
     return RenewExpiredBody(leaf=leaf, csr=csr, signature=signature)
 
@@ -165,14 +160,16 @@ class ExpiredRenewalClient(msgspec.Struct, frozen=True):
             PeerUnreachableError: The certificate is invalid, so the next endpoint should be tried.
         """
         try:
-            leaf = parse_certificate(issued.leaf, "new certificate")
-            issuing = parse_certificate(issued.issuing, "issuing certificate")
-            roots = [parse_certificate(der, "root certificate") for der in self.roots]
-            roots.sort(key=lambda root: not is_signed_by(issuing, root))
-            check_leaf_is_valid_for_host(
+            leaf = leaf_validation.parse_certificate(issued.leaf, "new certificate")
+            issuing = leaf_validation.parse_certificate(issued.issuing, "issuing certificate")
+            roots = [
+                leaf_validation.parse_certificate(der, "root certificate") for der in self.roots
+            ]
+            roots.sort(key=lambda root: not leaf_validation.is_signed_by(issuing, root))
+            leaf_validation.check_leaf_is_valid_for_host(
                 leaf, (issuing, roots[0]), self.membership.host, wall_clock_s()
             )
-            check_leaf_matches_csr_key(leaf, csr)
+            leaf_validation.check_leaf_matches_csr_key(leaf, csr)
         except (CSRRejectedError, MalformedMessageError) as error:
             raise PeerUnreachableError(
                 f"returned an unusable certificate: {error.detail}"
@@ -187,7 +184,7 @@ class ExpiredRenewalClient(msgspec.Struct, frozen=True):
             *self.roots, server_name=endpoint.server_name, timeout_s=self.call_ms / 1000
         ) as session:
             call = partial(session.post, urls, body, RenewalAnswer)
-            return run_blocking_call_with_heartbeats(self.ctx, session, call)
+            return threaded_calls.run_with_heartbeats(self.ctx, session, call)
 
     def _derive_tls_name_for_redirect(self, redirect: NodeEndpoint) -> NodeEndpoint:
         """Return a redirect target with its TLS server name derived locally from its host name."""

@@ -26,16 +26,11 @@ from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.renewal import RenewalAnswer, RenewWithLease
 from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
 from broker.wire.ssh_trust import UNCHECKED
+from workers.renewal import logic
 from workers.renewal.certificate_deployer import RETRYABLE_STATES, CertificateDeployer
 from workers.renewal.hookset import HookSet
 from workers.renewal.key_proof import sign_csr_ownership_proof
 from workers.renewal.lease_renewer import LeaseRenewer
-from workers.renewal.logic import (
-    PENDING_REUSE_S,
-    compute_max_work_item_duration_ms,
-    describe_hook_failures,
-    get_issuer_endpoint,
-)
 from workers.renewal.probe import TLSPortProber
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.service_certs import ServiceCertManager
@@ -44,11 +39,8 @@ from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate
 from workers.shared.loop import WorkerContext
+from workers.shared.peers import threaded_calls
 from workers.shared.peers.session_factory import SessionFactory, make_peer_session_factory
-from workers.shared.peers.threaded_calls import (
-    WorkerShuttingDownError,
-    run_blocking_call_with_heartbeats,
-)
 
 if TYPE_CHECKING:
     from workers.renewal.ssh_host import SSHHostMaintainer
@@ -191,7 +183,7 @@ class LocalRenewalRunner(msgspec.Struct):
         assert isinstance(lease.item, LocalItem), "not a local work item"
         longest_ms = self.deployer.get_max_deployment_duration_ms()
         return (
-            compute_max_work_item_duration_ms(lease.item, longest_ms, self.call_ms)
+            logic.compute_max_work_item_duration_ms(lease.item, longest_ms, self.call_ms)
             + LEASE_MARGIN_MS
         )
 
@@ -211,7 +203,7 @@ class LocalRenewalRunner(msgspec.Struct):
                 return self._install_pushed_certificate(lease.item)
             case wire.RunHooks():
                 failures = self.deployer.run_hooks_for_event(lease.item.event)
-                return wire.RunHooksResult(describe_hook_failures(failures))
+                return wire.RunHooksResult(logic.describe_hook_failures(failures))
             case wire.DryRunHook():
                 return self.deployer.dry_run_hook(lease.item.hook)
             case (
@@ -259,7 +251,7 @@ class LocalRenewalRunner(msgspec.Struct):
         self, lease_id: int, item: wire.RenewOwnCertificate
     ) -> tuple[IssuedCertificateChain, NodeEndpoint | None]:
         """Obtain a new certificate. Return it with its issuer (None for the local broker)."""
-        issuer, csr = get_issuer_endpoint(item), self._prepare_csr()
+        issuer, csr = logic.get_issuer_endpoint(item), self._prepare_csr()
         if item.by_old_key:
             return self._renew_expired_certificate(item, csr)
         if issuer is None:
@@ -293,7 +285,7 @@ class LocalRenewalRunner(msgspec.Struct):
             sans=item.sans,
             renew_at=item.renew_at,
             crl_file=self.ctx.paths.trust / CRL_FILE,
-            max_age_s=PENDING_REUSE_S if item.fresh else 0,
+            max_age_s=logic.PENDING_REUSE_S if item.fresh else 0,
         )
         return self.deployer.find_undeployed_certificate(criteria, wall_clock_s())
 
@@ -304,7 +296,7 @@ class LocalRenewalRunner(msgspec.Struct):
 
     def _prepare_csr(self) -> bytes:
         """Return a CSR for this node. It lists no SANs, because the CA knows them."""
-        return self.deployer.store.prepare_csr(reuse_s=PENDING_REUSE_S)
+        return self.deployer.store.prepare_csr(reuse_s=logic.PENDING_REUSE_S)
 
     def _install_certificate_and_report(
         self, leaf: bytes, issuing: bytes, cross: bytes
@@ -335,7 +327,7 @@ class LocalRenewalRunner(msgspec.Struct):
         )
         try:
             self._post_to_peer(primary or self._get_primary_endpoint(), "/v1/installed", body, Ack)
-        except WorkerShuttingDownError:
+        except threaded_calls.WorkerShuttingDownError:
             return
         except MeshError as error:
             host = primary.host if primary else ""
@@ -354,7 +346,7 @@ class LocalRenewalRunner(msgspec.Struct):
         if self._peers is None:
             self._peers = self.open_peers(self.ctx.paths, self.membership)
         call = partial(self._peers.call, endpoint, "POST", path, body, kind, timeout_s=timeout_s)
-        return run_blocking_call_with_heartbeats(self.ctx, self._peers, call)
+        return threaded_calls.run_with_heartbeats(self.ctx, self._peers, call)
 
 
 class LeaseExtendingWaiter:

@@ -12,17 +12,11 @@ import msgspec
 
 from broker.errors import NotPrimaryError
 from broker.text import replace_unprintable
+from broker.wire import work
 from broker.wire.console_api import CRLState, HookRun
 from broker.wire.deployments import DeploymentStep
 from broker.wire.ids import Hex, ServedState, Text, UnixSeconds
 from broker.wire.node import NodeEndpoint
-from broker.wire.work import (
-    DryRunHook,
-    GenerateKeyAndCSR,
-    InstallCertificate,
-    RenewOwnCertificate,
-    RunHooks,
-)
 
 if TYPE_CHECKING:  # importing it loads cryptography
     from workers.shared.certificates.versions import LiveCertificate
@@ -273,7 +267,11 @@ EXPIRED_EXTRA_CALLS = 2
 
 
 def compute_max_work_item_duration_ms(
-    item: RenewOwnCertificate | GenerateKeyAndCSR | InstallCertificate | RunHooks | DryRunHook,
+    item: work.RenewOwnCertificate
+    | work.GenerateKeyAndCSR
+    | work.InstallCertificate
+    | work.RunHooks
+    | work.DryRunHook,
     delivery_ms: int,
     call_ms: int,
 ) -> int:
@@ -283,18 +281,18 @@ def compute_max_work_item_duration_ms(
     request.
     """
     match item:
-        case RenewOwnCertificate():
+        case work.RenewOwnCertificate():
             extra_calls = len(item.doors) + EXPIRED_EXTRA_CALLS if item.by_old_key else 0
             return (2 + extra_calls) * call_ms + delivery_ms
-        case InstallCertificate():
+        case work.InstallCertificate():
             return call_ms + delivery_ms
-        case RunHooks() | DryRunHook():
+        case work.RunHooks() | work.DryRunHook():
             return delivery_ms
-        case GenerateKeyAndCSR():
+        case work.GenerateKeyAndCSR():
             return call_ms
 
 
-def get_issuer_endpoint(item: RenewOwnCertificate) -> NodeEndpoint | None:
+def get_issuer_endpoint(item: work.RenewOwnCertificate) -> NodeEndpoint | None:
     """Return the endpoint that issues this node's certificate, or None for the local broker.
 
     Raises:

@@ -14,15 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from broker.errors import (
-    BusyError,
-    LeaseLostError,
-    MeshError,
-    NotPrimaryError,
-    RenewalInProgressError,
-    StorageError,
-    ThrottledError,
-)
+from broker import errors
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
@@ -37,11 +29,7 @@ from workers.renewal.logic import POLL_INTERVAL_MS_MAX, RETRY_DELAY_MS, clamp_po
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.membership import load_membership
 from workers.shared.peers.threaded_calls import WorkerShuttingDownError
-from workers.shared.push_renewal.report import (
-    RenewalStats,
-    format_error_with_hint,
-    log_renewal_result,
-)
+from workers.shared.push_renewal import report
 from workers.shared.push_renewal.runner import PushRenewalRunner
 
 if TYPE_CHECKING:
@@ -50,7 +38,12 @@ if TYPE_CHECKING:
 NON_OWNER_DELAY_MS = 20
 COMPLETE_TRIES = 10
 COMPLETE_RETRY_MS = 2_000
-TRANSIENT_ERRORS = (BusyError, NotPrimaryError, ThrottledError, RenewalInProgressError)
+TRANSIENT_ERRORS = (
+    errors.BusyError,
+    errors.NotPrimaryError,
+    errors.ThrottledError,
+    errors.RenewalInProgressError,
+)
 """Short-lived errors. The item is requeued, and this does not count as a failure."""
 
 JobFactory = Callable[[WorkerContext, Membership], "LocalRenewalRunner"]
@@ -79,7 +72,7 @@ class RenewalLoop:
 
             # A damaged KRL blocks logins, so repair it before anything else can fail. Errors are
             # reported by `update_krls_and_renew_ssh_certificate`, which tries again.
-            with suppress(MeshError):
+            with suppress(errors.MeshError):
                 update_krls_if_permitted(ctx)
         try:
             membership = self._reload_membership_file()
@@ -102,7 +95,7 @@ class RenewalLoop:
             # Interrupted work is completed at the next start.
             return IterationResult(state="stopping")
         except OSError as error:
-            raise StorageError(f"cannot write to local storage: {error}") from None
+            raise errors.StorageError(f"cannot write to local storage: {error}") from None
         # A member keeps only one worker, and the watchdog may be about to stop the lock's owner.
         is_spare = not self._owner_lock.try_acquire_or_keep_lock() and ctx.node().role != "member"
         return IterationResult(
@@ -132,7 +125,7 @@ class RenewalLoop:
 
     def _process_work_items(self, ctx: WorkerContext, membership: Membership) -> int:
         """Process items until none is left or the process stops. Return the next poll delay."""
-        stats = RenewalStats()
+        stats = report.RenewalStats()
         try:
             while not ctx.stopping():
                 answer = ctx.ask(wire.LeaseWork(), wire.LeaseWorkReply)
@@ -183,7 +176,7 @@ class RenewalLoop:
         except WorkerShuttingDownError:
             ctx.ask(wire.ReleaseLease(lease.lease_id), Ack)
             return None
-        except LeaseLostError as error:
+        except errors.LeaseLostError as error:
             log(EventName.CERTIFICATE_RENEWAL_SKIPPED, host=lease.item.host, detail=error.detail)
             return None
         return result
@@ -196,19 +189,21 @@ class RenewalLoop:
                 raise WorkerShuttingDownError
             job.lease_renewer.start(lease, job.compute_required_lease_duration_ms(lease))
             result = job.run(lease)
-        except LeaseLostError:
+        except errors.LeaseLostError:
             raise
         except TRANSIENT_ERRORS as error:
-            result = wire.WorkFailed(format_error_with_hint(error), queued=True)
-        except MeshError as error:
-            result = wire.WorkFailed(format_error_with_hint(error))
+            result = wire.WorkFailed(report.format_error_with_hint(error), queued=True)
+        except errors.MeshError as error:
+            result = wire.WorkFailed(report.format_error_with_hint(error))
         except OSError as error:
             result = wire.WorkFailed(
-                format_error_with_hint(StorageError(f"cannot write to local storage: {error}"))
+                report.format_error_with_hint(
+                    errors.StorageError(f"cannot write to local storage: {error}")
+                )
             )
         finally:
             job.lease_renewer.stop()
-        log_renewal_result(lease.item.host, result)
+        report.log_renewal_result(lease.item.host, result)
         return result
 
 
@@ -228,9 +223,9 @@ def _submit_work_result_with_retries(
     for _ in range(COMPLETE_TRIES):
         try:
             ctx.ask(wire.CompleteWork(lease.lease_id, result), Ack)
-        except LeaseLostError:
+        except errors.LeaseLostError:
             raise
-        except MeshError as error:
+        except errors.MeshError as error:
             if not error.retryable or ctx.stopping():
                 raise
             ctx.wait(max(error.retry_after_ms, COMPLETE_RETRY_MS))

@@ -6,13 +6,7 @@ import msgspec
 
 from broker.wire.console_api import HookRun
 from broker.wire.ids import ServedState
-from workers.renewal.logic import (
-    DETAIL_LENGTH_MAX,
-    DeploymentOutcome,
-    DeploymentRecord,
-    ProbeResult,
-    decide_deployment_outcome,
-)
+from workers.renewal import logic
 
 CHECK_INTERVAL_MS = 40_000
 """Leaves time for a failure to reach the primary's alerts within a minute."""
@@ -41,13 +35,15 @@ class ProbePolicy(msgspec.Struct, frozen=True):
     def decide_outcome(
         self,
         failures: Sequence[HookRun],
-        probes: Sequence[ProbeResult],
+        probes: Sequence[logic.ProbeResult],
         previous_serial: str,
         *,
         was_served: bool,
-    ) -> DeploymentOutcome:
+    ) -> logic.DeploymentOutcome:
         """Decide the state of a deployment. `previous_serial` is empty if it cannot roll back."""
-        outcome = decide_deployment_outcome(failures, probes, may_roll_back=bool(previous_serial))
+        outcome = logic.decide_deployment_outcome(
+            failures, probes, may_roll_back=bool(previous_serial)
+        )
         if self.is_strict or outcome.state != "stale":
             return outcome
         broke_service = was_served and not self.is_device
@@ -56,10 +52,10 @@ class ProbePolicy(msgspec.Struct, frozen=True):
         ):
             return outcome
         state: ServedState = "installed" if _is_silent(probes) else "stale"
-        return DeploymentOutcome(state, outcome.detail, roll_back=False)
+        return logic.DeploymentOutcome(state, outcome.detail, roll_back=False)
 
     def get_check_interval_ms(
-        self, record: DeploymentRecord, now: int, uptime_ms: int
+        self, record: logic.DeploymentRecord, now: int, uptime_ms: int
     ) -> int | None:
         """Return how often to probe a deployed certificate again, or None for not at all."""
         if record.is_probing:
@@ -75,19 +71,19 @@ class ProbePolicy(msgspec.Struct, frozen=True):
         return 0 if abs(now - record.at) < REPAIR_S else CHECK_INTERVAL_MS
 
     def judge_port_check(
-        self, record: DeploymentRecord, probes: Sequence[ProbeResult]
+        self, record: logic.DeploymentRecord, probes: Sequence[logic.ProbeResult]
     ) -> tuple[ServedState, str]:
         """Return the state and detail that follow from probing a deployed certificate again.
 
         A port that has gone silent is not `stale`, because that state makes the hooks run again,
         and they might start a service that was stopped on purpose.
         """
-        outcome = decide_deployment_outcome((), probes, may_roll_back=False)
+        outcome = logic.decide_deployment_outcome((), probes, may_roll_back=False)
         if outcome.state != "stale" or not _is_silent(probes):
-            return outcome.state, outcome.detail[:DETAIL_LENGTH_MAX]
+            return outcome.state, outcome.detail[: logic.DETAIL_LENGTH_MAX]
         if record.state == "stale" or record.step:
             return record.state, record.detail
-        return "installed", "" if self.is_device else outcome.detail[:DETAIL_LENGTH_MAX]
+        return "installed", "" if self.is_device else outcome.detail[: logic.DETAIL_LENGTH_MAX]
 
 
 def get_next_check_ms(checked_ms: int, interval_ms: int) -> int:
@@ -95,6 +91,6 @@ def get_next_check_ms(checked_ms: int, interval_ms: int) -> int:
     return (checked_ms // interval_ms + 1) * interval_ms if interval_ms else checked_ms
 
 
-def _is_silent(probes: Sequence[ProbeResult]) -> bool:
+def _is_silent(probes: Sequence[logic.ProbeResult]) -> bool:
     """Return whether the only fault is that ports do not respond."""
     return not any(probe.served_serial for probe in probes if not probe.served)

@@ -50,7 +50,7 @@ class CertificateDeploymentRequirements(msgspec.Struct, frozen=True):
     any_name: bool = False
 
 
-def find_newer_undeployed_certificate(
+def find_newer_undeployed(
     store: CertificateStore, criteria: CertificateDeploymentRequirements, now: UnixSeconds
 ) -> LiveCertificate | None:
     """Return the newest deployable version that is newer than the live one, or None."""

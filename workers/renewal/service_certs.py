@@ -14,11 +14,7 @@ from pathlib import Path
 from broker.clock import boottime_ms
 from broker.deploy.service import STATUS_FILE, ServiceCertificateConfig, read_status
 from broker.errors import MalformedMessageError, MeshError
-from broker.host.service_files import (
-    SERVICES_DIR,
-    TRUST_FILES,
-    migrate_legacy_service_certs_directory,
-)
+from broker.host import service_files
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.main import has_once_flag
@@ -29,13 +25,8 @@ from broker.wire.deployments import DEPLOYMENTS_MAX, DeploymentReport
 from broker.wire.hostname import is_dns_name
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
+from workers.renewal import service_renewal
 from workers.renewal.hook import HookProcessWaiter
-from workers.renewal.service_renewal import (
-    IssueCertificate,
-    NodeContext,
-    ServiceRenewer,
-    report_corrupt_config,
-)
 from workers.shared.certificates.crl_lookup import get_crl_file_inode_and_mtime
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
@@ -57,18 +48,21 @@ class ServiceCertManager:
         waiter: HookProcessWaiter,
         meter: MetricsRecorder,
     ) -> None:
-        self._directory = paths.certificates / SERVICES_DIR
+        self._directory = paths.certificates / service_files.SERVICES_DIR
         store = CertificateStore(paths.certificates, membership.host)
-        self._node = NodeContext(
+        self._node = service_renewal.NodeContext(
             paths, settings, waiter, meter, load_trusted_roots(membership), store
         )
-        self._services: dict[str, tuple[int, ServiceRenewer | None]] = {}
+        self._services: dict[str, tuple[int, service_renewal.ServiceRenewer | None]] = {}
         self._reports: dict[str, tuple[int, DeploymentReport]] = {}
-        self._watched = (*(paths.trust / name for name in TRUST_FILES), store.live_symlink_path)
+        self._watched = (
+            *(paths.trust / name for name in service_files.TRUST_FILES),
+            store.live_symlink_path,
+        )
         self._move_due_ms = 0
 
     def maintain(
-        self, issue: IssueCertificate, on_change: Callable[[], None] = lambda: None
+        self, issue: service_renewal.IssueCertificate, on_change: Callable[[], None] = lambda: None
     ) -> int | None:
         """Do what is due for each service, and call `on_change` when a report has changed.
 
@@ -116,13 +110,13 @@ class ServiceCertManager:
         host = self._node.store.host
         if boottime_ms() >= self._move_due_ms:
             try:
-                migrate_legacy_service_certs_directory(self._node.paths, host)
+                service_files.migrate_legacy_directory(self._node.paths, host)
             except OSError as error:
                 self._move_due_ms = boottime_ms() + MOVE_RETRY_MS
                 detail = f"cannot move the service certificates: {error}"
                 log(EventName.CERTIFICATE_RENEWAL_FAILED, host=host, detail=detail)
 
-    def _load_if_changed(self, label: str) -> ServiceRenewer | None:
+    def _load_if_changed(self, label: str) -> service_renewal.ServiceRenewer | None:
         """Return a service, reading its file if that has changed. None if it cannot be read."""
         file = f"{self._directory}/{label}.json"
         stamp, known = _get_change_stamp(file), self._services.get(label)
@@ -131,12 +125,12 @@ class ServiceCertManager:
         service = None
         try:
             config = decode_json(Path(file).read_bytes(), ServiceCertificateConfig)
-            service = ServiceRenewer(self._node, self._directory, label, config)
+            service = service_renewal.ServiceRenewer(self._node, self._directory, label, config)
         except FileNotFoundError:
             pass  # just removed by `certmesh cert remove`
         except (MeshError, OSError) as error:
             reason = error.detail if isinstance(error, MalformedMessageError) else error
-            report_corrupt_config(self._directory, label, str(reason))
+            service_renewal.report_corrupt_config(self._directory, label, str(reason))
         self._services[label] = stamp, service
         return service
 

@@ -13,20 +13,10 @@ import msgspec
 from cryptography import x509
 from msgspec.structs import replace
 
+from broker import errors
 from broker.certfiles.key_types import get_key_type
 from broker.clock import boottime_ms, wall_clock_s
 from broker.deploy.service import STATUS_FILE, ServiceCertificateConfig, ServiceStatus, read_status
-from broker.errors import (
-    ApprovalDeniedError,
-    ApprovalPendingError,
-    ConflictError,
-    MeshError,
-    NameNotAllowedError,
-    NotFoundError,
-    PolicyRefusedError,
-    RenewalNotDueError,
-    StorageError,
-)
 from broker.runtime.files import ensure_private_directory, replace_file_without_fsync
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
@@ -37,15 +27,9 @@ from broker.settings.sections import RenewalSettings, Settings
 from broker.wire.deployments import DeploymentReport, DeploymentStep
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody
-from workers.renewal import probe
+from workers.renewal import logic, probe
 from workers.renewal.certificate_deployer import RETRYABLE_STATES, CertificateDeployer
 from workers.renewal.hook import HookProcessWaiter
-from workers.renewal.logic import (
-    DETAIL_LENGTH_MAX,
-    PENDING_REUSE_S,
-    describe_hook_failures,
-    find_failed_step,
-)
 from workers.renewal.probe_policy import CHECK_INTERVAL_MS, ProbePolicy, get_next_check_ms
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.service_hooks import ServiceHooks
@@ -66,11 +50,11 @@ APPROVAL_POLL_MS, APPROVAL_FAST_POLLS = 2_000, 300
 """While names await approval, ask this often this many times, and then at `backoff_min`."""
 
 REFUSALS = (
-    ApprovalDeniedError,
-    ConflictError,
-    NameNotAllowedError,
-    NotFoundError,
-    PolicyRefusedError,
+    errors.ApprovalDeniedError,
+    errors.ConflictError,
+    errors.NameNotAllowedError,
+    errors.NotFoundError,
+    errors.PolicyRefusedError,
 )
 """Answers after which asking for the same names again is pointless."""
 
@@ -147,7 +131,7 @@ class ServiceRenewer:
         self._status = read_status(directory, label)
         self._is_requested = self._status.request_id != config.request_id
         self._wants_names = bool(config.names) and (self._is_requested or self._status.wants_names)
-        self._names_error: MeshError | None = None
+        self._names_error: errors.MeshError | None = None
         self._approval_polls = 0
         self._copies_stamp = self._status.copies_stamp
         self._renewal, self._trust, self._check = _Task(), _Task(), _Task()
@@ -243,7 +227,12 @@ class ServiceRenewer:
         if not is_requested:
             deployer.resume_interrupted_deployment()
         criteria = CertificateDeploymentRequirements(
-            roots, (), RENEW_AT, self._crl_file, PENDING_REUSE_S if is_forced else 0, any_name=True
+            roots,
+            (),
+            RENEW_AT,
+            self._crl_file,
+            logic.PENDING_REUSE_S if is_forced else 0,
+            any_name=True,
         )
         undeployed = deployer.find_undeployed_certificate(criteria, wall_clock_s())
         newest = undeployed or deployer.store.load_live_certificate()
@@ -256,7 +245,7 @@ class ServiceRenewer:
             if is_forced or self._is_renewal_due(newest):
                 try:
                     issued = self._request(issue)
-                except MeshError:
+                except errors.MeshError:
                     # The rest of a new configuration applies even if the CA is unreachable.
                     if is_requested and not is_forced and newest is not None:
                         deployer.redeploy(newest)
@@ -278,9 +267,9 @@ class ServiceRenewer:
         issued, self._names_error = None, None
         try:
             issued = self._request(issue, same, names)
-        except RenewalNotDueError:
+        except errors.RenewalNotDueError:
             pass
-        except MeshError as error:
+        except errors.MeshError as error:
             if newest is None or not set(names) <= set(newest.sans):
                 self._names_error = error
                 if not isinstance(error, REFUSALS):
@@ -292,7 +281,7 @@ class ServiceRenewer:
         self, issue: IssueCertificate, unless_names_match: str = "", names: tuple[str, ...] = ()
     ) -> IssuedCertificateChain:
         config = self._config
-        csr = self._deployer.store.prepare_csr(reuse_s=PENDING_REUSE_S)
+        csr = self._deployer.store.prepare_csr(reuse_s=logic.PENDING_REUSE_S)
         body = RenewServiceBody(csr, config.dns_common_name, unless_names_match, names, config.use)
         issued = issue(config.label, body)
         if not self._wants_names:
@@ -319,8 +308,8 @@ class ServiceRenewer:
             event = self._hooks.find_pending_ca_or_crl_change_event()
             if event and self._deployer.store.load_live_certificate() is not None:
                 if failures := self._deployer.run_hooks_for_event(event):
-                    self._trust.step = find_failed_step(failures, ())
-                    failure = describe_hook_failures(failures)
+                    self._trust.step = logic.find_failed_step(failures, ())
+                    failure = logic.describe_hook_failures(failures)
                     self._trust.error = f"the service lacks the current CRL: {failure}"
                 self._copies_stamp = self._stamp_copies()
         if self._trust.error:
@@ -333,14 +322,17 @@ class ServiceRenewer:
         task.step, task.error, task.hint = step, "", ""
         try:
             yield
-        except MeshError as error:
-            task.error, task.hint = format_error_with_hint(error), error.hint[:DETAIL_LENGTH_MAX]
+        except errors.MeshError as error:
+            task.error, task.hint = (
+                format_error_with_hint(error),
+                error.hint[: logic.DETAIL_LENGTH_MAX],
+            )
         except OSError as error:
-            failure = StorageError(f"cannot write to local storage: {error}")
+            failure = errors.StorageError(f"cannot write to local storage: {error}")
             task.error = format_error_with_hint(failure)
 
     def _awaits_approval(self) -> bool:
-        return self._wants_names and isinstance(self._names_error, ApprovalPendingError)
+        return self._wants_names and isinstance(self._names_error, errors.ApprovalPendingError)
 
     def _is_configured(self) -> bool:
         return self._config_file.exists()
@@ -396,7 +388,7 @@ class ServiceRenewer:
         problems += [(task.step, task.error) for task in (self._renewal, self._check) if task.error]
         if not problems:
             return report
-        detail = "; ".join(text for _, text in problems)[:DETAIL_LENGTH_MAX]
+        detail = "; ".join(text for _, text in problems)[: logic.DETAIL_LENGTH_MAX]
         return replace(report, step=problems[0][0], detail=detail)
 
 
@@ -405,7 +397,7 @@ def report_corrupt_config(directory: Path, label: str, reason: str) -> None:
     detail = (
         f"{directory / label}.json is corrupt; repeat certmesh cert add {label} with its options "
         f"({reason})"
-    )[:DETAIL_LENGTH_MAX]
+    )[: logic.DETAIL_LENGTH_MAX]
     status = read_status(directory, label)
     report = replace(status.report, state="failed", step="issue", detail=detail)
     log(EventName.CERTIFICATE_RENEWAL_FAILED, host=label, detail=detail)

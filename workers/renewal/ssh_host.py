@@ -10,15 +10,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from broker import errors
 from broker.certfiles.ssh import SSHPublicKey, parse_certificate, parse_public_key
 from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import (
-    ConflictError,
-    MalformedMessageError,
-    MeshError,
-    NotFoundError,
-    StorageError,
-)
 from broker.host import openssh, sshd, sshd_usage
 from broker.host.openssh import SSHServer, SSHSetup, SSHStatus
 from broker.runtime.log_events import EventName
@@ -66,13 +60,13 @@ class SSHHostMaintainer:
         try:
             setup = openssh.require_ssh_setup_for_node(self._ctx.paths.home)
             view = update_krls(self._ctx, setup)
-        except ConflictError as error:
+        except errors.ConflictError as error:
             failed = _make_failed_ssh_host_report(error, UNCHECKED)
             self._update_and_save_ssh_host_report(
                 setup, replace(failed, uses_user_ca="no", uses_user_krl="no")
             )
             return
-        except (NotFoundError, StorageError) as error:
+        except (errors.NotFoundError, errors.StorageError) as error:
             # The lists on disk may be older than those that were last reported.
             unknown = replace(self.report, krl_term=0, krl_sequence=0, uses_user_krl="unknown")
             self._update_and_save_ssh_host_report(
@@ -87,8 +81,7 @@ class SSHHostMaintainer:
         anchors = view.trust.anchors
         report = replace(
             self._result,
-            outdated=anchors.authorities != ()
-            and not _is_ssh_configuration_up_to_date(setup, anchors),
+            outdated=anchors.authorities != () and not _is_up_to_date(setup, anchors),
             krl_term=view.term,
             krl_sequence=view.bundle_sequence,
         )
@@ -144,10 +137,12 @@ class SSHHostMaintainer:
                 if not view.trust.anchors.authorities:
                     self._request(SSHHostKeyBody(""))
                 self._result = SSHHostReport("installed")
-        except MeshError as error:
+        except errors.MeshError as error:
             self._result = _make_failed_ssh_host_report(error, self._result)
         except OSError as error:
-            failure = StorageError(f"cannot write {openssh.HOST_CERTIFICATE}: {error.strerror}")
+            failure = errors.StorageError(
+                f"cannot write {openssh.HOST_CERTIFICATE}: {error.strerror}"
+            )
             self._result = _make_failed_ssh_host_report(failure, self._result)
         self._needs_retry |= setup.server is not None and self._sshd is None
         self._failures = self._failures + 1 if self._needs_retry or self._result.detail else 0
@@ -157,29 +152,33 @@ class SSHHostMaintainer:
     def _find_sshd(self, server: SSHServer | None) -> None:
         self._ctx.send_heartbeat(4 * openssh.TOOL_TIMEOUT_S * 1000)
         self._sshd = None
-        with contextlib.suppress(MeshError):
+        with contextlib.suppress(errors.MeshError):
             self._sshd = sshd.find(server.pid_file) if server is not None else None
 
     def _renew_and_deploy_ssh_host_certificate(
         self, setup: SSHSetup, server: SSHServer, view: SSHTrustView
     ) -> SSHHostReport:
         if not (text := _read_text(Path(server.host_key))):
-            raise NotFoundError(f"cannot read {server.host_key}", hint="as root: ssh-keygen -A")
+            raise errors.NotFoundError(
+                f"cannot read {server.host_key}", hint="as root: ssh-keygen -A"
+            )
         key, previous = (
             parse_public_key(text, server.host_key),
             _read_text(openssh.HOST_CERTIFICATE),
         )
         try:
             answer = self._request(SSHHostKeyBody(key.line, proofs=server.proofs))
-        except MeshError as error:
-            if isinstance(error, ConflictError) or not _is_certificate_usable_during_ca_outage(
-                previous, key, view
-            ):
+        except errors.MeshError as error:
+            if isinstance(
+                error, errors.ConflictError
+            ) or not _is_certificate_usable_during_ca_outage(previous, key, view):
                 raise
             answer, self._needs_retry = SSHHostCertificate(previous), True
         issued = parse_certificate(answer.certificate)
         if issued is None or issued.key_hash != key.key_hash:
-            raise MalformedMessageError("the CA's answer is not a certificate for this host key")
+            raise errors.MalformedMessageError(
+                "the CA's answer is not a certificate for this host key"
+            )
         if openssh.write_if_changed(openssh.HOST_CERTIFICATE, f"{answer.certificate}\n".encode()):
             log(EventName.CERTIFICATE_RENEWED, host="ssh", serial=issued.serial)
         if not setup.anchors.authorities or not openssh.SERVER_DROP_IN.exists():
@@ -214,7 +213,7 @@ class SSHHostMaintainer:
             if was_served and not sshd.serves(endpoint, previous):
                 openssh.write_if_changed(openssh.HOST_CERTIFICATE, f"{previous}\n".encode())
                 sshd.reload(sshd.find(server.pid_file) or self._sshd)
-        except MeshError as error:
+        except errors.MeshError as error:
             return f"{problem}: {error.detail} ({error.hint or openssh.ENABLE_HINT})"
         finally:
             self._find_sshd(server)
@@ -232,7 +231,7 @@ class SSHHostMaintainer:
         self._ctx.send_heartbeat(4 * openssh.TOOL_TIMEOUT_S * 1000)
 
 
-def _is_ssh_configuration_up_to_date(setup: SSHSetup, anchors: SSHAnchors) -> bool:
+def _is_up_to_date(setup: SSHSetup, anchors: SSHAnchors) -> bool:
     """Return whether the SSH drop-in files exist and were written for the current `anchors`.
 
     If so, running `certmesh ssh enable` again would change nothing.
@@ -262,7 +261,7 @@ def _is_certificate_usable_during_ca_outage(
     return wall_clock_s() - info.not_before < (info.not_after - info.not_before) * OVERDUE_AT
 
 
-def _make_failed_ssh_host_report(error: MeshError, before: SSHHostReport) -> SSHHostReport:
+def _make_failed_ssh_host_report(error: errors.MeshError, before: SSHHostReport) -> SSHHostReport:
     return replace(before, state="failed", detail=format_error_with_hint(error)[:DETAIL_LENGTH_MAX])
 
 

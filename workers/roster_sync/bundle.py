@@ -7,20 +7,7 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.wire.node import NodeEndpoint, NodeView
 from broker.wire.roster import InstallTrustBundle, TrustBundleInstalled
-from workers.roster_sync.logic import (
-    NOT_IN_SYNC,
-    build_bundle_request_path,
-    check_trust_bundle_format,
-    describe_sync_error,
-    is_peer_cert_verification_error,
-    list_sync_source_nodes,
-)
-from workers.roster_sync.peer_calls import (
-    SHORT_TIMEOUT_MS,
-    PeerCaller,
-    PeerCallError,
-    submit_peer_data_to_broker,
-)
+from workers.roster_sync import logic, peer_calls
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
 
@@ -30,7 +17,7 @@ LOG_TOPIC = "bundle"
 class BundleSyncTask:
     """Fetches a newer trust bundle and passes it to the broker."""
 
-    def __init__(self, peers: PeerCaller) -> None:
+    def __init__(self, peers: peer_calls.PeerCaller) -> None:
         self._peers = peers
 
     def run(
@@ -42,21 +29,21 @@ class BundleSyncTask:
             PeerCallError: No key holder has a known address.
             CallInterruptedError: The process is shutting down.
         """
-        candidates = list_sync_source_nodes(node, first)
+        candidates = logic.list_sync_source_nodes(node, first)
         if not candidates:
-            raise PeerCallError("primary", "the primary's address is not known")
+            raise peer_calls.PeerCallError("primary", "the primary's address is not known")
         self._peers.close_connections_except(candidates)
         first_error = ""
         for source in candidates:
             try:
                 self.sync_trust_bundle_from_peer(ctx, node, source)
-            except PeerCallError as error:
+            except peer_calls.PeerCallError as error:
                 self._peers.log_failure(LOG_TOPIC, error)
                 first_error = first_error or str(error)
             else:
                 # Keep reporting the primary's failure even if another key holder responded.
                 return IterationResult(error=first_error, state=f"synced from {source.host}")
-        return IterationResult(error=first_error, state=NOT_IN_SYNC)
+        return IterationResult(error=first_error, state=logic.NOT_IN_SYNC)
 
     def sync_trust_bundle_from_peer(
         self, ctx: WorkerContext, node: NodeView, source: NodeEndpoint
@@ -69,29 +56,31 @@ class BundleSyncTask:
         """
         try:
             data = self._peers.call(
-                ctx, source, partial(_fetch_trust_bundle, source, build_bundle_request_path(node))
+                ctx,
+                source,
+                partial(_fetch_trust_bundle, source, logic.build_bundle_request_path(node)),
             )
-        except PeerCallError as error:
-            if not is_peer_cert_verification_error(error.reason):
+        except peer_calls.PeerCallError as error:
+            if not logic.is_peer_cert_verification_error(error.reason):
                 raise
             # The peer's certificate did not verify. The CA may have been rolled over.
-            data = self._peers.call(
-                ctx, source, partial(_fetch_last_trust_bundle_of_old_ca, source)
-            )
+            data = self._peers.call(ctx, source, partial(_fetch_last_of_old_ca, source))
             if not data:
                 raise
         if data:
             try:
-                check_trust_bundle_format(data)
+                logic.check_trust_bundle_format(data)
             except MalformedMessageError as error:
-                raise PeerCallError(source.host, describe_sync_error(error)) from None
+                raise peer_calls.PeerCallError(
+                    source.host, logic.describe_sync_error(error)
+                ) from None
             self._install_trust_bundle(ctx, source, data)
         self._peers.log_recovery(LOG_TOPIC, source.host)
 
     def _install_trust_bundle(self, ctx: WorkerContext, source: NodeEndpoint, data: bytes) -> None:
         request = InstallTrustBundle(bundle=data, source=source.host)
-        installed = submit_peer_data_to_broker(
-            ctx, source, request, TrustBundleInstalled, SHORT_TIMEOUT_MS
+        installed = peer_calls.submit_peer_data_to_broker(
+            ctx, source, request, TrustBundleInstalled, peer_calls.SHORT_TIMEOUT_MS
         )
         if installed.changed:
             log(
@@ -106,13 +95,13 @@ def _fetch_trust_bundle(source: NodeEndpoint, path: str, session: PeerSessionPro
     return session.fetch(source, path)
 
 
-def _fetch_last_trust_bundle_of_old_ca(
-    source: NodeEndpoint, _session: PeerSessionProtocol
-) -> bytes:
+def _fetch_last_of_old_ca(source: NodeEndpoint, _session: PeerSessionProtocol) -> bytes:
     """Fetch the old CA's last trust bundle, for a node that missed a CA rollover.
 
     The TLS connection is not verified. The broker checks the bundle's signature instead.
     """
     from workers.shared.peers.session import fetch_without_tls_verification  # noqa: PLC0415 (costs 12 MB; see `workers.shared.peers.session_factory`)
 
-    return fetch_without_tls_verification(source, "/v1/handover", SHORT_TIMEOUT_MS / 1000)
+    return fetch_without_tls_verification(
+        source, "/v1/handover", peer_calls.SHORT_TIMEOUT_MS / 1000
+    )

@@ -21,14 +21,8 @@ from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
 from broker.wire import enrollment as wire
 from broker.wire.node import NodeEndpoint, NodeView
+from workers.roster_sync import peer_calls
 from workers.roster_sync.logic import list_sync_source_nodes
-from workers.roster_sync.peer_calls import (
-    SHORT_TIMEOUT_MS,
-    CallInterruptedError,
-    PeerCaller,
-    PeerCallError,
-    submit_peer_data_to_broker,
-)
 from workers.shared.certificates.crl_assembly import CRLAssembler
 from workers.shared.certificates.pem import encode_certificate_pem, encode_crl_pem
 from workers.shared.loop import IterationResult, WorkerContext
@@ -59,7 +53,9 @@ Port = Literal["enroll", "mesh"]
 class CRLSyncTask:
     """Keeps this node's CRLs up to date. Its failures never block the other sync tasks."""
 
-    def __init__(self, peers: PeerCaller, wall: Callable[[], UnixSeconds] = wall_clock_s) -> None:
+    def __init__(
+        self, peers: peer_calls.PeerCaller, wall: Callable[[], UnixSeconds] = wall_clock_s
+    ) -> None:
         self._peers = peers
         self._wall = wall
         self._checked_at_ms: Millis | None = None
@@ -83,7 +79,7 @@ class CRLSyncTask:
                 return
             self._sync_crls(ctx, node)
             self._failed = False
-        except PeerCallError as error:
+        except peer_calls.PeerCallError as error:
             self._peers.log_failure(LOG_TOPIC, error)
             self._failed, self._retry_in_ms = True, RETRY_DELAY_MS
             # Try the other port next. The enrollment port may be closed on purpose, and the mesh
@@ -91,9 +87,10 @@ class CRLSyncTask:
             self._port = "mesh" if self._port == "enroll" else "enroll"
         except OSError as error:
             self._peers.log_failure(
-                LOG_TOPIC, PeerCallError("trust", f"cannot write the trust files: {error}")
+                LOG_TOPIC,
+                peer_calls.PeerCallError("trust", f"cannot write the trust files: {error}"),
             )
-        except (CallInterruptedError, MeshError):
+        except (peer_calls.CallInterruptedError, MeshError):
             return  # shutting down, or the local broker is unavailable; retried next iteration
 
     def reschedule_for_crl_retry(self, result: IterationResult) -> IterationResult:
@@ -120,7 +117,7 @@ class CRLSyncTask:
         return True
 
     def _sync_crls(self, ctx: WorkerContext, node: NodeView) -> None:
-        trust = _fetch_ca_certs_and_crls_from_broker(ctx)
+        trust = _fetch_from_broker(ctx)
         changed = (
             self._fetched_version != _get_trust_bundle_version(node)
             or self._peers.rejected_as_revoked
@@ -176,20 +173,22 @@ class CRLSyncTask:
             for source in list_sync_source_nodes(node, primary)
             if use_mesh_port or source.enroll_port
         ]
-        first_error: PeerCallError | None = None
+        first_error: peer_calls.PeerCallError | None = None
         for source in candidates:
             try:
                 return self._fetch_and_install_crls(ctx, source, current)
-            except PeerCallError as error:
+            except peer_calls.PeerCallError as error:
                 first_error = first_error or error
-        raise first_error or PeerCallError("primary", "no key holder has a known enrollment port")
+        raise first_error or peer_calls.PeerCallError(
+            "primary", "no key holder has a known enrollment port"
+        )
 
     def _fetch_and_install_crls(
         self, ctx: WorkerContext, source: NodeEndpoint, current: wire.CACertificatesAndCRLsReply
     ) -> wire.CACertificatesAndCRLsReply:
         data = self._peers.call(ctx, source, partial(_fetch_crls, source, self._port))
         if not 0 < len(data) <= wire.CRLS_BYTES_MAX:
-            raise PeerCallError(
+            raise peer_calls.PeerCallError(
                 source.host, f"invalid response: unexpected CRL size of {len(data)} bytes"
             )
         answer = _install_crls(ctx, source, data)
@@ -197,10 +196,10 @@ class CRLSyncTask:
         if not answer.changed:
             return current
         log(EventName.CRL_PUBLISHED, source=source.host, number=answer.crl_number)
-        return _fetch_ca_certs_and_crls_from_broker(ctx)
+        return _fetch_from_broker(ctx)
 
 
-def _fetch_ca_certs_and_crls_from_broker(ctx: WorkerContext) -> wire.CACertificatesAndCRLsReply:
+def _fetch_from_broker(ctx: WorkerContext) -> wire.CACertificatesAndCRLsReply:
     """Get the CA certificates and CRLs from the broker, fetching large CRLs in chunks."""
     assembler = CRLAssembler(
         ctx.ask(wire.GetCACertificatesAndCRLs(), wire.CACertificatesAndCRLsReply)
@@ -216,8 +215,8 @@ def _install_crls(ctx: WorkerContext, source: NodeEndpoint, data: bytes) -> wire
     while True:
         part, more = data[offset : offset + PART_BYTES], len(data) > offset + PART_BYTES
         request = wire.InstallCRL(part, source.host, offset, more)
-        answer = submit_peer_data_to_broker(
-            ctx, source, request, wire.CRLInstalled, SHORT_TIMEOUT_MS
+        answer = peer_calls.submit_peer_data_to_broker(
+            ctx, source, request, wire.CRLInstalled, peer_calls.SHORT_TIMEOUT_MS
         )
         if not more:
             return answer

@@ -18,16 +18,10 @@ from broker.wire.events import BundleChanged, CertificateChanged, RoleChanged, R
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeView
 from broker.wire.replication import GetRosterSyncPlan, RosterSyncPlan
+from workers.roster_sync import logic
 from workers.roster_sync.bundle import BundleSyncTask
 from workers.roster_sync.crl import CRLSyncTask
 from workers.roster_sync.key_share_transfer import KeyShareTransferTask
-from workers.roster_sync.logic import (
-    MEMBER_BACKOFF_MS,
-    NOT_IN_SYNC,
-    compute_member_retry_delay_ms,
-    compute_standby_retry_delay_ms,
-    is_other_node_with_address,
-)
 from workers.roster_sync.peer_calls import CallInterruptedError, PeerCaller, PeerCallError
 from workers.roster_sync.post_restore import PostRestoreBundleFetchTask
 from workers.roster_sync.revocation_report import send_revocation_proof
@@ -92,7 +86,7 @@ class RosterSyncLoop:
                 next_in_ms=0, error=ctx.status.last_error, state=ctx.status.state
             )
         if plan.retry_report and result.next_in_ms is None:
-            return replace(result, next_in_ms=MEMBER_BACKOFF_MS)
+            return replace(result, next_in_ms=logic.MEMBER_BACKOFF_MS)
         return result
 
     def _run_planned_sync_task(
@@ -117,7 +111,7 @@ class RosterSyncLoop:
         self, ctx: WorkerContext, node: NodeView, plan: RosterSyncPlan
     ) -> IterationResult:
         """Run a standby task. Both peer and local broker failures are retried soon."""
-        if plan.source is None or not is_other_node_with_address(plan.source, node.host):
+        if plan.source is None or not logic.is_other_node_with_address(plan.source, node.host):
             raise PeerCallError("primary", "the primary's address is not known")
         try:
             result = self._standby.run(ctx, node, plan, plan.source)
@@ -136,9 +130,9 @@ class RosterSyncLoop:
         """Count a failure and return the retry delay."""
         self._failures += 1
         if task == "bundle":
-            return compute_member_retry_delay_ms(self._failures, self.period_ms)
+            return logic.compute_member_retry_delay_ms(self._failures, self.period_ms)
         self._standby.reset_poll_state()
-        return compute_standby_retry_delay_ms(self._failures)
+        return logic.compute_standby_retry_delay_ms(self._failures)
 
     def _make_failure_result(self, detail: str, retry_in_ms: int) -> IterationResult:
-        return IterationResult(next_in_ms=retry_in_ms, error=detail, state=NOT_IN_SYNC)
+        return IterationResult(next_in_ms=retry_in_ms, error=detail, state=logic.NOT_IN_SYNC)

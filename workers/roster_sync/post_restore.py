@@ -12,12 +12,7 @@ from broker.errors import MeshError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
-from broker.wire.backup import (
-    GetRestorePollPlan,
-    PostRestoreBundleQueryPlan,
-    PostRestoreMemberToQuery,
-    SubmitBundleFetchedAfterRestore,
-)
+from broker.wire import backup
 from broker.wire.base import Ack
 from broker.wire.node import Membership, NodeEndpoint
 from workers.roster_sync.logic import BUNDLE_BYTES_MAX, PEER_DATA_ERRORS, describe_sync_error
@@ -44,7 +39,7 @@ class PostRestoreBundleFetchTask:
 
     def run(self, ctx: WorkerContext) -> IterationResult:
         """Poll each member once and pass the responses to the broker."""
-        plan = ctx.ask(GetRestorePollPlan(), PostRestoreBundleQueryPlan)
+        plan = ctx.ask(backup.GetRestorePollPlan(), backup.PostRestoreBundleQueryPlan)
         sources = {source.host: source for source in plan.sources}
         if not sources:
             return IterationResult(next_in_ms=POLL_INTERVAL_MS, state="restored: waiting")
@@ -71,7 +66,7 @@ class PostRestoreBundleFetchTask:
             self._log_failure(host, answer)
             answer = b""
         try:
-            ctx.ask(SubmitBundleFetchedAfterRestore(host, answer[:BUNDLE_BYTES_MAX]), Ack)
+            ctx.ask(backup.SubmitBundleFetchedAfterRestore(host, answer[:BUNDLE_BYTES_MAX]), Ack)
         except PEER_DATA_ERRORS as error:
             self._log_failure(host, error)
             return False
@@ -94,7 +89,7 @@ def _open_session_without_client_cert(_paths: Paths, membership: Membership) -> 
 
 
 def _fetch_trust_bundle_from_member(
-    source: PostRestoreMemberToQuery, session: PeerSessionProtocol
+    source: backup.PostRestoreMemberToQuery, session: PeerSessionProtocol
 ) -> bytes:
     endpoint = NodeEndpoint(
         host=source.host,

@@ -2,13 +2,9 @@
 
 from functools import partial
 
+from broker.wire import revocation_reports
 from broker.wire.base import Ack
 from broker.wire.node import NodeEndpoint
-from broker.wire.revocation_reports import (
-    MarkRevocationsReported,
-    RevocationProof,
-    RevocationsAdopted,
-)
 from workers.roster_sync.peer_calls import LONG_TIMEOUT_MS, PeerCaller, PeerCallError
 from workers.shared.loop import WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
@@ -17,7 +13,10 @@ LOG_TOPIC = "revocation report"
 
 
 def send_revocation_proof(
-    peers: PeerCaller, ctx: WorkerContext, primary: NodeEndpoint, proof: RevocationProof
+    peers: PeerCaller,
+    ctx: WorkerContext,
+    primary: NodeEndpoint,
+    proof: revocation_reports.RevocationProof,
 ) -> None:
     """Send the primary one signed trust bundle or CRL that lists revocations it has lost.
 
@@ -34,13 +33,18 @@ def send_revocation_proof(
         peers.log_failure(LOG_TOPIC, error)
         return
     peers.log_recovery(LOG_TOPIC, primary.host)
-    ctx.ask(MarkRevocationsReported(proof, answer), Ack)
+    ctx.ask(revocation_reports.MarkRevocationsReported(proof, answer), Ack)
 
 
 def _post_revocation_proof(
-    primary: NodeEndpoint, proof: RevocationProof, session: PeerSessionProtocol
-) -> RevocationsAdopted:
+    primary: NodeEndpoint, proof: revocation_reports.RevocationProof, session: PeerSessionProtocol
+) -> revocation_reports.RevocationsAdopted:
     timeout_s = LONG_TIMEOUT_MS / 1000
     return session.call(
-        primary, "POST", "/v1/revocations", proof, RevocationsAdopted, timeout_s=timeout_s
+        primary,
+        "POST",
+        "/v1/revocations",
+        proof,
+        revocation_reports.RevocationsAdopted,
+        timeout_s=timeout_s,
     )

@@ -11,35 +11,11 @@ from broker.clock import boottime_ms
 from broker.errors import MalformedMessageError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.wire import replication
 from broker.wire.base import Ack
 from broker.wire.node import NodeEndpoint, NodeView
-from broker.wire.replication import (
-    EncryptedCAKeyPackage,
-    FetchCAKeyBody,
-    InstallCAKey,
-    InstallJournalPage,
-    JournalLongPollBody,
-    JournalPageApplied,
-    MarkEntriesMerged,
-    MergeUnreplicatedEntriesBody,
-    MergeUnreplicatedEntriesReply,
-    RosterSyncPlan,
-)
+from workers.roster_sync import logic, peer_calls
 from workers.roster_sync.bundle import LOG_TOPIC, BundleSyncTask
-from workers.roster_sync.logic import (
-    POLL_INTERVAL_MS_MIN,
-    ReplicationPollState,
-    check_journal_page_size,
-    describe_sync_error,
-    format_replication_state,
-)
-from workers.roster_sync.peer_calls import (
-    LONG_TIMEOUT_MS,
-    SHORT_TIMEOUT_MS,
-    PeerCaller,
-    PeerCallError,
-    submit_peer_data_to_broker,
-)
 from workers.shared.loop import InterruptibleWait, IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
 
@@ -47,13 +23,17 @@ from workers.shared.peers.parallel_calls import PeerSessionProtocol
 class StandbySyncTasks:
     """Runs the sync tasks of a standby, or of a member that is becoming one."""
 
-    def __init__(self, peers: PeerCaller, bundle: BundleSyncTask) -> None:
+    def __init__(self, peers: peer_calls.PeerCaller, bundle: BundleSyncTask) -> None:
         self._peers = peers
         self._bundle = bundle
-        self._poll_state = ReplicationPollState()
+        self._poll_state = logic.ReplicationPollState()
 
     def run(
-        self, ctx: WorkerContext, node: NodeView, plan: RosterSyncPlan, source: NodeEndpoint
+        self,
+        ctx: WorkerContext,
+        node: NodeView,
+        plan: replication.RosterSyncPlan,
+        source: NodeEndpoint,
     ) -> IterationResult:
         """Fetch the CA key or journal from `source`, or submit entries to it, as `plan` says.
 
@@ -75,10 +55,14 @@ class StandbySyncTasks:
 
     def reset_poll_state(self) -> None:
         """Reset polling after a failure: fetch the trust bundle next, and use a short poll."""
-        self._poll_state = ReplicationPollState()
+        self._poll_state = logic.ReplicationPollState()
 
     def _replicate_journal(
-        self, ctx: WorkerContext, node: NodeView, plan: RosterSyncPlan, source: NodeEndpoint
+        self,
+        ctx: WorkerContext,
+        node: NodeView,
+        plan: replication.RosterSyncPlan,
+        source: NodeEndpoint,
     ) -> IterationResult:
         """Fetch and install the next journal entries, long-polling if there are none yet."""
         started_ms = boottime_ms()
@@ -87,22 +71,24 @@ class StandbySyncTasks:
             if self._poll_state.should_fetch_bundle
             else ""
         )
-        body = JournalLongPollBody(plan.locator, self._poll_state.wait_ms)
-        timeout_ms = self._poll_state.wait_ms + SHORT_TIMEOUT_MS
+        body = replication.JournalLongPollBody(plan.locator, self._poll_state.wait_ms)
+        timeout_ms = self._poll_state.wait_ms + peer_calls.SHORT_TIMEOUT_MS
         run = partial(_fetch_journal_page, source, body, timeout_ms / 1000)
         page = self._peers.call(InterruptibleWait(ctx), source, run, timeout_ms)
         try:
-            check_journal_page_size(page)
+            logic.check_journal_page_size(page)
         except MalformedMessageError as error:
-            raise PeerCallError(source.host, describe_sync_error(error)) from None
-        install = InstallJournalPage(source.host, page, plan.locator[0].hash)
-        installed = submit_peer_data_to_broker(ctx, source, install, JournalPageApplied)
+            raise peer_calls.PeerCallError(source.host, logic.describe_sync_error(error)) from None
+        install = replication.InstallJournalPage(source.host, page, plan.locator[0].hash)
+        installed = peer_calls.submit_peer_data_to_broker(
+            ctx, source, install, replication.JournalPageApplied
+        )
         _log_applied_journal_page(source, installed)
         self._poll_state, next_ms = self._poll_state.advance(installed, boottime_ms() - started_ms)
         return IterationResult(
             next_in_ms=next_ms,
             error=bundle_error,
-            state=format_replication_state(source.host, installed),
+            state=logic.format_replication_state(source.host, installed),
         )
 
     def _try_sync_trust_bundle(
@@ -117,7 +103,7 @@ class StandbySyncTasks:
         """
         try:
             self._bundle.sync_trust_bundle_from_peer(ctx, node, source)
-        except PeerCallError as error:
+        except peer_calls.PeerCallError as error:
             if error.is_unreachable:
                 raise
             self._peers.log_failure(LOG_TOPIC, error)
@@ -125,17 +111,23 @@ class StandbySyncTasks:
         return ""
 
     def _receive_ca_key(
-        self, ctx: WorkerContext, node: NodeView, plan: RosterSyncPlan, source: NodeEndpoint
+        self,
+        ctx: WorkerContext,
+        node: NodeView,
+        plan: replication.RosterSyncPlan,
+        source: NodeEndpoint,
     ) -> IterationResult:
         """Fetch the CA key, and report readiness once the broker has verified and stored it.
 
         The bundle is synced first, because this node is still an ordinary member.
         """
         self._try_sync_trust_bundle(ctx, node, source)
-        body = FetchCAKeyBody(plan.public_key, plan.pin, plan.proof, plan.holder_key)
+        body = replication.FetchCAKeyBody(plan.public_key, plan.pin, plan.proof, plan.holder_key)
         run = partial(_fetch_ca_key, source, body)
         package = self._peers.call(ctx, source, run)
-        submit_peer_data_to_broker(ctx, source, InstallCAKey(source.host, package), Ack)
+        peer_calls.submit_peer_data_to_broker(
+            ctx, source, replication.InstallCAKey(source.host, package), Ack
+        )
         log(EventName.STANDBY_KEY_RECEIVED, source=source.host, term=package.term)
         if plan.pin:
             return IterationResult(
@@ -145,11 +137,11 @@ class StandbySyncTasks:
         log(EventName.STANDBY_READY, source=source.host)
         # The roster update arrives shortly and wakes the loop. Polling now would be too early.
         return IterationResult(
-            next_in_ms=POLL_INTERVAL_MS_MIN, state=f"received the CA key from {source.host}"
+            next_in_ms=logic.POLL_INTERVAL_MS_MIN, state=f"received the CA key from {source.host}"
         )
 
     def _submit_unreplicated_entries(
-        self, ctx: WorkerContext, plan: RosterSyncPlan, source: NodeEndpoint
+        self, ctx: WorkerContext, plan: replication.RosterSyncPlan, source: NodeEndpoint
     ) -> IterationResult:
         """Submit unreplicated journal entries to the primary.
 
@@ -158,10 +150,12 @@ class StandbySyncTasks:
         run = partial(
             _post_unreplicated_entries,
             source,
-            MergeUnreplicatedEntriesBody(plan.orphans, plan.proof),
+            replication.MergeUnreplicatedEntriesBody(plan.orphans, plan.proof),
         )
-        answer = self._peers.call(ctx, source, run, LONG_TIMEOUT_MS)
-        ctx.ask(MarkEntriesMerged(plan.orphans), Ack, timeout_ms=LONG_TIMEOUT_MS)
+        answer = self._peers.call(ctx, source, run, peer_calls.LONG_TIMEOUT_MS)
+        ctx.ask(
+            replication.MarkEntriesMerged(plan.orphans), Ack, timeout_ms=peer_calls.LONG_TIMEOUT_MS
+        )
         log(
             EventName.MERGE_ADOPTED,
             level="warning" if answer.conflicts else "info",
@@ -173,7 +167,9 @@ class StandbySyncTasks:
         return IterationResult(next_in_ms=0, state=f"submitted orphaned rows to {source.host}")
 
 
-def _log_applied_journal_page(source: NodeEndpoint, installed: JournalPageApplied) -> None:
+def _log_applied_journal_page(
+    source: NodeEndpoint, installed: replication.JournalPageApplied
+) -> None:
     if installed.orphaned:
         log(
             EventName.ROSTER_FORKED,
@@ -194,15 +190,20 @@ def _log_applied_journal_page(source: NodeEndpoint, installed: JournalPageApplie
 
 
 def _fetch_journal_page(
-    source: NodeEndpoint, body: JournalLongPollBody, timeout_s: float, session: PeerSessionProtocol
+    source: NodeEndpoint,
+    body: replication.JournalLongPollBody,
+    timeout_s: float,
+    session: PeerSessionProtocol,
 ) -> bytes:
     return session.fetch(source, "/v1/replica/events", body, timeout_s=timeout_s)
 
 
 def _fetch_ca_key(
-    source: NodeEndpoint, body: FetchCAKeyBody, session: PeerSessionProtocol
-) -> EncryptedCAKeyPackage:
-    return session.call(source, "POST", "/v1/standby/accept", body, EncryptedCAKeyPackage)
+    source: NodeEndpoint, body: replication.FetchCAKeyBody, session: PeerSessionProtocol
+) -> replication.EncryptedCAKeyPackage:
+    return session.call(
+        source, "POST", "/v1/standby/accept", body, replication.EncryptedCAKeyPackage
+    )
 
 
 def _report_standby_ready(source: NodeEndpoint, session: PeerSessionProtocol) -> Ack:
@@ -210,13 +211,15 @@ def _report_standby_ready(source: NodeEndpoint, session: PeerSessionProtocol) ->
 
 
 def _post_unreplicated_entries(
-    source: NodeEndpoint, body: MergeUnreplicatedEntriesBody, session: PeerSessionProtocol
-) -> MergeUnreplicatedEntriesReply:
+    source: NodeEndpoint,
+    body: replication.MergeUnreplicatedEntriesBody,
+    session: PeerSessionProtocol,
+) -> replication.MergeUnreplicatedEntriesReply:
     return session.call(
         source,
         "POST",
         "/v1/replica/adopt",
         body,
-        MergeUnreplicatedEntriesReply,
-        timeout_s=LONG_TIMEOUT_MS / 1000,
+        replication.MergeUnreplicatedEntriesReply,
+        timeout_s=peer_calls.LONG_TIMEOUT_MS / 1000,
     )

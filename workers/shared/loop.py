@@ -14,13 +14,7 @@ from typing import Protocol
 import msgspec
 import zmq
 
-from broker.client import BrokerClient, Subscription
-from broker.client.protocol import (
-    REQUEST_TIMEOUT_MS,
-    R,
-    align_deadline_ms,
-    default_heartbeat_deadline_ms,
-)
+from broker.client import BrokerClient, Subscription, protocol
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import MeshError, UnavailableError
 from broker.runtime.exit_codes import Exit
@@ -101,7 +95,13 @@ class WorkerContext:
         self._stop = stop
         self._in_mesh_boot_id = ""
 
-    def ask(self, request: Request, kind: type[R], *, timeout_ms: int = REQUEST_TIMEOUT_MS) -> R:
+    def ask(
+        self,
+        request: Request,
+        kind: type[protocol.R],
+        *,
+        timeout_ms: int = protocol.REQUEST_TIMEOUT_MS,
+    ) -> protocol.R:
         """Send a request and return the broker's reply.
 
         If the request may be slow, a worker heartbeat is sent first. Otherwise the request itself
@@ -189,11 +189,11 @@ class WorkerContext:
 
     def _get_heartbeat_due_ms(self) -> int:
         sent_ms, every_ms = self.status.beat_ms, self.client.beat_every_ms
-        return 0 if sent_ms is None else align_deadline_ms(sent_ms + every_ms, every_ms)
+        return 0 if sent_ms is None else protocol.align_deadline_ms(sent_ms + every_ms, every_ms)
 
     def _get_heartbeat_deadline_ms(self) -> int:
         """Return the default time after a heartbeat by which the broker expects the next."""
-        return default_heartbeat_deadline_ms(self.client.beat_every_ms)
+        return protocol.default_heartbeat_deadline_ms(self.client.beat_every_ms)
 
 
 class InterruptibleWait:
@@ -380,9 +380,9 @@ class LoopRunner:
         self._record_iteration_result(result)
         wait_ms = self._loop.period_ms if result.next_in_ms is None else result.next_in_ms
         self._schedule_next_iteration(wait_ms)
-        aligned_wait_ms = align_deadline_ms(wait_ms, ALIGNMENT_MS)
+        aligned_wait_ms = protocol.align_deadline_ms(wait_ms, ALIGNMENT_MS)
         if not result.error and aligned_wait_ms >= max(wait_ms, ALIGNMENT_MS):
-            status.due_ms = align_deadline_ms(boottime_ms() + wait_ms, ALIGNMENT_MS)
+            status.due_ms = protocol.align_deadline_ms(boottime_ms() + wait_ms, ALIGNMENT_MS)
         status.progress += 1
         self._ctx.send_heartbeat(0)
 

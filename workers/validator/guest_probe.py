@@ -21,7 +21,7 @@ A mail server may delay its greeting for six seconds to catch spammers.
 TOTAL_S = 17.0
 
 
-def fetch_certificate_served_by_guest(
+def fetch_served_certificate(
     resolver: NameResolver, sockets: OpenSockets, item: ProbeGuest
 ) -> GuestProbeResult:
     """Return every chain that a guest device's TLS port presents, or why there is none."""

@@ -12,20 +12,10 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
+from broker.wire import work
 from broker.wire.base import Ack, Event
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
-from broker.wire.work import (
-    ChallengeValidationResult,
-    CompleteWork,
-    GuestProbeResult,
-    Lease,
-    LeaseWork,
-    LeaseWorkReply,
-    ProbeGuest,
-    ReleaseLease,
-    ValidateChallenge,
-)
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.peers.threaded_calls import ThreadedCalls
 from workers.validator.resolver import NameResolver
@@ -37,7 +27,7 @@ ABORT_AFTER_MS = 6_000
 PROBE_ABORT_AFTER_MS = 20_000
 RELEASE_TIMEOUT_MS = 300
 
-Result = ChallengeValidationResult | GuestProbeResult
+Result = work.ChallengeValidationResult | work.GuestProbeResult
 
 
 class ValidatorLoop:
@@ -52,13 +42,13 @@ class ValidatorLoop:
 
     def run_iteration(self, ctx: WorkerContext) -> IterationResult:
         """Validate challenges until none is in flight or available."""
-        in_flight: dict[int, Lease] = {}
+        in_flight: dict[int, work.Lease] = {}
         with closing(ThreadedCalls[int, Result]()) as calls:
             while True:
                 next_ms = self._lease_and_start_validations(ctx, calls, in_flight)
                 if ctx.stopping():
                     for lease_id in in_flight:
-                        ctx.ask(ReleaseLease(lease_id), Ack, timeout_ms=RELEASE_TIMEOUT_MS)
+                        ctx.ask(work.ReleaseLease(lease_id), Ack, timeout_ms=RELEASE_TIMEOUT_MS)
                     return IterationResult(next_in_ms=next_ms)
                 if not in_flight:
                     return IterationResult(next_in_ms=min(next_ms, PERIOD_MS))
@@ -73,33 +63,33 @@ class ValidatorLoop:
         self,
         ctx: WorkerContext,
         calls: ThreadedCalls[int, Result],
-        in_flight: dict[int, Lease],
+        in_flight: dict[int, work.Lease],
     ) -> int:
         """Take challenges from the broker and start validating them, up to the concurrency limit.
 
         Return the delay before the next poll.
         """
         while len(in_flight) < CONCURRENT_MAX and not ctx.stopping():
-            answer = ctx.ask(LeaseWork(), LeaseWorkReply)
+            answer = ctx.ask(work.LeaseWork(), work.LeaseWorkReply)
             if answer.lease is None:
                 return answer.next_in_ms
             self._start_validation(calls, answer.lease)
             in_flight[answer.lease.lease_id] = answer.lease
         return 0
 
-    def _start_validation(self, calls: ThreadedCalls[int, Result], lease: Lease) -> None:
+    def _start_validation(self, calls: ThreadedCalls[int, Result], lease: work.Lease) -> None:
         from workers.shared.peers.abortable_sockets import OpenSockets  # noqa: PLC0415 (lazy import: TLS is large and may never be needed)
         from workers.validator.validation import ValidationAttempt  # noqa: PLC0415 (lazy import)
 
         item = lease.item
         sockets = OpenSockets()
-        if isinstance(item, ProbeGuest):
-            from workers.validator.guest_probe import fetch_certificate_served_by_guest  # noqa: PLC0415 (lazy import)
+        if isinstance(item, work.ProbeGuest):
+            from workers.validator import guest_probe  # noqa: PLC0415 (lazy import)
 
-            probe = partial(fetch_certificate_served_by_guest, self._resolver, sockets, item)
+            probe = partial(guest_probe.fetch_served_certificate, self._resolver, sockets, item)
             calls.start(lease.lease_id, sockets, probe, PROBE_ABORT_AFTER_MS)
             return
-        assert isinstance(item, ValidateChallenge), "not a validator's work item"
+        assert isinstance(item, work.ValidateChallenge), "not a validator's work item"
         calls.start(
             lease.lease_id,
             sockets,
@@ -109,13 +99,13 @@ class ValidatorLoop:
 
 
 def to_validation_result(
-    item: ValidateChallenge, answer: Result | Exception
-) -> ChallengeValidationResult:
+    item: work.ValidateChallenge, answer: Result | Exception
+) -> work.ChallengeValidationResult:
     """Return the validation result, mapping a timeout or exception to a connection problem."""
-    if isinstance(answer, ChallengeValidationResult):
+    if isinstance(answer, work.ChallengeValidationResult):
         return answer
     detail = f"{item.name} timed out or sent an invalid HTTP or TLS response"
-    return ChallengeValidationResult("connection", detail)
+    return work.ChallengeValidationResult("connection", detail)
 
 
 def _wait_for_result_or_work(ctx: WorkerContext, wait_ms: int, wakeup_fd: int) -> None:
@@ -129,15 +119,17 @@ def _wait_for_result_or_work(ctx: WorkerContext, wait_ms: int, wakeup_fd: int) -
         pass  # drain the events; the caller polls the broker anyway
 
 
-def _report_validation_result(ctx: WorkerContext, lease: Lease, answer: Result | Exception) -> None:
+def _report_validation_result(
+    ctx: WorkerContext, lease: work.Lease, answer: Result | Exception
+) -> None:
     """Log a validation result and report it to the broker."""
-    if isinstance(lease.item, ProbeGuest):
-        if not isinstance(answer, GuestProbeResult):
-            answer = GuestProbeResult(error="timed out")
+    if isinstance(lease.item, work.ProbeGuest):
+        if not isinstance(answer, work.GuestProbeResult):
+            answer = work.GuestProbeResult(error="timed out")
         with suppress(LeaseLostError):  # the check is still due
-            ctx.ask(CompleteWork(lease.lease_id, answer), Ack)
+            ctx.ask(work.CompleteWork(lease.lease_id, answer), Ack)
         return
-    assert isinstance(lease.item, ValidateChallenge), "not a validator's work item"
+    assert isinstance(lease.item, work.ValidateChallenge), "not a validator's work item"
     answer = to_validation_result(lease.item, answer)
     fields = {"name": lease.item.name, "challenge": lease.item.challenge}
     if answer.problem:
@@ -145,6 +137,6 @@ def _report_validation_result(ctx: WorkerContext, lease: Lease, answer: Result |
     else:
         log(EventName.CHALLENGE_MET, address=answer.address, **fields)
     try:
-        ctx.ask(CompleteWork(lease.lease_id, answer), Ack)
+        ctx.ask(work.CompleteWork(lease.lease_id, answer), Ack)
     except LeaseLostError as error:
         log(EventName.CHALLENGE_FAILED, detail=error.detail, **fields)

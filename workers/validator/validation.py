@@ -22,12 +22,7 @@ from broker.wire.challenges import WILDCARD_PREFIX
 from broker.wire.key_authorization import encode_base64url
 from broker.wire.work import ChallengeValidationResult, ValidateChallenge
 from workers.shared.peers.abortable_sockets import OpenSockets
-from workers.validator.logic import (
-    ChallengeError,
-    RedirectHop,
-    filter_allowed_addresses,
-    resolve_allowed_redirect,
-)
+from workers.validator import logic
 from workers.validator.resolver import NameResolver
 
 VALIDATION_TIMEOUT_MS = 5_000
@@ -74,7 +69,7 @@ class ValidationAttempt:
         }
         try:
             return ChallengeValidationResult(address=validators[item.challenge](item))
-        except ChallengeError as error:
+        except logic.ChallengeError as error:
             return ChallengeValidationResult(error.problem, error.detail, final=error.final)
 
     def _validate_dns01_challenge(self, item: ValidateChallenge) -> str:
@@ -82,33 +77,33 @@ class ValidationAttempt:
         expected = encode_base64url(sha256(item.expected.encode()).digest())
         records = self._resolver.resolve_txt_records(name)
         if not records:
-            raise ChallengeError("dns", f"no TXT record found at {name}")
+            raise logic.ChallengeError("dns", f"no TXT record found at {name}")
         if expected not in records:
-            raise ChallengeError(
+            raise logic.ChallengeError(
                 "incorrectResponse", f"the TXT record at {name} has the wrong value"
             )
         return ""
 
     def _validate_http01_challenge(self, item: ValidateChallenge) -> str:
-        hop = RedirectHop("http", item.name, f"{WELL_KNOWN}{item.token}")
+        hop = logic.RedirectHop("http", item.name, f"{WELL_KNOWN}{item.token}")
         while True:
             address, response = self._fetch_challenge_response(hop, item.networks)
             if response.status not in REDIRECTS:
                 break
-            hop = resolve_allowed_redirect(hop, response.location)
+            hop = logic.resolve_allowed_redirect(hop, response.location)
         if response.status != OK:
             detail = (
                 f"{address} returned HTTP {response.status} for "
                 f"{hop.scheme}://{item.name}{WELL_KNOWN}..."
             )
-            raise ChallengeError("incorrectResponse", detail)
+            raise logic.ChallengeError("incorrectResponse", detail)
         if response.body.rstrip() != item.expected.encode():
             detail = f"the response from {address} does not match the key authorization"
-            raise ChallengeError("incorrectResponse", detail)
+            raise logic.ChallengeError("incorrectResponse", detail)
         return address
 
     def _fetch_challenge_response(
-        self, hop: RedirectHop, networks: Sequence[str]
+        self, hop: logic.RedirectHop, networks: Sequence[str]
     ) -> tuple[str, "ChallengeResponse"]:
         def read_response(sock: socket.socket, address: str) -> ChallengeResponse:
             if hop.scheme == "http":
@@ -118,7 +113,9 @@ class ValidationAttempt:
 
         return self._read_from_first_reachable_address(hop.host, hop.port, networks, read_response)
 
-    def _http_get(self, sock: socket.socket, hop: RedirectHop, address: str) -> "ChallengeResponse":
+    def _http_get(
+        self, sock: socket.socket, hop: logic.RedirectHop, address: str
+    ) -> "ChallengeResponse":
         sock.settimeout(self._get_remaining_time_s(address))
         connection = http.client.HTTPConnection(address, hop.port)
         connection.sock = sock
@@ -139,7 +136,7 @@ class ValidationAttempt:
                 sock, _get_sni_name(item.name), (ACME_TLS,)
             ) as tls_socket:
                 if tls_socket.selected_alpn_protocol() != ACME_TLS:
-                    raise ChallengeError(
+                    raise logic.ChallengeError(
                         "tls", f"{address} did not negotiate {ACME_TLS} on port 443"
                     )
                 return tls_socket.getpeercert(binary_form=True) or b""
@@ -176,7 +173,7 @@ class ValidationAttempt:
             ChallengeError: No address is allowed, or none responds.
         """
         last_error = ""
-        addresses = filter_allowed_addresses(name, self._resolve_once(name), networks)[
+        addresses = logic.filter_allowed_addresses(name, self._resolve_once(name), networks)[
             :ADDRESSES_MAX
         ]
         for address in addresses:
@@ -192,12 +189,12 @@ class ValidationAttempt:
                     return address, read(sock, address)
                 except (OSError, http.client.HTTPException, ValueError) as error:
                     last_error = f"{address} port {port}: {_describe_connection_error(error)}"
-        raise ChallengeError("connection", f"cannot connect to {name}: {last_error}")
+        raise logic.ChallengeError("connection", f"cannot connect to {name}: {last_error}")
 
     def _get_remaining_time_s(self, address: str) -> float:
         left_ms = self._deadline_ms - boottime_ms()
         if left_ms <= 0:
-            raise ChallengeError("connection", f"{address} timed out")
+            raise logic.ChallengeError("connection", f"{address} timed out")
         return left_ms / 1000
 
 
@@ -238,12 +235,12 @@ def _check_tls_alpn_certificate(der: bytes, item: ValidateChallenge) -> None:
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         extension = extensions.get_extension_for_oid(ACME_IDENTIFIER)
     except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension):
-        raise ChallengeError(
+        raise logic.ChallengeError(
             "tls", "the certificate on port 443 is not a tls-alpn-01 challenge certificate"
         ) from None
     sans = [str(name.value).lower() for name in names]
     if sans != [item.name]:
-        raise ChallengeError(
+        raise logic.ChallengeError(
             "incorrectResponse", f"the challenge certificate must have {item.name} as its only SAN"
         )
     digest = DIGEST_HEADER + sha256(item.expected.encode()).digest()
@@ -251,6 +248,6 @@ def _check_tls_alpn_certificate(der: bytes, item: ValidateChallenge) -> None:
         extension.value.value if isinstance(extension.value, x509.UnrecognizedExtension) else b""
     )
     if not extension.critical or actual != digest:
-        raise ChallengeError(
+        raise logic.ChallengeError(
             "incorrectResponse", "the challenge certificate does not contain the key authorization"
         )

@@ -35,28 +35,10 @@ from broker.wire.watchdog import (
     SupervisedProcessEntry,
 )
 from workers.shared.loop import RELEASE_MISMATCH
-from workers.watchdog import logic
+from workers.watchdog import logic, report, supervisor_client
 from workers.watchdog.cpu_activity import read_activity_counters
 from workers.watchdog.exit_watcher import ProcessExitWatcher
-from workers.watchdog.logic import (
-    BrokerLiveness,
-    FatalRestartSchedule,
-    ProcessInfo,
-    ProcessInstance,
-    StepDownOnShutdownRequest,
-)
-from workers.watchdog.report import (
-    ExitRecord,
-    ProcessSnapshot,
-    has_unrecorded_exit,
-    update_process_exit_records,
-)
 from workers.watchdog.restart_counts import RestartCountStore
-from workers.watchdog.supervisor_client import (
-    SupervisorClient,
-    SupervisorStoppingError,
-    UnknownProgramError,
-)
 from workers.watchdog.supervisord_event_listener import EventListener
 from workers.watchdog.supervisord_wakeup import SupervisorWakeupThread
 
@@ -80,22 +62,24 @@ MAX_SILENCE_MS = 10_000
 class WatchdogState(msgspec.Struct):
     """The watchdog's state between iterations."""
 
-    instances: dict[str, ProcessInstance]
-    exits: dict[str, ExitRecord] = msgspec.field(default_factory=dict)
+    instances: dict[str, logic.ProcessInstance]
+    exits: dict[str, report.ExitRecord] = msgspec.field(default_factory=dict)
     kill_reasons: dict[int, str] = msgspec.field(default_factory=dict)
     registered_pids: frozenset[int] = frozenset()
-    rows: tuple[ProcessInfo, ...] = ()
+    rows: tuple[logic.ProcessInfo, ...] = ()
     reported: tuple[SupervisedProcessEntry, ...] = ()
-    repairs: dict[str, FatalRestartSchedule] = msgspec.field(default_factory=dict)
+    repairs: dict[str, logic.FatalRestartSchedule] = msgspec.field(default_factory=dict)
     suspects: logic.Suspects = msgspec.field(default_factory=dict)
     signaled: Mapping[int, Millis] = msgspec.field(default_factory=dict)
-    broker: BrokerLiveness = msgspec.field(default_factory=BrokerLiveness)
+    broker: logic.BrokerLiveness = msgspec.field(default_factory=logic.BrokerLiveness)
     checked_ms: Millis = logic.BOOT
     read_ms: Millis = logic.BOOT
     busy_until_ms: Millis = logic.BOOT
     lenient_until_ms: Millis = logic.BOOT
     is_heartbeat_due: bool = True
-    hand_over: StepDownOnShutdownRequest = msgspec.field(default_factory=StepDownOnShutdownRequest)
+    hand_over: logic.StepDownOnShutdownRequest = msgspec.field(
+        default_factory=logic.StepDownOnShutdownRequest
+    )
     progress: int = 0
     stopping: bool = False
     unknown_groups: set[str] = msgspec.field(default_factory=set)
@@ -107,7 +91,11 @@ class Watchdog:
     """Applies the decisions of `logic` through supervisord, the broker and signals."""
 
     def __init__(
-        self, client: BrokerClient, supervisor: SupervisorClient, paths: Paths, dead_after_ms: int
+        self,
+        client: BrokerClient,
+        supervisor: supervisor_client.SupervisorClient,
+        paths: Paths,
+        dead_after_ms: int,
     ) -> None:
         self._client = client
         self._supervisor = supervisor
@@ -221,17 +209,17 @@ class Watchdog:
             (row.program, instance.pid if instance else 0)
             for row in state.rows
             for instance in (state.instances.get(row.program),)
-            if has_unrecorded_exit(row, instance, state.exits.get(row.program))
+            if report.has_unrecorded_exit(row, instance, state.exits.get(row.program))
         ]
         if exited:
             logged = read_last_exit_of_each_process(self._paths.log / "supervisord.log")
-            state.exits = update_process_exit_records(
+            state.exits = report.update_process_exit_records(
                 state.exits, exited, logged, state.kill_reasons, wall_clock_s()
             )
             for _, pid in exited:
                 state.kill_reasons.pop(pid, None)
 
-    def _build_process_snapshot(self, now_ms: Millis) -> ProcessSnapshot:
+    def _build_process_snapshot(self, now_ms: Millis) -> report.ProcessSnapshot:
         state, starts = self.state, ProcessStartHistory(self._paths.home)
         recently_started = (
             row.program
@@ -241,7 +229,7 @@ class Watchdog:
         start_records = {
             name: start for name in recently_started if (start := starts.load(name)) is not None
         }
-        return ProcessSnapshot(
+        return report.ProcessSnapshot(
             tuple(row for row in state.rows if not row.is_dormant),
             state.instances,
             state.exits,
@@ -254,7 +242,7 @@ class Watchdog:
         state = self.state
         try:
             state.rows = self._supervisor.list_processes()
-        except SupervisorStoppingError:
+        except supervisor_client.SupervisorStoppingError:
             state.stopping = True
             return False
         except UnavailableError as error:
@@ -265,7 +253,7 @@ class Watchdog:
         state.stopping, state.table_error = False, ""
         return True
 
-    def _restart_fatal_program(self, row: ProcessInfo) -> None:
+    def _restart_fatal_program(self, row: logic.ProcessInfo) -> None:
         attempts = self.state.repairs[row.program].attempts
         log(EventName.SUPERVISOR_STATE_CHANGED, program=row.program, state="FATAL", start=attempts)
         self._call_supervisord_and_log_errors(self._supervisor.start, row)
@@ -274,7 +262,7 @@ class Watchdog:
         try:
             action(target)
         except MeshError as error:
-            name = target.program if isinstance(target, ProcessInfo) else str(target)
+            name = target.program if isinstance(target, logic.ProcessInfo) else str(target)
             log(EventName.ROUND_FAILED, program=name, detail=error.detail)
 
     def _handle_broker_reply(self, answer: ReplyEnvelope, now_ms: Millis) -> None:
@@ -356,7 +344,7 @@ class Watchdog:
     def _add_process_group(self, group: str) -> None:
         try:
             self._supervisor.add_group(group)
-        except UnknownProgramError:
+        except supervisor_client.UnknownProgramError:
             # An operator left it out of a custom configuration.
             self.state.unknown_groups.add(group)
 
@@ -374,9 +362,9 @@ class Watchdog:
         for row in state.rows:
             if row.program == "broker" and row.pid == pid and row.state in logic.RUNNING_STATES:
                 self._kill_process_group(row, now_ms - state.broker.since_ms)
-        state.broker = BrokerLiveness()
+        state.broker = logic.BrokerLiveness()
 
-    def _kill_process_group(self, row: ProcessInfo, silent_ms: int) -> None:
+    def _kill_process_group(self, row: logic.ProcessInfo, silent_ms: int) -> None:
         """Kill the whole process group, so that a hung hook does not outlive its worker."""
         log(EventName.WORKER_KILLED, program=row.program, victim=row.pid, silent_ms=silent_ms)
         self.state.kill_reasons[row.pid] = f"killed: unresponsive for {silent_ms / 1000:.1f} s"
@@ -454,12 +442,12 @@ def _run_until_stopped(
 
 
 def _log_restarts(
-    before: dict[str, ProcessInstance],
-    after: dict[str, ProcessInstance],
-    exits: dict[str, ExitRecord],
+    before: dict[str, logic.ProcessInstance],
+    after: dict[str, logic.ProcessInstance],
+    exits: dict[str, report.ExitRecord],
 ) -> None:
     for program, instance in after.items():
-        if instance.restarts > before.get(program, ProcessInstance()).restarts:
+        if instance.restarts > before.get(program, logic.ProcessInstance()).restarts:
             last_exit = exits.get(program)
             log(
                 EventName.WORKER_RESTARTED,

@@ -12,12 +12,7 @@ from broker.runtime.exit_history import ProcessExit
 from broker.runtime.restart_backoff import ProcessStartRecord
 from broker.units import Millis, UnixSeconds
 from broker.wire.watchdog import SupervisedProcessEntry
-from workers.watchdog.logic import (
-    RUNNING_STATES,
-    FatalRestartSchedule,
-    ProcessInfo,
-    ProcessInstance,
-)
+from workers.watchdog import logic
 
 UNKNOWN_EXIT = "exit status unknown"
 BACKOFF = "BACKOFF"
@@ -32,11 +27,11 @@ class ExitRecord(msgspec.Struct, frozen=True):
 
 
 def has_unrecorded_exit(
-    row: ProcessInfo, instance: ProcessInstance | None, last_exit: ExitRecord | None
+    row: logic.ProcessInfo, instance: logic.ProcessInstance | None, last_exit: ExitRecord | None
 ) -> bool:
     """Return whether this instance has exited and the exit is not recorded yet."""
     if instance is None or not instance.pid:
-        return row.pid == 0 and row.state not in RUNNING_STATES and last_exit is None
+        return row.pid == 0 and row.state not in logic.RUNNING_STATES and last_exit is None
     return row.pid != instance.pid and (last_exit is None or last_exit.pid != instance.pid)
 
 
@@ -52,10 +47,10 @@ class ProcessSnapshot(msgspec.Struct, frozen=True):
         registered_pids: The PIDs that have registered with a broker.
     """
 
-    rows: tuple[ProcessInfo, ...]
-    instances: Mapping[str, ProcessInstance]
+    rows: tuple[logic.ProcessInfo, ...]
+    instances: Mapping[str, logic.ProcessInstance]
     exits: Mapping[str, ExitRecord]
-    repairs: Mapping[str, FatalRestartSchedule] = msgspec.field(default_factory=dict)
+    repairs: Mapping[str, logic.FatalRestartSchedule] = msgspec.field(default_factory=dict)
     starts: Mapping[str, ProcessStartRecord] = msgspec.field(default_factory=dict)
     registered_pids: Collection[int] = ()
 
@@ -64,11 +59,11 @@ class ProcessSnapshot(msgspec.Struct, frozen=True):
         return tuple(self._build_process_report_entry(row, now_ms) for row in self.rows)
 
     def _build_process_report_entry(
-        self, row: ProcessInfo, now_ms: Millis
+        self, row: logic.ProcessInfo, now_ms: Millis
     ) -> SupervisedProcessEntry:
         instance, last_exit = self.instances[row.program], self.exits.get(row.program)
         start, repair = self.starts.get(row.program), self.repairs.get(row.program)
-        backoff_ms = start.wait_ms(now_ms) if start and row.state in RUNNING_STATES else 0
+        backoff_ms = start.wait_ms(now_ms) if start and row.state in logic.RUNNING_STATES else 0
         next_start_ms = backoff_ms or None
         if repair is not None and row.state == "FATAL":
             next_start_ms = max(0, repair.due_ms - now_ms)

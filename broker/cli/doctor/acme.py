@@ -14,7 +14,7 @@ from broker.wire.node import NodeEndpoint
 NAME = "acme"
 
 
-def check_acme_dns_and_reachability(node: DoctorContext) -> Iterator[Finding]:
+def check_dns_and_reachability(node: DoctorContext) -> Iterator[Finding]:
     """Check the ACME server's DNS name and connect to each CA node's ACME port."""
     if not node.settings.listen.acme:
         return

@@ -16,11 +16,7 @@ from cryptography.x509.verification import PolicyBuilder, Store, VerificationErr
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.cli.node.certificates import (
-    LeafSummary,
-    read_last_deployment_result,
-    summarize_certificate,
-)
+from broker.cli.node import certificates
 from broker.display.duration import format_duration, format_time_left
 from broker.display.formatting import short_serial
 from broker.wire.node import Membership
@@ -39,7 +35,7 @@ class LiveCertificateStatus(msgspec.Struct, frozen=True):
         delivery_error: Why the last deployment failed; empty if it succeeded.
     """
 
-    leaf: LeafSummary
+    leaf: certificates.LeafSummary
     renew_at: int
     mismatched_keys: tuple[str, ...] = ()
     chain_error: str = ""
@@ -115,8 +111,8 @@ def _read_live_certificate_status(
     live: Path, membership: Membership, node: DoctorContext
 ) -> LiveCertificateStatus:
     certificate = x509.load_pem_x509_certificate((live / "cert.pem").read_bytes())
-    leaf, policy = summarize_certificate(certificate), node.settings.policy
-    last = read_last_deployment_result(live.parent)
+    leaf, policy = certificates.summarize_certificate(certificate), node.settings.policy
+    last = certificates.read_last_deployment_result(live.parent)
     return LiveCertificateStatus(
         leaf=leaf,
         renew_at=leaf.compute_renewal_time(policy.renew_at, policy.leaf_lifetime.s),

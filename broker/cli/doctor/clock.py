@@ -41,7 +41,7 @@ class ClockStatus(msgspec.Struct, frozen=True):
 
 def check_clock_skew(node: DoctorContext) -> Iterator[Finding]:
     """Compare this host's clock with another node's."""
-    host, ahead_s = _measure_clock_offset_from_peer(node)
+    host, ahead_s = _measure_peer_offset(node)
     settings = node.settings
     warn_s, refuse_s = settings.heartbeat.skew_warn.s, settings.failover.skew_refuse.s
     yield build_clock_skew_finding(ClockStatus(host, ahead_s, _is_synchronized(), warn_s, refuse_s))
@@ -69,7 +69,7 @@ def build_clock_skew_finding(clock: ClockStatus) -> Finding:
     return Finding(NAME, "fail" if offset_s >= clock.refuse_s else "warn", detail, HINT)
 
 
-def _measure_clock_offset_from_peer(node: DoctorContext) -> tuple[str, int | None]:
+def _measure_peer_offset(node: DoctorContext) -> tuple[str, int | None]:
     """Return the first node that responds and how many seconds the local clock is ahead of it."""
     membership = node.membership
     if membership is None:

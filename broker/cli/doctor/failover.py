@@ -6,15 +6,9 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding, abbreviate_list
 from broker.cli.node.options import derive_node_name_from_hostname
 from broker.cli.node.readiness import is_mesh_port_reachable
+from broker.display import standby_text
 from broker.display.formatting import format_count
 from broker.display.rejoin_hint import format_rejoin_hint as comeback
-from broker.display.standby_text import (
-    describe_members_unable_to_reach_standby,
-    format_standby_state,
-    format_standby_summary,
-    list_standbys,
-    list_unready_standbys,
-)
 from broker.errors import MeshError
 from broker.settings.advertised_addresses import join_host_port
 from broker.wire.failover_probes import PeersView
@@ -99,23 +93,33 @@ def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Itera
     """Yield the readiness of the standbys. `nominate_command` is the hint if there are none."""
     if view.node.mesh is None:
         yield Finding(STANDBY, "skip", "this node is not a member of any mesh")
-    elif not list_standbys(view.standbys):
+    elif not standby_text.list_standbys(view.standbys):
         yield Finding(
             STANDBY,
             "skip",
             "no standby is configured, so failover is not possible",
             nominate_command,
         )
-    elif unready := list_unready_standbys(view.standbys):
+    elif unready := standby_text.list_unready_standbys(view.standbys):
         for standby in unready:
-            detail = f"standby {standby.host} is {format_standby_state(standby)}"
+            detail = f"standby {standby.host} is {standby_text.format_standby_state(standby)}"
             yield Finding(STANDBY, "warn", detail, standby.hint or "certmesh standby list")
-    elif partitioned := [standby for standby in list_standbys(view.standbys) if standby.missed_by]:
+    elif partitioned := [
+        standby for standby in standby_text.list_standbys(view.standbys) if standby.missed_by
+    ]:
         for standby in partitioned:
             hint = f"on {standby.missed_by[0]}, run certmesh doctor"
-            yield Finding(STANDBY, "warn", describe_members_unable_to_reach_standby(standby), hint)
+            yield Finding(
+                STANDBY,
+                "warn",
+                standby_text.describe_cut_off_members(standby),
+                hint,
+            )
     else:
-        ready = (format_standby_summary(standby) for standby in list_standbys(view.standbys))
+        ready = (
+            standby_text.format_standby_summary(standby)
+            for standby in standby_text.list_standbys(view.standbys)
+        )
         yield Finding(STANDBY, "ok", f"{abbreviate_list(ready)} can take over")
 
 

@@ -9,13 +9,8 @@ from pathlib import Path
 
 import msgspec
 
+from broker.cli.doctor import finding
 from broker.cli.doctor.context import DoctorContext
-from broker.cli.doctor.finding import (
-    Finding,
-    MakeDirectoryFix,
-    RestrictPermissionsFix,
-    abbreviate_list,
-)
 from broker.errors import SettingsError
 from broker.runtime.files import is_group_shared_directory
 from broker.runtime.paths import Paths
@@ -45,13 +40,13 @@ class FileOwnerAndMode(msgspec.Struct, frozen=True):
         return self.mode & ~(0o027 if self.is_shared else 0o077)
 
 
-def check_file_permissions(node: DoctorContext) -> Iterator[Finding]:
+def check_file_permissions(node: DoctorContext) -> Iterator[finding.Finding]:
     """Check the owner and mode of everything in the node's directories."""
     paths = node.paths
     try:
         reject_dirs_other_users_could_create(paths)
     except SettingsError as error:
-        yield Finding(NAME, "fail", error.detail, error.hint)
+        yield finding.Finding(NAME, "fail", error.detail, error.hint)
         return
     owner = paths.home.stat().st_uid
     missing = [directory for directory in (paths.run, paths.log) if not directory.is_dir()]
@@ -67,7 +62,7 @@ def check_file_permissions(node: DoctorContext) -> Iterator[Finding]:
 
 def evaluate_file_permissions(
     files: Sequence[FileOwnerAndMode], missing: Sequence[Path], owner: int | None, fix_command: str
-) -> Iterator[Finding]:
+) -> Iterator[finding.Finding]:
     """Yield findings for missing directories, exposed secrets and wrong owners.
 
     Args:
@@ -77,31 +72,40 @@ def evaluate_file_permissions(
         fix_command: The hint for problems that `--fix` can repair.
     """
     if missing:
-        remedies = tuple(map(MakeDirectoryFix, missing))
-        yield Finding(NAME, "fail", f"missing: {abbreviate_list(missing)}", fix_command, remedies)
+        remedies = tuple(map(finding.MakeDirectoryFix, missing))
+        yield finding.Finding(
+            NAME, "fail", f"missing: {finding.abbreviate_list(missing)}", fix_command, remedies
+        )
     exposed = [
         file for file in files if file.is_secret and file.mode != file.mode_without_public_access
     ]
     if exposed:
-        listing = abbreviate_list(f"{file.path} ({file.mode:o})" for file in exposed)
+        listing = finding.abbreviate_list(f"{file.path} ({file.mode:o})" for file in exposed)
         chmods = tuple(
-            RestrictPermissionsFix(file.path, file.mode_without_public_access) for file in exposed
+            finding.RestrictPermissionsFix(file.path, file.mode_without_public_access)
+            for file in exposed
         )
         detail = f"accessible to other users: {listing}"
-        yield Finding(NAME, "fail", detail, fix_command, chmods)
+        yield finding.Finding(NAME, "fail", detail, fix_command, chmods)
     wrong_owner = [file for file in files if owner is not None and file.uid != owner]
     if wrong_owner and owner is not None:
         ownership = f"{_lookup_user_name(wrong_owner[0].uid)}, not {_lookup_user_name(owner)}"
-        detail = f"{abbreviate_list(file.path for file in wrong_owner)} belongs to {ownership}"
+        detail = (
+            f"{finding.abbreviate_list(file.path for file in wrong_owner)} belongs to {ownership}"
+        )
         parent = os.path.commonpath([file.path for file in wrong_owner])
-        yield Finding(NAME, "fail", detail, f"sudo chown -Rh {_lookup_user_name(owner)} {parent}")
+        yield finding.Finding(
+            NAME, "fail", detail, f"sudo chown -Rh {_lookup_user_name(owner)} {parent}"
+        )
     if not (missing or exposed or wrong_owner):
         ownership = (
             "owned by the users in [users]"
             if owner is None
             else f"owned by {_lookup_user_name(owner)}"
         )
-        yield Finding(NAME, "ok", f"{len(files)} files {ownership}; secret files are private")
+        yield finding.Finding(
+            NAME, "ok", f"{len(files)} files {ownership}; secret files are private"
+        )
 
 
 def restrict_exposed_secrets(paths: Paths, settings: Settings) -> list[Path]:

@@ -15,18 +15,9 @@ from broker.cli.node.certificates import fetch_leaf_from_probe_target, read_leaf
 from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.node.reload_plan import check_endpoint_can_be_bound
 from broker.errors import MeshError
+from broker.host import container
 from broker.host.addresses import detect_addresses, is_local_address
-from broker.host.container import (
-    BRIDGE_NETWORK_HINT,
-    BRIDGE_NETWORK_WARNING,
-    is_on_bridge_network,
-)
-from broker.settings.advertised_addresses import (
-    choose_advertised_addresses,
-    filter_ip_literals,
-    join_host_port,
-    split_host_and_port,
-)
+from broker.settings import advertised_addresses
 from broker.settings.probe_target import TLSProbeTarget
 
 PROC_TCP_TABLES = ("/proc/net/tcp", "/proc/net/tcp6")
@@ -50,7 +41,9 @@ def find_listening_processes(endpoint: str) -> tuple[ListeningProcess, ...]:
     """Return the processes listening on `endpoint`. Only root can see other users' processes."""
     sockets = {
         f"socket:[{inode}]"
-        for inode in _iter_listening_socket_inodes(*split_host_and_port(endpoint))
+        for inode in _iter_listening_socket_inodes(
+            *advertised_addresses.split_host_and_port(endpoint)
+        )
     }
     return tuple(_find_socket_owners(sockets)) if sockets else ()
 
@@ -140,16 +133,21 @@ def check_ports_and_addresses(node: DoctorContext) -> Iterator[Finding]:
         ports, should_listen=should_listen, ps_command=node.format_command("ps")
     )
     configured = node.settings.node.addresses
-    if not configured and is_on_bridge_network():
-        yield Finding(ADDRESSES, "warn", BRIDGE_NETWORK_WARNING, BRIDGE_NETWORK_HINT)
+    if not configured and container.is_on_bridge_network():
+        yield Finding(
+            ADDRESSES, "warn", container.BRIDGE_NETWORK_WARNING, container.BRIDGE_NETWORK_HINT
+        )
     external = [
         address
         for address in configured
-        if address not in filter_ip_literals(configured) or not is_local_address(address)
+        if address not in advertised_addresses.filter_ip_literals(configured)
+        or not is_local_address(address)
     ]
     public = [endpoint for endpoint in (listen.enroll, listen.mesh) if endpoint]
     external_endpoints = [
-        join_host_port(address, split_host_and_port(endpoint)[1])
+        advertised_addresses.join_host_port(
+            address, advertised_addresses.split_host_and_port(endpoint)[1]
+        )
         for address in external
         for endpoint in public
     ]
@@ -162,7 +160,10 @@ def check_ports_and_addresses(node: DoctorContext) -> Iterator[Finding]:
     yield from evaluate_external_addresses(external, unreachable, should_listen=should_listen)
     detected = detect_addresses()
     yield from evaluate_address_family(
-        choose_advertised_addresses(configured, (listen.mesh, listen.enroll), detected), detected
+        advertised_addresses.choose_advertised_addresses(
+            configured, (listen.mesh, listen.enroll), detected
+        ),
+        detected,
     )
 
 
@@ -248,7 +249,9 @@ def is_serving_this_nodes_certificate(live: Path | None, endpoint: str) -> bool:
     """Return whether the server at `endpoint` presents this node's certificate."""
     try:
         served = fetch_leaf_from_probe_target(
-            TLSProbeTarget("tcp", *split_host_and_port(endpoint)), "", CONNECT_TIMEOUT_S
+            TLSProbeTarget("tcp", *advertised_addresses.split_host_and_port(endpoint)),
+            "",
+            CONNECT_TIMEOUT_S,
         )
         return live is not None and served.serial == read_leaf_summary(live / "cert.pem").serial
     except (MeshError, OSError):

@@ -6,7 +6,7 @@ import msgspec
 
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding, RestartProgramsFix, abbreviate_list
-from broker.cli.node.process_status import fetch_worker_status_from_supervisord, list_down_processes
+from broker.cli.node import process_status
 from broker.cli.node.reload_plan import find_programs_with_stale_settings
 from broker.cli.node.supervisor import NOT_RUNNING_STATES, Supervisor
 from broker.cli.node.timer import read_sync_timer_interval_s
@@ -73,7 +73,7 @@ def evaluate_processes(
         count = "1 warning" if facts.warnings == 1 else f"{facts.warnings} warnings"
         warning_note = f"; {count} in {format_command('status')}" if facts.warnings else ""
         yield Finding("broker", "ok", f"responding{warning_note}")
-    down = list_down_processes(view)
+    down = process_status.list_down_processes(view)
     if down:
         remedies = (RestartProgramsFix(facts.given_up),) if facts.given_up else ()
         yield Finding(NAME, "fail", f"down: {abbreviate_list(down)}", ps, remedies)
@@ -101,7 +101,7 @@ def _collect_process_status(node: DoctorContext) -> NodeProcessStatus:
     try:
         view = node.get("/v1/workers", WorkersView)
     except MeshError as error:
-        fallback_view = fetch_worker_status_from_supervisord(supervisor, node.paths)
+        fallback_view = process_status.fetch_from_supervisord(supervisor, node.paths)
         return NodeProcessStatus(fallback_view, error.detail, given_up, outdated=outdated)
     tick_ms = node.settings.failover.tick.ms
     warnings = len(collect_health_problems(node.status, tick_ms)) if node.status else 0

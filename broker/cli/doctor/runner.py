@@ -51,7 +51,7 @@ CHECKS: Mapping[str, Callable[[DoctorContext], Iterator[Finding]]] = MappingProx
         "mesh": failover.check_mesh_membership,
         "discovery": failover.check_peer_discovery,
         "standby": failover.check_standby_readiness,
-        "acme": acme.check_acme_dns_and_reachability,
+        "acme": acme.check_dns_and_reachability,
     }
 )
 

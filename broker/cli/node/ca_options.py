@@ -48,7 +48,7 @@ def prompt_for_domains(ctx: CLIContext, defaults: tuple[str, ...]) -> tuple[str,
     return tuple(word for word in answer.replace(",", " ").split() if word.lower() != NO_DOMAIN)
 
 
-def require_existing_ca_matches_init_options(directory: Path, options: CAOptions) -> None:
+def require_existing_ca_matches(directory: Path, options: CAOptions) -> None:
     """Reject a repeated `init` that asks for something that the existing CA lacks.
 
     Raises:

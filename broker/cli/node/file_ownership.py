@@ -41,14 +41,8 @@ from broker.runtime.files import (
 from broker.runtime.paths import Paths
 from broker.runtime.privileges import FIRST_UNPRIVILEGED_PORT
 from broker.runtime.restart_backoff import DIRECTORY as STARTS
+from broker.settings import users
 from broker.settings.sections import Settings
-from broker.settings.users import (
-    BROKER,
-    UnixAccount,
-    get_account_for_program,
-    get_account_name_for_program,
-    get_shared_primary_gid,
-)
 from broker.wire.ids import Service
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
@@ -61,7 +55,7 @@ UNPRIVILEGED_PORT_SYSCTL = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
 PROBE_TIMEOUT_S = 30.0
 BACKUP_SUFFIX = ".cmbackup"
 HOST = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
-_CERTMESH_SERVICES = frozenset({BROKER, *Service})
+_CERTMESH_SERVICES = frozenset({users.BROKER, *Service})
 
 
 class Ownership(msgspec.Struct, frozen=True):
@@ -91,14 +85,16 @@ def apply_file_ownership(paths: Paths, settings: Settings) -> None:
             f"[users]: cannot change the owner of {error.filename}: {error.strerror}",
             hint="check for a symlink or file in place of a directory, and for a full disk",
         ) from None
-    for user in {get_account_for_program(settings.users, name) for name in (BROKER, *Service)}:
+    for user in {
+        users.get_account_for_program(settings.users, name) for name in (users.BROKER, *Service)
+    }:
         _check_user_can_run_certmesh(user, paths)
 
 
 def _chown_node_files(paths: Paths, settings: Settings, group: int) -> None:
     broker, console = (
-        get_account_for_program(settings.users, BROKER),
-        get_account_for_program(settings.users, Service.CONSOLE),
+        users.get_account_for_program(settings.users, users.BROKER),
+        users.get_account_for_program(settings.users, Service.CONSOLE),
     )
     for directory, uid, mode in (
         (paths.home, 0, 0o2750),
@@ -120,10 +116,10 @@ def _chown_node_files(paths: Paths, settings: Settings, group: int) -> None:
 
 def _chown_data_directories(paths: Paths, settings: Settings, group: int) -> None:
     broker, renewal = (
-        get_account_for_program(settings.users, BROKER),
-        get_account_for_program(settings.users, Service.RENEWAL),
+        users.get_account_for_program(settings.users, users.BROKER),
+        users.get_account_for_program(settings.users, Service.RENEWAL),
     )
-    roster_sync = get_account_for_program(settings.users, Service.ROSTER_SYNC)
+    roster_sync = users.get_account_for_program(settings.users, Service.ROSTER_SYNC)
     old_hook_runs = paths.data / paths.hook_log_file.name
     shared = {
         paths.certificates: renewal,
@@ -185,7 +181,7 @@ def _validate_users_and_get_shared_gid(paths: Paths, settings: Settings) -> int:
             "[users] requires root: only root can start processes as other users",
             hint="start the node as root, or remove [users]",
         )
-    group = get_shared_primary_gid(settings.users)
+    group = users.get_shared_primary_gid(settings.users)
     if paths.data == paths.home:
         raise SettingsError(
             f"[users]: {paths.home} belongs to root, so the broker needs a separate data directory",
@@ -204,7 +200,7 @@ def _validate_users_and_get_shared_gid(paths: Paths, settings: Settings) -> int:
 
 def _check_users_can_bind_their_ports(settings: Settings) -> None:
     program_by_key = {
-        "workers": BROKER,
+        "workers": users.BROKER,
         "enroll": Service.GATEWAY.value,
         "mesh": Service.GATEWAY.value,
         "http": Service.GATEWAY.value,
@@ -215,7 +211,7 @@ def _check_users_can_bind_their_ports(settings: Settings) -> None:
     for key, program in program_by_key.items():
         port = getattr(settings.listen, key).rpartition(":")[2]
         is_privileged = port.isdecimal() and 0 < int(port) < _read_first_unprivileged_port()
-        if is_privileged and get_account_for_program(settings.users, program).uid != 0:
+        if is_privileged and users.get_account_for_program(settings.users, program).uid != 0:
             raise SettingsError(
                 f"[users]: {program} does not run as root and cannot listen on port {port}",
                 hint=f"run sysctl -w net.ipv4.ip_unprivileged_port_start={port}, or use "
@@ -229,7 +225,7 @@ def _read_first_unprivileged_port() -> int:
     return FIRST_UNPRIVILEGED_PORT
 
 
-def _check_user_can_run_certmesh(user: UnixAccount, paths: Paths) -> None:
+def _check_user_can_run_certmesh(user: users.UnixAccount, paths: Paths) -> None:
     """Check that `user` can import certmesh and read the settings file.
 
     Raises:
@@ -336,9 +332,9 @@ def check_process_users_match_settings(
     for program in supervisor.list_programs() or ():
         if program.state != "RUNNING" or program.service not in _CERTMESH_SERVICES:
             continue
-        configured_user = get_account_name_for_program(settings.users, program.service)
+        configured_user = users.get_account_name_for_program(settings.users, program.service)
         expected_uid = (
-            get_account_for_program(settings.users, program.service).uid
+            users.get_account_for_program(settings.users, program.service).uid
             if configured_user
             else default_uid
         )

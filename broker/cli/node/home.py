@@ -16,12 +16,7 @@ import click
 import msgspec
 
 from broker.cli.context import SETTINGS_FILE
-from broker.cli.node.settings_file import (
-    add_toml_key,
-    parse_toml,
-    read_settings_text,
-    remove_toml_key,
-)
+from broker.cli.node import settings_file
 from broker.cli.node.supervisord_conf import SUPERVISORD_CONF, write_supervisord_conf
 from broker.cli.settings_storage import write_settings_file
 from broker.errors import ConflictError, MeshExistsError, SettingsError
@@ -96,18 +91,21 @@ def prepare_node_home_directory(
         click.UsageError: An option contradicts the file.
     """
     check_not_enrolled(home)
-    check_home_has_no_unrelated_files(home)
+    check_no_unrelated_files(home)
     file = home / SETTINGS_FILE
-    original_text = text = (read_settings_text(file) if file.exists() else "") or HEADER
+    original_text = text = (
+        settings_file.read_settings_text(file) if file.exists() else ""
+    ) or HEADER
     original_content = file.read_bytes() if file.exists() else None
     if (
         renames
-        and parse_toml(text, str(file)).get("node", {}).get("name") != requested[NODE_NAME_KEY]
+        and settings_file.parse_toml(text, str(file)).get("node", {}).get("name")
+        != requested[NODE_NAME_KEY]
     ):
-        text = remove_toml_key(text, *NODE_NAME_KEY)
+        text = settings_file.remove_toml_key(text, *NODE_NAME_KEY)
     text = _add_missing_settings_to_toml(text, file, requested, defaults)
     source = str(file) if original_content else "--setting"
-    paths = resolve_node_paths(file, parse_settings(parse_toml(text, source), source))
+    paths = resolve_node_paths(file, parse_settings(settings_file.parse_toml(text, source), source))
     for directory in (home, paths.run, paths.log, paths.data):
         ensure_private_directory(directory)
     if not original_content or text != original_text:
@@ -193,12 +191,12 @@ def _add_missing_settings_to_toml(
     text: str, file: Path, requested: SettingValues, defaults: SettingValues
 ) -> str:
     """Return the settings text with any missing `requested` and `defaults` keys added."""
-    raw = parse_toml(text, str(file))
+    raw = settings_file.parse_toml(text, str(file))
     # Iterate in reverse because each key is inserted directly below its section heading.
     for (section, key), value in reversed({**defaults, **requested}.items()):
         current = raw.get(section, {}).get(key)
         if current is None:
-            text = add_toml_key(text, section, key, value)
+            text = settings_file.add_toml_key(text, section, key, value)
         elif (section, key) in requested and current != convert_tuple_to_toml_list(value):
             raise click.UsageError(
                 f"{file} already sets {section}.{key} = {current!r}: "
@@ -212,7 +210,7 @@ def convert_tuple_to_toml_list(value: Any) -> Any:
     return list(value) if isinstance(value, tuple) else value
 
 
-def check_home_has_no_unrelated_files(home: Path) -> None:
+def check_no_unrelated_files(home: Path) -> None:
     """Reject a `home` that holds unrelated files, since its permissions will be restricted."""
     if not home.exists():
         return

@@ -12,12 +12,7 @@ import msgspec
 from broker.cli.context import CLIContext
 from broker.cli.node.home import SettingValues, parse_setting_options
 from broker.cli.terminal.arguments import HOST
-from broker.host.container import (
-    BRIDGE_NETWORK_HINT,
-    BRIDGE_NETWORK_WARNING,
-    has_generated_hostname,
-    is_on_bridge_network,
-)
+from broker.host import container
 from broker.settings.advertised_addresses import WILDCARD_ADDRESSES, join_host_port
 
 ENROLL_PORT = 7642
@@ -129,7 +124,7 @@ def build_default_node_settings(host: str = "") -> SettingValues:
 def reject_container_id_as_node_name(settings: SettingValues) -> None:
     """Raise `click.UsageError` if the node would be named after its container's ID."""
     is_named = ("node", "name") in settings or os.environ.get("CERTMESH_NODE_NAME")
-    if not is_named and has_generated_hostname():
+    if not is_named and container.has_generated_hostname():
         raise click.UsageError(
             f"this container has the generated host name {os.uname().nodename}; name the node with "
             "--node-name NAME, or set hostname: in the Compose file"
@@ -138,8 +133,8 @@ def reject_container_id_as_node_name(settings: SettingValues) -> None:
 
 def warn_about_bridge_network(ctx: CLIContext) -> None:
     """Warn if this node would advertise the private address of its container."""
-    if not ctx.node_option and is_on_bridge_network() and not ctx.settings.node.addresses:
-        ctx.screen.warn(f"{BRIDGE_NETWORK_WARNING}; {BRIDGE_NETWORK_HINT}")
+    if not ctx.node_option and container.is_on_bridge_network() and not ctx.settings.node.addresses:
+        ctx.screen.warn(f"{container.BRIDGE_NETWORK_WARNING}; {container.BRIDGE_NETWORK_HINT}")
 
 
 def derive_node_name_from_hostname() -> str:

@@ -23,9 +23,7 @@ CRASH_LOOP_EXITS = 3
 """Consecutive early exits after which a process counts as down, as in `certmesh status`."""
 
 
-def fetch_worker_status_from_supervisord(
-    supervisor: Supervisor, paths: Paths
-) -> WorkersView | None:
+def fetch_from_supervisord(supervisor: Supervisor, paths: Paths) -> WorkersView | None:
     """Build the process status without the broker. Return None if supervisord does not respond."""
     programs, pid = supervisor.list_programs(), supervisor.pid()
     if programs is None or pid is None:

@@ -4,21 +4,10 @@ import msgspec
 
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
-from broker.cli.node import settings_link
+from broker.cli.node import reload_plan, settings_link, supervisord_conf
 from broker.cli.node.build_id import compute_build_id
 from broker.cli.node.file_ownership import check_process_users_match_settings
-from broker.cli.node.reload_plan import (
-    BROKER,
-    ProgramWithStaleSettings,
-    RollingRestart,
-    find_programs_with_stale_settings,
-)
 from broker.cli.node.supervisor import Supervisor
-from broker.cli.node.supervisord_conf import (
-    find_changed_program_groups,
-    is_supervisord_conf_generated,
-    write_supervisord_conf,
-)
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import boottime_ms
 from broker.errors import ConflictError, MeshError
@@ -43,7 +32,7 @@ class ReloadResult(msgspec.Struct, frozen=True):
         locks_ca: Whether the CA must be unlocked manually afterward.
     """
 
-    stale: tuple[ProgramWithStaleSettings, ...]
+    stale: tuple[reload_plan.ProgramWithStaleSettings, ...]
     reconfigured: tuple[str, ...] = ()
     locks_ca: bool = False
     dry_run: bool = False
@@ -57,7 +46,7 @@ def check_reload_is_possible(ctx: CLIContext, supervisor: Supervisor) -> None:
         SettingsError: A program that restarts could not read the settings.
     """
     settings_link.check_visible_to_node(ctx.settings_file, supervisor)
-    if is_supervisord_conf_generated(ctx.paths):
+    if supervisord_conf.is_supervisord_conf_generated(ctx.paths):
         if supervisor.fetch_build_id() not in {"", compute_build_id()}:
             raise ConflictError(
                 "the running version differs from the installed one",
@@ -74,9 +63,9 @@ def has_share_memory_changed(ctx: CLIContext, supervisor: Supervisor) -> bool:
 
 def plan_reload(ctx: CLIContext, supervisor: Supervisor) -> ReloadResult:
     """Plan a reload without changing anything."""
-    stale = find_programs_with_stale_settings(supervisor, ctx.paths, ctx.settings)
-    restarts_broker = any(entry.program.group == BROKER for entry in stale)
-    groups = find_changed_program_groups(ctx.paths, ctx.settings).difference(
+    stale = reload_plan.find_programs_with_stale_settings(supervisor, ctx.paths, ctx.settings)
+    restarts_broker = any(entry.program.group == reload_plan.BROKER for entry in stale)
+    groups = supervisord_conf.find_changed_program_groups(ctx.paths, ctx.settings).difference(
         supervisor.list_removed_ca_only_program_groups()
     )
     return ReloadResult(
@@ -87,7 +76,7 @@ def plan_reload(ctx: CLIContext, supervisor: Supervisor) -> ReloadResult:
     )
 
 
-def confirm_reload_that_would_lock_ca(ctx: CLIContext, plan: ReloadResult) -> bool:
+def confirm_locking_ca(ctx: CLIContext, plan: ReloadResult) -> bool:
     """Return whether to proceed, asking on a terminal if the reload would lock the CA."""
     return not (plan.locks_ca and ctx.is_interactive) or ask_yes_no(ctx, LOCK_CONFIRMATION)
 
@@ -99,11 +88,11 @@ def apply_reload(ctx: CLIContext, supervisor: Supervisor, plan: ReloadResult) ->
         InternalError: A program did not come back in time.
     """
     deadline_ms = Millis(boottime_ms() + ctx.get_timeout_ms_or_default(RELOAD_TIMEOUT_MS))
-    write_supervisord_conf(ctx.paths, ctx.settings)
-    is_generated = is_supervisord_conf_generated(ctx.paths)
+    supervisord_conf.write_supervisord_conf(ctx.paths, ctx.settings)
+    is_generated = supervisord_conf.is_supervisord_conf_generated(ctx.paths)
     changed_groups = supervisor.apply_config_changes() if is_generated else ()
     remaining = tuple(entry for entry in plan.stale if entry.program.group not in changed_groups)
-    restarter = RollingRestart(supervisor, ctx.create_api_client(), deadline_ms)
+    restarter = reload_plan.RollingRestart(supervisor, ctx.create_api_client(), deadline_ms)
     for entry in remaining:
         ctx.screen.print_note(f"restarting {entry.program.name}{format_changed_sections(entry)}")
         restarter.restart(entry.program)
@@ -128,5 +117,5 @@ def restart_would_lock_ca(api: APIClient) -> bool:
     )
 
 
-def format_changed_sections(entry: ProgramWithStaleSettings) -> str:
+def format_changed_sections(entry: reload_plan.ProgramWithStaleSettings) -> str:
     return f" ({', '.join(f'[{name}]' for name in entry.sections)})" if entry.sections else ""

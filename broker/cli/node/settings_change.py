@@ -13,29 +13,20 @@ from pathlib import Path
 import msgspec
 
 from broker.cli.context import CLIContext
+from broker.cli.node import reload_plan, settings_file
 from broker.cli.node.reload import (
     ReloadResult,
     apply_reload,
     check_reload_is_possible,
-    confirm_reload_that_would_lock_ca,
+    confirm_locking_ca,
     plan_reload,
-)
-from broker.cli.node.reload_plan import (
-    check_listen_addresses_bindable,
-    check_listen_addresses_well_formed,
-)
-from broker.cli.node.settings_file import (
-    parse_toml,
-    read_settings_text,
-    remove_toml_key,
-    set_toml_key,
 )
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.settings_backup import back_up_settings
 from broker.cli.settings_storage import write_settings_file
 from broker.errors import ConflictError, MeshError, SettingsError
 from broker.runtime.paths import resolve_node_paths
-from broker.settings.loading import parse_settings, parse_settings_with_environment
+from broker.settings import loading
 from broker.settings.sections import Settings
 
 
@@ -66,9 +57,9 @@ def set_toml_values(text: str, values: Mapping[str, object]) -> str:
     for name, value in reversed(list(values.items())):  # each new key goes first in its section
         section, _, key = name.partition(".")
         if value is None:
-            text = remove_toml_key(text, section, key)
+            text = settings_file.remove_toml_key(text, section, key)
         else:
-            text = set_toml_key(text, section, key, value)
+            text = settings_file.set_toml_key(text, section, key, value)
     return text
 
 
@@ -86,25 +77,25 @@ def edit_settings(
     """
     file = ctx.require_settings_file()
     with lock_settings_file(file):
-        old_text = read_settings_text(file)
+        old_text = settings_file.read_settings_text(file)
         new_text = edit(old_text)
         try:
             old_settings = parse_settings_text(old_text, file)
         except SettingsError:
             old_settings = None  # this edit may repair the file
         settings = _parse_new_settings(new_text, file, was_valid=old_settings is not None)
-        check_listen_addresses_well_formed(settings)
+        reload_plan.check_listen_addresses_well_formed(settings)
         if old_settings is not None:
             _check_data_and_socket_paths_stay_valid(ctx, old_settings, settings)
         supervisor = Supervisor(resolve_node_paths(file, settings))
         supervisor.resume_if_suspended()
         is_running = reload and supervisor.list_programs() is not None
         if is_running:
-            check_listen_addresses_bindable(settings, old_settings)
+            reload_plan.check_listen_addresses_bindable(settings, old_settings)
         plan = _plan_reload_for_new_settings(ctx, settings, supervisor) if is_running else None
         if dry_run:
             return SettingsChange(new_text != old_text, plan)
-        if plan is not None and not confirm_reload_that_would_lock_ca(ctx, plan):
+        if plan is not None and not confirm_locking_ca(ctx, plan):
             raise ConflictError("canceled; nothing was changed")
         if new_text != old_text:
             _write_settings(ctx, new_text)
@@ -136,7 +127,9 @@ def print_settings_change_notes(ctx: CLIContext, change: SettingsChange) -> None
 
 def parse_settings_text(text: str, file: Path) -> Settings:
     """Return the settings that the node would load from `text`, or raise `SettingsError`."""
-    return parse_settings_with_environment(parse_toml(text, str(file)), os.environ, str(file))
+    return loading.parse_with_environment(
+        settings_file.parse_toml(text, str(file)), os.environ, str(file)
+    )
 
 
 @contextlib.contextmanager
@@ -153,7 +146,7 @@ def lock_settings_file(file: Path) -> Iterator[None]:
 def _parse_new_settings(text: str, file: Path, *, was_valid: bool) -> Settings:
     try:
         # Check the file alone too, since an environment variable can hide an invalid value.
-        parse_settings(parse_toml(text, str(file)), str(file))
+        loading.parse_settings(settings_file.parse_toml(text, str(file)), str(file))
     except SettingsError as error:
         advice = "correct the value" if was_valid else f"correct every error in {file} at once"
         raise SettingsError(

@@ -20,13 +20,9 @@ import msgspec
 
 from broker.display.duration import Duration, format_duration_exact
 from broker.errors import SettingsError
+from broker.settings import toml_parsing
 from broker.settings.hooks import RELOAD_EVENTS
 from broker.settings.sections import HookSettings, Settings
-from broker.settings.toml_parsing import (
-    normalize_whitespace_if_invalid_toml,
-    parse_strict_toml,
-    read_toml_text,
-)
 
 EDITS_MAX = 500
 """The number of candidate edits to try (about a second) before asking the user to edit by hand."""
@@ -70,7 +66,7 @@ def read_settings_text(file: Path) -> str:
         SettingsError: The file is unreadable or uses a legacy encoding.
     """
     try:
-        return normalize_whitespace_if_invalid_toml(read_toml_text(file))
+        return toml_parsing.normalize_if_invalid(toml_parsing.read_toml_text(file))
     except OSError as error:
         raise SettingsError(f"cannot read {file}: {error.strerror}") from None
     except tomllib.TOMLDecodeError as error:
@@ -84,7 +80,7 @@ def parse_toml(text: str, source: str) -> dict[str, Any]:
         SettingsError: The text is not valid TOML, or a top-level value is not a table.
     """
     try:
-        values = parse_strict_toml(text)
+        values = toml_parsing.parse_strict_toml(text)
     except tomllib.TOMLDecodeError as error:
         raise SettingsError(f"{source}: {error}", hint="fix the file and try again") from None
     for name, value in values.items():
@@ -290,10 +286,10 @@ def _ensure_trailing_newline(text: str) -> str:
 
 def _find_toml_text_with_expected_values(edits: Iterable[str], expected: Mapping[str, Any]) -> str:
     """Return the first candidate text that parses to exactly the `expected` values."""
-    normalized = _normalize_settings_for_comparison(expected)
+    normalized = _normalize_for_comparison(expected)
     for text in islice(edits, EDITS_MAX):
         with suppress(tomllib.TOMLDecodeError):
-            if _normalize_settings_for_comparison(parse_strict_toml(text)) == normalized:
+            if _normalize_for_comparison(toml_parsing.parse_strict_toml(text)) == normalized:
                 return text
     raise SettingsError(
         "cannot edit this settings file automatically because of its formatting",
@@ -301,7 +297,7 @@ def _find_toml_text_with_expected_values(edits: Iterable[str], expected: Mapping
     )
 
 
-def _normalize_settings_for_comparison(values: Mapping[str, Any]) -> dict[str, Any]:
+def _normalize_for_comparison(values: Mapping[str, Any]) -> dict[str, Any]:
     """Normalize parsed settings for comparison: drop empty sections and turn tuples into lists."""
     return {name: _tuples_to_lists(value) for name, value in values.items() if value}
 

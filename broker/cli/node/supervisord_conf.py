@@ -98,7 +98,7 @@ def is_supervisord_conf_generated(paths: Paths) -> bool:
         return False
 
 
-def find_programs_missing_from_conf(paths: Paths, settings: Settings) -> tuple[str, ...]:
+def find_missing_programs(paths: Paths, settings: Settings) -> tuple[str, ...]:
     """Return the optional programs that the settings enable but a custom supervisord.conf lacks."""
     if is_supervisord_conf_generated(paths):
         return ()

@@ -114,7 +114,7 @@ def _decode_result(line: bytes, log: Path) -> SyncResult:
     raise InternalError(f"the run ended without a result\n{read_log_tail(log)}", hint=f"see {log}")
 
 
-def start_timer_member_until_command_exits(paths: Paths) -> None:
+def start_until_command_exits(paths: Paths) -> None:
     """Start a node that is in timer mode, so that the current command can use its admin API.
 
     The node syncs once, then serves the API until the command ends.
@@ -130,7 +130,7 @@ def start_timer_member_until_command_exits(paths: Paths) -> None:
         _request_api_from_run_in_progress(paths)
         return
     current.meta[MODULE] = current.with_resource(contextlib.ExitStack())
-    run_extra_sync_if_timer_member_started(paths)
+    sync_again_if_started(paths)
 
 
 def _request_api_from_run_in_progress(paths: Paths) -> None:
@@ -145,7 +145,7 @@ def _request_api_from_run_in_progress(paths: Paths) -> None:
     raise DeadlineError("the admin API did not start", hint=f"see {paths.log / 'sync.log'}")
 
 
-def run_extra_sync_if_timer_member_started(paths: Paths) -> None:
+def sync_again_if_started(paths: Paths) -> None:
     """Sync once more, if the current command has started this timer member."""
     running: contextlib.ExitStack | None = click.get_current_context().meta.get(MODULE)
     if running is None:

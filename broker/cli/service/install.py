@@ -29,7 +29,7 @@ def build_install_steps(
     Raises:
         ConflictError: The home directory belongs to another user.
     """
-    steps = _build_service_user_setup_steps(unit, conversions) if unit.system else []
+    steps = _build_user_steps(unit, conversions) if unit.system else []
     if unit.every_s:
         if unit.installed is not None and not unit.timer_file.exists():
             steps.append(_build_disable_step(unit, unit.name))
@@ -84,9 +84,7 @@ def require_service_account() -> DirectoryOwner:
     return user
 
 
-def _build_service_user_setup_steps(
-    unit: SystemdUnit, conversions: Sequence[UndoableStep]
-) -> list[UndoableStep]:
+def _build_user_steps(unit: SystemdUnit, conversions: Sequence[UndoableStep]) -> list[UndoableStep]:
     """Return the steps that create the service user, give it the home and link /etc/certmesh."""
     steps = []
     user, home = lookup_unix_account(), relocate_path_under_root(unit.root, unit.home)

@@ -17,6 +17,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from broker import errors
 from broker.cli.node.privileges import ROOT, run_as_root_if_started_as_root
 from broker.cli.node.system_tools import (
     TOOL_PATH,
@@ -25,13 +26,6 @@ from broker.cli.node.system_tools import (
     run_system_command,
 )
 from broker.cli.service.unit import ROOT_VARIABLE, is_systemd_running
-from broker.errors import (
-    ConflictError,
-    ForbiddenError,
-    InternalError,
-    StorageError,
-    UnavailableError,
-)
 from broker.runtime.files import write_atomic
 from broker.settings.sections import Settings
 
@@ -108,7 +102,7 @@ def check_hook_can_run_as_user(settings: Settings, user: str) -> None:
     """
     current_user = get_hook_user_name(settings)
     if user and current_user and user != current_user:
-        raise ConflictError(
+        raise errors.ConflictError(
             f"this node's hooks run as {current_user} and cannot run as {user}",
             hint="omit --user and use systemd instead: hook add NAME -- systemctl reload SERVICE",
         )
@@ -146,7 +140,7 @@ def parse_grant(user: str, command: Sequence[str]) -> PolkitGrant:
     args = command[1:]
     verb, *units = (*_iter_positional_arguments(args), "")
     if verb not in VERBS or not any(units):
-        raise ConflictError(
+        raise errors.ConflictError(
             f"cannot create a polkit rule for this command: systemctl {' '.join(args)}",
             hint=f"use one of {', '.join(VERBS)}, followed by a unit name",
         )
@@ -163,7 +157,7 @@ def install_polkit_rule_for_hook(home: Path, hook: str, grant: PolkitGrant) -> P
     """
     with run_as_root_if_started_as_root() as is_root:
         if not is_root:
-            raise ForbiddenError(
+            raise errors.ForbiddenError(
                 f"only root can grant this permission: {grant.description}",
                 hint=f"sudo certmesh --home {shlex.quote(str(home))} hook allow {hook}",
             )
@@ -175,7 +169,7 @@ def install_polkit_rule_for_hook(home: Path, hook: str, grant: PolkitGrant) -> P
         try:
             write_atomic(file, canonical.rule.encode(), FILE_MODE)
         except OSError as error:
-            raise StorageError(
+            raise errors.StorageError(
                 f"cannot write {file}: {error.strerror}",
                 hint="fix the problem, then run sudo certmesh --home "
                 f"{shlex.quote(str(home))} hook allow {hook}",
@@ -188,13 +182,13 @@ def require_rules_dir(grant: PolkitGrant, retry: str) -> None:
     if _get_polkit_rules_dir().is_dir():
         return
     if relocate_path_under_root(_get_alternate_root_dir(), OLDER_POLKIT).is_dir():
-        raise UnavailableError(
+        raise errors.UnavailableError(
             f"polkit is older than 0.106 and cannot let {grant.user} {grant.verb} only specific "
             "units; no rule was added",
             hint="use a systemd path unit instead, which needs no permission (see Hooks "
             "in docs/renewal.md)",
         )
-    raise UnavailableError(
+    raise errors.UnavailableError(
         f"polkit is not installed, so {grant.user} cannot {grant.verb} any unit",
         hint=f"install polkitd (Fedora and Arch: polkit), then: {retry}",
     )
@@ -240,7 +234,7 @@ def remove_polkit_rule_for_hook(home: Path, hook: str) -> bool:
             if is_root and file in list_rule_files(home):
                 file.unlink()
         except OSError as error:
-            raise StorageError(f"cannot remove {file}: {error.strerror}") from None
+            raise errors.StorageError(f"cannot remove {file}: {error.strerror}") from None
     return is_root
 
 
@@ -284,6 +278,6 @@ def _resolve_canonical_unit_name(unit: str) -> str:
     """Return a unit's canonical name: `mysql` may be an alias of `mariadb.service`."""
     try:
         unit_id = run_system_command([SYSTEMCTL, "show", "--property=Id", "--value", unit]).strip()
-    except (InternalError, UnavailableError):
+    except (errors.InternalError, errors.UnavailableError):
         unit_id = ""
     return unit_id or (unit if "." in unit else f"{unit}.service")

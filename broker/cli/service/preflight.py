@@ -15,9 +15,7 @@ from broker.cli.service.unit import ACCOUNT, SystemdUnit, build_systemd_unit, is
 from broker.errors import ConflictError, SettingsError, UnavailableError
 
 
-def run_preflight_checks_and_build_unit(
-    ctx: CLIContext, *, system: bool, every_s: int = 0
-) -> SystemdUnit:
+def check_and_build_unit(ctx: CLIContext, *, system: bool, every_s: int = 0) -> SystemdUnit:
     """Run the preflight checks and return the unit to install.
 
     Raises:

@@ -14,7 +14,7 @@ from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT
 from broker.deploy.messages import Destination
 from broker.deploy.service import ServiceCertificateConfig, read_config
-from broker.host.service_files import find_service_certificates_directory
+from broker.host import service_files
 from broker.runtime.files import write_atomic_keep_group_read
 from broker.settings.sections import HookSettings
 
@@ -24,7 +24,7 @@ def convert_services(move: Move) -> Iterator[UndoableStep | Obstacle]:
     ctx, helper = move.ctx, RootHelper(move.unit)
     if not ctx.paths.membership.exists():
         return
-    directory = find_service_certificates_directory(ctx.paths, load_own_membership(ctx).host)
+    directory = service_files.find_directory(ctx.paths, load_own_membership(ctx).host)
     destinations: dict[str, Destination] = {}
     for file in sorted(directory.glob("*.json")):
         if (original := read_config(directory, file.stem)) is None:

@@ -9,11 +9,7 @@ from pathlib import Path
 from broker.errors import ConflictError, InternalError
 from broker.host import openssh, openssh_config, sshd
 from broker.host.openssh import SSHSetup
-from broker.wire.ssh_formats import (
-    format_known_hosts,
-    format_trusted_user_ca_keys,
-    list_known_hosts_patterns,
-)
+from broker.wire import ssh_formats
 
 HEADER = "# Written by `certmesh ssh enable`. Do not edit; remove it with `certmesh ssh disable`.\n"
 CLIENT_CONFIG = openssh.SSH_DIR / "ssh_config"
@@ -85,8 +81,10 @@ def render_ssh_config_files(
     files: dict[Path, str | None] = dict.fromkeys(sorted(openssh.PRINCIPALS_DIR.glob("[!.]*")))
     for account, roles in setup.allow.items():
         files[openssh.PRINCIPALS_DIR / account] = "".join(f"{role}\n" for role in roles)
-    files[openssh.USER_CAS] = format_trusted_user_ca_keys(setup.anchors) if setup.allow else None
-    files[openssh.KNOWN_HOSTS] = format_known_hosts(setup.anchors)
+    files[openssh.USER_CAS] = (
+        ssh_formats.format_trusted_user_ca_keys(setup.anchors) if setup.allow else None
+    )
+    files[openssh.KNOWN_HOSTS] = ssh_formats.format_known_hosts(setup.anchors)
     # A missing RevokedHostKeys file fails the connection, so other hosts must not depend on it.
     # Unlike `Host`, `Match host` sees the name after a user's Hostname substitution.
     block = (
@@ -94,7 +92,8 @@ def render_ssh_config_files(
         f"    RevokedHostKeys {openssh.HOST_KRL}\n"
     )
     blocks = (
-        f"Match host {patterns}\n{block}" for patterns in list_known_hosts_patterns(setup.anchors)
+        f"Match host {patterns}\n{block}"
+        for patterns in ssh_formats.list_known_hosts_patterns(setup.anchors)
     )
     files[openssh.CLIENT_DROP_IN] = HEADER + "".join(blocks)
     directives = (f"{name} {value}\n" for name, value in list_server_directives(setup).items())

@@ -5,14 +5,8 @@ import sys
 
 import click
 
-from broker.certfiles.ssh import (
-    FILE_BYTES_MAX,
-    KEY_FILE_HINT,
-)
-from broker.cli.user_files import (
-    expand_user_path,
-    open_file_as_invoking_user,
-)
+from broker.certfiles import ssh
+from broker.cli import user_files
 from broker.errors import FileRejectedError
 from broker.text import EncodingError, decode_text
 from broker.wire import ssh as wire
@@ -36,14 +30,14 @@ def read_key_file(source: str) -> str:
     name = "standard input" if source == "-" else source
     try:
         if source == "-":
-            raw = sys.stdin.buffer.read(FILE_BYTES_MAX + 1)
+            raw = sys.stdin.buffer.read(ssh.FILE_BYTES_MAX + 1)
         else:
-            with open_file_as_invoking_user(expand_user_path(source)) as file:
-                raw = file.read(FILE_BYTES_MAX + 1)
+            with user_files.open_file_as_invoking_user(user_files.expand_user_path(source)) as file:
+                raw = file.read(ssh.FILE_BYTES_MAX + 1)
     except OSError as error:
         raise click.UsageError(f"cannot read {name}: {error.strerror}") from None
-    if len(raw) > FILE_BYTES_MAX:
-        raise FileRejectedError(f"{name} is too large for a public key", hint=KEY_FILE_HINT)
+    if len(raw) > ssh.FILE_BYTES_MAX:
+        raise FileRejectedError(f"{name} is too large for a public key", hint=ssh.KEY_FILE_HINT)
     try:
         return decode_text(raw)
     except EncodingError:

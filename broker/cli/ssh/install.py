@@ -18,18 +18,13 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.cli.context import CLIContext
+from broker.cli.node import timer
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.reload import LOCK_CONFIRMATION, restart_would_lock_ca
 from broker.cli.node.settings_change import change_settings
 from broker.cli.node.system_tools import run_system_command
-from broker.cli.node.timer import run_extra_sync_if_timer_member_started
+from broker.cli.service import polkit
 from broker.cli.service.control import find_installed_systemd_unit
-from broker.cli.service.polkit import (
-    PolkitGrant,
-    get_hook_user_name,
-    install_polkit_rule_for_hook,
-    remove_polkit_rule_for_hook,
-)
 from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
 from broker.cli.ssh import client, config, server
 from broker.cli.ssh.plan import Plan, list_unloaded_files
@@ -83,7 +78,7 @@ def install(ctx: CLIContext, plan: Plan) -> SSHSetup:
         pending = _save_ssh_setup(ctx, replace(plan.setup, anchors=anchors, is_complete=False))
         if not was_enabled:
             change_settings(ctx, {"ssh.enabled": True})
-        run_extra_sync_if_timer_member_started(ctx.paths)
+        timer.sync_again_if_started(ctx.paths)
         view = _wait_for_certificate(ctx, pending)
         _require_announced_anchors(plan, view)
         setup = replace(plan.setup, anchors=view.trust.anchors)
@@ -100,7 +95,7 @@ def install(ctx: CLIContext, plan: Plan) -> SSHSetup:
     if plan.sshd is not None and setup.server is not None and setup.server.host_key:
         _allow_node_user_to_reload_sshd(ctx, plan.sshd.daemon)
     setup = _save_ssh_setup(ctx, setup)
-    run_extra_sync_if_timer_member_started(ctx.paths)
+    timer.sync_again_if_started(ctx.paths)
     return setup
 
 
@@ -122,7 +117,7 @@ def _read_report(setup: SSHSetup) -> SSHHostReport | None:
 
 
 def _create_directories(ctx: CLIContext) -> None:
-    owner = get_hook_user_name(ctx.settings) or "root"
+    owner = polkit.get_hook_user_name(ctx.settings) or "root"
     uid = int(owner) if owner.isdecimal() else pwd.getpwnam(owner).pw_uid
     with as_root(ctx):
         for directory in (openssh.CERTMESH_DIR, openssh.PRINCIPALS_DIR, openssh.LIVE_DIR):
@@ -247,12 +242,12 @@ def _write_or_delete_config_file(path: Path, text: str | None) -> None:
 
 def _allow_node_user_to_reload_sshd(ctx: CLIContext, daemon: sshd.Daemon) -> None:
     """Let a node that is not root reload sshd, or warn that it cannot."""
-    if not (user := get_hook_user_name(ctx.settings)) or not daemon.pid:
+    if not (user := polkit.get_hook_user_name(ctx.settings)) or not daemon.pid:
         return
     with contextlib.suppress(MeshError):
         if daemon.unit:
-            grant = PolkitGrant(user, daemon.reload_verb, (daemon.unit,))
-            install_polkit_rule_for_hook(ctx.home, POLKIT_RULE, grant)
+            grant = polkit.PolkitGrant(user, daemon.reload_verb, (daemon.unit,))
+            polkit.install_polkit_rule_for_hook(ctx.home, POLKIT_RULE, grant)
             return
     ctx.screen.warn(
         f"{user} cannot reload sshd, which OpenSSH 9.8 and later need after each renewal; install "
@@ -285,7 +280,7 @@ def uninstall(ctx: CLIContext) -> bool:
         if (unit := _get_systemd_unit_and_drop_in_path(ctx)) is not None:
             _write_or_delete_config_file(unit[1], None)
             run_system_command(("systemctl", "daemon-reload"))
-    remove_polkit_rule_for_hook(ctx.home, POLKIT_RULE)
+    polkit.remove_polkit_rule_for_hook(ctx.home, POLKIT_RULE)
     was_enabled = ctx.settings_file.exists() and ctx.settings.ssh.enabled
     if was_enabled:
         change_settings(ctx, {"ssh.enabled": None})

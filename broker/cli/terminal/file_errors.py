@@ -8,7 +8,7 @@ from shlex import quote
 from broker.errors import StorageError
 
 
-def convert_file_error_to_user_error(error: OSError) -> StorageError | None:
+def to_user_error(error: OSError) -> StorageError | None:
     """Return an error with the cause and a remedy, or None if this one points to a bug."""
     named = isinstance(error.filename, str | os.PathLike)
     path = Path(error.filename).absolute() if named else None

@@ -6,12 +6,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
-from broker.cli.terminal.prompt import (
-    STDIN,
-    PromptOptions,
-    ask_secret,
-    read_secret_from_file_or_stdin,
-)
+from broker.cli.terminal import prompt
 from broker.cli.user_files import expand_user_path, open_file_as_invoking_user
 
 if TYPE_CHECKING:
@@ -21,7 +16,7 @@ T = TypeVar("T")
 
 
 def read_cert_key_or_csr_file(
-    prompts: PromptOptions,
+    prompts: prompt.PromptOptions,
     source: str,
     select: "Callable[[PKIFileContents], T]",
     *,
@@ -45,7 +40,7 @@ def read_cert_key_or_csr_file(
 
 
 def open_pki_file(
-    prompts: PromptOptions,
+    prompts: prompt.PromptOptions,
     file: tuple[bytes, str],
     select: "Callable[[PKIFileContents], T]",
     *,
@@ -64,16 +59,18 @@ def open_pki_file(
         return select(load_pki_file(content, name, secret, keep_damaged=keep_damaged))
 
     try:
-        return load_with_password(read_secret_from_file_or_stdin(password) if password else None)
+        return load_with_password(
+            prompt.read_secret_from_file_or_stdin(password) if password else None
+        )
     except PasswordNeededError:
-        return load_with_password(ask_secret(prompts, f"Password for {name}", flag))
+        return load_with_password(prompt.ask_secret(prompts, f"Password for {name}", flag))
 
 
 def read_file_or_stdin(source: str) -> tuple[bytes, str]:
     """Return a file's content, up to one byte past the size limit, and its name for messages."""
     from broker.certfiles.loader import FILE_BYTES_MAX  # noqa: PLC0415 (slow import)
 
-    if source == STDIN:
+    if source == prompt.STDIN:
         return sys.stdin.buffer.read(FILE_BYTES_MAX + 1), "standard input"
     path = expand_user_path(source)
     try:

@@ -5,12 +5,8 @@ from collections.abc import Collection
 from pathlib import Path
 
 from broker.cli.context import get_user_home_directory
+from broker.cli.truststore import nss
 from broker.cli.truststore.base import ROOT_VARIABLE, Finding, Store, UnavailableStore
-from broker.cli.truststore.nss import (
-    UserHomeAndXDGPaths,
-    find_nss_stores,
-    get_default_xdg_directories,
-)
 from broker.cli.truststore.system import find_system_trust_store
 from broker.cli.user_files import get_sudo_user
 from broker.errors import SettingsError
@@ -26,18 +22,18 @@ def find_trust_stores(names: Collection[str]) -> tuple[Store, ...]:
     if "nss" not in names:
         return stores
     try:
-        return stores + find_nss_stores(_find_user_directories(root))
+        return stores + nss.find_nss_stores(_find_user_directories(root))
     except SettingsError as error:  # a container UID without a home has no browser profiles
         return (*stores, UnavailableStore(Finding("nss", "-", "none", error.detail)))
 
 
-def _find_user_directories(root: Path | None) -> UserHomeAndXDGPaths:
+def _find_user_directories(root: Path | None) -> nss.UserHomeAndXDGPaths:
     if root is not None:
-        return get_default_xdg_directories(root / "home", root)
+        return nss.get_default_xdg_directories(root / "home", root)
     if os.geteuid() == 0 and (sudo_user := get_sudo_user()):
-        return get_default_xdg_directories(Path(sudo_user.home), sudo_user=sudo_user)
-    defaults = get_default_xdg_directories(get_user_home_directory())
+        return nss.get_default_xdg_directories(Path(sudo_user.home), sudo_user=sudo_user)
+    defaults = nss.get_default_xdg_directories(get_user_home_directory())
     config, data = (os.environ.get(f"XDG_{name}_HOME", "") for name in ("CONFIG", "DATA"))
-    return UserHomeAndXDGPaths(
+    return nss.UserHomeAndXDGPaths(
         defaults.home, Path(config or defaults.config), Path(data or defaults.data)
     )

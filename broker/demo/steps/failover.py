@@ -11,15 +11,11 @@ from pathlib import Path
 from cryptography.hazmat.primitives import serialization
 
 from broker.clock import boottime_ms
+from broker.demo import tls
 from broker.demo.checks import StepError, fail_step_unless, poll_until
 from broker.demo.context import DemoContext
 from broker.demo.node import DemoNode, find_json_value
 from broker.demo.steps.serve import OK, call_sample_service, start_sample_service
-from broker.demo.tls import (
-    NonReconnectingTLSConnection,
-    get_mesh_tls_endpoint,
-    read_live_certificate_serial,
-)
 from broker.display.formatting import short_serial
 
 PRIVATE_MODE = 0o600
@@ -126,11 +122,13 @@ def renew_at_new_primary(ctx: DemoContext) -> str:
     """Renew node-c's certificate at the new primary and check that the service still works."""
     start_sample_service(ctx)
     member = ctx.node_c
-    old_serial = read_live_certificate_serial(member)
+    old_serial = tls.read_live_certificate_serial(member)
     member.run_cli_checked("cert", "renew")
     after = poll_until(
         f"a certificate from {ctx.primary.name}",
-        lambda: serial if (serial := read_live_certificate_serial(member)) != old_serial else None,
+        lambda: (
+            serial if (serial := tls.read_live_certificate_serial(member)) != old_serial else None
+        ),
         RENEWAL_TIMEOUT_S,
         log=member.get_log_path("renewal-0"),
     )
@@ -181,8 +179,8 @@ def _request_csr_posing_as_primary(
     ctx: DemoContext, source: DemoNode, target: DemoNode, *, term: int
 ) -> str:
     """Ask `target` for a CSR, posing as the primary of election `term`; return the error code."""
-    connection = NonReconnectingTLSConnection(
-        get_mesh_tls_endpoint(target), ctx.create_tls_context_for_node(source)
+    connection = tls.NonReconnectingTLSConnection(
+        tls.get_mesh_tls_endpoint(target), ctx.create_tls_context_for_node(source)
     )
     connection.connect()
     try:

@@ -13,11 +13,7 @@ import psycopg
 from broker.clock import boottime_ms
 from broker.errors import ConflictError, MeshError, StorageError
 from broker.ledger.backend import NOTHING_WRITTEN, ServeReads
-from broker.ledger.postgres.dsn import (
-    PostgresTarget,
-    make_transaction_pooling_error,
-    translate_connection_error,
-)
+from broker.ledger.postgres import dsn
 from broker.ledger.postgres.leadership import LeaderLease
 from broker.ledger.postgres.schema import SCHEMA_VERSION, create_or_migrate_schemas
 from broker.ledger.postgres.session import PostgresSession
@@ -34,7 +30,7 @@ class PostgresBackend:
     is_shared = True
     archive = None
 
-    def __init__(self, target: PostgresTarget) -> None:
+    def __init__(self, target: dsn.PostgresTarget) -> None:
         self._target = target
         self._lease = LeaderLease(target.node, target.host, target.lease_ms, SCHEMA_VERSION)
         self._reconnect_at_ms = 0
@@ -158,7 +154,7 @@ class PostgresBackend:
         """Translate a server error into a `StorageError`. Re-raise an invalid statement (a bug)."""
         if isinstance(error, psycopg.ProgrammingError):
             if self.connection.is_pooled:
-                return make_transaction_pooling_error()
+                return dsn.make_transaction_pooling_error()
             raise error
         self.rollback()
         first_line = str(error).strip().partition("\n")[0]
@@ -171,13 +167,13 @@ class PostgresBackend:
         try:
             session = PostgresSession(self._target.address)
         except psycopg.Error as error:
-            raise translate_connection_error(error) from error
+            raise dsn.translate_connection_error(error) from error
         try:
             self._reject_transaction_pooling(session)
             create_or_migrate_schemas(session, self._target.node)
         except psycopg.Error as error:
             session.close()
-            raise translate_connection_error(error) from error
+            raise dsn.translate_connection_error(error) from error
         except BaseException:
             session.close()
             raise
@@ -191,7 +187,7 @@ class PostgresBackend:
             other = PostgresSession(self._target.address)
             other.close()
             if session.shares_server_process_with(other):
-                raise make_transaction_pooling_error()
+                raise dsn.make_transaction_pooling_error()
 
     def _reconnect(self) -> None:
         started_ms = boottime_ms()

@@ -6,13 +6,8 @@ start at the same time.
 
 from broker.errors import ConflictError, LedgerDamagedError
 from broker.ledger.incarnation import FIRST_TERM, init_journal_head, init_ledger_copy_id_and_term
+from broker.ledger.postgres import dialect
 from broker.ledger.postgres import leadership as lease
-from broker.ledger.postgres.dialect import (
-    FUNCTIONS,
-    LOCAL_TABLES,
-    SHARED_SCHEMA,
-    get_table_targeted_by_migration,
-)
 from broker.ledger.postgres.session import PostgresSession
 from broker.ledger.schema import MIGRATIONS
 from broker.ledger.tables import recreate_derived_tables
@@ -36,8 +31,10 @@ def create_or_migrate_schemas(session: PostgresSession, node_id: str) -> None:
         LedgerDamagedError: The schema is from a newer release.
         ConflictError: The schema needs an upgrade, but an older release holds the lease.
     """
-    schema = f"{SHARED_SCHEMA}_{node_id}"
-    session.execute_script(f'SET search_path = "{schema}", {SHARED_SCHEMA}; {_SET_TIMEOUTS}')
+    schema = f"{dialect.SHARED_SCHEMA}_{node_id}"
+    session.execute_script(
+        f'SET search_path = "{schema}", {dialect.SHARED_SCHEMA}; {_SET_TIMEOUTS}'
+    )
     session.execute_script("BEGIN")
     session.execute("SELECT pg_advisory_xact_lock(?)", (_MIGRATION_LOCK,))
     _create_or_migrate_shared_schema(session, node_id)
@@ -46,7 +43,7 @@ def create_or_migrate_schemas(session: PostgresSession, node_id: str) -> None:
 
 
 def _create_or_migrate_shared_schema(session: PostgresSession, node_id: str) -> None:
-    if not _table_exists(session, f"{SHARED_SCHEMA}.lease"):
+    if not _table_exists(session, f"{dialect.SHARED_SCHEMA}.lease"):
         if session.encoding not in SUPPORTED_ENCODINGS:
             raise ConflictError(
                 f"{session.server_display_name} uses the encoding {session.encoding}, which "
@@ -56,8 +53,8 @@ def _create_or_migrate_shared_schema(session: PostgresSession, node_id: str) -> 
                 "--template template0 NAME` and set broker.database to that "
                 "database",
             )
-        session.execute_script(f"CREATE SCHEMA IF NOT EXISTS {SHARED_SCHEMA}")
-        for statement in (*FUNCTIONS, lease.TABLE):
+        session.execute_script(f"CREATE SCHEMA IF NOT EXISTS {dialect.SHARED_SCHEMA}")
+        for statement in (*dialect.FUNCTIONS, lease.TABLE):
             session.execute(statement)
         _migrate(session, 0, shared=True)
         recreate_derived_tables(session)
@@ -111,7 +108,9 @@ def _migrate(session: PostgresSession, version: int, *, shared: bool) -> None:
             if not isinstance(step, str):
                 if shared and version:
                     step(session)
-            elif (get_table_targeted_by_migration(step) in LOCAL_TABLES) is not shared:
+            elif (
+                dialect.get_table_targeted_by_migration(step) in dialect.LOCAL_TABLES
+            ) is not shared:
                 session.execute(step)
 
 

@@ -18,10 +18,7 @@ from urllib.parse import quote
 import msgspec
 
 from broker.errors import LedgerDamagedError, StorageError
-from broker.ledger.journal_pages import (
-    build_rows_from_replicated_entries,
-    convert_row_to_replicated_entry,
-)
+from broker.ledger import journal_pages
 from broker.ledger.rows import JournalRow
 from broker.ledger.sqlite.copy import require_space_for_copy
 from broker.runtime.files import FILE_MODE, fsync_directory
@@ -100,7 +97,7 @@ class SQLiteJournalArchive:
             for start in range(0, len(rows), SEGMENT_ROWS):
                 part = rows[start : start + SEGMENT_ROWS]
                 body = zlib.compress(
-                    _encode([convert_row_to_replicated_entry(row) for row in part]),
+                    _encode([journal_pages.convert_row_to_replicated_entry(row) for row in part]),
                     COMPRESSION_LEVEL,
                 )
                 bounds = (part[-1].sequence, part[0].sequence - 1)
@@ -130,7 +127,9 @@ class SQLiteJournalArchive:
         last, after, previous, last_hash, body = segment
         try:
             lines = _decode(zlib.decompress(body))
-            rows = build_rows_from_replicated_entries(JournalPosition(after, previous.hex()), lines)
+            rows = journal_pages.build_rows_from_replicated_entries(
+                JournalPosition(after, previous.hex()), lines
+            )
         except (zlib.error, msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise self._make_unreadable_rows_error(
                 after + 1, last, f"they are damaged: {error}"

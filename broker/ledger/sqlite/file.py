@@ -13,21 +13,11 @@ from pathlib import Path
 from urllib.parse import quote
 
 from broker.errors import LOST_NODE_HINT, LedgerDamagedError, MeshError, StorageError
-from broker.ledger import schema
-from broker.ledger.incarnation import (
-    INCARNATION_KEY,
-    init_journal_head,
-    init_ledger_copy_id_and_term,
-    read_term,
-)
+from broker.ledger import incarnation, schema
 from broker.ledger.journal import ChainVerificationResult, has_row, verify_hash_chain
 from broker.ledger.rows import JournalHead
+from broker.ledger.sqlite import pre_upgrade_backup
 from broker.ledger.sqlite.archive import SQLiteJournalArchive
-from broker.ledger.sqlite.pre_upgrade_backup import (
-    backup_before_upgrade,
-    list_upgrade_backups,
-    treat_invalid_utf8_as_corruption,
-)
 
 SQLITE_MIN_VERSION = (3, 37, 0)
 """First release with STRICT tables."""
@@ -61,7 +51,7 @@ def open_and_verify_ledger_file(path: Path, known: JournalHead | None = None) ->
     except sqlite3.Error as error:
         raise translate_open_error(path, error) from error
     try:
-        with treat_invalid_utf8_as_corruption():
+        with pre_upgrade_backup.treat_invalid_utf8_as_corruption():
             _migrate_and_verify(path, connection, known)
     except MeshError:
         connection.close()
@@ -83,7 +73,7 @@ def assign_new_incarnation_id(path: Path) -> None:
             connection.execute("PRAGMA synchronous = FULL")
             connection.execute(
                 "UPDATE local SET value = ? WHERE key = ?",
-                (secrets.token_hex(8).encode(), INCARNATION_KEY),
+                (secrets.token_hex(8).encode(), incarnation.INCARNATION_KEY),
             )
     except sqlite3.Error as error:
         raise StorageError(f"{path}: {error}") from error
@@ -107,7 +97,10 @@ def read_snapshot(path: Path) -> Iterator[sqlite3.Connection]:
         LedgerDamagedError: The file is not a ledger.
     """
     try:
-        with treat_invalid_utf8_as_corruption(), closing(connect(path)) as connection:
+        with (
+            pre_upgrade_backup.treat_invalid_utf8_as_corruption(),
+            closing(connect(path)) as connection,
+        ):
             connection.execute("PRAGMA query_only = ON")
             connection.execute("BEGIN")
             yield connection
@@ -179,9 +172,9 @@ def _migrate_and_verify(
     _check_file_format(path, connection)
     configure(path, connection)
     if (version := schema.read_schema_version(connection)) < len(schema.MIGRATIONS):
-        backup_before_upgrade(path, connection, version)
+        pre_upgrade_backup.backup_before_upgrade(path, connection, version)
         schema.migrate(connection)
-    read_term(connection)
+    incarnation.read_term(connection)
     if known is None or not has_row(connection, known):
         (result,) = connection.execute("PRAGMA quick_check(1)").fetchone()
         if result != "ok":
@@ -210,7 +203,7 @@ def _check_file_format(path: Path, connection: sqlite3.Connection) -> None:
 
 def _make_newer_schema_hint(path: Path) -> str:
     hint = "reinstall the newer release"
-    if not (backups := list_upgrade_backups(path)):
+    if not (backups := pre_upgrade_backup.list_upgrade_backups(path)):
         return hint
     return f"{hint}; the pre-upgrade copy {backups[-1]} lacks all changes made since the upgrade"
 
@@ -228,7 +221,7 @@ def create_empty_ledger_file(path: Path) -> None:
             f"{path} is missing, but its write-ahead log {wal} exists", hint=LOST_NODE_HINT
         )
     try:
-        _create_ledger_via_temporary_file(path, path.with_name(path.name + ".new"))
+        _create_atomically(path, path.with_name(path.name + ".new"))
     except (sqlite3.Error, OSError) as error:
         raise StorageError(
             f"cannot create {path}: {error}",
@@ -236,14 +229,14 @@ def create_empty_ledger_file(path: Path) -> None:
         ) from error
 
 
-def _create_ledger_via_temporary_file(path: Path, staged: Path) -> None:
+def _create_atomically(path: Path, staged: Path) -> None:
     staged.unlink(missing_ok=True)
     os.close(os.open(staged, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600))
     with closing(connect(staged)) as connection:
         connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID:d}")
         schema.migrate(connection)
-        init_journal_head(connection)
-        init_ledger_copy_id_and_term(connection)
+        incarnation.init_journal_head(connection)
+        incarnation.init_ledger_copy_id_and_term(connection)
     fsync_path(staged)
     staged.rename(path)
     fsync_path(path.parent)

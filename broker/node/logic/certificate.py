@@ -6,11 +6,8 @@ reports only which serial it serves. The expiry date always comes from the CA's 
 
 import msgspec
 
-from broker.policy.renewal_schedule import (
-    BACKDATE_S,
-    compute_member_initiated_renewal_time,
-    compute_renewal_due_time,
-)
+from broker.policy import renewal_schedule
+from broker.policy.renewal_schedule import BACKDATE_S, compute_renewal_due_time
 from broker.units import UnixSeconds
 from broker.wire.facts import ROLLBACK_MIN_VALIDITY_S
 from broker.wire.ids import DeliveryState, ServedState
@@ -71,7 +68,9 @@ class LocalCertificateState(msgspec.Struct, frozen=True):
             return UnixSeconds(0)  # treat a certificate with no validity period as expired
         due = compute_renewal_due_time(issued_at, self.not_after, fraction=fraction, jitter=0.0)
         return (
-            compute_member_initiated_renewal_time(due, issued_at, self.not_after) if pulls else due
+            renewal_schedule.compute_member_initiated_time(due, issued_at, self.not_after)
+            if pulls
+            else due
         )
 
     def compute_served_certificate_expiry(
@@ -131,7 +130,7 @@ def compute_deployment_status(inputs: DeploymentStatusInputs, now: UnixSeconds) 
         return "expired"
     if _is_host_offline(inputs, now):
         return "away"
-    if inputs.reported in DEPLOYED_STATES and _is_certificate_deployment_overdue(inputs, now):
+    if inputs.reported in DEPLOYED_STATES and _is_deployment_overdue(inputs, now):
         return "stale"
     return inputs.reported
 
@@ -143,7 +142,7 @@ def _is_host_offline(inputs: DeploymentStatusInputs, now: UnixSeconds) -> bool:
     return now - inputs.seen_at > inputs.silent_s
 
 
-def _is_certificate_deployment_overdue(inputs: DeploymentStatusInputs, now: UnixSeconds) -> bool:
+def _is_deployment_overdue(inputs: DeploymentStatusInputs, now: UnixSeconds) -> bool:
     """Return whether the host still serves an old certificate after the delivery timeout."""
     if (
         inputs.issued_at is None

@@ -104,7 +104,7 @@ class ClockJumpDetector:
         return None
 
 
-def compute_median_peer_clock_offset(skews: list[int]) -> PeerClockOffset:
+def median_peer_offset(skews: list[int]) -> PeerClockOffset:
     """Return the median of the members' clock offsets, so that one wrong clock has no effect.
 
     With exactly two members, this node's own clock is the third vote.

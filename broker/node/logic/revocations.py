@@ -154,7 +154,7 @@ def find_incomplete_lists(body: TrustBundleContents) -> tuple[str, ...]:
     return tuple(name for name, length in lengths.items() if length >= get_list_limit(name))
 
 
-def remember_revocations_missing_from_bundle(
+def remember_missing_from_bundle(
     memory: RememberedRevocations,
     installed: TrustBundleContents,
     installed_bytes: bytes,
@@ -200,7 +200,7 @@ def remember_revocations_missing_from_bundle(
         omitted=omitted,
         departed=keep_newest_revocations(memory.departed | departed | expired),
     )
-    memory = remember_revocations_with_proof(
+    memory = remember_with_proof(
         memory, lost, RevocationProof(bundle=installed_bytes), installed.pin
     )
     pins = set(trusted_pins)
@@ -210,7 +210,7 @@ def remember_revocations_missing_from_bundle(
     return memory
 
 
-def remember_revocations_with_proof(
+def remember_with_proof(
     memory: RememberedRevocations, revocations: Revocations, proof: RevocationProof, pin: str
 ) -> RememberedRevocations:
     """Remember `revocations` with the trust bundle or CRL that proves them; drop unused proofs."""

@@ -129,9 +129,7 @@ def parse_service_subject(about: str) -> tuple[str, str]:
     return member_id, label
 
 
-def compute_expiry_alert_thresholds_s(
-    renew_at: UnixSeconds, not_after: UnixSeconds
-) -> tuple[int, ...]:
+def compute_expiry_thresholds_s(renew_at: UnixSeconds, not_after: UnixSeconds) -> tuple[int, ...]:
     """Return the expiry alert thresholds in seconds before expiry, longest first."""
     left_s = not_after - renew_at
     if left_s > SHORT_VALIDITY_S:
@@ -175,7 +173,7 @@ def evaluate_member_alerts(
     return current
 
 
-def drop_redundant_renewal_failed_alert(
+def drop_redundant_renewal_failure(
     current: Mapping[NoticeEvent, Alert], enabled: Collection[NoticeEvent]
 ) -> dict[NoticeEvent, Alert]:
     """Drop `renewal.failed` if an enabled hook or probe alert already reports its cause."""
@@ -192,7 +190,7 @@ def _make_expiry_alert(case: CertificateState, now: UnixSeconds) -> Alert | None
     ends_at = case.not_after if case.ends_at is None else min(case.ends_at, case.not_after)
     if ends_at <= now:
         return replace(_make_member_alert(case, "member.expired", now), mark=str(ends_at))
-    steps = compute_expiry_alert_thresholds_s(case.renew_at, case.not_after)
+    steps = compute_expiry_thresholds_s(case.renew_at, case.not_after)
     passed = sum(1 for step_s in steps if ends_at - now <= step_s)
     if not passed:
         return None

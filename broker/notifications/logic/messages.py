@@ -6,12 +6,7 @@ from types import MappingProxyType
 import msgspec
 from msgspec.structs import replace
 
-from broker.notifications.logic.alerts import (
-    GUEST_SUBJECT_PREFIX,
-    PLANNED_PROMOTION_STEP,
-    SERVICE_SUBJECT_PREFIX,
-    Alert,
-)
+from broker.notifications.logic import alerts
 from broker.wire.notifications import NoticeEvent, Severity
 
 
@@ -215,13 +210,13 @@ SERVICE_SUMMARIES: Mapping[NoticeEvent, str] = MappingProxyType(
 )
 
 
-def get_alert_text(alert: Alert) -> AlertText:
+def get_alert_text(alert: alerts.Alert) -> AlertText:
     """Return the format strings for a single alert."""
-    if alert.about.startswith(SERVICE_SUBJECT_PREFIX) and alert.event in SERVICE_SUMMARIES:
+    if alert.about.startswith(alerts.SERVICE_SUBJECT_PREFIX) and alert.event in SERVICE_SUMMARIES:
         text = TEXTS[alert.event]
         hint = text.hint and "on {host}: certmesh cert list"
         return replace(text, summary=SERVICE_SUMMARIES[alert.event], hint=hint)
-    if alert.event == "served.mismatch" and alert.about.startswith(GUEST_SUBJECT_PREFIX):
+    if alert.event == "served.mismatch" and alert.about.startswith(alerts.GUEST_SUBJECT_PREFIX):
         return GUEST_MISMATCH
-    is_planned = alert.event == "failover.promoted" and alert.step == PLANNED_PROMOTION_STEP
+    is_planned = alert.event == "failover.promoted" and alert.step == alerts.PLANNED_PROMOTION_STEP
     return PLANNED_PROMOTION if is_planned else TEXTS[alert.event]

@@ -58,7 +58,7 @@ def _describe_hostname_conflict(
     )
 
 
-def _describe_restored_host_conflict(
+def _describe_restored_host(
     subject: str, _kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = (
@@ -81,7 +81,7 @@ def _format_later_join_explanation(kept: MergeConflictSideView, lost: MergeConfl
     )
 
 
-def _make_credential_conflict_describer(
+def _make_credential_describer(
     credential: str,
 ) -> Callable[[str, MergeConflictSideView, MergeConflictSideView], ConflictText]:
     """Return a function that describes one credential being used by two hosts to enroll."""
@@ -105,7 +105,7 @@ def _make_credential_conflict_describer(
     return describe
 
 
-def _describe_revoked_invite_conflict(
+def _describe_revoked_invite(
     _subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = f"{_format_host_with_address(kept)} joined with an invite that {lost.by} had revoked"
@@ -223,7 +223,7 @@ def _describe_guest_conflict(
     )
 
 
-def _describe_validated_name_conflict(
+def _describe_validated_name(
     subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = (
@@ -233,7 +233,7 @@ def _describe_validated_name_conflict(
     return summary, (f"check which certificates are left: certmesh guest show {lost.value}",)
 
 
-def _describe_lost_guest_names_conflict(
+def _describe_lost_guest_names(
     subject: str, _kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = f"guest {subject} was changed on two primaries, and what {lost.by} added was lost"
@@ -241,7 +241,7 @@ def _describe_lost_guest_names_conflict(
     return summary, (f"to add it again: certmesh guest names {subject} {options}",)
 
 
-def _describe_shared_domain_conflict(
+def _describe_shared_domain(
     subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = (
@@ -257,10 +257,10 @@ _DESCRIBERS: dict[
     str, Callable[[str, MergeConflictSideView, MergeConflictSideView], ConflictText]
 ] = {
     "hostname": _describe_hostname_conflict,
-    "restored": _describe_restored_host_conflict,
-    "invite": _make_credential_conflict_describer("the same invite"),
-    "withdrawn": _describe_revoked_invite_conflict,
-    "totp": _make_credential_conflict_describer("the same TOTP code"),
+    "restored": _describe_restored_host,
+    "invite": _make_credential_describer("the same invite"),
+    "withdrawn": _describe_revoked_invite,
+    "totp": _make_credential_describer("the same TOTP code"),
     "policy": _describe_policy_conflict,
     "enrollment": _describe_enrollment_conflict,
     "totp-secret": _describe_totp_secret_conflict,
@@ -268,7 +268,7 @@ _DESCRIBERS: dict[
     "name": _describe_rename_conflict,
     "rollover": _describe_rollover_conflict,
     "guest": _describe_guest_conflict,
-    "validated": _describe_validated_name_conflict,
-    "grant": _describe_lost_guest_names_conflict,
-    "domain": _describe_shared_domain_conflict,
+    "validated": _describe_validated_name,
+    "grant": _describe_lost_guest_names,
+    "domain": _describe_shared_domain,
 }

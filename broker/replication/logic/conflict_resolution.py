@@ -27,13 +27,7 @@ from broker.display.formatting import format_rfc3339
 from broker.display.policy_text import describe_policy_differences
 from broker.display.rejoin_hint import NAME_LOST_REASONS
 from broker.errors import StaleTermError
-from broker.replication.logic.merge import (
-    ConflictReviewOpened,
-    Entry,
-    LastWriterWinsWrite,
-    MergeEntrySet,
-    RevocationEntry,
-)
+from broker.replication.logic import merge
 from broker.replication.logic.merge_entries import build_merge_entry_set
 from broker.wire import facts
 from broker.wire.codec import decode_journal_record, encode_journal_record
@@ -82,12 +76,12 @@ class ConflictResolution(msgspec.Struct, frozen=True):
         return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:32]
 
 
-def resolve_conflicts(fact_set: MergeEntrySet) -> tuple[ConflictResolution, ...]:
+def resolve_conflicts(fact_set: merge.MergeEntrySet) -> tuple[ConflictResolution, ...]:
     """Resolve the split-brain conflicts that are still open, in a deterministic order."""
     credentials = [
         resolution
         for resolution in chain(
-            _resolve_invite_reuse_conflicts(fact_set), _resolve_totp_reuse_conflicts(fact_set)
+            _resolve_invite_reuse(fact_set), _resolve_totp_reuse_conflicts(fact_set)
         )
         if resolution.losing_member_id not in fact_set.revoked
     ]
@@ -97,7 +91,7 @@ def resolve_conflicts(fact_set: MergeEntrySet) -> tuple[ConflictResolution, ...]
         for resolution in chain(
             _find_revoked_invite_conflicts(fact_set),
             _resolve_totp_reuse_without_key_hash(fact_set),
-            _find_concurrent_write_conflicts(fact_set),
+            _find_concurrent_writes(fact_set),
         )
         if resolution.review_id not in fact_set.conflict_review_ids
     ]
@@ -106,26 +100,26 @@ def resolve_conflicts(fact_set: MergeEntrySet) -> tuple[ConflictResolution, ...]
 
 def build_revocation_and_review_entries(
     resolutions: Sequence[ConflictResolution], stamp: LogicalTimestamp
-) -> MergeEntrySet:
+) -> merge.MergeEntrySet:
     """Return the revocation and review entries that apply the resolutions, at time `stamp`."""
-    entries: set[Entry] = {
-        ConflictReviewOpened(stamp, resolution.review_id) for resolution in resolutions
+    entries: set[merge.Entry] = {
+        merge.ConflictReviewOpened(stamp, resolution.review_id) for resolution in resolutions
     }
     entries.update(
-        RevocationEntry(stamp, resolution.losing_member_id)
+        merge.RevocationEntry(stamp, resolution.losing_member_id)
         for resolution in resolutions
         if resolution.losing_member_id
     )
-    return MergeEntrySet.from_entries(entries)
+    return merge.MergeEntrySet.from_entries(entries)
 
 
-def _resolve_invite_reuse_conflicts(fact_set: MergeEntrySet) -> Iterator[ConflictResolution]:
+def _resolve_invite_reuse(fact_set: merge.MergeEntrySet) -> Iterator[ConflictResolution]:
     for invite_id, uses in sorted(fact_set.invites.items()):
         sides = [ConflictingRecord(use.stamp, use.member_id, "") for use in uses]
         yield from _resolve_in_favor_of_first_record("invite", invite_id, sides)
 
 
-def _resolve_totp_reuse_conflicts(fact_set: MergeEntrySet) -> Iterator[ConflictResolution]:
+def _resolve_totp_reuse_conflicts(fact_set: merge.MergeEntrySet) -> Iterator[ConflictResolution]:
     for step, uses in sorted(fact_set.totp_uses_by_step.items()):
         sides = [
             ConflictingRecord(use.stamp, fact_set.find_member_enrolled_with_totp(use), "")
@@ -146,7 +140,7 @@ def _resolve_in_favor_of_first_record(
             yield ConflictResolution(rule, subject, kept, lost)
 
 
-def _find_revoked_invite_conflicts(fact_set: MergeEntrySet) -> Iterator[ConflictResolution]:
+def _find_revoked_invite_conflicts(fact_set: merge.MergeEntrySet) -> Iterator[ConflictResolution]:
     """Yield a conflict for each member that joined with an invite that another primary revoked."""
     for invite_id, withdrawal in sorted(fact_set.revoked_invites.items()):
         for use in fact_set.invites.get(invite_id, ()):
@@ -157,7 +151,9 @@ def _find_revoked_invite_conflicts(fact_set: MergeEntrySet) -> Iterator[Conflict
                 )
 
 
-def _resolve_totp_reuse_without_key_hash(fact_set: MergeEntrySet) -> Iterator[ConflictResolution]:
+def _resolve_totp_reuse_without_key_hash(
+    fact_set: merge.MergeEntrySet,
+) -> Iterator[ConflictResolution]:
     """Yield a conflict for each reuse of a TOTP time step whose key hash is unknown."""
     for step, uses in sorted(fact_set.totp_uses_by_step.items()):
         kept, *others = uses
@@ -171,7 +167,7 @@ def _resolve_totp_reuse_without_key_hash(fact_set: MergeEntrySet) -> Iterator[Co
 
 
 def _resolve_duplicate_host_names(
-    fact_set: MergeEntrySet, losers: Iterable[str]
+    fact_set: merge.MergeEntrySet, losers: Iterable[str]
 ) -> Iterator[ConflictResolution]:
     excluded = frozenset(losers)
     for host, members in sorted(fact_set.hosts.items()):
@@ -187,7 +183,7 @@ def _resolve_duplicate_host_names(
             )
 
 
-def _find_concurrent_write_conflicts(fact_set: MergeEntrySet) -> Iterator[ConflictResolution]:
+def _find_concurrent_writes(fact_set: merge.MergeEntrySet) -> Iterator[ConflictResolution]:
     """Yield a resolution for each write that lost to a concurrent, different value."""
     for register, writes in sorted(fact_set.writes_by_register.items()):
         rule, _, member_id = register.partition(" ")
@@ -200,12 +196,12 @@ def _find_concurrent_write_conflicts(fact_set: MergeEntrySet) -> Iterator[Confli
                 yield ConflictResolution(
                     rule,
                     member_id or rule,
-                    _convert_write_to_conflict_record(kept),
-                    _convert_write_to_conflict_record(lost),
+                    _convert_write_to_record(kept),
+                    _convert_write_to_record(lost),
                 )
 
 
-def _convert_write_to_conflict_record(write: LastWriterWinsWrite) -> ConflictingRecord:
+def _convert_write_to_record(write: merge.LastWriterWinsWrite) -> ConflictingRecord:
     return ConflictingRecord(write.stamp, "", write.value)
 
 
@@ -320,7 +316,7 @@ def plan_merge_of_unreplicated_entries(
         raise StaleTermError(
             f"cannot merge journal entries of term {newest} into a journal at term {ledger.term}"
         )
-    written = _collect_records_for_conflict_check(new_orphans, ledger)
+    written = _collect_records(new_orphans, ledger)
     fact_set = build_merge_entry_set(*written)
     resolutions = [
         resolution
@@ -334,7 +330,7 @@ def plan_merge_of_unreplicated_entries(
         and not ledger.has_review(resolution.review_id)
     )
     return (
-        *_build_conflict_loser_revocations(fact_set, resolutions),
+        *_build_loser_revocations(fact_set, resolutions),
         *(_wrap_entry_as_merged_record(orphan) for orphan in new_orphans),
         *(
             _build_merge_conflict_record(fact_set, resolution, dict(chain(*written)))
@@ -353,7 +349,7 @@ def _iter_entries_not_yet_merged(
             yield orphan
 
 
-def _collect_records_for_conflict_check(
+def _collect_records(
     orphans: Sequence[UnreplicatedEntry], ledger: JournalMergeQueries
 ) -> tuple[list[StampedFact], list[StampedFact]]:
     """Return the local records related to the unreplicated entries, and those entries' records."""
@@ -377,8 +373,8 @@ def _wrap_entry_as_merged_record(orphan: UnreplicatedEntry) -> facts.RecordMerge
     )
 
 
-def _build_conflict_loser_revocations(
-    fact_set: MergeEntrySet, resolutions: Iterable[ConflictResolution]
+def _build_loser_revocations(
+    fact_set: merge.MergeEntrySet, resolutions: Iterable[ConflictResolution]
 ) -> Iterator[facts.MemberRevoked]:
     first = {
         resolution.losing_member_id: resolution
@@ -390,7 +386,7 @@ def _build_conflict_loser_revocations(
         yield facts.MemberRevoked(
             member_id=member_id,
             host=_get_host_name_or_unknown(fact_set, member_id),
-            reason=_format_conflict_revocation_reason(fact_set, resolution),
+            reason=_format_revocation_reason(fact_set, resolution),
             # This cause does not bar the name, which the winning host still uses.
             cause="merged" if resolution.rule in NAME_CONFLICT_RULES else "revoked",
         )
@@ -403,9 +399,7 @@ _REASONS = {
 }
 
 
-def _format_conflict_revocation_reason(
-    fact_set: MergeEntrySet, resolution: ConflictResolution
-) -> str:
+def _format_revocation_reason(fact_set: merge.MergeEntrySet, resolution: ConflictResolution) -> str:
     """Return the revocation reason for the audit log."""
     winner = resolution.kept
     reason = _REASONS[resolution.rule].format(
@@ -418,7 +412,7 @@ def _format_conflict_revocation_reason(
 
 
 def _build_merge_conflict_record(
-    fact_set: MergeEntrySet,
+    fact_set: merge.MergeEntrySet,
     resolution: ConflictResolution,
     written: Mapping[LogicalTimestamp, facts.AnyFact],
 ) -> facts.MergeConflict:
@@ -448,7 +442,7 @@ def _build_stored_conflict_side(side: ConflictingRecord) -> facts.ConflictSide:
     return facts.ConflictSide(side.stamp.node, side.stamp.at, side.member_id, side.value)
 
 
-def _describe_conflicting_record(fact_set: MergeEntrySet, side: ConflictingRecord) -> str:
+def _describe_conflicting_record(fact_set: merge.MergeEntrySet, side: ConflictingRecord) -> str:
     description = side.value
     if side.member_id:
         description = (
@@ -459,7 +453,7 @@ def _describe_conflicting_record(fact_set: MergeEntrySet, side: ConflictingRecor
     return f"{description}, {origin}" if description else origin
 
 
-def _get_host_name_or_unknown(fact_set: MergeEntrySet, member_id: str) -> str:
+def _get_host_name_or_unknown(fact_set: merge.MergeEntrySet, member_id: str) -> str:
     """Return a member's host name, or "unknown" if its join has not been merged yet."""
     return fact_set.host(member_id) or "unknown"
 

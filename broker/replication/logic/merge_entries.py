@@ -12,25 +12,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from broker.replication.logic.merge import (
-    ENROLLMENT,
-    POLICY,
-    TOTP_SECRET,
-    CertificateEntry,
-    ConflictReviewOpened,
-    Entry,
-    InviteRevocation,
-    JoinEntry,
-    LastWriterWinsWrite,
-    MergeEntrySet,
-    PromotionEntry,
-    Redemption,
-    RevocationEntry,
-    TOTPUse,
-    make_member_name_register_key,
-    make_member_role_register_key,
-    was_in_journal_when_written,
-)
+from broker.replication.logic import merge
 from broker.wire import facts
 from broker.wire.codec import decode_journal_record
 from broker.wire.stamp import LogicalTimestamp, StampedFact, get_original_logical_timestamp
@@ -38,7 +20,7 @@ from broker.wire.stamp import LogicalTimestamp, StampedFact, get_original_logica
 
 def build_merge_entry_set(
     rows: Iterable[tuple[LogicalTimestamp, facts.AnyFact]], orphans: Iterable[StampedFact] = ()
-) -> MergeEntrySet:
+) -> merge.MergeEntrySet:
     """Build a `MergeEntrySet` from journal entries in order, then from unreplicated entries.
 
     Raises:
@@ -55,13 +37,13 @@ def build_merge_entry_set(
 
 class _MergeEntrySetBuilder:
     def __init__(self) -> None:
-        self._entries: set[Entry] = set()
+        self._entries: set[merge.Entry] = set()
         self._writes: dict[str, list[LogicalTimestamp]] = {}
         self._terms: list[LogicalTimestamp] = []
         self._version = (0, 0)
 
-    def build(self) -> MergeEntrySet:
-        return MergeEntrySet(frozenset(self._entries), self._version)
+    def build(self) -> merge.MergeEntrySet:
+        return merge.MergeEntrySet(frozenset(self._entries), self._version)
 
     def add_journal_entry(self, stamp: LogicalTimestamp, fact: facts.AnyFact) -> None:
         self._advance_version_to_timestamp(stamp)
@@ -78,7 +60,7 @@ class _MergeEntrySetBuilder:
             # An adopted join never creates a primary; only a promotion does.
             fact = replace(fact, role="standby")
         self._add_entries_for_record(
-            stamp, fact, lambda older: was_in_journal_when_written(stamp, older, self._terms)
+            stamp, fact, lambda older: merge.was_in_journal_when_written(stamp, older, self._terms)
         )
 
     def _advance_version_to_timestamp(self, stamp: LogicalTimestamp) -> None:
@@ -90,30 +72,28 @@ class _MergeEntrySetBuilder:
         fact: facts.AnyFact,
         had_seen: Callable[[LogicalTimestamp], bool],
     ) -> None:
-        for entry in convert_record_to_merge_entries(stamp, fact):
-            if isinstance(entry, PromotionEntry):
+        for entry in convert_record(stamp, fact):
+            if isinstance(entry, merge.PromotionEntry):
                 self._terms.append(stamp)
             self._entries.add(
                 self._link_to_superseded_writes(entry, had_seen)
-                if isinstance(entry, LastWriterWinsWrite)
+                if isinstance(entry, merge.LastWriterWinsWrite)
                 else entry
             )
 
     def _link_to_superseded_writes(
-        self, write: LastWriterWinsWrite, had_seen: Callable[[LogicalTimestamp], bool]
-    ) -> LastWriterWinsWrite:
+        self, write: merge.LastWriterWinsWrite, had_seen: Callable[[LogicalTimestamp], bool]
+    ) -> merge.LastWriterWinsWrite:
         """Return `write` with `supersedes` set to the earlier writes that its author had seen."""
         earlier_writes = self._writes.setdefault(write.register, [])
         supersedes = frozenset(
             older for older in earlier_writes if older < write.stamp and had_seen(older)
         )
         earlier_writes.append(write.stamp)
-        return LastWriterWinsWrite(write.stamp, write.register, write.value, supersedes)
+        return merge.LastWriterWinsWrite(write.stamp, write.register, write.value, supersedes)
 
 
-def convert_record_to_merge_entries(
-    stamp: LogicalTimestamp, fact: facts.AnyFact
-) -> tuple[Entry, ...]:
+def convert_record(stamp: LogicalTimestamp, fact: facts.AnyFact) -> tuple[merge.Entry, ...]:
     """Convert one journal record to `MergeEntrySet` entries. Most records produce none."""
     converter = _CONVERTERS.get(type(fact))
     return () if converter is None else converter(stamp, fact)
@@ -121,33 +101,37 @@ def convert_record_to_merge_entries(
 
 def _convert_mesh_created_record(
     stamp: LogicalTimestamp, fact: facts.MeshCreated
-) -> tuple[Entry, ...]:
-    return (LastWriterWinsWrite(stamp, ENROLLMENT, "open" if fact.enrollment_open else "closed"),)
+) -> tuple[merge.Entry, ...]:
+    return (
+        merge.LastWriterWinsWrite(
+            stamp, merge.ENROLLMENT, "open" if fact.enrollment_open else "closed"
+        ),
+    )
 
 
 def _convert_enrollment_change_record(
     stamp: LogicalTimestamp, fact: facts.EnrollmentOpened | facts.EnrollmentClosed
-) -> tuple[Entry]:
+) -> tuple[merge.Entry]:
     value = "open" if isinstance(fact, facts.EnrollmentOpened) else "closed"
-    return (LastWriterWinsWrite(stamp, ENROLLMENT, value),)
+    return (merge.LastWriterWinsWrite(stamp, merge.ENROLLMENT, value),)
 
 
 def _convert_policy_changed_record(
     stamp: LogicalTimestamp, fact: facts.PolicyChanged
-) -> tuple[Entry, ...]:
+) -> tuple[merge.Entry, ...]:
     return (
-        LastWriterWinsWrite(
-            stamp, POLICY, f"policy {_short_sha256_hex(msgspec.json.encode(fact.policy))}"
+        merge.LastWriterWinsWrite(
+            stamp, merge.POLICY, f"policy {_short_sha256_hex(msgspec.json.encode(fact.policy))}"
         ),
     )
 
 
 def _convert_totp_rotated_record(
     stamp: LogicalTimestamp, fact: facts.TOTPRotated
-) -> tuple[Entry, ...]:
+) -> tuple[merge.Entry, ...]:
     return (
-        LastWriterWinsWrite(
-            stamp, TOTP_SECRET, f"secret {_short_sha256_hex(fact.nonce + fact.ciphertext)}"
+        merge.LastWriterWinsWrite(
+            stamp, merge.TOTP_SECRET, f"secret {_short_sha256_hex(fact.nonce + fact.ciphertext)}"
         ),
     )
 
@@ -158,84 +142,104 @@ def _short_sha256_hex(content: bytes) -> str:
 
 def _convert_member_joined_record(
     stamp: LogicalTimestamp, fact: facts.MemberJoined
-) -> tuple[Entry, ...]:
-    first_role = LastWriterWinsWrite(
-        stamp, make_member_role_register_key(fact.member_id), fact.role
+) -> tuple[merge.Entry, ...]:
+    first_role = merge.LastWriterWinsWrite(
+        stamp, merge.make_member_role_register_key(fact.member_id), fact.role
     )
     return (
-        JoinEntry(stamp, fact.member_id, fact.host, fact.method == facts.RESTORE_METHOD),
+        merge.JoinEntry(stamp, fact.member_id, fact.host, fact.method == facts.RESTORE_METHOD),
         first_role,
     )
 
 
 def _convert_member_renamed_record(
     stamp: LogicalTimestamp, fact: facts.MemberRenamed
-) -> tuple[Entry, ...]:
-    return (LastWriterWinsWrite(stamp, make_member_name_register_key(fact.member_id), fact.host),)
+) -> tuple[merge.Entry, ...]:
+    return (
+        merge.LastWriterWinsWrite(
+            stamp, merge.make_member_name_register_key(fact.member_id), fact.host
+        ),
+    )
 
 
 def _convert_certificate_record(
     stamp: LogicalTimestamp, fact: facts.CertificateIssued | facts.CertificateRenewed
-) -> tuple[Entry, ...]:
-    return (CertificateEntry(stamp, fact.member_id, fact.serial, fact.not_before, fact.key_hash),)
+) -> tuple[merge.Entry, ...]:
+    return (
+        merge.CertificateEntry(stamp, fact.member_id, fact.serial, fact.not_before, fact.key_hash),
+    )
 
 
 def _convert_member_revoked_record(
     stamp: LogicalTimestamp, fact: facts.MemberRevoked
-) -> tuple[Entry, ...]:
-    return (RevocationEntry(stamp, fact.member_id),)
+) -> tuple[merge.Entry, ...]:
+    return (merge.RevocationEntry(stamp, fact.member_id),)
 
 
 def _convert_invite_used_record(
     stamp: LogicalTimestamp, fact: facts.InviteUsed
-) -> tuple[Entry, ...]:
-    return (Redemption(stamp, fact.invite_id, fact.member_id),)
+) -> tuple[merge.Entry, ...]:
+    return (merge.Redemption(stamp, fact.invite_id, fact.member_id),)
 
 
 def _convert_invite_revoked_record(
     stamp: LogicalTimestamp, fact: facts.InviteRevoked
-) -> tuple[Entry, ...]:
-    return (InviteRevocation(stamp, fact.invite_id),)
+) -> tuple[merge.Entry, ...]:
+    return (merge.InviteRevocation(stamp, fact.invite_id),)
 
 
 def _convert_totp_step_used_record(
     stamp: LogicalTimestamp, fact: facts.TOTPStepUsed
-) -> tuple[Entry, ...]:
-    return (TOTPUse(stamp, fact.step, fact.key_hash),)
+) -> tuple[merge.Entry, ...]:
+    return (merge.TOTPUse(stamp, fact.step, fact.key_hash),)
 
 
 def _convert_standby_nominated_record(
     stamp: LogicalTimestamp, fact: facts.StandbyNominated
-) -> tuple[Entry, ...]:
-    return (LastWriterWinsWrite(stamp, make_member_role_register_key(fact.member_id), "nominated"),)
+) -> tuple[merge.Entry, ...]:
+    return (
+        merge.LastWriterWinsWrite(
+            stamp, merge.make_member_role_register_key(fact.member_id), "nominated"
+        ),
+    )
 
 
 def _convert_standby_ready_record(
     stamp: LogicalTimestamp, fact: facts.StandbyReady
-) -> tuple[Entry, ...]:
-    return (LastWriterWinsWrite(stamp, make_member_role_register_key(fact.member_id), "standby"),)
+) -> tuple[merge.Entry, ...]:
+    return (
+        merge.LastWriterWinsWrite(
+            stamp, merge.make_member_role_register_key(fact.member_id), "standby"
+        ),
+    )
 
 
 def _convert_standby_removed_record(
     stamp: LogicalTimestamp, fact: facts.StandbyRemoved
-) -> tuple[Entry, ...]:
-    return (LastWriterWinsWrite(stamp, make_member_role_register_key(fact.member_id), "member"),)
+) -> tuple[merge.Entry, ...]:
+    return (
+        merge.LastWriterWinsWrite(
+            stamp, merge.make_member_role_register_key(fact.member_id), "member"
+        ),
+    )
 
 
 def _convert_promotion_record(
     stamp: LogicalTimestamp, fact: facts.FailoverPromoted
-) -> tuple[Entry, ...]:
-    role = LastWriterWinsWrite(stamp, make_member_role_register_key(fact.member_id), "primary")
-    return (PromotionEntry(stamp, fact.member_id), role)
+) -> tuple[merge.Entry, ...]:
+    role = merge.LastWriterWinsWrite(
+        stamp, merge.make_member_role_register_key(fact.member_id), "primary"
+    )
+    return (merge.PromotionEntry(stamp, fact.member_id), role)
 
 
 def _convert_merge_conflict_record(
     stamp: LogicalTimestamp, fact: facts.MergeConflict
-) -> tuple[Entry, ...]:
-    return (ConflictReviewOpened(stamp, fact.review_id),)
+) -> tuple[merge.Entry, ...]:
+    return (merge.ConflictReviewOpened(stamp, fact.review_id),)
 
 
-_CONVERTERS: dict[type, Callable[[LogicalTimestamp, Any], tuple[Entry, ...]]] = {
+_CONVERTERS: dict[type, Callable[[LogicalTimestamp, Any], tuple[merge.Entry, ...]]] = {
     facts.MeshCreated: _convert_mesh_created_record,
     facts.EnrollmentOpened: _convert_enrollment_change_record,
     facts.EnrollmentClosed: _convert_enrollment_change_record,

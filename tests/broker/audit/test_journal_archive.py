@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from broker.audit.journal_head_witness import compare_member_head_with_journal
+from broker.audit import journal_head_witness
 from broker.audit.retention import CHECK_INTERVAL_MS, STARTUP_DELAY_MS, start_archiving_if_due
 from broker.audit.trail import VERIFY_JOB
 from broker.clock import wall_clock_s
@@ -141,7 +141,7 @@ def test_missing_journal_archive_is_reported_and_causes_no_journal_head_mismatch
     head = JournalHeadPosition(
         gone.term, gone.sequence, gone.hash.hex(), "atlas", UnixSeconds(gone.at)
     )
-    compare_member_head_with_journal(audit, member, head, Millis(1), wall_clock_s())
+    journal_head_witness.compare_member_head(audit, member, head, Millis(1), wall_clock_s())
     assert (
         audit.witnesses.count_members_with_matching_head(wall_clock_s()),
         audit.witnesses.list_mismatches_past_grace(Millis(10**12), 0),

@@ -16,7 +16,7 @@ from broker.errors import (
     NotFoundError,
     PolicyRefusedError,
 )
-from broker.policy.rules import add_domains_and_networks_to_policy
+from broker.policy import rules
 from broker.wire.authority import CAInfoView, GetCAInfo
 from broker.wire.fact_levels import GUESTS_LEVEL
 from broker.wire.ids import Service
@@ -206,9 +206,7 @@ def test_policy_exceeding_intermediate_name_constraints_warns_until_reissue(
     atlas = mesh["atlas"]
     policy = get_policy(atlas).policy
     batch = atlas.broker.dispatcher.start_request_batch()
-    journal_policy_change(
-        batch, policy, add_domains_and_networks_to_policy(policy, ["lan"], []), "ann"
-    )
+    journal_policy_change(batch, policy, rules.add_domains_and_networks(policy, ["lan"], []), "ann")
     atlas.broker.dispatcher.finish(batch, [])
 
     assert get_policy(atlas).warnings[0].endswith("certmesh ca reissue")

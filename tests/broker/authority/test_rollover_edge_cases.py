@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from broker.authority import inactive_ca_keys
 from broker.authority.inactive_ca_keys import (
     activate_stored_ca,
-    list_inactive_ca_fingerprint_prefixes,
     load_inactive_ca,
     store_inactive_ca,
 )
@@ -323,7 +323,9 @@ def test_activate_vault_keeps_inactive_copy_of_old_root_key(
     wanted = load_inactive_ca(ca_dir, new)
     assert wanted is not None
     activate_stored_ca(ca_dir, wanted)
-    assert sorted(list_inactive_ca_fingerprint_prefixes(ca_dir)) == sorted((old[:16], new[:16]))
+    assert sorted(inactive_ca_keys.list_fingerprint_prefixes(ca_dir)) == sorted(
+        (old[:16], new[:16])
+    )
     inactive = load_inactive_ca(ca_dir, old)
     assert inactive is not None
     assert inactive.sealed.root_key_copies

@@ -12,8 +12,8 @@ from broker.authority.inactive_ca_keys import load_inactive_ca
 from broker.authority.trust import unlock_inactive_ca_issuer
 from broker.authority.vault import StoredCA, load_ca_key_directory
 from broker.errors import BadPassphraseError, ConflictError, KeyRejectedError
+from broker.pki import key_transfer
 from broker.pki.authority import compute_sha256_fingerprint
-from broker.pki.key_transfer import generate_ephemeral_transfer_key_pair
 from broker.pki.seal import (
     decrypt_root_key,
     unlock_ca_keys_with_passphrase,
@@ -284,7 +284,7 @@ def test_recovery_kit_resets_passphrase_and_opens_root_key_after_rollover(
 
 def test_new_ca_key_is_denied_to_members_and_pending_standbys(mesh: RolloverMesh) -> None:
     _, new = start_rollover(mesh)
-    ask = FetchCAKey(mesh["pi"].peer, generate_ephemeral_transfer_key_pair().public, new)
+    ask = FetchCAKey(mesh["pi"].peer, key_transfer.generate_ephemeral_key_pair().public, new)
     with pytest.raises(ConflictError, match="was not nominated"):
         mesh["atlas"].ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)
     mesh["atlas"].ask(Service.CONSOLE, NominateStandby("pi", "ann"), Ack)

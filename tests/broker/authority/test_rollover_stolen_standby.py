@@ -11,10 +11,10 @@ import pytest
 
 from broker.clock import wall_clock_s
 from broker.errors import BadCredentialError, ConflictError, MeshError, NotAMemberError
+from broker.pki import key_transfer
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.csr import parse_csr
 from broker.pki.issuer import Issuer
-from broker.pki.key_transfer import generate_ephemeral_transfer_key_pair
 from broker.pki.machine_key import derive_machine_public_key, sign_with_machine_key
 from broker.pki.profile import LeafProfile
 from broker.replication.logic.pages import pack_unreplicated_entries
@@ -131,7 +131,7 @@ class AttackerWithStolenDisk:
 
     def fetch_ca_key(self, peer: AuthenticatedPeer, pin: str) -> EncryptedCAKeyPackage:
         """Request the key of the CA with this pin."""
-        public = generate_ephemeral_transfer_key_pair(pin).public
+        public = key_transfer.generate_ephemeral_key_pair(pin).public
         proof = sign_with_machine_key(self.own, self.mesh_id, "accept", public, pin.encode())
         ask = FetchCAKey(peer, public, pin, proof)
         return self.mesh.primary().ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)
@@ -256,7 +256,7 @@ def test_member_possibly_impersonated_by_revoked_standby_cannot_become_standby(
     pi, row = attacker.forge_certificate("pi")
     attacker.submit_forged_journal_entries(attacker.borea, row)
     atlas.ask(Service.CONSOLE, NominateStandby("pi", "ann"), Ack)
-    public = generate_ephemeral_transfer_key_pair().public
+    public = key_transfer.generate_ephemeral_key_pair().public
     ask = FetchCAKey(pi, public, holder_key=derive_machine_public_key(attacker.own))
     atlas.ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)
     atlas.ask(Service.GATEWAY, ReportStandbyReady(pi), Ack)
@@ -409,7 +409,7 @@ def test_key_request_without_valid_machine_key_proof_is_rejected(mesh: RolloverM
     _, new = start_rollover(mesh)
     for proof in (b"", b"x" * 64):
         ask = FetchCAKey(
-            mesh["cedar"].peer, generate_ephemeral_transfer_key_pair(new).public, new, proof
+            mesh["cedar"].peer, key_transfer.generate_ephemeral_key_pair(new).public, new, proof
         )
         with pytest.raises(MeshError, match="machine key"):
             mesh["atlas"].ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)

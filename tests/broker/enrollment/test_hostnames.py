@@ -46,10 +46,8 @@ from tests.support.mesh.in_process_broker import (
     make_join_request,
 )
 from tests.support.mesh.in_process_mesh import InProcessMesh
-from workers.gateway.peer_identity import (
-    build_peer_identity_from_certificate,
-    decode_peer_certificate,
-)
+from workers.gateway import peer_identity
+from workers.gateway.peer_identity import decode_peer_certificate
 from workers.shared.certificates.key import make_key_and_csr
 
 ADDRESSES = ["10.1.2.3", "1.2", "nas.7", "nas.0x7f", "fd00::7"]
@@ -101,7 +99,7 @@ def get_identity_from_tls_handshake(
                 continue
     session = ends[1]
     return WhoAmI(
-        build_peer_identity_from_certificate(
+        peer_identity.read_from_certificate(
             session.getpeercert(binary_form=True) or b"",
             decode_peer_certificate(session.getpeercert),
             "",

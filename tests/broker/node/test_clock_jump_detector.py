@@ -2,6 +2,7 @@
 
 import pytest
 
+from broker.node.logic import clock
 from broker.node.logic.clock import (
     NO_PEERS,
     REFUSE_S,
@@ -9,7 +10,6 @@ from broker.node.logic.clock import (
     ClockJumpDetector,
     ClockSkew,
     PeerClockOffset,
-    compute_median_peer_clock_offset,
 )
 from broker.units import Millis, UnixSeconds
 
@@ -151,7 +151,7 @@ def test_clock_offset_from_a_single_peer_does_not_block_issuance() -> None:
     (covers guarantee P13)
     """
     skew = _detect_skew_after_clock_jump(
-        _make_clock_jump_detector(), 0, compute_median_peer_clock_offset([400 * DAY_S])
+        _make_clock_jump_detector(), 0, clock.median_peer_offset([400 * DAY_S])
     )
     assert skew is not None
     assert not skew.blocks_issuance
@@ -163,4 +163,4 @@ def test_clock_offset_from_a_single_peer_does_not_block_issuance() -> None:
 )
 def test_median_peer_offset_ignores_single_outlier(skews: list[int], off_s: int) -> None:
     """One lying peer out of two or more must not affect the result (covers guarantee P13)."""
-    assert compute_median_peer_clock_offset(skews) == PeerClockOffset(off_s, len(skews))
+    assert clock.median_peer_offset(skews) == PeerClockOffset(off_s, len(skews))

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from broker.errors import ConflictError, SettingsError, StorageError
+from broker.node import ledger_factory
 from broker.node.ledger_factory import (
     NODE_ID_FILE,
     open_local_ledger,
-    reject_both_file_and_database_ledger,
     require_sqlite_ledger_backend,
 )
 from broker.runtime.paths import resolve_node_paths
@@ -97,11 +97,11 @@ def test_having_both_ledger_file_and_database_raises_conflict(home: Path) -> Non
     """
     settings = make_broker_settings(broker={"database": "postgresql://db/certmesh"})
     paths = resolve_node_paths(home / "certmesh.toml", settings)
-    reject_both_file_and_database_ledger(settings, paths)
+    ledger_factory.reject_two_backends(settings, paths)
     paths.ledger.touch()
-    reject_both_file_and_database_ledger(make_broker_settings(), paths)
+    ledger_factory.reject_two_backends(make_broker_settings(), paths)
     with pytest.raises(ConflictError, match="also exists"):
-        reject_both_file_and_database_ledger(settings, paths)
+        ledger_factory.reject_two_backends(settings, paths)
 
 
 def test_require_file_ledger_rejects_shared_database() -> None:

@@ -10,11 +10,8 @@ import msgspec
 import pytest
 
 from broker.errors import LedgerDamagedError
-from broker.node.ledger_factory import (
-    VERIFIED_HEAD_FILE,
-    VerifiedHeadMarker,
-    open_and_verify_ledger_for_broker,
-)
+from broker.node import ledger_factory
+from broker.node.ledger_factory import VERIFIED_HEAD_FILE, VerifiedHeadMarker
 from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker
@@ -29,7 +26,7 @@ def stopped_broker(home: Path) -> InProcessBroker:
         request = SetTOTPEnrollmentOpen(open=bool(number % 2), operator="root")
         broker.ask(Service.CONSOLE, request, EnrollmentView)
     broker.ledger.close()
-    open_and_verify_ledger_for_broker(broker.settings, broker.paths, node="atlas").close()
+    ledger_factory.open_and_verify(broker.settings, broker.paths, node="atlas").close()
     return broker
 
 
@@ -49,7 +46,7 @@ def test_startup_checks_journal_rows_written_after_the_last_verified_row(
 ) -> None:
     path = stopped_broker.paths.run / VERIFIED_HEAD_FILE
     marker = msgspec.json.decode(path.read_bytes(), type=VerifiedHeadMarker)
-    ledger = open_and_verify_ledger_for_broker(
+    ledger = ledger_factory.open_and_verify(
         stopped_broker.settings, stopped_broker.paths, node="atlas"
     )
     row = ledger.list_audit_rows(2, 1)[0]
@@ -58,9 +55,7 @@ def test_startup_checks_journal_rows_written_after_the_last_verified_row(
     path.write_bytes(msgspec.json.encode(earlier))
     tamper_with_journal_row(stopped_broker, 6)
     with pytest.raises(LedgerDamagedError, match="row 6"):
-        open_and_verify_ledger_for_broker(
-            stopped_broker.settings, stopped_broker.paths, node="atlas"
-        )
+        ledger_factory.open_and_verify(stopped_broker.settings, stopped_broker.paths, node="atlas")
 
 
 @pytest.mark.parametrize(
@@ -74,9 +69,7 @@ def test_whole_journal_is_verified_if_boot_id_inode_or_last_verified_row_changed
     path.write_bytes(msgspec.json.encode(msgspec.structs.replace(marker, **wrong)))
     tamper_with_journal_row(stopped_broker, 2)
     with pytest.raises(LedgerDamagedError, match="row 2"):
-        open_and_verify_ledger_for_broker(
-            stopped_broker.settings, stopped_broker.paths, node="atlas"
-        )
+        ledger_factory.open_and_verify(stopped_broker.settings, stopped_broker.paths, node="atlas")
 
 
 def test_corrupt_or_missing_marker_falls_back_to_full_check(
@@ -84,12 +77,10 @@ def test_corrupt_or_missing_marker_falls_back_to_full_check(
 ) -> None:
     """The marker is only an optimization and must never cause a failure (covers fault 12)."""
     (stopped_broker.paths.run / VERIFIED_HEAD_FILE).write_bytes(b"{half")
-    open_and_verify_ledger_for_broker(
+    ledger_factory.open_and_verify(
         stopped_broker.settings, stopped_broker.paths, node="atlas"
     ).close()
     tamper_with_journal_row(stopped_broker, 2)
     (stopped_broker.paths.run / VERIFIED_HEAD_FILE).unlink()
     with pytest.raises(LedgerDamagedError, match="row 2"):
-        open_and_verify_ledger_for_broker(
-            stopped_broker.settings, stopped_broker.paths, node="atlas"
-        )
+        ledger_factory.open_and_verify(stopped_broker.settings, stopped_broker.paths, node="atlas")

@@ -8,13 +8,13 @@ import pytest
 from broker.clock import boottime_ms, wall_clock_s
 from broker.node.logic.presence import MemberPresence
 from broker.node.state import PendingPrimaryHandover
+from broker.notifications import outbox
 from broker.notifications.logic.alerts import ALERTS_PER_EVENT_MAX
 from broker.notifications.monitor import (
     PAGE_SIZE,
     SCAN_MEMBERS_MAX,
     scan_for_alerts,
 )
-from broker.notifications.outbox import queue_notifications_for_new_alerts
 from broker.units import Millis, UnixSeconds
 from broker.wire.facts import ActionRefused, CertificateDeploymentReported, FailoverPromoted
 from tests.support.ledger.fact_builders import make_merged_record
@@ -60,9 +60,7 @@ def run_alert_scan(mesh: InProcessMesh) -> None:
     batch = dispatcher.start_request_batch()
     mesh.clock.advance(1_000)
     scan_for_alerts(subsystems.notifications, batch, wall_clock_s())
-    queue_notifications_for_new_alerts(
-        subsystems.notifications, batch, Millis(boottime_ms()), wall_clock_s()
-    )
+    outbox.queue_new_alerts(subsystems.notifications, batch, Millis(boottime_ms()), wall_clock_s())
     dispatcher.finish(batch, [])
 
 

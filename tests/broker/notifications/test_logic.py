@@ -10,7 +10,7 @@ from broker.notifications.logic.alerts import (
     Alert,
     AlertChanges,
     CertificateState,
-    compute_expiry_alert_thresholds_s,
+    compute_expiry_thresholds_s,
     diff_alerts,
     evaluate_member_alerts,
     sanitize_line,
@@ -69,7 +69,7 @@ def evaluate_alerts_before_expiry(
 )
 def test_expiry_thresholds_fall_after_renewal_due_date(lifetime_s: int, steps: list[int]) -> None:
     due = UnixSeconds(START + lifetime_s * 2 // 3)
-    assert list(compute_expiry_alert_thresholds_s(due, UnixSeconds(START + lifetime_s))) == steps
+    assert list(compute_expiry_thresholds_s(due, UnixSeconds(START + lifetime_s))) == steps
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,7 @@ from rich.console import Console
 from rich.pretty import Pretty
 
 from broker.errors import KeyRejectedError
+from broker.pki import key_transfer
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.chain import convert_to_utc_datetime
 from broker.pki.issuer import Issuer
@@ -34,7 +35,6 @@ from broker.pki.key_transfer import (
     collect_ca_keys_for_transfer,
     decrypt_key_material,
     encrypt_key_material,
-    generate_ephemeral_transfer_key_pair,
     verify_key_material,
 )
 from broker.pki.seal import EncryptedBlob, KeySlot, unlock_ca_keys_with_passphrase
@@ -66,7 +66,7 @@ def _material() -> PlaintextCAKeyMaterial:
 
 @pytest.fixture(scope="module", name="key")
 def _key() -> EphemeralTransferKeyPair:
-    return generate_ephemeral_transfer_key_pair()
+    return key_transfer.generate_ephemeral_key_pair()
 
 
 def _verify_and_get_rejection_detail(
@@ -111,7 +111,8 @@ def test_key_package_does_not_decrypt_with_another_key(
     material: PlaintextCAKeyMaterial, key: EphemeralTransferKeyPair
 ) -> None:
     _assert_decryption_fails(
-        encrypt_key_material(material, key.public, BINDING), generate_ephemeral_transfer_key_pair()
+        encrypt_key_material(material, key.public, BINDING),
+        key_transfer.generate_ephemeral_key_pair(),
     )
 
 
@@ -213,7 +214,7 @@ materials = st.builds(
 def test_key_material_encryption_round_trips(
     material: PlaintextCAKeyMaterial, binding: KeyTransferContext
 ) -> None:
-    key = generate_ephemeral_transfer_key_pair()
+    key = key_transfer.generate_ephemeral_key_pair()
     sealed = encrypt_key_material(material, key.public, binding)
     assert decrypt_key_material(sealed, key, binding) == material
     assert material.wrapping_key not in sealed

@@ -16,9 +16,10 @@ from broker.errors import (
     MeshError,
     NameNotAllowedError,
 )
+from broker.pki import profile
 from broker.pki.chain import convert_to_utc_datetime
 from broker.pki.csr import CertificateRequest, parse_csr
-from broker.pki.profile import LeafProfile, lint_member_certificate_profile
+from broker.pki.profile import LeafProfile
 from broker.wire.hostname import is_dns_name
 from tests.support.pki.factories import (
     MEMBER_ID,
@@ -248,7 +249,7 @@ def test_lint_of_arbitrary_names_raises_no_error_other_than_name_not_allowed(
     host: str, san: str
 ) -> None:
     try:
-        lint_member_certificate_profile(
+        profile.lint_member_certificate(
             make_leaf_profile(host=host, sans=("web.home.arpa", san)), get_shared_ca_issuer().facts
         )
     except NameNotAllowedError:

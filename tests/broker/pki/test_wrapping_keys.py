@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.errors import BadPassphraseError, LedgerDamagedError
+from broker.pki import wrapping_keys
 from broker.pki.recovery_kit import derive_recovery_public_key
 from broker.pki.seal import (
     DecryptedCAKeys,
@@ -18,11 +19,9 @@ from broker.pki.seal_format import CASecretEncryptor, SealedKeys, decrypt_blob
 from broker.pki.slots import add_key_slot_for_random_secret, add_passphrase_slot
 from broker.pki.wrapping_keys import (
     UnattendedUnlockSecrets,
-    decrypt_inactive_ca_wrapping_key,
     encrypt_rollover_ca_keys,
     encrypt_wrapping_key_with_wrapping_key,
     sync_key_slots_from_active_ca,
-    update_slots_to_current_wrapping_key,
 )
 from broker.wire.key_slots import SlotKind
 from tests.support.pki.factories import (
@@ -97,7 +96,7 @@ def create_rollover_ca_keys(
         link=encrypt_wrapping_key_with_wrapping_key(SEALER, old.wrapping_key, key),
         back=encrypt_wrapping_key_with_wrapping_key(SEALER, key, old.wrapping_key),
     )
-    return update_slots_to_current_wrapping_key(
+    return wrapping_keys.update_slots_to_current(
         encrypt_rollover_ca_keys(material, present, SEALER), key, available, SEALER
     ), key
 
@@ -156,15 +155,15 @@ def test_next_wrapping_key_can_be_recovered_only_with_the_current_one() -> None:
     sealed = keys_with_all_slot_kinds()
     old = unlock_ca_keys_with_passphrase(sealed, PASSPHRASE).wrapping_key
     after, key = create_rollover_ca_keys(sealed, UnattendedUnlockSecrets({}))
-    assert decrypt_inactive_ca_wrapping_key(after, old) == key
-    assert decrypt_inactive_ca_wrapping_key(after, b"x" * 32) is None
+    assert wrapping_keys.decrypt_for_inactive_ca(after, old) == key
+    assert wrapping_keys.decrypt_for_inactive_ca(after, b"x" * 32) is None
     assert (
-        decrypt_inactive_ca_wrapping_key(
+        wrapping_keys.decrypt_for_inactive_ca(
             replace(after, link=encrypt_wrapping_key_with_wrapping_key(SEALER, old, b"y" * 32)), old
         )
         is None
     )
-    assert decrypt_inactive_ca_wrapping_key(sealed, old) == old
+    assert wrapping_keys.decrypt_for_inactive_ca(sealed, old) == old
     assert after.back is not None
     assert decrypt_blob(key, MESH_ID, "wrapping-key", after.back) == old
 

@@ -7,14 +7,12 @@ from msgspec.structs import replace
 from msgspec.structs import replace as rebound
 
 from broker.errors import CSRRejectedError, NameNotAllowedError, PolicyRefusedError
-from broker.policy.ca_outage_budget import suggest_settings_to_survive_ca_outage
+from broker.policy import ca_outage_budget, rules
 from broker.policy.rules import (
     IssuerPolicyLimits,
     apply_policy_patch,
     build_policy_allowed_host_sans,
-    check_policy_within_issuer_constraints,
     compute_leaf_not_after,
-    describe_policy_warnings_for_approver,
     find_disallowed_sans,
     list_changed_policy_fields,
     list_risky_policy_warnings,
@@ -99,18 +97,16 @@ def test_disallowed_requested_sans_are_not_dropped_so_the_request_can_be_rejecte
 
 
 def test_approver_is_told_whether_source_address_and_names_are_within_the_policy() -> None:
-    inside = describe_policy_warnings_for_approver(
+    inside = rules.describe_approver_warnings(
         POLICY, "192.168.4.7", ["pi.home.internal", "192.168.4.7"]
     )
     assert inside == "source and names are inside the policy"
-    outside = describe_policy_warnings_for_approver(POLICY, "203.0.113.9", ["pi.home.internal"])
+    outside = rules.describe_approver_warnings(POLICY, "203.0.113.9", ["pi.home.internal"])
     assert "203.0.113.9 is outside the policy's networks" in outside
-    assert "not allowed by the policy: 'evil.com'" in describe_policy_warnings_for_approver(
+    assert "not allowed by the policy: 'evil.com'" in rules.describe_approver_warnings(
         POLICY, "192.168.4.7", ["evil.com"]
     )
-    wild = describe_policy_warnings_for_approver(
-        WILDCARD_POLICY, "192.168.4.7", ["*.apps.home.arpa"]
-    )
+    wild = rules.describe_approver_warnings(WILDCARD_POLICY, "192.168.4.7", ["*.apps.home.arpa"])
     assert wild == "a wildcard covers every host directly under 'apps.home.arpa'"
 
 
@@ -119,8 +115,8 @@ def test_approver_is_told_whether_source_address_and_names_are_within_the_policy
 def test_description_of_policy_concerns_has_bounded_length_for_any_input(
     source: str, sans: list[str]
 ) -> None:
-    assert 0 < len(describe_policy_warnings_for_approver(POLICY, source, sans)) <= 1024
-    assert len(describe_policy_warnings_for_approver(POLICY, source, ["\x00" * 253] * 100)) == 1024
+    assert 0 < len(rules.describe_approver_warnings(POLICY, source, sans)) <= 1024
+    assert len(rules.describe_approver_warnings(POLICY, source, ["\x00" * 253] * 100)) == 1024
 
 
 def test_policy_patch_changes_only_given_fields() -> None:
@@ -208,25 +204,23 @@ def test_policy_wider_than_ca_name_constraints_suggests_reissue(
     change: dict[str, tuple[str, ...]], named: str
 ) -> None:
     with pytest.raises(PolicyRefusedError) as caught:
-        check_policy_within_issuer_constraints(replace(POLICY, **change), BOUNDS)
+        rules.check_within_constraints(replace(POLICY, **change), BOUNDS)
     assert named in caught.value.detail
     assert "certmesh ca reissue --" in caught.value.hint
 
 
 def test_policy_within_ca_name_constraints_is_allowed() -> None:
-    check_policy_within_issuer_constraints(POLICY, BOUNDS)
-    check_policy_within_issuer_constraints(
+    rules.check_within_constraints(POLICY, BOUNDS)
+    rules.check_within_constraints(
         replace(POLICY, names=("*.nas.home.arpa",), networks=("192.168.7.0/24",)), BOUNDS
     )
-    check_policy_within_issuer_constraints(
-        replace(POLICY, networks=()), rebound(BOUNDS, networks=())
-    )
+    rules.check_within_constraints(replace(POLICY, networks=()), rebound(BOUNDS, networks=()))
 
 
 def test_policy_warns_if_certificates_would_expire_during_the_tolerated_ca_outage() -> None:
     policy = replace(POLICY, leaf_lifetime_s=10 * DAY_S, renew_at=0.667)
     assert list_risky_policy_warnings(policy, BOUNDS, NOW) == (
-        suggest_settings_to_survive_ca_outage(policy),
+        ca_outage_budget.suggest_settings(policy),
     )
     assert list_risky_policy_warnings(POLICY, BOUNDS, NOW) == ()
 

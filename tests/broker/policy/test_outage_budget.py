@@ -15,16 +15,9 @@ from broker.display.duration import (
     round_seconds_up_to_display_unit,
 )
 from broker.display.policy_text import parse_policy_patch
-from broker.policy.ca_outage_budget import (
-    assess_outage_tolerance,
-    compute_survivable_ca_outage_s,
-    suggest_settings_to_survive_ca_outage,
-)
-from broker.policy.renewal_schedule import (
-    PULL_DELAY_FRACTION,
-    compute_member_initiated_renewal_time,
-    compute_renewal_due_time,
-)
+from broker.policy import ca_outage_budget, renewal_schedule
+from broker.policy.ca_outage_budget import assess_outage_tolerance, compute_survivable_ca_outage_s
+from broker.policy.renewal_schedule import PULL_DELAY_FRACTION, compute_renewal_due_time
 from broker.policy.rules import apply_policy_patch
 from broker.units import UnixSeconds
 from broker.wire.node import MemberListEntry, OutageToleranceView
@@ -85,7 +78,7 @@ def test_survivable_ca_outage_equals_lifetime_left_when_a_member_requests_renewa
     assert (
         0
         <= end
-        - compute_member_initiated_renewal_time(due, NOW, end)
+        - renewal_schedule.compute_member_initiated_time(due, NOW, end)
         - compute_survivable_ca_outage_s(POLICY)
         <= 1
     )
@@ -95,11 +88,11 @@ def test_survivable_ca_outage_equals_lifetime_left_when_a_member_requests_renewa
 
 def test_default_policy_meets_outage_budget() -> None:
     assert compute_survivable_ca_outage_s(POLICY) >= POLICY.outage_budget_s
-    assert suggest_settings_to_survive_ca_outage(POLICY) == ""
+    assert ca_outage_budget.suggest_settings(POLICY) == ""
 
 
 def test_policy_below_outage_budget_gets_advice_with_exact_settings() -> None:
-    assert suggest_settings_to_survive_ca_outage(SHORT) == (
+    assert ca_outage_budget.suggest_settings(SHORT) == (
         "a member that renews on time keeps working for only 2d without a CA, but outage_budget "
         "is 7d: certmesh ca policy set leaf_lifetime=25d (or renew_at=0.25, or outage_budget=2d)"
     )
@@ -112,11 +105,11 @@ def test_every_advised_setting_is_valid_and_meets_outage_budget(
     policy = replace(
         POLICY, leaf_lifetime_s=lifetime_s, renew_at=fraction, outage_budget_s=budget_s
     )
-    advice = suggest_settings_to_survive_ca_outage(policy)
+    advice = ca_outage_budget.suggest_settings(policy)
     assert (advice == "") is (compute_survivable_ca_outage_s(policy) >= budget_s)
     for word in extract_suggested_settings(advice) if advice else ():
         assert (
-            suggest_settings_to_survive_ca_outage(
+            ca_outage_budget.suggest_settings(
                 apply_policy_patch(policy, parse_policy_patch([word]))
             )
             == ""
@@ -135,7 +128,7 @@ def test_outage_budget_boundary_is_exact(left_s: int, *, met: bool) -> None:
 def test_policy_too_short_for_outage_budget_gets_advice_even_if_members_meet_it() -> None:
     assessment = assess_outage_now(make_member_expiring_in(9 * DAY_S), policy=SHORT)
     assert assessment.met
-    assert assessment.advice == suggest_settings_to_survive_ca_outage(SHORT)
+    assert assessment.advice == ca_outage_budget.suggest_settings(SHORT)
 
 
 def test_outage_budget_is_not_met_without_certificates() -> None:
@@ -170,7 +163,7 @@ def test_advice_names_member_that_expires_too_soon_and_the_fix(
 def test_advice_to_fix_the_policy_takes_precedence_over_advice_to_renew_a_member() -> None:
     assert assess_outage_now(
         make_member_expiring_in(DAY_S, delivery="failed"), policy=SHORT
-    ).advice == suggest_settings_to_survive_ca_outage(SHORT)
+    ).advice == ca_outage_budget.suggest_settings(SHORT)
 
 
 def test_advice_for_expired_member_is_to_renew_in_the_grace_period_or_else_rejoin() -> None:

@@ -17,7 +17,8 @@ from broker.errors import (
     UnregisteredError,
 )
 from broker.processes.logic.remote import make_remote_connection_id
-from broker.runtime.sockets import connect_tcp, create_remote_worker_dealer_socket
+from broker.runtime import sockets
+from broker.runtime.sockets import connect_tcp
 from broker.runtime.zmq_curve_keys import CurveKeyPair, generate_key_pair
 from broker.wire.base import Ack, ErrorReply
 from broker.wire.ids import Service
@@ -127,7 +128,7 @@ def test_granted_public_key_without_its_secret_key_is_rejected(
     granted, thief = broker.authorize_worker_key(), generate_key_pair()
     port, server_key = broker.wait_for_remote_worker_port()
     claimed = CurveKeyPair(granted.public, thief.secret)
-    with create_remote_worker_dealer_socket(context, claimed, server_key, b"x") as dealer:
+    with sockets.create_remote_dealer(context, claimed, server_key, b"x") as dealer:
         connect_tcp(dealer, LOOPBACK, port)
         assert_stays_true(lambda: not dealer.poll(0, zmq.POLLOUT), for_s=0.4)
 
@@ -140,7 +141,7 @@ def test_socket_without_zap_handler_denies_all_clients(context: ZmqContext) -> N
     server, client = generate_key_pair(), generate_key_pair()
     with create_router_for_remote_workers(context, server, DOMAIN) as router:
         port = bind_tcp(router, LOOPBACK, 0)
-        with create_remote_worker_dealer_socket(context, client, server.public, b"x") as dealer:
+        with sockets.create_remote_dealer(context, client, server.public, b"x") as dealer:
             connect_tcp(dealer, LOOPBACK, port)
             assert_stays_true(lambda: not dealer.poll(0, zmq.POLLOUT), for_s=0.4)
 

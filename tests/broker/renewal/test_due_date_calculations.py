@@ -7,11 +7,8 @@ from msgspec.structs import replace
 
 from broker.node.logic.certificate import LocalCertificateState
 from broker.node.logic.presence import MemberPresence, PresenceTable
-from broker.policy.renewal_schedule import (
-    Backoff,
-    compute_member_initiated_renewal_time,
-    compute_renewal_due_time,
-)
+from broker.policy import renewal_schedule
+from broker.policy.renewal_schedule import Backoff, compute_renewal_due_time
 from broker.units import Millis, UnixSeconds
 
 DAY = 86_400
@@ -54,7 +51,9 @@ def test_renew_at_with_invalid_arguments_raises_value_error(
 def test_member_initiated_renewal_is_due_later_than_ca_initiated_renewal() -> None:
     """With equal due dates, the CA and the member would both start every renewal."""
     assert (
-        compute_member_initiated_renewal_time(UnixSeconds(100), UnixSeconds(0), UnixSeconds(1000))
+        renewal_schedule.compute_member_initiated_time(
+            UnixSeconds(100), UnixSeconds(0), UnixSeconds(1000)
+        )
         == 150
     )
 

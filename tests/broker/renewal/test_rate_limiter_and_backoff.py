@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from broker.policy import renewal_schedule
 from broker.policy.renewal_schedule import (
     BACKDATE_S,
     SAVED_ATTEMPTS_MAX,
@@ -15,9 +16,6 @@ from broker.policy.renewal_schedule import (
     Backoff,
     RenewalRateLimiter,
     compute_issuance_cooldown_left_ms,
-    compute_min_renewal_interval_ms,
-    count_renewal_attempts_before_expiry,
-    suggest_fix_for_few_renewal_attempts,
 )
 from broker.units import Millis, UnixSeconds
 from broker.wire.policy import Policy
@@ -26,10 +24,10 @@ MINUTE_MS = 60_000
 
 
 def test_attempt_interval_shrinks_for_short_certificate_lifetimes() -> None:
-    assert compute_min_renewal_interval_ms(MINUTE_MS, 30 * 86_400) == MINUTE_MS
-    assert compute_min_renewal_interval_ms(MINUTE_MS, 300) == MINUTE_MS
-    assert compute_min_renewal_interval_ms(MINUTE_MS, 60) == 12_000
-    assert compute_min_renewal_interval_ms(0, 300) == 0
+    assert renewal_schedule.compute_min_interval_ms(MINUTE_MS, 30 * 86_400) == MINUTE_MS
+    assert renewal_schedule.compute_min_interval_ms(MINUTE_MS, 300) == MINUTE_MS
+    assert renewal_schedule.compute_min_interval_ms(MINUTE_MS, 60) == 12_000
+    assert renewal_schedule.compute_min_interval_ms(0, 300) == 0
 
 
 def test_next_attempt_is_one_interval_after_previous() -> None:
@@ -178,20 +176,23 @@ def test_host_counts_as_self_renewing_until_a_ca_initiated_renewal_succeeds() ->
 
 def test_advice_for_too_few_attempts_suggests_sufficient_settings() -> None:
     policy = Policy(leaf_lifetime_s=300, renew_at=0.667)
-    assert count_renewal_attempts_before_expiry(policy, MINUTE_MS) == 2
-    advice = suggest_fix_for_few_renewal_attempts(policy, MINUTE_MS)
+    assert renewal_schedule.count_attempts_before_expiry(policy, MINUTE_MS) == 2
+    advice = renewal_schedule.suggest_fix_for_few_attempts(policy, MINUTE_MS)
     assert "only 2 attempts" in advice
     suggested = dict(re.findall(r"(renew_at|leaf_lifetime)=([\d.]+m?)", advice))
     fixed = replace(policy, renew_at=float(suggested["renew_at"]))
-    assert suggest_fix_for_few_renewal_attempts(fixed, MINUTE_MS) == ""
+    assert renewal_schedule.suggest_fix_for_few_attempts(fixed, MINUTE_MS) == ""
     longer = replace(policy, leaf_lifetime_s=int(suggested["leaf_lifetime"].rstrip("m")) * 60)
-    assert suggest_fix_for_few_renewal_attempts(longer, MINUTE_MS) == ""
+    assert renewal_schedule.suggest_fix_for_few_attempts(longer, MINUTE_MS) == ""
 
 
 def test_default_policy_gets_no_advice_about_too_few_renewal_attempts() -> None:
-    assert suggest_fix_for_few_renewal_attempts(Policy(), MINUTE_MS) == ""
+    assert renewal_schedule.suggest_fix_for_few_attempts(Policy(), MINUTE_MS) == ""
     assert (
-        suggest_fix_for_few_renewal_attempts(Policy(leaf_lifetime_s=300, renew_at=0.667), 0) == ""
+        renewal_schedule.suggest_fix_for_few_attempts(
+            Policy(leaf_lifetime_s=300, renew_at=0.667), 0
+        )
+        == ""
     )
 
 
@@ -199,7 +200,7 @@ def test_default_policy_gets_no_advice_about_too_few_renewal_attempts() -> None:
 def test_advice_about_renewal_attempts_is_empty_or_suggests_a_setting(
     lifetime_s: int, fraction: float, every_ms: int
 ) -> None:
-    advice = suggest_fix_for_few_renewal_attempts(
+    advice = renewal_schedule.suggest_fix_for_few_attempts(
         Policy(leaf_lifetime_s=lifetime_s, renew_at=fraction), every_ms
     )
     assert not advice or "=" in advice

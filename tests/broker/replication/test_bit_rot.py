@@ -15,7 +15,7 @@ from broker.authority.vault import load_ca_key_directory
 from broker.errors import BadPassphraseError, LedgerDamagedError, MeshError
 from broker.ledger import projection
 from broker.ledger.ledger import Ledger
-from broker.node.ledger_factory import open_and_verify_ledger_for_broker
+from broker.node import ledger_factory
 from broker.node.membership import read_membership
 from broker.pki.issuer import Issuer
 from broker.pki.seal import unlock_ca_keys_with_passphrase
@@ -85,7 +85,7 @@ def test_bit_flip_in_ledger_never_changes_roster(broker: InProcessBroker, home: 
         path.write_bytes(content)
         flip_bit(path, offset, rng.randrange(8))
         try:
-            ledger = open_and_verify_ledger_for_broker(broker.settings, broker.paths, node="atlas")
+            ledger = ledger_factory.open_and_verify(broker.settings, broker.paths, node="atlas")
         except LedgerDamagedError as error:
             _assert_error_names_damaged_file(error, path.name)
             rejected += 1

@@ -8,9 +8,9 @@ from broker.cli.commands.recovery.drill import compute_drill_exit_status
 from broker.cli.commands.recovery.failover_forecast import FailoverForecast
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import ConflictError, UnknownKindError
-from broker.failover.handover import list_standbys_ready_for_handover
+from broker.failover import handover
 from broker.ledger.superseded_rows import AUDIT_ONLY_FACTS
-from broker.node.standby_levels import list_standbys_below_format_level
+from broker.node import standby_levels
 from broker.runtime.exit_codes import Exit
 from broker.settings.sections import FailoverSettings
 from broker.wire import fact_levels
@@ -46,9 +46,9 @@ def make_guest(mesh: InProcessMesh, label: str = "tv") -> None:
 
 def test_released_record_types_keep_their_fact_level_and_new_ones_need_the_latest() -> None:
     tags = {kind.__struct_config__.tag for kind in get_args(AnyFact)}
-    levels = [fact_levels.get_format_level_for_record_tag(tag) for tag in tags]
+    levels = [fact_levels.get_level_for_tag(tag) for tag in tags]
     assert [levels.count(level) for level in (BASE_LEVEL, GUESTS_LEVEL, SSH_LEVEL)] == [53, 11, 8]
-    assert fact_levels.get_format_level_for_record_tag("not.released") == CURRENT_LEVEL
+    assert fact_levels.get_level_for_tag("not.released") == CURRENT_LEVEL
 
 
 def test_new_field_raises_a_records_required_fact_level_only_when_it_is_set(
@@ -70,9 +70,9 @@ def test_creating_a_guest_is_rejected_until_the_standby_is_upgraded(mesh: InProc
     run_release(mesh, "birch", GUESTS_LEVEL)
     make_guest(mesh)
     node = mesh["atlas"].broker.subsystems.node
-    assert list_standbys_below_format_level(node) == ("birch",)
+    assert standby_levels.list_below(node) == ("birch",)
     run_release(mesh, "birch", CURRENT_LEVEL)
-    assert list_standbys_below_format_level(node) == ()
+    assert standby_levels.list_below(node) == ()
 
 
 def test_older_release_on_a_member_or_removed_standby_does_not_block_new_features(
@@ -96,11 +96,11 @@ def test_new_primary_remembers_the_fact_level_of_the_failed_primary(
     mesh.run(30_000, until=lambda: mesh.is_active_primary(birch))
     birch.restart()
     node = birch.broker.subsystems.node
-    assert list_standbys_below_format_level(node, level) == ()
-    assert list_standbys_below_format_level(node, level + 1) == ("atlas",)
+    assert standby_levels.list_below(node, level) == ()
+    assert standby_levels.list_below(node, level + 1) == ("atlas",)
     mesh["atlas"].restart()
     del mesh.levels["atlas"]
-    mesh.run(30_000, until=lambda: not list_standbys_below_format_level(node))
+    mesh.run(30_000, until=lambda: not standby_levels.list_below(node))
 
 
 def test_node_on_older_release_cannot_become_standby_if_journal_has_newer_record_types(
@@ -163,9 +163,7 @@ def test_standby_with_stalled_replication_is_not_ready_and_fails_the_failover_dr
         view = mesh[asked].ask(Service.CONSOLE, ListStandbys(), StandbyListView)
         forecast = FailoverForecast(view, report, FailoverSettings(), wall_clock_s())
         assert compute_drill_exit_status(list(forecast.iter_drill_results())) == Exit.FAILED
-    assert not list_standbys_ready_for_handover(
-        mesh["atlas"].broker.subsystems.failover, boottime_ms()
-    )
+    assert not handover.list_ready_standbys(mesh["atlas"].broker.subsystems.failover, boottime_ms())
     monkeypatch.undo()
     mesh.run(1_000)
     assert {get_standby_line(mesh, asked).state for asked in ("atlas", "birch")} == {"ready"}
@@ -174,4 +172,4 @@ def test_standby_with_stalled_replication_is_not_ready_and_fails_the_failover_dr
 def test_audit_only_record_types_require_only_the_base_fact_level() -> None:
     """The format level that a journal requires is computed without reading archived rows."""
     tags = [str(kind.__struct_config__.tag) for kind in AUDIT_ONLY_FACTS]
-    assert set(map(fact_levels.get_format_level_for_record_tag, tags)) == {BASE_LEVEL}
+    assert set(map(fact_levels.get_level_for_tag, tags)) == {BASE_LEVEL}

@@ -2,11 +2,8 @@
 
 import pytest
 
-from broker.settings.advertised_addresses import (
-    choose_addresses_to_record_for_peer,
-    choose_advertised_addresses,
-    is_private_address,
-)
+from broker.settings import advertised_addresses
+from broker.settings.advertised_addresses import choose_advertised_addresses, is_private_address
 
 LAN, VPN, IPV6 = "10.0.0.5", "100.64.0.5", "fd00::5"
 ALL, IPV4 = ("[::]:7643", "[::]:7642"), ("0.0.0.0:7643", "0.0.0.0:7642")
@@ -51,7 +48,7 @@ def test_routable_addresses_that_a_peer_advertises_are_preferred_to_its_source_a
     offered: tuple[str, ...], source: str, expected: tuple[str, ...]
 ) -> None:
     """Behind NAT, the source address is not where the peer can be reached."""
-    assert choose_addresses_to_record_for_peer(offered, source) == expected
+    assert advertised_addresses.choose_for_peer(offered, source) == expected
 
 
 def test_is_private_address_includes_vpn_range_and_excludes_public() -> None:

@@ -6,11 +6,8 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from broker.certfiles.ssh import (
-    compute_ssh_key_hash_for_revocation,
-    encode_public_key,
-    parse_public_key,
-)
+from broker.certfiles import ssh
+from broker.certfiles.ssh import encode_public_key, parse_public_key
 from broker.cli.ssh.inputs import read_key_file
 from broker.errors import FileRejectedError
 from broker.host import openssh
@@ -91,18 +88,13 @@ def test_key_is_read_as_other_programs_save_it(tmp_path: Path, content: bytes) -
     ids=range(3),
 )
 def test_key_is_revoked_from_its_line_in_authorized_keys_or_known_hosts(prefix: str) -> None:
-    assert compute_ssh_key_hash_for_revocation(f"{prefix} {KEY} ann", "line") == hash_public_key(
-        KEY
-    )
+    assert ssh.hash_key_for_revocation(f"{prefix} {KEY} ann", "line") == hash_public_key(KEY)
 
 
 def test_keys_that_cannot_be_certified_can_be_revoked_but_truncated_ones_cannot() -> None:
-    assert (
-        len({compute_ssh_key_hash_for_revocation(text, "id.pub") for text in (FIDO, WEAK, KEY)})
-        == 3
-    )
+    assert len({ssh.hash_key_for_revocation(text, "id.pub") for text in (FIDO, WEAK, KEY)}) == 3
     with pytest.raises(FileRejectedError):
-        compute_ssh_key_hash_for_revocation(KEY[:-8], "id.pub")
+        ssh.hash_key_for_revocation(KEY[:-8], "id.pub")
 
 
 def test_ssh_ca_keys_derived_from_the_issuing_key_match_known_vectors() -> None:

@@ -1,10 +1,7 @@
 """An empty certmesh.toml is restored, so the node does not start with default settings."""
 
-from broker.cli.settings_backup import (
-    back_up_settings,
-    get_settings_backup_path,
-    restore_empty_settings_from_backup,
-)
+from broker.cli import settings_backup
+from broker.cli.settings_backup import back_up_settings, get_settings_backup_path
 from broker.runtime.paths import Paths
 from tests.support.cli.cli_runner import Certmesh
 
@@ -12,9 +9,9 @@ from tests.support.cli.cli_runner import Certmesh
 def test_empty_settings_file_is_restored_from_backup(paths: Paths) -> None:
     before = paths.settings.read_bytes()
     back_up_settings(paths.settings)
-    assert not restore_empty_settings_from_backup(paths.settings)
+    assert not settings_backup.restore_if_empty(paths.settings)
     paths.settings.write_bytes(b"")
-    assert restore_empty_settings_from_backup(paths.settings)
+    assert settings_backup.restore_if_empty(paths.settings)
     assert paths.settings.read_bytes() == before
 
 

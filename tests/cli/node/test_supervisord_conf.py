@@ -7,9 +7,9 @@ import pytest
 from msgspec.structs import replace
 from supervisor.options import ServerOptions
 
+from broker.cli.node import supervisord_conf
 from broker.cli.node.supervisord_conf import (
     GENERATED_MARKER,
-    find_programs_missing_from_conf,
     render_supervisord_conf,
     write_supervisord_conf,
 )
@@ -139,10 +139,10 @@ def test_up_command_does_not_reload_hand_written_conf(
 def test_missing_programs_lists_programs_absent_from_hand_written_conf(paths: Paths) -> None:
     notifying = replace(Settings(), notify=NotifySettings(ntfy="https://ntfy.example/mesh"))
     paths.supervisord.write_text(render_supervisord_conf(Settings()).removeprefix(GENERATED_MARKER))
-    assert find_programs_missing_from_conf(paths, Settings()) == ()
-    assert find_programs_missing_from_conf(paths, notifying) == ("notify",)
+    assert supervisord_conf.find_missing_programs(paths, Settings()) == ()
+    assert supervisord_conf.find_missing_programs(paths, notifying) == ("notify",)
     paths.supervisord.write_text(render_supervisord_conf(Settings()))
-    assert find_programs_missing_from_conf(paths, notifying) == ()
+    assert supervisord_conf.find_missing_programs(paths, notifying) == ()
 
 
 @pytest.mark.parametrize("name", ["My Node", "100%", "50 % off", 'it\'s "mine"', "für (uns)"])

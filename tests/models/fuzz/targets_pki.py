@@ -11,13 +11,10 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.backup.file import (
-    BackupEntryHeader,
-    DecryptingReader,
-    extract_files_from_backup_stream,
-    read_signed_trailer,
-)
+from broker.backup import file
+from broker.backup.file import BackupEntryHeader, DecryptingReader, read_signed_trailer
 from broker.errors import BundleRejectedError, MeshError
+from broker.pki import key_transfer, profile
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem, pem_to_der
 from broker.pki.backup_format import (
     MAGIC,
@@ -39,10 +36,8 @@ from broker.pki.key_transfer import (
     collect_ca_keys_for_transfer,
     decrypt_key_material,
     encrypt_key_material,
-    generate_ephemeral_transfer_key_pair,
     verify_key_material,
 )
-from broker.pki.profile import lint_member_certificate_profile
 from broker.pki.recovery_kit import format_recovery_secret, parse_recovery_secret
 from broker.pki.seal import PlaintextCAKeyMaterial, unlock_ca_keys_with_passphrase
 from broker.pki.signed_statements import (
@@ -53,11 +48,8 @@ from broker.pki.signed_statements import (
     StatementVerifier,
     _make_domain_separation_prefix,
 )
-from broker.policy.rules import (
-    build_policy_allowed_host_sans,
-    describe_policy_warnings_for_approver,
-    require_sans_allowed,
-)
+from broker.policy import rules
+from broker.policy.rules import build_policy_allowed_host_sans, require_sans_allowed
 from broker.units import UnixSeconds
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.policy import Policy
@@ -79,10 +71,8 @@ from tests.support.pki import factories
 from tests.support.pki.factories import MESH_ID, NOW, authority, get_shared_ca_issuer, make_csr_der
 from tests.support.pki.sample_backup import KEY, SECRET, make_backup_header
 from workers.enroll.key_holders import verify_trust_bundle as read_bundle
-from workers.gateway.peer_identity import (
-    build_peer_identity_from_certificate,
-    decode_peer_certificate,
-)
+from workers.gateway import peer_identity
+from workers.gateway.peer_identity import decode_peer_certificate
 
 POLICY = Policy(names=("*.home.arpa", "*.home.internal"), networks=factories.NETWORKS)
 DOMAIN = "home.internal"
@@ -92,10 +82,10 @@ BINDING = KeyTransferContext(mesh_id=MESH_ID, sender="1a" * 32, recipient="2b" *
 def parse_check_and_lint_csr(der: bytes) -> None:
     """Process a CSR as the broker does: parse it, check the policy, and lint the result."""
     found = parse_csr(der)
-    describe_policy_warnings_for_approver(POLICY, "10.0.0.9", found.sans)
+    rules.describe_approver_warnings(POLICY, "10.0.0.9", found.sans)
     sans = build_policy_allowed_host_sans(POLICY, "web", DOMAIN, ("10.0.0.9",), found.sans)
     require_sans_allowed(POLICY, DOMAIN, sans)
-    lint_member_certificate_profile(
+    profile.lint_member_certificate(
         factories.make_leaf_profile(sans=sans), get_shared_ca_issuer().facts
     )
 
@@ -231,7 +221,7 @@ def _fuzz_certificate(data: bytes) -> None:
         pem_file = write_scratch_file(ssl.DER_cert_to_PEM_cert(data).encode(), "peer.pem")
         # Decode the certificate as a handshake would, using a helper meant for CPython's own tests.
         decode = ssl._ssl._test_decode_cert  # type: ignore[attr-defined]
-        build_peer_identity_from_certificate(
+        peer_identity.read_from_certificate(
             data, decode_peer_certificate(lambda: decode(str(pem_file))), "10.0.0.9"
         )
     parse_der_certificate(data)
@@ -243,7 +233,7 @@ def _fuzz_pem(data: bytes) -> None:
 
 @functools.cache
 def _get_key_transfer_key_pair() -> EphemeralTransferKeyPair:
-    return generate_ephemeral_transfer_key_pair()
+    return key_transfer.generate_ephemeral_key_pair()
 
 
 def _fuzz_ca_key_package_decryption(data: bytes) -> None:
@@ -309,7 +299,7 @@ def fuzz_backup_content(data: bytes) -> None:
     destination.mkdir(mode=0o700, parents=True)
     source = io.BytesIO(ChunkCipher(KEY).encrypt_chunk(data, last=True))
     try:
-        extract_files_from_backup_stream(
+        file.extract_backup_files(
             DecryptingReader(source, ChunkCipher(KEY), len(data) + TAG_BYTES), destination
         )
     finally:

@@ -440,7 +440,7 @@ def test_carrying_revoked_serials_into_a_new_term_takes_linear_time() -> None:
         return TrustBundleContents("aa", "bb", head, 9, (), serials, (), serial_expiries=())
 
     old, new = make_bundle(1, range(2_000)), make_bundle(2, range(1_000, 3_000))
-    memory = revocations.remember_revocations_missing_from_bundle(
+    memory = revocations.remember_missing_from_bundle(
         revocations.RememberedRevocations(), old, b"", new, ("bb",), 0
     )
     required = revocations.find_serials_next_crl_must_list(memory, new, old.revoked_serials, 0)

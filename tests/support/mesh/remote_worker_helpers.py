@@ -5,7 +5,8 @@ from typing import Any, cast
 
 import zmq
 
-from broker.runtime.sockets import connect_tcp, create_remote_worker_dealer_socket
+from broker.runtime import sockets
+from broker.runtime.sockets import connect_tcp
 from broker.runtime.zmq_curve_keys import CurveKeyPair
 from broker.subsystems import Subsystems
 from broker.units import Millis
@@ -26,7 +27,7 @@ def connect_curve_dealer_socket(
 ) -> "zmq.Socket[bytes]":
     """Return a DEALER socket that is connecting to the broker with this CURVE key pair."""
     port, server_key = broker.wait_for_remote_worker_port()
-    dealer = create_remote_worker_dealer_socket(context, pair, server_key, identity)
+    dealer = sockets.create_remote_dealer(context, pair, server_key, identity)
     connect_tcp(dealer, LOOPBACK, port)
     return dealer
 

@@ -10,10 +10,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.clock import boottime_ms, wall_clock_s
 from broker.periodic import PeriodicTasks
+from broker.wire import renewal_proofs
 from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer
 from broker.wire.ids import Service
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, RenewExpiredCertificate
-from broker.wire.renewal_proofs import build_expired_cert_renewal_statement
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,
@@ -79,7 +79,7 @@ class EnrolledHost:
     ) -> RenewExpiredCertificate:
         """Build a signed `RenewExpiredCertificate` request. The arguments override parts of it."""
         csr = make_csr(self.host, key=self.pending_key) if csr is None else csr
-        statement = build_expired_cert_renewal_statement(
+        statement = renewal_proofs.build_expired_cert_statement(
             mesh_id or self.mesh_id, self.issued.leaf, csr
         )
         signature = (signer or self.key).sign(statement, ec.ECDSA(hashes.SHA256()))

@@ -6,7 +6,8 @@ from typing import Any, TypeVar
 
 from typing_extensions import override
 
-from broker.authority.trust import get_root_fingerprints, read_trust_anchors_from_membership
+from broker.authority import trust
+from broker.authority.trust import get_root_fingerprints
 from broker.clock import wall_clock_s
 from broker.core.dispatch import OutgoingReply
 from broker.errors import (
@@ -191,7 +192,7 @@ class RolloverMesh(InProcessMesh):
         """Return the fingerprints of the trusted roots in the node's membership file."""
         membership = node.broker.subsystems.node.membership
         assert membership is not None
-        return get_root_fingerprints(read_trust_anchors_from_membership(membership))
+        return get_root_fingerprints(trust.read_from_membership(membership))
 
     def restart_node(self, node: InProcessNode, roots: tuple[str, ...] | None = None) -> None:
         """Restart a node from disk and report the roots in its chain file again."""

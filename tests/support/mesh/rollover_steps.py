@@ -1,8 +1,6 @@
 """Steps of a CA rollover on an in-process mesh, and what the nodes then serve."""
 
-from broker.authority.inactive_ca_keys import (
-    list_inactive_ca_fingerprint_prefixes,
-)
+from broker.authority import inactive_ca_keys
 from broker.authority.vault import load_ca_key_directory
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.wire.enrollment import (
@@ -68,7 +66,7 @@ def read_active_ca_fingerprint(node: InProcessNode) -> str:
 
 def read_inactive_ca_fingerprints(node: InProcessNode) -> tuple[str, ...]:
     """Return the fingerprint prefixes of the inactive CA key directories on a node."""
-    return list_inactive_ca_fingerprint_prefixes(node.broker.paths.authority)
+    return inactive_ca_keys.list_fingerprint_prefixes(node.broker.paths.authority)
 
 
 def switch_over_to_borea(mesh: RolloverMesh) -> None:

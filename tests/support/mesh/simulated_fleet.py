@@ -10,11 +10,8 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from broker.clock import boottime_ms, wall_clock_s
-from broker.policy.renewal_schedule import (
-    BACKDATE_S,
-    compute_member_initiated_renewal_time,
-    compute_renewal_due_time,
-)
+from broker.policy import renewal_schedule
+from broker.policy.renewal_schedule import BACKDATE_S, compute_renewal_due_time
 from broker.units import UnixSeconds
 from broker.wire.base import ErrorReply
 from broker.wire.enrollment import IssuedCertificateChain
@@ -58,7 +55,7 @@ class SimulatedMember:
         """The Unix time at which the member starts requesting renewal itself."""
         begin = UnixSeconds(self.issued.not_before + BACKDATE_S)
         end = self.issued.not_after
-        return compute_member_initiated_renewal_time(
+        return renewal_schedule.compute_member_initiated_time(
             compute_renewal_due_time(begin, end, fraction=RENEW_AT_FRACTION, jitter=0.0), begin, end
         )
 

@@ -29,6 +29,7 @@ from tests.support.pages.canned_broker_replies import (
     make_member_expiring_in,
 )
 from tests.support.pages.sample_views import make_audit_row, workers
+from workers.console.site import timeline
 from workers.console.site.audit import ROWS_SHOWN, AuditFilter, search_audit_log
 from workers.console.site.certificates import search_certificates
 from workers.console.site.failover import fetch_recent_term_start_entries, find_next_primary
@@ -38,10 +39,7 @@ from workers.console.site.jinja_filters import TRUNCATE_LENGTH, truncate_text
 from workers.console.site.logtail import LINES_SHOWN, TEXT_LENGTH_MAX, parse_log_line, read_log_tail
 from workers.console.site.mesh import get_event_severity
 from workers.console.site.process_history import SAMPLES, ProcessLivenessHistory
-from workers.console.site.timeline import (
-    build_certificate_timeline_bars,
-    build_time_axis_to_fit_certificates,
-)
+from workers.console.site.timeline import build_time_axis_to_fit_certificates
 from workers.console.site.topology_map import (
     HEIGHT,
     LABELED_MAX,
@@ -112,7 +110,7 @@ def test_outage_timeline_uses_expiry_of_served_certificate() -> None:
     entries = [make_certificate_entry(fresh), make_certificate_entry(stale)]
     scale = build_time_axis_to_fit_certificates(entries, NOW, 7 * DAY_S)
     members = {one.serial: one for one in (fresh, stale)}
-    shown = build_certificate_timeline_bars(entries, members, {}, scale, 7 * DAY_S)
+    shown = timeline.build_bars(entries, members, {}, scale, 7 * DAY_S)
     assert [bar.ends for bar in shown] == [False, True]
     assert all(0 <= bar.start <= bar.start + bar.width <= 100 for bar in shown)
 

@@ -21,8 +21,8 @@ from broker.clock import wall_clock_s
 from broker.node.ledger_factory import open_local_ledger
 from broker.node.membership import write_membership
 from broker.oneshot.create import create_mesh
+from broker.pki import key_transfer
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
-from broker.pki.key_transfer import generate_ephemeral_transfer_key_pair
 from broker.replication.logic.pages import pack_unreplicated_entries
 from broker.subsystems import build_subsystems
 from broker.units import UnixSeconds
@@ -279,7 +279,9 @@ def make_heartbeat_body(identity: ClientIdentity) -> dict[str, Any]:
 
 def make_standby_accept_body() -> dict[str, str]:
     """Return the body of a nominated standby's request for the CA key."""
-    return {"public_key": base64.b64encode(generate_ephemeral_transfer_key_pair().public).decode()}
+    return {
+        "public_key": base64.b64encode(key_transfer.generate_ephemeral_key_pair().public).decode()
+    }
 
 
 def _write_joined_node_files(

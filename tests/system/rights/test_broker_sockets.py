@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 from broker.errors import ForbiddenError
-from broker.runtime.sockets import connect_dealer, connect_tcp, create_remote_worker_dealer_socket
+from broker.runtime.sockets import connect_dealer, connect_tcp, create_remote_dealer
 from broker.runtime.zmq_curve_keys import CurveKeyPair, generate_key_pair
 from broker.wire.base import ErrorReply, Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode
@@ -120,7 +120,7 @@ class RemoteWorker:
 
     def socket(self, context: "zmq.Context[Any]", pair: CurveKeyPair) -> "zmq.Socket[bytes]":
         """Return a socket that authenticates with this CURVE key pair."""
-        sock: zmq.Socket[bytes] = create_remote_worker_dealer_socket(
+        sock: zmq.Socket[bytes] = create_remote_dealer(
             context, pair, self._server_key, secrets.token_bytes(8)
         )
         connect_tcp(sock, LOOPBACK, self._port)

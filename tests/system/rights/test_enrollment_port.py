@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.clock import wall_clock_s
-from broker.wire.renewal_proofs import build_expired_cert_renewal_statement
+from broker.wire import renewal_proofs
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.polling import eventually
 from tests.support.workers.tls_server_test_ca import TLSServerTestCA
@@ -103,7 +103,7 @@ class EnrollmentCallers:
     ) -> dict[str, str]:
         csr = make_csr(identity.host, key=generate_private_key())
         mesh_id = self.mesh.send_admin_request("GET", "/v1/node")["mesh"]["mesh_id"]
-        statement = build_expired_cert_renewal_statement(mesh_id, identity.issued.leaf, csr)
+        statement = renewal_proofs.build_expired_cert_statement(mesh_id, identity.issued.leaf, csr)
         parts = {
             "leaf": identity.issued.leaf,
             "csr": csr,

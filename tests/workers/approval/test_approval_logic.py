@@ -6,8 +6,9 @@ import pytest
 from broker.errors import SettingsError
 from broker.runtime.paths import Paths
 from broker.settings.sections import ApprovalSettings
-from broker.wire.operator_names import is_operator_an_identified_person
+from broker.wire import operator_names
 from broker.wire.work import RequestApproval
+from workers.approval import logic
 from workers.approval.decider import DenyAllDecider, LeavePendingDecider
 from workers.approval.decider_factory import (
     extract_decider_option,
@@ -16,7 +17,6 @@ from workers.approval.decider_factory import (
 )
 from workers.approval.logic import (
     describe_join_request,
-    describe_pending_approval_count,
     format_approval_prompt,
     parse_yes_no,
     sanitize_text,
@@ -72,8 +72,8 @@ def test_parse_yes_no_accepts_only_clear_answers(line: str, meaning: object) -> 
 
 
 def test_describe_queue_reports_pending_count() -> None:
-    assert describe_pending_approval_count(2) == "2 waiting for approval"
-    assert describe_pending_approval_count(0) == "no pending requests"
+    assert logic.describe_pending_count(2) == "2 waiting for approval"
+    assert logic.describe_pending_count(0) == "no pending requests"
 
 
 def test_decider_option_is_extracted_from_arguments() -> None:
@@ -115,7 +115,7 @@ def test_operator_name_comes_from_settings_when_the_unix_account_is_shared() -> 
     account = get_current_os_account().name
 
     assert resolve_operator_name("anna") == f"anna (as {account})"
-    assert not is_operator_an_identified_person(resolve_operator_name(""))
+    assert not operator_names.is_identified_person(resolve_operator_name(""))
     with pytest.raises(SettingsError, match=r"approval\.operator"):
         resolve_operator_name("anna (as root)")
 

@@ -12,13 +12,13 @@ from broker.errors import MalformedMessageError, UnavailableError
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.units import UnixSeconds
+from broker.wire import operator_names
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.ids import Service
 from broker.wire.operator_names import (
     NAME_LENGTH_MAX,
     OPERATOR_HEADER,
     format_operator,
-    is_operator_an_identified_person,
     validate_operator_name,
 )
 from tests.support.stub_broker import StubBroker
@@ -106,7 +106,7 @@ def test_uid_without_passwd_entry_counts_as_shared_account() -> None:
 @pytest.mark.parametrize("name", ["alice", "DOMAIN\\alice", "_apt", "anna@example.org", "José"])
 def test_check_operator_name_accepts_common_login_names(name: str) -> None:
     assert validate_operator_name(name) == name
-    assert is_operator_an_identified_person(format_operator("root", name))
+    assert operator_names.is_identified_person(format_operator("root", name))
 
 
 @pytest.mark.parametrize(
@@ -119,10 +119,10 @@ def test_check_operator_name_rejects_names_that_could_forge_audit_entries(name: 
 
 @pytest.mark.parametrize("operator", ["", "  ", "unnamed (as root)", "unnamed (as certmesh)"])
 def test_blank_or_unnamed_operator_does_not_count_as_a_named_operator(operator: str) -> None:
-    assert not is_operator_an_identified_person(operator)
+    assert not operator_names.is_identified_person(operator)
 
 
 def test_api_tokens_and_users_count_as_named_operators() -> None:
-    assert is_operator_an_identified_person("token:ci")
-    assert is_operator_an_identified_person("anna")
-    assert is_operator_an_identified_person("anna (by webhook)")
+    assert operator_names.is_identified_person("token:ci")
+    assert operator_names.is_identified_person("anna")
+    assert operator_names.is_identified_person("anna (by webhook)")

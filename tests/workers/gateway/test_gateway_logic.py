@@ -13,14 +13,12 @@ from broker.errors import (
 from broker.units import UnixSeconds
 from broker.wire.roster import AuthenticatedPeer
 from tests.support.stub_broker import make_unenrolled_node_view
+from workers.gateway import peer_identity
 from workers.gateway.logic import (
     check_peer_certificate_not_expired,
     parse_client_trust_bundle_version,
 )
-from workers.gateway.peer_identity import (
-    build_peer_identity_from_certificate,
-    decode_peer_certificate,
-)
+from workers.gateway.peer_identity import decode_peer_certificate
 from workers.gateway.routes import ENROLL_ROUTES, MESH_ROUTES
 from workers.shared.httpserver.health import (
     HealthStatus,
@@ -98,7 +96,7 @@ PEER_CERTIFICATE = {
 
 
 def test_peer_from_certificate_reads_host_serial_and_expiry() -> None:
-    peer = build_peer_identity_from_certificate(b"der", PEER_CERTIFICATE, "192.0.2.1")
+    peer = peer_identity.read_from_certificate(b"der", PEER_CERTIFICATE, "192.0.2.1")
     assert (peer.host, peer.serial, peer.address) == ("nas", "abc", "192.0.2.1")
     assert peer.not_after == 1_893_836_083
 
@@ -107,7 +105,7 @@ def test_host_too_long_for_common_name_is_taken_from_the_first_dns_san() -> None
     pod = f"{'web' * 20}.pods.internal"
     names = (("IP Address", "10.0.0.7"), ("DNS", pod), ("DNS", f"wiki.{pod}"))
     shown = PEER_CERTIFICATE | {"subject": PEER_CERTIFICATE["subject"][:1], "subjectAltName": names}
-    assert build_peer_identity_from_certificate(b"der", shown, "192.0.2.1").host == pod
+    assert peer_identity.read_from_certificate(b"der", shown, "192.0.2.1").host == pod
 
 
 @pytest.mark.parametrize(
@@ -125,7 +123,7 @@ def test_host_too_long_for_common_name_is_taken_from_the_first_dns_san() -> None
 )
 def test_certificate_with_invalid_fields_raises_not_a_member(changed: dict[str, object]) -> None:
     with pytest.raises(NotAMemberError):
-        build_peer_identity_from_certificate(b"der", PEER_CERTIFICATE | changed, "192.0.2.1")
+        peer_identity.read_from_certificate(b"der", PEER_CERTIFICATE | changed, "192.0.2.1")
 
 
 def test_non_utf8_or_missing_peer_certificate_raises_not_a_member() -> None:

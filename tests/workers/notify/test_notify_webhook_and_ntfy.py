@@ -23,11 +23,8 @@ from tests.support.workers.notify_helpers import (
 from tests.support.workers.small_ca import SmallCA, certificate_der_to_pem
 from workers.notify.logic import NotificationSendError
 from workers.notify.webhook import describe_request_error
+from workers.shared.peers import external_post
 from workers.shared.peers.abortable_sockets import OpenSockets
-from workers.shared.peers.external_post import (
-    build_external_client_tls_context,
-    open_session_to_external_server,
-)
 
 SECRET = b"5f2c9f2e41f14b8c93d15a5ce6d14a02"
 MALICIOUS_NOTIFICATION = msgspec.structs.replace(
@@ -167,8 +164,8 @@ def test_plain_http_is_rejected_for_non_loopback_hosts() -> None:
     with pytest.raises(SettingsError, match="use https"):
         make_notify_settings(webhook="http://10.1.2.3/x")
     with pytest.raises(ValueError, match="loopback"):
-        open_session_to_external_server(
-            build_external_client_tls_context(None), "http://10.1.2.3/x", OpenSockets()
+        external_post.open_session(
+            external_post.build_tls_context(None), "http://10.1.2.3/x", OpenSockets()
         )
 
 

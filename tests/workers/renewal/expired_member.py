@@ -12,12 +12,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from broker.runtime.paths import Paths
 from broker.settings.loading import load_settings
 from broker.units import UnixSeconds
+from broker.wire import renewal_proofs
 from broker.wire.base import Ack
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.mesh_api import RenewExpiredBody
 from broker.wire.node import GetNode, Membership, NodeEndpoint
 from broker.wire.renewal import RenewalAnswer, ReportOwnCertificate
-from broker.wire.renewal_proofs import build_expired_cert_renewal_statement
 from broker.wire.work import (
     CompleteWork,
     ExtendLease,
@@ -82,7 +82,7 @@ class RenewExpiredHandler:
         self.asked.append(body)
         key = x509.load_der_x509_certificate(body.leaf).public_key()
         assert isinstance(key, ec.EllipticCurvePublicKey)
-        statement = build_expired_cert_renewal_statement(MESH_ID, body.leaf, body.csr)
+        statement = renewal_proofs.build_expired_cert_statement(MESH_ID, body.leaf, body.csr)
         key.verify(body.signature, statement, ec.ECDSA(hashes.SHA256()))
         return RenewalAnswer(issue_certificate_chain(self._ca, body.csr))
 

@@ -20,12 +20,10 @@ from tests.workers.renewal.deployment_helpers import (
     read_live_version_name,
     replace_hooks_with_shell_command,
 )
+from workers.renewal import reusable_certificate
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.probe import ServedCertificate, TLSPortProber
-from workers.renewal.reusable_certificate import (
-    find_newer_undeployed_certificate,
-)
 from workers.shared.certificates.store import CertificateStore
 
 
@@ -219,14 +217,14 @@ def test_pending_certificate_that_is_due_for_renewal_is_not_reused(
 ) -> None:
     deploy_with_failing_hook(deployer, paths, ca, starts=now(), lasts=3 * DAY)
     assert (
-        find_newer_undeployed_certificate(
+        reusable_certificate.find_newer_undeployed(
             deployer.store, make_certificate_criteria(paths, ca.root), wall_clock_s()
         )
         is not None
     )
     later = UnixSeconds(wall_clock_s() + int(timedelta(days=2, minutes=10).total_seconds()))
     assert (
-        find_newer_undeployed_certificate(
+        reusable_certificate.find_newer_undeployed(
             deployer.store, make_certificate_criteria(paths, ca.root), later
         )
         is None
@@ -240,19 +238,19 @@ def test_pending_certificate_is_not_reused_after_the_trusted_roots_change(
     deploy_with_failing_hook(deployer, paths, ca)
     other = SmallCA("next")
     assert (
-        find_newer_undeployed_certificate(
+        reusable_certificate.find_newer_undeployed(
             deployer.store, make_certificate_criteria(paths, ca.root), wall_clock_s()
         )
         is not None
     )
     assert (
-        find_newer_undeployed_certificate(
+        reusable_certificate.find_newer_undeployed(
             deployer.store, make_certificate_criteria(paths, ca.root, other.root), wall_clock_s()
         )
         is None
     )
     assert (
-        find_newer_undeployed_certificate(
+        reusable_certificate.find_newer_undeployed(
             deployer.store, make_certificate_criteria(paths, other.root, ca.root), wall_clock_s()
         )
         is None
@@ -264,7 +262,9 @@ def test_pending_certificate_without_the_required_sans_is_not_reused(
 ) -> None:
     deploy_with_failing_hook(deployer, paths, ca)
     renamed = replace(make_certificate_criteria(paths, ca.root), sans=("nas2.test.internal",))
-    assert find_newer_undeployed_certificate(deployer.store, renamed, wall_clock_s()) is None
+    assert (
+        reusable_certificate.find_newer_undeployed(deployer.store, renamed, wall_clock_s()) is None
+    )
 
 
 def test_pending_certificate_with_an_invalid_chain_is_not_reused(
@@ -274,7 +274,7 @@ def test_pending_certificate_with_an_invalid_chain_is_not_reused(
     chain = deployer.store.directory / "v0002" / "chain.pem"
     chain.write_text(chain.read_text().split("-----END", 1)[0] + "-----END CERTIFICATE-----\n")
     assert (
-        find_newer_undeployed_certificate(
+        reusable_certificate.find_newer_undeployed(
             deployer.store, make_certificate_criteria(paths, ca.root), wall_clock_s()
         )
         is None
@@ -283,7 +283,7 @@ def test_pending_certificate_with_an_invalid_chain_is_not_reused(
     issuing = x509.load_der_x509_certificate(impostor.issuing).public_bytes(Encoding.PEM)
     chain.write_bytes(issuing + ca.root_pem.encode())
     assert (
-        find_newer_undeployed_certificate(
+        reusable_certificate.find_newer_undeployed(
             deployer.store, make_certificate_criteria(paths, ca.root), wall_clock_s()
         )
         is None
@@ -297,7 +297,7 @@ def test_pending_certificate_with_a_mismatched_key_is_not_reused(
     version = deployer.store.directory / "v0002"
     version.joinpath("key.pem").write_bytes((version.parent / "v0001" / "key.pem").read_bytes())
     assert (
-        find_newer_undeployed_certificate(
+        reusable_certificate.find_newer_undeployed(
             deployer.store, make_certificate_criteria(paths, ca.root), wall_clock_s()
         )
         is None
@@ -312,7 +312,7 @@ def test_revoked_pending_certificate_is_not_reused_and_bad_crls_are_ignored(
     lists = paths.trust / "crl.pem"
     lists.write_bytes(b"-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n")
     assert (
-        find_newer_undeployed_certificate(
+        reusable_certificate.find_newer_undeployed(
             deployer.store, make_certificate_criteria(paths, ca.root), wall_clock_s()
         )
         is not None
@@ -323,7 +323,7 @@ def test_revoked_pending_certificate_is_not_reused_and_bad_crls_are_ignored(
         + ca.make_crl_revoking_serial(int(failed.serial, 16))
     )
     assert (
-        find_newer_undeployed_certificate(
+        reusable_certificate.find_newer_undeployed(
             deployer.store, make_certificate_criteria(paths, ca.root), wall_clock_s()
         )
         is None
@@ -336,7 +336,7 @@ def test_find_pending_version_returns_newest_certificate_whose_deployment_failed
 ) -> None:
     deploy_with_failing_hook(deployer, paths, ca)
     third = deploy_new_certificate(deployer, ca)
-    held = find_newer_undeployed_certificate(
+    held = reusable_certificate.find_newer_undeployed(
         deployer.store, make_certificate_criteria(paths, ca.root), wall_clock_s()
     )
     assert held is not None
@@ -351,7 +351,7 @@ def test_pruning_old_versions_keeps_the_certificate_that_awaits_redeployment(
     deploy_with_failing_hook(deployer, paths, ca)
     latest = [deploy_new_certificate(deployer, ca).serial for _ in range(4)][-1]
     deployer.store.prune_old_versions()
-    held = find_newer_undeployed_certificate(
+    held = reusable_certificate.find_newer_undeployed(
         deployer.store, make_certificate_criteria(paths, ca.root), wall_clock_s()
     )
     assert held is not None

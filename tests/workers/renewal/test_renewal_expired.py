@@ -23,11 +23,11 @@ from broker.errors import (
     RevokedError,
 )
 from broker.runtime.paths import Paths
+from broker.wire import renewal_proofs
 from broker.wire.base import Ack
 from broker.wire.mesh_api import RenewExpiredBody
 from broker.wire.node import NodeEndpoint
 from broker.wire.renewal import RenewalAnswer
-from broker.wire.renewal_proofs import build_expired_cert_renewal_statement
 from broker.wire.work import (
     InstallResult,
     WorkFailed,
@@ -286,13 +286,15 @@ def test_renewal_signature_covers_mesh_id_certificate_and_csr(tmp_path: Path, ca
     assert isinstance(key, ec.EllipticCurvePublicKey)
     good = (MESH_ID, body.leaf, csr)
     key.verify(
-        body.signature, build_expired_cert_renewal_statement(*good), ec.ECDSA(hashes.SHA256())
+        body.signature,
+        renewal_proofs.build_expired_cert_statement(*good),
+        ec.ECDSA(hashes.SHA256()),
     )
     for bad in (("02" * 16, body.leaf, csr), (MESH_ID, b"x", csr), (MESH_ID, body.leaf, b"x")):
         with pytest.raises(InvalidSignature):
             key.verify(
                 body.signature,
-                build_expired_cert_renewal_statement(*bad),
+                renewal_proofs.build_expired_cert_statement(*bad),
                 ec.ECDSA(hashes.SHA256()),
             )
 

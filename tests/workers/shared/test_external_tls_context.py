@@ -7,7 +7,7 @@ import pytest
 
 from broker.pki.authority import der_to_pem
 from tests.support.pki.factories import authority
-from workers.shared.peers.external_post import build_external_client_tls_context
+from workers.shared.peers import external_post
 
 FORMS = {
     "DER": lambda: authority().root,
@@ -21,7 +21,7 @@ def test_ca_file_can_be_der_pem_or_utf16_pem(tmp_path: Path, form: str) -> None:
     """Browsers save DER, and Windows PowerShell writes UTF-16."""
     file = tmp_path / "ca.crt"
     file.write_bytes(FORMS[form]())
-    assert build_external_client_tls_context(file).get_ca_certs(binary_form=True) == [
+    assert external_post.build_tls_context(file).get_ca_certs(binary_form=True) == [
         authority().root
     ]
 
@@ -30,5 +30,5 @@ def test_ca_file_without_a_certificate_is_rejected_with_its_detected_type(tmp_pa
     file = tmp_path / "ca.crt"
     file.write_text("<html>sign in first</html>")
     with pytest.raises(OSError, match="a web page"):
-        build_external_client_tls_context(file)
-    assert isinstance(build_external_client_tls_context(None), ssl.SSLContext)
+        external_post.build_tls_context(file)
+    assert isinstance(external_post.build_tls_context(None), ssl.SSLContext)

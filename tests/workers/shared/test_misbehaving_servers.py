@@ -26,11 +26,9 @@ from broker.wire.node import NodeEndpoint
 from broker.wire.roster import WhoAmIAnswer
 from tests.support.workers.small_ca import DOMAIN, SmallCA
 from tests.workers.shared.enrolled_home import install_certificate_and_membership
+from workers.shared.peers import external_post
 from workers.shared.peers.abortable_sockets import OpenSockets
-from workers.shared.peers.external_post import (
-    open_session_to_external_server,
-    post_to_external_server,
-)
+from workers.shared.peers.external_post import post_to_external_server
 from workers.shared.peers.session import PeerSession, fetch_unverified_root_certificate
 
 TIMEOUT_S = 0.3
@@ -201,7 +199,7 @@ def post_to_webhook(paths: Paths, ca: SmallCA, endpoint: NodeEndpoint) -> object
     timer = threading.Timer(TIMEOUT_S, sockets.abort)
     timer.start()
     try:
-        with contextlib.closing(open_session_to_external_server(context, url, sockets)) as session:
+        with contextlib.closing(external_post.open_session(context, url, sockets)) as session:
             return post_to_external_server(
                 session, url, b"{}", {"Content-Type": "text/plain"}, TIMEOUT_S
             )

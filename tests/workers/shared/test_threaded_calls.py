@@ -8,11 +8,7 @@ import pytest
 from broker.errors import PeerUnreachableError
 from tests.support.polling import eventually
 from workers.shared.peers import threaded_calls
-from workers.shared.peers.threaded_calls import (
-    ThreadedCalls,
-    WorkerShuttingDownError,
-    run_blocking_call_with_heartbeats,
-)
+from workers.shared.peers.threaded_calls import ThreadedCalls, WorkerShuttingDownError
 
 
 class BlockingSession:
@@ -136,14 +132,14 @@ def test_close_waits_for_aborted_threads_up_to_shutdown_timeout(
 def test_run_with_heartbeat_returns_result_or_raises_error_of_call() -> None:
     waiter, session = FakeWaiter(), BlockingSession()
     threading.Timer(0.05, session.end.set).start()
-    assert run_blocking_call_with_heartbeats(waiter, session, session.call) == "answer"
+    assert threaded_calls.run_with_heartbeats(waiter, session, session.call) == "answer"
     assert waiter.waits >= 1
 
     def raise_peer_unreachable() -> str:
         raise PeerUnreachableError("away")
 
     with pytest.raises(PeerUnreachableError, match="away"):
-        run_blocking_call_with_heartbeats(waiter, session, raise_peer_unreachable)
+        threaded_calls.run_with_heartbeats(waiter, session, raise_peer_unreachable)
 
 
 def test_run_with_heartbeat_aborts_call_on_stop(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -152,14 +148,14 @@ def test_run_with_heartbeat_aborts_call_on_stop(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(threaded_calls, "POLL_INTERVAL_MS", 20)
     threading.Timer(0.05, waiter.stop.set).start()
     with pytest.raises(WorkerShuttingDownError):
-        run_blocking_call_with_heartbeats(waiter, session, session.call)
+        threaded_calls.run_with_heartbeats(waiter, session, session.call)
     assert session.end.is_set()
     with pytest.raises(WorkerShuttingDownError):
-        run_blocking_call_with_heartbeats(waiter, session, pytest.fail)
+        threaded_calls.run_with_heartbeats(waiter, session, pytest.fail)
 
 
 def test_run_with_heartbeat_aborts_call_at_deadline() -> None:
     session = BlockingSession()
     with pytest.raises(PeerUnreachableError, match="in time"):
-        run_blocking_call_with_heartbeats(FakeWaiter(), session, session.call, timeout_ms=20)
+        threaded_calls.run_with_heartbeats(FakeWaiter(), session, session.call, timeout_ms=20)
     assert session.end.is_set()

@@ -21,13 +21,8 @@ from broker.units import UnixSeconds
 from broker.wire.acme import CONTACTS_MAX, ACMEAccount, ACMECertificate, ACMEOrder
 from broker.wire.challenges import ACMEAuthorizationState, ProofState, get_challenge_types_for_name
 from broker.wire.key_authorization import derive_challenge_token
+from workers.acme.logic import problems
 from workers.acme.logic.jws import decode_base64url
-from workers.acme.logic.problems import (
-    BAD_REQUEST,
-    ACMEError,
-    build_failed_challenge_problem,
-    make_malformed_error,
-)
 from workers.acme.logic.urls import BaseURL
 
 JSONObject = dict[str, Any]
@@ -94,7 +89,7 @@ def build_order_object(base_url: BaseURL, acme_order: ACMEOrder) -> JSONObject:
         resource["replaces"] = acme_order.replaces
     failed = next((proof for proof in acme_order.proofs if proof.problem), None)
     if failed is not None:
-        resource["error"] = build_failed_challenge_problem(failed)
+        resource["error"] = problems.build_failed_challenge_problem(failed)
     if acme_order.state == "valid":
         resource["certificate"] = base_url.url("cert", acme_order.order_id)
     return resource
@@ -134,7 +129,7 @@ def build_challenge_object(
     if proof.state in {"granted", "valid"}:
         resource["validated"] = format_rfc3339(proof.at or acme_order.created_at)
     if proof.problem:
-        resource["error"] = build_failed_challenge_problem(proof)
+        resource["error"] = problems.build_failed_challenge_problem(proof)
     return resource
 
 
@@ -179,7 +174,7 @@ def parse_identifiers(content: JSONObject) -> tuple[str, ...]:
     """
     identifiers = content.get("identifiers")
     if not isinstance(identifiers, list) or not 0 < len(identifiers) <= NAMES_MAX:
-        raise make_malformed_error(f"an order must have 1 to {NAMES_MAX} identifiers")
+        raise problems.make_malformed_error(f"an order must have 1 to {NAMES_MAX} identifiers")
     unique: dict[str, str] = {}
     for value in map(_parse_identifier, identifiers):
         unique.setdefault(str(ip_address(value)) if _is_ip_address(value) else value.lower(), value)
@@ -189,24 +184,26 @@ def parse_identifiers(content: JSONObject) -> tuple[str, ...]:
 def _parse_identifier(entry: object) -> str:
     kind, value = (entry.get("type"), entry.get("value")) if isinstance(entry, dict) else ("", "")
     if not _is_nonempty_string_within_limit(kind) or not _is_nonempty_string_within_limit(value):
-        raise make_malformed_error("an identifier must have a type (dns or ip) and a value")
+        raise problems.make_malformed_error(
+            "an identifier must have a type (dns or ip) and a value"
+        )
     if kind not in {"dns", "ip"}:
-        raise ACMEError(
+        raise problems.ACMEError(
             "unsupportedIdentifier",
-            BAD_REQUEST,
+            problems.BAD_REQUEST,
             f"identifiers of type {kind[:40]} are not supported",
             hint="use the type dns or ip",
         )
     if not value.isascii() or "%" in value or not all(map(_is_valid_label, value.split("."))):
-        raise ACMEError(
+        raise problems.ACMEError(
             "rejectedIdentifier",
-            BAD_REQUEST,
+            problems.BAD_REQUEST,
             f"{value[:80]} is not in the form that it would have in a certificate",
             hint="use ASCII, valid xn-- labels and no trailing dot",
         )
     if (kind == "ip") != _is_ip_address(value):
         hint = f"use the type {'ip' if kind == 'dns' else 'dns'}"
-        raise make_malformed_error(
+        raise problems.make_malformed_error(
             f"{value[:80]} is not a valid identifier of type {kind}", hint=hint
         )
     return value
@@ -244,9 +241,9 @@ def parse_contact(content: JSONObject) -> tuple[str, ...] | None:
             for url in contact
         )
     ):
-        raise ACMEError(
+        raise problems.ACMEError(
             "invalidContact",
-            BAD_REQUEST,
+            problems.BAD_REQUEST,
             f"contact must be a list of at most {CONTACTS_MAX} URLs of up to {VALUE_LENGTH_MAX} "
             "characters",
         )
@@ -257,7 +254,7 @@ def parse_certificate_id(value: object) -> tuple[str, str]:
     """Return the authority key identifier and the serial, in hex, of an ID from RFC 9773, 4.1."""
     match = _CERTIFICATE_ID.fullmatch(value) if isinstance(value, str) else None
     if match is None:
-        raise make_malformed_error(
+        raise problems.make_malformed_error(
             "the certificate ID must be the authority key identifier, a dot and the serial number"
         )
     issuer, serial = (decode_base64url(part, "the certificate ID") for part in match.groups())
@@ -285,7 +282,7 @@ def parse_timestamp(content: JSONObject, field: str) -> UnixSeconds | None:
         parsed = msgspec.convert(value, _ZonedTime)
         return None if parsed.year == 1 else UnixSeconds(max(0, int(parsed.timestamp())))
     except (msgspec.ValidationError, ValueError, OverflowError):
-        raise make_malformed_error(
+        raise problems.make_malformed_error(
             f"{field} must be a timestamp such as 2030-01-31T12:00:00Z"
         ) from None
 

@@ -7,13 +7,7 @@ import msgspec
 from broker.clock import wall_clock_s
 from broker.display.audit_export import encode_export_line
 from broker.units import UnixSeconds
-from broker.wire.audit import (
-    AuditLogEntry,
-    AuditVerificationResult,
-    AuditView,
-    ListAudit,
-    VerifyAudit,
-)
+from broker.wire import audit
 from broker.wire.node import GetStatus, StatusView
 from workers.console.audit import VERIFY_TIMEOUT_MS
 from workers.console.site.mesh import MEMBERS_SHOWN, build_event_feed_entries
@@ -38,7 +32,7 @@ EXPORT_TYPE = "application/x-ndjson"
 class HashChainVerificationResult(msgspec.Struct, frozen=True):
     """The result and time of a hash chain verification."""
 
-    verdict: AuditVerificationResult
+    verdict: audit.AuditVerificationResult
     at: UnixSeconds
 
 
@@ -49,7 +43,7 @@ class AuditFilter(msgspec.Struct, frozen=True):
     by: str
     about: str
 
-    def matches(self, line: AuditLogEntry) -> bool:
+    def matches(self, line: audit.AuditLogEntry) -> bool:
         """Return whether the entry passes all filters."""
         return (
             self.event in line.event
@@ -111,7 +105,7 @@ class AuditPageHandler:
         filters = AuditFilter(
             *(request.query.get(name, "").strip().lower() for name in ("event", "by", "about"))
         )
-        head = (await broker.ask(ListAudit(limit=1), AuditView)).head_sequence
+        head = (await broker.ask(audit.ListAudit(limit=1), audit.AuditView)).head_sequence
         before = min(request.get_int_query_parameter("before", default=head + 1), head + 1)
         rows, oldest = await search_audit_log(broker, filters, before)
         return {
@@ -126,7 +120,7 @@ class AuditPageHandler:
         self, _request: HTTPRequest, broker: BrokerRequester
     ) -> HTTPResponse:
         verdict = await broker.ask(
-            VerifyAudit(), AuditVerificationResult, timeout_ms=VERIFY_TIMEOUT_MS
+            audit.VerifyAudit(), audit.AuditVerificationResult, timeout_ms=VERIFY_TIMEOUT_MS
         )
         self._checked = HashChainVerificationResult(verdict, wall_clock_s())
         return make_redirect_response("/audit")
@@ -134,9 +128,9 @@ class AuditPageHandler:
 
 async def search_audit_log(
     broker: BrokerRequester, filters: AuditFilter, before: int
-) -> tuple[list[AuditLogEntry], int]:
+) -> tuple[list[audit.AuditLogEntry], int]:
     """Return matching entries before `before`, oldest first, and where the search stopped."""
-    matches: list[AuditLogEntry] = []
+    matches: list[audit.AuditLogEntry] = []
     window = ROWS_SHOWN if filters == NO_FILTER else PAGE_SIZE
     lowest, end = max(1, before - SEARCHED_MAX), before
     while end > lowest and len(matches) < ROWS_SHOWN:
@@ -153,11 +147,13 @@ async def search_audit_log(
 
 async def _iter_audit_pages(
     broker: BrokerRequester, after: int, before: int, *, full: bool = False
-) -> AsyncIterator[tuple[AuditLogEntry, ...]]:
+) -> AsyncIterator[tuple[audit.AuditLogEntry, ...]]:
     """Yield pages of the entries between two sequence numbers, both exclusive."""
     while after < before - 1:
-        page_request = ListAudit(after=after, limit=min(PAGE_SIZE, before - after - 1), full=full)
-        rows = (await broker.ask(page_request, AuditView)).rows
+        page_request = audit.ListAudit(
+            after=after, limit=min(PAGE_SIZE, before - after - 1), full=full
+        )
+        rows = (await broker.ask(page_request, audit.AuditView)).rows
         if not rows:
             return
         yield rows
@@ -165,7 +161,7 @@ async def _iter_audit_pages(
 
 
 async def _export_audit_log(_request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
-    head = (await broker.ask(ListAudit(limit=1), AuditView)).head_sequence
+    head = (await broker.ask(audit.ListAudit(limit=1), audit.AuditView)).head_sequence
 
     async def stream_export_lines() -> AsyncIterator[bytes]:
         async for page in _iter_audit_pages(broker, 0, head + 1, full=True):

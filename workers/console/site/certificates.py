@@ -24,12 +24,8 @@ from broker.wire.inventory import (
     RevokeCertificate,
 )
 from broker.wire.node import GetStatus, StatusView
+from workers.console.site import timeline
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
-from workers.console.site.timeline import (
-    DAY_S,
-    build_certificate_timeline_bars,
-    build_time_axis_to_fit_certificates,
-)
 from workers.shared.certificates.pem import encode_certificate_pem
 from workers.shared.httpserver.routes import (
     BrokerRequester,
@@ -58,9 +54,7 @@ DELIVERY_STATES = ("served", "installed", "stale", "failed", "away")
 """Further values of the state filter, which select members by what they report."""
 
 
-async def _build_certificates_page_context(
-    request: HTTPRequest, broker: BrokerRequester
-) -> Content:
+async def _build_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
     status = await broker.ask(GetStatus(limit=1), StatusView)
     search, state = (
         request.query.get("q", "").strip().lower(),
@@ -78,14 +72,16 @@ async def _build_certificates_page_context(
     listed = cast("CertificateStateFilter", "active" if delivery else state.replace("all", ""))
     first = ListCertificates(listed, after=request.query.get("after", ""), limit=PAGE_SIZE)
     view = await search_certificates(broker, first, matches)
-    budget_s = status.outage.budget_s if status.outage else 7 * DAY_S
+    budget_s = status.outage.budget_s if status.outage else 7 * timeline.DAY_S
     days = request.get_int_query_parameter(
-        "down", default=min(OUTAGE_DAYS_MAX, max(1, budget_s // DAY_S))
+        "down", default=min(OUTAGE_DAYS_MAX, max(1, budget_s // timeline.DAY_S))
     )
-    axis = build_time_axis_to_fit_certificates(view.certificates, status.now, days * DAY_S)
+    axis = timeline.build_time_axis_to_fit_certificates(
+        view.certificates, status.now, days * timeline.DAY_S
+    )
     guest_list = await broker.ask(ListGuests(limit=GUESTS_MAX), GuestsView)
     guests = {guest.label: guest for guest in guest_list.guests}
-    bars = build_certificate_timeline_bars(view.certificates, members, guests, axis, days * DAY_S)
+    bars = timeline.build_bars(view.certificates, members, guests, axis, days * timeline.DAY_S)
     return {
         "authority": await broker.ask(GetCAInfo(), CAInfoView),
         "scale": axis,
@@ -171,7 +167,7 @@ CERTIFICATES = DashboardPageSpec(
     path="/certificates",
     title="Certificates",
     template="certificates.html",
-    compose=_build_certificates_page_context,
+    compose=_build_page_context,
     query=(
         IntQueryParameter(
             name="down", summary="Length of the CA outage in days.", highest=OUTAGE_DAYS_MAX

@@ -7,18 +7,11 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from broker.errors import ForbiddenError, MeshError
+from broker.wire import failover
 from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
 from broker.wire.backup import BackupListView, ListBackups
 from broker.wire.base import Ack, Body, RedactedRepr
-from broker.wire.failover import (
-    ListMergeConflictReviews,
-    ListStandbys,
-    MergeConflictListView,
-    NominateStandby,
-    StandbyListEntry,
-    StandbyListView,
-)
 from broker.wire.ids import Host, Text
 from broker.wire.roster import ListMembers, MembersView
 from workers.console.backups import LIST_TIMEOUT_MS
@@ -32,8 +25,10 @@ CANDIDATES_MAX = 500
 
 
 async def _build_failover_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    view = await broker.ask(ListStandbys(), StandbyListView)
-    reviews = await broker.ask(ListMergeConflictReviews(limit=REVIEWS_SHOWN), MergeConflictListView)
+    view = await broker.ask(failover.ListStandbys(), failover.StandbyListView)
+    reviews = await broker.ask(
+        failover.ListMergeConflictReviews(limit=REVIEWS_SHOWN), failover.MergeConflictListView
+    )
     lines = sorted(view.lines, key=lambda line: (line.role != "primary", line.rank))
     successor, remedy = find_next_primary(lines)
     return {
@@ -63,7 +58,9 @@ async def _fetch_standby_candidates_and_backups(broker: BrokerRequester) -> Cont
     return {"candidates": candidates, "backups": backups}
 
 
-def find_next_primary(lines: Sequence[StandbyListEntry]) -> tuple[StandbyListEntry | None, str]:
+def find_next_primary(
+    lines: Sequence[failover.StandbyListEntry],
+) -> tuple[failover.StandbyListEntry | None, str]:
     """Return the standby that would take over, or None and a hint on how to get one.
 
     `lines` are the CA key holders in failover order. If the first standby is unreachable, the
@@ -103,7 +100,7 @@ async def _add_standby(request: HTTPRequest, broker: BrokerRequester) -> Content
             "a standby can be added only from the browser that logged in, with JavaScript enabled",
             hint=f"certmesh standby nominate {shlex.quote(form.host)}",
         )
-    await broker.ask(NominateStandby(form.host, caller.operator), Ack)
+    await broker.ask(failover.NominateStandby(form.host, caller.operator), Ack)
     return await _build_failover_page_context(request, broker)
 
 

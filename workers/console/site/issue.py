@@ -15,21 +15,11 @@ from msgspec.structs import replace
 
 from broker.certfiles import certificate_formats as formats
 from broker.certfiles.loader import load_pki_file
-from broker.display.acme_client_configs import (
-    CLIENTS,
-    build_acme_client_config_params,
-    render_client_config,
-)
+from broker.display import acme_client_configs
 from broker.errors import ConflictError, FileRejectedError, MalformedMessageError, NotFoundError
+from broker.wire import guests
 from broker.wire.acme import CreateGuestEABCredentials, GuestEABCredentials
 from broker.wire.base import Body, RedactedRepr
-from broker.wire.guests import (
-    GetGuest,
-    GuestCertificateIssued,
-    GuestUse,
-    GuestView,
-    IssueGuestCertificate,
-)
 from broker.wire.ids import Text
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.console.site.timeline import DAY_S
@@ -54,7 +44,7 @@ class IssueForm(RedactedRepr, Body, frozen=True):
     way: Literal["key", "csr", "acme"] = "key"
     label: Text = ""
     names: tuple[Text, ...] = ()
-    use: GuestUse | None = None
+    use: guests.GuestUse | None = None
     days: Annotated[int, Meta(ge=0, le=36_500)] = 0
     csr: str = ""
     key_type: Literal["p256", "rsa2048"] = "p256"
@@ -75,7 +65,7 @@ async def _build_issue_page_context(request: HTTPRequest, _broker: BrokerRequest
         way = request.query.get("way") or form.way
     if KEY_MARKER in form.csr:
         form = replace(form, csr="")
-    return {"form": form, "way": way, "ways": WAYS, "clients": tuple(CLIENTS)}
+    return {"form": form, "way": way, "ways": WAYS, "clients": tuple(acme_client_configs.CLIENTS)}
 
 
 async def _issue(request: HTTPRequest, broker: BrokerRequester) -> Content:
@@ -123,7 +113,7 @@ async def _require_explicit_server_names(broker: BrokerRequester, form: IssueFor
     if form.names or form.below or form.use == "client":
         return
     try:
-        await broker.ask(validate_request(GetGuest(form.label)), GuestView)
+        await broker.ask(validate_request(guests.GetGuest(form.label)), guests.GuestView)
     except NotFoundError:
         requested = formats.get_csr_names(_read_csr(form)) if form.way == "csr" else ()
         suggestion = f"; the CSR asks for {' '.join(requested)}" if requested else ""
@@ -154,9 +144,9 @@ async def _issue_pkcs12(broker: BrokerRequester, form: IssueForm, caller: Caller
 
 async def _sign(
     broker: BrokerRequester, form: IssueForm, csr: bytes, caller: Caller
-) -> GuestCertificateIssued:
+) -> guests.GuestCertificateIssued:
     way = "made" if form.way == "key" else "csr"
-    request = IssueGuestCertificate(
+    request = guests.IssueGuestCertificate(
         form.label,
         csr,
         form.names,
@@ -166,7 +156,7 @@ async def _sign(
         caller.operator,
         own_guests_only=caller.lacks_admin_scope,
     )
-    return await broker.ask(validate_request(request), GuestCertificateIssued)
+    return await broker.ask(validate_request(request), guests.GuestCertificateIssued)
 
 
 def _build_data_uri_download(name: str, description: str, content: bytes) -> dict[str, str]:
@@ -186,9 +176,13 @@ async def _create_acme_credentials(
         own_guests_only=caller.lacks_admin_scope,
     )
     acme = await broker.ask(validate_request(request), GuestEABCredentials)
-    setup = build_acme_client_config_params(acme)
+    setup = acme_client_configs.build_params(acme)
     address = setup.ca_address
-    config = render_client_config(form.client, setup) if form.client in CLIENTS else ""
+    config = (
+        acme_client_configs.render_client_config(form.client, setup)
+        if form.client in acme_client_configs.CLIENTS
+        else ""
+    )
     return {"form": form, "acme": acme, "directory": address.directory_url, "config": config}
 
 

@@ -18,15 +18,9 @@ from broker.wire.node import GetStatus, NodeEndpoint, StatusView
 from workers.console.dashboard_auth import SessionCaller, has_scope
 from workers.console.login_link import LOGIN_PATH
 from workers.console.sessions import SESSION_TTL_MS, SessionStore
-from workers.console.site import render
+from workers.console.site import certificates, processes, render
 from workers.console.site.approvals import APPROVALS
 from workers.console.site.audit import AuditPageHandler
-from workers.console.site.certificates import (
-    CERTIFICATES,
-    DOWNLOAD_ROUTE,
-    MEMBER,
-    REVOKE_CERTIFICATE,
-)
 from workers.console.site.deployments import DEPLOYMENTS
 from workers.console.site.failover import ADD_STANDBY, FAILOVER_PAGE
 from workers.console.site.forms import build_form_routes, decode_form
@@ -37,10 +31,6 @@ from workers.console.site.mesh import build_overview_page_spec
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
 from workers.console.site.policy import POLICY, build_apply_policy_route
 from workers.console.site.process_history import ProcessLivenessHistory
-from workers.console.site.processes import (
-    build_process_detail_page_spec,
-    build_process_list_page_spec,
-)
 from workers.console.site.settings import INVITES, SETTINGS, build_create_invite_route
 from workers.console.site.trust import build_root_cert_download_routes, build_trust_page_spec
 from workers.shared.httpserver.connection import make_response_with_default_headers
@@ -89,24 +79,24 @@ class DashboardSite:
         self.history = ProcessLivenessHistory()
         self._pages = (
             build_overview_page_spec(self._tick_ms),
-            CERTIFICATES,
+            certificates.CERTIFICATES,
             DEPLOYMENTS,
             GUESTS,
             APPROVALS,
             FAILOVER_PAGE,
-            build_process_list_page_spec(self.history),
+            processes.build_process_list_page_spec(self.history),
             build_hooks_page_spec(paths),
             self._audit.build_page_spec(),
             SETTINGS,
-            MEMBER,
+            certificates.MEMBER,
             GUEST,
             INVITES,
             ISSUE,
             ISSUED,
-            REVOKE_CERTIFICATE,
+            certificates.REVOKE_CERTIFICATE,
             ADD_STANDBY,
             build_trust_page_spec(settings),
-            build_process_detail_page_spec(self.history, paths),
+            processes.build_process_detail_page_spec(self.history, paths),
             POLICY,
         )
 
@@ -121,7 +111,7 @@ class DashboardSite:
             *build_form_routes(self._api),
             build_apply_policy_route(self._api),
             *self._audit.routes(),
-            DOWNLOAD_ROUTE,
+            certificates.DOWNLOAD_ROUTE,
             *build_root_cert_download_routes(),
             build_create_invite_route(create, self._renderer),
             _build_html_route("GET", f"{LOGIN_PATH}{{link}}", self._log_in, "none"),

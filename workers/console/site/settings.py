@@ -10,19 +10,15 @@ from workers.console.policy import POLICY_SCAN_TIMEOUT_MS
 from workers.console.site.forms import decode_form
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
 from workers.console.site.render import TemplateRenderer
-from workers.shared.httpserver.routes import (
-    BrokerRequester,
-    HTTPRequest,
-    HTTPResponse,
-    Route,
-    Serve,
-)
+from workers.shared.httpserver import routes
 
 INVITES_SHOWN = 50
 CREATED = 201
 
 
-async def _build_settings_page_context(_request: HTTPRequest, broker: BrokerRequester) -> Content:
+async def _build_settings_page_context(
+    _request: routes.HTTPRequest, broker: routes.BrokerRequester
+) -> Content:
     return {
         "policy": await broker.ask(GetPolicy(), PolicyView, timeout_ms=POLICY_SCAN_TIMEOUT_MS),
         "tokens": (await broker.ask(ListTokens(), TokensView)).tokens,
@@ -38,7 +34,9 @@ SETTINGS = DashboardPageSpec(
 )
 
 
-async def _build_invites_page_context(_request: HTTPRequest, broker: BrokerRequester) -> Content:
+async def _build_invites_page_context(
+    _request: routes.HTTPRequest, broker: routes.BrokerRequester
+) -> Content:
     return {"invites": (await broker.ask(ListInvites(limit=INVITES_SHOWN), InviteListView)).invites}
 
 
@@ -52,7 +50,7 @@ INVITES = DashboardPageSpec(
 )
 
 
-def build_create_invite_route(create: Serve, renderer: TemplateRenderer) -> Route:
+def build_create_invite_route(create: routes.Serve, renderer: TemplateRenderer) -> routes.Route:
     """Return the route that creates an invite. Its response is the only page with the secret.
 
     Args:
@@ -60,11 +58,13 @@ def build_create_invite_route(create: Serve, renderer: TemplateRenderer) -> Rout
         renderer: Renders the result page.
     """
 
-    async def serve(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+    async def serve(
+        request: routes.HTTPRequest, broker: routes.BrokerRequester
+    ) -> routes.HTTPResponse:
         created = msgspec.json.decode((await create(request, broker)).body, type=InviteCreated)
         return renderer.render("invite.html", {"created": created}, CREATED)
 
-    return Route(
+    return routes.Route(
         method="POST",
         path="/invites",
         summary="Create an invite.",

@@ -78,7 +78,7 @@ def build_time_axis_to_fit_certificates(
     return TimeAxis(max(min([*starts, now]), oldest), end, now)
 
 
-def build_certificate_timeline_bars(
+def build_bars(
     certificates: Iterable[CertificateListEntry],
     members: Mapping[str, MemberListEntry],
     guests: Mapping[str, GuestListEntry],

@@ -4,13 +4,8 @@ import asyncio
 
 from cryptography import x509
 
+from broker.certfiles import root_formats
 from broker.certfiles.describe import list_permitted_names
-from broker.certfiles.root_formats import (
-    MEDIA_TYPES,
-    ROOT_FILES,
-    compute_root_fingerprints,
-    encode_root_certificate,
-)
 from broker.errors import NotFoundError
 from broker.host.trust_page import get_trust_page_url
 from broker.settings.sections import Settings
@@ -40,11 +35,17 @@ async def _serve_root_certificate_download(
     root = (await broker.ask(GetCACertificatesAndCRLs(), CACertificatesAndCRLsReply)).root
     mesh = (await broker.ask(GetNode(), NodeView)).mesh
     name = request.parameters["name"]
-    if name not in ROOT_FILES:
+    if name not in root_formats.ROOT_FILES:
         raise NotFoundError("no such file")
-    content = encode_root_certificate(root, ROOT_FILES[name], mesh.name if mesh else "")
+    content = root_formats.encode_root_certificate(
+        root, root_formats.ROOT_FILES[name], mesh.name if mesh else ""
+    )
     headers = {"Content-Disposition": f'attachment; filename="certmesh-{name}"'}
-    return HTTPResponse(content, content_type=MEDIA_TYPES[ROOT_FILES[name]], headers=headers)
+    return HTTPResponse(
+        content,
+        content_type=root_formats.MEDIA_TYPES[root_formats.ROOT_FILES[name]],
+        headers=headers,
+    )
 
 
 def build_trust_page_spec(settings: Settings) -> DashboardPageSpec:
@@ -57,8 +58,10 @@ def build_trust_page_spec(settings: Settings) -> DashboardPageSpec:
         trust = await broker.ask(GetCACertificatesAndCRLs(), CACertificatesAndCRLsReply)
         return {
             "url": await asyncio.to_thread(get_trust_page_url, settings),
-            "fingerprints": compute_root_fingerprints(trust.root),
-            "next_root": compute_root_fingerprints(trust.next_root) if trust.next_root else None,
+            "fingerprints": root_formats.compute_root_fingerprints(trust.root),
+            "next_root": root_formats.compute_root_fingerprints(trust.next_root)
+            if trust.next_root
+            else None,
             "root_permits": _list_constraints(trust.root),
             "issuing_permits": _list_constraints(trust.issuing),
         }

@@ -13,21 +13,11 @@ import msgspec
 import segno
 from cryptography import x509
 
+from broker.certfiles import root_formats
 from broker.certfiles.describe import get_common_name, list_permitted_names
-from broker.certfiles.root_formats import (
-    MEDIA_TYPES,
-    ROOT_FILES,
-    RootFingerprints,
-    compute_root_fingerprints,
-    encode_root_certificate,
-)
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
 from broker.display.formatting import escape_for_terminal, group_digits
-from broker.settings.advertised_addresses import (
-    filter_ip_literals,
-    join_host_port,
-    split_host_and_port,
-)
+from broker.settings import advertised_addresses
 from broker.wire.enrollment import CACertificatesAndCRLsReply
 from workers.gateway.logic import CRL_TYPE, HTML_HEADERS, HTML_TYPE
 from workers.shared.httpserver.routes import HTTPResponse
@@ -70,7 +60,7 @@ class DownloadableRootCertificate(msgspec.Struct, frozen=True):
     directory: str
     file_stem: str
     name: str
-    fingerprints: RootFingerprints
+    fingerprints: root_formats.RootFingerprints
     permitted: tuple[str, ...]
 
 
@@ -105,12 +95,14 @@ class TrustPageContent:
 
     def _choose_trust_test_url(self, host_header: str) -> str:
         """Return the enrollment port's URL, under a name that this node's certificate has."""
-        bound, port = split_host_and_port(self.source.enroll)
+        bound, port = advertised_addresses.split_host_and_port(self.source.enroll)
         visited = host_header.lower().rpartition(":")[0].strip("[]") or host_header.lower()
         names = self._own_names
-        candidates = (bound, visited, *filter_ip_literals(names), *names)
+        candidates = (bound, visited, *advertised_addresses.filter_ip_literals(names), *names)
         host = next((name for name in candidates if name in names and "*" not in name), "")
-        return f"https://{join_host_port(host, port)}/" if host and port else ""
+        return (
+            f"https://{advertised_addresses.join_host_port(host, port)}/" if host and port else ""
+        )
 
     def _render(self, platform: str, test_url: str) -> str:
         issuing = self.source.trust.issuing
@@ -132,12 +124,12 @@ class TrustPageContent:
     def _build_root_downloads(self) -> dict[str, HTTPResponse]:
         downloads = {}
         for directory, root in self._roots.items():
-            for name, form in ROOT_FILES.items():
+            for name, form in root_formats.ROOT_FILES.items():
                 disposition = "inline" if form == "mobileconfig" else "attachment"
                 file_name = _build_file_stem(root) + Path(name).suffix
                 downloads[directory + name] = _build_file_response(
-                    encode_root_certificate(root, form, self.source.mesh_name),
-                    MEDIA_TYPES[form],
+                    root_formats.encode_root_certificate(root, form, self.source.mesh_name),
+                    root_formats.MEDIA_TYPES[form],
                     {"Content-Disposition": f'{disposition}; filename="{file_name}"'},
                 )
         return downloads
@@ -166,12 +158,12 @@ def _build_file_response(content: bytes, media: str, headers: Mapping[str, str])
 
 def _build_file_stem(root: bytes) -> str:
     """Return a name that differs for each root, so that installing one never replaces another."""
-    return f"certmesh-root-{compute_root_fingerprints(root).sha256[:FILE_NAME_DIGITS]}"
+    return f"certmesh-root-{root_formats.compute_root_fingerprints(root).sha256[:FILE_NAME_DIGITS]}"
 
 
 def _build_downloadable_root(directory: str, root: bytes) -> DownloadableRootCertificate:
     name = get_common_name(x509.load_der_x509_certificate(root).subject)
-    fingerprints = compute_root_fingerprints(root)
+    fingerprints = root_formats.compute_root_fingerprints(root)
     return DownloadableRootCertificate(
         directory, _build_file_stem(root), name, fingerprints, tuple(_list_constraints(root))
     )

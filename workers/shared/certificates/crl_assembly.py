@@ -3,14 +3,8 @@
 from msgspec.structs import replace
 
 from broker.errors import MalformedMessageError
+from broker.wire import enrollment
 from broker.wire.codec import decode_untagged_struct
-from broker.wire.enrollment import (
-    CRLS_BYTES_MAX,
-    CACertificatesAndCRLsReply,
-    CRLChunk,
-    CRLSet,
-    GetCRLChunk,
-)
 
 
 class CRLAssembler:
@@ -19,18 +13,18 @@ class CRLAssembler:
     The caller sends the requests.
     """
 
-    def __init__(self, trust: CACertificatesAndCRLsReply) -> None:
+    def __init__(self, trust: enrollment.CACertificatesAndCRLsReply) -> None:
         self._trust = trust
         self._data = b""
 
     @property
-    def next_chunk_request(self) -> GetCRLChunk | None:
+    def next_chunk_request(self) -> enrollment.GetCRLChunk | None:
         """The request for the next chunk, or None if all chunks have arrived."""
         if len(self._data) >= self._trust.left_out:
             return None
-        return GetCRLChunk(self._trust.crl_number, len(self._data))
+        return enrollment.GetCRLChunk(self._trust.crl_number, len(self._data))
 
-    def add_chunk(self, part: CRLChunk) -> None:
+    def add_chunk(self, part: enrollment.CRLChunk) -> None:
         """Append a chunk.
 
         Raises:
@@ -40,9 +34,9 @@ class CRLAssembler:
             raise MalformedMessageError("the CRL data is truncated")
         self._data += part.octets
 
-    def build_reply_with_reassembled_crls(self) -> CACertificatesAndCRLsReply:
+    def build_reply_with_reassembled_crls(self) -> enrollment.CACertificatesAndCRLsReply:
         """Return the `CACertificatesAndCRLsReply` with the reassembled CRLs."""
         if not self._trust.left_out:
             return self._trust
-        lists = decode_untagged_struct(self._data, CRLSet, CRLS_BYTES_MAX)
+        lists = decode_untagged_struct(self._data, enrollment.CRLSet, enrollment.CRLS_BYTES_MAX)
         return replace(self._trust, crl=lists.crl, other_lists=lists.others, left_out=0)

@@ -22,12 +22,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from broker.certfiles.x509_fields import PARSE_ERRORS
+from workers.shared.certificates import leaf_validation
 from workers.shared.certificates.files import CHAIN_FILE, VERSION_FILES, build_certificate_pem_files
-from workers.shared.certificates.leaf_validation import (
-    get_spki_der,
-    get_spki_der_from_private_key,
-    is_signed_by,
-)
 from workers.shared.certificates.listener_chain import LISTENER_CHAIN_FILE
 
 
@@ -105,7 +101,9 @@ def _parse_pem(text: bytes) -> _PEMContents:
     """Parse a PEM file. The result is empty if any part of it is damaged."""
     try:
         return _PEMContents(
-            get_spki_der_from_private_key(text) if b"PRIVATE KEY-----" in text else b"",
+            leaf_validation.get_spki_der_from_private_key(text)
+            if b"PRIVATE KEY-----" in text
+            else b"",
             tuple(x509.load_pem_x509_certificates(text)) if b"BEGIN CERTIFICATE" in text else (),
         )
     except PARSE_ERRORS:
@@ -119,11 +117,15 @@ def _recover_key_and_chain(
     keys = {pem.spki: texts[name] for name, pem in parsed.items() if pem.spki}
     sequences = [pem.certificates for pem in parsed.values()]
     for leaf in dict.fromkeys(certificate for sequence in sequences for certificate in sequence):
-        key = keys.get(get_spki_der(leaf))
+        key = keys.get(leaf_validation.get_spki_der(leaf))
         candidates = [sequence[1:] for sequence in sequences if sequence[:1] == (leaf,)]
         candidates += [parsed.get(CHAIN_FILE, _EMPTY).certificates[:1]]
         chain = max(
-            (sequence for sequence in candidates if sequence and is_signed_by(leaf, sequence[0])),
+            (
+                sequence
+                for sequence in candidates
+                if sequence and leaf_validation.is_signed_by(leaf, sequence[0])
+            ),
             key=len,
             default=(),
         )

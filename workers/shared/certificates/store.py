@@ -41,28 +41,13 @@ from broker.runtime.files import (
 from broker.units import UnixSeconds
 from broker.wire.guests import KeyType
 from broker.wire.hostname import consists_of_dns_labels
+from workers.shared.certificates import leaf_validation, versions
 from workers.shared.certificates.files import build_certificate_pem_files
 from workers.shared.certificates.integrity import (
     CertificateFileDamage,
     find_damaged_certificate_files,
 )
 from workers.shared.certificates.key import build_csr_subject_and_sans, make_key_and_csr
-from workers.shared.certificates.leaf_validation import (
-    check_leaf_is_valid_for_host,
-    check_leaf_matches_private_key,
-    format_serial_hex,
-    get_spki_der,
-    get_spki_der_from_private_key,
-    is_signed_by,
-    parse_certificate,
-    parse_cross_signed_chain,
-)
-from workers.shared.certificates.versions import (
-    READ_ERRORS,
-    CertificateVersionCache,
-    LiveCertificate,
-    stat_certificate_version_files,
-)
 
 VERSIONS_MIN = 2
 """At least two certificate versions are kept: the live one and the one to roll back to."""
@@ -125,7 +110,7 @@ class CertificateStore:
         self._keep = max(keep, VERSIONS_MIN)
         self._now = now
         self._step = step
-        self._cache = CertificateVersionCache(host)
+        self._cache = versions.CertificateVersionCache(host)
         self._intact_stats: tuple[object, ...] = ()
 
     @property
@@ -133,11 +118,11 @@ class CertificateStore:
         """The directory of the key and CSR that are waiting for a certificate."""
         return self.directory / "pending"
 
-    def load_live_certificate(self) -> LiveCertificate | None:
+    def load_live_certificate(self) -> versions.LiveCertificate | None:
         """Return the live certificate, or None if there is no usable certificate and key."""
         return self.version(_read_symlink(self.live_symlink_path))
 
-    def version(self, name: str) -> LiveCertificate | None:
+    def version(self, name: str) -> versions.LiveCertificate | None:
         """Load a stored certificate version, such as `v0007`.
 
         Return None if it is missing or unreadable or its key does not match.
@@ -176,12 +161,12 @@ class CertificateStore:
             MalformedMessageError: A certificate cannot be parsed.
             NotFoundError: There is no pending key.
         """
-        leaf = parse_certificate(leaf_der, "new certificate")
-        issuing = parse_certificate(issuing_der, "issuing certificate")
-        roots = [parse_certificate(der, "root certificate") for der in root_ders]
-        roots.sort(key=lambda root: not is_signed_by(issuing, root))
+        leaf = leaf_validation.parse_certificate(leaf_der, "new certificate")
+        issuing = leaf_validation.parse_certificate(issuing_der, "issuing certificate")
+        roots = [leaf_validation.parse_certificate(der, "root certificate") for der in root_ders]
+        roots.sort(key=lambda root: not leaf_validation.is_signed_by(issuing, root))
         with self._lock_directory():
-            check_leaf_is_valid_for_host(
+            leaf_validation.check_leaf_is_valid_for_host(
                 leaf, (issuing, roots[0]), self.host, self._now(), any_name=self._is_service
             )
             live = self.load_live_certificate()
@@ -191,13 +176,13 @@ class CertificateStore:
             version = self._find_partly_installed_version(
                 leaf
             ) or self._write_new_version_directory(
-                leaf, [issuing, *parse_cross_signed_chain(issuing, cross)], roots
+                leaf, [issuing, *leaf_validation.parse_cross_signed_chain(issuing, cross)], roots
             )
             self._point_live_symlink_at_version(version, live)
             self._remove_pending_key(leaf)
             return self._make_install_result(version, leaf, changed=True)
 
-    def rollback(self, version: str, instead_of: str = "") -> LiveCertificate:
+    def rollback(self, version: str, instead_of: str = "") -> versions.LiveCertificate:
         """Make an earlier version live again and return it.
 
         Raises:
@@ -213,7 +198,7 @@ class CertificateStore:
             self._point_live_symlink_at_version(version, None)
             return certificate
 
-    def reactivate_rolled_back_version(self, version: str) -> LiveCertificate:
+    def reactivate_rolled_back_version(self, version: str) -> versions.LiveCertificate:
         """Make a rolled-back version live again. Raises the same errors as `rollback`."""
         with self._lock_directory():
             certificate, live = self._require_usable_version(version), self.load_live_certificate()
@@ -228,7 +213,7 @@ class CertificateStore:
             )
             return certificate
 
-    def _require_usable_version(self, version: str) -> LiveCertificate:
+    def _require_usable_version(self, version: str) -> versions.LiveCertificate:
         certificate = self.version(version)
         if certificate is None:
             raise NotFoundError(f"there is no usable version {version!r} on disk")
@@ -278,7 +263,7 @@ class CertificateStore:
         if not newest or (
             self._intact_stats
             and self._intact_stats
-            == (newest, stat_certificate_version_files(self.directory / newest))
+            == (newest, versions.stat_certificate_version_files(self.directory / newest))
         ):
             return ""
         damage = self._find_damaged_files_in_version(newest, ())
@@ -291,7 +276,7 @@ class CertificateStore:
 
     def _stat_live_version_files(self) -> tuple[object, ...]:
         name = _read_symlink(self.live_symlink_path)
-        return name, stat_certificate_version_files(self.directory / name)
+        return name, versions.stat_certificate_version_files(self.directory / name)
 
     def _rebuild_damaged_files(self, name: str, damage: CertificateFileDamage) -> bool:
         """Rewrite the damaged files if possible. Return whether the version is now intact."""
@@ -327,7 +312,10 @@ class CertificateStore:
         self, version: str, leaf: x509.Certificate, *, changed: bool
     ) -> InstallResult:
         return InstallResult(
-            version, format_serial_hex(leaf), self.get_previous_version_name(), changed
+            version,
+            leaf_validation.format_serial_hex(leaf),
+            self.get_previous_version_name(),
+            changed,
         )
 
     def _find_reusable_csr(self, sans: tuple[str, ...], reuse_s: int) -> bytes | None:
@@ -337,11 +325,13 @@ class CertificateStore:
             csr = path.read_bytes()
             parsed = x509.load_der_x509_csr(csr)
             key_matches = (
-                get_spki_der_from_private_key((self.pending / "key.pem").read_bytes())
-                == get_spki_der(parsed)
+                leaf_validation.get_spki_der_from_private_key(
+                    (self.pending / "key.pem").read_bytes()
+                )
+                == leaf_validation.get_spki_der(parsed)
                 and get_key_type(parsed.public_key()) == self._key_type
             )
-        except READ_ERRORS:
+        except versions.READ_ERRORS:
             return None
         # The host may have been renamed.
         subject, names = build_csr_subject_and_sans(self.host, sans)
@@ -367,7 +357,7 @@ class CertificateStore:
             key = (self.pending / "key.pem").read_bytes()
         except FileNotFoundError:
             raise NotFoundError(f"{self.host} has no pending key for this certificate") from None
-        check_leaf_matches_private_key(leaf, key)
+        leaf_validation.check_leaf_matches_private_key(leaf, key)
         staged = self._make_staging_dir(".version")
         create_and_fsync_files(
             staged,
@@ -405,7 +395,9 @@ class CertificateStore:
             self._step(f"version/{name}")
             yield name, content
 
-    def _point_live_symlink_at_version(self, version: str, live: LiveCertificate | None) -> None:
+    def _point_live_symlink_at_version(
+        self, version: str, live: versions.LiveCertificate | None
+    ) -> None:
         if live is not None:
             self._swap_symlink(self.directory / "previous", live.version)
         self._swap_symlink(self.live_symlink_path, version)
@@ -422,9 +414,9 @@ class CertificateStore:
     def _remove_pending_key(self, leaf: x509.Certificate) -> None:
         """Remove the pending key if it belongs to `leaf`. Any other pending key is kept."""
         with contextlib.suppress(OSError, ValueError):
-            if get_spki_der_from_private_key(
+            if leaf_validation.get_spki_der_from_private_key(
                 (self.pending / "key.pem").read_bytes()
-            ) == get_spki_der(leaf):
+            ) == leaf_validation.get_spki_der(leaf):
                 self._step("pending removed")
                 self._remove_directory(self.pending)
 
@@ -473,7 +465,7 @@ class CertificateStore:
             os.close(descriptor)
 
 
-def _has_same_leaf(certificate: LiveCertificate, leaf: x509.Certificate) -> bool:
+def _has_same_leaf(certificate: versions.LiveCertificate, leaf: x509.Certificate) -> bool:
     pem = certificate.cert.read_bytes()
     return pem == leaf.public_bytes(Encoding.PEM)
 

@@ -12,17 +12,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from broker.certfiles.ca_certificate import is_later_reissue_of_same_ca_key
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
 from broker.units import UnixSeconds
+from workers.shared.certificates import leaf_validation, listener_chain
 from workers.shared.certificates.files import VERSION_FILES
-from workers.shared.certificates.leaf_validation import (
-    format_serial_hex,
-    get_spki_der,
-    get_spki_der_from_private_key,
-    to_unix_seconds,
-)
-from workers.shared.certificates.listener_chain import (
-    LISTENER_CHAIN_FILE,
-    get_tls_listener_chain_path,
-)
 from workers.shared.certificates.root import compute_sha256_fingerprint
 
 READ_ERRORS: tuple[type[Exception], ...] = (OSError, *PARSE_ERRORS)
@@ -90,7 +81,7 @@ class LiveCertificate(msgspec.Struct, frozen=True):
     @property
     def tls_listener_chain_path(self) -> Path:
         """Path of the chain that this node presents to peers: the leaf and issuing certificate."""
-        return get_tls_listener_chain_path(self.directory)
+        return listener_chain.get_tls_listener_chain_path(self.directory)
 
 
 class CertificateVersionCache:
@@ -129,14 +120,16 @@ class CertificateVersionCache:
 
 def _load_version(host: str, directory: Path) -> LiveCertificate | None:
     leaf = x509.load_pem_x509_certificate((directory / "cert.pem").read_bytes())
-    if get_spki_der_from_private_key((directory / "key.pem").read_bytes()) != get_spki_der(leaf):
+    if leaf_validation.get_spki_der_from_private_key(
+        (directory / "key.pem").read_bytes()
+    ) != leaf_validation.get_spki_der(leaf):
         return None
     return LiveCertificate(
         host=host,
         version=directory.name,
-        serial=format_serial_hex(leaf),
-        not_before=to_unix_seconds(leaf.not_valid_before_utc),
-        not_after=to_unix_seconds(leaf.not_valid_after_utc),
+        serial=leaf_validation.format_serial_hex(leaf),
+        not_before=leaf_validation.to_unix_seconds(leaf.not_valid_before_utc),
+        not_after=leaf_validation.to_unix_seconds(leaf.not_valid_after_utc),
         sans=get_sans(leaf),
         directory=directory,
     )
@@ -145,7 +138,7 @@ def _load_version(host: str, directory: Path) -> LiveCertificate | None:
 def stat_certificate_version_files(directory: Path) -> tuple[tuple[int, int, int] | None, ...]:
     """Return the stat signature of each file in a version, with None for a missing file."""
     signatures: list[tuple[int, int, int] | None] = []
-    for name in (*VERSION_FILES, LISTENER_CHAIN_FILE):
+    for name in (*VERSION_FILES, listener_chain.LISTENER_CHAIN_FILE):
         try:
             signatures.append(_get_inode_size_and_ctime(directory / name))
         except OSError:

@@ -18,14 +18,7 @@ import msgspec
 from aiohttp import hdrs, web
 from msgspec.structs import replace
 
-from broker.errors import (
-    BusyError,
-    DeadlineError,
-    ErrorCode,
-    MalformedMessageError,
-    MeshError,
-    OversizedMessageError,
-)
+from broker import errors
 from broker.wire.base import RedactedRepr, Reply
 from broker.wire.node import GetNode, NodeEndpoint, NodeView
 from broker.wire.operator_names import OPERATOR_HEADER
@@ -70,7 +63,7 @@ class RequestCredentials(RedactedRepr, msgspec.Struct, frozen=True):
 
 IdentifyCaller = Callable[[Connection], routes.Caller]
 Guard = Callable[[routes.Caller, RequestCredentials], Awaitable[routes.Caller]]
-ErrorCallback = Callable[[routes.Caller | None, MeshError], None]
+ErrorCallback = Callable[[routes.Caller | None, errors.MeshError], None]
 RenderError = Callable[[HTTPError, str, NodeEndpoint | None], web.Response]
 SAFE_METHODS = frozenset({hdrs.METH_GET, hdrs.METH_HEAD})
 
@@ -124,7 +117,7 @@ class RequestDispatcher:
             result = await self._authorize_and_route_request(caller, connection, request)
         except HTTPError as http_error:
             return self._render_error(http_error, request_id, None)
-        except MeshError as error:
+        except errors.MeshError as error:
             request[ERROR_CODE_KEY] = error.code
             self._on_error(caller, error)
             return self._render_error(
@@ -203,7 +196,9 @@ class RequestDispatcher:
         """Reserve capacity for a request body of up to `body_bytes`."""
         is_large = body_bytes > LARGE_BODY_BYTES
         if is_large and self._large_bodies >= LARGE_BODIES_MAX:
-            raise BusyError("too many concurrent large requests", retry_after_ms=BUSY_RETRY_MS)
+            raise errors.BusyError(
+                "too many concurrent large requests", retry_after_ms=BUSY_RETRY_MS
+            )
         self._large_bodies += is_large
         try:
             yield body_bytes
@@ -214,7 +209,7 @@ class RequestDispatcher:
         self, route: routes.Route, request: routes.HTTPRequest, connection: Connection
     ) -> routes.HTTPResponse:
         if self._in_flight >= self._limits.in_flight:
-            raise BusyError("too many concurrent requests", retry_after_ms=BUSY_RETRY_MS)
+            raise errors.BusyError("too many concurrent requests", retry_after_ms=BUSY_RETRY_MS)
         self._in_flight += 1
         try:
             return await self._call_route_handler(route, request, connection)
@@ -255,16 +250,18 @@ class RequestDispatcher:
             async with asyncio.timeout(self._limits.body_s):
                 return await _read_request_body_chunks(request, body_bytes)
         except TimeoutError:
-            error = DeadlineError("timed out reading the request body")
+            error = errors.DeadlineError("timed out reading the request body")
             raise HTTPError(error, REQUEST_TIMEOUT, close=True) from None
 
-    async def _get_primary_endpoint_for_redirect(self, error: MeshError) -> NodeEndpoint | None:
+    async def _get_primary_endpoint_for_redirect(
+        self, error: errors.MeshError
+    ) -> NodeEndpoint | None:
         """Return the primary's endpoint for a not-primary error, or None if there is none."""
-        if error.code is not ErrorCode.NOT_PRIMARY:
+        if error.code is not errors.ErrorCode.NOT_PRIMARY:
             return None
         try:
             node = await self._broker.ask(GetNode(), NodeView, timeout_ms=PRIMARY_TIMEOUT_MS)
-        except MeshError:
+        except errors.MeshError:
             return None
         return node.mesh.primary if node.mesh else None
 
@@ -277,13 +274,13 @@ async def _read_request_body_chunks(request: web.BaseRequest, body_bytes: int) -
             if len(chunks) > body_bytes:
                 raise _make_body_too_large_error(body_bytes)
     except (web.RequestPayloadError, ConnectionError):  # a client disconnect is not a server error
-        raise MalformedMessageError("the request body is truncated or malformed") from None
+        raise errors.MalformedMessageError("the request body is truncated or malformed") from None
     return bytes(chunks)
 
 
 def _make_body_too_large_error(body_bytes: int) -> HTTPError:
     http_error = to_http_error(
-        OversizedMessageError(f"the request body is larger than {body_bytes} bytes")
+        errors.OversizedMessageError(f"the request body is larger than {body_bytes} bytes")
     )
     http_error.close = True
     return http_error
@@ -291,7 +288,7 @@ def _make_body_too_large_error(body_bytes: int) -> HTTPError:
 
 def _reject_compressed_request(request: web.BaseRequest) -> None:
     if request.headers.get(hdrs.CONTENT_ENCODING, "identity").lower() != "identity":
-        error = MalformedMessageError("compressed request bodies are not supported")
+        error = errors.MalformedMessageError("compressed request bodies are not supported")
         raise HTTPError(error, UNSUPPORTED_MEDIA_TYPE, close=True)
 
 
@@ -354,7 +351,7 @@ async def send_stream(
 
     # A MeshError means that the server is closing or the client lost its authorization. Either way
     # the stream just ends.
-    with contextlib.suppress(MeshError):
+    with contextlib.suppress(errors.MeshError):
         try:
             await connection.await_unless_connection_closes(write_chunks)
         except (TimeoutError, ConnectionError):

@@ -36,7 +36,7 @@ class ExternalResponse(msgspec.Struct, frozen=True):
     headers: Mapping[str, str]
 
 
-def build_external_client_tls_context(ca_file: Path | None) -> ssl.SSLContext:
+def build_tls_context(ca_file: Path | None) -> ssl.SSLContext:
     """Return a TLS client context that trusts `ca_file`, or the system store if it is None.
 
     Raises:
@@ -57,9 +57,9 @@ def build_default_trust_tls_context(paths: Paths, ca_file: Path | None = None) -
     """Return a context that trusts the system store, the mesh's current roots and `ca_file`.
 
     The roots change in a rollover, so build a context for each request. Raises like
-    `build_external_client_tls_context`.
+    `build_tls_context`.
     """
-    context = build_external_client_tls_context(ca_file)
+    context = build_tls_context(ca_file)
     if ca_file is not None:
         context.load_default_certs()
     # A damaged data directory must not keep the alert about it from a public server.
@@ -90,7 +90,7 @@ class _AbortableHTTPAdapter(HTTPAdapter):
         self.poolmanager.pool_classes_by_scheme = {"http": sockets.make_abortable_http_pool_class()}
 
 
-def open_session_to_external_server(
+def open_session(
     context: ssl.SSLContext, url: str, sockets: OpenSockets, *, allow_http: bool = False
 ) -> requests.Session:
     """Return a session for this URL only, with its connections registered in `sockets`.
@@ -110,7 +110,7 @@ def open_session_to_external_server(
 def post_to_external_server(
     session: requests.Session, url: str, body: bytes, headers: Mapping[str, str], timeout_s: float
 ) -> ExternalResponse:
-    """Post `body` with a session from `open_session_to_external_server`, and return the response.
+    """Post `body` with a session from `open_session`, and return the response.
 
     `headers` must include `Content-Type`. `timeout_s` applies to connecting and to each read.
 

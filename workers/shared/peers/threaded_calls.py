@@ -172,7 +172,7 @@ class ThreadedCalls(Generic[K, A]):
         self.wakeup.set()
 
 
-def run_blocking_call_with_heartbeats(
+def run_with_heartbeats(
     waiter: Waiter, session: AbortableSession, call: Callable[[], A], timeout_ms: int | None = None
 ) -> A:
     """Run a blocking call in a thread while the worker keeps sending heartbeats.

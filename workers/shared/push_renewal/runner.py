@@ -16,14 +16,9 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.settings.sections import RenewalSettings
 from broker.units import Millis
+from broker.wire import renewal
 from broker.wire import work as wire
 from broker.wire.base import Ack, Reply, Request
-from broker.wire.renewal import (
-    CertificateInstallReply,
-    RekeyCSRReply,
-    RenewalAnswer,
-    RenewWithLease,
-)
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
 from workers.shared.peers.threaded_calls import GRACE_MS, SHUTDOWN_WAIT_MS, ThreadedCalls, Waiter
 from workers.shared.push_renewal.attempt import EXTEND_EVERY_MS, RETRY_DELAY_MS, RenewalAttempt
@@ -157,7 +152,9 @@ class PushRenewalRunner:
             return
         self._sessions[lease_id] = session
         path, body = attempt.build_next_request_to_member()
-        kind: type[Reply] = RekeyCSRReply if attempt.step == "csr" else CertificateInstallReply
+        kind: type[Reply] = (
+            renewal.RekeyCSRReply if attempt.step == "csr" else renewal.CertificateInstallReply
+        )
         timeout_ms = attempt.get_member_call_timeout_ms(self._policy.peer_timeout.ms)
         call = partial(
             session.call,
@@ -213,8 +210,8 @@ class PushRenewalRunner:
     def _request_certificate(self, attempt: RenewalAttempt) -> None:
         requested_ms = boottime_ms()
         try:
-            request = RenewWithLease(attempt.lease_id, attempt.csr, attempt.proof)
-            answer = self._broker.ask(request, RenewalAnswer)
+            request = renewal.RenewWithLease(attempt.lease_id, attempt.csr, attempt.proof)
+            answer = self._broker.ask(request, renewal.RenewalAnswer)
         except MeshError as error:
             self._handle_broker_error(attempt, error)
         else:

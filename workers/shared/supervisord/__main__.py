@@ -13,12 +13,7 @@ from supervisor import supervisord
 
 from broker.runtime import last_tick
 from broker.runtime.heap_sharing import HeapSharing
-from workers.shared.supervisord import heap
-from workers.shared.supervisord.preload import (
-    PreloadedPrograms,
-    read_config_file_named_in_argv,
-    read_share_memory_setting,
-)
+from workers.shared.supervisord import heap, preload
 from workers.shared.supervisord.server_options import PreloadingServerOptions
 
 
@@ -26,8 +21,8 @@ def main() -> None:
     """Preload the programs' modules, then run supervisord."""
     # In a container this is PID 1, which would ignore the signal until supervisord has started.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    preloaded = PreloadedPrograms.load(read_config_file_named_in_argv(sys.argv))
-    share = read_share_memory_setting(sys.argv)
+    preloaded = preload.PreloadedPrograms.load(preload.read_config_file_named_in_argv(sys.argv))
+    share = preload.read_share_memory_setting(sys.argv)
     # Supervisord's own objects come later, so they are still freed.
     sharing = heap.freeze_existing_objects(share=share and bool(preloaded.programs))
     if share and not preloaded.programs:

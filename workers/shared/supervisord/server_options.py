@@ -6,12 +6,7 @@ from supervisor.options import ServerOptions
 
 from broker.runtime import last_tick
 from broker.runtime.heap_sharing import RPC_NAMESPACE, HeapSharing
-from workers.shared.supervisord import heap
-from workers.shared.supervisord.child import (
-    has_same_python_env,
-    parse_python_dash_m_module_name,
-    run_in_process,
-)
+from workers.shared.supervisord import child, heap
 from workers.shared.supervisord.preload import PreloadedPrograms
 
 
@@ -52,10 +47,10 @@ class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # superviso
 
     def execve(self, filename: str, argv: list[str], env: dict[str, str]) -> None:
         """Run a preloaded program in this forked process, or fall back to exec."""
-        module = parse_python_dash_m_module_name(filename, argv)
+        module = child.parse_python_dash_m_module_name(filename, argv)
         is_preloaded = self._is_preload_current and module in self._preloaded.programs
-        if is_preloaded and has_same_python_env(env):
+        if is_preloaded and child.has_same_python_env(env):
             if module != "broker":
                 last_tick.shared_page.unmap()
-            run_in_process(module, argv, env)
+            child.run_in_process(module, argv, env)
         super().execve(filename, argv, env)

@@ -32,18 +32,12 @@ from broker.runtime.main import FOREGROUND, MANAGED, ONCE, run_process
 from broker.runtime.parent_death import die_with_parent
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
+from broker.wire import timer
 from broker.wire.base import Request
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.roster import GetHeartbeatPlan, HeartbeatPlan
 from broker.wire.signed_statements import SignedStatementGossip
-from broker.wire.timer import (
-    API_REQUEST_FILE,
-    INTERVAL_VARIABLE,
-    RUN_VARIABLE,
-    SyncParameters,
-    SyncResult,
-)
 from workers.shared.supervisord.child import run_in_process
 
 BROKER, RENEWAL, HEARTBEAT = "broker", "workers.renewal", "workers.heartbeat"
@@ -80,16 +74,16 @@ class TimerMemberRun:
     Leaving the context stops them in reverse order of their start.
     """
 
-    def __init__(self, settings: Settings, paths: Paths, parameters: SyncParameters) -> None:
+    def __init__(self, settings: Settings, paths: Paths, parameters: timer.SyncParameters) -> None:
         self._settings, self._paths = settings, paths
         self._deadline_ms = boottime_ms() + parameters.timeout_ms
         self._environment = {
             **os.environ,
             **ENVIRONMENT,
-            INTERVAL_VARIABLE: str(parameters.every_s),
-            RUN_VARIABLE: os.path.realpath(paths.home),
+            timer.INTERVAL_VARIABLE: str(parameters.every_s),
+            timer.RUN_VARIABLE: os.path.realpath(paths.home),
         }
-        self._api_request = paths.run / API_REQUEST_FILE
+        self._api_request = paths.run / timer.API_REQUEST_FILE
         self._api_request.unlink(missing_ok=True)
         self._log_path = paths.log / LOG_FILE
         self._log = LogFile(self._log_path, LOG_BYTES_MAX).fileno()
@@ -103,7 +97,7 @@ class TimerMemberRun:
         for pid in reversed(list(self._children)):
             self._stop(pid)
 
-    def run_cycle(self, *, wait_for_ca: bool) -> SyncResult:
+    def run_cycle(self, *, wait_for_ca: bool) -> timer.SyncResult:
         """Run the heartbeat, sync and renewal workers in turn, until the node's state is stable.
 
         They run again while a pass changes what a heartbeat reports.
@@ -133,14 +127,14 @@ class TimerMemberRun:
         errors = [sync_error, renewal_error]
         if self._settings.notify.recipients_checksum:
             errors.append(self._run_once(NOTIFY))
-        return SyncResult(reached, tuple(filter(None, errors if reached else [unreachable])))
+        return timer.SyncResult(reached, tuple(filter(None, errors if reached else [unreachable])))
 
-    def add_status_warnings(self, result: SyncResult) -> SyncResult:
+    def add_status_warnings(self, result: timer.SyncResult) -> timer.SyncResult:
         """Add the warnings of `certmesh status`."""
         status = self._ask_broker(Service.CONSOLE, GetStatus(limit=1), StatusView)
         if status.node.put_out:  # the CA answered, with a refusal
-            return SyncResult(reached=True, attention=status.warnings)
-        return SyncResult(result.reached, (*result.attention, *status.warnings))
+            return timer.SyncResult(reached=True, attention=status.warnings)
+        return timer.SyncResult(result.reached, (*result.attention, *status.warnings))
 
     def start_serving(self) -> None:
         """Start the admin API and the workers that its requests need, and wait for the API."""
@@ -271,7 +265,7 @@ def _print_json(value: object) -> None:
 def main(settings: Settings, paths: Paths) -> int:
     """Run one cycle, print its result or error, and return the exit status."""
     die_with_parent()
-    parameters = msgspec.json.decode(sys.stdin.readline(), type=SyncParameters)
+    parameters = msgspec.json.decode(sys.stdin.readline(), type=timer.SyncParameters)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the children in order
     gc.disable()  # the imports below create no garbage, and this process is short-lived
     for module in SHARED_MODULES:

@@ -10,12 +10,7 @@ from broker.cli.commands.authority.policy import policy
 from broker.cli.commands.authority.reissue import build_ca_name_constraint_rows, reissue
 from broker.cli.commands.authority.rollover import rollover
 from broker.cli.context import CLIContext
-from broker.cli.node.primary_change_messages import (
-    fetch_primary_name_if_standby,
-    find_ready_standby,
-    print_other_node_is_primary_note,
-    wait_for_takeover_and_print_result,
-)
+from broker.cli.node import primary_change_messages
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin, read_totp_code
@@ -129,18 +124,18 @@ def unlock(
     )
     body = CAPassphraseBody(passphrase=secret)
     api = ctx.create_api_client(UNLOCK_TIMEOUT_MS)
-    other_primary = fetch_primary_name_if_standby(api)
+    other_primary = primary_change_messages.fetch_primary_name_if_standby(api)
     _print_ca_state(ctx, "ca-unlock", api.post("/v1/ca/unlock", CAInfoView, body))
-    print_other_node_is_primary_note(ctx, other_primary)
+    primary_change_messages.print_other_node_is_primary_note(ctx, other_primary)
 
 
 def _unlock_with_totp_code(ctx: CLIContext, code_file: str | None) -> None:
     """Unlock the CA through its TOTP slot, reading the code from a file or the terminal."""
     code = read_totp_code(ctx, code_file, "Authenticator code", "--code-file")
     api, body = ctx.create_api_client(UNLOCK_TIMEOUT_MS), UnlockWithTOTPBody(code=code)
-    other_primary = fetch_primary_name_if_standby(api)
+    other_primary = primary_change_messages.fetch_primary_name_if_standby(api)
     _print_ca_state(ctx, "ca-unlock", api.post("/v1/ca/unlock-code", CAInfoView, body))
-    print_other_node_is_primary_note(ctx, other_primary)
+    primary_change_messages.print_other_node_is_primary_note(ctx, other_primary)
 
 
 @ca.command()
@@ -182,10 +177,10 @@ def lock(ctx: CLIContext) -> None:
     If this node is the primary, a standby takes over.
     """
     api = ctx.create_api_client()
-    successor = find_ready_standby(api)
+    successor = primary_change_messages.find_ready_standby(api)
     _print_ca_state(ctx, "ca-lock", api.post("/v1/ca/lock", CAInfoView))
     if successor and not ctx.json:
-        wait_for_takeover_and_print_result(ctx, api, successor)
+        primary_change_messages.wait_for_takeover_and_print_result(ctx, api, successor)
 
 
 def _print_ca_state(ctx: CLIContext, command: str, view: CAInfoView) -> None:

@@ -8,12 +8,8 @@ import msgspec
 
 from broker.cli.commands.node.up import start_node, stop_node
 from broker.cli.context import CLIContext
+from broker.cli.node import subprocesses
 from broker.cli.node.confirm_mesh_destruction import confirm_mesh_name, load_own_membership
-from broker.cli.node.subprocesses import (
-    HelperProcessErrorOutput,
-    build_helper_crash_error,
-    run_python_module_in_subprocess,
-)
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import guard
 from broker.cli.terminal.json_output import to_json_value
@@ -38,7 +34,7 @@ def destroy(ctx: CLIContext, *, mesh: str) -> int:
     Prompts for the mesh name and for confirmation, even with --json. In scripts, use --mesh NAME
     --yes.
     """
-    if (result := _find_previous_ca_destroy_result(ctx.paths, mesh)) is not None:
+    if (result := _find_previous_result(ctx.paths, mesh)) is not None:
         _print_destroy_result(ctx, result)
         return Exit.OK
     guard.require_disabled(ctx)
@@ -58,7 +54,7 @@ def destroy(ctx: CLIContext, *, mesh: str) -> int:
     return Exit.OK
 
 
-def _find_previous_ca_destroy_result(paths: Paths, mesh: str) -> DestroyResult | None:
+def _find_previous_result(paths: Paths, mesh: str) -> DestroyResult | None:
     """Return the result of the latest `ca destroy` of `mesh` (any mesh, if empty) on this node.
 
     Return None if there was none, or if the node currently belongs to a mesh.
@@ -81,7 +77,7 @@ def _find_previous_ca_destroy_result(paths: Paths, mesh: str) -> DestroyResult |
 def _run_destroy_subprocess(ctx: CLIContext, params: DestroyParams) -> DestroyResult:
     paths = ctx.paths
     payload = msgspec.json.encode(params)
-    process = run_python_module_in_subprocess(
+    process = subprocesses.run_python_module_in_subprocess(
         "broker",
         paths,
         "destroy",
@@ -92,9 +88,11 @@ def _run_destroy_subprocess(ctx: CLIContext, params: DestroyParams) -> DestroyRe
     try:
         if process.status == 0:
             return msgspec.json.decode(process.output, type=DestroyResult)
-        raise msgspec.json.decode(process.output, type=HelperProcessErrorOutput).to_exception()
+        raise msgspec.json.decode(
+            process.output, type=subprocesses.HelperProcessErrorOutput
+        ).to_exception()
     except (msgspec.MsgspecError, UnicodeDecodeError):
-        raise build_helper_crash_error("broker", process.status, paths) from None
+        raise subprocesses.build_helper_crash_error("broker", process.status, paths) from None
 
 
 def _print_destroy_result(ctx: CLIContext, result: DestroyResult) -> None:

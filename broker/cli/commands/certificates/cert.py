@@ -7,20 +7,14 @@ from typing import Any
 import click
 import msgspec
 
+from broker import errors
 from broker.cli.api.client import APIClient
 from broker.cli.commands.certificates.inspect_file import inspect_file
 from broker.cli.commands.certificates.inventory import list_, revoke
 from broker.cli.commands.certificates.service_add import add
 from broker.cli.commands.certificates.service_certs import remove, renew_service
 from broker.cli.context import CLIContext
-from broker.cli.node.certificates import (
-    LeafSummary,
-    Version,
-    fetch_served_leaf,
-    list_certificate_versions,
-    read_last_deployment_result,
-    read_leaf_summary,
-)
+from broker.cli.node import certificates
 from broker.cli.options import DURATION, CommandGroup, CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.exit_status import print_error_and_get_exit_status
 from broker.cli.terminal.json_output import to_json_value
@@ -29,14 +23,6 @@ from broker.cli.terminal.progress import show_progress
 from broker.clock import boottime_ms, wall_clock_s
 from broker.display.duration import Duration, format_due_in, format_time_left
 from broker.display.formatting import format_rfc3339, short_serial
-from broker.errors import (
-    DeadlineError,
-    MalformedMessageError,
-    MeshError,
-    NoMeshError,
-    RenewalFailedError,
-    ThrottledError,
-)
 from broker.runtime.exit_codes import Exit
 from broker.settings.sections import Settings
 from broker.wire.base import Ack
@@ -68,7 +54,7 @@ def show(ctx: CLIContext) -> int:
     due = not view.present or (view.renew_at is not None and view.renew_at <= now)
     directory = ctx.paths.certificates / view.host
     view = _fill_in_sans_from_cert_file(view, directory)
-    versions = list_certificate_versions(directory)
+    versions = certificates.list_certificate_versions(directory)
     held = next((version for version in versions if version.held), None)
     if ctx.json:
         extra_fields = {"due": due, "held": held.serial if held else None}
@@ -81,8 +67,8 @@ def show(ctx: CLIContext) -> int:
     else:
         ctx.screen.print_label_value_pairs(
             [
-                *_build_certificate_summary_rows(view, now),
-                ("held", _describe_cert_awaiting_deployment(held)),
+                *_build_summary_rows(view, now),
+                ("held", _describe_undeployed(held)),
             ]
         )
     return Exit.ATTENTION if due else Exit.OK
@@ -92,13 +78,15 @@ def _fill_in_sans_from_cert_file(view: CertificateView, directory: Path) -> Cert
     """Fill in the SANs from the certificate file, since a member's broker knows only one SAN."""
     try:
         return msgspec.structs.replace(
-            view, sans=read_leaf_summary(directory / "live" / "cert.pem").names
+            view, sans=certificates.read_leaf_summary(directory / "live" / "cert.pem").names
         )
-    except (OSError, MeshError):
+    except (OSError, errors.MeshError):
         return view
 
 
-def _build_cert_versions_json(directory: Path, versions: tuple[Version, ...]) -> dict[str, Any]:
+def _build_cert_versions_json(
+    directory: Path, versions: tuple[certificates.Version, ...]
+) -> dict[str, Any]:
     """Return the certificate versions on disk and the last deployment's result, for `--json`."""
     rows = [
         {
@@ -110,12 +98,12 @@ def _build_cert_versions_json(directory: Path, versions: tuple[Version, ...]) ->
         }
         for version in versions
     ]
-    last = read_last_deployment_result(directory)
+    last = certificates.read_last_deployment_result(directory)
     delivery = {"serial": last.serial, "state": last.state, "detail": last.detail}
     return {"versions": rows, "delivery": delivery}
 
 
-def _describe_cert_awaiting_deployment(held: Version | None) -> str:
+def _describe_undeployed(held: certificates.Version | None) -> str:
     """Describe the new certificate that goes live once its hooks and probes succeed, or "-"."""
     if held is None:
         return "-"
@@ -124,7 +112,7 @@ def _describe_cert_awaiting_deployment(held: Version | None) -> str:
     )
 
 
-def _build_certificate_summary_rows(view: CertificateView, now: int) -> list[tuple[str, str]]:
+def _build_summary_rows(view: CertificateView, now: int) -> list[tuple[str, str]]:
     until = "-" if view.not_after is None else format_rfc3339(view.not_after)
     return [
         ("host", view.host),
@@ -184,7 +172,7 @@ def _request_renewal(
     while True:
         try:
             api.post(f"{CERTIFICATE_ROUTE}/renew", Ack)
-        except ThrottledError as error:
+        except errors.ThrottledError as error:
             wait_ms = error.retry_after_ms
             if not wait or not wait_ms or boottime_ms() + wait_ms > deadline_ms:
                 raise
@@ -221,7 +209,7 @@ def _wait_for_renewal(ctx: CLIContext, api: APIClient, before: CertificateView) 
             raise _build_renewal_failed_error(ctx, view)
         if boottime_ms() > deadline:
             limit = f"within {timeout_ms / 1000:g} s"
-            raise DeadlineError(
+            raise errors.DeadlineError(
                 f"{view.host} was not renewed {limit}: "
                 f"{view.last_error or 'no error reported yet'}",
                 hint=f"see what the renewal is waiting for: {ctx.format_command('ps')}",
@@ -229,7 +217,9 @@ def _wait_for_renewal(ctx: CLIContext, api: APIClient, before: CertificateView) 
         sleeper.poll(POLL_INTERVAL_MS)
 
 
-def _build_renewal_failed_error(ctx: CLIContext, view: CertificateView) -> RenewalFailedError:
+def _build_renewal_failed_error(
+    ctx: CLIContext, view: CertificateView
+) -> errors.RenewalFailedError:
     """Build the error for a failed renewal, with a hint on where to find details."""
     hint = f"check the state of this node: {ctx.format_command('status')}"
     if view.served in {"failed", "stale"}:
@@ -237,7 +227,7 @@ def _build_renewal_failed_error(ctx: CLIContext, view: CertificateView) -> Renew
             "renewal is retried automatically; check the hook output: "
             f"{ctx.format_command('hook log')}"
         )
-    return RenewalFailedError(f"{view.host} was not renewed: {view.last_error}", hint=hint)
+    return errors.RenewalFailedError(f"{view.host} was not renewed: {view.last_error}", hint=hint)
 
 
 @cert.command()
@@ -259,10 +249,10 @@ def check(ctx: CLIContext, *, endpoint: str, name: str, server_name: str) -> int
     address, port = _parse_host_port(endpoint)
     expected = _read_live_certificate(ctx, name) if name else None
     with show_progress(f"connecting to {endpoint}"):
-        served = fetch_served_leaf(
+        served = certificates.fetch_served_leaf(
             address, port, server_name or address, ctx.get_timeout_ms_or_default() / 1000
         )
-    problem = _find_served_certificate_problem(served, expected, wall_clock_s())
+    problem = _find_served_problem(served, expected, wall_clock_s())
     if ctx.json:
         ctx.screen.print_json(
             "cert-check", _build_served_certificate_json(served, expected) | {"trouble": problem}
@@ -284,8 +274,8 @@ def check(ctx: CLIContext, *, endpoint: str, name: str, server_name: str) -> int
     return Exit.ATTENTION if problem else Exit.OK
 
 
-def _find_served_certificate_problem(
-    served: LeafSummary, expected: LeafSummary | None, now: int
+def _find_served_problem(
+    served: certificates.LeafSummary, expected: certificates.LeafSummary | None, now: int
 ) -> str:
     if served.not_after < now:
         return "the served certificate has expired"
@@ -295,7 +285,7 @@ def _find_served_certificate_problem(
 
 
 def _build_served_certificate_json(
-    served: LeafSummary, expected: LeafSummary | None
+    served: certificates.LeafSummary, expected: certificates.LeafSummary | None
 ) -> dict[str, Any]:
     return {
         "serial": served.serial,
@@ -314,12 +304,12 @@ def _parse_host_port(text: str) -> tuple[str, int]:
     return address.strip("[]"), int(port)
 
 
-def _read_live_certificate(ctx: CLIContext, host: str) -> LeafSummary:
+def _read_live_certificate(ctx: CLIContext, host: str) -> certificates.LeafSummary:
     directory = ctx.paths.certificates
     file = directory / host / "live" / "cert.pem"
     if Path(host).name != host or not file.exists():
-        raise NoMeshError(f"no certificate for {host} in {directory}")
-    return read_leaf_summary(file)
+        raise errors.NoMeshError(f"no certificate for {host} in {directory}")
+    return certificates.read_leaf_summary(file)
 
 
 @cert.command("needs-renewal", cls=CommandWithGlobalOptions)
@@ -337,17 +327,17 @@ def needs_renewal(ctx: CLIContext, *, file: Path | None, expires_in: Duration | 
     status: 0 due, 1 not due, 2 missing, 255 other error.
     """
     try:
-        leaf = read_leaf_summary(file or get_live_certificate_dir(ctx) / "cert.pem")
+        leaf = certificates.read_leaf_summary(file or get_live_certificate_dir(ctx) / "cert.pem")
         due_at = (
             leaf.not_after - expires_in.s if expires_in else _compute_renewal_due_time(ctx, leaf)
         )
-    except (FileNotFoundError, NoMeshError):
+    except (FileNotFoundError, errors.NoMeshError):
         return _print_needs_renewal_result(ctx, EXIT_MISSING, "missing")
-    except MeshError as error:
+    except errors.MeshError as error:
         print_error_and_get_exit_status("certmesh cert needs-renewal", error, as_json=ctx.json)
         return EXIT_ERROR
     except OSError as error:
-        problem = MalformedMessageError(f"cannot read {file}: {error.strerror}")
+        problem = errors.MalformedMessageError(f"cannot read {file}: {error.strerror}")
         print_error_and_get_exit_status("certmesh cert needs-renewal", problem, as_json=ctx.json)
         return EXIT_ERROR
     due = due_at <= wall_clock_s()
@@ -356,7 +346,7 @@ def needs_renewal(ctx: CLIContext, *, file: Path | None, expires_in: Duration | 
     )
 
 
-def _compute_renewal_due_time(ctx: CLIContext, leaf: LeafSummary) -> int:
+def _compute_renewal_due_time(ctx: CLIContext, leaf: certificates.LeafSummary) -> int:
     """Apply this node's policy, or the default one on a host without a node."""
     policy = (ctx.settings if ctx.settings_file.exists() else Settings()).policy
     return leaf.compute_renewal_time(policy.renew_at, policy.leaf_lifetime.s)
@@ -380,15 +370,15 @@ def get_live_certificate_dir(ctx: CLIContext) -> Path:
     try:
         membership = decode_json(paths.membership.read_bytes(), Membership)
     except FileNotFoundError:
-        raise NoMeshError(
+        raise errors.NoMeshError(
             f"the node in {paths.home} is not part of a mesh",
             hint=f"{ctx.format_command('init NAME')} or {ctx.format_command('join INVITE')}",
         ) from None
-    except MalformedMessageError as error:
-        raise MalformedMessageError(f"{paths.membership}: {error.detail}") from None
+    except errors.MalformedMessageError as error:
+        raise errors.MalformedMessageError(f"{paths.membership}: {error.detail}") from None
     live = paths.certificates / membership.host / "live"
     if not live.exists():
-        raise NoMeshError(
+        raise errors.NoMeshError(
             f"{membership.host} has no certificate yet",
             hint=f"run {ctx.format_command('up')}, then wait for the certificate",
         )

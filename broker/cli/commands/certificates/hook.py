@@ -9,33 +9,16 @@ import msgspec
 
 from broker.cli.api.client import quote_path_segment
 from broker.cli.context import CLIContext
+from broker.cli.node import settings_file
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.node.settings_change import edit_settings, print_settings_change_notes
-from broker.cli.node.settings_file import (
-    add_hook_table_to_toml,
-    parse_toml,
-    read_settings_text,
-    remove_hook_table_from_toml,
-    replace_hook_table_in_toml,
-    set_toml_key,
-    update_hook_table_in_toml,
-)
 from broker.cli.node.subprocesses import build_helper_crash_error, run_python_module_in_subprocess
 from broker.cli.node.system_tools import TOOL_PATH
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.probe_option import probe_option
-from broker.cli.service import hook_problems, sandbox
+from broker.cli.service import hook_problems, polkit, sandbox
 from broker.cli.service.control import find_installed_systemd_unit
-from broker.cli.service.polkit import (
-    check_hook_can_run_as_user,
-    find_polkit_grant_for_command,
-    get_rule_file_path,
-    install_polkit_rule_for_hook,
-    is_grantable,
-    parse_grant,
-    remove_polkit_rule_for_hook,
-)
 from broker.cli.service.unit import SystemdUnit
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
@@ -127,9 +110,9 @@ def add(
     runs as root runs it as root, and any other node gets a polkit rule for that action and unit.
     """
     command = (_make_program_path_absolute(command[0]), *command[1:])
-    if is_systemctl := is_grantable(command):
+    if is_systemctl := polkit.is_grantable(command):
         options["user"] = hook_problems.choose_user_for_systemctl(ctx.settings, options["user"])
-    check_hook_can_run_as_user(ctx.settings, options["user"])
+    polkit.check_hook_can_run_as_user(ctx.settings, options["user"])
     entry: dict[str, object] = {"name": name, "command": list(command)}
     timeout: Duration | None = options["timeout"]
     default_events = usual_events(command)
@@ -148,9 +131,7 @@ def add(
     replace = options["replace"] or (is_systemctl and _differs_only_in_root_user(ctx, entry))
     change = edit_settings(
         ctx,
-        lambda text: _add_probes(
-            _add_or_replace_hook_in_settings(text, entry, replace=replace), probes
-        ),
+        lambda text: _add_probes(_save_in_settings(text, entry, replace=replace), probes),
         dry_run=dry_run,
         reload=bool(probes),
     )
@@ -165,8 +146,10 @@ def add(
             f"the hook runs as {hook_user}; use --user root if it needs root privileges"
         )
     try:
-        if (grant := find_polkit_grant_for_command(ctx.settings, command)) and not dry_run:
-            ctx.screen.print_note(install_polkit_rule_for_hook(ctx.home, name, grant).description)
+        if (grant := polkit.find_polkit_grant_for_command(ctx.settings, command)) and not dry_run:
+            ctx.screen.print_note(
+                polkit.install_polkit_rule_for_hook(ctx.home, name, grant).description
+            )
     except MeshError as error:  # the hook is already saved, so only warn
         ctx.screen.warn(f"{error.detail}: {error.hint}")
     if not dry_run:
@@ -181,7 +164,9 @@ def add(
 
 def _differs_only_in_root_user(ctx: CLIContext, entry: Mapping[str, object]) -> bool:
     """Return whether the same line added this hook on another kind of node or an older version."""
-    tables = parse_toml(read_settings_text(ctx.settings_file), "settings").get("hook", [])
+    tables = settings_file.parse_toml(
+        settings_file.read_settings_text(ctx.settings_file), "settings"
+    ).get("hook", [])
     return any({"user": "root", **table} == {"user": "root", **entry} for table in tables)
 
 
@@ -191,18 +176,16 @@ def _warn_if_hook_cannot_run(ctx: CLIContext, hook: HookSettings) -> None:
         ctx.screen.warn(f"the hook cannot run: {problem.reason}: {problem.hint}")
 
 
-def _add_or_replace_hook_in_settings(
-    text: str, entry: Mapping[str, object], *, replace: bool
-) -> str:
+def _save_in_settings(text: str, entry: Mapping[str, object], *, replace: bool) -> str:
     """Return the TOML settings `text` with the `[[hook]]` table `entry` added or replaced.
 
     Raises:
         ConflictError: A different hook has this name, and `replace` is not set.
     """
-    name, hooks = entry["name"], parse_toml(text, "settings").get("hook", [])
+    name, hooks = entry["name"], settings_file.parse_toml(text, "settings").get("hook", [])
     existing = next((table for table in hooks if table.get("name") == name), None)
     if existing is None:
-        return add_hook_table_to_toml(text, entry)
+        return settings_file.add_hook_table_to_toml(text, entry)
     if existing == entry:
         return text
     if not replace:
@@ -210,13 +193,13 @@ def _add_or_replace_hook_in_settings(
             f"a different hook named {name} already exists",
             hint=f"add --replace before the --, or first run: certmesh hook remove {name}",
         )
-    return replace_hook_table_in_toml(text, entry)
+    return settings_file.replace_hook_table_in_toml(text, entry)
 
 
 def _add_probes(text: str, probes: tuple[str, ...]) -> str:
-    existing = parse_toml(text, "settings").get("renewal", {}).get("probe", [])
+    existing = settings_file.parse_toml(text, "settings").get("renewal", {}).get("probe", [])
     merged = list(dict.fromkeys((*existing, *probes)))
-    return set_toml_key(text, "renewal", "probe", merged) if probes else text
+    return settings_file.set_toml_key(text, "renewal", "probe", merged) if probes else text
 
 
 def _warn_about_closed_probe_ports(ctx: CLIContext, probes: tuple[str, ...]) -> None:
@@ -229,9 +212,9 @@ def _warn_about_closed_probe_ports(ctx: CLIContext, probes: tuple[str, ...]) -> 
 
 
 def _remove_polkit_rule(ctx: CLIContext, hook: HookSettings) -> None:
-    is_removed = remove_polkit_rule_for_hook(ctx.home, hook.name)
+    is_removed = polkit.remove_polkit_rule_for_hook(ctx.home, hook.name)
     if not is_removed and _needs_polkit_rule(ctx.settings, hook):
-        rule = get_rule_file_path(ctx.home, hook.name)
+        rule = polkit.get_rule_file_path(ctx.home, hook.name)
         ctx.screen.warn(f"the hook may still have a polkit rule; to remove it: sudo rm -f {rule}")
 
 
@@ -253,7 +236,10 @@ def remove(ctx: CLIContext, *, name: str, dry_run: bool) -> int:
     if not dry_run:
         _remove_polkit_rule(ctx, existing)
     edit_settings(
-        ctx, lambda text: remove_hook_table_from_toml(text, name), dry_run=dry_run, reload=False
+        ctx,
+        lambda text: settings_file.remove_hook_table_from_toml(text, name),
+        dry_run=dry_run,
+        reload=False,
     )
     if probes := ctx.settings.renewal.probe:
         ctx.screen.print_note(
@@ -276,19 +262,27 @@ def allow_(ctx: CLIContext, *, name: str) -> int:
     """
     entry, is_root_node = _get_hook(ctx, name), hook_problems.is_root_node(ctx.settings)
     if is_root_node:
-        grant = parse_grant("root", entry.command) if is_grantable(entry.command) else None
+        grant = (
+            polkit.parse_grant("root", entry.command)
+            if polkit.is_grantable(entry.command)
+            else None
+        )
     else:
-        grant = find_polkit_grant_for_command(ctx.settings, entry.command)
+        grant = polkit.find_polkit_grant_for_command(ctx.settings, entry.command)
     if grant is None:
         raise ConflictError(f"hook {name} runs no systemctl command that needs a permission")
     # Confirm first: the node's user can write the settings, so an attacker may have changed them.
     if not ask_yes_no(ctx, f"{grant.description}. Allow it?"):
         ctx.screen.print_note("nothing was changed")
         return Exit.FAILED
-    applied = grant if is_root_node else install_polkit_rule_for_hook(ctx.home, name, grant)
+    applied = grant if is_root_node else polkit.install_polkit_rule_for_hook(ctx.home, name, grant)
     if entry.user != (user := "root" if is_root_node else ""):
         values = {"user": user or None}
-        edit_settings(ctx, lambda text: update_hook_table_in_toml(text, name, values), reload=False)
+        edit_settings(
+            ctx,
+            lambda text: settings_file.update_hook_table_in_toml(text, name, values),
+            reload=False,
+        )
     if ctx.json:
         payload = {"name": name, "verb": applied.verb, "units": list(applied.units)}
         ctx.screen.print_json("hook-allow", payload)
@@ -313,7 +307,7 @@ def _get_hook(ctx: CLIContext, name: str) -> HookSettings:
 def _needs_polkit_rule(settings: Settings, hook: HookSettings) -> bool:
     """Return whether the hook runs a systemctl command that a polkit rule must permit."""
     try:
-        return find_polkit_grant_for_command(settings, hook.command) is not None
+        return polkit.find_polkit_grant_for_command(settings, hook.command) is not None
     except MeshError:
         return False
 

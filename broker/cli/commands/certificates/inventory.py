@@ -7,13 +7,7 @@ import click
 from msgspec.structs import replace
 
 from broker.cli.commands.certificates.service_certs import print_service_certificates
-from broker.cli.commands.guests.output import (
-    CRL_NOTE,
-    compromised_option,
-    format_renewal_method,
-    read_input_file,
-    reason_option,
-)
+from broker.cli.commands.guests import output
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.already_done import run_ignoring_already_done_error
@@ -23,12 +17,7 @@ from broker.clock import wall_clock_s
 from broker.display.duration import format_due_in
 from broker.display.formatting import format_rfc3339
 from broker.runtime.exit_codes import Exit
-from broker.wire.inventory import (
-    CertificateListEntry,
-    CertificateRevocation,
-    CertificatesView,
-    RevokeCertificateBody,
-)
+from broker.wire import inventory
 
 ROUTE = "/v1/certificates"
 _SERIAL = re.compile(r"(?:serial=|0x)?([0-9a-f][0-9a-f:]{0,127})")
@@ -64,19 +53,21 @@ def list_(ctx: CLIContext, *, everything: bool, revoked: bool, expired: bool, ho
     return Exit.OK
 
 
-def _fetch_certificates(ctx: CLIContext, state: str, holder: str) -> list[CertificateListEntry]:
+def _fetch_certificates(
+    ctx: CLIContext, state: str, holder: str
+) -> list[inventory.CertificateListEntry]:
     api, query = ctx.create_api_client(), {"state": state, "holder": holder, "limit": "500"}
-    entries: list[CertificateListEntry] = []
+    entries: list[inventory.CertificateListEntry] = []
     while True:
         parameters = urlencode({name: value for name, value in query.items() if value})
-        view = api.get(f"{ROUTE}?{parameters}", CertificatesView)
+        view = api.get(f"{ROUTE}?{parameters}", inventory.CertificatesView)
         entries += view.certificates
         if not view.next_after:
             return entries
         query["after"] = view.next_after
 
 
-def _format_state(entry: CertificateListEntry) -> str:
+def _format_state(entry: inventory.CertificateListEntry) -> str:
     """Format a certificate's state, with a note if its host uses another than the newest."""
     if entry.state == "active":
         return "active, NOT DEPLOYED" if entry.deployed is False else "active"
@@ -84,13 +75,13 @@ def _format_state(entry: CertificateListEntry) -> str:
 
 
 def _print_certificates(
-    ctx: CLIContext, entries: list[CertificateListEntry], *, with_reasons: bool
+    ctx: CLIContext, entries: list[inventory.CertificateListEntry], *, with_reasons: bool
 ) -> None:
     now = wall_clock_s()
     header = ("REVOKED", "REASON") if with_reasons else ("STATE", "RENEWED BY")
     rows = []
     for entry in entries:
-        details = (_format_state(entry), format_renewal_method(entry.method))
+        details = (_format_state(entry), output.format_renewal_method(entry.method))
         if with_reasons and entry.revoked_at is not None:
             details = (format_rfc3339(entry.revoked_at)[:10], entry.reason or "-")
         # Only an upper bound is known for a certificate that was revoked by serial number alone.
@@ -102,8 +93,8 @@ def _print_certificates(
 
 @click.command(cls=CommandWithGlobalOptions)
 @click.argument("target", metavar="SERIAL|FILE")
-@reason_option
-@compromised_option
+@output.reason_option
+@output.compromised_option
 @click.option("--dry-run", is_flag=True, help="Show what would be revoked.")
 @pass_session
 def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_run: bool) -> int:
@@ -114,15 +105,16 @@ def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_
     """
     serial, der = _read_serial_or_certificate_file(target)
     api, path = ctx.create_api_client(), f"{ROUTE}/{serial}/revoke"
-    body = RevokeCertificateBody(reason, compromised, der)
+    body = inventory.RevokeCertificateBody(reason, compromised, der)
     result = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post(path, CertificateRevocation, replace(body, dry_run=True))
+        ctx.screen,
+        lambda: api.post(path, inventory.CertificateRevocation, replace(body, dry_run=True)),
     )
     if result is not None and not dry_run:
         if not ask_yes_no(ctx, f"Revoke {_describe_revocation(result)}?"):
             ctx.screen.print_note("nothing was revoked")
             return Exit.FAILED
-        result = api.post(path, CertificateRevocation, body)
+        result = api.post(path, inventory.CertificateRevocation, body)
     if ctx.json:
         details = to_json_value(result) if result is not None else {}
         changed = result is not None and not dry_run
@@ -144,11 +136,11 @@ def _read_serial_or_certificate_file(target: str) -> tuple[str, bytes]:
 
     from broker.certfiles.loader import load_pki_file  # noqa: PLC0415 (slow import)
 
-    der = load_pki_file(read_input_file(target), target).get_leaf_certificate()
+    der = load_pki_file(output.read_input_file(target), target).get_leaf_certificate()
     return f"{abs(x509.load_der_x509_certificate(der).serial_number):x}"[:128], der
 
 
-def _describe_revocation(result: CertificateRevocation) -> str:
+def _describe_revocation(result: inventory.CertificateRevocation) -> str:
     entry = result.certificate
     if entry.kind != "unknown":
         text = f"certificate {entry.serial} of {entry.kind} {entry.holder}"
@@ -164,7 +156,7 @@ def _describe_revocation(result: CertificateRevocation) -> str:
 
 
 def _print_revocation_follow_up_notes(
-    ctx: CLIContext, result: CertificateRevocation, *, compromised: bool
+    ctx: CLIContext, result: inventory.CertificateRevocation, *, compromised: bool
 ) -> None:
     entry = result.certificate
     if compromised:
@@ -175,4 +167,4 @@ def _print_revocation_follow_up_notes(
     if entry.kind == "guest" and entry.method == "acme":
         command = ctx.format_command(f"guest revoke {entry.holder}")
         ctx.screen.print_note(f"its ACME client can order another; to prevent that: {command}")
-    ctx.screen.print_note(CRL_NOTE)
+    ctx.screen.print_note(output.CRL_NOTE)

@@ -11,12 +11,7 @@ import click
 from msgspec.structs import replace
 
 from broker.cli.api.client import APIClient, quote_path_segment
-from broker.cli.commands.certificates import destination, presets
-from broker.cli.commands.certificates.service_certs import (
-    ServiceFiles,
-    build_incomplete_error,
-    check_label,
-)
+from broker.cli.commands.certificates import destination, presets, service_certs
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
@@ -116,7 +111,7 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
         presets.load()[preset].fill_in(options)
     config = _build_config(ctx, options)
     api = ctx.create_api_client()
-    service = ServiceFiles.open(ctx, api, config.label)
+    service = service_certs.ServiceFiles.open(ctx, api, config.label)
     previous, before = service.read_config(), service.read_leaf()
     config, steps = destination.plan(ctx, config, previous)
     if config.place:
@@ -155,7 +150,7 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
 
 def _build_config(ctx: CLIContext, options: dict[str, Any]) -> ServiceCertificateConfig:
     """Validate the options of `cert add` against each other."""
-    check_label(options["label"])
+    service_certs.check_label(options["label"])
     for name, option, alternatives, usage in _REQUIRED_WITH:
         if options[name] and not any(options[needed] for needed in alternatives):
             raise click.UsageError(f"{option} requires {usage}")
@@ -213,7 +208,7 @@ def _update_polkit_rule(
 
 def _require_deployed(
     ctx: CLIContext,
-    service: ServiceFiles,
+    service: service_certs.ServiceFiles,
     config: ServiceCertificateConfig,
     status: ServiceStatus | None,
     names: tuple[str, ...],
@@ -221,25 +216,29 @@ def _require_deployed(
     """Return the live certificate if it has all names and only a port may still lack it."""
     label, leaf = config.label, service.read_leaf()
     if leaf is None:
-        raise build_incomplete_error(ctx, f"{label} has no certificate yet", status)
+        raise service_certs.build_incomplete_error(ctx, f"{label} has no certificate yet", status)
     if status is None or not _is_in_place(service, config, status):
-        raise build_incomplete_error(ctx, f"the certificate of {label} is not deployed", status)
+        raise service_certs.build_incomplete_error(
+            ctx, f"the certificate of {label} is not deployed", status
+        )
     if missing := [name for name in names if name not in leaf.names]:
         summary = f"the certificate of {label} lacks {', '.join(missing)}"
         if status.awaits_approval or status.report.step == "issue":
-            raise build_incomplete_error(ctx, summary, status)
+            raise service_certs.build_incomplete_error(ctx, summary, status)
         raise ConflictError(
             summary,
             hint=f"run on the primary: certmesh guest names {label} "
             f"{_format_repeated_option('--add', missing)}; then repeat this command",
         )
     if status.report.step == "issue":
-        raise build_incomplete_error(ctx, f"the certificate of {label} was not renewed", status)
+        raise service_certs.build_incomplete_error(
+            ctx, f"the certificate of {label} was not renewed", status
+        )
     return leaf
 
 
 def _is_in_place(
-    service: ServiceFiles, config: ServiceCertificateConfig, status: ServiceStatus
+    service: service_certs.ServiceFiles, config: ServiceCertificateConfig, status: ServiceStatus
 ) -> bool:
     """Return whether the files were copied and loaded, whether or not a port serves them yet.
 
@@ -257,7 +256,7 @@ def _format_repeated_option(option: str, values: Iterable[str]) -> str:
 
 def _print_result(
     ctx: CLIContext,
-    service: ServiceFiles,
+    service: service_certs.ServiceFiles,
     config: ServiceCertificateConfig,
     status: ServiceStatus,
     leaf: LeafSummary,

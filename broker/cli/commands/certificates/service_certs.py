@@ -21,7 +21,7 @@ from broker.deploy.service import ServiceCertificateConfig, ServiceStatus, read_
 from broker.display.duration import format_due_in
 from broker.display.formatting import format_rfc3339, short_serial
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError, RenewalFailedError
-from broker.host.service_files import find_service_certificates_directory
+from broker.host import service_files
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory, write_atomic_keep_group_read
 from broker.wire.console_api import CertificateView
@@ -45,7 +45,7 @@ class ServiceFiles(msgspec.Struct, frozen=True):
     def open(cls, ctx: CLIContext, api: APIClient, label: str = "") -> Self:
         """Locate the files of a running node."""
         host = api.get("/v1/certificate", CertificateView).host
-        return cls(host, find_service_certificates_directory(ctx.paths, host), label)
+        return cls(host, service_files.find_directory(ctx.paths, host), label)
 
     @property
     def path(self) -> Path:

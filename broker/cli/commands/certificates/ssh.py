@@ -10,15 +10,12 @@ import click
 from broker.certfiles.ssh import (
     parse_public_key,
 )
+from broker.cli import user_files
 from broker.cli.commands.certificates import ssh_revoke, ssh_setup
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.ssh import inputs
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.user_files import (
-    expand_user_path,
-    switch_to_user_who_can_replace_file,
-)
 from broker.clock import wall_clock_s
 from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_date
@@ -64,7 +61,7 @@ def sign(
     line, file = f"{answer.certificate} {label}", ""
     if key_file != "-":
         stem = re.sub(r"(?i)(\.pub)?(\.txt)?$", "", key_file, count=1)
-        file = str(expand_user_path(f"{stem}-cert.pub"))
+        file = str(user_files.expand_user_path(f"{stem}-cert.pub"))
         hint = "copy the key to a writable directory and sign it again"
         _write_public_file(Path(file), f"{line}\n".encode(), hint)
     if ctx.json:
@@ -171,7 +168,9 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
         "user-krl": ssh_formats.encode_krl(trust.users),
     }[what]
     if output not in {"", "-"}:
-        _write_public_file(expand_user_path(output), content, "choose another file with -o")
+        _write_public_file(
+            user_files.expand_user_path(output), content, "choose another file with -o"
+        )
     elif is_krl and not ctx.json and sys.stdout.isatty():
         raise click.UsageError("a revocation list is binary; write it to a file with -o FILE")
     elif not ctx.json:
@@ -185,7 +184,7 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
 
 def _write_public_file(path: Path, content: bytes, hint: str) -> None:
     try:
-        with switch_to_user_who_can_replace_file(path):
+        with user_files.switch_to_user_who_can_replace_file(path):
             write_atomic(path, content, openssh.PUBLIC_FILE_MODE)
     except OSError as error:
         raise StorageError(f"cannot write {path}: {error.strerror}", hint=hint) from None

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import click
 from msgspec.structs import replace
 
-from broker.certfiles.ssh import compute_ssh_key_hash_for_revocation
+from broker.certfiles import ssh
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import inputs
@@ -53,7 +53,7 @@ def revoke(
     if re.fullmatch(r"SHA256:[A-Za-z0-9+/]{43}", key):
         key_hash = base64.b64decode(key.removeprefix("SHA256:") + "=").hex()
     elif key:
-        key_hash = compute_ssh_key_hash_for_revocation(inputs.read_key_file(key), key)
+        key_hash = ssh.hash_key_for_revocation(inputs.read_key_file(key), key)
     api = ctx.create_api_client()
 
     def send(*, dry_run: bool) -> wire.SSHRevocationAnswer:

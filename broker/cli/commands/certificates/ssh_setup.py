@@ -35,7 +35,7 @@ def _parse_allowed_roles_by_account(values: tuple[str, ...]) -> dict[str, tuple[
     return allow
 
 
-def _load_ssh_setup_owned_by_this_node(ctx: CLIContext) -> SSHSetup | None:
+def _load_own_setup(ctx: CLIContext) -> SSHSetup | None:
     """Return the OpenSSH setup that certmesh installed, if any; raise if another node owns it."""
     setup = openssh.load_ssh_setup()
     if setup is not None and setup.home != os.path.realpath(ctx.home):
@@ -69,7 +69,7 @@ def enable(ctx: CLIContext, *, allow: tuple[str, ...], host_key: str, dry_run: b
     access. Run it again to apply a CA rollover or new domains; earlier options are kept.
     """
     mapping = _parse_allowed_roles_by_account(allow)
-    if (previous := _load_ssh_setup_owned_by_this_node(ctx)) is not None:
+    if (previous := _load_own_setup(ctx)) is not None:
         mapping = mapping if allow else previous.allow
         host_key = host_key or _get_earlier_host_key(previous)
     view = ctx.create_api_client().get("/v1/ssh/trust", wire.SSHTrustView)
@@ -162,7 +162,7 @@ def disable(ctx: CLIContext) -> int:
 
     User certificates stop working here, and revoked keys in authorized_keys work again.
     """
-    setup = _load_ssh_setup_owned_by_this_node(ctx)
+    setup = _load_own_setup(ctx)
     question = "Users who have only a certificate will no longer be able to log in here. Continue?"
     if setup is not None and setup.allow and not ask_yes_no(ctx, question):
         ctx.screen.print_note("nothing was changed")

@@ -19,18 +19,8 @@ from broker.cli.context import CLIContext
 from broker.cli.file_extensions import require_format_fits
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
+from broker.display import acme_client_configs
 from broker.display.acme_address import get_ca_address
-from broker.display.acme_client_configs import (
-    CLIENTS,
-    NON_SHELL_CLIENTS,
-    PLACEHOLDER_LABEL,
-    USER_SHELL_CLIENTS,
-    ACMEClientConfigParams,
-    build_acme_client_config_params,
-    list_names_acme_client_cannot_order,
-    render_client_config,
-    render_client_file,
-)
 from broker.errors import ConflictError
 from broker.wire.acme import GuestEABCredentials, GuestInvitationBody
 
@@ -48,7 +38,7 @@ from broker.wire.acme import GuestEABCredentials, GuestInvitationBody
 @click.option(
     "--for",
     "client",
-    type=click.Choice(tuple(CLIENTS)),
+    type=click.Choice(tuple(acme_client_configs.CLIENTS)),
     help="Print a complete configuration for this ACME client.",
 )
 @click.option(
@@ -86,17 +76,17 @@ def invite(
         GuestInvitationBody(names, domains),
     )
     address = get_ca_address(invitation.door)
-    setup = build_acme_client_config_params(invitation)
+    setup = acme_client_configs.build_params(invitation)
     if (
         client is not None
-        and list_names_acme_client_cannot_order(client, setup.names) == setup.names
+        and acme_client_configs.list_unorderable_names(client, setup.names) == setup.names
     ):
         raise ConflictError(
             f"{invitation.label} is invited, but {client} cannot order {', '.join(setup.names)}",
             hint="repeat the command with --name and a plain DNS name, or use another client",
         )
     if client is not None and paths:
-        content = render_client_file(client, setup).encode()
+        content = acme_client_configs.render_client_file(client, setup).encode()
         write_certificate_output_files(paths, [OutputFile("", content, is_secret=True)])
     finish = partial(add_or_suggest_probes, ctx, label, probes, invitation.names, "unverified")
     if ctx.json:
@@ -115,7 +105,9 @@ def invite(
                 ("names", ", ".join(format_granted_names(invitation.names, invitation.below))),
             )
         )
-        ctx.screen.print_note(f"for a complete configuration, add --for {'|'.join(CLIENTS)}")
+        ctx.screen.print_note(
+            f"for a complete configuration, add --for {'|'.join(acme_client_configs.CLIENTS)}"
+        )
     ctx.screen.print_note(
         f"to revoke this key: {ctx.format_command(f'guest revoke {invitation.label}')}"
     )
@@ -126,20 +118,23 @@ def invite(
 
 
 def _print_acme_client_config(
-    ctx: CLIContext, client: str, setup: ACMEClientConfigParams, paths: tuple[Path, ...]
+    ctx: CLIContext,
+    client: str,
+    setup: acme_client_configs.ACMEClientConfigParams,
+    paths: tuple[Path, ...],
 ) -> None:
     """Print the configuration, or what to do with the file that it was written to."""
     if not paths:
-        ctx.screen.print_multiline(render_client_config(client, setup))
+        ctx.screen.print_multiline(acme_client_configs.render_client_config(client, setup))
         ctx.screen.print_note(
             "this contains the key; to keep it out of a shell history, use -o FILE"
         )
     else:
         ctx.screen.line(f"wrote {paths[0]}")
-        shell = "sh" if client in USER_SHELL_CLIENTS else "sudo sh"
+        shell = "sh" if client in acme_client_configs.USER_SHELL_CLIENTS else "sudo sh"
         action = f"run {shell} {shlex.quote(paths[0].name)}"
-        if client in NON_SHELL_CLIENTS:
+        if client in acme_client_configs.NON_SHELL_CLIENTS:
             action = "follow the comments in it"
         ctx.screen.print_note(f"copy it to the client, {action}, then delete both copies")
-    if setup.names[0].startswith(f"{PLACEHOLDER_LABEL}."):
+    if setup.names[0].startswith(f"{acme_client_configs.PLACEHOLDER_LABEL}."):
         ctx.screen.print_note(f"replace {setup.names[0]} with a name that resolves to the client")

@@ -7,12 +7,8 @@ from pathlib import Path
 import click
 
 from broker.certfiles.output_file import OutputFile, OutputFormat
+from broker.cli import user_files
 from broker.cli.file_extensions import FORMATS, get_extension, require_format_fits
-from broker.cli.user_files import (
-    expand_user_path,
-    open_file_as_invoking_user,
-    switch_to_user_who_can_create_file,
-)
 from broker.errors import ConflictError, StorageError
 from broker.runtime.files import create_and_fsync_file
 
@@ -102,11 +98,11 @@ def resolve_output_paths(output: str, label: str, suffixes: Sequence[str]) -> tu
     Raises:
         ConflictError: A path already exists. It may hold a key that is in use.
     """
-    base = str(expand_user_path(output or label))
+    base = str(user_files.expand_user_path(output or label))
     is_exact_name = bool(output) and len(suffixes) == 1
     paths = tuple(Path(base if is_exact_name else f"{base}{suffix}") for suffix in suffixes)
     for path in paths:
-        with switch_to_user_who_can_create_file(path):
+        with user_files.switch_to_user_who_can_create_file(path):
             if os.path.lexists(path):
                 raise ConflictError(
                     f"{path} already exists and was not overwritten",
@@ -122,7 +118,7 @@ def write_certificate_output_files(paths: Sequence[Path], files: Sequence[Output
     for path, file in zip(paths, files, strict=True):
         mode = SECRET_MODE if file.is_secret else PUBLIC_MODE
         try:
-            with switch_to_user_who_can_create_file(path):
+            with user_files.switch_to_user_who_can_create_file(path):
                 create_and_fsync_file(path, file.content, mode)
         except OSError as error:
             raise StorageError(
@@ -136,7 +132,7 @@ def read_input_file(source: str) -> bytes:
     from broker.certfiles.loader import FILE_BYTES_MAX  # noqa: PLC0415 (slow import)
 
     try:
-        with open_file_as_invoking_user(expand_user_path(source)) as file:
+        with user_files.open_file_as_invoking_user(user_files.expand_user_path(source)) as file:
             return file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         raise StorageError(f"cannot read {source}: {error.strerror}") from None

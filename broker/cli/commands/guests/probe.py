@@ -46,7 +46,7 @@ def probe(ctx: CLIContext, *, label: str, add: tuple[str, ...], remove: tuple[st
     if not view.probes and not remove:
         raise ConflictError(
             f"{label} has no probe targets",
-            hint=_format_guest_probe_add_command(ctx, label, view.guest.names),
+            hint=_format_add_command(ctx, label, view.guest.names),
         )
     if ctx.json:
         ctx.screen.print_json("guest-probe", to_json_value(view))
@@ -116,7 +116,7 @@ def add_or_suggest_probes(
     if ctx.json or not served:
         return Exit.OK
     if served == "unverified" and not targets:
-        command = _format_guest_probe_add_command(ctx, label, names)
+        command = _format_add_command(ctx, label, names)
         ctx.screen.print_note(f"to have the CA verify what it serves: {command}")
     else:
         command = ctx.format_command(f"guest probe {label}")
@@ -124,6 +124,6 @@ def add_or_suggest_probes(
     return Exit.OK
 
 
-def _format_guest_probe_add_command(ctx: CLIContext, label: str, names: Sequence[str]) -> str:
+def _format_add_command(ctx: CLIContext, label: str, names: Sequence[str]) -> str:
     host = next(filter(is_dns_name, names), "HOST")
     return ctx.format_command(f"guest probe {label} --add tcp://{host}:443")

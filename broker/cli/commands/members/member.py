@@ -3,12 +3,7 @@
 import click
 
 from broker.cli.api.client import quote_path_segment
-from broker.cli.commands.members.table import (
-    MemberQuery,
-    build_member_detail_rows,
-    fetch_members,
-    print_member_table,
-)
+from broker.cli.commands.members import table
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.terminal.already_done import run_ignoring_already_done_error
@@ -74,12 +69,12 @@ def list_(
     """
     within_s = expiring.s if expiring is not None else None
     order = "expiry" if expiring is not None else sort
-    params = MemberQuery(after, max(1, limit), order, within_s, state.lower(), role.lower())
-    view = fetch_members(ctx.create_api_client(), params)
+    params = table.MemberQuery(after, max(1, limit), order, within_s, state.lower(), role.lower())
+    view = table.fetch_members(ctx.create_api_client(), params)
     if ctx.json:
         ctx.screen.print_json("member-list", to_json_value(view))
         return
-    print_member_table(ctx.screen, view.members, wall_clock_s())
+    table.print_member_table(ctx.screen, view.members, wall_clock_s())
     if view.next_after:
         ctx.screen.print_note(
             f"{view.total} members in total; for the next page, use --after {view.next_after}"
@@ -96,7 +91,7 @@ def show(ctx: CLIContext, *, host: str) -> None:
         ctx.screen.print_json("member-show", to_json_value(view))
         return
     now = wall_clock_s()
-    ctx.screen.print_label_value_pairs(build_member_detail_rows(view.member, now))
+    ctx.screen.print_label_value_pairs(table.build_member_detail_rows(view.member, now))
     ctx.screen.line()
     ctx.screen.print_table(
         ("SERIAL", "STATE", "UNTIL", "LEFT"),

@@ -19,13 +19,9 @@ from broker.cli.terminal.output import Screen
 from broker.clock import wall_clock_s
 from broker.display.duration import format_age
 from broker.display.formatting import escape_for_terminal, format_rfc3339, short_id
+from broker.wire import failover
 from broker.wire.base import Ack
 from broker.wire.facts_failover import RECOVERY_RULES
-from broker.wire.failover import (
-    MergeConflictListEntry,
-    MergeConflictListView,
-    MergeConflictSideView,
-)
 
 REVIEWS_ROUTE = "/v1/reviews"
 MARGIN = "  "
@@ -43,7 +39,7 @@ def review() -> None:
 @pass_session
 def list_(ctx: CLIContext) -> None:
     """List open reviews, oldest first, with suggested actions."""
-    view = ctx.create_api_client().get(REVIEWS_ROUTE, MergeConflictListView)
+    view = ctx.create_api_client().get(REVIEWS_ROUTE, failover.MergeConflictListView)
     if ctx.json:
         ctx.screen.print_json("review-list", to_json_value(view))
         return
@@ -109,22 +105,22 @@ def close(ctx: CLIContext, *, review_id: str) -> None:
         ctx.screen.line(f"review {short_id(resolved_id)} closed")
 
 
-def _find_merge_conflict(api: APIClient, id_or_subject: str) -> MergeConflictListEntry:
-    view = api.get(REVIEWS_ROUTE, MergeConflictListView)
+def _find_merge_conflict(api: APIClient, id_or_subject: str) -> failover.MergeConflictListEntry:
+    view = api.get(REVIEWS_ROUTE, failover.MergeConflictListView)
     if view.total > len(view.reviews):
         match = quote_path_segment(id_or_subject.lower())
-        view = api.get(f"{REVIEWS_ROUTE}?match={match}", MergeConflictListView)
+        view = api.get(f"{REVIEWS_ROUTE}?match={match}", failover.MergeConflictListView)
     reviews = {entry.review_id: entry for entry in view.reviews}
     candidates = [(review_id, entry.subject) for review_id, entry in reviews.items()]
     return reviews[resolve_id_from_prefix_or_host(id_or_subject, candidates, "open review")]
 
 
-def _describe_conflict_resolution(entry: MergeConflictListEntry) -> str:
+def _describe_conflict_resolution(entry: failover.MergeConflictListEntry) -> str:
     """Describe how a conflict was resolved, or list both sides if it has no description."""
     return entry.said or f"kept {entry.kept}; discarded {entry.lost}"
 
 
-def _describe_one_conflicting_record(side: MergeConflictSideView | None) -> str:
+def _describe_one_conflicting_record(side: failover.MergeConflictSideView | None) -> str:
     if side is None or not side.by:
         return "-"
     addresses = f" at {', '.join(side.addresses)}" if side.addresses else ""
@@ -134,7 +130,7 @@ def _describe_one_conflicting_record(side: MergeConflictSideView | None) -> str:
 
 
 def _print_suggested_actions(
-    screen: Screen, entry: MergeConflictListEntry, margin: str = MARGIN
+    screen: Screen, entry: failover.MergeConflictListEntry, margin: str = MARGIN
 ) -> None:
     for number, text in enumerate(entry.todo):
         _print_wrapped(screen, text, margin=margin, mark="do: " if number == 0 else "    ")

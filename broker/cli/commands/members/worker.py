@@ -11,13 +11,8 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.display.formatting import format_rfc3339
 from broker.runtime.exit_codes import Exit
+from broker.wire import remote_workers
 from broker.wire.node import NodeView
-from broker.wire.remote_workers import (
-    AuthorizeRemoteWorkerBody,
-    RemoteWorkersView,
-    RemoteWorkerView,
-    RevokeRemoteWorkerBody,
-)
 
 KEY_PREFIX_LENGTH = 16
 _DRY_RUN_OPTION = click.option("--dry-run", is_flag=True, help="Show what would be done.")
@@ -44,9 +39,9 @@ def enroll(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
         ctx.screen.print_note("nothing was changed")
         return Exit.FAILED
     api = ctx.create_api_client()
-    body = AuthorizeRemoteWorkerBody(host=host, dry_run=dry_run)
-    view = api.post("/v1/remote-workers", RemoteWorkerView, body)
-    listen = api.get("/v1/remote-workers", RemoteWorkersView).listen
+    body = remote_workers.AuthorizeRemoteWorkerBody(host=host, dry_run=dry_run)
+    view = api.post("/v1/remote-workers", remote_workers.RemoteWorkerView, body)
+    listen = api.get("/v1/remote-workers", remote_workers.RemoteWorkersView).listen
     if ctx.json:
         payload = to_json_value(view) | {"listen": listen, "dry_run": dry_run}
         ctx.screen.print_json("worker-enroll", payload)
@@ -82,12 +77,12 @@ def revoke(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
         ctx.screen.print_note("nothing was changed")
         return Exit.FAILED
     path, api = f"/v1/remote-workers/{quote_path_segment(host)}/revoke", ctx.create_api_client()
-    body = RevokeRemoteWorkerBody(dry_run=dry_run)
+    body = remote_workers.RevokeRemoteWorkerBody(dry_run=dry_run)
     view = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post(path, RemoteWorkerView, body)
+        ctx.screen, lambda: api.post(path, remote_workers.RemoteWorkerView, body)
     )
     if view is None:
-        workers = api.get("/v1/remote-workers", RemoteWorkersView).workers
+        workers = api.get("/v1/remote-workers", remote_workers.RemoteWorkersView).workers
         view = next(entry for entry in workers if entry.host == host)
     if ctx.json:
         ctx.screen.print_json("worker-revoke", to_json_value(view) | {"dry_run": dry_run})
@@ -101,7 +96,7 @@ def revoke(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
 @pass_session
 def list_(ctx: CLIContext) -> None:
     """List remote worker authorizations, newest first."""
-    view = ctx.create_api_client().get("/v1/remote-workers", RemoteWorkersView)
+    view = ctx.create_api_client().get("/v1/remote-workers", remote_workers.RemoteWorkersView)
     if ctx.json:
         ctx.screen.print_json("worker-list", to_json_value(view))
         return

@@ -6,11 +6,7 @@ from pathlib import Path
 import click
 from msgspec.structs import asdict
 
-from broker.cli.commands.monitoring.audit_export import (
-    encode_export_line,
-    open_export_output,
-    read_audit_export_entries,
-)
+from broker.cli.commands.monitoring import audit_export
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
@@ -115,7 +111,7 @@ def verify(ctx: CLIContext, *, export: Path | None) -> int:
 
 
 def _verify_audit_export_file(ctx: CLIContext, export: Path) -> int:
-    verdict = verify_audit_export(read_audit_export_entries(export))
+    verdict = verify_audit_export(audit_export.read_audit_export_entries(export))
     is_intact = verdict.first_bad is None and verdict.rows > 0
     if ctx.json:
         payload = asdict(verdict)
@@ -150,12 +146,12 @@ def export_(ctx: CLIContext, *, after: int, output: Path | None) -> None:
     The export includes every field needed to verify the hash chain.
     """
     api, rows, last, head = ctx.create_api_client(VERIFY_TIMEOUT_MS), 0, max(0, after), 0
-    with open_export_output(output) as out:
+    with audit_export.open_export_output(output) as out:
         while True:
             path = f"/v1/audit?after={last}&limit={EXPORT_PAGE_SIZE}&full=1"
             view = api.get(path, AuditView)
             for entry in view.rows:
-                out.write(encode_export_line(entry))
+                out.write(audit_export.encode_export_line(entry))
             rows, last = rows + len(view.rows), view.rows[-1].sequence if view.rows else last
             head = head or view.head_sequence  # ignore entries added during the export
             if not view.rows or last >= head:

@@ -5,10 +5,7 @@ import tarfile
 
 import click
 
-from broker.cli.commands.monitoring.bugreport_sections import (
-    collect_bug_report_sections,
-    read_node_secrets,
-)
+from broker.cli.commands.monitoring import bugreport_sections
 from broker.cli.commands.monitoring.redaction import redact_secrets
 from broker.cli.context import CLIContext
 from broker.cli.doctor.context import DoctorContext
@@ -70,10 +67,13 @@ def bugreport(ctx: CLIContext, *, output: str) -> None:
 
 def _build_archive(doctor: DoctorContext, top_dir: str, now: int) -> bytes:
     """Build the archive in memory, so that it can be written atomically. It is small."""
-    secrets = list(read_node_secrets(doctor.paths, doctor.settings))
+    secrets = list(bugreport_sections.read_node_secrets(doctor.paths, doctor.settings))
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
-        for name, text in (("README", README), *collect_bug_report_sections(doctor)):
+        for name, text in (
+            ("README", README),
+            *bugreport_sections.collect_bug_report_sections(doctor),
+        ):
             content = redact_secrets(text, secrets).encode()
             entry = tarfile.TarInfo(f"{top_dir}/{name}")
             entry.size, entry.mtime, entry.mode = len(content), now, 0o600

@@ -14,11 +14,7 @@ from broker.cli.doctor.finding import (
 from broker.cli.doctor.runner import CHECKS, run_checks
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.cli.terminal.check_output import (
-    count_failures_and_warnings,
-    format_problem_counts,
-    print_check_result,
-)
+from broker.cli.terminal import check_output
 from broker.errors import MeshError, NoMeshError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory
@@ -59,7 +55,7 @@ def doctor(ctx: CLIContext, *, fix: bool, skipped: tuple[str, ...]) -> int:
     for finding in run_checks(doctor_ctx, skipped):
         findings.append(finding)
         if not ctx.json:
-            print_check_result(ctx.screen, finding, NAME_COLUMN_WIDTH)
+            check_output.print_check_result(ctx.screen, finding, NAME_COLUMN_WIDTH)
     return _print_summary(ctx, findings, fixed)
 
 
@@ -83,7 +79,7 @@ def _try_apply_remedy(remedy: Remedy, doctor_ctx: DoctorContext) -> bool:
 
 
 def _print_summary(ctx: CLIContext, results: list[Finding], fixed: list[str]) -> int:
-    failures, warnings = count_failures_and_warnings(results)
+    failures, warnings = check_output.count_failures_and_warnings(results)
     if ctx.json:
         entries = [
             {
@@ -98,7 +94,7 @@ def _print_summary(ctx: CLIContext, results: list[Finding], fixed: list[str]) ->
         ctx.screen.print_json("doctor", counts | {"mended": fixed, "findings": entries})
     else:
         ctx.screen.line(
-            format_problem_counts(failures, warnings)
+            check_output.format_problem_counts(failures, warnings)
             if failures or warnings
             else "no problems found"
         )

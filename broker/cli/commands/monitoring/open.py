@@ -13,12 +13,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import draw_qr
 from broker.display.duration import format_duration
 from broker.errors import MeshError
-from broker.wire.console_api import (
-    DEFAULT_DASHBOARD_HTTPS_PORT,
-    DashboardLoginLink,
-    OpenDashboardSessionBody,
-)
-from broker.wire.operator_names import is_operator_an_identified_person
+from broker.wire import console_api, operator_names
 from broker.wire.policy import PolicyView
 from broker.wire.tokens import Scope
 
@@ -43,7 +38,7 @@ SCOPES: tuple[Scope, ...] = get_args(Scope)
 @click.option(
     "--port",
     type=click.IntRange(1, 65_535),
-    help=f"Port for --https (default: {DEFAULT_DASHBOARD_HTTPS_PORT}).",
+    help=f"Port for --https (default: {console_api.DEFAULT_DASHBOARD_HTTPS_PORT}).",
 )
 @click.option(
     "--qr/--no-qr", default=None, help="Print a QR code (default: with --https, on a terminal)."
@@ -58,8 +53,8 @@ def open_(
     """
     if port and not https:
         raise click.UsageError("--port requires --https")
-    body = OpenDashboardSessionBody(scopes, https, port or 0)
-    link = ctx.create_api_client().post("/v1/dashboard/open", DashboardLoginLink, body)
+    body = console_api.OpenDashboardSessionBody(scopes, https, port or 0)
+    link = ctx.create_api_client().post("/v1/dashboard/open", console_api.DashboardLoginLink, body)
     if ctx.json:
         ctx.screen.print_json("open", to_json_value(link))
         return
@@ -69,7 +64,7 @@ def open_(
     ctx.screen.print_note(
         f"single-use link for {link.operator}, valid for {format_duration(link.ttl_s)}"
     )
-    if not is_operator_an_identified_person(link.operator) and _is_operator_name_required(ctx):
+    if not operator_names.is_identified_person(link.operator) and _is_operator_name_required(ctx):
         ctx.screen.warn(
             "no operator name is set; to make changes, use "
             f"{ctx.format_command('open --operator NAME')}"

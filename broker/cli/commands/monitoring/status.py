@@ -13,14 +13,10 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout, redraw_forever
+from broker.display import standby_text
 from broker.display.duration import format_age, format_due_in, format_duration, format_time_left
 from broker.display.formatting import format_count, format_expiry
 from broker.display.health import collect_health_problems, get_primary_unresponsive_duration_s
-from broker.display.standby_text import (
-    UNRESTRICTED_POWERS,
-    format_standby_summary,
-    list_standbys,
-)
 from broker.errors import UnavailableError
 from broker.runtime.exit_codes import Exit
 from broker.wire.audit import ComplianceView
@@ -36,7 +32,7 @@ WAIT_STATES: Mapping[str, Callable[[StatusView], bool]] = {
     "unlocked": lambda view: view.node.ca == "unlocked",
     "primary": lambda view: (
         view.node.role == "primary"
-        and view.node.powers in UNRESTRICTED_POWERS
+        and view.node.powers in standby_text.UNRESTRICTED_POWERS
         and not view.node.put_out
     ),
     "standby": lambda view: any(
@@ -196,7 +192,7 @@ def _build_status_summary_rows(view: StatusView, silent_s: int) -> list[tuple[st
 def _describe_enrollment(view: StatusView) -> str:
     if not view.enrollment_open:
         return "closed"
-    return "open" if view.node.powers in UNRESTRICTED_POWERS else "paused"
+    return "open" if view.node.powers in standby_text.UNRESTRICTED_POWERS else "paused"
 
 
 def _describe_guests(guests: GuestsSummary, now: int) -> str:
@@ -210,7 +206,10 @@ def _describe_guests(guests: GuestsSummary, now: int) -> str:
 
 def _describe_standbys(view: StatusView, primary: str) -> list[str]:
     """List the standbys. A node without the CA key knows only whether they answer."""
-    names = [format_standby_summary(entry) for entry in list_standbys(view.standbys)]
+    names = [
+        standby_text.format_standby_summary(entry)
+        for entry in standby_text.list_standbys(view.standbys)
+    ]
     if not view.standbys:
         hosts = (holder.host for holder in view.node.key_holders if holder.host != primary)
         names = [f"{host} (unreachable)" if host in view.unreachable else host for host in hosts]

@@ -10,15 +10,9 @@ import msgspec
 
 from broker.cli.commands.node.config_set import set_, unset
 from broker.cli.context import CLIContext
+from broker.cli.node import settings_file
 from broker.cli.node.home import SettingValues, parse_setting_options
 from broker.cli.node.reload_plan import check_listen_addresses_well_formed
-from broker.cli.node.settings_file import (
-    format_toml_value,
-    iter_section_values,
-    parse_toml,
-    read_settings_text,
-    render_settings_template,
-)
 from broker.cli.options import CommandGroup, pass_session
 from broker.display.duration import Duration, format_duration_exact
 from broker.errors import ConflictError, SettingsError
@@ -59,7 +53,11 @@ def show(ctx: CLIContext, *, section: str, origin: bool, trial: tuple[str, ...])
     settings = _load_effective_settings(ctx, overrides)
     if section and section not in settings.__struct_fields__:
         raise click.UsageError(f"unknown section [{section}]")
-    origins = SettingOrigins(overrides, parse_toml(read_settings_text(file), str(file)), str(file))
+    origins = SettingOrigins(
+        overrides,
+        settings_file.parse_toml(settings_file.read_settings_text(file), str(file)),
+        str(file),
+    )
     lines = [
         (name, redact_setting(name, value, as_json=ctx.json), source)
         for name, value, source in _iter_settings(settings, origins)
@@ -70,7 +68,7 @@ def show(ctx: CLIContext, *, section: str, origin: bool, trial: tuple[str, ...])
         ctx.screen.print_json("config-show", {"file": str(file), "settings": values})
         return
     for name, value, source in lines:
-        assignment = f"{name} = {format_toml_value(value)}"
+        assignment = f"{name} = {settings_file.format_toml_value(value)}"
         ctx.screen.line(
             f"{origins.get_origin_category(source):<11}  {assignment}" if origin else assignment
         )
@@ -82,7 +80,9 @@ def _load_effective_settings(ctx: CLIContext, overrides: SettingValues) -> Setti
     if not overrides:
         return settings
     file = ctx.settings_file
-    raw = apply_environment_overrides(parse_toml(read_settings_text(file), str(file)), os.environ)
+    raw = apply_environment_overrides(
+        settings_file.parse_toml(settings_file.read_settings_text(file), str(file)), os.environ
+    )
     for (section, key), value in overrides.items():
         raw.setdefault(section, {})[key] = value
     return parse_settings(raw, "--setting")
@@ -117,10 +117,10 @@ def _iter_settings(settings: Settings, origins: SettingOrigins) -> Iterator[tupl
         content = getattr(settings, section.name)
         if not isinstance(content, msgspec.Struct):
             for index, entry in enumerate(content):
-                for key, value in iter_section_values(entry):
+                for key, value in settings_file.iter_section_values(entry):
                     yield f"{section.name}.{index}.{key}", value, origins.file
             continue
-        for key, value in iter_section_values(content):
+        for key, value in settings_file.iter_section_values(content):
             yield f"{section.name}.{key}", value, origins.get_setting_origin(section.name, key)
 
 
@@ -168,7 +168,7 @@ def init_(ctx: CLIContext, *, dry_run: bool) -> None:
     The template lists every setting with its default and description. Use it to change settings
     before running `certmesh init` or `certmesh join`.
     """
-    file, text = ctx.settings_file, render_settings_template()
+    file, text = ctx.settings_file, settings_file.render_settings_template()
     is_unchanged = (
         file.exists()
         and file.stat().st_size == len(text.encode())

@@ -10,25 +10,14 @@ import click
 import msgspec
 from msgspec.structs import asdict
 
-from broker.cli.commands.node.profiles import (
-    DEFAULT_PROFILE,
-    apply_profile_overrides,
-    build_initial_policy,
-    describe_profile,
-    get_profile,
-)
-from broker.cli.commands.node.recovery_kit import (
-    format_secret_lines,
-    render_recovery_kit,
-    write_recovery_kit,
-)
+from broker.cli.commands.node import profiles, recovery_kit
 from broker.cli.context import OPERATOR_VARIABLE, CLIContext
 from broker.cli.node.ca_options import (
     CAOptions,
     domain_option,
     network_option,
     prompt_for_domains,
-    require_existing_ca_matches_init_options,
+    require_existing_ca_matches,
 )
 from broker.cli.node.external_root import (
     PASSWORD_FLAG,
@@ -165,7 +154,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
             ctx, options["name"] or "", node.requested_settings()
         )
     ) is not None:
-        require_existing_ca_matches_init_options(ctx.paths.authority, ca_options)
+        require_existing_ca_matches(ctx.paths.authority, ca_options)
         _report_mesh_already_exists(ctx, membership)
         return Exit.OK
     check_not_enrolled(ctx.home)
@@ -176,8 +165,8 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     csr_path = check_csr_file_can_be_created(options["request"])
     external_root = _load_external_root(ctx, options)
     name = options["name"] or ask_text(ctx, "Mesh name", DEFAULT_MESH_NAME)
-    profile = apply_profile_overrides(
-        get_profile(options["profile"] or _prompt_for_profile(ctx)), options
+    profile = profiles.apply_profile_overrides(
+        profiles.get_profile(options["profile"] or _prompt_for_profile(ctx)), options
     )
     source = options["passphrase_file"]
     ca_passphrase = read_secret_from_file_or_stdin(source) if source else generate_passphrase()
@@ -257,7 +246,9 @@ def _try_write_recovery_kit(ctx: CLIContext, kit: Path, created: CreateMeshResul
     printed.
     """
     try:
-        write_recovery_kit(kit, render_recovery_kit(created, wall_clock_s()))
+        recovery_kit.write_recovery_kit(
+            kit, recovery_kit.render_recovery_kit(created, wall_clock_s())
+        )
     except MeshError as error:
         ctx.screen.warn(
             f"{error.detail}; no recovery kit was written, so the secret is shown below, only once"
@@ -271,8 +262,8 @@ def _prompt_for_profile(ctx: CLIContext) -> str:
     if ctx.is_interactive and not ctx.yes:
         ctx.screen.print_note("Choose a profile. Each of its settings can be changed later.")
         for name, row in PROFILES.items():
-            ctx.screen.print_note(f"  {name:<16} {describe_profile(row)}")
-    answer = ask_text(ctx, f"Profile ({', '.join(PROFILES)})", DEFAULT_PROFILE)
+            ctx.screen.print_note(f"  {name:<16} {profiles.describe_profile(row)}")
+    answer = ask_text(ctx, f"Profile ({', '.join(PROFILES)})", profiles.DEFAULT_PROFILE)
     if answer not in {*PROFILES, *PROFILE_ALIASES}:
         raise click.UsageError(f'unknown profile "{answer}"; choose from: {", ".join(PROFILES)}')
     return answer
@@ -301,7 +292,7 @@ def _create_mesh(
         passphrase=ca_passphrase,
         credential=profile.unattended,
         enrollment_open=profile.enrollment_open,
-        policy=build_initial_policy(profile, home.settings.policy),
+        policy=profiles.build_initial_policy(profile, home.settings.policy),
         outside=external_root.certificates,
         outside_key=external_root.key,
         **asdict(ca_options),
@@ -378,7 +369,7 @@ def _build_new_mesh_summary_rows(
         rows.append(("TOTP key", group_digits(key.partition("&")[0].replace(" ", ""))))
         rows.append(("", "add this key to an authenticator app to enroll hosts with TOTP codes"))
     rows += _build_recovery_secret_rows(created)
-    rows.append(("profile", f"{profile.name}: {describe_profile(profile)}"))
+    rows.append(("profile", f"{profile.name}: {profiles.describe_profile(profile)}"))
     rows.append(("settings", str(ctx.settings_file)))
     return rows
 
@@ -402,7 +393,7 @@ def _build_recovery_secret_rows(created: CreateMeshResult) -> list[tuple[str, st
     """Return the rows that show the recovery secret, unless it went to a recovery kit file."""
     if not created.recovery:
         return []
-    first, *others = format_secret_lines(created.recovery)
+    first, *others = recovery_kit.format_secret_lines(created.recovery)
     rows = [("recovery", first), *(("", line) for line in others)]
     return [*rows, ("", "write this down now: you need it to restore the CA from a backup")]
 

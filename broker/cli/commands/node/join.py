@@ -14,16 +14,13 @@ from typing import Any
 import click
 import msgspec
 
-from broker.cli.commands.node.leave import leave_mesh_without_notifying_ca, require_no_ca_key
+from broker import errors
+from broker.cli.commands.node import leave
 from broker.cli.context import CLIContext
+from broker.cli.node import idempotency, subprocesses
 from broker.cli.node.certificates import read_leaf_summary
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.node.home import NodeHome, check_not_enrolled, prepare_node_home_directory
-from broker.cli.node.idempotency import (
-    find_membership_from_earlier_join,
-    is_blank_invite,
-    was_joined_with_invite,
-)
 from broker.cli.node.options import (
     add_node_options,
     build_default_node_settings,
@@ -31,29 +28,12 @@ from broker.cli.node.options import (
     pop_node_options,
     reject_container_id_as_node_name,
 )
-from broker.cli.node.subprocesses import (
-    HelperProcessErrorOutput,
-    build_helper_crash_error,
-    stream_json_from_helper_process,
-)
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
 from broker.cli.service.control import reject_accidental_user_node
 from broker.cli.ssh import guard
-from broker.cli.terminal.prompt import (
-    STDIN,
-    ask_yes_no,
-    read_totp_code,
-    require_interactive_terminal,
-)
+from broker.cli.terminal import prompt
 from broker.display.duration import Duration
 from broker.display.formatting import format_count, format_rfc3339, group_digits
-from broker.errors import (
-    InviteMalformedError,
-    InviteUsedError,
-    MeshError,
-    NameNotAllowedError,
-    PinMismatchError,
-)
 from broker.host.addresses import detect_addresses
 from broker.runtime.exit_codes import Exit
 from broker.settings.advertised_addresses import filter_ip_literals
@@ -74,7 +54,7 @@ def reject_totp_code_on_command_line(
     _context: click.Context, _option: click.Parameter, value: str | None
 ) -> str | None:
     """Accept only `-` for --totp, because other local users can read command-line arguments."""
-    if value not in {None, STDIN}:
+    if value not in {None, prompt.STDIN}:
         raise click.UsageError(
             "do not pass a TOTP code as an argument, where other users can see it; use --totp - "
             "(stdin) or --totp-file PATH"
@@ -126,7 +106,7 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
     if not host and not ctx.settings_file.exists():
         reject_container_id_as_node_name(settings)
     if host and node.node_name and node.node_name != host:
-        raise NameNotAllowedError(
+        raise errors.NameNotAllowedError(
             f"the invite is for {host}, not for {node.node_name}; nothing was sent",
             hint=f"omit --node-name, or request an invite for {node.node_name}",
         )
@@ -160,7 +140,7 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
 
 def _read_piped_invite(ctx: CLIContext, invite_args: tuple[str, ...]) -> tuple[str, ...]:
     """Read an invite from stdin early, to compare it with this node's existing membership."""
-    if invite_args != (STDIN,) or not ctx.settings_file.exists() or sys.stdin.isatty():
+    if invite_args != (prompt.STDIN,) or not ctx.settings_file.exists() or sys.stdin.isatty():
         return invite_args
     return (sys.stdin.read(PASTED_LENGTH_MAX),)
 
@@ -172,25 +152,25 @@ def _find_existing_membership(ctx: CLIContext, options: Mapping[str, Any]) -> Me
         InviteUsedError: This host was removed, and the invite is the one that it first joined with.
     """
     invite_args, pin = options["invite"], options["pin"]
-    if not (invite_args or pin) or invite_args == (STDIN,):
+    if not (invite_args or pin) or invite_args == (prompt.STDIN,):
         return None
     ticket = (
         None
-        if is_blank_invite(invite_args) or not invite_args
+        if idempotency.is_blank_invite(invite_args) or not invite_args
         else decode_invite(" ".join(invite_args))
     )
     settings = pop_node_options(dict(options)).requested_settings()
-    membership = find_membership_from_earlier_join(
+    membership = idempotency.find_membership_from_earlier_join(
         ctx, ticket, normalize_ca_fingerprint(pin), settings
     )
     if not options["again"] or ticket is None:
         return membership
     # Honor --again, unless the invite is the used one: the host would leave and fail to rejoin.
     current = load_own_membership(ctx) if ctx.paths.membership.exists() else None
-    if current is None or not was_joined_with_invite(current, ticket):
+    if current is None or not idempotency.was_joined_with_invite(current, ticket):
         return None
     if membership is None:
-        raise InviteUsedError(
+        raise errors.InviteUsedError(
             f"this invite was already used when {current.host} joined; nothing was changed",
             hint=f"on the primary: certmesh invite create {current.host} --rejoin",
         )
@@ -221,20 +201,20 @@ def _dry_run_join_against_new_ca(
 def _confirm_and_leave_current_mesh(ctx: CLIContext) -> bool:
     """Ask for confirmation and leave the current mesh. Return False if the user declines."""
     membership = load_own_membership(ctx)
-    require_no_ca_key(ctx, membership)
+    leave.require_no_ca_key(ctx, membership)
     question = (
         f"Leave {membership.mesh_name}, delete the private key of {membership.host} and join again?"
     )
-    if not ask_yes_no(ctx, question):
+    if not prompt.ask_yes_no(ctx, question):
         ctx.screen.print_note("nothing was changed")
         return False
-    leave_mesh_without_notifying_ca(ctx)
+    leave.leave_without_notifying_ca(ctx)
     return True
 
 
 def _build_join_params(ctx: CLIContext, options: Mapping[str, Any]) -> tuple[dict[str, Any], str]:
     """Return the parameters for the enroll subprocess and the invite's host name, if any."""
-    if is_blank_invite(options["invite"]):
+    if idempotency.is_blank_invite(options["invite"]):
         raise click.UsageError(
             "the invite is empty; check the output of `certmesh invite create` for the reason"
         )
@@ -242,11 +222,13 @@ def _build_join_params(ctx: CLIContext, options: Mapping[str, Any]) -> tuple[dic
         raise click.UsageError("specify either an INVITE, or --url with a TOTP code")
     if options["url"]:
         if not options["pin"]:
-            require_interactive_terminal(ctx, "the CA's fingerprint must be confirmed", "--pin")
+            prompt.require_interactive_terminal(
+                ctx, "the CA's fingerprint must be confirmed", "--pin"
+            )
         return {"url": options["url"], "pin": normalize_ca_fingerprint(options["pin"])}, ""
     ticket = _read_invite(options["invite"])
     if options["pin"] and normalize_ca_fingerprint(options["pin"]) != ticket.pin:
-        raise PinMismatchError(
+        raise errors.PinMismatchError(
             "--pin does not match the CA fingerprint in the invite; nothing was sent",
             hint="check the fingerprint on the CA: certmesh ca show",
         )
@@ -258,13 +240,13 @@ def _read_invite(invite_args: tuple[str, ...]) -> InviteTicket:
 
     Pasted text has no end marker on a terminal, so decoding is attempted after each line.
     """
-    if invite_args != (STDIN,):
+    if invite_args != (prompt.STDIN,):
         return decode_invite(" ".join(invite_args))
     text = ""
     try:
         for number, line in iter_numbered_decoded_lines(sys.stdin.buffer):
             text += f"{line}\n"
-            with contextlib.suppress(InviteMalformedError):
+            with contextlib.suppress(errors.InviteMalformedError):
                 return decode_invite(text)
             if len(text) > PASTED_LENGTH_MAX or number >= PASTED_LINES_MAX:
                 raise click.UsageError(
@@ -302,7 +284,7 @@ def _enroll_this_host(
         params["totp"] = (
             ""
             if options["dry_run"]
-            else read_totp_code(
+            else prompt.read_totp_code(
                 ctx, options["totp_file"] or options["totp"], "TOTP code", "--totp-file"
             )
         )
@@ -316,18 +298,22 @@ def _confirm_fingerprint(ctx: CLIContext, home: NodeHome, params: Mapping[str, A
     probe = {"url": params["url"], "probe": True, "host": params["host"], "totp": "", "pin": ""}
     for message in _stream_enroll_messages(home, probe):
         if message.get("kind") == "fault":
-            raise msgspec.convert(message, HelperProcessErrorOutput, strict=False).to_exception()
+            raise msgspec.convert(
+                message, subprocesses.HelperProcessErrorOutput, strict=False
+            ).to_exception()
         if message.get("kind") == "fingerprint":
             ctx.screen.print_note(f"CA  sha256 {group_digits(str(message['pin']))}")
-            if ask_yes_no(ctx, "Does this match the output of `certmesh ca show` on the CA?"):
+            if prompt.ask_yes_no(
+                ctx, "Does this match the output of `certmesh ca show` on the CA?"
+            ):
                 return str(message["pin"])
-            raise PinMismatchError("the CA fingerprint was not confirmed; nothing was sent")
-    raise build_helper_crash_error(ENROLL_MODULE, 0, home.paths)
+            raise errors.PinMismatchError("the CA fingerprint was not confirmed; nothing was sent")
+    raise subprocesses.build_helper_crash_error(ENROLL_MODULE, 0, home.paths)
 
 
 def _stream_enroll_messages(home: NodeHome, params: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     content = msgspec.json.encode(dict(params))
-    return stream_json_from_helper_process(
+    return subprocesses.stream_json_from_helper_process(
         ENROLL_MODULE, home.paths, str(home.paths.settings), stdin=content
     )
 
@@ -349,9 +335,11 @@ def _run_enroll_subprocess(
             words = "  ".join(map(str, message.get("words", ())))
             ctx.screen.print_note(f"waiting for approval; verification phrase:  {words}")
     if last.get("kind") == "fault":
-        raise msgspec.convert(last, HelperProcessErrorOutput, strict=False).to_exception()
+        raise msgspec.convert(
+            last, subprocesses.HelperProcessErrorOutput, strict=False
+        ).to_exception()
     if last.get("kind") not in FINAL_MESSAGE_KINDS:
-        raise build_helper_crash_error(ENROLL_MODULE, 0, home.paths)
+        raise subprocesses.build_helper_crash_error(ENROLL_MODULE, 0, home.paths)
     return last
 
 
@@ -386,7 +374,7 @@ def _report_join_result(ctx: CLIContext, outcome: EnrollMessage) -> int:
 
 def _print_note_if_certificate_has_no_ip(ctx: CLIContext, host: str) -> None:
     """Print a note if the certificate has no IP address, as after a join through NAT."""
-    with contextlib.suppress(OSError, MeshError):
+    with contextlib.suppress(OSError, errors.MeshError):
         names = read_leaf_summary(ctx.paths.certificates / host / "live" / "cert.pem").names
         addresses = filter_ip_literals(ctx.settings.node.addresses) or detect_addresses()
         if addresses and not filter_ip_literals(names):

@@ -11,40 +11,23 @@ from typing import Any
 import click
 import msgspec
 
+from broker import errors
 from broker.cli.commands.certificates import destination
-from broker.cli.commands.node.leave_cleanup import (
-    LeaveInProgressMarker,
-    delete_keys_and_archive_node_state,
-    find_completed_leave,
-    read_leave_marker,
-    write_leave_marker,
-)
+from broker.cli.commands.node import leave_cleanup
 from broker.cli.commands.node.up import stop_node
 from broker.cli.context import CLIContext
-from broker.cli.node.subprocesses import (
-    HelperProcessErrorOutput,
-    build_helper_crash_error,
-    stream_json_from_helper_process,
-)
+from broker.cli.node import subprocesses
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import guard
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import wall_clock_s
-from broker.errors import (
-    ConflictError,
-    ErrorCode,
-    MalformedMessageError,
-    MeshError,
-    NoMeshError,
-    UnavailableError,
-)
 from broker.runtime.exit_codes import Exit
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership, NodeEndpoint, NodeView
 
 ENROLL_MODULE = "workers.enroll"
 FORCEABLE_ERRORS = frozenset(
-    {ErrorCode.PEER_UNREACHABLE, ErrorCode.NOT_PRIMARY, ErrorCode.NOT_A_MEMBER}
+    {errors.ErrorCode.PEER_UNREACHABLE, errors.ErrorCode.NOT_PRIMARY, errors.ErrorCode.NOT_A_MEMBER}
 )
 """Errors that `--force` ignores: no primary is reachable, or it rejects this certificate."""
 
@@ -58,15 +41,15 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
     The host's certificates are revoked and its remaining state is archived. A node that has the CA
     key must give it up first, unless the node has already been removed from the mesh.
     """
-    if (previous := find_completed_leave(ctx.paths)) is not None:
+    if (previous := leave_cleanup.find_completed_leave(ctx.paths)) is not None:
         _print_leave_result(ctx, *previous)
         return Exit.OK
     membership = _read_membership(ctx)
-    marker = read_leave_marker(ctx.paths)
+    marker = leave_cleanup.read_leave_marker(ctx.paths)
     if marker is None:
         require_no_ca_key(ctx, membership)
         if ctx.settings.ssh.enabled:
-            raise ConflictError(
+            raise errors.ConflictError(
                 "SSH is enabled, and other members would refuse this host's revoked certificate",
                 hint=f"first run: sudo {ctx.format_command('ssh disable')}",
             )
@@ -79,23 +62,28 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
         notified = not ctx.paths.authority.exists() and _notify_ca_of_leave(
             ctx, membership, force=force
         )
-        marker = write_leave_marker(ctx.paths, _format_today_utc(), ca_notified=notified)
+        marker = leave_cleanup.write_leave_marker(
+            ctx.paths, _format_today_utc(), ca_notified=notified
+        )
     stop_node(ctx)
     destination.release_all(ctx)
     _print_leave_result(
-        ctx, membership, marker, str(delete_keys_and_archive_node_state(ctx.paths, marker))
+        ctx,
+        membership,
+        marker,
+        str(leave_cleanup.delete_keys_and_archive_node_state(ctx.paths, marker)),
     )
     return Exit.OK
 
 
-def leave_mesh_without_notifying_ca(ctx: CLIContext) -> None:
+def leave_without_notifying_ca(ctx: CLIContext) -> None:
     """Stop this node and archive its state without notifying the CA, for `join --again`."""
-    marker = read_leave_marker(ctx.paths) or write_leave_marker(
+    marker = leave_cleanup.read_leave_marker(ctx.paths) or leave_cleanup.write_leave_marker(
         ctx.paths, _format_today_utc(), ca_notified=False
     )
     stop_node(ctx)
     destination.release_all(ctx)
-    archive_dir = delete_keys_and_archive_node_state(ctx.paths, marker)
+    archive_dir = leave_cleanup.delete_keys_and_archive_node_state(ctx.paths, marker)
     ctx.screen.print_note(
         f"deleted the old private key; the remaining state is archived in {archive_dir}"
     )
@@ -106,11 +94,13 @@ def _read_membership(ctx: CLIContext) -> Membership:
     try:
         return decode_json(path.read_bytes(), Membership)
     except FileNotFoundError:
-        raise NoMeshError(
+        raise errors.NoMeshError(
             f"the node in {ctx.home} is not part of a mesh", hint="there is nothing to leave"
         ) from None
-    except (OSError, MalformedMessageError) as error:
-        raise NoMeshError(f"cannot read {path}: {error}", hint="restore it from a backup") from None
+    except (OSError, errors.MalformedMessageError) as error:
+        raise errors.NoMeshError(
+            f"cannot read {path}: {error}", hint="restore it from a backup"
+        ) from None
 
 
 def require_no_ca_key(ctx: CLIContext, membership: Membership) -> None:
@@ -123,10 +113,10 @@ def require_no_ca_key(ctx: CLIContext, membership: Membership) -> None:
         return
     try:
         node = ctx.create_api_client().get("/v1/node", NodeView)
-    except (UnavailableError, NoMeshError):
+    except (errors.UnavailableError, errors.NoMeshError):
         node = None
     if node is None or not node.put_out:
-        raise ConflictError(
+        raise errors.ConflictError(
             f"{membership.host} holds the CA key of {membership.mesh_name}",
             hint=_format_how_ca_node_can_leave(ctx, membership.host, node),
         )
@@ -162,7 +152,7 @@ def _notify_ca_of_leave(ctx: CLIContext, membership: Membership, *, force: bool)
     """
     try:
         _send_leave_request(ctx)
-    except MeshError as error:
+    except errors.MeshError as error:
         if error.code not in FORCEABLE_ERRORS:
             raise
         if not force:
@@ -184,21 +174,23 @@ def _send_leave_request(ctx: CLIContext) -> None:
     request: dict[str, Any] = {"leave": True, "primary": _find_primary_endpoint(ctx)}
     last: dict[str, Any] = {}
     settings = str(ctx.paths.settings)
-    for message in stream_json_from_helper_process(
+    for message in subprocesses.stream_json_from_helper_process(
         ENROLL_MODULE, ctx.paths, settings, stdin=msgspec.json.encode(request)
     ):
         last = message
     if last.get("kind") == "fault":
-        raise msgspec.convert(last, HelperProcessErrorOutput, strict=False).to_exception()
+        raise msgspec.convert(
+            last, subprocesses.HelperProcessErrorOutput, strict=False
+        ).to_exception()
     if last.get("kind") != "left":
-        raise build_helper_crash_error(ENROLL_MODULE, 0, ctx.paths)
+        raise subprocesses.build_helper_crash_error(ENROLL_MODULE, 0, ctx.paths)
 
 
 def _find_primary_endpoint(ctx: CLIContext) -> NodeEndpoint | None:
     """Return the primary's endpoint, or None if the node is stopped or does not know it."""
     try:
         mesh = ctx.create_api_client().get("/v1/node", NodeView).mesh
-    except (UnavailableError, NoMeshError):
+    except (errors.UnavailableError, errors.NoMeshError):
         return None
     return mesh.primary if mesh is not None else None
 
@@ -208,7 +200,10 @@ def _format_today_utc() -> str:
 
 
 def _print_leave_result(
-    ctx: CLIContext, membership: Membership, marker: LeaveInProgressMarker, archive_dir: str
+    ctx: CLIContext,
+    membership: Membership,
+    marker: leave_cleanup.LeaveInProgressMarker,
+    archive_dir: str,
 ) -> None:
     if ctx.json:
         names = {"host": membership.host, "mesh": membership.mesh_name}

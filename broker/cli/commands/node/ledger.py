@@ -5,12 +5,8 @@ import msgspec
 
 from broker.cli.commands.node.up import start_node, stop_node, wait_until_ready
 from broker.cli.context import CLIContext
+from broker.cli.node import subprocesses
 from broker.cli.node.settings_file import add_toml_key, read_settings_text, remove_toml_key
-from broker.cli.node.subprocesses import (
-    HelperProcessErrorOutput,
-    build_helper_crash_error,
-    run_python_module_in_subprocess,
-)
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.settings_storage import write_settings_file
 from broker.cli.terminal.json_output import to_json_value
@@ -95,15 +91,17 @@ def _run_migrate_subprocess(
     progress_text = (
         "checking the source and destination" if params.only_look else "copying the ledger"
     )
-    process = run_python_module_in_subprocess(
+    process = subprocesses.run_python_module_in_subprocess(
         "broker", paths, "migrate", str(paths.settings), stdin=payload, progress_text=progress_text
     )
     try:
         if process.status == 0:
             return msgspec.json.decode(process.output, type=LedgerMigrationResult)
-        raise msgspec.json.decode(process.output, type=HelperProcessErrorOutput).to_exception()
+        raise msgspec.json.decode(
+            process.output, type=subprocesses.HelperProcessErrorOutput
+        ).to_exception()
     except (msgspec.MsgspecError, UnicodeDecodeError):
-        raise build_helper_crash_error("broker", process.status, paths) from None
+        raise subprocesses.build_helper_crash_error("broker", process.status, paths) from None
 
 
 def _point_settings_at_new_database(ctx: CLIContext, address: str) -> None:

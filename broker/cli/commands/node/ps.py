@@ -7,11 +7,7 @@ if nothing is running.
 import click
 
 from broker.cli.context import CLIContext
-from broker.cli.node.process_status import (
-    DOWN_STATES,
-    fetch_worker_status_from_supervisord,
-    list_down_processes,
-)
+from broker.cli.node import process_status
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
@@ -49,7 +45,7 @@ def ps(ctx: CLIContext) -> int:
     not running.
     """
     view, broker_error = _fetch_processes(ctx)
-    down = list_down_processes(view)
+    down = process_status.list_down_processes(view)
     if ctx.json:
         source = "supervisord" if broker_error else "broker"
         ctx.screen.print_json("ps", to_json_value(view) | {"source": source, "down": list(down)})
@@ -75,7 +71,7 @@ def _fetch_processes(ctx: CLIContext) -> tuple[WorkersView, str]:
     except ForbiddenError:
         raise
     except MeshError as error:
-        view = fetch_worker_status_from_supervisord(Supervisor(ctx.paths), ctx.paths)
+        view = process_status.fetch_from_supervisord(Supervisor(ctx.paths), ctx.paths)
         if view is None:
             raise
         return view, f"cannot reach the broker ({error.detail})"
@@ -109,7 +105,9 @@ def _format_worker_row(worker: WorkerView, now: int) -> Row:
             filter(
                 None,
                 (
-                    "" if worker.supervisor in DOWN_STATES else worker.last_error or worker.state,
+                    ""
+                    if worker.supervisor in process_status.DOWN_STATES
+                    else worker.last_error or worker.state,
                     _describe_last_exit(worker, now),
                 ),
             )
@@ -119,7 +117,7 @@ def _format_worker_row(worker: WorkerView, now: int) -> Row:
 
 def _describe_worker_state(worker: WorkerView) -> str:
     """Combine the states reported by the broker and by supervisord into one label."""
-    if worker.liveness == "unknown" or worker.supervisor in DOWN_STATES:
+    if worker.liveness == "unknown" or worker.supervisor in process_status.DOWN_STATES:
         return worker.supervisor
     known = worker.supervisor in ("", "RUNNING")
     return worker.liveness if known else f"{worker.liveness} ({worker.supervisor})"

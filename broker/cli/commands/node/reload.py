@@ -3,17 +3,7 @@
 import click
 
 from broker.cli.context import CLIContext
-from broker.cli.node.reload import (
-    ReloadResult,
-    apply_reload,
-    check_reload_is_possible,
-    confirm_reload_that_would_lock_ca,
-    format_changed_sections,
-    plan_reload,
-)
-from broker.cli.node.reload_plan import (
-    check_listen_addresses_bindable,
-)
+from broker.cli.node import reload, reload_plan
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.clock import boottime_ms
@@ -41,21 +31,21 @@ def reload_node(ctx: CLIContext, *, dry_run: bool) -> int:
         raise UnavailableError(
             f"the node in {ctx.home} is not running", hint=ctx.format_command("up")
         )
-    check_reload_is_possible(ctx, supervisor)
-    check_listen_addresses_bindable(ctx.settings)
-    plan = plan_reload(ctx, supervisor)
+    reload.check_reload_is_possible(ctx, supervisor)
+    reload_plan.check_listen_addresses_bindable(ctx.settings)
+    plan = reload.plan_reload(ctx, supervisor)
     if dry_run:
         _print_reload_result(ctx, plan, 0.0)
         return Exit.OK
-    if not confirm_reload_that_would_lock_ca(ctx, plan):
+    if not reload.confirm_locking_ca(ctx, plan):
         ctx.screen.print_note("nothing was changed")
         return Exit.FAILED
-    result = apply_reload(ctx, supervisor, plan)
+    result = reload.apply_reload(ctx, supervisor, plan)
     _print_reload_result(ctx, result, (boottime_ms() - started_ms) / 1000)
     return Exit.OK
 
 
-def _print_reload_result(ctx: CLIContext, result: ReloadResult, took_s: float) -> None:
+def _print_reload_result(ctx: CLIContext, result: reload.ReloadResult, took_s: float) -> None:
     verb = "would restart" if result.dry_run else "restarted"
     if ctx.json:
         fields = {
@@ -75,7 +65,7 @@ def _print_reload_result(ctx: CLIContext, result: ReloadResult, took_s: float) -
     if not result.stale and not result.reconfigured:
         ctx.screen.line("nothing to do: all processes already use the current settings")
     for entry in result.stale:
-        ctx.screen.line(f"{verb}: {entry.program.name}{format_changed_sections(entry)}")
+        ctx.screen.line(f"{verb}: {entry.program.name}{reload.format_changed_sections(entry)}")
     if result.stale and not result.dry_run:
         ctx.screen.line(f"took {format_duration(took_s)}")
     if result.locks_ca:

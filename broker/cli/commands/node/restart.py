@@ -5,22 +5,7 @@ from msgspec.structs import replace
 
 from broker.cli.commands.node.up import start_node, stop_node, wait_until_ready
 from broker.cli.context import CLIContext
-from broker.cli.node.reload import (
-    ReloadResult,
-    apply_reload,
-    check_reload_is_possible,
-    confirm_reload_that_would_lock_ca,
-    has_share_memory_changed,
-    plan_reload,
-    restart_would_lock_ca,
-)
-from broker.cli.node.reload_plan import (
-    BROKER,
-    ProgramWithStaleSettings,
-    check_listen_addresses_bindable,
-    get_restart_sort_key,
-    get_settings_sections_for_service,
-)
+from broker.cli.node import reload, reload_plan
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.settings_backup import back_up_settings
@@ -48,23 +33,23 @@ def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
             hint=f"to run it now: {ctx.format_command('sync')}",
         )
     reject_dirs_other_users_could_create(ctx.paths)
-    check_listen_addresses_bindable(ctx.settings)
+    reload_plan.check_listen_addresses_bindable(ctx.settings)
     supervisor = Supervisor(ctx.paths)
     supervisor.resume_if_suspended()
     programs = supervisor.list_programs()
     selected = _select_programs(ctx, programs or (), names)
-    restarts_broker = any(program.group == BROKER for program in selected)
-    locks_ca = restarts_broker and restart_would_lock_ca(ctx.create_api_client())
-    if not confirm_reload_that_would_lock_ca(ctx, ReloadResult((), locks_ca=locks_ca)):
+    restarts_broker = any(program.group == reload_plan.BROKER for program in selected)
+    locks_ca = restarts_broker and reload.restart_would_lock_ca(ctx.create_api_client())
+    if not reload.confirm_locking_ca(ctx, reload.ReloadResult((), locks_ca=locks_ca)):
         ctx.screen.print_note("nothing was changed")
         return Exit.FAILED
-    if programs is not None and _can_restart_without_stopping_node(
-        ctx, supervisor, required=bool(names)
-    ):
+    if programs is not None and _can_keep_node_running(ctx, supervisor, required=bool(names)):
         supervisor.restart_failed_programs()
-        running = (ProgramWithStaleSettings(program, ()) for program in selected if program.pid)
-        plan = replace(plan_reload(ctx, supervisor), stale=tuple(running))
-        apply_reload(ctx, supervisor, plan)
+        running = (
+            reload_plan.ProgramWithStaleSettings(program, ()) for program in selected if program.pid
+        )
+        plan = replace(reload.plan_reload(ctx, supervisor), stale=tuple(running))
+        reload.apply_reload(ctx, supervisor, plan)
     else:
         stop_node(ctx)
         start_node(ctx)
@@ -88,7 +73,11 @@ def _select_programs(
     ctx: CLIContext, programs: tuple[SupervisedProgram, ...], names: tuple[str, ...]
 ) -> list[SupervisedProgram]:
     """Return the named programs, or all of certmesh's own, in the order to restart them."""
-    own = [program for program in programs if get_settings_sections_for_service(program.service)]
+    own = [
+        program
+        for program in programs
+        if reload_plan.get_settings_sections_for_service(program.service)
+    ]
     for name in names:
         if not any(name in (program.name, program.service) for program in own):
             known = ", ".join(sorted({program.service for program in own}))
@@ -97,16 +86,14 @@ def _select_programs(
                 hint=f"choose from: {known}" if known else ctx.format_command("up"),
             )
     selected = [p for p in own if not names or p.name in names or p.service in names]
-    return sorted(selected, key=get_restart_sort_key)
+    return sorted(selected, key=reload_plan.get_restart_sort_key)
 
 
-def _can_restart_without_stopping_node(
-    ctx: CLIContext, supervisor: Supervisor, *, required: bool
-) -> bool:
+def _can_keep_node_running(ctx: CLIContext, supervisor: Supervisor, *, required: bool) -> bool:
     try:
-        check_reload_is_possible(ctx, supervisor)
+        reload.check_reload_is_possible(ctx, supervisor)
     except ConflictError:
         if required:
             raise
         return False
-    return required or not has_share_memory_changed(ctx, supervisor)
+    return required or not reload.has_share_memory_changed(ctx, supervisor)

@@ -9,20 +9,19 @@ import click
 from broker.cli.commands.node.sync import check_node_can_run_from_timer
 from broker.cli.commands.node.up import stop_node
 from broker.cli.context import CLIContext
+from broker.cli.node import home
 from broker.cli.node.confirm_mesh_destruction import confirm_mesh_name, load_own_membership
-from broker.cli.node.home import check_home_has_no_unrelated_files
 from broker.cli.node.privileges import ROOT, switch_to_home_owner_temporarily
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.node.system_tools import run_system_command
 from broker.cli.node.timer import DEFAULT_INTERVAL_S, record_timer_run_and_interval
 from broker.cli.options import DURATION, CommandGroup, pass_session
-from broker.cli.service import conversion, root_helper
+from broker.cli.service import conversion, preflight, root_helper
 from broker.cli.service.control import find_installed_systemd_unit, get_systemd_unit_state
 from broker.cli.service.crontab import format_crontab_line
 from broker.cli.service.hook_problems import find_missing_program
 from broker.cli.service.install import build_install_steps, build_uninstall_steps
 from broker.cli.service.polkit import list_rule_files
-from broker.cli.service.preflight import run_preflight_checks_and_build_unit
 from broker.cli.service.service_conversion import convert_services
 from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
@@ -88,7 +87,7 @@ def install(
             if not dry_run and ctx.settings_file.exists():
                 _enter_timer_mode(ctx, every_s)
             return Exit.OK
-    unit = run_preflight_checks_and_build_unit(ctx, system=system, every_s=every_s)
+    unit = preflight.check_and_build_unit(ctx, system=system, every_s=every_s)
     conversions = conversion.plan(ctx, unit, CONVERTERS, unprivileged_hooks=unprivileged_hooks)
     steps = build_install_steps(unit, conversions)
     if not dry_run:
@@ -139,7 +138,7 @@ def uninstall(ctx: CLIContext, *, purge: bool, mesh: str, dry_run: bool) -> int:
         guard.require_disabled(ctx)
     steps = build_uninstall_steps(unit) if unit.installed is not None else []
     if purge and ctx.home.exists():
-        check_home_has_no_unrelated_files(ctx.home)
+        home.check_no_unrelated_files(ctx.home)
         rules = list_rule_files(unit.home) if unit.system else []
         steps += [UndoableStep(f"remove {rule}", rule.unlink) for rule in rules]
         if unit.system and (helper := root_helper.find(ctx.home)):

@@ -6,19 +6,16 @@ from typing import NoReturn
 
 import click
 
+from broker.cli import settings_backup
 from broker.cli.commands.monitoring.logs import fork_log_follower
 from broker.cli.context import CLIContext
 from broker.cli.doctor.files import restrict_exposed_secrets
 from broker.cli.doctor.finding import abbreviate_list
+from broker.cli.node import primary_change_messages, supervisord_conf
 from broker.cli.node.build_id import compute_build_id
 from broker.cli.node.file_ownership import apply_file_ownership, check_process_users_match_settings
 from broker.cli.node.first_start import wait_until_node_belongs_to_mesh
 from broker.cli.node.home import ensure_runtime_directories, reject_read_only_directories
-from broker.cli.node.primary_change_messages import (
-    fetch_primary_name_if_standby,
-    find_ready_standby,
-    print_other_node_is_primary_note,
-)
 from broker.cli.node.readiness import (
     NodeReadiness,
     check_readiness,
@@ -26,21 +23,10 @@ from broker.cli.node.readiness import (
 )
 from broker.cli.node.subprocesses import read_log_tail
 from broker.cli.node.supervisor import Supervisor, build_supervisord_environment
-from broker.cli.node.supervisord_conf import (
-    find_programs_missing_from_conf,
-    is_supervisord_conf_generated,
-    write_supervisord_conf,
-)
 from broker.cli.node.timer import leave_timer_mode
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.cli.service.control import (
-    find_installed_systemd_unit,
-    raise_if_unit_failed,
-    start_with_systemd,
-    stop_with_systemd,
-)
+from broker.cli.service import control
 from broker.cli.service.unit import SystemdUnit
-from broker.cli.settings_backup import back_up_settings, restore_empty_settings_from_backup
 from broker.cli.ssh import guard
 from broker.clock import boottime_ms
 from broker.display.duration import format_duration
@@ -87,7 +73,7 @@ def up(
         raise click.UsageError("--wait-for-mesh and --follow-logs require --foreground")
     if awaits_mesh and not wait_until_node_belongs_to_mesh(ctx):
         return Exit.OK
-    if restore_empty_settings_from_backup(ctx.settings_file):
+    if settings_backup.restore_if_empty(ctx.settings_file):
         ctx.invalidate_settings()
         ctx.screen.warn(
             f"{ctx.settings_file} was empty, possibly after a power failure; restored the "
@@ -95,12 +81,12 @@ def up(
         )
     reject_dirs_other_users_could_create(ctx.paths)
     reject_read_only_directories(ctx.paths)
-    back_up_settings(ctx.settings_file)
+    settings_backup.back_up_settings(ctx.settings_file)
     guard.warn_if_unmaintained(ctx)
     leave_timer_mode(ctx.paths)
     supervisor = Supervisor(ctx.paths)
-    write_supervisord_conf(ctx.paths, ctx.settings)
-    missing = find_programs_missing_from_conf(ctx.paths, ctx.settings)
+    supervisord_conf.write_supervisord_conf(ctx.paths, ctx.settings)
+    missing = supervisord_conf.find_missing_programs(ctx.paths, ctx.settings)
     if missing:
         ctx.screen.warn(
             f"certmesh.toml requires {', '.join(missing)}, which your custom "
@@ -157,7 +143,7 @@ def _stop_node_if_version_differs(ctx: CLIContext, supervisor: Supervisor) -> bo
     if (
         not running_build
         or running_build == compute_build_id()
-        or not is_supervisord_conf_generated(ctx.paths)
+        or not supervisord_conf.is_supervisord_conf_generated(ctx.paths)
     ):
         return False
     ctx.screen.print_note(
@@ -168,7 +154,7 @@ def _stop_node_if_version_differs(ctx: CLIContext, supervisor: Supervisor) -> bo
 
 def _sync_processes_with_settings(ctx: CLIContext, supervisor: Supervisor) -> None:
     """Start and stop processes of a running node to match its settings."""
-    if is_supervisord_conf_generated(ctx.paths):
+    if supervisord_conf.is_supervisord_conf_generated(ctx.paths):
         check_process_users_match_settings(supervisor, ctx.settings, ctx.format_command("down"))
         changed = get_service_names_for_process_groups(supervisor.apply_config_changes())
         if changed:
@@ -182,13 +168,13 @@ def _wait_for_readiness(ctx: CLIContext, supervisor: Supervisor) -> NodeReadines
     """Poll until the node is ready, printing what it is waiting for whenever that changes."""
     deadline = boottime_ms() + ctx.get_timeout_ms_or_default(START_TIMEOUT_MS)
     api, last_missing = ctx.create_api_client(), ""
-    sleeper, unit = select.poll(), find_installed_systemd_unit(ctx.home)
+    sleeper, unit = select.poll(), control.find_installed_systemd_unit(ctx.home)
     while True:
         readiness = check_readiness(supervisor, api, ctx.settings)
         if not readiness.waiting_for:
             return readiness
         if unit is not None and not readiness.programs and supervisor.find_process() is None:
-            raise_if_unit_failed(unit)
+            control.raise_if_unit_failed(unit)
         if readiness.waiting_for != last_missing:
             last_missing = readiness.waiting_for
             ctx.screen.print_note(f"waiting for {last_missing}")
@@ -231,8 +217,8 @@ def _print_node_started(
         unlock = ctx.format_command("ca unlock")
         ctx.screen.warn(f"the CA is locked; to issue certificates: {unlock}")
     elif readiness.programs:
-        print_other_node_is_primary_note(
-            ctx, fetch_primary_name_if_standby(ctx.create_api_client())
+        primary_change_messages.print_other_node_is_primary_note(
+            ctx, primary_change_messages.fetch_primary_name_if_standby(ctx.create_api_client())
         )
 
 
@@ -245,7 +231,7 @@ def down(ctx: CLIContext) -> int:
     running.
     """
     started_ms = boottime_ms()
-    successor = find_ready_standby(ctx.create_api_client())
+    successor = primary_change_messages.find_ready_standby(ctx.create_api_client())
     stopped = stop_node(ctx)
     if ctx.json:
         took_s = (boottime_ms() - started_ms) / 1000
@@ -265,7 +251,7 @@ def stop_node(ctx: CLIContext) -> bool:
     Raises:
         InternalError: The processes did not exit in time.
     """
-    if stop_with_systemd(ctx):
+    if control.stop_with_systemd(ctx):
         return True
     process = Supervisor(ctx.paths).find_process()
     if process is None:
@@ -281,7 +267,7 @@ def start_node(ctx: CLIContext) -> None:
         InternalError: supervisord failed to start.
     """
     ctx.screen.print_note("restarting the node")
-    write_supervisord_conf(ctx.paths, ctx.settings)
+    supervisord_conf.write_supervisord_conf(ctx.paths, ctx.settings)
     _start_supervisor(ctx, Supervisor(ctx.paths))
 
 
@@ -292,7 +278,7 @@ def wait_until_ready(ctx: CLIContext) -> None:
 
 def _start_supervisor(ctx: CLIContext, supervisor: Supervisor) -> None:
     """Start the node through systemd if it has a unit, and directly only if it has none."""
-    if start_with_systemd(ctx):
+    if control.start_with_systemd(ctx):
         return
     _prepare_home_dirs_and_ownership(ctx)
     supervisor.start()

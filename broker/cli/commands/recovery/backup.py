@@ -16,13 +16,8 @@ from broker.cli.context import CLIContext
 from broker.cli.node.home import check_not_enrolled
 from broker.cli.node.options import NodeOptions, add_node_options, pop_node_options
 from broker.cli.options import CommandGroup, pass_session
+from broker.cli.terminal import prompt
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.prompt import (
-    ask_secret,
-    ask_yes_no,
-    read_secret_file_text,
-    read_secret_from_file_or_stdin,
-)
 from broker.cli.user_files import expand_user_path, stage_output_in_data_dir
 from broker.clock import wall_clock_s
 from broker.display.formatting import format_count, format_rfc3339, group_digits
@@ -198,14 +193,14 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
         f"Restore {info.host} of mesh {info.mesh_name} (journal entry {info.sequence}) on "
         "this machine?"
     )
-    if not ask_yes_no(ctx, question):
+    if not prompt.ask_yes_no(ctx, question):
         ctx.screen.print_note("nothing was changed")
         return Exit.FAILED
     source = args["new_passphrase_file"]
     params = msgspec.structs.replace(
         params,
         verify_only=False,
-        new_passphrase=read_secret_from_file_or_stdin(source) if source else "",
+        new_passphrase=prompt.read_secret_from_file_or_stdin(source) if source else "",
     )
     _print_backup_info(
         ctx, "backup-restore", _restore_backup_into_node_home(ctx, file, params, info, options)
@@ -229,8 +224,8 @@ def _restore_backup_into_node_home(
 def _read_recovery_kit(ctx: CLIContext, source: str | None) -> str:
     """Read the recovery kit from a file, or prompt for its secret."""
     if source:
-        return read_secret_file_text(source)
-    return ask_secret(ctx, "Recovery secret (from the kit)", "--kit-file")
+        return prompt.read_secret_file_text(source)
+    return prompt.ask_secret(ctx, "Recovery secret (from the kit)", "--kit-file")
 
 
 def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> None:

@@ -13,7 +13,7 @@ from broker.errors import MeshError
 from broker.wire.backup import (
     MID_ROLLOVER_PROBLEM,
     RestoreResult,
-    describe_rollover_effect_on_backup,
+    describe_rollover_effect,
 )
 from broker.wire.console_api import DrillCheckResult
 
@@ -33,19 +33,17 @@ def compare_backup_with_mesh(ctx: CLIContext, backup: RestoreResult) -> Iterator
         )
         yield DrillCheckResult("this mesh", "fail", detail, hint)
         return
-    if problem := describe_rollover_effect_on_backup(backup.pin, backup.next_pin, membership.pin):
+    if problem := describe_rollover_effect(backup.pin, backup.next_pin, membership.pin):
         yield DrillCheckResult(
             "this mesh", "warn" if problem == MID_ROLLOVER_PROBLEM else "fail", problem, hint
         )
     else:
         yield DrillCheckResult("this mesh", "ok", "the members trust the CA in this backup")
     if problem in {"", MID_ROLLOVER_PROBLEM}:
-        yield _check_for_members_joined_since_backup(ctx, backup)
+        yield _check_for_newer_members(ctx, backup)
 
 
-def _check_for_members_joined_since_backup(
-    ctx: CLIContext, backup: RestoreResult
-) -> DrillCheckResult:
+def _check_for_newer_members(ctx: CLIContext, backup: RestoreResult) -> DrillCheckResult:
     """Check for hosts that joined after the backup. A restored CA would not accept them."""
     try:
         members = fetch_members(ctx.create_api_client(), ALL_MEMBERS_QUERY).members

@@ -17,11 +17,7 @@ from broker.cli.commands.recovery.restore import run_restore_drill
 from broker.cli.context import CLIContext
 from broker.cli.node.subprocesses import build_helper_crash_error, run_python_module_in_subprocess
 from broker.cli.options import CommandGroup, pass_session
-from broker.cli.terminal.check_output import (
-    count_failures_and_warnings,
-    format_problem_counts,
-    print_check_result,
-)
+from broker.cli.terminal import check_output
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import read_secret_file_text
 from broker.clock import wall_clock_s
@@ -129,9 +125,13 @@ def _print_and_record_drill_result(
     """Print and record the result of a drill, and return its exit status."""
     status, (failures, warnings) = (
         compute_drill_exit_status(steps),
-        count_failures_and_warnings(steps),
+        check_output.count_failures_and_warnings(steps),
     )
-    counts = f": {format_problem_counts(failures, warnings)}" if failures or warnings else ""
+    counts = (
+        f": {check_output.format_problem_counts(failures, warnings)}"
+        if failures or warnings
+        else ""
+    )
     summary = f"{success_text if status is not Exit.FAILED else 'the drill failed'}{counts}"
     if ctx.json:
         payload = {
@@ -163,8 +163,8 @@ def _forecast_failover(
 def _summarize_primary_loss_drill(
     forecast: FailoverForecast | None, steps: tuple[DrillCheckResult, ...], status: Exit
 ) -> str:
-    failures, warnings = count_failures_and_warnings(steps)
-    counts = format_problem_counts(failures, warnings)
+    failures, warnings = check_output.count_failures_and_warnings(steps)
+    counts = check_output.format_problem_counts(failures, warnings)
     if status is Exit.FAILED or forecast is None:
         return f"this mesh would not survive the loss of its primary: {counts}"
     successor, takeover_ms = forecast.successor_standby, forecast.takeover_ms
@@ -219,7 +219,7 @@ def run_drill_subprocess(ctx: CLIContext, subcommand: str, progress_text: str) -
 
 def compute_drill_exit_status(steps: Sequence[DrillCheckResult]) -> Exit:
     """Return exit status 1 if a step failed, 3 if one has a warning, and 0 otherwise."""
-    failures, warnings = count_failures_and_warnings(steps)
+    failures, warnings = check_output.count_failures_and_warnings(steps)
     if failures:
         return Exit.FAILED
     return Exit.ATTENTION if warnings else Exit.OK
@@ -247,5 +247,5 @@ def print_drill_steps(ctx: CLIContext, steps: Sequence[DrillCheckResult], summar
     """Print each step, followed by the summary."""
     width = max(len(step.name) for step in steps)
     for step in steps:
-        print_check_result(ctx.screen, step, width)
+        check_output.print_check_result(ctx.screen, step, width)
     ctx.screen.line(summary)

@@ -9,17 +9,9 @@ from types import MappingProxyType
 
 import msgspec
 
+from broker.display import standby_text
 from broker.display.duration import format_age, format_duration, format_duration_exact
 from broker.display.formatting import format_count, format_rfc3339
-from broker.display.standby_text import (
-    SUSPECT_TICKS,
-    describe_members_unable_to_reach_standby,
-    describe_primary_restrictions,
-    format_standby_state,
-    list_higher_ranked_offline_standbys,
-    list_standbys,
-    sort_key_holders,
-)
 from broker.settings.sections import FailoverSettings
 from broker.units import UnixSeconds
 from broker.wire.console_api import DrillCheckResult, DrillReport
@@ -55,7 +47,9 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         """The standby that would take over: the first ready one in the simulation's member list."""
         known = set(self.report.standbys)
         ready = (
-            standby for standby in sort_key_holders(self.view.lines) if standby.state == "ready"
+            standby
+            for standby in standby_text.sort_key_holders(self.view.lines)
+            if standby.state == "ready"
         )
         return next((standby for standby in ready if standby.host in known), None)
 
@@ -66,10 +60,10 @@ class FailoverForecast(msgspec.Struct, frozen=True):
             return None
         settings = self.settings
         staggers = (
-            len(list_higher_ranked_offline_standbys(self.view.lines, self.successor_standby))
+            len(standby_text.list_higher_ranked_offline(self.view.lines, self.successor_standby))
             * settings.stagger.ms
         )
-        return settings.grace.ms + staggers + SUSPECT_TICKS * settings.tick.ms
+        return settings.grace.ms + staggers + standby_text.SUSPECT_TICKS * settings.tick.ms
 
     def iter_drill_results(self) -> Iterator[DrillCheckResult]:
         """Yield the drill steps in display order."""
@@ -79,7 +73,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         yield self._build_ca_outage_tolerance_result()
 
     def _iter_standby_readiness_results(self) -> Iterator[DrillCheckResult]:
-        for standby in list_standbys(self.view.lines):
+        for standby in standby_text.list_standbys(self.view.lines):
             lag = "unknown" if standby.lag is None else str(standby.lag)
             state_text = (
                 f"lag {lag}, CA {standby.ca or 'unknown'}, last seen "
@@ -94,7 +88,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
                 yield DrillCheckResult(
                     name,
                     "warn",
-                    f"{describe_members_unable_to_reach_standby(standby)}; {state_text}",
+                    f"{standby_text.describe_cut_off_members(standby)}; {state_text}",
                     hint,
                 )
             elif standby.state == "ready":
@@ -104,7 +98,10 @@ class FailoverForecast(msgspec.Struct, frozen=True):
                     host=standby.host
                 )
                 yield DrillCheckResult(
-                    name, "warn", f"{format_standby_state(standby)}; {state_text}", hint
+                    name,
+                    "warn",
+                    f"{standby_text.format_standby_state(standby)}; {state_text}",
+                    hint,
                 )
 
     def _format_last_seen(self, standby: StandbyListEntry) -> str:
@@ -114,7 +111,11 @@ class FailoverForecast(msgspec.Struct, frozen=True):
 
     def _build_takeover_candidate_drill_result(self) -> DrillCheckResult:
         if self.successor_standby is None:
-            hints = (standby.hint for standby in list_standbys(self.view.lines) if standby.hint)
+            hints = (
+                standby.hint
+                for standby in standby_text.list_standbys(self.view.lines)
+                if standby.hint
+            )
             hint = next(hints, "certmesh standby nominate HOST --wait 1m, on the primary")
             detail = "no standby is ready to take over"
             return DrillCheckResult("succession", "fail", detail, hint)
@@ -128,7 +129,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
                 "succession", "fail", detail, self._unreachable_higher_priority_standby.hint
             )
         warnings = [
-            describe_primary_restrictions(self.view, "certmesh standby promote"),
+            standby_text.describe_primary_restrictions(self.view, "certmesh standby promote"),
             self.view.withheld,
         ]
         if warning := next(filter(None, warnings), ""):
@@ -140,7 +141,9 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         """A standby that would take over before the successor but cannot be reached."""
         rank = self.successor_standby.rank if self.successor_standby is not None else 0
         unreachable = (
-            standby for standby in list_standbys(self.view.lines) if standby.state == "unreachable"
+            standby
+            for standby in standby_text.list_standbys(self.view.lines)
+            if standby.state == "unreachable"
         )
         return next((standby for standby in unreachable if standby.rank < rank), None)
 
@@ -183,7 +186,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
             return DrillCheckResult(
                 "takeover time", "fail", self._auto_failover_blocked_reason, hint
             )
-        silent = list_higher_ranked_offline_standbys(self.view.lines, successor)
+        silent = standby_text.list_higher_ranked_offline(self.view.lines, successor)
         staggers = (
             f" + stagger {format_duration_exact(settings.stagger.ms)} for each of "
             f"{', '.join(silent)}"
@@ -192,7 +195,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
             f"at most {format_duration(takeover_ms / 1000)}: "
             f"grace {format_duration_exact(settings.grace.ms)}"
             f"{staggers if silent else ''}"
-            f" + {SUSPECT_TICKS} ticks of {format_duration_exact(settings.tick.ms)}"
+            f" + {standby_text.SUSPECT_TICKS} ticks of {format_duration_exact(settings.tick.ms)}"
         )
         if self._is_two_node_mesh and settings.lone_pair == "caretaker":
             hint = (

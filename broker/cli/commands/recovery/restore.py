@@ -12,14 +12,10 @@ import msgspec
 
 from broker.cli.commands.recovery.backup_diff import compare_backup_with_mesh
 from broker.cli.context import SETTINGS_FILE, CLIContext
+from broker.cli.node import subprocesses
 from broker.cli.node.home import HEADER, NodeHome, SettingValues, prepare_node_home_directory
 from broker.cli.node.options import NodeOptions, build_default_node_settings
 from broker.cli.node.settings_file import add_toml_key, parse_toml, remove_toml_key
-from broker.cli.node.subprocesses import (
-    HelperProcessErrorOutput,
-    build_helper_crash_error,
-    run_python_module_in_subprocess,
-)
 from broker.cli.user_files import copy_if_unreadable_by_node_user
 from broker.clock import wall_clock_s
 from broker.display.duration import format_age, format_duration
@@ -50,15 +46,17 @@ def verify_or_restore_backup(paths: Paths, file: Path, params: RestoreParams) ->
     payload = msgspec.json.encode(params)
     with copy_if_unreadable_by_node_user(file.absolute()) as copy:
         args = ("restore", str(paths.settings), str(copy))
-        process = run_python_module_in_subprocess(
+        process = subprocesses.run_python_module_in_subprocess(
             "broker", paths, *args, stdin=payload, progress_text="opening the backup"
         )
     try:
         if process.status == 0:
             return msgspec.json.decode(process.output, type=RestoreResult)
-        raise msgspec.json.decode(process.output, type=HelperProcessErrorOutput).to_exception()
+        raise msgspec.json.decode(
+            process.output, type=subprocesses.HelperProcessErrorOutput
+        ).to_exception()
     except (msgspec.MsgspecError, UnicodeDecodeError):
-        raise build_helper_crash_error("broker", process.status, paths) from None
+        raise subprocesses.build_helper_crash_error("broker", process.status, paths) from None
 
 
 def run_restore_drill(ctx: CLIContext, file: Path | None, kit: str) -> Iterator[DrillCheckResult]:
@@ -120,7 +118,7 @@ def _check_backup_age(ctx: CLIContext, file: Path, info: RestoreResult) -> Drill
 
 def _verify_journal(paths: Paths) -> DrillCheckResult:
     """Verify the restored ledger as the broker would at its first start."""
-    process = run_python_module_in_subprocess(
+    process = subprocesses.run_python_module_in_subprocess(
         "broker", paths, "verify", str(paths.settings), progress_text="reading the journal"
     )
     verdict = msgspec.json.decode(process.output, type=AuditVerificationResult)

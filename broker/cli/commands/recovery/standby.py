@@ -17,14 +17,8 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import boottime_ms, wall_clock_s
+from broker.display import standby_text
 from broker.display.duration import Duration
-from broker.display.standby_text import (
-    HEADINGS,
-    build_key_holder_table_rows,
-    collect_failover_warnings,
-    format_standby_state,
-    list_standbys,
-)
 from broker.errors import ConflictError, MeshError, NotPrimaryError
 from broker.runtime.exit_codes import Exit
 from broker.wire.base import Ack
@@ -55,7 +49,9 @@ def list_(ctx: CLIContext) -> int:
     """Show the standbys in failover order. Exits with status 3 if any of them needs attention."""
     view = ctx.create_api_client().get(STANDBYS_ROUTE, StandbyListView)
     confirm = ctx.format_command("standby promote")
-    warnings = list(collect_failover_warnings(view, ctx.settings.failover.tick.ms, confirm))
+    warnings = list(
+        standby_text.collect_failover_warnings(view, ctx.settings.failover.tick.ms, confirm)
+    )
     if view.reviews:
         phrase = "conflict needs" if view.reviews == 1 else "conflicts need"
         warnings.append(f"{view.reviews} {phrase} review: {ctx.format_command('review list')}")
@@ -72,11 +68,14 @@ def _print_standbys(ctx: CLIContext, view: StandbyListView, warnings: list[str])
     headline = ("primary", f"{primary}   term {view.term}   mode {view.mode}")
     screen.print_label_value_pairs([headline, ("this node", f"{view.host}   {view.phase}")])
     screen.line()
-    screen.print_table(HEADINGS, build_key_holder_table_rows(view.lines, view.host, wall_clock_s()))
+    screen.print_table(
+        standby_text.HEADINGS,
+        standby_text.build_key_holder_table_rows(view.lines, view.host, wall_clock_s()),
+    )
     screen.line()
     for warning in warnings:
         screen.line(f"warning   {warning}")
-    if not list_standbys(view.lines):
+    if not standby_text.list_standbys(view.lines):
         screen.line(f"no standby: {ctx.format_command('standby nominate HOST')}")
     elif not warnings:
         screen.line("ok")
@@ -150,7 +149,7 @@ class _StandbyNominationWatcher:
                     f"{self._host} was {self.state}, but is no longer a standby candidate"
                 )
             return None
-        reason = format_standby_state(entry)
+        reason = standby_text.format_standby_state(entry)
         if reason != self.reason:
             self._ctx.screen.print_note(f"{self._host}  {reason}")
         self.state, self.reason, self.hint = entry.state, reason, entry.hint
