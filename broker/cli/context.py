@@ -6,10 +6,13 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
+
+import click
 
 from broker.cli.terminal.output import ColorMode, Screen
 from broker.errors import MeshError, NoMeshError, SettingsError, UnavailableError
+from broker.runtime.exit_codes import Exit
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,6 +21,7 @@ if TYPE_CHECKING:
     from broker.runtime.paths import Paths
     from broker.settings.sections import Settings
 
+R = TypeVar("R")
 HOME_VARIABLE = "CERTMESH_HOME"
 SYSTEM_HOME = Path("/var/lib/certmesh")
 SETTINGS_FILE = "certmesh.toml"
@@ -170,6 +174,28 @@ class CLIContext:
             api = APIClient(socket, timeout_ms, self.build_api_unreachable_error(), self.operator)
         api.primary_wait_ms = self.get_timeout_ms_or_default(PRIMARY_WAIT_MS)
         return PrintRequestClient(api) if self.print_request else api
+
+    def confirm(self, question: str, declined: str = "nothing was changed") -> None:
+        """Ask a yes/no question. If the user says no, print `declined` and exit with status 1."""
+        from broker.cli.terminal.prompt import ask_yes_no  # noqa: PLC0415 (help needs no prompts)
+
+        if not ask_yes_no(self, question):
+            self.screen.print_note(declined)
+            raise click.exceptions.Exit(Exit.FAILED)
+
+    def unless_done(self, action: "Callable[[], R]") -> R | None:
+        """Return the result of `action`, or print a note and return None if it was already done.
+
+        This makes a command idempotent. Only an error whose `already` flag is set counts as
+        success, so a script never continues after a real failure.
+        """
+        try:
+            return action()
+        except MeshError as error:
+            if not error.already:
+                raise
+            self.screen.print_note(f"{error.detail}; nothing was changed")
+            return None
 
     def start_node_if_in_timer_mode(self) -> None:
         """If this node runs only from a systemd timer or cron, start it for the current command."""

@@ -19,6 +19,9 @@ Text = Annotated[str, Meta(max_length=1024)]
 Hex = Annotated[str, Meta(max_length=128, pattern=r"^[0-9a-f]*$(?!\n)")]
 """Lowercase hex, for serials, fingerprints and hashes. A bare `$` would allow a newline."""
 
+Scope = Literal["read", "invite", "approve", "audit", "admin"]
+"""What an API token or a browser session may do."""
+
 DER = Annotated[bytes, Meta(max_length=65536)]
 """One DER object."""
 PEM = Annotated[str, Meta(max_length=32768)]

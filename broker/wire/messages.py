@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from broker.wire import (
     acme,
+    api,
     approval,
     audit,
     authority,
@@ -45,6 +46,9 @@ _MODULES = (
     *(replication, rollover, roster, key_slots, ssh, tokens, watchdog, work),
 )
 """Every module that defines requests or replies. Messages defined elsewhere cannot be decoded."""
+
+ENDPOINTS = tuple(api.ENDPOINTS)
+"""All declared endpoints of the admin API."""
 
 
 def _build_union_of_subclasses(parent: type[Message]) -> object:

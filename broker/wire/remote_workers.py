@@ -10,6 +10,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Hex, Host, Port, Text, UnixSeconds
 from broker.wire.roster import AuthenticatedPeer
@@ -25,38 +26,40 @@ class RegisterRemoteWorkerKeyBody(Body, frozen=True):
     public_key: CurveKey
 
 
-@with_schema_name("EnrollWorkerBody")
-class AuthorizeRemoteWorkerBody(Body, frozen=True):
-    """Body of POST /v1/remote-workers."""
-
-    host: Host
-    dry_run: bool = False
-
-
-@with_schema_name("RevokeWorkerBody")
-class RevokeRemoteWorkerBody(Body, frozen=True):
-    """Body of POST /v1/remote-workers/{host}/revoke."""
-
-    dry_run: bool = False
-
-
-class AuthorizeRemoteWorker(Request, frozen=True, tag="enroll-worker"):
+@endpoint(
+    "POST /v1/remote-workers",
+    "Authorize a member's renewal workers, replacing its grant. Supports dry_run.",
+    scope="admin",
+    schema="EnrollWorkerBody",
+)
+class AuthorizeRemoteWorker(APIRequest["RemoteWorkerView"], frozen=True, tag="enroll-worker"):
     """Authorize a member's machine to run renewal workers, replacing any earlier grant."""
 
     host: Host
-    operator: Text
+    operator: Text = ""
     dry_run: bool = False
 
 
-class RevokeRemoteWorker(Request, frozen=True, tag="revoke-worker"):
+@endpoint(
+    "POST /v1/remote-workers/{host}/revoke",
+    "Revoke a machine's renewal worker grant. Supports dry_run.",
+    scope="admin",
+    schema="RevokeWorkerBody",
+)
+class RevokeRemoteWorker(APIRequest["RemoteWorkerView"], frozen=True, tag="revoke-worker"):
     """Revoke a machine's remote worker grant. Its workers' next requests are rejected."""
 
     host: Host
-    operator: Text
+    operator: Text = ""
     dry_run: bool = False
 
 
-class ListRemoteWorkers(Request, frozen=True, tag="list-remote-workers"):
+@endpoint(
+    "GET /v1/remote-workers",
+    "List the grants for remote renewal workers, newest first.",
+    scope="read",
+)
+class ListRemoteWorkers(APIRequest["RemoteWorkersView"], frozen=True, tag="list-remote-workers"):
     """List the machines that were authorized to run remote renewal workers."""
 
 

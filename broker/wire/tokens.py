@@ -1,13 +1,12 @@
 """API tokens: scoped, expiring, stored as hashes."""
 
-from typing import Annotated, Literal
+from typing import Annotated
 
 from msgspec import Meta
 
 from broker.wire.base import Body, Message, RedactedRepr, Reply, Request, with_schema_name
-from broker.wire.ids import Count, Hex, Text, UnixSeconds
+from broker.wire.ids import Count, Hex, Scope, Text, UnixSeconds
 
-Scope = Literal["read", "invite", "approve", "audit", "admin"]
 Scopes = Annotated[tuple[Scope, ...], Meta(min_length=1, max_length=5)]
 
 

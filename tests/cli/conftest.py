@@ -1,4 +1,4 @@
-"""CLI fixtures: an enrolled node's home directory, a fake console, and the command runner."""
+"""CLI fixtures: the command runner, and a real broker or a fake console for it to talk to."""
 
 import sys
 from collections.abc import Iterator
@@ -15,7 +15,9 @@ from tests.cli.fake_systemd import FakeSystemdMachine
 from tests.cli.output_schema import validate_json_output
 from tests.support.cli.cli_runner import Certmesh, CommandResult
 from tests.support.cli.fake_console import FakeConsole, running_fake_console
+from tests.support.cli.real_console import running_console
 from tests.support.cli.sample_views import membership
+from tests.support.mesh.in_process_broker import InProcessBroker
 
 
 @pytest.fixture(autouse=True)
@@ -62,6 +64,14 @@ def console(member_home: Paths) -> Iterator[FakeConsole]:
     """A fake console listening on the node's API socket."""
     with running_fake_console(member_home.api_socket) as fake:
         yield fake
+
+
+@pytest.fixture
+def real_broker(home: Path) -> Iterator[InProcessBroker]:
+    """The primary `atlas` of a new, unlocked mesh, behind the real console on its API socket."""
+    broker = InProcessBroker.create_with_new_mesh(home)
+    with running_console(broker):
+        yield broker
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ from workers.console.audit import AUDIT_ROUTES
 from workers.console.backups import BACKUP_ROUTES
 from workers.console.composite_handlers import RUNS_SHOWN, LocalNodeAPIHandler
 from workers.console.deployments import DEPLOYMENT_ROUTES
+from workers.console.endpoints import ENDPOINT_ROUTES
 from workers.console.failover import FAILOVER_ROUTES
 from workers.console.guests import ACME_ROUTES, GUEST_ROUTES
 from workers.console.inventory import INVENTORY_ROUTES
@@ -19,7 +20,6 @@ from workers.console.members import LIMIT_MEMBERS, ROSTER_ROUTES
 from workers.console.notifications import NOTIFICATION_ROUTES
 from workers.console.policy import POLICY_ROUTES
 from workers.console.prometheus_service_discovery import DISCOVERY_ROUTES
-from workers.console.remote_workers import REMOTE_ROUTES
 from workers.console.request_builder import make_broker_request_builder
 from workers.console.rollover import ROLLOVER_ROUTES
 from workers.console.ssh import SSH_ROUTES
@@ -285,7 +285,8 @@ def build_local_node_routes(handler: LocalNodeAPIHandler) -> tuple[Route, ...]:
 
 
 BROKER_ROUTES = (
-    NODE_ROUTES
+    ENDPOINT_ROUTES
+    + NODE_ROUTES
     + AUTHORITY_ROUTES
     + ENROLLMENT_ROUTES
     + ROSTER_ROUTES
@@ -299,7 +300,6 @@ BROKER_ROUTES = (
     + ROLLOVER_ROUTES
     + SLOT_ROUTES
     + BACKUP_ROUTES
-    + REMOTE_ROUTES
     + NOTIFICATION_ROUTES
     + ACME_ROUTES
     + DISCOVERY_ROUTES

@@ -157,7 +157,8 @@ def build_admin_api_routes(
     routes = BROKER_ROUTES + TokenHandler(secret_source).routes() + login_links.routes()
     routes += EventStreamHandler(paths).routes()
     local = build_local_node_routes(LocalNodeAPIHandler(settings, paths, secret_source))
-    return append_openapi_document_route(routes + local + HealthHandler().routes())
+    by_path = sorted(routes + local, key=lambda route: (route.path, route.method))
+    return append_openapi_document_route((*by_path, *HealthHandler().routes()))
 
 
 def identify_unix_socket_caller(connection: Connection) -> Caller:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from broker.errors import BadCredentialError
 from broker.units import Millis
 from broker.wire.base import RedactedRepr
-from broker.wire.tokens import Scope
+from broker.wire.ids import Scope
 
 LINK_TTL_MS = 120_000
 SESSION_TTL_MS = 8 * 3_600_000

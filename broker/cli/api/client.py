@@ -9,7 +9,7 @@ import shlex
 import socket
 import threading
 from pathlib import Path
-from typing import TypeVar
+from typing import TypeVar, cast
 from urllib.parse import quote
 
 import msgspec
@@ -18,6 +18,7 @@ from broker import errors
 from broker.cli.api import exchange
 from broker.cli.terminal.progress import show_progress
 from broker.clock import boottime_ms
+from broker.wire import api
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.operator_names import OPERATOR_HEADER, validate_operator_name
 
@@ -76,6 +77,16 @@ class APIClient:
     def curl_arguments(self) -> str:
         """The `curl` arguments that reach this API, up to the start of the URL path."""
         return f"--unix-socket {shlex.quote(str(self._path))} http://localhost"
+
+    def call(self, request: api.APIRequest[api.R]) -> api.R:
+        """Send a request to the endpoint that it declares. Raises the same errors as `request`."""
+        endpoint = api.find_endpoint(request)
+        segments = {
+            name: quote_path_segment(getattr(request, field))
+            for name, field in endpoint.path_fields.items()
+        }
+        path, body = endpoint.path.format_map(segments), endpoint.build_body(request)
+        return cast("api.R", self.request(endpoint.method, path, endpoint.reply, body))
 
     def get(self, path: str, response_type: type[R]) -> R:
         return self.request("GET", path, response_type)

@@ -120,7 +120,7 @@ class InProcessBroker:
             [(identity, request, request_id or secrets.token_bytes(16))]
         )
         if isinstance(entry.reply, ErrorReply):
-            raise _exception_from_error_reply(entry.reply)
+            raise convert_reply_to_error(entry.reply)
         assert isinstance(entry.reply, kind), entry.reply
         return entry.reply
 
@@ -207,7 +207,7 @@ def get_issued_certificate(answer: JoinAnswer) -> IssuedCertificateChain:
     return answer.issued
 
 
-def _exception_from_error_reply(fault: ErrorReply) -> MeshError:
+def convert_reply_to_error(fault: ErrorReply) -> MeshError:
     by_code = {code.value: kind for code, kind in map_error_codes_to_classes().items()}
     return by_code[fault.code](
         fault.detail,

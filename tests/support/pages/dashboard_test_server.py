@@ -16,8 +16,7 @@ from broker.runtime.paths import Paths, resolve_node_paths
 from broker.settings.loading import parse_settings
 from broker.wire.console_api import DashboardLoginLink, OpenDashboardSessionBody
 from broker.wire.events import RosterChanged
-from broker.wire.ids import Service
-from broker.wire.tokens import Scope
+from broker.wire.ids import Scope, Service
 from tests.support.pages.canned_broker_replies import SampleMesh
 from tests.support.pages.sample_views import HOOKS, RUNS, make_sample_worker_log
 from tests.support.stub_broker import StubBroker

@@ -16,10 +16,10 @@ from msgspec.structs import replace
 from broker.errors import ErrorCode, ForbiddenError, MalformedMessageError, NotFoundError
 from broker.runtime.metrics import MetricsRecorder
 from broker.wire.base import Body, Message, Reply, Request
+from broker.wire.ids import Scope
 from broker.wire.mesh_api import REPLY_JSON
 from broker.wire.operator_names import format_operator
 from broker.wire.roster import AuthenticatedPeer
-from broker.wire.tokens import Scope
 from workers.shared.httpserver.problem import HTTPError, get_http_status_for_error_code
 
 JSON_TYPE = "application/json"

@@ -15,7 +15,8 @@ from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_rfc3339, short_id
 from broker.runtime.exit_codes import Exit
 from broker.wire.base import Ack
-from broker.wire.tokens import CreateAPITokenBody, Scope, TokenCreated, TokensView
+from broker.wire.ids import Scope
+from broker.wire.tokens import CreateAPITokenBody, TokenCreated, TokensView
 
 SCOPES: tuple[Scope, ...] = get_args(Scope)
 

@@ -2,13 +2,10 @@
 
 import click
 
-from broker.cli.api.client import quote_path_segment
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
-from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.display.formatting import format_rfc3339
 from broker.runtime.exit_codes import Exit
 from broker.wire import remote_workers
@@ -35,13 +32,11 @@ def enroll(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
     revoked.
     """
     question = f"Allow the workers on {host} to renew certificates for this CA?"
-    if not dry_run and not ask_yes_no(ctx, question):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
+    if not dry_run:
+        ctx.confirm(question)
     api = ctx.create_api_client()
-    body = remote_workers.AuthorizeRemoteWorkerBody(host=host, dry_run=dry_run)
-    view = api.post("/v1/remote-workers", remote_workers.RemoteWorkerView, body)
-    listen = api.get("/v1/remote-workers", remote_workers.RemoteWorkersView).listen
+    view = api.call(remote_workers.AuthorizeRemoteWorker(host, dry_run=dry_run))
+    listen = api.call(remote_workers.ListRemoteWorkers()).listen
     if ctx.json:
         payload = to_json_value(view) | {"listen": listen, "dry_run": dry_run}
         ctx.screen.print_json("worker-enroll", payload)
@@ -73,16 +68,14 @@ def revoke(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
     HOST remains a member. Its workers are rejected at their next request, and their jobs are
     reassigned.
     """
-    if not dry_run and not ask_yes_no(ctx, f"Revoke the authorization of the workers on {host}?"):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
-    path, api = f"/v1/remote-workers/{quote_path_segment(host)}/revoke", ctx.create_api_client()
-    body = remote_workers.RevokeRemoteWorkerBody(dry_run=dry_run)
-    view = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post(path, remote_workers.RemoteWorkerView, body)
+    if not dry_run:
+        ctx.confirm(f"Revoke the authorization of the workers on {host}?")
+    api = ctx.create_api_client()
+    view = ctx.unless_done(
+        lambda: api.call(remote_workers.RevokeRemoteWorker(host, dry_run=dry_run))
     )
     if view is None:
-        workers = api.get("/v1/remote-workers", remote_workers.RemoteWorkersView).workers
+        workers = api.call(remote_workers.ListRemoteWorkers()).workers
         view = next(entry for entry in workers if entry.host == host)
     if ctx.json:
         ctx.screen.print_json("worker-revoke", to_json_value(view) | {"dry_run": dry_run})
@@ -96,7 +89,7 @@ def revoke(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
 @pass_session
 def list_(ctx: CLIContext) -> None:
     """List remote worker authorizations, newest first."""
-    view = ctx.create_api_client().get("/v1/remote-workers", remote_workers.RemoteWorkersView)
+    view = ctx.create_api_client().call(remote_workers.ListRemoteWorkers())
     if ctx.json:
         ctx.screen.print_json("worker-list", to_json_value(view))
         return

@@ -14,8 +14,8 @@ from broker.cli.terminal.output import draw_qr
 from broker.display.duration import format_duration
 from broker.errors import MeshError
 from broker.wire import console_api, operator_names
+from broker.wire.ids import Scope
 from broker.wire.policy import PolicyView
-from broker.wire.tokens import Scope
 
 SCOPES: tuple[Scope, ...] = get_args(Scope)
 
