@@ -79,6 +79,7 @@ class MeshError(Exception):
         hint: How to fix the problem. May be empty.
         retry_after_ms: Minimum delay before a retry, or 0 to leave it to the caller.
         already: The requested state already holds, so nothing is wrong and nothing changed.
+        reason: A `Reason` that tells this error from others of its class. May be empty.
 
     Attributes:
         leader: The host that can serve the request instead, if there is one.
@@ -89,13 +90,25 @@ class MeshError(Exception):
     leader: str = ""
 
     def __init__(
-        self, detail: str, *, hint: str = "", retry_after_ms: int = 0, already: bool = False
+        self,
+        detail: str,
+        *,
+        hint: str = "",
+        retry_after_ms: int = 0,
+        already: bool = False,
+        reason: str = "",
     ) -> None:
         super().__init__(detail)
         self.detail = detail
         self.hint = hint
         self.retry_after_ms = retry_after_ms
         self.already = already
+        self.reason = reason
+
+    def to_dict(self) -> dict[str, str]:
+        """Return the fields that a helper process prints as JSON for the CLI."""
+        fields = {"code": self.code.value, "detail": self.detail, "hint": self.hint}
+        return fields | {"reason": self.reason} if self.reason else fields
 
 
 class MalformedMessageError(MeshError):

@@ -22,6 +22,7 @@ from broker.node.logic import revocations
 from broker.node.state import NodeState
 from broker.wire.codec import MESSAGE_BYTES_MAX, encode_untagged_struct
 from broker.wire.facts import AnyFact, SSHLabelRevoked, SSHRevoked
+from broker.wire.problems import Problem, ProblemCode
 from broker.wire.revocation_reports import PROOF_BYTES_MAX
 from broker.wire.roster import TrustBundleContents
 
@@ -116,7 +117,7 @@ def cut_to_fit(body: TrustBundleContents) -> TrustBundleContents:
     return body
 
 
-def iter_limit_warnings(node: NodeState, now: int) -> Iterator[str]:
+def iter_limit_warnings(node: NodeState, now: int) -> Iterator[Problem]:
     """Yield the primary's warnings about lists that are nearly full or incomplete."""
     body = node.mesh_view.bundle
     if body is None or node.role != "primary":
@@ -130,20 +131,28 @@ def iter_limit_warnings(node: NodeState, now: int) -> Iterator[str]:
         if name in _RECOVERY_EVENTS:
             recent = node.ledger.count_events_since_last_backup(_RECOVERY_EVENTS[name])
             if recent >= limit * WARNING_FRACTION:
-                yield (
+                yield Problem(
+                    ProblemCode.BUNDLE_NEEDS_BACKUP,
                     f"{capacity}, and up to {recent:,} are newer than the last backup; a restore "
-                    "would lose any that do not fit: certmesh backup create"
+                    "would lose any that do not fit: certmesh backup create",
                 )
         elif name not in incomplete:
-            yield f"{capacity} and lists {count:,}; when it is full, {_ADVICE[name]}"
+            yield Problem(
+                ProblemCode.BUNDLE_LIST_FILLING,
+                f"{capacity} and lists {count:,}; when it is full, {_ADVICE[name]}",
+            )
         else:
             effect = ", which hosts may still accept" if revocations.is_enforced_list(name) else ""
-            yield f"{capacity} and omits some{effect}; {_ADVICE[name]}"
+            yield Problem(
+                ProblemCode.BUNDLE_LIST_INCOMPLETE,
+                f"{capacity} and omits some{effect}; {_ADVICE[name]}",
+            )
     if (size := len(node.mesh_view.bundle_bytes)) >= PROOF_BYTES_MAX * WARNING_FRACTION:
-        yield (
+        yield Problem(
+            ProblemCode.BUNDLE_TOO_LARGE,
             f"revocations have grown the trust bundle to {size // 1024} KiB; beyond "
             f"{PROOF_BYTES_MAX // 1024} KiB, members cannot return it after a restore: certmesh "
-            "backup create"
+            "backup create",
         )
 
 

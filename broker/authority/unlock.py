@@ -48,6 +48,7 @@ from broker.wire.events import CALockStateChanged, WorkAvailable
 from broker.wire.facts import AuthorityLocked, AuthorityUnlocked, AuthorityUnlockFailed
 from broker.wire.ids import Count, Service, Text
 from broker.wire.key_slots import SlotKind, UnlockWithTOTP
+from broker.wire.problems import Problem, ProblemCode
 
 
 def load_unlocked_keys(
@@ -95,16 +96,19 @@ def try_unlock_ca_without_operator(
             return
 
 
-def describe_credential_problem(authority: AuthorityState) -> str:
-    """Describe why the credential file is unusable and how to fix it; "" if it is fine."""
+def describe_credential_problem(authority: AuthorityState) -> Problem | None:
+    """Describe why the credential file is unusable and how to fix it; None if it is fine."""
     vault = authority.keys.vault
     if vault is None or not vault.sealed.list_key_slots_of_kinds("credential"):
-        return ""
+        return None
     try:
         read_key_slot_secret(authority.paths.ca_unlock_secret_file)
     except errors.MeshError as error:
-        return f"the CA key stays locked after a restart because {error.detail}: {error.hint}"
-    return ""
+        return Problem(
+            ProblemCode.CA_CREDENTIAL_UNUSABLE,
+            f"the CA key stays locked after a restart because {error.detail}: {error.hint}",
+        )
+    return None
 
 
 def activate_unlocked_keys(

@@ -30,6 +30,7 @@ from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import BackupCreated
 from broker.wire.hostname import truncate_name_with_hash_suffix
 from broker.wire.ids import Hex, Text
+from broker.wire.problems import Problem, ProblemCode
 
 SUFFIX = ".cmbackup"
 HOST_IN_NAME_MAX = 100
@@ -113,19 +114,27 @@ def get_backup_directory(backups: BackupState) -> Path:
     return Path(chosen) if chosen else backups.paths.data / "backup"
 
 
-def build_backup_warning(backups: BackupState, now: UnixSeconds) -> str:
-    """Return a warning about this node's backups, or an empty string."""
+def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | None:
+    """Return a warning about this node's backups, if there is one."""
     every_s, last = backups.settings.backup.every.s, _load_last_backup(backups)
     if not _can_back_up(backups):
-        return ""
+        return None
     if last is not None and _backup_contains_inactive_ca(backups, last):
         failure = f" ({backups.progress.failure})" if backups.progress.failure else ""
-        return f"no backup of this node contains the active CA{failure}: certmesh backup create"
+        return Problem(
+            ProblemCode.BACKUP_LACKS_ACTIVE_CA,
+            f"no backup of this node contains the active CA{failure}: certmesh backup create",
+        )
     if every_s and backups.progress.failure:
-        return f"the last backup failed: {backups.progress.failure}"
+        return Problem(
+            ProblemCode.BACKUP_FAILED, f"the last backup failed: {backups.progress.failure}"
+        )
     if every_s and last is not None and now - last.at > 2 * every_s + DAY_S // 24:
-        return f"the newest backup of this node is {(now - last.at) // 3600} hours old"
-    return ""
+        return Problem(
+            ProblemCode.BACKUP_OVERDUE,
+            f"the newest backup of this node is {(now - last.at) // 3600} hours old",
+        )
+    return None
 
 
 def start_backup_if_due(backups: BackupState, now_ms: Millis, now: UnixSeconds) -> None:

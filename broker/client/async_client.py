@@ -208,6 +208,7 @@ class AsyncBrokerClient:
                         hint=error.hint,
                         retry_after_ms=error.retry_after_ms,
                         already=error.already,
+                        reason=error.reason,
                     )
                 )
 

@@ -107,6 +107,7 @@ def error_from_fault(fault: ErrorReply) -> errors.MeshError:
         hint=fault.hint,
         retry_after_ms=fault.retry_after_ms,
         already=fault.already,
+        reason=fault.reason,
     )
 
 

@@ -5,13 +5,14 @@ from collections.abc import Callable
 from broker.display import standby_text
 from broker.display.duration import format_duration
 from broker.wire.node import StatusView
+from broker.wire.problems import Problem, ProblemCode
 
 FormatCommand = Callable[[str], str]
 
 
 def collect_health_problems(
     view: StatusView, tick_ms: int, format_command: FormatCommand = "certmesh {}".format
-) -> tuple[str, ...]:
+) -> tuple[Problem, ...]:
     """Return everything that needs attention. The node is healthy if this is empty.
 
     Args:
@@ -19,25 +20,56 @@ def collect_health_problems(
         tick_ms: The `failover.tick` setting.
         format_command: Turns arguments into a command that the user can copy.
     """
-    broker_text = " ".join(view.warnings)
-    concerns = []
-    if view.node.ca == "locked" and "lock" not in broker_text:
-        concerns.append(
-            f"the CA is locked and cannot issue certificates: {format_command('ca unlock')}"
+    problems = []
+    if view.node.ca == "locked":
+        text = f"the CA is locked and cannot issue certificates: {format_command('ca unlock')}"
+        problems.append(Problem(ProblemCode.CA_LOCKED, text))
+    silent_s = get_primary_unresponsive_duration_s(view, tick_ms)
+    if silent_s:
+        text = f"the primary has been silent for {format_duration(silent_s)}"
+        problems.append(
+            Problem(ProblemCode.PRIMARY_SILENT, f"{text}: {format_command('standby list')}")
         )
-    failover = _collect_failover_problems(view, tick_ms, format_command)
-    concerns += [text for text in failover if text not in broker_text]
+    # A storage failure also restricts the primary, but the broker already reports that.
+    powers = "full" if view.node.storage else view.node.powers
+    confirm_command = format_command("standby promote")
+    if text := standby_text.explain_why_primary_refuses_requests(powers, confirm_command):
+        problems.append(Problem(ProblemCode.PRIMARY_RESTRICTED, text))
+    problems += (
+        Problem(ProblemCode.STANDBY_NOT_READY, standby_text.format_unready(holder), holder.host)
+        for holder in standby_text.list_unready_standbys(view.standbys)
+    )
     if view.approvals_pending:
-        waiting = f"{view.approvals_pending} waiting for approval"
-        concerns.append(f"{waiting}: {format_command('approval list')}")
-    # The failover concerns already describe a restricted primary, with the command to run.
+        text = f"{view.approvals_pending} waiting for approval: {format_command('approval list')}"
+        problems.append(Problem(ProblemCode.APPROVAL_PENDING, text))
+    # A restricted primary is described above, with the command to run.
+    reported = [p for p in list_reported_problems(view) if p.code != ProblemCode.PRIMARY_RESTRICTED]
+    known = {(p.code, p.subject) for p in reported}
+    return (*(p for p in problems if (p.code, p.subject) not in known), *reported)
+
+
+def list_reported_problems(view: StatusView) -> tuple[Problem, ...]:
+    """Return the broker's own warnings with their codes.
+
+    After an upgrade, the broker runs the older release until it is restarted, and sends no codes.
+    """
+    return view.problems or tuple(
+        Problem(_classify_released_warning(text, view), text) for text in view.warnings
+    )
+
+
+def _classify_released_warning(text: str, view: StatusView) -> ProblemCode:
+    """Recognize the few warnings that callers act on, by the wording of releases without codes."""
     powers = view.node.powers
-    concerns += [
-        text
-        for text in view.warnings
-        if powers in standby_text.UNRESTRICTED_POWERS or powers not in text
-    ]
-    return tuple(concerns)
+    if "is locked" in text and view.node.ca == "locked":
+        return ProblemCode.CA_LOCKED
+    if "been silent" in text:
+        return ProblemCode.PRIMARY_SILENT
+    if "no certificate" in text:
+        return ProblemCode.CERTIFICATE_MISSING
+    if powers not in standby_text.UNRESTRICTED_POWERS and powers in text:
+        return ProblemCode.PRIMARY_RESTRICTED
+    return ProblemCode.STATUS_UNCLASSIFIED
 
 
 def get_primary_unresponsive_duration_s(view: StatusView, tick_ms: int) -> int:
@@ -45,26 +77,3 @@ def get_primary_unresponsive_duration_s(view: StatusView, tick_ms: int) -> int:
     return standby_text.get_primary_silence_if_over_threshold_s(
         view.standbys, view.node.host, tick_ms, view.now
     )
-
-
-def _collect_failover_problems(
-    view: StatusView, tick_ms: int, format_command: FormatCommand
-) -> list[str]:
-    """Describe an unresponsive or restricted primary, and standbys that cannot take over."""
-    concerns = []
-    silent_s = get_primary_unresponsive_duration_s(view, tick_ms)
-    if silent_s and not any("silent" in text for text in view.warnings):
-        concerns.append(
-            f"the primary has been silent for {format_duration(silent_s)}: "
-            f"{format_command('standby list')}"
-        )
-    # A storage failure also restricts the primary, but the broker already reports that.
-    powers = "full" if view.node.storage else view.node.powers
-    restriction = standby_text.explain_why_primary_refuses_requests(
-        powers, format_command("standby promote")
-    )
-    return [
-        *concerns,
-        *filter(None, [restriction]),
-        *standby_text.format_unready_warnings(view.standbys),
-    ]

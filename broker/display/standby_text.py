@@ -57,12 +57,9 @@ def list_standbys(holders: Iterable[StandbyListEntry]) -> list[StandbyListEntry]
     return [holder for holder in sort_key_holders(holders) if holder.role != "primary"]
 
 
-def format_unready_warnings(holders: Iterable[StandbyListEntry]) -> list[str]:
-    """Return a warning, with its hint, for each standby that cannot take over now."""
-    return [
-        f"standby {holder.host} is {format_standby_state_with_hint(holder)}"
-        for holder in list_unready_standbys(holders)
-    ]
+def format_unready(holder: StandbyListEntry) -> str:
+    """Return the warning, with its hint, about a standby that cannot take over now."""
+    return f"standby {holder.host} is {format_standby_state_with_hint(holder)}"
 
 
 def list_unready_standbys(holders: Iterable[StandbyListEntry]) -> list[StandbyListEntry]:
@@ -163,7 +160,7 @@ def collect_failover_warnings(
         warnings.append(f"{view.host} is blocked from taking over: {view.withheld}")
     restrictions = describe_primary_restrictions(view, confirm_command)
     warnings += [restrictions] if restrictions else []
-    warnings += format_unready_warnings(view.lines)
+    warnings += map(format_unready, list_unready_standbys(view.lines))
     warnings += filter(None, map(describe_cut_off_members, view.lines))
     return tuple(warnings)
 

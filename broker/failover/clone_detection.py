@@ -10,6 +10,7 @@ from broker.failover.state import FailoverState
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
+from broker.wire.problems import Problem, ProblemCode
 from broker.wire.signed_statements import KeyHolderRoleReport
 
 
@@ -37,12 +38,14 @@ def find_cloned_key_holders(failover: FailoverState, now_ms: Millis) -> dict[str
     return clones
 
 
-def iter_cloned_key_holder_warnings(failover: FailoverState, now_ms: Millis) -> Iterator[str]:
+def iter_cloned_key_holder_warnings(failover: FailoverState, now_ms: Millis) -> Iterator[Problem]:
     """Yield a warning with recovery steps for each cloned key holder."""
     for host, addresses in find_cloned_key_holders(failover, now_ms).items():
         where = f" ({' and '.join(addresses)})" if len(addresses) > 1 else ""
-        yield (
+        yield Problem(
+            ProblemCode.STANDBY_CLONED,
             f"two machines run as {host}{where}, one from a copy of the other's disk. Stop the "
             "copy with certmesh down. If the copy is not yours, the CA key is compromised: "
-            f"certmesh member revoke {host}, then certmesh ca rollover start"
+            f"certmesh member revoke {host}, then certmesh ca rollover start",
+            host,
         )

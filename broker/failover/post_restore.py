@@ -26,6 +26,7 @@ from broker.wire.facts import BackupRestored
 from broker.wire.facts_failover import RECOVERED_RULE, RESTORE_CAUSE, ROLLBACK_CAUSE, ROLLBACK_RULE
 from broker.wire.ids import Host
 from broker.wire.node import NodeEndpoint
+from broker.wire.problems import Problem, ProblemCode
 from broker.wire.roster import TrustBundleContents
 
 LOCAL_RESTORED = "restored"
@@ -180,42 +181,48 @@ def format_warning_if_blocked(failover: FailoverState) -> str:
         or restore.poll.decision_on_resuming_as_primary not in {"led", "silent"}
     ):
         return ""
-    return format_post_restore_warning(failover)
+    warning = find_warning(failover)
+    return warning.text if warning else ""
 
 
-def format_post_restore_warning(failover: FailoverState) -> str:
-    """Return the status warning about a restore from backup, or "" if there is none."""
+def find_warning(failover: FailoverState) -> Problem | None:
+    """Return the status warning about a restore from backup, if there is one."""
     restore = failover.restored
     if restore is None:
-        return ""
+        return None
     poll = restore.poll
     leader = poll.newest.primary
     if restore.mark.settled:
         silent = [host for host in restore.mark.silent if failover.ledger.member_by_host(host)]
         if not silent:
-            return ""
+            return None
         hosts = ", ".join(silent[:HOSTS_LISTED_MAX]) + (
             " ..." if len(silent) > HOSTS_LISTED_MAX else ""
         )
-        return (
+        return Problem(
+            ProblemCode.RESTORE_INCOMPLETE,
             f"{restore.cause} with no answer from {hosts}: changes that only they know of are "
-            "missing"
+            "missing",
         )
     match "asking" if restore.mark.rolled_back else poll.decision_on_resuming_as_primary:
         case "led":
-            return (
+            return Problem(
+                ProblemCode.RESTORE_SUPERSEDED,
                 f"{leader} is the primary in term {poll.newest.term}, so this restored "
                 "node must not become primary. Run this here: certmesh ca destroy, then join "
-                "again and become a standby"
+                "again and become a standby",
             )
         case "silent":
-            return (
+            return Problem(
+                ProblemCode.RESTORE_PRIMARY_SILENT,
                 f"restored from a backup, but {leader}, the primary in term "
                 f"{poll.newest.term}, does not answer. Start it, or if it is permanently "
-                "gone: certmesh standby promote --force"
+                "gone: certmesh standby promote --force",
             )
         case _:
-            return f"this node was {restore.promotion_blocked_reason}"
+            return Problem(
+                ProblemCode.RESTORE_CHECKING, f"this node was {restore.promotion_blocked_reason}"
+            )
 
 
 def _mark_restore_complete(

@@ -20,6 +20,7 @@ from broker.policy.renewal_schedule import GUEST_LIFETIME_S, GUEST_LIFETIME_S_MA
 from broker.policy.rules import require_sans_allowed
 from broker.wire.facts import GuestCreated, GuestNamesChanged
 from broker.wire.guests import GuestUse
+from broker.wire.reasons import Reason
 
 ID_BYTES = 16
 
@@ -76,6 +77,7 @@ def build_new_guest(guests: GuestState, caller: Caller, params: NewGuestParams) 
         raise ConflictError(
             f"{label} needs a name: at least one DNS name or IP address",
             hint=f"add --name, such as --name {label}.{mesh.domain}",
+            reason=Reason.GUEST_NEEDS_NAME,
         )
     guest = GuestRow(
         guest_id=guests.core.random_bytes(ID_BYTES).hex(),

@@ -26,6 +26,7 @@ from broker.text import replace_unprintable, truncate
 from broker.units import UnixSeconds
 from broker.wire.facts_guests import GuestCertificateObserved
 from broker.wire.guests import PROBE_PROBLEMS, PROBE_STATES, GuestProbe
+from broker.wire.problems import Problem, ProblemCode
 from broker.wire.work import PresentedChain
 
 STALE_GRACE_S, ACME_STALE_GRACE_S = 86_400, 3_600
@@ -167,7 +168,7 @@ def get_probe_state_if_alert_is_due(
     return state if state in PROBE_PROBLEMS and row.was_own else ""
 
 
-def iter_probe_warnings(ledger: Ledger, now: UnixSeconds) -> Iterator[str]:
+def iter_probe_warnings(ledger: Ledger, now: UnixSeconds) -> Iterator[Problem]:
     """Yield a warning for each target that serves the wrong certificate.
 
     An expired one is left to the expiry warnings.
@@ -178,10 +179,12 @@ def iter_probe_warnings(ledger: Ledger, now: UnixSeconds) -> Iterator[str]:
                 "",
                 "expired",
             }:
-                yield (
+                yield Problem(
+                    ProblemCode.GUEST_NOT_DEPLOYED,
                     f"guest {label} serves {PROBE_PROBLEMS[state]} at {row.target}: install its "
                     f"newest {'full chain' if state == 'untrusted' else 'certificate'}, then run "
-                    f"certmesh guest probe {label}"
+                    f"certmesh guest probe {label}",
+                    label,
                 )
 
 

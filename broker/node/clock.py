@@ -7,6 +7,7 @@ from broker.node.state import NodeState
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
+from broker.wire.problems import Problem, ProblemCode
 
 LOG_INTERVAL_MS = 600_000
 CLOCK_HINT = (
@@ -40,13 +41,16 @@ def has_evidence_of_clock_skew(node: NodeState, now: UnixSeconds) -> bool:
     )
 
 
-def make_clock_skew_warning(node: NodeState, caller: Caller) -> str:
-    """Return a status warning about this node's clock, or "" if it looks correct."""
+def make_clock_skew_warning(node: NodeState, caller: Caller) -> Problem | None:
+    """Return a status warning about this node's clock, or None if it looks correct."""
     skew = detect_local_clock_skew(node, caller)
     if skew is None:
-        return ""
+        return None
     consequence = ", so nothing is issued or renewed" if skew.blocks_issuance else ""
-    return f"this machine's clock may be wrong{consequence}: {skew.reason}; {CLOCK_HINT}"
+    return Problem(
+        ProblemCode.CLOCK_SKEWED,
+        f"this machine's clock may be wrong{consequence}: {skew.reason}; {CLOCK_HINT}",
+    )
 
 
 def detect_local_clock_skew(node: NodeState, caller: Caller) -> clock.ClockSkew | None:

@@ -13,6 +13,7 @@ from broker.node.state import NodeState
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
+from broker.wire.problems import Problem, ProblemCode
 from broker.wire.roster import AuthenticatedPeer
 
 SEPARATE_CLONE_HINT = (
@@ -63,28 +64,31 @@ def find_cloned_members(node: NodeState, now_ms: Millis) -> dict[str, tuple[str,
     return clones
 
 
-def iter_cloned_member_warnings(node: NodeState, now_ms: Millis) -> Iterator[str]:
+def iter_cloned_member_warnings(node: NodeState, now_ms: Millis) -> Iterator[Problem]:
     """Yield a warning with recovery steps for each cloned member."""
     for host, addresses in find_cloned_members(node, now_ms).items():
         where = f", at {' and '.join(addresses)}" if len(addresses) > 1 else ""
-        yield (
+        yield Problem(
+            ProblemCode.MEMBER_CLONED,
             f"two machines run as {host}{where}; one has a copy of the other's disk, and only "
             f"the {'first' if where else 'original'} is accepted. To make the copy a separate "
             f"member: {SEPARATE_CLONE_HINT.format(host=host)}; if the copy is not yours, the key "
             f"of {host} is "
-            f"compromised: certmesh member revoke {host}"
+            f"compromised: certmesh member revoke {host}",
+            host,
         )
 
 
-def iter_warnings(node: NodeState) -> Iterator[str]:
+def iter_warnings(node: NodeState) -> Iterator[Problem]:
     """Yield a warning with recovery steps if this machine is the clone."""
     if not node.mesh_view.original_address:
         return
     fix = "stop this node: certmesh down"
     if node.role == "member":
         fix = f"to make this node a separate member: {SEPARATE_CLONE_HINT.format(host=node.host)}"
-    yield (
+    yield Problem(
+        ProblemCode.NODE_CLONED,
         f"another machine, at {node.mesh_view.original_address}, was already running as "
         f"{node.host}, so this "
-        f"node's reports are ignored; {fix}"
+        f"node's reports are ignored; {fix}",
     )

@@ -14,7 +14,7 @@ def run_json_command(command: Callable[[], object]) -> int:
     try:
         reply, status = command(), Exit.OK
     except MeshError as error:
-        reply = {"code": error.code.value, "detail": error.detail, "hint": error.hint}
+        reply = error.to_dict()
         status = Exit.CONFLICT if isinstance(error, MeshExistsError) else Exit.FAILED
     sys.stdout.write(msgspec.json.encode(reply).decode() + "\n")
     return status

@@ -17,6 +17,7 @@ from broker.wire.base import Ack
 from broker.wire.facts import ConflictSide, MergeConflictReviewed
 from broker.wire.facts_failover import RECOVERED_RULE, RECOVERY_RULES, ROLLBACK_RULE
 from broker.wire.ids import Service
+from broker.wire.problems import Problem, ProblemCode
 
 REVIEWS_MAX = 500
 
@@ -52,20 +53,27 @@ def describe_merge_conflict_review(
     )
 
 
-def iter_review_warnings(ledger: Ledger) -> Iterator[str]:
+def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
     """Yield the status warnings for the open reviews."""
     conflicts = ledger.count_open_conflict_reviews()
     rules = [row.rule for row in ledger.reviews(REVIEWS_MAX)] if conflicts else []
     if ROLLBACK_RULE in rules:
-        yield (
+        yield Problem(
+            ProblemCode.REVIEW_ROLLBACK,
             "the primary was rolled back to an earlier state; revocations were recovered from "
-            "members, but other changes may be lost: certmesh review list"
+            "members, but other changes may be lost: certmesh review list",
         )
     elif RECOVERED_RULE in rules:
-        yield "lost revocations were recovered from members: certmesh review list"
+        yield Problem(
+            ProblemCode.REVIEW_RECOVERED_REVOCATIONS,
+            "lost revocations were recovered from members: certmesh review list",
+        )
     if conflicts := conflicts - sum(rule in RECOVERY_RULES for rule in rules):
         count = "1 merge conflict needs" if conflicts == 1 else f"{conflicts} merge conflicts need"
-        yield f"{count} review after a network partition: certmesh review list"
+        yield Problem(
+            ProblemCode.REVIEW_MERGE_CONFLICT,
+            f"{count} review after a network partition: certmesh review list",
+        )
 
 
 def _build_conflict_side_view(

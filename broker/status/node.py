@@ -121,13 +121,14 @@ def _build_status_view(
         survives_until = outage.survives_until
     pending = status.ledger.count_pending_approvals() if mesh is not None else 0
     deployments = warnings.list_deployment_overview(status, caller.now)
+    problems = warnings.collect_warnings(status, outage, deployments, caller)
     return wire.StatusView(
         node=node,
         enrollment_open=bool(mesh and mesh.enrollment_open),
         approvals_pending=pending,
         members=members,
         member_count=count,
-        warnings=warnings.collect_warnings(status, outage, deployments, caller),
+        warnings=tuple(problem.text for problem in problems),
         survives_until=survives_until,
         own=own,
         now=caller.now,
@@ -138,6 +139,7 @@ def _build_status_view(
         guests=_build_guests_summary(status, caller) if mesh is not None else None,
         unreachable=tuple(warnings.find_key_holders_not_answering(status, caller)),
         deployments=deployments,
+        problems=problems,
     )
 
 

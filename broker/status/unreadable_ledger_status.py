@@ -39,15 +39,17 @@ def build_status_without_ledger(
     mesh = status.node.get_mesh_row()
     outage = cached.outage if cached is not None else None
     survives_until = own.survives_until if own is not None else None
+    problems = warnings.collect_without_ledger(status, caller, failure)
     return StatusView(
         node=node,
         enrollment_open=bool(mesh and mesh.enrollment_open),
         approvals_pending=0,
         members=(own,) if own is not None else (),
         member_count=cached.members if cached is not None else 1,
-        warnings=warnings.collect_without_ledger(status, caller, failure),
+        warnings=tuple(problem.text for problem in problems),
         survives_until=outage.survives_until if outage is not None else survives_until,
         own=own,
         now=caller.now,
         outage=outage,
+        problems=problems,
     )

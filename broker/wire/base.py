@@ -73,7 +73,8 @@ class Ack(Reply, frozen=True, tag="ack"):
 class ErrorReply(Reply, frozen=True, tag="fault"):
     """An error reply: the wire form of a `MeshError`.
 
-    `already` is true if the requested state already holds, so nothing is wrong.
+    `already` is true if the requested state already holds, so nothing is wrong. `reason` tells
+    apart errors with the same code, and may be empty.
     """
 
     code: Text
@@ -81,3 +82,4 @@ class ErrorReply(Reply, frozen=True, tag="fault"):
     hint: Text = ""
     retry_after_ms: Count = 0
     already: bool = False
+    reason: Text = ""

@@ -152,4 +152,5 @@ def convert_error_to_reply(error: errors.MeshError) -> ErrorReply:
         hint=error.hint[:1024],
         retry_after_ms=error.retry_after_ms,
         already=error.already,
+        reason=error.reason,
     )

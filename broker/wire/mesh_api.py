@@ -127,7 +127,8 @@ class ProblemDocument(Body, frozen=True):
 
     `primary` is the node to contact instead. `retry_after_ms` is how long to wait before retrying
     this endpoint, or 0 if unknown. `already` means that the requested state already holds, so a
-    script that is run again can continue.
+    script that is run again can continue. `reason` tells apart errors with the same code, and may
+    be empty.
     """
 
     type: ids.Text
@@ -140,6 +141,7 @@ class ProblemDocument(Body, frozen=True):
     primary: NodeEndpoint | None = None
     retry_after_ms: ids.Count = 0
     already: bool = False
+    reason: ids.Text = ""
 
 
 class InviteTicket(RedactedRepr, Body, frozen=True):

@@ -5,6 +5,7 @@ from broker.wire.base import Body, Reply, Request, with_schema_name
 from broker.wire.deployments import Deployment
 from broker.wire.expiry_dates import ExpiringPart
 from broker.wire.failover import StandbyListEntry
+from broker.wire.problems import Problem
 from broker.wire.watchdog import PendingProcessRestart, SupervisedProcessEntry
 
 UNREACHABLE_KEY_HOLDERS_MAX = 16
@@ -232,6 +233,7 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     sentences. `survives_until` is how long all active members keep working without a CA. On a
     plain member, `unreachable` lists the key holders that no longer answer its heartbeats.
     `deployments` has all of this node's and, on the primary, the others that need attention.
+    `problems` are the same as `warnings`, each with a stable code.
     """
 
     node: NodeView
@@ -248,6 +250,7 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     guests: GuestsSummary | None = None
     unreachable: tuple[ids.Host, ...] = ()
     deployments: tuple[Deployment, ...] = ()
+    problems: tuple[Problem, ...] = ()
 
 
 class GetStatus(Request, frozen=True, tag="get-status"):

@@ -120,6 +120,7 @@ ANSWERS: dict[str, Shape] = {
             "detail": str,
             "hint": make_optional_field_type(str),
             "primary": make_optional_field_type(str),
+            "reason": make_optional_field_type(str),
         },
     ),
     "status": (node.StatusView, {"attention": list[str]}),

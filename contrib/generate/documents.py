@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from enum import StrEnum
 from pathlib import Path
 from typing import get_args
 
@@ -19,7 +20,9 @@ from broker.units import Millis
 from broker.wire.facts import AnyFact
 from broker.wire.ids import Service
 from broker.wire.messages import AnyEvent, AnyRequest
+from broker.wire.problems import ProblemCode
 from broker.wire.profiles import PROFILES
+from broker.wire.reasons import Reason
 from contrib.generate import monitoring, reference
 from contrib.generate.completions import render_completion_table
 from contrib.generate.markdown_tables import (
@@ -40,7 +43,7 @@ GENERATED_PAGES = (
     DOCS / "reference" / "phases.md",
     *(
         DOCS / "reference" / f"{name}.md"
-        for name in ("commands", "screens", "settings", "http", "messages", "rights")
+        for name in ("commands", "screens", "settings", "http", "messages", "rights", "states")
     ),
 )
 """The pages that contain generated sections."""
@@ -62,6 +65,8 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
         "events": lambda: reference.render_wire_message_table(get_args(AnyEvent), "Event"),
         "facts": lambda: reference.render_wire_message_table(get_args(AnyFact), "Fact"),
         "errors": reference.errors,
+        "reasons": lambda: _render_codes_table(Reason, "Reason"),
+        "problems": lambda: _render_codes_table(ProblemCode, "Code"),
         "phases": _render_election_phase_diagram_and_tables,
         "timeline": _render_failover_timeline,
         "profiles": _render_profiles_table,
@@ -85,6 +90,11 @@ def regenerate_doc_page(text: str) -> str:
         if mark:
             text = f"{before}{mark}{generate()}\n<!-- end -->{rest.partition('<!-- end -->')[2]}"
     return text
+
+
+def _render_codes_table(codes: type[StrEnum], heading: str) -> str:
+    rows = ((f"`{code}`", read_enum_member_docstring(codes, code)) for code in codes)
+    return render_markdown_table((heading, "Meaning"), rows)
 
 
 def _render_requests_table() -> str:

@@ -150,7 +150,7 @@ def test_guest_sign_quotes_csr_names_in_its_hint(
 ) -> None:
     name = "printer$(touch marker).home.arpa"
     (home / "printer.csr").write_bytes(build_csr(KEY, name))
-    error = ConflictError("printer needs a name: at least one DNS name")
+    error = ConflictError("printer has no name", reason="guest.needs_name")
     console.set_error_reply("POST", "/v1/guests/printer/certificate", error)
     arguments = ("printer", str(home / "printer.csr"), "-o", str(home / "printer.pem"), "--json")
     assert shlex.split(certmesh("guest", "sign", *arguments).body["hint"])[-2:] == ["--name", name]

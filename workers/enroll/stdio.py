@@ -49,13 +49,7 @@ def emit_json_line(message: dict[str, Any]) -> None:
 
 
 def _emit_error_and_get_exit_status(error: MeshError) -> Exit | int:
-    message = {
-        "kind": "fault",
-        "code": error.code.value,
-        "detail": error.detail,
-        "hint": error.hint,
-    }
-    emit_json_line(message)
+    emit_json_line({"kind": "fault", **error.to_dict()})
     return get_exit_status_for_error(error)
 
 

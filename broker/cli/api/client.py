@@ -222,7 +222,11 @@ def build_error_from_response(status: int, raw: bytes, retry_after: str = "") ->
     if wait_ms and not hint:
         hint = f"try again in {wait_ms // 1000} s"
     error = errors.map_error_codes_to_classes()[code](
-        problem.detail, hint=hint, retry_after_ms=wait_ms, already=problem.already
+        problem.detail,
+        hint=hint,
+        retry_after_ms=wait_ms,
+        already=problem.already,
+        reason=problem.reason,
     )
     error.leader = problem.primary.host if problem.primary is not None else ""
     return error

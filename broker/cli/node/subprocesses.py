@@ -39,12 +39,15 @@ class HelperProcessErrorOutput(msgspec.Struct, frozen=True):
     detail: str
     hint: str = ""
     already: bool = False
+    reason: str = ""
 
     def to_exception(self) -> MeshError:
         """Convert this to the `MeshError` subclass for its code."""
         try:
             error_class = map_error_codes_to_classes()[ErrorCode(self.code)]
-            return error_class(self.detail, hint=self.hint, already=self.already)
+            return error_class(
+                self.detail, hint=self.hint, already=self.already, reason=self.reason
+            )
         except (ValueError, KeyError):
             return InternalError(f"{self.code}: {self.detail}", hint=self.hint)
 

@@ -1,6 +1,6 @@
 """Map error codes to exit statuses, and print errors with their code, reason and hint.
 
-The statuses are documented under "Exit codes" in the README. A locked CA gives status 5 only if the
+The statuses are documented in docs/reference/commands.md. A locked CA gives status 5 only if the
 command needed the key; `certmesh status` succeeds in that case and exits with 3.
 """
 
@@ -82,20 +82,37 @@ def get_exit_status_for_error_code(code: ErrorCode) -> Exit:
 def print_error_and_get_exit_status(command: str, error: MeshError, *, as_json: bool) -> Exit:
     """Print `error` and return its exit status."""
     code = error.code.value
-    print_error(command, code, error.detail, error.hint, as_json=as_json, primary=error.leader)
+    print_error(
+        command,
+        code,
+        error.detail,
+        error.hint,
+        as_json=as_json,
+        primary=error.leader,
+        reason=error.reason,
+    )
     return get_exit_status_for_error_code(error.code)
 
 
 def print_error(
-    command: str, code: str, detail: str, hint: str, *, as_json: bool, primary: str = ""
+    command: str,
+    code: str,
+    detail: str,
+    hint: str,
+    *,
+    as_json: bool,
+    primary: str = "",
+    reason: str = "",
 ) -> None:
     """Print an error: as a JSON object on stdout with `--json`, otherwise as text on stderr.
 
-    The JSON object includes `primary` if the command should be run on that node instead.
+    The JSON object includes `primary` if the command should be run on that node instead, and
+    `reason` if the error has one.
     """
     if as_json:
         problem = {"schema": "certmesh.error/1", "code": code, "detail": detail, "hint": hint}
         problem |= {"primary": primary} if primary else {}
+        problem |= {"reason": reason} if reason else {}
         sys.stdout.write(json.dumps(problem) + "\n")
         return
     lines = [

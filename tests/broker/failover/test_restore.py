@@ -20,7 +20,7 @@ from broker.errors import (
     RevokedError,
     WithheldError,
 )
-from broker.failover.post_restore import format_post_restore_warning
+from broker.failover import post_restore
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.ledger.ledger import Ledger
 from broker.node.membership import read_membership, write_membership
@@ -43,6 +43,7 @@ from broker.wire.failover import (
 )
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
+from broker.wire.problems import Problem
 from broker.wire.roster import (
     GetTrustBundle,
     InstallTrustBundle,
@@ -67,6 +68,12 @@ from tests.support.mesh.failover_helpers import (
 )
 from tests.support.mesh.in_process_broker import PASSPHRASE, InProcessBroker, make_broker_settings
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
+
+
+def get_warning(node: InProcessNode) -> Problem:
+    warning = post_restore.find_warning(node.broker.subsystems.failover)
+    assert warning is not None
+    return warning
 
 
 def revoke_member_and_propagate(mesh: InProcessMesh, host: str) -> None:
@@ -301,7 +308,7 @@ def test_unresponsive_member_does_not_block_restore_and_is_named_in_warning(
     atlas = restore_node_from_backup(mesh, file, get_recovery_secret(mesh["atlas"]))
     mesh["dill"].down = True
     run_until_restored_node_is_primary(mesh, atlas, ms=30_000)
-    assert "dill" in format_post_restore_warning(atlas.broker.subsystems.failover)
+    assert "dill" in get_warning(atlas).text
     status = atlas.ask(Service.CONSOLE, GetStatus(), StatusView)
     assert any("no answer from dill" in text for text in status.warnings)
 
@@ -317,12 +324,12 @@ def test_restore_warning_clears_when_unresponsive_member_returns(make_mesh: Make
     run_until_restored_node_is_primary(mesh, atlas)
     mesh._issue_first_primary_certificate(atlas)
     mesh.run(3_000)
-    assert "dill" in format_post_restore_warning(atlas.broker.subsystems.failover)
+    assert "dill" in get_warning(atlas).text
     mesh["dill"].down = False
     mesh.run(3_000)
-    assert format_post_restore_warning(atlas.broker.subsystems.failover) == ""
+    assert post_restore.find_warning(atlas.broker.subsystems.failover) is None
     atlas.restart()
-    assert format_post_restore_warning(atlas.broker.subsystems.failover) == ""
+    assert post_restore.find_warning(atlas.broker.subsystems.failover) is None
 
 
 @pytest.mark.long
@@ -337,7 +344,7 @@ def test_restore_warning_after_restart_names_only_members_that_never_answered(
     mesh["dill"].down = True
     run_until_restored_node_is_primary(mesh, atlas)
     atlas.restart()
-    warning = format_post_restore_warning(atlas.broker.subsystems.failover)
+    warning = get_warning(atlas).text
     assert warning.startswith("restored from a backup with no answer from dill:")
 
 
@@ -392,9 +399,8 @@ def test_restored_node_never_serves_while_primary_of_later_term_is_alive(
         for node in mesh.nodes.values():
             node.tick()
         assert not mesh.is_active_primary(atlas)
-    assert "birch is the primary in term 2" in format_post_restore_warning(
-        atlas.broker.subsystems.failover
-    )
+    assert get_warning(atlas).code == "restore.superseded"
+    assert "birch is the primary in term 2" in get_warning(atlas).text
     assert "certmesh ca destroy" in atlas.ask(Service.CONSOLE, GetNode(), NodeView).held
     own = atlas.ask(Service.CONSOLE, GetStatus(), StatusView).own
     assert own is not None
@@ -418,9 +424,7 @@ def test_restored_node_needs_forced_promotion_when_a_newer_primary_does_not_answ
         mesh.poll_trust_bundles(atlas)
         atlas.tick()
         assert not mesh.is_active_primary(atlas)
-    assert "standby promote --force" in format_post_restore_warning(
-        atlas.broker.subsystems.failover
-    )
+    assert "standby promote --force" in get_warning(atlas).text
     with pytest.raises(WithheldError):
         atlas.ask(Service.CONSOLE, PromoteNode("ann", False, False), PromotionAnswer)
     atlas.ask(Service.CONSOLE, PromoteNode("ann", True, False), PromotionAnswer)

@@ -12,6 +12,7 @@ from broker.display.formatting import escape_for_terminal
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.node import WorkersView, WorkerView
+from broker.wire.problems import Problem
 from tests.support.cli.cli_runner import COMMAND, Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import (
@@ -228,7 +229,9 @@ def test_status_does_not_duplicate_broker_warnings(
 ) -> None:
     lines = (sample_primary_entry("nas", last_heard_at=NOW - 240), standby("pi", "away"))
     here = node(**changed)  # type: ignore[arg-type]  # named fields
-    console.answer(*STATUS, status(node=here, standbys=lines, warnings=(warning,)))
+    # The other cases are warnings of a released broker, which sends no codes.
+    coded = (Problem("standby.not_ready", warning, "pi"),) if "pi" in warning.split() else ()
+    console.answer(*STATUS, status(node=here, standbys=lines, warnings=(warning,), problems=coded))
     warnings = certmesh("status").out.partition("warning")[2]
     assert warnings.count(once) == 1
     assert warnings.count("silent") == 1
@@ -526,3 +529,15 @@ def test_status_on_member_marks_an_unreachable_standby(
     desk = node(host="desk", role="member", key_holders=(endpoint(), endpoint("nas")))
     console.answer(*STATUS, status(node=desk, standbys=(), unreachable=("nas",)))
     assert "standby nas (unreachable)" in certmesh("status").out
+
+
+def test_status_json_has_a_code_for_everything_that_needs_attention(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    skewed = Problem("clock.skewed", "the clock is locked")
+    view = status(node=node(ca="locked"), warnings=(skewed.text,), problems=(skewed,))
+    console.answer(*STATUS, view)
+    body = certmesh("status", "--json").body
+    assert [problem["code"] for problem in body["problems"]] == ["ca.locked", "clock.skewed"]
+    assert [problem["text"] for problem in body["problems"]] == body["attention"]
+    assert body["warnings"] == [skewed.text]

@@ -73,6 +73,7 @@ class FakeConsole:
             hint=error.hint,
             retry_after_ms=error.retry_after_ms,
             already=error.already,
+            reason=error.reason,
             primary=endpoint(error.leader) if error.leader else None,
         )
         named = {name.replace("_", "-"): value for name, value in headers.items()}

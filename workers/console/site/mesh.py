@@ -56,7 +56,7 @@ def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
         troubled = {entry.host for entry in status.deployments if entry.problem}
         return {
             "status": status,
-            "concerns": collect_health_problems(status, tick_ms),
+            "concerns": [p.text for p in collect_health_problems(status, tick_ms)],
             "headline": build_status_headline(status, tick_ms, rows),
             "successor": find_next_primary(status.standbys)[0],
             "hosts": sorted(active, key=partial(_host_display_sort_key, troubled))[:HOSTS_SHOWN],

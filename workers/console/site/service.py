@@ -184,7 +184,7 @@ class DashboardSite:
             "may_approve": has_scope(scopes, "approve"),
             "me": caller,
             "status": status,
-            "concerns": collect_health_problems(status, self._tick_ms),
+            "concerns": [p.text for p in collect_health_problems(status, self._tick_ms)],
             "now": status.now,
             "error": None,
         }

@@ -122,6 +122,7 @@ def build_problem_document(
         primary=primary,
         retry_after_ms=max(0, error.retry_after_ms),
         already=error.already,
+        reason=error.reason,
     )
 
 

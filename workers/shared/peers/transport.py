@@ -70,8 +70,10 @@ A = TypeVar("A", bound=msgspec.Struct)
 class RedirectToPrimaryError(errors.NotPrimaryError):
     """The peer is not the primary. `primary` is the primary's endpoint, if the peer knows it."""
 
-    def __init__(self, detail: str, *, hint: str, primary: NodeEndpoint | None) -> None:
-        super().__init__(detail, hint=hint)
+    def __init__(
+        self, detail: str, *, hint: str, primary: NodeEndpoint | None, reason: str = ""
+    ) -> None:
+        super().__init__(detail, hint=hint, reason=reason)
         self.primary = primary
 
 
@@ -302,10 +304,12 @@ def parse_error_response(status: int, raw: bytes, retry_after: str = "") -> erro
             f"the peer returned HTTP status {status} without a recognized error code"
         )
     if code is errors.ErrorCode.NOT_PRIMARY:
-        return RedirectToPrimaryError(problem.detail, hint=problem.hint, primary=problem.primary)
+        return RedirectToPrimaryError(
+            problem.detail, hint=problem.hint, primary=problem.primary, reason=problem.reason
+        )
     kind = errors.map_error_codes_to_classes().get(code, errors.InternalError)
     wait_ms = _parse_retry_after(retry_after) * 1000
-    return kind(problem.detail, hint=problem.hint, retry_after_ms=wait_ms)
+    return kind(problem.detail, hint=problem.hint, retry_after_ms=wait_ms, reason=problem.reason)
 
 
 def _parse_retry_after(retry_after: str) -> int:

@@ -280,7 +280,7 @@ def main(settings: Settings, paths: Paths) -> int:
             else:
                 _print_json(run.add_status_warnings(result))
     except MeshError as error:
-        _print_json({"code": error.code, "detail": error.detail, "hint": error.hint})
+        _print_json(error.to_dict())
         return Exit.FAILED
     return Exit.OK
 

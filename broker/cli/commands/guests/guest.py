@@ -50,6 +50,7 @@ from broker.wire.guests import (
     IssueGuestCertificateBody,
     KeyType,
 )
+from broker.wire.reasons import Reason
 
 OUTPUT_FORMATS: tuple[OutputFormat, ...] = get_args(OutputFormat)
 SIGN_FORMATS = tuple(form for form in OUTPUT_FORMATS if form != "p12")
@@ -157,11 +158,13 @@ def _request_certificate(
         return ctx.create_api_client().post(path, GuestCertificateIssued, params)
     except ConflictError as error:
         qualified = [name for name in csr_names if "." in name]
-        if params.names or not qualified or "needs a name" not in error.detail:
+        if params.names or not qualified or error.reason != Reason.GUEST_NEEDS_NAME:
             raise
         name_options = " ".join(f"--name {shlex.quote(name)}" for name in qualified)
         raise ConflictError(
-            error.detail, hint=f"to use the names from the CSR, add {name_options}"
+            error.detail,
+            hint=f"to use the names from the CSR, add {name_options}",
+            reason=error.reason,
         ) from None
 
 

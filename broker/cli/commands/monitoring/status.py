@@ -7,6 +7,7 @@ rather than an error, because this command does not need the key.
 from collections.abc import Callable, Mapping
 
 import click
+from msgspec.structs import replace
 
 from broker.cli.commands.members.table import print_member_table
 from broker.cli.context import CLIContext
@@ -16,13 +17,18 @@ from broker.cli.terminal.polling import poll_until_result_or_timeout, redraw_for
 from broker.display import standby_text
 from broker.display.duration import format_age, format_due_in, format_duration, format_time_left
 from broker.display.formatting import format_count, format_expiry
-from broker.display.health import collect_health_problems, get_primary_unresponsive_duration_s
+from broker.display.health import (
+    collect_health_problems,
+    get_primary_unresponsive_duration_s,
+    list_reported_problems,
+)
 from broker.errors import UnavailableError
 from broker.runtime.exit_codes import Exit
 from broker.wire.audit import ComplianceView
 from broker.wire.deployments import Deployment
 from broker.wire.expiry_dates import ExpiringPart
 from broker.wire.node import GuestsSummary, OutageToleranceView, StatusView
+from broker.wire.problems import Problem, ProblemCode
 
 DEFAULT_WAIT_MS = 60_000
 WAIT_STATES: Mapping[str, Callable[[StatusView], bool]] = {
@@ -101,9 +107,11 @@ def _wait_for_state(ctx: CLIContext, state: str) -> bool:
 
 def _show_status(ctx: CLIContext, limit: int) -> int:
     view = ctx.create_api_client().get(f"/v1/status?limit={limit}", StatusView)
-    concerns = _collect_status_warnings(ctx, view)
+    problems = _collect_status_warnings(ctx, view)
+    concerns = tuple(problem.text for problem in problems)
     if ctx.json:
-        ctx.screen.print_json("status", to_json_value(view) | {"attention": list(concerns)})
+        fields = to_json_value(replace(view, problems=problems))
+        ctx.screen.print_json("status", fields | {"attention": list(concerns)})
     else:
         _print_status(ctx, view, concerns)
     if view.node.mesh is None:
@@ -111,11 +119,12 @@ def _show_status(ctx: CLIContext, limit: int) -> int:
     return Exit.ATTENTION if concerns else Exit.OK
 
 
-def _collect_status_warnings(ctx: CLIContext, view: StatusView) -> tuple[str, ...]:
+def _collect_status_warnings(ctx: CLIContext, view: StatusView) -> tuple[Problem, ...]:
     concerns = collect_health_problems(view, ctx.settings.failover.tick.ms, ctx.format_command)
     if ctx.settings_error is None:
         return concerns
-    return (*concerns, f"certmesh.toml is invalid: {ctx.format_command('config validate')}")
+    text = f"certmesh.toml is invalid: {ctx.format_command('config validate')}"
+    return (*concerns, Problem(ProblemCode.SETTINGS_INVALID, text))
 
 
 def _print_status(ctx: CLIContext, view: StatusView, concerns: tuple[str, ...]) -> None:
@@ -243,7 +252,9 @@ def _describe_own_certificate(view: StatusView) -> str:
         return "certificate damaged"
     if certificate is None or certificate.not_after is None:
         # Just after startup it has not been read yet. The broker warns if it is really missing.
-        is_missing = any("no certificate" in text for text in view.warnings)
+        is_missing = any(
+            p.code == ProblemCode.CERTIFICATE_MISSING for p in list_reported_problems(view)
+        )
         return "no certificate yet" if is_missing else "certificate not loaded yet"
     if certificate.not_after < view.now:
         return f"certificate expired {format_age(certificate.not_after, view.now)}"

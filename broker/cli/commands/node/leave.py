@@ -160,7 +160,9 @@ def _notify_ca_of_leave(ctx: CLIContext, membership: Membership, *, force: bool)
                 f"{error.hint}; or leave without notifying the CA: "
                 f"{ctx.format_command('leave --force')}"
             )
-            raise type(error)(error.detail, hint=hint.removeprefix("; or ")) from None
+            raise type(error)(
+                error.detail, hint=hint.removeprefix("; or "), reason=error.reason
+            ) from None
         ctx.screen.warn(
             f"the CA was not notified ({error.detail}) and still lists {membership.host}; on the "
             f"primary, run: certmesh member revoke {membership.host}"
