@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
+from broker.display import vocabulary
 from broker.display.duration import format_age, format_duration
 from broker.units import UnixSeconds
 from broker.wire.failover import StandbyListEntry, StandbyListView
@@ -36,7 +37,7 @@ def build_key_holder_table_rows(
         (
             holder.host,
             holder.role,
-            holder.state,
+            get_state_word(holder),
             "-" if holder.lag is None else str(holder.lag),
             str(holder.term) if holder.term else "-",
             "here" if holder.host == local_host else format_age(holder.last_heard_at, now),
@@ -45,10 +46,14 @@ def build_key_holder_table_rows(
     ]
 
 
+def get_state_word(holder: StandbyListEntry) -> str:
+    return vocabulary.get_word(vocabulary.STANDBYS, holder.state)
+
+
 def format_standby_summary(holder: StandbyListEntry) -> str:
     """Format a standby for a summary line: `nas (lag 0)` or `pi (locked)`."""
     if holder.state != "ready":
-        return f"{holder.host} ({holder.state})"
+        return f"{holder.host} ({get_state_word(holder)})"
     return holder.host if holder.lag is None else f"{holder.host} (lag {holder.lag})"
 
 
@@ -91,7 +96,7 @@ def format_standby_state(holder: StandbyListEntry) -> str:
     if holder.reason.startswith(f"{holder.state} "):
         return holder.reason  # already a full phrase: `unreachable at 192.0.2.7:7643: ...`
     reason = holder.reason.removeprefix(holder.state).lstrip(": ")
-    return f"{holder.state}: {reason}" if reason else holder.state
+    return f"{get_state_word(holder)}: {reason}" if reason else get_state_word(holder)
 
 
 def explain_why_primary_refuses_requests(powers: str, confirm_command: str) -> str:

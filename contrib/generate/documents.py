@@ -13,6 +13,7 @@ from typing import get_args
 
 from broker.cli import cached_completion
 from broker.cli.cached_help import GENERATED_DIR, WIDTHS
+from broker.display import vocabulary
 from broker.election.inputs import ElectionTiming, LastPrimaryContact
 from broker.election.phases import ROLES, TRANSITIONS, Phase, TransitionReason
 from broker.settings.sections import FailoverSettings
@@ -65,6 +66,10 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
         "events": lambda: reference.render_wire_message_table(get_args(AnyEvent), "Event"),
         "facts": lambda: reference.render_wire_message_table(get_args(AnyFact), "Fact"),
         "errors": reference.errors,
+        "certificate-states": lambda: _render_states_table(vocabulary.CERTIFICATES),
+        "deployment-states": lambda: _render_states_table(vocabulary.DEPLOYMENTS),
+        "member-states": lambda: _render_states_table(vocabulary.MEMBERS),
+        "standby-states": lambda: _render_states_table(vocabulary.STANDBYS),
         "reasons": lambda: _render_codes_table(Reason, "Reason"),
         "problems": lambda: _render_codes_table(ProblemCode, "Code"),
         "phases": _render_election_phase_diagram_and_tables,
@@ -90,6 +95,11 @@ def regenerate_doc_page(text: str) -> str:
         if mark:
             text = f"{before}{mark}{generate()}\n<!-- end -->{rest.partition('<!-- end -->')[2]}"
     return text
+
+
+def _render_states_table(table: vocabulary.Table) -> str:
+    rows = ((label.word, f"`{state}`", label.meaning) for state, label in table.items())
+    return render_markdown_table(("State", "JSON", "Meaning"), rows)
 
 
 def _render_codes_table(codes: type[StrEnum], heading: str) -> str:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TextIO
 
 import click
 
+from broker.display import vocabulary
 from broker.display.formatting import escape_for_terminal
 
 if TYPE_CHECKING:
@@ -25,16 +26,23 @@ ColorMode = Literal["auto", "always", "never"]
 PIPE_COLUMNS = 400
 """The table width for files and pipes, large enough that scripts never see truncated cells."""
 
+_TONE_STYLES = {"good": "green", "plain": "", "warn": "yellow", "bad": "bold red"}
 _STYLES: Mapping[str, str] = {
-    **dict.fromkeys(
-        ("ok", "up", "timer", "yes", "ready", "RUNNING", "active", "open", "approved"), "green"
-    ),
-    **dict.fromkeys(("due", "away", "suspect", "pending", "STARTING", "warn", "locked"), "yellow"),
-    **dict.fromkeys(("nominated", "lagging", "unready"), "yellow"),
-    **dict.fromkeys(
-        ("STALE", "FAILED", "LOCKED", "dead", "revoked", "fail", "denied", "FATAL", "BACKOFF"),
-        "bold red",
-    ),
+    **{
+        word: _TONE_STYLES[label.tone]
+        for table in (
+            vocabulary.CERTIFICATES,
+            vocabulary.DEPLOYMENTS,
+            vocabulary.MEMBERS,
+            vocabulary.STANDBYS,
+        )
+        for label in table.values()
+        for word in (label.word, label.word.upper())
+        if word != "primary"  # it is also a role
+    },
+    **dict.fromkeys(("ok", "yes", "RUNNING", "open", "approved"), "green"),
+    **dict.fromkeys(("due", "suspect", "pending", "STARTING", "warn"), "yellow"),
+    **dict.fromkeys(("LOCKED", "dead", "fail", "denied", "FATAL", "BACKOFF"), "bold red"),
     **dict.fromkeys(("-", "closed", "superseded", "left", "skip"), "dim"),
 }
 _COLOR_NAMES = {name: name for name in ("green", "yellow", "red")}

@@ -58,7 +58,7 @@ def test_standby_outage_and_recovery_each_send_one_notification(redundant: InPro
     redundant.run(DETECTION_MS)
     (lost,) = list_notifications(atlas)
     assert (lost.event, lost.severity) == ("redundancy.lost", "warning")
-    assert lost.detail.startswith("birch is away")
+    assert lost.detail.startswith("birch is offline")
     for message in (format_push_notification_body(lost), "\n".join(format_email_body_lines(lost))):
         assert all(part in message for part in (lost.detail, lost.impact, lost.hint))
     atlas.restart()

@@ -35,9 +35,9 @@ this node   atlas  primary   certificate valid for 29 d, renews in 19 d
 continuity  if the CA goes offline, every member keeps working until 2026-12-12 \
 (19 d, budget 7 d: met)
 
-HOST   ROLE     STATE  CERTIFICATE  RENEWS IN  SERVED  LAST SEEN
-atlas  primary  up     29 d left    19 d       yes     now
-nas    member   up     21 d left    11 d       yes     4 s ago
+HOST   ROLE     STATE   CERTIFICATE  RENEWS IN  DEPLOYMENT  LAST SEEN
+atlas  primary  online  29 d left    19 d       served      now
+nas    member   online  21 d left    11 d       served      4 s ago
 
 ok
 """
@@ -59,9 +59,9 @@ this node   atlas  primary   certificate valid for 29 d, renews in 19 d
 continuity  if the CA goes offline, every member keeps working until 2026-12-12 \
 (19 d, budget 7 d: met)
 
-HOST   ROLE     STATE  CERTIFICATE  RENEWS IN  SERVED  LAST SEEN
-atlas  primary  up     29 d left    19 d       yes     now
-nas    standby  up     21 d left    11 d       yes     4 s ago
+HOST   ROLE     STATE   CERTIFICATE  RENEWS IN  DEPLOYMENT  LAST SEEN
+atlas  primary  online  29 d left    19 d       served      now
+nas    standby  online  21 d left    11 d       served      4 s ago
 
 ok
 """
@@ -438,13 +438,13 @@ def test_status_has_label_for_every_deployment_state(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
     words = {
-        "served": "yes",
-        "installed": "on disk",
+        "served": "served",
+        "installed": "installed",
         "stale": "STALE",
         "failed": "FAILED",
         "expired": "EXPIRED",
-        "away": "away",
-        "unknown": "-",
+        "away": "offline",
+        "unknown": "unknown",
     }
     rows = tuple(member(f"host-{state}", delivery=state) for state in words)
     console.answer(*STATUS, status(members=rows))

@@ -43,7 +43,7 @@ PHONE: ViewportSize = {"width": 390, "height": 780}
 XSS_PAYLOAD = "<img src=x onerror=\"document.title='taken'\">"
 PAGES = {
     "/": "2 things need attention",
-    "/certificates": "14 certificates in use",
+    "/certificates": "14 active certificates",
     "/certificates/7a02/revoke": "Revoke this certificate",
     "/guests/printer": "printer",
     "/invites": "Invite a host",
@@ -388,11 +388,13 @@ def test_dashboard_shows_guest_probe_results_and_lists_ssh_certificates(
     )
     for path in ("/guests", "/guests/printer", "/certificates"):
         navigate_to_path(page, path)
-        expect(page.locator("tbody tr", has_text="serves a foreign certificate")).to_have_count(1)
+        expect(
+            page.locator("tbody tr", has=page.locator(".tag", has_text="foreign"))
+        ).to_have_count(1)
         assert page.locator("img[src=x]").count() == 0
         expect(page.locator(".headline.warn")).to_contain_text("printer")
     expect(page.locator("tbody tr").last).to_contain_text("ann SSH user")
-    expect(page.locator("tbody tr", has_text="SSH host")).to_contain_text("not served by sshd")
+    expect(page.locator("tbody tr", has_text="SSH host")).to_contain_text("stale")
 
 
 @pytest.mark.long
@@ -540,7 +542,7 @@ def test_failed_service_shows_on_every_page_that_lists_it(
         navigate_to_path(page, path)
         expect(page.locator(".headline")).to_contain_text(problem)
         assert "good" not in (page.locator(".headline").get_attribute("class") or "")
-    expect(page.locator("#deployments .tag.bad")).to_have_text("reload failed")
+    expect(page.locator("#deployments .tag.bad")).to_have_text("failed (reload)")
 
 
 @pytest.mark.long

@@ -191,7 +191,7 @@ def _line_crosses_box(box: Box, line: tuple[tuple[float, float], tuple[float, fl
         ({"approvals_pending": 1}, "warn", "1 thing needs attention."),
         ({"warnings": ("one", "two")}, "warn", "2 things need attention."),
         ({"standbys": (standby("nas", "away"), standby("pi"))}, "warn", "1 thing needs"),
-        ({"standbys": (standby("nas", "locked"),)}, "warn", "nas is not ready. No standby is"),
+        ({"standbys": (standby("nas", "locked"),)}, "warn", "nas is locked. No standby is"),
         ({"node": node(ca="locked")}, "bad", "The CA is locked"),
         ({"node": node(storage="disk full")}, "bad", "atlas cannot write"),
         ({"node": node(role="standby", phase="suspecting")}, "bad", "The primary is not"),

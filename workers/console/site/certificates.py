@@ -6,6 +6,7 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
+from broker.display import vocabulary
 from broker.wire import roster as wire
 from broker.wire.authority import CAInfoView, GetCAInfo
 from broker.wire.deployments import DeploymentsView, ListDeployments
@@ -43,12 +44,8 @@ SEARCHED_PAGES_MAX = 10
 MEMBERS_MAX = GUESTS_MAX = 500
 """The holders whose deployment state is shown next to their certificates."""
 OUTAGE_DAYS_MAX = 60
-STATE_LABELS = {
-    "active": "in use",
-    "superseded": "replaced",
-    "revoked": "revoked",
-    "all": "all unexpired",
-    "expired": "expired",
+STATE_LABELS = {state: label.word for state, label in vocabulary.CERTIFICATES.items()} | {
+    "all": "all unexpired"
 }
 DELIVERY_STATES = ("served", "installed", "stale", "failed", "away")
 """Further values of the state filter, which select members by what they report."""
@@ -90,7 +87,8 @@ async def _build_page_context(request: HTTPRequest, broker: BrokerRequester) -> 
         "days": days,
         "days_max": OUTAGE_DAYS_MAX,
         "filters": {"q": search, "state": state},
-        "states": STATE_LABELS | ({delivery: delivery} if delivery else {}),
+        "states": STATE_LABELS
+        | ({delivery: vocabulary.DEPLOYMENTS[delivery].word} if delivery else {}),
         "total": view.total,
         "next_after": view.next_after,
     }

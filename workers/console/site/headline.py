@@ -4,18 +4,16 @@ It is good only if `certmesh status` has no warning. The most serious problem pi
 """
 
 from collections.abc import Sequence
-from typing import Literal
 
 import msgspec
 
 from broker.display.duration import format_age
 from broker.display.health import collect_health_problems, get_primary_unresponsive_duration_s
-from broker.display.standby_text import list_standbys, list_unready_standbys
+from broker.display.standby_text import get_state_word, list_standbys, list_unready_standbys
+from broker.display.vocabulary import Tone
 from broker.wire.audit import AuditLogEntry
 from broker.wire.node import StatusView
 from workers.console.site.jinja_filters import format_day_and_month, plural
-
-Tone = Literal["good", "warn", "bad"]
 
 
 class StatusHeadline(msgspec.Struct, frozen=True):
@@ -38,10 +36,7 @@ def build_status_headline(
         return outage
     unready = list_unready_standbys(status.standbys)
     if unready and not any(line.state == "ready" for line in list_standbys(status.standbys)):
-        states = (
-            f"{line.host} is {'offline' if line.state == 'away' else 'not ready'}."
-            for line in unready
-        )
+        states = (f"{line.host} is {get_state_word(line)}." for line in unready)
         takeover = _describe_takeover(status, recent)
         detail = f"{takeover} Failover needs a standby: start or repair one, or add another."
         return StatusHeadline(

@@ -11,6 +11,7 @@ from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from broker.display import vocabulary
 from broker.display.duration import format_age, format_due_in, format_duration, format_time_left
 from broker.display.formatting import (
     escape_for_terminal,
@@ -80,6 +81,7 @@ class TemplateRenderer:
             lstrip_blocks=True,
         )
         environment.filters.update(FILTERS)
+        environment.globals["vocabulary"] = vocabulary
         environment.globals["static"] = build_static_file_url
         return environment
 

@@ -18,6 +18,7 @@ from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import wall_clock_s
 from broker.deploy.service import ServiceCertificateConfig, ServiceStatus, read_config, read_status
+from broker.display import vocabulary
 from broker.display.duration import format_due_in
 from broker.display.formatting import format_rfc3339, short_serial
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError, RenewalFailedError
@@ -193,7 +194,13 @@ def print_service_certificates(ctx: CLIContext) -> int:
         ctx.screen.print_table(
             ("SERVICE", "EXPIRES IN", "STATE", "NAMES", "FILES"),
             [
-                (r["service"], r["ends_in"], r["state"], ", ".join(r["names"]) or "-", r["files"])
+                (
+                    r["service"],
+                    r["ends_in"],
+                    vocabulary.format_deployment(r["state"]),
+                    ", ".join(r["names"]) or "-",
+                    r["files"],
+                )
                 for r in rows
             ],
         )

@@ -17,6 +17,7 @@ from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.ssh import inputs
 from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
+from broker.display import vocabulary
 from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_date
 from broker.errors import NotFoundError, StorageError, UnavailableError
@@ -122,7 +123,11 @@ def _omit_revoked_certs_of_recertified_keys(
 def _format_row(entry: wire.SSHCertificateEntry) -> tuple[str, ...]:
     state: str = entry.state
     if entry.usage == "host" and state != "revoked":
-        state = entry.report.state if entry.report is not None else "disabled"
+        state = (
+            vocabulary.format_deployment(entry.report.state)
+            if entry.report is not None
+            else "disabled"
+        )
     expiry = "-" if entry.state == "revoked" else format_due_in(entry.not_after, wall_clock_s())
     return (entry.usage, entry.label, state, expiry, ", ".join(entry.principals), entry.fingerprint)
 

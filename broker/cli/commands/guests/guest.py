@@ -33,6 +33,7 @@ from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no, read_secret_from_file_or_stdin
 from broker.clock import wall_clock_s
+from broker.display import vocabulary
 from broker.display.duration import Duration, format_due_in, format_duration_floor
 from broker.display.formatting import format_rfc3339
 from broker.errors import ConflictError, NotFoundError
@@ -320,14 +321,14 @@ def list_(ctx: CLIContext, *, revoked: bool) -> None:
         return
     now = wall_clock_s()
     ctx.screen.print_table(
-        ("GUEST", "USE", "EXPIRES IN", "RENEWED BY", "SERVED", "NAMES"),
+        ("GUEST", "USE", "EXPIRES IN", "RENEWED BY", "DEPLOYMENT", "NAMES"),
         [
             (
                 entry.label,
                 entry.use,
                 "-" if entry.not_after is None else format_due_in(entry.not_after, now),
                 entry.owner or format_renewal_method(entry.renewed_by),
-                entry.served or "-",
+                vocabulary.format_deployment(entry.served) or "-",
                 ", ".join(format_granted_names(entry.names, entry.below)),
             )
             for entry in guests

@@ -11,6 +11,7 @@ from broker.cli.probe_option import probe_option
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import wall_clock_s
+from broker.display import vocabulary
 from broker.display.duration import format_age, format_due_in
 from broker.errors import ConflictError, DeadlineError, MeshError
 from broker.runtime.exit_codes import Exit
@@ -84,7 +85,7 @@ def print_guest_probe_results(ctx: CLIContext, probes: Sequence[GuestProbe]) -> 
         [
             (
                 target.target,
-                target.state,
+                vocabulary.format_deployment(target.state),
                 format_due_in(target.not_after, now) if target.not_after else "-",
                 format_age(target.checked_at, now) if target.checked_at else "-",
             )

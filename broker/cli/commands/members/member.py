@@ -45,7 +45,10 @@ def member() -> None:
     "--expiring", type=DURATION, metavar="DUR", help="Only members that expire within DUR."
 )
 @click.option(
-    "--state", default="", metavar="WORD", help="Filter by state: up, away, stale, failed, ..."
+    "--state",
+    default="",
+    metavar="WORD",
+    help="Filter by state: online, offline, stale, failed, ...",
 )
 @click.option(
     "--role", default="", metavar="ROLE", help="Filter by role: primary, standby or member."

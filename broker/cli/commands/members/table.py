@@ -4,25 +4,13 @@ import msgspec
 
 from broker.cli.api.client import APIClient, quote_path_segment
 from broker.cli.terminal.output import Screen
+from broker.display import vocabulary
 from broker.display.duration import format_age, format_due_in, format_duration, format_time_left
 from broker.display.formatting import format_rfc3339, short_serial
-from broker.wire.ids import DeliveryState
 from broker.wire.node import MemberListEntry
 from broker.wire.roster import MembersView
 
-DELIVERY_LABELS: dict[DeliveryState, str] = {
-    "served": "yes",
-    "installed": "on disk",
-    "stale": "STALE",
-    "failed": "FAILED",
-    "expired": "EXPIRED",
-    "away": "away",
-}
-"""Display labels.
-
-Capitals mark states that need attention, so the meaning never depends on color.
-"""
-HEADINGS = ("HOST", "ROLE", "STATE", "CERTIFICATE", "RENEWS IN", "SERVED", "LAST SEEN")
+HEADINGS = ("HOST", "ROLE", "STATE", "CERTIFICATE", "RENEWS IN", "DEPLOYMENT", "LAST SEEN")
 PAGE_SIZE = 500
 
 
@@ -43,7 +31,8 @@ class MemberQuery(msgspec.Struct, frozen=True):
             path += f"&order={self.order}"
         if self.expiring_s is not None:
             path += f"&expiring_s={self.expiring_s}"
-        return path + (f"&state={quote_path_segment(self.state)}" if self.state else "")
+        state = vocabulary.get_state(vocabulary.MEMBERS, self.state)
+        return path + (f"&state={quote_path_segment(state)}" if state else "")
 
 
 def fetch_members(api: APIClient, params: MemberQuery) -> MembersView:
@@ -73,10 +62,10 @@ def _format_member_row(member: MemberListEntry, now: int) -> tuple[str, ...]:
     return (
         member.host,
         member.role,
-        member.state,
+        vocabulary.get_word(vocabulary.MEMBERS, member.state),
         _format_expiry(member, now),
         format_due_in(member.renew_at, now),
-        DELIVERY_LABELS.get(member.delivery, "-"),
+        vocabulary.format_deployment(member.delivery),
         last_seen,
     )
 
@@ -94,7 +83,7 @@ def build_member_detail_rows(member: MemberListEntry, now: int) -> list[tuple[st
     return [
         ("host", member.host),
         ("member", member.member_id),
-        ("role", f"{member.role}, {member.state}"),
+        ("role", f"{member.role}, {vocabulary.get_word(vocabulary.MEMBERS, member.state)}"),
         ("names", ", ".join(member.sans) or "-"),
         ("address", member.address or "-"),
         ("joined", "-" if member.joined_at is None else format_rfc3339(member.joined_at)),
@@ -108,13 +97,7 @@ def build_member_detail_rows(member: MemberListEntry, now: int) -> list[tuple[st
 
 def _format_cert_deployment_state(member: MemberListEntry) -> str:
     """Format whether the member's certificate is deployed, in uppercase for a problem."""
-    if member.state == "revoked":
-        return "revoked"
-    return (
-        member.delivery.upper()
-        if DELIVERY_LABELS.get(member.delivery, "").isupper()
-        else member.delivery
-    )
+    return "revoked" if member.state == "revoked" else vocabulary.format_deployment(member.delivery)
 
 
 def _describe_served_certificate(member: MemberListEntry, now: int) -> str:

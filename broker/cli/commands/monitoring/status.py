@@ -14,7 +14,7 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout, redraw_forever
-from broker.display import standby_text
+from broker.display import standby_text, vocabulary
 from broker.display.duration import format_age, format_due_in, format_duration, format_time_left
 from broker.display.formatting import format_count, format_expiry
 from broker.display.health import (
@@ -158,10 +158,9 @@ def _print_status(ctx: CLIContext, view: StatusView, concerns: tuple[str, ...]) 
 
 def _format_deployment_row(entry: Deployment, now: int) -> tuple[str, ...]:
     """Format a deployment. As in the member table, capitals mark what needs attention."""
-    state: str = "on disk" if entry.state == "installed" else entry.state
     step = entry.step if entry.state != "waiting" else ""
-    notes = ", ".join(filter(None, (step, "host is away" if entry.offline else "")))
-    state = (state.upper() if entry.problem else state) + (f" ({notes})" if notes else "")
+    notes = ", ".join(filter(None, (step, "host is offline" if entry.offline else "")))
+    state = vocabulary.format_deployment(entry.state) + (f" ({notes})" if notes else "")
     left = "-" if entry.not_after is None else format_time_left(entry.not_after, now)
     return (entry.name, entry.host, state, left)
 

@@ -1,0 +1,118 @@
+"""The words for health, shared by the CLI, the dashboard and the reference.
+
+Each table maps a state, as it appears in JSON and metrics, to its label. The JSON values are
+frozen, and the words are not. Templates use `state_tag(vocabulary.MEMBERS, member.state)`.
+"""
+
+from collections.abc import Mapping
+from typing import Literal, NamedTuple
+
+Tone = Literal["good", "plain", "warn", "bad"]
+
+
+class Label(NamedTuple):
+    """How a state is shown. The tone selects the color."""
+
+    word: str
+    tone: Tone
+    meaning: str = ""
+
+
+Table = Mapping[str, Label]
+
+CERTIFICATES: Table = {
+    "active": Label("active", "good", "It is its holder's current certificate."),
+    "superseded": Label("superseded", "plain", "A newer one has replaced it, but it is unexpired."),
+    "expired": Label("expired", "bad", "It has expired."),
+    "revoked": Label("revoked", "bad", "It was revoked."),
+}
+"""An issued certificate, wherever it may be deployed."""
+
+DEPLOYMENTS: Table = {
+    "served": Label(
+        "served", "good", "Every probed port serves it, in a chain that clients accept."
+    ),
+    "installed": Label(
+        "installed",
+        "good",
+        "Its files are in place and the reload succeeded, but no port has confirmed it.",
+    ),
+    "waiting": Label(
+        "waiting", "warn", "The names await approval, or a probed port does not answer."
+    ),
+    "stale": Label(
+        "stale", "warn", "A port serves another certificate, or one that clients reject."
+    ),
+    "failed": Label("failed", "bad", "The copy, the reload or a hook failed."),
+    "expired": Label("expired", "bad", "The deployed certificate has expired."),
+    "revoked": Label("revoked", "bad", "A guest serves a revoked certificate."),
+    "untrusted": Label(
+        "untrusted", "bad", "A guest serves its certificate in a chain that clients reject."
+    ),
+    "foreign": Label("foreign", "warn", "A guest serves a certificate that is not its own."),
+    "unreachable": Label("unreachable", "plain", "A guest's port does not answer."),
+    "unverified": Label("unverified", "plain", "A guest's port has not been checked yet."),
+    "away": Label("offline", "plain", "The host has sent no recent heartbeat."),
+    "unknown": Label(
+        "unknown", "plain", "The host has not reported it, as an older release may not."
+    ),
+}
+"""What a host, a service, an SSH server or a guest does with its certificate."""
+
+MEMBERS: Table = {
+    "up": Label("online", "good", "Its heartbeats arrive."),
+    "timer": Label("on a timer", "good", "It runs from a timer, and has not missed three runs."),
+    "new": Label("new", "plain", "It has joined, but has not sent a heartbeat yet."),
+    "away": Label("offline", "warn", "Its heartbeats have stopped."),
+    "expired": Label("expired", "bad", "Its certificate has expired."),
+    "revoked": Label("revoked", "bad", "It was revoked."),
+}
+
+STANDBYS: Table = {
+    "primary": Label("primary", "good", "It is the primary."),
+    "ready": Label(
+        "ready",
+        "good",
+        "Its CA key is unlocked, its journal is current, and other nodes can connect to it.",
+    ),
+    "nominated": Label("nominated", "warn", "It has not yet fetched the CA key and the journal."),
+    "unreachable": Label(
+        "unreachable",
+        "warn",
+        "The primary and an ordinary member, if one is running, have not both connected to it. "
+        "Outbound connections do not count, because a firewall usually permits those.",
+    ),
+    "lagging": Label(
+        "lagging",
+        "warn",
+        "It is behind. One that lacks rows and has stored none for a grace period is lagging, "
+        "however small the gap.",
+    ),
+    "locked": Label("locked", "warn", "Its CA key is locked."),
+    "away": Label("offline", "warn", "It has not been seen for a grace period."),
+    "unready": Label(
+        "not ready",
+        "warn",
+        "Something else prevents a takeover. The list shows the reason and a fix.",
+    ),
+}
+
+
+def get_label(table: Table, state: str) -> Label:
+    """Return the label of a state. One that only a newer release knows is shown as it is."""
+    return table.get(state) or Label(state, "plain")
+
+
+def get_word(table: Table, state: str) -> str:
+    return get_label(table, state).word
+
+
+def get_state(table: Table, word: str) -> str:
+    """Return the state that is shown as `word`, so that a filter accepts what a table shows."""
+    return next((state for state, label in table.items() if label.word == word), word)
+
+
+def format_deployment(state: str) -> str:
+    """Format a deployment state for a terminal. Capitals mark a problem, as color may be off."""
+    label = get_label(DEPLOYMENTS, state)
+    return label.word.upper() if label.tone in {"warn", "bad"} else label.word
