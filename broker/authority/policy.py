@@ -27,7 +27,6 @@ from broker.wire.codec import convert_error_to_reply
 from broker.wire.facts import PolicyChanged
 from broker.wire.ids import Service
 from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
-from broker.wire.messages import AnyReply
 from broker.wire.policy import GetPolicy, Policy, PolicyView, PolicyViolationEntry, SetPolicy
 from broker.wire.profiles import PROFILES
 
@@ -80,7 +79,7 @@ class PolicyViolationScan(msgspec.Struct):
         return len(page) < MEMBERS_PER_STEP
 
 
-ScanCallback = Callable[[Batch, PolicyViolationScan], AnyReply]
+ScanCallback = Callable[[Batch, PolicyViolationScan], PolicyView]
 
 
 def scan_for_policy_violations(
@@ -89,7 +88,7 @@ def scan_for_policy_violations(
     caller: Caller,
     scan: PolicyViolationScan,
     on_done: ScanCallback,
-) -> AnyReply | DeferredReply:
+) -> PolicyView | DeferredReply:
     """Run a policy scan and reply with the result of `on_done`, deferred if the mesh is large.
 
     `on_done` runs in the batch that completes the scan and may write. It must recheck any state
@@ -207,11 +206,11 @@ def format_permitted_domains(bounds: rules.IssuerPolicyLimits) -> tuple[str, ...
 @handler(by=Service.CONSOLE)
 def get_policy(
     authority: AuthorityState, batch: Batch, caller: Caller, _request: GetPolicy
-) -> AnyReply | DeferredReply:
+) -> PolicyView | DeferredReply:
     """Return the active policy and the members that violate it."""
     mesh = authority.node.require_key_holder_role()
 
-    def build_reply(_batch: Batch, scan: PolicyViolationScan) -> AnyReply:
+    def build_reply(_batch: Batch, scan: PolicyViolationScan) -> PolicyView:
         return _build_policy_view(authority, caller.now, mesh, scan, ())
 
     scan = PolicyViolationScan(mesh.policy, mesh.domain)
@@ -221,7 +220,7 @@ def get_policy(
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
 def set_policy(
     authority: AuthorityState, batch: Batch, caller: Caller, request: SetPolicy
-) -> AnyReply | DeferredReply:
+) -> PolicyView | DeferredReply:
     """Change the policy, or preview the change in a dry run.
 
     Members that violate the new policy keep their certificates until they expire, but cannot renew
@@ -240,7 +239,7 @@ def set_policy(
     _check_allows_primary_names(authority, mesh, new_policy)
     changed = rules.list_changed_policy_fields(mesh.policy, new_policy)
 
-    def apply_policy_and_reply(final_batch: Batch, scan: PolicyViolationScan) -> AnyReply:
+    def apply_policy_and_reply(final_batch: Batch, scan: PolicyViolationScan) -> PolicyView:
         current = node.require_active_primary_role()
         node.require_no_other_primary_possible(caller.now_ms)
         if current.policy != mesh.policy:

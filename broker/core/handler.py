@@ -3,10 +3,11 @@
 from collections.abc import Callable
 from inspect import signature
 from types import ModuleType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, get_args
 
 from broker.core.batch import Batch
 from broker.core.caller import Caller, DeferredReply
+from broker.wire import api
 from broker.wire.base import Request
 from broker.wire.ids import Service
 from broker.wire.messages import AnyReply
@@ -63,16 +64,27 @@ def handler(
     """Declare a function as the handler of a request. See `RequestHandler` for the arguments.
 
     The annotations of its first and last parameters select the subsystem and the request type.
+    For an `APIRequest`, its return annotation must be the declared reply, `DeferredReply` or both.
     """
 
     def register_handler(function: F) -> F:
         state, _, _, request = (p.annotation for p in signature(function).parameters.values())
+        if issubclass(request, api.APIRequest):
+            _check_reply_type(function, request)
         _DECLARED.append(
             RequestHandler(request, state, function, by, remembered, always, decision, reads)
         )
         return function
 
     return register_handler
+
+
+def _check_reply_type(function: Callable[..., object], request: type[Request]) -> None:
+    returned, declared = function.__annotations__["return"], api.get_reply_type(request)
+    if set(get_args(returned) or [returned]) - {declared, DeferredReply}:
+        raise TypeError(
+            f"{function.__name__} returns {returned}, but {request.__name__} declares {declared}"
+        )
 
 
 def collect_declared_handlers(*modules: ModuleType) -> dict[type[Request], RequestHandler]:

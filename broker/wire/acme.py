@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Ack, Body, RedactedRepr, Reply, Request, with_schema_name
 from broker.wire.challenges import ACMEAuthorizationState, ChallengeKind
 from broker.wire.ids import DER, Count, Hex, Host, Port, Text, UnixSeconds
@@ -288,7 +289,8 @@ class RelayedACMEReply(Reply, frozen=True, tag="acme-relayed"):
     answer: ACMEReply
 
 
-class GetACMEEndpoints(Request, frozen=True, tag="get-acme-door"):
+@endpoint("GET /v1/acme", "Get the mesh's ACME endpoints and their access mode.", scope="read")
+class GetACMEEndpoints(APIRequest["ACMEEndpointsView"], frozen=True, tag="get-acme-door"):
     """Get the ACME endpoints of this mesh."""
 
 
@@ -313,24 +315,23 @@ class ACMEEndpointsView(Reply, frozen=True, tag="acme-door-view"):
     open_to_all: bool = False
 
 
-class GuestInvitationBody(Body, frozen=True):
-    """Body of POST /v1/guests/{label}/invitation, which creates ACME EAB credentials.
+@endpoint(
+    "POST /v1/guests/{name}/invitation",
+    "Get the EAB credentials for a guest's ACME client, creating the guest if needed.",
+    scope="invite",
+    schema="GuestInvitationBody",
+    path={"name": "label"},
+)
+class CreateGuestEABCredentials(APIRequest["GuestEABCredentials"], frozen=True, tag="invite-guest"):
+    """Create ACME credentials for a guest, and create the guest if it does not exist.
 
-    A guest is a device that holds certificates but runs no node. `names` are the DNS names to grant
-    it, and may be empty if it already has some. `below` lists domains whose subdomains the guest
-    may order after passing a challenge.
+    `names` are the DNS names to grant the guest, and may be empty if it already has some. `below`
+    lists domains whose subdomains the guest may order after passing a challenge.
     """
 
-    names: tuple[Text, ...] = ()
-    below: tuple[Text, ...] = ()
-
-
-class CreateGuestEABCredentials(Request, frozen=True, tag="invite-guest"):
-    """Create ACME credentials for a guest, and create the guest if it does not exist."""
-
     label: Host
-    names: tuple[Text, ...]
-    operator: Text
+    names: tuple[Text, ...] = ()
+    operator: Text = ""
     below: tuple[Text, ...] = ()
     own_guests_only: bool = False
 

@@ -169,6 +169,11 @@ def list_endpoints(kind: type[Request]) -> list[Endpoint]:
     return [declared for declared in ENDPOINTS if declared.request is kind]
 
 
+def get_endpoint(kind: type[Request], **fixed: object) -> Endpoint:
+    """Return the first endpoint of a request type that fixes at least these values."""
+    return next(found for found in list_endpoints(kind) if fixed.items() <= found.fixed.items())
+
+
 def find_endpoint(request: Request) -> Endpoint:
     """Return the first endpoint of a request whose fixed values are those of `request`."""
     for declared in list_endpoints(type(request)):

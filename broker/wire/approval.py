@@ -1,5 +1,6 @@
 """Join requests that need an operator's approval."""
 
+from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Hex, Host, Text, UnixSeconds
 
@@ -53,20 +54,43 @@ class ListApprovals(Request, frozen=True, tag="list-approvals"):
     limit: Count = 200
 
 
-class GetApproval(Request, frozen=True, tag="get-approval"):
+@endpoint(
+    "GET /v1/approvals/{id}",
+    "Get an approval request.",
+    scope="approve",
+    path={"id": "approval_id"},
+)
+class GetApproval(APIRequest[ApprovalView], frozen=True, tag="get-approval"):
     """Get one approval request."""
 
     approval_id: Hex
 
 
-class DecideApproval(Request, frozen=True, tag="decide-approval"):
+@endpoint(
+    "POST /v1/approvals/{id}/approve",
+    "Approve a request.",
+    scope="approve",
+    schema="ReasonBody",
+    path={"id": "approval_id"},
+    fixed={"approve": True},
+)
+@endpoint(
+    "POST /v1/approvals/{id}/deny",
+    "Deny a request.",
+    scope="approve",
+    schema="ReasonBody",
+    path={"id": "approval_id"},
+    fixed={"approve": False},
+)
+class DecideApproval(APIRequest[ApprovalView], frozen=True, tag="decide-approval"):
     """Approve or deny a request on behalf of the authenticated `operator`.
 
-    To approve a request whose method is `service`, `method` must say so.
+    To approve a request whose method is `service`, `method` must say so. A script that was written
+    for joining hosts thus cannot grant names to a service.
     """
 
     approval_id: Hex
     approve: bool
-    operator: Text
+    operator: Text = ""
     reason: Text = ""
     method: Text = ""

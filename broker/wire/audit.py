@@ -4,9 +4,12 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Hex, Host, Sequence, Term, Text, UnixSeconds
 
+VERIFY_TIMEOUT_MS = 60_000
+"""Verifying a million entries takes seconds, and longer on a single-board computer."""
 EMPTY_BYTES_TEXT = "0 bytes"
 """How `AuditLogEntry.fields` shows an empty binary field, such as an absent certificate."""
 
@@ -52,7 +55,13 @@ class AuditView(Reply, frozen=True, tag="audit-view"):
     head_sequence: Sequence
 
 
-class VerifyAudit(Request, frozen=True, tag="verify-audit"):
+@endpoint(
+    "GET /v1/audit/verify",
+    "Verify the hash chain and compare it with the heads that members recorded.",
+    scope="audit",
+    timeout_ms=VERIFY_TIMEOUT_MS,
+)
+class VerifyAudit(APIRequest["AuditVerificationResult"], frozen=True, tag="verify-audit"):
     """Verify the journal's hash chain from the first row."""
 
 
@@ -73,7 +82,13 @@ class AuditVerificationResult(Reply, frozen=True, tag="audit-verdict"):
     contradicted_by: tuple[Host, ...] = ()
 
 
-class GetComplianceReport(Request, frozen=True, tag="get-compliance"):
+@endpoint(
+    "GET /v1/compliance",
+    "Run the compliance checks and return their results.",
+    scope="audit",
+    timeout_ms=VERIFY_TIMEOUT_MS,
+)
+class GetComplianceReport(APIRequest["ComplianceView"], frozen=True, tag="get-compliance"):
     """Check the mesh against the compliance rules."""
 
 

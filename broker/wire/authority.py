@@ -4,10 +4,14 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.base import Body, RedactedRepr, Reply, with_schema_name
 from broker.wire.ids import DER, PEM, CAState, Hex, Host, Term, Text, UnixSeconds
 from broker.wire.policy import Patterns, Policy
 
+UNLOCK_TIMEOUT_MS = 30_000
+PassphraseText = Annotated[str, Meta(min_length=1, max_length=1024)]
+_ShortPassphraseText = Annotated[str, Meta(min_length=1, max_length=256)]
 Passphrase = Annotated[bytes, Meta(max_length=1024)]
 
 
@@ -99,45 +103,71 @@ class CAInfoView(Reply, frozen=True, tag="authority-view"):
     warnings: tuple[Text, ...] = ()
 
 
-class GetCAInfo(Request, frozen=True, tag="get-authority"):
+@endpoint("GET /v1/ca", "Get the CA's certificates and lock state on this node.", scope="read")
+@endpoint(
+    "GET /v1/ca/slots",
+    "Get the CA's details, including its key slots (unlock methods).",
+    scope="read",
+)
+class GetCAInfo(APIRequest[CAInfoView], frozen=True, tag="get-authority"):
     """Get public information about the CA."""
 
 
-class UnlockAuthority(RedactedRepr, Request, frozen=True, tag="unlock-authority"):
-    """Unlock the issuing key with a passphrase. The reply is sent after key derivation."""
+@endpoint(
+    "POST /v1/ca/unlock",
+    "Unlock the CA key with a passphrase.",
+    scope="uid",
+    schema="UnlockBody",
+    body_types={"passphrase": _ShortPassphraseText},
+    timeout_ms=UNLOCK_TIMEOUT_MS,
+)
+class UnlockAuthority(RedactedRepr, APIRequest[CAInfoView], frozen=True, tag="unlock-authority"):
+    """Unlock the issuing key with a passphrase. The reply is sent after key derivation.
+
+    The passphrase is never logged and never leaves the machine.
+    """
 
     passphrase: Passphrase
-    operator: Text
+    operator: Text = ""
 
 
-class RenewIssuingCertificate(RedactedRepr, Request, frozen=True, tag="renew-authority"):
+@endpoint(
+    "POST /v1/ca/renew",
+    "Renew the intermediate CA certificate under the same root.",
+    scope="uid",
+    schema="UnlockBody",
+    body_types={"passphrase": _ShortPassphraseText},
+    timeout_ms=UNLOCK_TIMEOUT_MS,
+)
+class RenewIssuingCertificate(
+    RedactedRepr, APIRequest[CAInfoView], frozen=True, tag="renew-authority"
+):
     """Renew the issuing (intermediate) certificate, keeping its key."""
 
     passphrase: Passphrase
-    operator: Text
+    operator: Text = ""
 
 
-class ReissueBody(RedactedRepr, Body, frozen=True):
-    """Body of POST /v1/ca/reissue.
+@endpoint(
+    "POST /v1/ca/reissue",
+    "Reissue the intermediate CA certificate with other constraints or CRL URL.",
+    scope="uid",
+    schema="ReissueBody",
+    body_types={"passphrase": _ShortPassphraseText},
+    timeout_ms=UNLOCK_TIMEOUT_MS,
+)
+class ReissueIssuingCertificate(
+    RedactedRepr, APIRequest[CAInfoView], frozen=True, tag="reissue-authority"
+):
+    """Reissue the intermediate certificate with other constraints or another CRL URL.
 
     `domains` and `networks` are added to the intermediate and the policy. `critical` sets the
     criticality of the name constraints, and `crl_url` the policy's CRL URL; null keeps them.
     `narrow` drops the constraints that the policy does not need.
     """
 
-    passphrase: Annotated[str, Meta(min_length=1, max_length=256)]
-    domains: Patterns = ()
-    networks: Patterns = ()
-    critical: bool | None = None
-    crl_url: Text | None = None
-    narrow: bool = False
-
-
-class ReissueIssuingCertificate(RedactedRepr, Request, frozen=True, tag="reissue-authority"):
-    """Reissue the intermediate certificate with other constraints or another CRL URL."""
-
     passphrase: Passphrase
-    operator: Text
+    operator: Text = ""
     domains: Patterns = ()
     networks: Patterns = ()
     critical: bool | None = None
@@ -145,18 +175,26 @@ class ReissueIssuingCertificate(RedactedRepr, Request, frozen=True, tag="reissue
     narrow: bool = False
 
 
-class InstallCrossCertificate(Request, frozen=True, tag="install-cross"):
+@endpoint(
+    "POST /v1/ca/install",
+    "Install a CA certificate cross-signed by an external root.",
+    scope="uid",
+    schema="CrossBody",
+)
+class InstallCrossCertificate(APIRequest[CAInfoView], frozen=True, tag="install-cross"):
     """Install a certificate in which an external root cross-signed this mesh's root.
 
-    `signed` is the response to the CSR. `known` holds any chain certificates that it lacks.
+    `signed` is the response to the CSR. `known` holds any chain certificates that it lacks. Both
+    are in DER.
     """
 
     signed: Annotated[tuple[DER, ...], Meta(min_length=1, max_length=16)]
-    known: Annotated[tuple[DER, ...], Meta(max_length=16)]
-    operator: Text
+    known: Annotated[tuple[DER, ...], Meta(max_length=16)] = ()
+    operator: Text = ""
 
 
-class LockAuthority(Request, frozen=True, tag="lock-authority"):
+@endpoint("POST /v1/ca/lock", "Lock the CA key, removing it from memory.", scope="admin")
+class LockAuthority(APIRequest[CAInfoView], frozen=True, tag="lock-authority"):
     """Lock the CA, removing the issuing key from memory until it is unlocked again."""
 
-    operator: Text
+    operator: Text = ""

@@ -1,8 +1,12 @@
 """Messages about backups, which are encrypted files that only the recovery kit can open."""
 
+from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Hex, Host, Sequence, Term, Text, UnixSeconds
 
+CREATE_TIMEOUT_MS = 600_000
+"""Time to copy, encrypt, read back and verify a journal of a million rows."""
+LIST_TIMEOUT_MS = 30_000
 AUDIT_EXPORT_FILE = "audit.ndjson"
 """The file to which `ca destroy` exports the audit log, one line per row."""
 REPLACED_CA_PROBLEM = (
@@ -40,17 +44,21 @@ class BackupListEntry(Body, frozen=True):
     problem: Text = ""
 
 
-@with_schema_name("BackupBody")
-class CreateBackupBody(Body, frozen=True):
-    """Body of POST /v1/backups. An empty `path` means the configured backup directory."""
+@endpoint(
+    "POST /v1/backups",
+    "Create a backup and respond once it has been verified.",
+    scope="uid",
+    schema="BackupBody",
+    timeout_ms=CREATE_TIMEOUT_MS,
+    idempotent=False,
+)
+class TakeBackup(APIRequest["BackupView"], frozen=True, tag="take-backup"):
+    """Create a backup now. The reply is sent once the file is verified and durable.
 
-    path: Text = ""
+    An empty `path` means the configured backup directory.
+    """
 
-
-class TakeBackup(Request, frozen=True, tag="take-backup"):
-    """Create a backup now. The reply is sent once the file is verified and durable."""
-
-    operator: Text
+    operator: Text = ""
     path: Text = ""
 
 
@@ -61,7 +69,13 @@ class BackupView(Reply, frozen=True, tag="backup-view"):
     removed: tuple[Text, ...] = ()
 
 
-class ListBackups(Request, frozen=True, tag="list-backups"):
+@endpoint(
+    "GET /v1/backups",
+    "List the backups in the configured directory, newest first.",
+    scope="uid",
+    timeout_ms=LIST_TIMEOUT_MS,
+)
+class ListBackups(APIRequest["BackupListView"], frozen=True, tag="list-backups"):
     """List the backups in the configured directory."""
 
 

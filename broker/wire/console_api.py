@@ -1,4 +1,4 @@
-"""JSON bodies of the admin API: request bodies, and responses that are not broker replies.
+"""JSON bodies of the admin API: those of the routes that `@endpoint` does not declare.
 
 No body contains an operator name. The console derives it from the authenticated caller.
 """
@@ -9,27 +9,8 @@ import msgspec
 from msgspec import Meta
 
 from broker.wire.base import Body, Message, RedactedRepr, with_schema_name
-from broker.wire.failover import Drill, DrillVerdict
-from broker.wire.ids import DER, Count, Hex, Host, Sequence, ServedState, Term, Text, UnixSeconds
+from broker.wire.ids import Count, Hex, Host, Sequence, ServedState, Term, Text, UnixSeconds
 from broker.wire.tokens import Scopes
-
-
-@with_schema_name("UnlockBody")
-class CAPassphraseBody(RedactedRepr, Body, frozen=True):
-    """Body of POST /v1/ca/unlock and /v1/ca/renew.
-
-    The passphrase is never logged and never leaves the machine.
-    """
-
-    passphrase: Annotated[str, Meta(min_length=1, max_length=256)]
-
-
-@with_schema_name("CrossBody")
-class InstallCrossCertificateBody(Body, frozen=True):
-    """Body of POST /v1/ca/install: the cross-signed certificate and its chain, in DER."""
-
-    signed: Annotated[tuple[DER, ...], Meta(min_length=1, max_length=16)]
-    known: Annotated[tuple[DER, ...], Meta(max_length=16)] = ()
 
 
 @with_schema_name("InviteBody")
@@ -57,80 +38,6 @@ class InviteCreated(RedactedRepr, Message, frozen=True, tag="invite-created"):
     pin: Hex
     mesh_id: Hex
     places: tuple[Text, ...] = ()
-
-
-@with_schema_name("EnrollmentBody")
-class SetEnrollmentOpenBody(Body, frozen=True):
-    """Body of PUT /v1/enrollment."""
-
-    open: bool
-
-
-@with_schema_name("ReasonBody")
-class ApprovalDecisionBody(Body, frozen=True):
-    """Body of POST /v1/approvals/{id}/approve and /deny.
-
-    To approve a request whose method is `service`, `method` must say so. A script that was written
-    for joining hosts thus cannot grant names to a service.
-    """
-
-    reason: Text = ""
-    method: Text = ""
-
-
-@with_schema_name("RevokeBody")
-class RevokeMemberBody(Body, frozen=True):
-    """Body of POST /v1/members/{host}/revoke."""
-
-    reason: Text = ""
-    dry_run: bool = False
-
-
-@with_schema_name("RenameBody")
-class RenameMemberBody(Body, frozen=True):
-    """Body of POST /v1/members/{host}/rename."""
-
-    new_host: Host
-    dry_run: bool = False
-
-
-@with_schema_name("NamesBody")
-class ChangeMemberSANsBody(Body, frozen=True):
-    """Body of POST /v1/members/{host}/names."""
-
-    add: tuple[Text, ...] = ()
-    remove: tuple[Text, ...] = ()
-    dry_run: bool = False
-
-
-@with_schema_name("CodeBody")
-class ConfirmTOTPCodeBody(RedactedRepr, Body, frozen=True):
-    """Body of POST /v1/enrollment/totp/confirm: a code generated from the new secret."""
-
-    code: Annotated[str, Meta(min_length=6, max_length=16)]
-
-
-@with_schema_name("PromoteBody")
-class PromoteStandbyBody(Body, frozen=True):
-    """Body of POST /v1/standby/promote."""
-
-    force: bool = False
-    dry_run: bool = False
-
-
-class StepDownBody(Body, frozen=True):
-    """Body of POST /v1/standby/step-down. An empty `successor` means the first ready standby."""
-
-    successor: Text = ""
-
-
-@with_schema_name("DrillBody")
-class RecordDrillResultBody(Body, frozen=True):
-    """Body of POST /v1/drills: the result of a disaster recovery drill run on this node."""
-
-    drill: Drill
-    verdict: DrillVerdict
-    said: Text
 
 
 class CertificateView(Message, frozen=True, tag="certificate-view"):

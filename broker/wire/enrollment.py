@@ -4,8 +4,9 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
-from broker.wire.ids import DER, Count, Hex, Host, Port, Term, Text, UnixSeconds
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.base import Ack, Body, RedactedRepr, Reply, Request, with_schema_name
+from broker.wire.ids import DER, Count, Hex, Host, Port, Term, Text, TOTPCode, UnixSeconds
 from broker.wire.node import NodeEndpoint
 
 
@@ -50,24 +51,34 @@ class InviteListView(Reply, frozen=True, tag="invites-view"):
     invites: tuple[InviteView, ...]
 
 
-class RevokeInvite(Request, frozen=True, tag="revoke-invite"):
+@endpoint(
+    "DELETE /v1/invites/{id}", "Revoke an unused invite.", scope="invite", path={"id": "invite_id"}
+)
+class RevokeInvite(APIRequest[Ack], frozen=True, tag="revoke-invite"):
     """Revoke an unused invite."""
 
     invite_id: Hex
-    operator: Text
+    operator: Text = ""
 
 
-class SetTOTPEnrollmentOpen(Request, frozen=True, tag="set-enrollment"):
+@endpoint(
+    "PUT /v1/enrollment",
+    "Enable or disable TOTP enrollment.",
+    scope="admin",
+    schema="EnrollmentBody",
+)
+class SetTOTPEnrollmentOpen(APIRequest["EnrollmentView"], frozen=True, tag="set-enrollment"):
     """Enable or disable TOTP enrollment.
 
     Invites work either way, because each is an operator's explicit permission for one host.
     """
 
     open: bool
-    operator: Text
+    operator: Text = ""
 
 
-class GetEnrollmentStatus(Request, frozen=True, tag="get-enrollment"):
+@endpoint("GET /v1/enrollment", "Get whether TOTP enrollment is enabled.", scope="read")
+class GetEnrollmentStatus(APIRequest["EnrollmentView"], frozen=True, tag="get-enrollment"):
     """Get the enrollment status."""
 
 
@@ -78,10 +89,16 @@ class EnrollmentView(Reply, frozen=True, tag="enrollment-view"):
     approval: bool
 
 
-class StartTOTPRotation(Request, frozen=True, tag="start-totp-rotation"):
+@endpoint(
+    "POST /v1/enrollment/totp/rotate",
+    "Generate a new TOTP enrollment secret. It is returned only once.",
+    scope="uid",
+    idempotent=False,
+)
+class StartTOTPRotation(APIRequest["TOTPRotationView"], frozen=True, tag="start-totp-rotation"):
     """Generate a new TOTP secret. The old one stays valid until the new one is confirmed."""
 
-    operator: Text
+    operator: Text = ""
 
 
 class TOTPRotationView(RedactedRepr, Reply, frozen=True, tag="totp-rotation-view"):
@@ -92,11 +109,20 @@ class TOTPRotationView(RedactedRepr, Reply, frozen=True, tag="totp-rotation-view
     ttl_s: Count
 
 
-class FinishTOTPRotation(RedactedRepr, Request, frozen=True, tag="finish-totp-rotation"):
+@endpoint(
+    "POST /v1/enrollment/totp/confirm",
+    "Confirm the new TOTP secret with a code, which invalidates the old secret.",
+    scope="uid",
+    schema="CodeBody",
+    body_types={"code": TOTPCode},
+)
+class FinishTOTPRotation(
+    RedactedRepr, APIRequest[EnrollmentView], frozen=True, tag="finish-totp-rotation"
+):
     """Confirm the new TOTP secret with one of its codes, which invalidates the old secret."""
 
     code: Text
-    operator: Text
+    operator: Text = ""
 
 
 class JoinMeshRequest(RedactedRepr, Request, frozen=True, tag="join"):

@@ -2,8 +2,12 @@
 
 from typing import Literal
 
-from broker.wire.base import Body, Reply, Request, with_schema_name
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
 from broker.wire.ids import CAState, Count, Hex, Host, Role, Sequence, Term, Text, UnixSeconds
+
+ROLE_CHANGE_TIMEOUT_MS = 15_000
+"""A role change is one transaction, but the disk may be very slow."""
 
 
 @with_schema_name("StandbyLine")
@@ -47,16 +51,25 @@ class LatestDrillResult(Body, frozen=True):
     operator: Text = ""
 
 
-class RecordDrillResult(Request, frozen=True, tag="note-drill"):
+@endpoint(
+    "POST /v1/drills",
+    "Record the result of a drill for the dashboard.",
+    scope="admin",
+    schema="DrillBody",
+)
+class RecordDrillResult(APIRequest[Ack], frozen=True, tag="note-drill"):
     """Record the result of a recovery drill, replacing the previous one of the same kind."""
 
     drill: Drill
     verdict: DrillVerdict
     said: Text
-    operator: Text
+    operator: Text = ""
 
 
-class ListStandbys(Request, frozen=True, tag="list-standbys"):
+@endpoint(
+    "GET /v1/standbys", "Get the failover order and this node's position in it.", scope="read"
+)
+class ListStandbys(APIRequest["StandbyListView"], frozen=True, tag="list-standbys"):
     """List the standbys. Any key holder can answer, but the primary has the most information."""
 
 
@@ -83,27 +96,42 @@ class StandbyListView(Reply, frozen=True, tag="standbys-view"):
     drills: tuple[LatestDrillResult, ...] = ()
 
 
-class NominateStandby(Request, frozen=True, tag="nominate-standby"):
+@endpoint(
+    "POST /v1/standbys/{host}",
+    "Nominate a member as a standby, which gives it the CA key.",
+    scope="uid",  # the nominee will be able to sign as the CA
+)
+class NominateStandby(APIRequest[Ack], frozen=True, tag="nominate-standby"):
     """Nominate a member as a standby and offer it the issuing key."""
 
     host: Host
-    operator: Text
+    operator: Text = ""
 
 
-class RemoveStandby(Request, frozen=True, tag="remove-standby"):
+@endpoint(
+    "DELETE /v1/standbys/{host}", "Remove a standby or withdraw its nomination.", scope="admin"
+)
+class RemoveStandby(APIRequest[Ack], frozen=True, tag="remove-standby"):
     """Remove a standby or withdraw its nomination."""
 
     host: Host
-    operator: Text
+    operator: Text = ""
 
 
-class PromoteNode(Request, frozen=True, tag="promote-here"):
+@endpoint(
+    "POST /v1/standby/promote",
+    "Promote this node to primary, or confirm a caretaker. Supports dry_run.",
+    scope="admin",
+    schema="PromoteBody",
+    timeout_ms=ROLE_CHANGE_TIMEOUT_MS,
+)
+class PromoteNode(APIRequest["PromotionAnswer"], frozen=True, tag="promote-here"):
     """Promote this node to primary, or give a provisional (caretaker) primary full authority.
 
     `force` overrides the checks for replication lag and isolation, but not a locked CA key.
     """
 
-    operator: Text
+    operator: Text = ""
     force: bool = False
     dry_run: bool = False
 
@@ -120,7 +148,14 @@ class PromotionAnswer(Reply, frozen=True, tag="promotion-answer"):
     detail: Text = ""
 
 
-class StepDown(Request, frozen=True, tag="step-down"):
+@endpoint(
+    "POST /v1/standby/step-down",
+    "Hand the primary role over to a standby.",
+    scope="admin",
+    fixed={"closing": False},
+    timeout_ms=ROLE_CHANGE_TIMEOUT_MS,
+)
+class StepDown(APIRequest["StepDownAnswer"], frozen=True, tag="step-down"):
     """Make this primary step down, at an operator's request or on shutdown.
 
     An empty `successor` means the first ready standby. If none is ready, the request fails and the
@@ -128,7 +163,7 @@ class StepDown(Request, frozen=True, tag="step-down"):
     more is written and the final leader heartbeat is signed immediately.
     """
 
-    operator: Text
+    operator: Text = ""
     successor: Text = ""
     closing: bool = False
 
@@ -140,10 +175,11 @@ class StepDownAnswer(Reply, frozen=True, tag="step-down-answer"):
     term: Term
 
 
-class TriggerRosterSync(Request, frozen=True, tag="sync-now"):
+@endpoint("POST /v1/standby/sync", "Synchronize the journal with the primary now.", scope="admin")
+class TriggerRosterSync(APIRequest[Ack], frozen=True, tag="sync-now"):
     """Make the roster-sync worker synchronize immediately."""
 
-    operator: Text
+    operator: Text = ""
 
 
 @with_schema_name("ReviewSide")
@@ -202,8 +238,14 @@ class MergeConflictListView(Reply, frozen=True, tag="reviews-view"):
     total: Count
 
 
-class CloseMergeConflictReview(Request, frozen=True, tag="close-review"):
+@endpoint(
+    "POST /v1/reviews/{id}/close",
+    "Mark a merge conflict as reviewed.",
+    scope="admin",
+    path={"id": "review_id"},
+)
+class CloseMergeConflictReview(APIRequest[Ack], frozen=True, tag="close-review"):
     """Mark a split-brain merge conflict as reviewed by an operator."""
 
     review_id: Hex
-    operator: Text
+    operator: Text = ""

@@ -1,5 +1,6 @@
 """Messages of the failover worker: mDNS advertisements, peer probes and their results."""
 
+from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request, with_schema_name
 from broker.wire.ids import Hex, Host, Port, Text
 from broker.wire.node import NodeEndpoint
@@ -110,7 +111,8 @@ class ReportProbeResults(Request, frozen=True, tag="report-sightings"):
     hints: tuple[DiscoveredMDNSService, ...] = ()
 
 
-class ListPeers(Request, frozen=True, tag="list-peers"):
+@endpoint("GET /v1/peers", "List known and discovered nodes.", scope="read")
+class ListPeers(APIRequest["PeersView"], frozen=True, tag="list-peers"):
     """List the latest probe results and discovered services."""
 
 

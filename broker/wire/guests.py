@@ -3,7 +3,8 @@
 from collections.abc import Iterable
 from typing import Literal
 
-from broker.wire.base import Body, Reply, Request, with_schema_name
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.ids import DER, Count, Hex, Host, Text, UnixSeconds
 from broker.wire.roster import AuthenticatedPeer
@@ -95,7 +96,13 @@ class GuestsView(Reply, frozen=True, tag="guests-view"):
     next_after: Text = ""
 
 
-class GetGuest(Request, frozen=True, tag="get-guest"):
+@endpoint(
+    "GET /v1/guests/{name}",
+    "Get a guest and its certificates.",
+    scope="read",
+    path={"name": "label"},
+)
+class GetGuest(APIRequest["GuestView"], frozen=True, tag="get-guest"):
     """Get one guest, even if it was revoked."""
 
     label: Host
@@ -142,21 +149,31 @@ class GuestView(Reply, frozen=True, tag="guest-view"):
     restored_at: UnixSeconds | None = None
 
 
-class IssueGuestCertificate(Request, frozen=True, tag="certify-guest"):
+@endpoint(
+    "POST /v1/guests/{name}/certificate",
+    "Issue a certificate from a CSR, creating the guest if needed.",
+    scope="invite",
+    schema="GuestBody",
+    path={"name": "label"},
+    body_types={"way": Literal["csr", "made"]},
+)
+class IssueGuestCertificate(APIRequest["GuestCertificateIssued"], frozen=True, tag="certify-guest"):
     """Issue a certificate for a guest's CSR, creating the guest if it does not exist.
 
     `names` and `use` configure a new guest and must match for an existing one. `way` is `csr` if
     the device generated the key, or `made` if the CLI did. With `own_guests_only`, the request may
     affect only guests that the same operator created.
+
+    A `lifetime_s` of 0 means one year, and `use` defaults to `server`.
     """
 
     label: Host
     csr: DER
-    names: tuple[Text, ...]
-    use: GuestUse | None
-    lifetime_s: Count
-    way: Text
-    operator: Text
+    names: tuple[Text, ...] = ()
+    use: GuestUse | None = None
+    lifetime_s: Count = 0
+    way: Text = "csr"
+    operator: Text = ""
     own_guests_only: bool = False
 
 
@@ -188,7 +205,14 @@ class GuestCertificateChain(Reply, frozen=True, tag="guest-chain"):
     chain: tuple[DER, ...]
 
 
-class ChangeGuestNames(Request, frozen=True, tag="change-guest"):
+@endpoint(
+    "POST /v1/guests/{name}/names",
+    "Add or remove names that a guest may use.",
+    scope="admin",
+    schema="GuestNamesBody",
+    path={"name": "label"},
+)
+class ChangeGuestNames(APIRequest[GuestView], frozen=True, tag="change-guest"):
     """Add or remove a guest's names. Certificates with a removed name are revoked immediately.
 
     `below` adds domains whose subdomains the guest may validate. `remove` also accepts such
@@ -196,39 +220,74 @@ class ChangeGuestNames(Request, frozen=True, tag="change-guest"):
     """
 
     label: Host
-    add: tuple[Text, ...]
-    remove: tuple[Text, ...]
-    operator: Text
+    add: tuple[Text, ...] = ()
+    remove: tuple[Text, ...] = ()
+    operator: Text = ""
     below: tuple[Text, ...] = ()
 
 
-class ChangeGuestProbes(Request, frozen=True, tag="change-guest-probes"):
-    """Add or remove the ports at which the CA checks which certificate a guest serves."""
+@endpoint(
+    "POST /v1/guests/{name}/probes",
+    "Add or remove ports at which the CA checks a guest's certificate.",
+    scope="admin",
+    schema="GuestProbesBody",
+    path={"name": "label"},
+)
+class ChangeGuestProbes(APIRequest[GuestView], frozen=True, tag="change-guest-probes"):
+    """Add or remove the ports at which the CA checks which certificate a guest serves.
+
+    Targets have the form of `renewal.probe`.
+    """
 
     label: Host
-    add: tuple[Text, ...]
-    remove: tuple[Text, ...]
-    operator: Text
+    add: tuple[Text, ...] = ()
+    remove: tuple[Text, ...] = ()
+    operator: Text = ""
 
 
-class CheckGuestProbes(Request, frozen=True, tag="check-guest-probes"):
+@endpoint(
+    "POST /v1/guests/{name}/probes/check",
+    "Start checking a guest's ports. Poll the guest until none is pending.",
+    scope="admin",
+    path={"name": "label"},
+)
+class CheckGuestProbes(APIRequest[GuestView], frozen=True, tag="check-guest-probes"):
     """Start checking all of a guest's ports."""
 
     label: Host
 
 
-class RevokeGuest(Request, frozen=True, tag="revoke-guest"):
-    """Revoke a guest and all its certificates, or only one certificate or ACME account."""
+@endpoint(
+    "POST /v1/guests/{name}/revoke",
+    "Revoke a guest and all its certificates, or one certificate or ACME account.",
+    scope="admin",
+    schema="GuestRevokeBody",
+    path={"name": "label"},
+)
+class RevokeGuest(APIRequest[Ack], frozen=True, tag="revoke-guest"):
+    """Revoke a guest and all its certificates, or only one certificate or ACME account.
+
+    With `serial`, only that certificate is revoked. With `account` (an ID or a unique prefix), only
+    that ACME account and the certificates that it ordered are. With `compromised`, the keys of the
+    revoked certificates are never certified again.
+    """
 
     label: Host
-    reason: Text
-    operator: Text
+    reason: Text = ""
+    operator: Text = ""
     serial: Hex = ""
     account: Hex = ""
     compromised: bool = False
 
 
-class AuthorizeServiceCertificate(Request, frozen=True, tag="grant-service"):
+@endpoint(
+    "POST /v1/guests/{name}/grant",
+    "Authorize a member to obtain a certificate for one of its services.",
+    scope="admin",
+    schema="GrantBody",
+    path={"name": "label"},
+)
+class AuthorizeServiceCertificate(APIRequest[GuestView], frozen=True, tag="grant-service"):
     """Allow a member to hold a certificate with these names for one of its services.
 
     An empty `host` means the node that receives the request. A `lifetime_s` of 0 keeps the current
@@ -236,10 +295,10 @@ class AuthorizeServiceCertificate(Request, frozen=True, tag="grant-service"):
     """
 
     label: Host
-    names: tuple[Text, ...]
-    use: GuestUse | None
-    host: Text
-    operator: Text
+    names: tuple[Text, ...] = ()
+    use: GuestUse | None = None
+    host: Text = ""
+    operator: Text = ""
     lifetime_s: Count = 0
 
 
@@ -253,16 +312,6 @@ class IssueServiceCertificate(Request, frozen=True, tag="certify-service"):
     unless_names_match: Hex = ""
     names: tuple[Text, ...] = ()
     use: GuestUse | None = None
-
-
-@with_schema_name("GrantBody")
-class AuthorizeServiceCertificateBody(Body, frozen=True):
-    """Body of POST /v1/guests/{name}/grant."""
-
-    names: tuple[Text, ...] = ()
-    use: GuestUse | None = None
-    host: Text = ""
-    lifetime_s: Count = 0
 
 
 class RenewServiceBody(Body, frozen=True):
@@ -282,47 +331,3 @@ class RenewServiceBody(Body, frozen=True):
     unless_names_match: Hex = ""
     names: tuple[Text, ...] = ()
     use: GuestUse | None = None
-
-
-@with_schema_name("GuestBody")
-class IssueGuestCertificateBody(Body, frozen=True):
-    """Body of POST /v1/guests/{name}/certificate.
-
-    A `lifetime_s` of 0 means one year, and `use` defaults to `server`.
-    """
-
-    csr: DER
-    names: tuple[Text, ...] = ()
-    use: GuestUse | None = None
-    lifetime_s: Count = 0
-    way: Literal["csr", "made"] = "csr"
-
-
-@with_schema_name("GuestNamesBody")
-class ChangeGuestNamesBody(Body, frozen=True):
-    """Body of POST /v1/guests/{name}/names."""
-
-    add: tuple[Text, ...] = ()
-    remove: tuple[Text, ...] = ()
-    below: tuple[Text, ...] = ()
-
-
-class GuestProbesBody(Body, frozen=True):
-    """Body of POST /v1/guests/{name}/probes. Targets have the form of `renewal.probe`."""
-
-    add: tuple[Text, ...] = ()
-    remove: tuple[Text, ...] = ()
-
-
-class GuestRevokeBody(Body, frozen=True):
-    """Body of POST /v1/guests/{name}/revoke.
-
-    With `serial`, only that certificate is revoked. With `account` (an ID or a unique prefix), only
-    that ACME account and the certificates that it ordered are. With `compromised`, the keys of the
-    revoked certificates are never certified again.
-    """
-
-    reason: Text = ""
-    serial: Hex = ""
-    account: Hex = ""
-    compromised: bool = False

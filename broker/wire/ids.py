@@ -19,6 +19,8 @@ Text = Annotated[str, Meta(max_length=1024)]
 Hex = Annotated[str, Meta(max_length=128, pattern=r"^[0-9a-f]*$(?!\n)")]
 """Lowercase hex, for serials, fingerprints and hashes. A bare `$` would allow a newline."""
 
+TOTPCode = Annotated[str, Meta(min_length=6, max_length=16)]
+
 Scope = Literal["read", "invite", "approve", "audit", "admin"]
 """What an API token or a browser session may do."""
 

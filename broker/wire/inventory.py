@@ -2,6 +2,7 @@
 
 from typing import Literal
 
+from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request
 from broker.wire.guests import MANUAL_ISSUE_METHODS
 from broker.wire.ids import DER, Count, Hex, Text, UnixSeconds
@@ -60,29 +61,25 @@ class CertificatesView(Reply, frozen=True, tag="certificates-view"):
     next_after: Text = ""
 
 
-class RevokeCertificate(Request, frozen=True, tag="revoke-certificate"):
-    """Revoke one certificate of this CA, even if the ledger has no record of it."""
-
-    serial: Text
-    reason: Text
-    operator: Text
-    compromised: bool = False
-    certificate: DER = b""
-    dry_run: bool = False
-    by_token_or_session: bool = False
-
-
-class RevokeCertificateBody(Body, frozen=True):
-    """Body of POST /v1/certificates/{serial}/revoke.
+@endpoint(
+    "POST /v1/certificates/{serial}/revoke",
+    "Revoke any certificate of this CA. Supports dry_run.",
+    scope="admin",
+)
+class RevokeCertificate(APIRequest["CertificateRevocation"], frozen=True, tag="revoke-certificate"):
+    """Revoke one certificate of this CA, even if the ledger has no record of it.
 
     With `compromised`, the key is never certified again and its other certificates are revoked too.
     `certificate` (DER) supplies the key and expiry of a certificate that the ledger does not know.
     """
 
+    serial: Text
     reason: Text = ""
+    operator: Text = ""
     compromised: bool = False
     certificate: DER = b""
     dry_run: bool = False
+    by_token_or_session: bool = False
 
 
 class CertificateRevocation(Reply, frozen=True, tag="certificate-revocation"):

@@ -9,12 +9,15 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from broker.wire.authority import Passphrase
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.authority import CAInfoView, Passphrase, PassphraseText
 from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
-from broker.wire.ids import Count, Hex, Host, Text
+from broker.wire.ids import Count, Hex, Host, Text, TOTPCode
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import AuthenticatedPeer
 
+SLOT_TIMEOUT_MS = 45_000
+"""Allows for several key derivations and, for a peer slot, a call to the peer."""
 SlotKind = Literal["passphrase", "credential", "systemd", "totp", "peer", "recovery"]
 UNATTENDED_SLOT_KINDS: frozenset[str] = frozenset({"credential", "systemd", "peer"})
 """Slot kinds that unlock the CA without an operator."""
@@ -22,43 +25,47 @@ KEY_SHARE_BYTES = 32
 KeyShare = Annotated[bytes, Meta(min_length=KEY_SHARE_BYTES, max_length=KEY_SHARE_BYTES)]
 
 
-@with_schema_name("AddSlotBody")
-class AddKeySlotBody(RedactedRepr, Body, frozen=True):
-    """Body of POST /v1/ca/slots. `passphrase` is an existing one, which authorizes the change.
+@endpoint(
+    "POST /v1/ca/slots",
+    "Add a key slot. Requires an existing passphrase.",
+    scope="uid",
+    schema="AddSlotBody",
+    body_types={"passphrase": PassphraseText, "new": Text},
+    timeout_ms=SLOT_TIMEOUT_MS,
+    idempotent=False,
+)
+class AddKeySlot(RedactedRepr, APIRequest["KeySlotChangeReply"], frozen=True, tag="add-slot"):
+    """Add a key slot, given an existing passphrase. Key derivation runs in the background.
 
     `new` is the passphrase to add. For a `peer` slot, `peer` is the member that must consent to
     each unlock.
     """
 
     slot_kind: SlotKind
-    passphrase: Annotated[str, Meta(min_length=1, max_length=1024)]
-    new: Annotated[str, Meta(max_length=1024)] = ""
-    peer: Text = ""
-
-
-@with_schema_name("RemoveSlotBody")
-class RemoveKeySlotBody(RedactedRepr, Body, frozen=True):
-    """Body of DELETE /v1/ca/slots/{id}. The passphrase authorizes the removal."""
-
-    passphrase: Annotated[str, Meta(min_length=1, max_length=1024)]
-
-
-class AddKeySlot(RedactedRepr, Request, frozen=True, tag="add-slot"):
-    """Add a key slot, given an existing passphrase. Key derivation runs in the background."""
-
-    slot_kind: SlotKind
     passphrase: Passphrase
-    operator: Text
+    operator: Text = ""
     new: Passphrase = b""
     peer: Text = ""
 
 
-class RemoveKeySlot(RedactedRepr, Request, frozen=True, tag="remove-slot"):
-    """Remove a key slot. The last passphrase slot cannot be removed."""
+@endpoint(
+    "DELETE /v1/ca/slots/{id}",
+    "Remove a key slot. The last passphrase slot cannot be removed.",
+    scope="uid",
+    schema="RemoveSlotBody",
+    path={"id": "slot_id"},
+    body_types={"passphrase": PassphraseText},
+    timeout_ms=SLOT_TIMEOUT_MS,
+)
+class RemoveKeySlot(RedactedRepr, APIRequest["KeySlotChangeReply"], frozen=True, tag="remove-slot"):
+    """Remove a key slot. The last passphrase slot cannot be removed.
+
+    The passphrase authorizes the removal.
+    """
 
     slot_id: Text
     passphrase: Passphrase
-    operator: Text
+    operator: Text = ""
 
 
 @with_schema_name("SlotAnswer")
@@ -77,18 +84,18 @@ class KeySlotChangeReply(RedactedRepr, Reply, frozen=True, tag="slot-answer"):
     note: Text = ""
 
 
-@with_schema_name("UnlockCodeBody")
-class UnlockWithTOTPBody(RedactedRepr, Body, frozen=True):
-    """Body of POST /v1/ca/unlock-code."""
-
-    code: Annotated[str, Meta(min_length=6, max_length=16)]
-
-
-class UnlockWithTOTP(RedactedRepr, Request, frozen=True, tag="unlock-by-code"):
+@endpoint(
+    "POST /v1/ca/unlock-code",
+    "Unlock the CA key with a TOTP code.",
+    scope="uid",
+    schema="UnlockCodeBody",
+    body_types={"code": TOTPCode},
+)
+class UnlockWithTOTP(RedactedRepr, APIRequest[CAInfoView], frozen=True, tag="unlock-by-code"):
     """Unlock the CA with a TOTP code. Codes cannot be reused, and failures are rate-limited."""
 
     code: Text
-    operator: Text
+    operator: Text = ""
 
 
 class GetKeyShareTransferPlan(Request, frozen=True, tag="plan-unlock"):

@@ -1,6 +1,7 @@
 """Messages about this node: its role, mesh, processes and status."""
 
 from broker.wire import ids
+from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request, with_schema_name
 from broker.wire.deployments import Deployment
 from broker.wire.expiry_dates import ExpiringPart
@@ -90,7 +91,8 @@ class NodeView(Reply, frozen=True, tag="node-view"):
     held: ids.Text = ""
 
 
-class GetNode(Request, frozen=True, tag="get-node"):
+@endpoint("GET /v1/node", "Get this node's role, term and journal position.", scope="read")
+class GetNode(APIRequest[NodeView], frozen=True, tag="get-node"):
     """Get this node's role and state."""
 
 
@@ -157,7 +159,8 @@ class WorkersView(Reply, frozen=True, tag="workers-view"):
     restarts: tuple[PendingProcessRestart, ...] = ()
 
 
-class ListWorkers(Request, frozen=True, tag="list-workers"):
+@endpoint("GET /v1/workers", "List this node's processes.", scope="read")
+class ListWorkers(APIRequest[WorkersView], frozen=True, tag="list-workers"):
     """List this node's processes."""
 
 

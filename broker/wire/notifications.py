@@ -2,6 +2,7 @@
 
 from typing import Literal
 
+from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Hex, Text, UnixSeconds
 
@@ -108,11 +109,22 @@ class NotificationsView(Reply, frozen=True, tag="notices-view"):
     targets: tuple[Text, ...]
 
 
-class SendTestNotification(Request, frozen=True, tag="send-test-notice"):
+@endpoint(
+    "POST /v1/notices/test",
+    "Send a test notification to every target under [notify].",
+    scope="admin",
+    fixed={"target": ""},
+)
+@endpoint(
+    "POST /v1/notices/test/{target}",
+    "Send a test notification to one target under [notify].",
+    scope="admin",
+)
+class SendTestNotification(APIRequest[NotificationsView], frozen=True, tag="send-test-notice"):
     """Send a test notification. The reply is a `NotificationsView` that includes it.
 
     It goes to `target`, or to all targets if that is empty.
     """
 
-    operator: Text
+    operator: Text = ""
     target: Text = ""

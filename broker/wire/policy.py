@@ -11,10 +11,13 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from broker.errors import PolicyRefusedError
-from broker.wire.base import Body, Reply, Request, with_schema_name
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.base import Body, Reply, with_schema_name
 from broker.wire.hostname import is_dns_name
 from broker.wire.ids import Count, Hex, Host, Term, Text
 
+SCAN_TIMEOUT_MS = 30_000
+"""Checking 100,000 members takes seconds, since the scan yields to other requests."""
 Profile = Literal["just-me", "my-team", "my-organization"]
 PATTERNS_MAX = 64
 Patterns = Annotated[tuple[Text, ...], Meta(max_length=PATTERNS_MAX)]
@@ -102,14 +105,6 @@ class PolicyPatch(Body, frozen=True):
     crl_url: Text | None = None
 
 
-@with_schema_name("PolicyBody")
-class SetPolicyBody(Body, frozen=True):
-    """Body of PUT /v1/ca/policy."""
-
-    patch: PolicyPatch
-    dry_run: bool = False
-
-
 @with_schema_name("OutsideLine")
 class PolicyViolationEntry(Body, frozen=True):
     """A member whose certificate has names that the policy does not permit, with those names."""
@@ -119,15 +114,28 @@ class PolicyViolationEntry(Body, frozen=True):
     names: tuple[Text, ...]
 
 
-class GetPolicy(Request, frozen=True, tag="get-policy"):
+@endpoint(
+    "GET /v1/ca/policy",
+    "Get the policy and the members that no longer satisfy it.",
+    scope="admin",
+    timeout_ms=SCAN_TIMEOUT_MS,
+)
+class GetPolicy(APIRequest["PolicyView"], frozen=True, tag="get-policy"):
     """Get the current policy."""
 
 
-class SetPolicy(Request, frozen=True, tag="set-policy"):
+@endpoint(
+    "PUT /v1/ca/policy",
+    "Change the policy. Supports dry_run.",
+    scope="admin",
+    schema="PolicyBody",
+    timeout_ms=SCAN_TIMEOUT_MS,
+)
+class SetPolicy(APIRequest["PolicyView"], frozen=True, tag="set-policy"):
     """Change the policy, or with `dry_run` report the effect of the change."""
 
     patch: PolicyPatch
-    operator: Text
+    operator: Text = ""
     dry_run: bool = False
 
 

@@ -4,7 +4,8 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from broker.wire.base import Reply, Request, with_schema_name
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.base import Ack, Reply, Request, with_schema_name
 from broker.wire.deployments import DeploymentReports
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.ids import DER, Count, Hex, LeaseId, ServedState, Term, Text, UnixSeconds
@@ -172,7 +173,8 @@ class HookTestReply(Reply, frozen=True, tag="hook-trial-answer"):
     timed_out: bool
 
 
-class ForceRenewal(Request, frozen=True, tag="force-renewal"):
+@endpoint("POST /v1/certificate/renew", "Renew this node's certificate now.", scope="admin")
+class ForceRenewal(APIRequest[Ack], frozen=True, tag="force-renewal"):
     """Renew this node's certificate now, even if it is not due."""
 
-    operator: Text
+    operator: Text = ""

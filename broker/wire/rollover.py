@@ -4,72 +4,82 @@ The phases are `none`; `trusting` (the bundle announces the new root while the o
 `switched` (the new CA signs, and the old root is trusted until no member serves its certificates).
 """
 
-from typing import Annotated, Literal
+from typing import Literal
 
-from msgspec import Meta
-
-from broker.wire.authority import Passphrase
-from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.authority import Passphrase, PassphraseText
+from broker.wire.base import RedactedRepr, Reply
 from broker.wire.ids import Count, Hex, Host, Text, UnixSeconds
 from broker.wire.policy import Patterns
 
+START_TIMEOUT_MS = 60_000
+"""Allows for several Argon2id runs, queued behind other slow jobs on slow hardware."""
+STEP_TIMEOUT_MS = 30_000
+"""Allows for a scan of all members."""
 RolloverPhase = Literal["none", "trusting", "switched"]
 
 
-@with_schema_name("RolloverBody")
-class StartRolloverBody(RedactedRepr, Body, frozen=True):
-    """Body of POST /v1/ca/rollover. The passphrase encrypts the new root key.
-
-    `names` and `networks` extend the new CA's name constraints beyond the current policy.
-    `constrain_root` puts them into the new root too; null follows the current root.
-    """
-
-    passphrase: Annotated[str, Meta(min_length=1, max_length=1024)]
-    names: Patterns = ()
-    networks: Patterns = ()
-    constrain_root: bool | None = None
-
-
-class StartRollover(RedactedRepr, Request, frozen=True, tag="start-rollover"):
+@endpoint(
+    "POST /v1/ca/rollover",
+    "Create the new CA and distribute its root. The old CA keeps signing.",
+    scope="uid",
+    schema="RolloverBody",
+    body_types={"passphrase": PassphraseText},
+    timeout_ms=START_TIMEOUT_MS,
+)
+class StartRollover(RedactedRepr, APIRequest["RolloverView"], frozen=True, tag="start-rollover"):
     """Create the next CA and announce its root. Key derivation runs in the background.
 
-    Its name constraints cover the current policy plus `names` and `networks`.
+    Its name constraints cover the current policy plus `names` and `networks`. `constrain_root` puts
+    them into the new root too; null follows the current root. The passphrase encrypts the new root
+    key.
     """
 
     passphrase: Passphrase
-    operator: Text
+    operator: Text = ""
     names: Patterns = ()
     networks: Patterns = ()
     constrain_root: bool | None = None
 
 
-class GetRollover(Request, frozen=True, tag="get-rollover"):
+@endpoint(
+    "GET /v1/ca/rollover",
+    "Get the progress of the CA rollover and the nodes that block it.",
+    scope="uid",
+    timeout_ms=STEP_TIMEOUT_MS,
+)
+class GetRollover(APIRequest["RolloverView"], frozen=True, tag="get-rollover"):
     """Get the rollover status."""
 
 
-class FinishRolloverBody(Body, frozen=True):
-    """Body of POST /v1/ca/rollover/finish. `force` does not wait for offline SSH hosts."""
-
-    dry_run: bool = False
-    force: bool = False
-
-
-class FinishRollover(Request, frozen=True, tag="finish-rollover"):
+@endpoint(
+    "POST /v1/ca/rollover/finish",
+    "Switch signing to the new CA. Supports dry_run.",
+    scope="uid",
+    timeout_ms=STEP_TIMEOUT_MS,
+)
+class FinishRollover(APIRequest["RolloverView"], frozen=True, tag="finish-rollover"):
     """Switch signing to the next CA.
 
     This fails while an online member lacks the new root or a standby lacks the new key. Without
     `force`, it also fails while an offline SSH host does not trust the new CA.
     """
 
-    operator: Text
+    operator: Text = ""
     dry_run: bool = False
     force: bool = False
 
 
-class AbortRollover(Request, frozen=True, tag="abort-rollover"):
+@endpoint(
+    "DELETE /v1/ca/rollover",
+    "Abort the rollover. This is possible until the new CA starts signing.",
+    scope="uid",
+    timeout_ms=STEP_TIMEOUT_MS,
+)
+class AbortRollover(APIRequest["RolloverView"], frozen=True, tag="abort-rollover"):
     """Abort a CA rollover and discard the next CA. This fails once that CA has started signing."""
 
-    operator: Text
+    operator: Text = ""
 
 
 class RolloverView(Reply, frozen=True, tag="rollover-view"):

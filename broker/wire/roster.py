@@ -5,7 +5,8 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from broker.wire import ids, signed_statements
-from broker.wire.base import Body, Reply, Request, with_schema_name
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
 from broker.wire.deployments import DeploymentExchange
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, MemberListEntry, NodeEndpoint
 from broker.wire.policy import Fraction
@@ -52,7 +53,8 @@ class MembersView(Reply, frozen=True, tag="members-view"):
     next_after: ids.Text = ""
 
 
-class GetMember(Request, frozen=True, tag="get-member"):
+@endpoint("GET /v1/members/{host}", "Get a member and its certificates.", scope="read")
+class GetMember(APIRequest["MemberView"], frozen=True, tag="get-member"):
     """Get one member by host name."""
 
     host: ids.Host
@@ -76,12 +78,18 @@ class MemberView(Reply, frozen=True, tag="member-view"):
     certificates: tuple[MemberCertificateEntry, ...]
 
 
-class RevokeMember(Request, frozen=True, tag="revoke-member"):
+@endpoint(
+    "POST /v1/members/{host}/revoke",
+    "Revoke a member permanently. Supports dry_run.",
+    scope="admin",
+    schema="RevokeBody",
+)
+class RevokeMember(APIRequest["RevocationAnswer"], frozen=True, tag="revoke-member"):
     """Permanently revoke a member's identity and all its certificates."""
 
     host: ids.Host
-    reason: ids.Text
-    operator: ids.Text
+    reason: ids.Text = ""
+    operator: ids.Text = ""
     dry_run: bool = False
 
 
@@ -110,35 +118,57 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
     unproven_ssh_keys: tuple[ids.Text, ...] = ()
 
 
-class GetRevocationPropagation(Request, frozen=True, tag="get-reach"):
+@endpoint(
+    "GET /v1/members/{host}/reach",
+    "List the nodes that do and do not yet enforce a member's revocation.",
+    scope="read",
+)
+class GetRevocationPropagation(APIRequest[RevocationAnswer], frozen=True, tag="get-reach"):
     """Check which nodes enforce an earlier revocation. The reply is a `RevocationAnswer`."""
 
     host: ids.Host
 
 
-class ReinstateMember(Request, frozen=True, tag="reinstate-member"):
+@endpoint(
+    "POST /v1/members/{host}/reinstate",
+    "Release the name of a revoked member for reuse.",
+    scope="admin",
+)
+class ReinstateMember(APIRequest[Ack], frozen=True, tag="reinstate-member"):
     """Unblock a revoked host's name, so that it can join again with a new identity."""
 
     host: ids.Host
-    operator: ids.Text
+    operator: ids.Text = ""
 
 
-class RenameMember(Request, frozen=True, tag="rename-member"):
+@endpoint(
+    "POST /v1/members/{host}/rename",
+    "Rename a member. Supports dry_run.",
+    scope="admin",
+    schema="RenameBody",
+)
+class RenameMember(APIRequest[MemberView], frozen=True, tag="rename-member"):
     """Rename a member. It gets a certificate for the new name through normal renewal."""
 
     host: ids.Host
     new_host: ids.Host
-    operator: ids.Text
+    operator: ids.Text = ""
     dry_run: bool = False
 
 
-class ChangeMemberSANs(Request, frozen=True, tag="change-names"):
+@endpoint(
+    "POST /v1/members/{host}/names",
+    "Add or remove SANs in a member's certificate.",
+    scope="admin",
+    schema="NamesBody",
+)
+class ChangeMemberSANs(APIRequest[MemberView], frozen=True, tag="change-names"):
     """Add or remove a member's SANs without changing its host name."""
 
     host: ids.Host
-    add: tuple[ids.Text, ...]
-    remove: tuple[ids.Text, ...]
-    operator: ids.Text
+    add: tuple[ids.Text, ...] = ()
+    remove: tuple[ids.Text, ...] = ()
+    operator: ids.Text = ""
     dry_run: bool = False
 
 

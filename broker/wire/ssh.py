@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from broker.wire import ids, ssh_trust
+from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request
 from broker.wire.policy import LifetimeS
 from broker.wire.roster import AuthenticatedPeer
@@ -18,7 +19,10 @@ NAME_PATTERN = r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}"
 Roles = Annotated[tuple[ids.Text, ...], Meta(min_length=1, max_length=ROLES_MAX)]
 
 
-class GetSSHTrust(Request, frozen=True, tag="get-ssh-trust"):
+@endpoint(
+    "GET /v1/ssh/trust", "Get the SSH CA keys and the revoked SSH keys and serials.", scope="read"
+)
+class GetSSHTrust(APIRequest["SSHTrustView"], frozen=True, tag="get-ssh-trust"):
     """Get the SSH CA keys and all SSH revocations that this node has seen."""
 
 
@@ -70,23 +74,15 @@ class SSHHostCertificate(Reply, frozen=True, tag="ssh-host-certificate"):
     needs_confirmation: bool = False
 
 
-class SignSSHUserKeyBody(Body, frozen=True):
-    """Body of POST /v1/ssh/sign."""
-
-    label: ids.Host
-    public_key: ssh_trust.OpenSSHLine
-    roles: Roles
-    lifetime_s: LifetimeS = USER_LIFETIME_S
-
-
-class SignSSHUserKey(Request, frozen=True, tag="sign-ssh-user-key"):
+@endpoint("POST /v1/ssh/sign", "Certify a user's SSH key for some roles.", scope="uid")
+class SignSSHUserKey(APIRequest["SSHUserCertificate"], frozen=True, tag="sign-ssh-user-key"):
     """Certify a user's key. Its earlier certificates with other roles are revoked."""
 
     label: ids.Host
     public_key: ssh_trust.OpenSSHLine
     roles: Roles
-    lifetime_s: LifetimeS
-    operator: ids.Text
+    lifetime_s: LifetimeS = USER_LIFETIME_S
+    operator: ids.Text = ""
 
 
 class SSHCertificateEntry(Body, frozen=True):
@@ -127,29 +123,23 @@ class SSHCertificatesView(Reply, frozen=True, tag="ssh-certificates-view"):
     next_after: ids.Count = 0
 
 
-class RevokeSSHUserBody(Body, frozen=True):
-    """Body of POST /v1/ssh/revoke. Exactly one of `label` and `key_hash` must be set.
+@endpoint(
+    "POST /v1/ssh/revoke",
+    "Permanently revoke an SSH user or key, and report which hosts enforce that.",
+    scope="uid",
+)
+class RevokeSSHUser(APIRequest["SSHRevocationAnswer"], frozen=True, tag="revoke-ssh-user"):
+    """Permanently revoke a label's certificates and keys, or one key. Idempotent.
 
-    `force` accepts a label that the ledger does not know. `host_key` says that `key_hash` is that
-    of a host key.
+    Exactly one of `label` and `key_hash` must be set. `force` accepts a label that the ledger does
+    not know. `host_key` says that `key_hash` is that of a host key.
     """
 
     label: ids.Text = ""
     key_hash: ssh_trust.KeyHash | None = None
     reason: ids.Text = ""
     dry_run: bool = False
-    force: bool = False
-    host_key: bool = False
-
-
-class RevokeSSHUser(Request, frozen=True, tag="revoke-ssh-user"):
-    """Permanently revoke a label's certificates and keys, or one key. Idempotent."""
-
-    label: ids.Text
-    key_hash: ssh_trust.KeyHash | None
-    reason: ids.Text
-    dry_run: bool
-    operator: ids.Text
+    operator: ids.Text = ""
     force: bool = False
     host_key: bool = False
 
@@ -179,21 +169,21 @@ class SSHRevocationAnswer(Reply, frozen=True, tag="ssh-revocation-answer"):
     restored_at: ids.UnixSeconds | None = None
 
 
-class RevokeSSHCABody(Body, frozen=True):
-    """Body of POST /v1/ssh/revoke-ca. `current` also revokes the user CA key that is in use."""
+@endpoint(
+    "POST /v1/ssh/revoke-ca",
+    "Permanently revoke the SSH keys of replaced CAs. Supports dry_run.",
+    scope="uid",
+)
+class RevokeSSHCA(APIRequest["SSHCARevocationAnswer"], frozen=True, tag="revoke-ssh-ca"):
+    """Permanently revoke the SSH keys of every CA that was replaced. Idempotent.
+
+    `current` also revokes the user CA key that is in use.
+    """
 
     current: bool = False
     reason: ids.Text = ""
     dry_run: bool = False
-
-
-class RevokeSSHCA(Request, frozen=True, tag="revoke-ssh-ca"):
-    """Permanently revoke the SSH keys of every CA that was replaced. Idempotent."""
-
-    current: bool
-    reason: ids.Text
-    dry_run: bool
-    operator: ids.Text
+    operator: ids.Text = ""
 
 
 class SSHCARevocationAnswer(Reply, frozen=True, tag="ssh-ca-revocation-answer"):

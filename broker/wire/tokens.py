@@ -4,7 +4,8 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from broker.wire.base import Body, Message, RedactedRepr, Reply, Request, with_schema_name
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.base import Ack, Body, Message, RedactedRepr, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Hex, Scope, Text, UnixSeconds
 
 Scopes = Annotated[tuple[Scope, ...], Meta(min_length=1, max_length=5)]
@@ -51,7 +52,8 @@ class TokenCreated(RedactedRepr, Message, frozen=True, tag="token-created"):
     expires_at: UnixSeconds
 
 
-class ListTokens(Request, frozen=True, tag="list-tokens"):
+@endpoint("GET /v1/tokens", "List the most recent API tokens and their states.", scope="uid")
+class ListTokens(APIRequest["TokensView"], frozen=True, tag="list-tokens"):
     """List the current API tokens."""
 
 
@@ -61,11 +63,12 @@ class TokensView(Reply, frozen=True, tag="tokens-view"):
     tokens: tuple[TokenView, ...]
 
 
-class RevokeToken(Request, frozen=True, tag="revoke-token"):
+@endpoint("DELETE /v1/tokens/{name}", "Revoke an API token by name or ID.", scope="uid")
+class RevokeToken(APIRequest[Ack], frozen=True, tag="revoke-token"):
     """Revoke an API token. `name` is its name or its ID."""
 
     name: Text
-    operator: Text
+    operator: Text = ""
 
 
 class AuthenticateAPIToken(Request, frozen=True, tag="check-token"):

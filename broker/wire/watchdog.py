@@ -2,7 +2,8 @@
 
 from collections.abc import Iterable, Mapping
 
-from broker.wire.base import Body, Reply, Request, with_schema_name
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Text, UnixSeconds
 
 EXTRA_GROUP_SUFFIX = "-more"
@@ -98,8 +99,14 @@ class OverdueProcessesView(Reply, frozen=True, tag="overdue-view"):
     needs_validator: bool = True
 
 
-class RestartProcess(Request, frozen=True, tag="restart-process"):
+@endpoint(
+    "POST /v1/workers/{name}/restart",
+    "Restart one of this node's processes.",
+    scope="admin",
+    path={"name": "process"},
+)
+class RestartProcess(APIRequest[Ack], frozen=True, tag="restart-process"):
     """Restart one of this node's processes. The watchdog does so within about a second."""
 
     process: Text
-    operator: Text
+    operator: Text = ""

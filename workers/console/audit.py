@@ -1,12 +1,7 @@
-"""API routes for the audit log, compliance checks and revocation enforcement."""
+"""The API route that lists the audit log."""
 
 from broker.wire import audit as wire
-from broker.wire.roster import GetRevocationPropagation, RevocationAnswer
-from workers.console.request_builder import make_broker_request_builder
 from workers.shared.httpserver.routes import HTTPRequest, IntQueryParameter, Route
-
-VERIFY_TIMEOUT_MS = 60_000
-"""Verifying a million entries takes seconds, and longer on a single-board computer."""
 
 
 def _build_list_audit_request(request: HTTPRequest) -> wire.ListAudit:
@@ -40,31 +35,5 @@ AUDIT_ROUTES = (
                 highest=1,
             ),
         ),
-    ),
-    Route(
-        method="GET",
-        path="/v1/audit/verify",
-        summary="Verify the hash chain and compare it with the heads that members recorded.",
-        build_request=make_broker_request_builder(wire.VerifyAudit),
-        reply=wire.AuditVerificationResult,
-        timeout_ms=VERIFY_TIMEOUT_MS,
-        scope="audit",
-    ),
-    Route(
-        method="GET",
-        path="/v1/compliance",
-        summary="Run the compliance checks and return their results.",
-        build_request=make_broker_request_builder(wire.GetComplianceReport),
-        reply=wire.ComplianceView,
-        timeout_ms=VERIFY_TIMEOUT_MS,
-        scope="audit",
-    ),
-    Route(
-        method="GET",
-        path="/v1/members/{host}/reach",
-        summary="List the nodes that do and do not yet enforce a member's revocation.",
-        build_request=make_broker_request_builder(GetRevocationPropagation),
-        reply=RevocationAnswer,
-        scope="read",
     ),
 )

@@ -1,9 +1,8 @@
-"""API routes that list and revoke certificates, whatever their holder."""
+"""The API route that lists certificates, whatever their holder."""
 
 from typing import cast, get_args
 
 from broker.wire import inventory as wire
-from workers.console.request_builder import make_broker_request_builder
 from workers.shared.httpserver import routes
 
 CERTIFICATES_QUERY = (
@@ -40,14 +39,5 @@ INVENTORY_ROUTES = (
         reply=wire.CertificatesView,
         scope="read",
         query=CERTIFICATES_QUERY,
-    ),
-    routes.Route(
-        method="POST",
-        path="/v1/certificates/{serial}/revoke",
-        summary="Revoke any certificate of this CA. Supports dry_run.",
-        body=wire.RevokeCertificateBody,
-        build_request=make_broker_request_builder(wire.RevokeCertificate),
-        reply=wire.CertificateRevocation,
-        scope="admin",
     ),
 )

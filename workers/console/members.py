@@ -1,9 +1,6 @@
-"""API routes for listing, renaming and revoking members."""
+"""The API route that lists members."""
 
 from broker.wire import roster as wire
-from broker.wire.base import Ack
-from broker.wire.console_api import ChangeMemberSANsBody, RenameMemberBody, RevokeMemberBody
-from workers.console.request_builder import make_broker_request_builder
 from workers.shared.httpserver import routes
 
 LIMIT_MEMBERS = routes.IntQueryParameter(
@@ -48,48 +45,5 @@ ROSTER_ROUTES = (
         reply=wire.MembersView,
         scope="read",
         query=(LIMIT_MEMBERS, *MEMBERS_QUERY),
-    ),
-    routes.Route(
-        method="GET",
-        path="/v1/members/{host}",
-        summary="Get a member and its certificates.",
-        build_request=make_broker_request_builder(wire.GetMember),
-        reply=wire.MemberView,
-        scope="read",
-    ),
-    routes.Route(
-        method="POST",
-        path="/v1/members/{host}/revoke",
-        summary="Revoke a member permanently. Supports dry_run.",
-        body=RevokeMemberBody,
-        build_request=make_broker_request_builder(wire.RevokeMember),
-        reply=wire.RevocationAnswer,
-        scope="admin",
-    ),
-    routes.Route(
-        method="POST",
-        path="/v1/members/{host}/reinstate",
-        summary="Release the name of a revoked member for reuse.",
-        build_request=make_broker_request_builder(wire.ReinstateMember),
-        reply=Ack,
-        scope="admin",
-    ),
-    routes.Route(
-        method="POST",
-        path="/v1/members/{host}/rename",
-        summary="Rename a member. Supports dry_run.",
-        body=RenameMemberBody,
-        build_request=make_broker_request_builder(wire.RenameMember),
-        reply=wire.MemberView,
-        scope="admin",
-    ),
-    routes.Route(
-        method="POST",
-        path="/v1/members/{host}/names",
-        summary="Add or remove SANs in a member's certificate.",
-        body=ChangeMemberSANsBody,
-        build_request=make_broker_request_builder(wire.ChangeMemberSANs),
-        reply=wire.MemberView,
-        scope="admin",
     ),
 )

@@ -1,7 +1,6 @@
-"""API routes for listing and testing notifications."""
+"""The API route that lists notifications."""
 
-from broker.wire.notifications import ListNotifications, NotificationsView, SendTestNotification
-from workers.console.request_builder import make_broker_request_builder
+from broker.wire.notifications import ListNotifications, NotificationsView
 from workers.shared.httpserver.routes import IntQueryParameter, Route
 
 LIMIT_NOTIFICATIONS = IntQueryParameter(
@@ -19,21 +18,5 @@ NOTIFICATION_ROUTES = (
         reply=NotificationsView,
         scope="read",
         query=(LIMIT_NOTIFICATIONS,),
-    ),
-    Route(
-        method="POST",
-        path="/v1/notices/test",
-        summary="Send a test notification to every target under [notify].",
-        build_request=make_broker_request_builder(SendTestNotification),
-        reply=NotificationsView,
-        scope="admin",
-    ),
-    Route(
-        method="POST",
-        path="/v1/notices/test/{target}",
-        summary="Send a test notification to one target under [notify].",
-        build_request=make_broker_request_builder(SendTestNotification),
-        reply=NotificationsView,
-        scope="admin",
     ),
 )

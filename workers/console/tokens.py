@@ -1,12 +1,10 @@
-"""API routes for API tokens, which are generated here, returned once and stored as a hash."""
+"""The API route that generates a token. It is returned once and stored as a hash."""
 
 import base64
 import secrets
 
 from broker.wire import tokens as wire
-from broker.wire.base import Ack
 from workers.console.dashboard_auth import TOKEN_PREFIX, hash_token
-from workers.console.request_builder import make_broker_request_builder
 from workers.shared.httpserver import idempotency
 from workers.shared.httpserver.routes import (
     BrokerRequester,
@@ -22,21 +20,14 @@ SECRET_BYTES = 32
 
 
 class TokenHandler:
-    """Handlers for creating, listing and revoking API tokens."""
+    """Creates API tokens."""
 
     def __init__(self, secret_source: idempotency.IdempotentSecretGenerator) -> None:
         self._secrets = secret_source
 
     def routes(self) -> tuple[Route, ...]:
-        """Return the token routes. They are local only, so a token cannot manage tokens."""
+        """Return the route. It is local only, so a token cannot create tokens."""
         return (
-            Route(
-                method="GET",
-                path="/v1/tokens",
-                summary="List the most recent API tokens and their states.",
-                build_request=make_broker_request_builder(wire.ListTokens),
-                reply=wire.TokensView,
-            ),
             Route(
                 method="POST",
                 path="/v1/tokens",
@@ -45,13 +36,6 @@ class TokenHandler:
                 reply=wire.TokenCreated,
                 serve=self._create_token,
                 statuses=(CREATED,),
-            ),
-            Route(
-                method="DELETE",
-                path="/v1/tokens/{name}",
-                summary="Revoke an API token by name or ID.",
-                build_request=make_broker_request_builder(wire.RevokeToken),
-                reply=Ack,
             ),
         )
 

@@ -8,7 +8,7 @@ from broker.cli.doctor.finding import Finding, abbreviate_list
 from broker.cli.node.readiness import accepts_tcp_connections, is_mesh_port_reachable
 from broker.errors import MeshError
 from broker.settings.advertised_addresses import join_host_port
-from broker.wire.acme import ACMEEndpointsView
+from broker.wire.acme import GetACMEEndpoints
 from broker.wire.node import NodeEndpoint
 
 NAME = "acme"
@@ -19,7 +19,7 @@ def check_dns_and_reachability(node: DoctorContext) -> Iterator[Finding]:
     if not node.settings.listen.acme:
         return
     try:
-        acme = node.get("/v1/acme", ACMEEndpointsView)
+        acme = node.call(GetACMEEndpoints())
     except MeshError:
         yield Finding(NAME, "skip", "requires a running node")
         return

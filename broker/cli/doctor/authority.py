@@ -12,7 +12,7 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.display.duration import format_time_left
 from broker.errors import MeshError
-from broker.wire.authority import CAInfoView
+from broker.wire.authority import GetCAInfo
 
 NAME = "CA"
 EXPIRY_WARNING_S = 365 * 86_400
@@ -97,7 +97,7 @@ def build_ca_expiry_and_lock_findings(
 def _find_root_key_host(node: DoctorContext) -> str:
     """Return the host that has the root key, or "the primary" if it is unknown."""
     with contextlib.suppress(MeshError):
-        return node.get("/v1/ca", CAInfoView).root_key or "the primary"
+        return node.call(GetCAInfo()).root_key or "the primary"
     return "the primary"
 
 

@@ -5,6 +5,7 @@ once the broker fails to respond, later checks do not wait for it again.
 """
 
 import contextlib
+from collections.abc import Callable
 from functools import cached_property
 from pathlib import Path
 from typing import TypeVar
@@ -20,6 +21,7 @@ from broker.errors import MeshError, SettingsError, UnavailableError
 from broker.runtime.paths import Paths, resolve_node_paths
 from broker.settings.loading import load_settings
 from broker.settings.sections import Settings
+from broker.wire import api
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership, StatusView
 
@@ -88,16 +90,23 @@ class DoctorContext:
         """The programs that supervisord manages, or None if it does not respond."""
         return Supervisor(self.paths).list_programs()
 
+    def call(self, request: api.APIRequest[api.R]) -> api.R:
+        """Send a request to the node's admin API. Raises the same errors as `get`."""
+        return self._send(lambda client: client.call(request))
+
     def get(self, path: str, response_type: type[R]) -> R:
-        """Send a GET request to the node's admin API.
+        """Send a GET request with a query string to the node's admin API.
 
         Raises:
             MeshError: The request failed. After a retryable error, later calls fail immediately.
         """
+        return self._send(lambda client: client.get(path, response_type))
+
+    def _send(self, send: Callable[[APIClient], R]) -> R:
         if self._unreachable_error is not None:
             raise self._unreachable_error
         try:
-            return self._api_client.get(path, response_type)
+            return send(self._api_client)
         except MeshError as error:
             if error.retryable:
                 self._unreachable_error = error

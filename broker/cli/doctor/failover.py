@@ -11,7 +11,7 @@ from broker.display.formatting import format_count
 from broker.display.rejoin_hint import format_rejoin_hint as comeback
 from broker.errors import MeshError
 from broker.settings.advertised_addresses import join_host_port
-from broker.wire.failover_probes import PeersView
+from broker.wire.failover_probes import ListPeers, PeersView
 from broker.wire.node import NodeEndpoint, StatusView
 
 MESH, STANDBY, DISCOVERY = "mesh", "standby", "discovery"
@@ -126,7 +126,7 @@ def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Itera
 def check_peer_discovery(node: DoctorContext) -> Iterator[Finding]:
     """Check which nodes mDNS finds and which CA nodes this node can reach."""
     try:
-        view = node.get("/v1/peers", PeersView)
+        view = node.call(ListPeers())
     except MeshError:
         yield Finding(DISCOVERY, "skip", "requires a running node")
         return

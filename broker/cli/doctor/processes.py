@@ -13,7 +13,7 @@ from broker.cli.node.timer import read_sync_timer_interval_s
 from broker.display.duration import format_age, format_duration
 from broker.display.health import collect_health_problems
 from broker.errors import MeshError
-from broker.wire.node import WorkersView
+from broker.wire.node import ListWorkers, WorkersView
 
 NAME = "processes"
 
@@ -99,7 +99,7 @@ def _collect_process_status(node: DoctorContext) -> NodeProcessStatus:
         stale = find_programs_with_stale_settings(supervisor, node.paths, node.settings)
         outdated = tuple(entry.program.name for entry in stale if entry.sections)
     try:
-        view = node.get("/v1/workers", WorkersView)
+        view = node.call(ListWorkers())
     except MeshError as error:
         fallback_view = process_status.fetch_from_supervisord(supervisor, node.paths)
         return NodeProcessStatus(fallback_view, error.detail, given_up, outdated=outdated)

@@ -13,7 +13,7 @@ from broker.cli.ssh import client, config, server
 from broker.errors import ConflictError
 from broker.host import openssh, sshd, sshd_usage
 from broker.host.openssh import SSHServer, SSHSetup
-from broker.wire.ssh import SSHTrustView
+from broker.wire.ssh import GetSSHTrust
 
 NAME = "ssh"
 
@@ -35,7 +35,7 @@ def check_ssh(node: DoctorContext) -> Iterator[Finding]:
 def _check_updates(node: DoctorContext, setup: SSHSetup) -> Iterator[Finding]:
     """Check that something keeps the revocation lists of the trusted CA current."""
     pins = [node.membership.pin] if node.membership is not None else []
-    view = node.get("/v1/ssh/trust", SSHTrustView) if node.status is not None else None
+    view = node.call(GetSSHTrust()) if node.status is not None else None
     pins += view.list_mesh_pins() if view else ()
     if node.membership is None or not setup.belongs_to(node.membership.mesh_id, pins):
         detail = "OpenSSH trusts the CA of a mesh that this node is not in"

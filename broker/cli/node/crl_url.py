@@ -3,14 +3,13 @@
 from urllib.parse import urlsplit
 
 from broker.cli.context import CLIContext
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.wire.enrollment import CRLS_BYTES_MAX, CACertificatesAndCRLsReply
 from broker.wire.policy import normalize_crl_url
 
 FETCH_TIMEOUT_S = 5
 
 
-def confirm_crl_url_works(ctx: CLIContext, crl_url: str) -> bool:
+def confirm_crl_url_works(ctx: CLIContext, crl_url: str) -> None:
     """Download the CRL once. If that fails, ask whether to use the URL anyway.
 
     Raises:
@@ -20,15 +19,12 @@ def confirm_crl_url_works(ctx: CLIContext, crl_url: str) -> bool:
     trust = ctx.create_api_client().get("/v1/ca/trust", CACertificatesAndCRLsReply)
     problem = find_crl_download_problem(crl_url, trust.issuing)
     if not problem:
-        return True
+        return
     ctx.screen.warn(
         f"{problem}; clients that check revocation would reject new certificates. To serve the "
         f"CRL from a node, run there: {ctx.format_command('trust page --enable')}"
     )
-    if ask_yes_no(ctx, "Put this URL into certificates anyway?"):
-        return True
-    ctx.screen.print_note("nothing was changed")
-    return False
+    ctx.confirm("Put this URL into certificates anyway?")
 
 
 def find_crl_download_problem(crl_url: str, issuing: bytes, address: str = "") -> str:

@@ -16,7 +16,7 @@ from broker.clock import wall_clock_s
 from broker.errors import MeshError
 from broker.wire.json_files import decode_json
 from broker.wire.mesh_api import InviteTicket
-from broker.wire.node import Membership, NodeView
+from broker.wire.node import GetNode, Membership
 
 
 def find_membership_from_earlier_init(
@@ -92,7 +92,7 @@ def _is_own_certificate_still_valid(ctx: CLIContext, membership: Membership) -> 
     ):
         return False
     try:
-        return not ctx.create_api_client().get("/v1/node", NodeView).put_out
+        return not ctx.create_api_client().call(GetNode()).put_out
     except MeshError:
         return True  # the node is not running: `certmesh up` is the next step either way
 

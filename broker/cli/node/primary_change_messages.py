@@ -5,8 +5,8 @@ from broker.cli.context import CLIContext
 from broker.cli.node.readiness import is_mesh_port_reachable
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.errors import MeshError
-from broker.wire.failover import StandbyListView
-from broker.wire.node import NodeView
+from broker.wire.failover import ListStandbys
+from broker.wire.node import GetNode
 
 TAKEOVER_TIMEOUT_MS = 8_000
 """A ready standby takes over within a second or two of the primary stepping down."""
@@ -18,7 +18,7 @@ def find_ready_standby(api: APIClient) -> str:
     A standby that has just stopped counts as ready for a grace period, so its port is checked too.
     """
     try:
-        view, node = api.get("/v1/standbys", StandbyListView), api.get("/v1/node", NodeView)
+        view, node = api.call(ListStandbys()), api.call(GetNode())
     except MeshError:
         return ""
     if view.primary != view.host:
@@ -56,7 +56,7 @@ def print_other_node_is_primary_note(ctx: CLIContext, leader: str) -> None:
 def fetch_primary_name_if_standby(api: APIClient) -> str:
     """Return the primary's name if this node is a standby, and an empty string otherwise."""
     try:
-        node = api.get("/v1/node", NodeView)
+        node = api.call(GetNode())
     except MeshError:
         return ""
     primary = node.mesh.primary if node.mesh is not None else None

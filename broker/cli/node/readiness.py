@@ -13,7 +13,7 @@ from broker.runtime.paths import Paths
 from broker.settings.advertised_addresses import WILDCARD_ADDRESSES, join_host_port
 from broker.settings.sections import Settings
 from broker.wire.ids import Service
-from broker.wire.node import NodeEndpoint, NodeView, WorkersView, WorkerView
+from broker.wire.node import GetNode, ListWorkers, NodeEndpoint, WorkerView
 from broker.wire.watchdog import KEY_HOLDER_GROUPS
 
 CONNECT_TIMEOUT_S = 1.0
@@ -71,8 +71,8 @@ def _check_readiness_via_api(
     api: APIClient, settings: Settings, programs: tuple[SupervisedProgram, ...]
 ) -> NodeReadiness:
     try:
-        node = api.get("/v1/node", NodeView)
-        workers = api.get("/v1/workers", WorkersView)
+        node = api.call(GetNode())
+        workers = api.call(ListWorkers())
     except MeshError as error:
         cause = "" if error.retryable else f" ({error.code})"  # no response is normal at startup
         return NodeReadiness(f"broker and console{cause}", len(programs))

@@ -12,7 +12,7 @@ from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import boottime_ms
 from broker.errors import ConflictError, MeshError
 from broker.units import Millis
-from broker.wire.authority import CAInfoView
+from broker.wire.authority import GetCAInfo
 from broker.wire.ids import Service
 from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
 from broker.wire.watchdog import get_service_names_for_process_groups
@@ -109,7 +109,7 @@ def apply_reload(ctx: CLIContext, supervisor: Supervisor, plan: ReloadResult) ->
 def restart_would_lock_ca(api: APIClient) -> bool:
     """Return whether the CA is unlocked now but has no key slot that unlocks it automatically."""
     try:
-        view = api.get("/v1/ca", CAInfoView)
+        view = api.call(GetCAInfo())
     except MeshError:
         return False  # no CA key on this node, or the broker is not running
     return view.state == "unlocked" and not any(

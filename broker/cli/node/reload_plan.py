@@ -25,7 +25,7 @@ from broker.settings.probe_target import PORT_MAX
 from broker.settings.sections import Settings
 from broker.units import Millis
 from broker.wire.ids import Service
-from broker.wire.node import WorkersView
+from broker.wire.node import ListWorkers
 from broker.wire.watchdog import KEY_HOLDER_GROUPS
 
 BROKER = "broker"
@@ -217,7 +217,7 @@ class RollingRestart:
 
     def _fetch_registered_pids(self) -> set[int]:
         try:
-            view = self._api.get("/v1/workers", WorkersView)
+            view = self._api.call(ListWorkers())
         except MeshError:
             return set()  # the console or the broker is still restarting
         return {

@@ -34,8 +34,8 @@ from broker.errors import ConflictError, DeadlineError, ForbiddenError, MeshErro
 from broker.host import openssh, openssh_config, sshd, sshd_usage
 from broker.host.openssh import SSHSetup
 from broker.runtime.files import fsync_directory
-from broker.wire.node import NodeView
-from broker.wire.ssh import SSHTrustView
+from broker.wire.node import GetNode
+from broker.wire.ssh import GetSSHTrust, SSHTrustView
 from broker.wire.ssh_trust import SSHAnchors, SSHHostReport
 
 DIRECTORY_MODE = 0o755
@@ -158,7 +158,7 @@ def _allow_unit_to_write_live_dir(ctx: CLIContext) -> None:
         if not ctx.paths.timer.exists():
             ctx.screen.print_note(f"restarting {unit}, so that it may write to {openssh.LIVE_DIR}")
             run_system_command(("systemctl", "try-restart", unit))
-    poll_until_result_or_timeout(lambda: api.get("/v1/node", NodeView), NODE_TIMEOUT_MS)
+    poll_until_result_or_timeout(lambda: api.call(GetNode()), NODE_TIMEOUT_MS)
 
 
 def _save_ssh_setup(ctx: CLIContext, setup: SSHSetup) -> SSHSetup:
@@ -178,7 +178,7 @@ def _wait_for_certificate(ctx: CLIContext, setup: SSHSetup) -> SSHTrustView:
         if report.state == "failed":
             detail, _, hint = report.detail.partition(" (")
             raise ConflictError(f"cannot enable SSH: {detail}", hint=hint.removesuffix(")"))
-        view = api.get("/v1/ssh/trust", SSHTrustView)
+        view = api.call(GetSSHTrust())
         return view if any(ca.pin == view.pin for ca in view.trust.anchors.authorities) else None
 
     view = poll_until_result_or_timeout(check, ctx.get_timeout_ms_or_default(NODE_TIMEOUT_MS))

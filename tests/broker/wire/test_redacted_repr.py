@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 import broker.wire
+from broker.wire import messages
 from broker.wire.base import RedactedRepr
 from broker.wire.ids import UnixSeconds
 from broker.wire.tokens import TokenCreated
@@ -32,7 +33,10 @@ SECRET_FIELD_NAMES = frozenset(
 
 
 def find_structs_with_secret_fields() -> Iterator[type[msgspec.Struct]]:
-    """Yield every wire struct that has a secret field."""
+    """Yield every wire struct that has a secret field, including the derived API bodies."""
+    for endpoint in messages.ENDPOINTS:
+        if endpoint.body and SECRET_FIELD_NAMES & set(endpoint.body_fields):
+            yield endpoint.body
     for module in pkgutil.iter_modules(broker.wire.__path__, "broker.wire."):
         for candidate in vars(importlib.import_module(module.name)).values():
             if (

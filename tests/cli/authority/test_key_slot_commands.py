@@ -49,7 +49,7 @@ def last_request_body(console: FakeConsole) -> dict[str, object]:
 def test_ca_slot_list_shows_the_type_of_each_key_slot_and_its_peer_host(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
-    console.answer("GET", SLOTS, VIEW)
+    console.answer("GET", "/v1/ca", VIEW)
     result = certmesh("ca", "slot", "list")
     assert PEER in result.out
     assert "approval by nas" in result.out
@@ -151,7 +151,7 @@ def test_peer_option_is_required_for_peer_slot_and_rejected_otherwise(
 def test_slot_remove_requires_yes_even_with_json(
     console: FakeConsole, certmesh: Certmesh, passphrase_file: str
 ) -> None:
-    console.answer("GET", SLOTS, VIEW)
+    console.answer("GET", "/v1/ca", VIEW)
     console.answer("DELETE", f"{SLOTS}/{PEER}", KeySlotChangeReply(PEER, "peer"))
     words = ("ca", "slot", "remove", PEER[:8], "--passphrase-file", passphrase_file)
     for before in ((), ("--json",)):
@@ -168,7 +168,7 @@ def test_slot_remove_requires_yes_even_with_json(
 def test_slot_remove_with_unknown_id_removes_nothing(
     console: FakeConsole, certmesh: Certmesh, passphrase_file: str
 ) -> None:
-    console.answer("GET", SLOTS, VIEW)
+    console.answer("GET", "/v1/ca", VIEW)
     words = ("--yes", "ca", "slot", "remove")
     assert certmesh(*words, "0123", "--passphrase-file", passphrase_file).status == Exit.FAILED
     assert {asked.method for asked in console.asked} == {"GET"}

@@ -7,7 +7,7 @@ import msgspec
 from broker.errors import BadPassphraseError, ConflictError
 from broker.runtime.exit_codes import Exit
 from broker.units import UnixSeconds
-from broker.wire.rollover import FinishRolloverBody, RolloverPhase, RolloverView, StartRolloverBody
+from broker.wire.rollover import RolloverPhase, RolloverView
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 
@@ -45,8 +45,8 @@ def test_rollover_start_reads_passphrase_file_and_prints_next_fingerprint(
     secret.write_text("thickness islamic barman\n")
     result = certmesh("ca", "rollover", "start", "--passphrase-file", str(secret))
     assert result.status == Exit.OK
-    body = msgspec.json.decode(console.asked[0].body, type=StartRolloverBody)
-    assert body.passphrase == "thickness islamic barman"
+    body = msgspec.json.decode(console.asked[0].body)
+    assert body["passphrase"] == "thickness islamic barman"
     assert "0b0b 0b0b" in result.out
     assert "thickness" not in result.out + result.err
 
@@ -105,8 +105,8 @@ def test_rollover_finish_requires_confirmation_except_for_dry_run(
     assert console.asked == []
     assert certmesh("ca", "rollover", "finish", "--dry-run").status == Exit.OK
     assert certmesh("ca", "rollover", "finish", "--yes").status == Exit.OK
-    bodies = [msgspec.json.decode(asked.body, type=FinishRolloverBody) for asked in console.asked]
-    assert [body.dry_run for body in bodies] == [True, False]
+    bodies = [msgspec.json.decode(asked.body) for asked in console.asked]
+    assert [body["dry_run"] for body in bodies] == [True, False]
 
 
 def test_rollover_finish_prints_how_to_revoke_existing_acme_accounts(

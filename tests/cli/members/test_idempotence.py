@@ -37,7 +37,7 @@ GET_REPLIES: Mapping[str, msgspec.Struct] = {
     NAS: MemberView(member("nas"), ()),
     f"{NAS}/reach": REACH,
     "/v1/tokens": TokensView((TOKEN,)),
-    "/v1/ca/slots": authority(),
+    "/v1/ca": authority(),
     "/v1/standbys": sample_standby_list(sample_primary_entry(), standby("nas")),
     "/v1/invites": InviteListView((InviteView("5ad0" * 16, "nas", (), NOW, "revoked"),)),
 }

@@ -12,7 +12,7 @@ from broker.cli.node.readiness import check_readiness
 from broker.cli.node.supervisor import SupervisedProgram
 from broker.errors import ForbiddenError, MeshError, UnavailableError
 from broker.settings.sections import ListenSettings, Settings
-from broker.wire.node import NodeView, WorkersView, WorkerView
+from broker.wire.node import GetNode, NodeView, WorkersView, WorkerView
 from tests.support.cli.sample_views import node
 
 RENEWAL = SupervisedProgram("renewal-0", "renewal", "RUNNING", 7, 0, "", Path("renewal-0.log"))
@@ -42,8 +42,8 @@ class FakeConsoleClient:
         self._workers, self._held = workers, held
         self._mesh, self._role = mesh, role
 
-    def get(self, path: str, _kind: type) -> object:
-        if path == "/v1/node":
+    def call(self, request: object) -> object:
+        if request == GetNode():
             view = NodeView("atlas", "none", "absent", 0, 0, 0, cast("Any", self._mesh))
             return replace(view, held=self._held, role=self._role)
         return WorkersView(self._workers, 1, 1)
@@ -131,8 +131,8 @@ def test_readiness_fails_immediately_on_restored_node_if_another_node_is_primary
 
 def test_readiness_on_a_member_does_not_wait_for_a_stopping_approval_worker() -> None:
     stopping = replace(RENEWAL, name="approval", group="approval", state="STOPPING")
-    replies = {"/v1/node": replace(node(), role="member", mesh=None)}
-    api = SimpleNamespace(get=lambda path, _kind: replies.get(path, WorkersView((), 1, 1)))
+    replies = {GetNode(): replace(node(), role="member", mesh=None)}
+    api = SimpleNamespace(call=lambda request: replies.get(request, WorkersView((), 1, 1)))
     assert check_readiness(FakeSupervisor(stopping), api, Settings()).waiting_for == ""
 
 
@@ -143,6 +143,6 @@ def test_readiness_on_a_member_does_not_wait_for_a_stopping_approval_worker() ->
 def test_readiness_message_includes_an_api_error_only_if_it_is_unexpected(
     error: MeshError, suffix: str
 ) -> None:
-    api = SimpleNamespace(get=Mock(side_effect=error))
+    api = SimpleNamespace(call=Mock(side_effect=error))
     readiness = check_readiness(FakeSupervisor(), api, Settings())
     assert readiness.waiting_for == f"broker and console{suffix}"

@@ -29,7 +29,7 @@ from broker.pki.recovery_kit import parse_recovery_secret
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
-from broker.wire.backup import BackupListEntry, BackupListView, BackupView, CreateBackupBody
+from broker.wire.backup import BackupListEntry, BackupListView, BackupView
 from broker.wire.codec import encode_untagged_struct
 from broker.wire.enrollment import CACertificatesAndCRLsReply
 from tests.support.cli.cli_runner import Certmesh
@@ -128,8 +128,8 @@ def test_backup_create_sends_absolute_path_and_prints_location(
     assert result.status == Exit.OK, result.err
     assert "/b/a.cmbackup" in result.out
     assert "verified" in result.out
-    asked = msgspec.json.decode(console.asked[-1].body, type=CreateBackupBody)
-    assert asked.path == str(tmp_path / "x")
+    asked = msgspec.json.decode(console.asked[-1].body)
+    assert asked == {"path": str(tmp_path / "x")}
 
 
 def test_backup_list_shows_problem_of_damaged_backup(

@@ -14,9 +14,10 @@ from broker.errors import MeshError
 from broker.runtime.metrics import MetricsRecorder
 from broker.settings.sections import Settings
 from broker.units import UnixSeconds
+from broker.wire.api import get_endpoint
+from broker.wire.authority import UnlockAuthority
 from broker.wire.base import Reply, Request
 from broker.wire.codec import encode
-from broker.wire.console_api import CAPassphraseBody
 from broker.wire.messages import RequestEnvelope
 from broker.wire.roster import AuthenticatedPeer
 from tests.models.fuzz.target import FuzzTarget
@@ -130,7 +131,7 @@ class RouteHarness:
         path = "/".join("0a" if part.startswith("{") else part for part in route.path.split("/"))
         query = "&".join(f"{one.name}={one.default or ''}" for one in route.query)
         body = msgspec.json.encode(make_sample_message(route.body)) if route.body else b"{}"
-        if route.body is CAPassphraseBody:
+        if route.body is get_endpoint(UnlockAuthority).body:
             body = b'{"passphrase":"x"}'
         return f"{route.method} {path}{'?' + query if query else ''}\n".encode() + body
 

@@ -11,6 +11,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
 from broker.clock import wall_clock_s
+from broker.wire.acme import CreateGuestEABCredentials
+from broker.wire.api import get_endpoint
 from broker.wire.operator_names import OPERATOR_HEADER
 from contrib.generate.openapi_files import apis_by_file_name
 from tests.support.mesh.in_process_broker import PASSPHRASE
@@ -38,7 +40,7 @@ from tests.system.rights.sample_requests import (
     make_sample_form_data,
     make_sample_request_body,
 )
-from workers.console.guests import ACME_ROUTES
+from workers.console.endpoints import build_route
 from workers.console.metrics import MetricsHandler
 from workers.console.sessions import SessionStore
 from workers.console.site.service import DashboardSite
@@ -196,7 +198,7 @@ def test_dashboard_permissions_match_table(console_callers: ConsoleCallers) -> N
 def test_api_token_with_invite_scope_can_access_only_guests_that_it_created(
     console_callers: ConsoleCallers,
 ) -> None:
-    route = next(route for route in ACME_ROUTES if route.method == "POST")
+    route = build_route(get_endpoint(CreateGuestEABCredentials))
 
     def invite(caller: str, label: str) -> int:
         path, body = f"/v1/guests/{label}/invitation", {"names": [f"{label}.home.arpa"]}

@@ -1,6 +1,6 @@
 """Tests that console routes build well-typed broker requests.
 
-`bind` copies fields by name, which the type checker cannot verify.
+`@endpoint` copies fields by name, which the type checker cannot verify.
 """
 
 import re
@@ -8,16 +8,11 @@ import re
 import msgspec
 import pytest
 
-from contrib.generate.openapi_files import apis_by_file_name
 from tests.support.sample_messages import make_sample_message
-from workers.console.request_builder import make_broker_request_builder
+from workers.console.endpoints import ENDPOINT_ROUTES
 from workers.shared.httpserver.routes import Caller, HTTPRequest
 
-BOUND_ROUTES = [
-    pytest.param(route, id=f"{route.method} {route.path}")
-    for route in apis_by_file_name()["openapi.json"][1]
-    if getattr(route.build_request, "__module__", "") == make_broker_request_builder.__module__
-]
+BOUND_ROUTES = [pytest.param(route, id=f"{route.method} {route.path}") for route in ENDPOINT_ROUTES]
 
 
 @pytest.mark.parametrize("route", BOUND_ROUTES)

@@ -8,8 +8,8 @@ from broker.clock import wall_clock_s
 from broker.display.audit_export import encode_export_line
 from broker.units import UnixSeconds
 from broker.wire import audit
+from broker.wire.audit import VERIFY_TIMEOUT_MS
 from broker.wire.node import GetStatus, StatusView
-from workers.console.audit import VERIFY_TIMEOUT_MS
 from workers.console.site.mesh import MEMBERS_SHOWN, build_event_feed_entries
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
 from workers.console.site.render import make_redirect_response

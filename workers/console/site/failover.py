@@ -10,11 +10,10 @@ from broker.errors import ForbiddenError, MeshError
 from broker.wire import failover
 from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
-from broker.wire.backup import BackupListView, ListBackups
+from broker.wire.backup import LIST_TIMEOUT_MS, BackupListView, ListBackups
 from broker.wire.base import Ack, Body, RedactedRepr
 from broker.wire.ids import Host, Text
 from broker.wire.roster import ListMembers, MembersView
-from workers.console.backups import LIST_TIMEOUT_MS
 from workers.console.dashboard_auth import SessionCaller
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest

@@ -9,7 +9,18 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.errors import MalformedMessageError
+from broker.wire.api import get_endpoint
+from broker.wire.approval import DecideApproval
 from broker.wire.base import Body
+from broker.wire.console_api import RunHookTestBody
+from broker.wire.enrollment import RevokeInvite, SetTOTPEnrollmentOpen
+from broker.wire.failover import CloseMergeConflictReview
+from broker.wire.guests import RevokeGuest
+from broker.wire.inventory import RevokeCertificate
+from broker.wire.renewal import ForceRenewal
+from broker.wire.roster import RevokeMember
+from broker.wire.watchdog import RestartProcess
+from workers.console.endpoints import build_route
 from workers.console.site.render import make_redirect_response
 from workers.shared.httpserver.routes import DecodeBody, HTTPRequest, HTTPResponse, Route
 
@@ -63,31 +74,33 @@ def _parse_form_field_value(values: list[str], kind: Any) -> object:
 
 
 FORMS = (
-    ("POST /v1/approvals/{id}/approve", "/approvals/{id}/approve", "/approvals"),
-    ("POST /v1/approvals/{id}/deny", "/approvals/{id}/deny", "/approvals"),
-    ("POST /v1/members/{host}/revoke", "/members/{host}/revoke", "/members/{host}"),
-    ("POST /v1/guests/{name}/revoke", "/guests/{name}/revoke", "/guests/{name}"),
-    ("POST /v1/workers/{name}/restart", "/processes/{name}/restart", "/processes/{name}"),
-    ("POST /v1/certificate/renew", "/certificate/renew", "/"),
-    ("POST /v1/hooks/test", "/hooks/test", "/hooks"),
-    ("POST /v1/reviews/{id}/close", "/reviews/{id}/close", "/continuity"),
-    ("PUT /v1/enrollment", "/settings/enrollment", "/settings"),
-    ("DELETE /v1/invites/{id}", "/invites/{id}/revoke", "/invites"),
+    (get_endpoint(DecideApproval, approve=True), "/approvals/{id}/approve", "/approvals"),
+    (get_endpoint(DecideApproval, approve=False), "/approvals/{id}/deny", "/approvals"),
+    (get_endpoint(RevokeMember), "/members/{host}/revoke", "/members/{host}"),
+    (get_endpoint(RevokeGuest), "/guests/{name}/revoke", "/guests/{name}"),
+    (get_endpoint(RestartProcess), "/processes/{name}/restart", "/processes/{name}"),
+    (get_endpoint(ForceRenewal), "/certificate/renew", "/"),
+    (get_endpoint(CloseMergeConflictReview), "/reviews/{id}/close", "/continuity"),
+    (get_endpoint(SetTOTPEnrollmentOpen), "/settings/enrollment", "/settings"),
+    (get_endpoint(RevokeInvite), "/invites/{id}/revoke", "/invites"),
     (
-        "POST /v1/certificates/{serial}/revoke",
+        get_endpoint(RevokeCertificate),
         "/certificates/{serial}/revoke",
         "/certificates?state=revoked",
     ),
 )
-"""For each form: the API route, the form's action path and the page to redirect to."""
+"""For each form: the API endpoint, the form's action path and the page to redirect to."""
 
 
 def build_form_routes(api: Iterable[Route]) -> tuple[Route, ...]:
     """Return the form routes, which inherit their broker request and scope from the API."""
-    api_routes = {f"{route.method} {route.path}": route for route in api}
-    return tuple(
-        adapt_api_route_for_form(api_routes[name], path, redirect_to)
-        for name, path, redirect_to in FORMS
+    hook_test = next(route for route in api if route.body is RunHookTestBody)
+    return (
+        *(
+            adapt_api_route_for_form(build_route(declared), path, to)
+            for declared, path, to in FORMS
+        ),
+        adapt_api_route_for_form(hook_test, "/hooks/test", "/hooks"),
     )
 
 

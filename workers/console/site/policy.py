@@ -5,16 +5,24 @@ way. Nothing is applied until the operator has seen which members would get no n
 Only the edited settings are submitted, so concurrent changes to others are kept.
 """
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping
 
 import msgspec
 
 from broker.display.policy_text import format_policy_items, parse_policy_patch
 from broker.errors import MalformedMessageError, PolicyRefusedError
-from broker.wire.policy import GetPolicy, Policy, PolicyPatch, PolicyView, SetPolicy, SetPolicyBody
+from broker.wire.api import get_endpoint
+from broker.wire.base import Body
+from broker.wire.policy import (
+    SCAN_TIMEOUT_MS,
+    GetPolicy,
+    Policy,
+    PolicyPatch,
+    PolicyView,
+    SetPolicy,
+)
 from broker.wire.profiles import PROFILES
-from workers.console.policy import POLICY_SCAN_TIMEOUT_MS
+from workers.console.endpoints import build_route
 from workers.console.site.forms import adapt_api_route_for_form, parse_form_fields
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, Route, validate_request
@@ -48,7 +56,7 @@ POLICY_FIELDS = (
 
 
 async def _build_policy_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    current = await broker.ask(GetPolicy(), PolicyView, timeout_ms=POLICY_SCAN_TIMEOUT_MS)
+    current = await broker.ask(GetPolicy(), PolicyView, timeout_ms=SCAN_TIMEOUT_MS)
     before = dict(format_policy_items(current.policy))
     submitted = {  # in the fields for lists, a line break separates items like a comma
         key: ",".join(request.query[key].strip().splitlines())
@@ -82,9 +90,7 @@ async def _preview_policy_change(
         MeshError: The change would be rejected.
     """
     dry_run = SetPolicy(_parse_edits_as_policy_patch(edits), request.caller.operator, dry_run=True)
-    return await broker.ask(
-        validate_request(dry_run), PolicyView, timeout_ms=POLICY_SCAN_TIMEOUT_MS
-    )
+    return await broker.ask(validate_request(dry_run), PolicyView, timeout_ms=SCAN_TIMEOUT_MS)
 
 
 def _list_changed_policy_settings(before: Policy, after: Policy) -> list[tuple[str, str, str]]:
@@ -117,15 +123,15 @@ POLICY = DashboardPageSpec(
 )
 
 
-def build_apply_policy_route(api: Sequence[Route]) -> Route:
+def build_apply_policy_route() -> Route:
     """Return the route that applies a confirmed policy change."""
-    put = next(route for route in api if (route.method, route.path) == ("PUT", "/v1/ca/policy"))
+    put = build_route(get_endpoint(SetPolicy))
     return adapt_api_route_for_form(put, PATH, "/settings", _decode_policy_form)
 
 
-def _decode_policy_form(raw: bytes, _kind: type[Any]) -> SetPolicyBody:
-    return SetPolicyBody(
-        _parse_edits_as_policy_patch(
+def _decode_policy_form(raw: bytes, kind: Callable[..., Body]) -> Body:
+    return kind(
+        patch=_parse_edits_as_policy_patch(
             {key: texts[-1] for key, texts in parse_form_fields(raw).items()}
         )
     )

@@ -109,7 +109,7 @@ class DashboardSite:
         return (
             *(self._build_dashboard_page_route(spec) for spec in self._pages),
             *build_form_routes(self._api),
-            build_apply_policy_route(self._api),
+            build_apply_policy_route(),
             *self._audit.routes(),
             certificates.DOWNLOAD_ROUTE,
             *build_root_cert_download_routes(),

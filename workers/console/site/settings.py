@@ -4,9 +4,8 @@ import msgspec
 
 from broker.wire.console_api import CreateInviteBody, InviteCreated
 from broker.wire.enrollment import InviteListView, ListInvites
-from broker.wire.policy import GetPolicy, PolicyView
+from broker.wire.policy import SCAN_TIMEOUT_MS, GetPolicy, PolicyView
 from broker.wire.tokens import ListTokens, TokensView
-from workers.console.policy import POLICY_SCAN_TIMEOUT_MS
 from workers.console.site.forms import decode_form
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
 from workers.console.site.render import TemplateRenderer
@@ -20,7 +19,7 @@ async def _build_settings_page_context(
     _request: routes.HTTPRequest, broker: routes.BrokerRequester
 ) -> Content:
     return {
-        "policy": await broker.ask(GetPolicy(), PolicyView, timeout_ms=POLICY_SCAN_TIMEOUT_MS),
+        "policy": await broker.ask(GetPolicy(), PolicyView, timeout_ms=SCAN_TIMEOUT_MS),
         "tokens": (await broker.ask(ListTokens(), TokensView)).tokens,
     }
 

@@ -15,10 +15,16 @@ from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin, read_totp_code
 from broker.display.formatting import format_date, group_digits
-from broker.wire.authority import CAInfoView, KeySlotView
-from broker.wire.console_api import CAPassphraseBody
-from broker.wire.key_slots import UnlockWithTOTPBody
-from broker.wire.node import NodeView
+from broker.wire.authority import (
+    CAInfoView,
+    GetCAInfo,
+    KeySlotView,
+    LockAuthority,
+    RenewIssuingCertificate,
+    UnlockAuthority,
+)
+from broker.wire.key_slots import UnlockWithTOTP
+from broker.wire.node import GetNode, NodeView
 
 UNLOCK_TIMEOUT_MS = 60_000
 """Argon2id usually takes under a second, but several seconds on a small board under load."""
@@ -41,11 +47,11 @@ def show(ctx: CLIContext, *, pem: bool) -> None:
     Also shows its name constraints and which node currently signs certificates.
     """
     api = ctx.create_api_client()
-    view = api.get("/v1/ca", CAInfoView)
+    view = api.call(GetCAInfo())
     if pem and not ctx.json:
         ctx.screen.print_multiline(view.root_pem)
         return
-    node = api.get("/v1/node", NodeView)
+    node = api.call(GetNode())
     if ctx.json:
         node_fields = {"host": node.host, "role": node.role, "primary": _get_primary_host(node)}
         ctx.screen.print_json("ca-show", to_json_value(view) | node_fields)
@@ -122,19 +128,18 @@ def unlock(
         if passphrase_file
         else ask_secret(ctx, "CA passphrase", "--passphrase-file")
     )
-    body = CAPassphraseBody(passphrase=secret)
     api = ctx.create_api_client(UNLOCK_TIMEOUT_MS)
     other_primary = primary_change_messages.fetch_primary_name_if_standby(api)
-    _print_ca_state(ctx, "ca-unlock", api.post("/v1/ca/unlock", CAInfoView, body))
+    _print_ca_state(ctx, "ca-unlock", api.call(UnlockAuthority(secret.encode())))
     primary_change_messages.print_other_node_is_primary_note(ctx, other_primary)
 
 
 def _unlock_with_totp_code(ctx: CLIContext, code_file: str | None) -> None:
     """Unlock the CA through its TOTP slot, reading the code from a file or the terminal."""
     code = read_totp_code(ctx, code_file, "Authenticator code", "--code-file")
-    api, body = ctx.create_api_client(UNLOCK_TIMEOUT_MS), UnlockWithTOTPBody(code=code)
+    api = ctx.create_api_client(UNLOCK_TIMEOUT_MS)
     other_primary = primary_change_messages.fetch_primary_name_if_standby(api)
-    _print_ca_state(ctx, "ca-unlock", api.post("/v1/ca/unlock-code", CAInfoView, body))
+    _print_ca_state(ctx, "ca-unlock", api.call(UnlockWithTOTP(code)))
     primary_change_messages.print_other_node_is_primary_note(ctx, other_primary)
 
 
@@ -154,8 +159,7 @@ def renew(ctx: CLIContext, *, passphrase_file: str | None) -> None:
         if passphrase_file
         else ask_secret(ctx, "CA passphrase", "--passphrase-file")
     )
-    body = CAPassphraseBody(passphrase=secret)
-    view = ctx.create_api_client(UNLOCK_TIMEOUT_MS).post("/v1/ca/renew", CAInfoView, body)
+    view = ctx.create_api_client(UNLOCK_TIMEOUT_MS).call(RenewIssuingCertificate(secret.encode()))
     if ctx.json:
         ctx.screen.print_json("ca-renew", to_json_value(view))
         return
@@ -178,7 +182,7 @@ def lock(ctx: CLIContext) -> None:
     """
     api = ctx.create_api_client()
     successor = primary_change_messages.find_ready_standby(api)
-    _print_ca_state(ctx, "ca-lock", api.post("/v1/ca/lock", CAInfoView))
+    _print_ca_state(ctx, "ca-lock", api.call(LockAuthority()))
     if successor and not ctx.json:
         primary_change_messages.wait_for_takeover_and_print_result(ctx, api, successor)
 

@@ -16,8 +16,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
 from broker.display.formatting import format_date
-from broker.wire.authority import CAInfoView
-from broker.wire.console_api import InstallCrossCertificateBody
+from broker.wire.authority import GetCAInfo, InstallCrossCertificate
 from broker.wire.cross_sign_and_migrate import CrossSignParams, CrossSignResult
 
 
@@ -95,7 +94,7 @@ def install(
         external_root = load_external_root(ctx, root, root_key, root_password_file, needs_key=True)
         params = CrossSignParams(external_root.certificates, external_root.key)
         result = run_broker_subcommand(ctx.paths, "sign-cross", params, CrossSignResult)
-        body = InstallCrossCertificateBody(result.signed, result.known)
+        request = InstallCrossCertificate(result.signed, result.known)
     else:
         signed, known = (
             read_cert_key_or_csr_file(
@@ -109,16 +108,16 @@ def install(
             else ()
             for path in (file, root)
         )
-        body = InstallCrossCertificateBody(signed, known)
+        request = InstallCrossCertificate(signed, known)
     api = ctx.create_api_client()
-    before = api.get("/v1/ca", CAInfoView)
-    view = api.post("/v1/ca/install", CAInfoView, body)
+    before = api.call(GetCAInfo())
+    view = api.call(request)
     if before.outside_until is not None and before.outside_root != view.outside_root:
         ctx.screen.warn(
             f'this replaces the cross-signature by "{before.outside_root}": devices that trust '
             "only that root will reject newly issued certificates"
         )
-    if cross_cert_allows_client_auth(body.signed, view.root_pem):
+    if cross_cert_allows_client_auth(request.signed, view.root_pem):
         ctx.screen.warn(
             f'services that accept any client certificate from "{view.outside_root}", such as '
             "OpenVPN, now accept all members; to prevent this, sign with extendedKeyUsage = "

@@ -13,7 +13,6 @@ from broker.cli.node.confirm_mesh_destruction import confirm_mesh_name, load_own
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import guard
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.errors import ConflictError, MalformedMessageError, NotPrimaryError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
@@ -40,9 +39,7 @@ def destroy(ctx: CLIContext, *, mesh: str) -> int:
     guard.require_disabled(ctx)
     mesh = confirm_mesh_name(ctx, mesh, load_own_membership(ctx).mesh_name)
     question = f"Destroy the CA of {mesh}? Its certificates can never be renewed again"
-    if not ask_yes_no(ctx, question):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
+    ctx.confirm(question)
     was_running = stop_node(ctx)
     try:
         result = _run_destroy_subprocess(ctx, DestroyParams(mesh, ctx.operator or "operator"))

@@ -15,7 +15,7 @@ from broker.cli.user_files import expand_user_path, switch_to_user_who_can_repla
 from broker.errors import ConflictError, StorageError
 from broker.runtime.files import write_atomic
 from broker.wire.enrollment import CACertificatesAndCRLsReply
-from broker.wire.node import NodeView
+from broker.wire.node import GetNode
 
 PUBLIC_MODE = 0o644
 CERTIFICATE_LABEL, CRL_LABEL = "CERTIFICATE", "X509 CRL"
@@ -68,7 +68,7 @@ def export(
         content = trust.crl
         ctx.screen.print_note("DER holds one CRL, so the root's CRL is left out")
     else:
-        mesh = ctx.create_api_client().get("/v1/node", NodeView).mesh
+        mesh = ctx.create_api_client().call(GetNode()).mesh
         root = trust.next_root if coming else trust.root
         content = encode_root_certificate(root, form, mesh.name if mesh else "")
     if output:

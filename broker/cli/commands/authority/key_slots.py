@@ -9,20 +9,22 @@ from typing import cast
 
 import click
 
-from broker.cli.api.client import quote_path_segment
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
-from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.arguments import resolve_id_from_prefix_or_host
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.prompt import ask_secret, ask_yes_no, read_secret_from_file_or_stdin
+from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
 from broker.display.formatting import format_date
 from broker.errors import NameNotAllowedError
 from broker.runtime.exit_codes import Exit
-from broker.wire.authority import CAInfoView
-from broker.wire.key_slots import AddKeySlotBody, KeySlotChangeReply, RemoveKeySlotBody, SlotKind
+from broker.wire.authority import CAInfoView, GetCAInfo
+from broker.wire.key_slots import (
+    AddKeySlot,
+    KeySlotChangeReply,
+    RemoveKeySlot,
+    SlotKind,
+)
 
-SLOTS_ROUTE = "/v1/ca/slots"
 CHANGE_TIMEOUT_MS = 60_000
 """Allows for several key derivations on a slow board, plus a call to the peer for a peer slot."""
 SLOT_KINDS = ("passphrase", "credential", "systemd", "totp", "peer")
@@ -50,7 +52,7 @@ def slot() -> None:
 @pass_session
 def list_(ctx: CLIContext) -> None:
     """List the unlock methods of this node's CA key."""
-    view = ctx.create_api_client().get(SLOTS_ROUTE, CAInfoView)
+    view = ctx.create_api_client().call(GetCAInfo())
     if ctx.json:
         payload = {"state": view.state, "slots": [to_json_value(entry) for entry in view.slots]}
         ctx.screen.print_json("ca-slot-list", payload)
@@ -104,14 +106,10 @@ def add(
         raise click.UsageError("--new-passphrase-file is only valid for kind passphrase")
     passphrase = _read_current_passphrase(ctx, passphrase_file)
     new = _read_new_passphrase(ctx, new_passphrase_file) if kind == "passphrase" else ""
-    body = AddKeySlotBody(
-        slot_kind=cast("SlotKind", kind), passphrase=passphrase, new=new, peer=peer
-    )
+    request = AddKeySlot(cast("SlotKind", kind), passphrase.encode(), new=new.encode(), peer=peer)
     api = ctx.create_api_client(CHANGE_TIMEOUT_MS)
-    added = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post(SLOTS_ROUTE, KeySlotChangeReply, body)
-    )
-    answer = added or _find_existing_key_slot(api.get(SLOTS_ROUTE, CAInfoView), kind, peer)
+    added = ctx.unless_done(lambda: api.call(request))
+    answer = added or _find_existing_key_slot(api.call(GetCAInfo()), kind, peer)
     if ctx.json:
         ctx.screen.print_json("ca-slot-add", to_json_value(answer))
         return
@@ -130,22 +128,16 @@ def add(
 @pass_session
 def remove(ctx: CLIContext, *, slot_id: str, passphrase_file: str | None) -> int:
     """Remove an unlock method. Requires a passphrase other than the one being removed."""
-    slots = ctx.create_api_client().get(SLOTS_ROUTE, CAInfoView).slots
+    slots = ctx.create_api_client().call(GetCAInfo()).slots
     if slot_id in SLOT_KINDS and all(entry.kind != slot_id for entry in slots):
         return _report_no_key_slot_to_remove(ctx, slot_id)
     resolved_id = resolve_id_from_prefix_or_host(
         slot_id, [(entry.slot_id, entry.kind) for entry in slots], "slot"
     )
     chosen = next(entry for entry in slots if entry.slot_id == resolved_id)
-    if not ask_yes_no(
-        ctx, f"Remove slot {resolved_id} ({_describe_unlock_method(chosen.kind, chosen.peer)})?"
-    ):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
-    body = RemoveKeySlotBody(passphrase=_read_current_passphrase(ctx, passphrase_file))
-    answer = ctx.create_api_client(CHANGE_TIMEOUT_MS).request(
-        "DELETE", f"{SLOTS_ROUTE}/{quote_path_segment(resolved_id)}", KeySlotChangeReply, body
-    )
+    ctx.confirm(f"Remove slot {resolved_id} ({_describe_unlock_method(chosen.kind, chosen.peer)})?")
+    request = RemoveKeySlot(resolved_id, _read_current_passphrase(ctx, passphrase_file).encode())
+    answer = ctx.create_api_client(CHANGE_TIMEOUT_MS).call(request)
     if ctx.json:
         ctx.screen.print_json("ca-slot-remove", to_json_value(answer))
     else:

@@ -6,12 +6,10 @@ from broker.cli.context import CLIContext
 from broker.cli.node.crl_url import confirm_crl_url_works
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.display.policy_text import format_policy_items, parse_policy_patch
 from broker.runtime.exit_codes import Exit
-from broker.wire.policy import PolicyView, SetPolicyBody
+from broker.wire.policy import GetPolicy, PolicyView, SetPolicy
 
-POLICY_ROUTE = "/v1/ca/policy"
 POLICY_CHECK_TIMEOUT_MS = 35_000
 """The node checks a large roster in steps. This exceeds the node's own timeout for that."""
 
@@ -32,7 +30,7 @@ def show(ctx: CLIContext) -> int:
 
     Lists members that violate the policy, and exits with status 3 if there are any.
     """
-    view = ctx.create_api_client(POLICY_CHECK_TIMEOUT_MS).get(POLICY_ROUTE, PolicyView)
+    view = ctx.create_api_client(POLICY_CHECK_TIMEOUT_MS).call(GetPolicy())
     if ctx.json:
         ctx.screen.print_json("ca-policy-show", to_json_value(view))
     else:
@@ -69,23 +67,19 @@ def set_(ctx: CLIContext, *, words: tuple[str, ...], dry_run: bool) -> int:
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     api = ctx.create_api_client(POLICY_CHECK_TIMEOUT_MS)
-    view = api.request("PUT", POLICY_ROUTE, PolicyView, SetPolicyBody(patch=patch, dry_run=True))
+    view = api.call(SetPolicy(patch, dry_run=True))
     if dry_run:
         _print_policy_change(ctx, view, dry_run=True)
         return Exit.ATTENTION if view.outside_total else Exit.OK
     crl_url = view.policy.crl_url
-    if "crl_url" in view.changed and crl_url and not confirm_crl_url_works(ctx, crl_url):
-        return Exit.FAILED
+    if "crl_url" in view.changed and crl_url:
+        confirm_crl_url_works(ctx, crl_url)
     if view.changed and view.outside_total:
         if not ctx.json:
             _print_violations(ctx, view, "would get")
-        if not ask_yes_no(
-            ctx, f"Block certificate renewal for {_format_member_count(view.outside_total)}?"
-        ):
-            ctx.screen.print_note("nothing was changed")
-            return Exit.FAILED
+        ctx.confirm(f"Block certificate renewal for {_format_member_count(view.outside_total)}?")
     if view.changed:
-        view = api.request("PUT", POLICY_ROUTE, PolicyView, SetPolicyBody(patch=patch))
+        view = api.call(SetPolicy(patch))
     _print_policy_change(ctx, view, dry_run=False)
     return Exit.OK
 

@@ -9,7 +9,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
 from broker.runtime.exit_codes import Exit
-from broker.wire.authority import CAInfoView, ReissueBody
+from broker.wire.authority import CAInfoView, GetCAInfo, ReissueIssuingCertificate
 
 TIMEOUT_MS = 60_000
 
@@ -48,16 +48,23 @@ def reissue(
     other node, the error names that node.
     """
     api = ctx.create_api_client(TIMEOUT_MS)
-    before = api.get("/v1/ca", CAInfoView)
-    if crl_url and crl_url != before.crl_url and not confirm_crl_url_works(ctx, crl_url):
-        return Exit.FAILED
+    before = api.call(GetCAInfo())
+    if crl_url and crl_url != before.crl_url:
+        confirm_crl_url_works(ctx, crl_url)
     secret = (
         read_secret_from_file_or_stdin(passphrase_file)
         if passphrase_file
         else ask_secret(ctx, "CA passphrase", "--passphrase-file")
     )
-    body = ReissueBody(secret, domains, networks, critical, crl_url, narrow)
-    view = api.post("/v1/ca/reissue", CAInfoView, body)
+    request = ReissueIssuingCertificate(
+        secret.encode(),
+        domains=domains,
+        networks=networks,
+        critical=critical,
+        crl_url=crl_url,
+        narrow=narrow,
+    )
+    view = api.call(request)
     is_reissued = view.issuing_pem != before.issuing_pem
     if ctx.json:
         ctx.screen.print_json("ca-reissue", to_json_value(view) | {"reissued": is_reissued})

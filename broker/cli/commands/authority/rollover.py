@@ -8,16 +8,20 @@ import click
 
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session
-from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.cli.terminal.prompt import ask_secret, ask_yes_no, read_secret_from_file_or_stdin
+from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
 from broker.display.duration import Duration
 from broker.display.formatting import format_date, group_digits
 from broker.runtime.exit_codes import Exit
-from broker.wire.rollover import FinishRolloverBody, RolloverView, StartRolloverBody
+from broker.wire.rollover import (
+    AbortRollover,
+    FinishRollover,
+    GetRollover,
+    RolloverView,
+    StartRollover,
+)
 
-ROLLOVER_ROUTE = "/v1/ca/rollover"
 START_TIMEOUT_MS = 90_000
 """Longer than the admin API's own timeout, because key derivation is slow on small boards."""
 STEP_TIMEOUT_MS = 40_000
@@ -81,16 +85,14 @@ def start(
         else ask_secret(ctx, "CA passphrase", "--passphrase-file")
     )
     api = ctx.create_api_client(START_TIMEOUT_MS)
-    body = StartRolloverBody(
-        passphrase=secret, names=names, networks=networks, constrain_root=constrain_root
+    request = StartRollover(
+        secret.encode(), names=names, networks=networks, constrain_root=constrain_root
     )
     # A pending CA may lack what the options ask for, so "already started" is an error.
     if names or networks or constrain_root is not None:
-        return _print_rollover_status(ctx, api.post(ROLLOVER_ROUTE, RolloverView, body))
-    started = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post(ROLLOVER_ROUTE, RolloverView, body)
-    )
-    return _print_rollover_status(ctx, started or api.get(ROLLOVER_ROUTE, RolloverView))
+        return _print_rollover_status(ctx, api.call(request))
+    started = ctx.unless_done(lambda: api.call(request))
+    return _print_rollover_status(ctx, started or api.call(GetRollover()))
 
 
 @rollover.command()
@@ -108,11 +110,11 @@ def status(ctx: CLIContext, *, wait: Duration | None) -> int:
     api = ctx.create_api_client(STEP_TIMEOUT_MS)
 
     def is_complete() -> bool | None:
-        view = api.get(ROLLOVER_ROUTE, RolloverView)
+        view = api.call(GetRollover())
         return None if _is_rollover_blocked(view) or view.phase == "switched" else True
 
     timed_out = wait is not None and not poll_until_result_or_timeout(is_complete, wait.ms)
-    view = api.get(ROLLOVER_ROUTE, RolloverView)
+    view = api.call(GetRollover())
     _print_rollover_status(ctx, view)
     if timed_out:
         return Exit.WAITING
@@ -134,16 +136,13 @@ def finish(ctx: CLIContext, *, dry_run: bool, force: bool) -> int:
 
     All members renew. The old root is removed once no member needs it.
     """
-    if not dry_run and not ask_yes_no(
-        ctx, "Switch to the new CA? All members will renew now, and unused invites will be revoked."
-    ):
-        return Exit.FAILED
-    body = FinishRolloverBody(dry_run=dry_run, force=force)
+    if not dry_run:
+        ctx.confirm(
+            "Switch to the new CA? All members will renew now, and unused invites will be revoked."
+        )
     api = ctx.create_api_client(STEP_TIMEOUT_MS)
-    result = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post(f"{ROLLOVER_ROUTE}/finish", RolloverView, body)
-    )
-    _print_rollover_status(ctx, result or api.get(ROLLOVER_ROUTE, RolloverView))
+    result = ctx.unless_done(lambda: api.call(FinishRollover(dry_run=dry_run, force=force)))
+    _print_rollover_status(ctx, result or api.call(GetRollover()))
     if result is None:
         return Exit.OK
     automatic_advice = "the CA nodes are creating new backups; copy one to a safe place"
@@ -169,13 +168,10 @@ def abort(ctx: CLIContext) -> int:
 
     This is possible only before `ca rollover finish`.
     """
-    if not ask_yes_no(ctx, "Cancel the rollover and destroy the new CA's keys?"):
-        return Exit.FAILED
+    ctx.confirm("Cancel the rollover and destroy the new CA's keys?")
     api = ctx.create_api_client(STEP_TIMEOUT_MS)
-    result = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.request("DELETE", ROLLOVER_ROUTE, RolloverView)
-    )
-    return _print_rollover_status(ctx, result or api.get(ROLLOVER_ROUTE, RolloverView))
+    result = ctx.unless_done(lambda: api.call(AbortRollover()))
+    return _print_rollover_status(ctx, result or api.call(GetRollover()))
 
 
 def _print_rollover_status(ctx: CLIContext, view: RolloverView) -> int:

@@ -25,10 +25,10 @@ from broker.display.duration import Duration, format_due_in, format_time_left
 from broker.display.formatting import format_rfc3339, short_serial
 from broker.runtime.exit_codes import Exit
 from broker.settings.sections import Settings
-from broker.wire.base import Ack
 from broker.wire.console_api import CertificateView
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
+from broker.wire.renewal import ForceRenewal
 
 CERTIFICATE_ROUTE = "/v1/certificate"
 PEM_FILE_NAMES = ("cert", "key", "chain", "fullchain", "combined")
@@ -171,7 +171,7 @@ def _request_renewal(
     deadline_ms = boottime_ms() + ctx.get_timeout_ms_or_default(RENEW_TIMEOUT_MS)
     while True:
         try:
-            api.post(f"{CERTIFICATE_ROUTE}/renew", Ack)
+            api.call(ForceRenewal())
         except errors.ThrottledError as error:
             wait_ms = error.retry_after_ms
             if not wait or not wait_ms or boottime_ms() + wait_ms > deadline_ms:

@@ -21,7 +21,6 @@ from broker.cli.service import hook_problems, polkit, sandbox
 from broker.cli.service.control import find_installed_systemd_unit
 from broker.cli.service.unit import SystemdUnit
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.cli.user_files import expand_user_path
 from broker.clock import wall_clock_s
 from broker.display.duration import Duration, format_age, format_duration_exact
@@ -229,8 +228,8 @@ def remove(ctx: CLIContext, *, name: str, dry_run: bool) -> int:
         message = f"certmesh.toml has no hook {name}; nothing was changed"
         _print_hook_change_result(ctx, "hook-remove", name, message, dry_run=dry_run)
         return Exit.OK
-    if not dry_run and ctx.is_interactive and not ask_yes_no(ctx, f"Remove hook {name}?"):
-        return Exit.FAILED
+    if not dry_run and ctx.is_interactive:
+        ctx.confirm(f"Remove hook {name}?")
     # Remove the polkit rule first: a hook without its rule fails visibly, but a leftover rule would
     # go unnoticed.
     if not dry_run:
@@ -272,9 +271,7 @@ def allow_(ctx: CLIContext, *, name: str) -> int:
     if grant is None:
         raise ConflictError(f"hook {name} runs no systemctl command that needs a permission")
     # Confirm first: the node's user can write the settings, so an attacker may have changed them.
-    if not ask_yes_no(ctx, f"{grant.description}. Allow it?"):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
+    ctx.confirm(f"{grant.description}. Allow it?")
     applied = grant if is_root_node else polkit.install_polkit_rule_for_hook(ctx.home, name, grant)
     if entry.user != (user := "root" if is_root_node else ""):
         values = {"user": user or None}

@@ -10,9 +10,7 @@ from broker.cli.commands.certificates.service_certs import print_service_certifi
 from broker.cli.commands.guests import output
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import wall_clock_s
 from broker.display.duration import format_due_in
 from broker.display.formatting import format_rfc3339
@@ -104,17 +102,12 @@ def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_
     certificate. Revoking the certificate that a member uses revokes the member.
     """
     serial, der = _read_serial_or_certificate_file(target)
-    api, path = ctx.create_api_client(), f"{ROUTE}/{serial}/revoke"
-    body = inventory.RevokeCertificateBody(reason, compromised, der)
-    result = run_ignoring_already_done_error(
-        ctx.screen,
-        lambda: api.post(path, inventory.CertificateRevocation, replace(body, dry_run=True)),
-    )
+    api = ctx.create_api_client()
+    request = inventory.RevokeCertificate(serial, reason, compromised=compromised, certificate=der)
+    result = ctx.unless_done(lambda: api.call(replace(request, dry_run=True)))
     if result is not None and not dry_run:
-        if not ask_yes_no(ctx, f"Revoke {_describe_revocation(result)}?"):
-            ctx.screen.print_note("nothing was revoked")
-            return Exit.FAILED
-        result = api.post(path, inventory.CertificateRevocation, body)
+        ctx.confirm(f"Revoke {_describe_revocation(result)}?", "nothing was revoked")
+        result = api.call(request)
     if ctx.json:
         details = to_json_value(result) if result is not None else {}
         changed = result is not None and not dry_run

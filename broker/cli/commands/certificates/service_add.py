@@ -10,7 +10,7 @@ from typing import Any, get_args
 import click
 from msgspec.structs import replace
 
-from broker.cli.api.client import APIClient, quote_path_segment
+from broker.cli.api.client import APIClient
 from broker.cli.commands.certificates import destination, presets, service_certs
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
@@ -23,7 +23,10 @@ from broker.deploy.service import ServiceCertificateConfig, ServiceStatus
 from broker.display.formatting import format_rfc3339
 from broker.errors import ConflictError, MeshError, NotPrimaryError
 from broker.runtime.exit_codes import Exit
-from broker.wire.guests import AuthorizeServiceCertificateBody, GuestView, KeyType
+from broker.wire.guests import (
+    AuthorizeServiceCertificate,
+    KeyType,
+)
 from broker.wire.hostname import normalize_dns_name
 
 WAIT_MS_MAX = 300_000
@@ -182,9 +185,8 @@ def _normalize_name(name: str) -> str:
 
 def _try_grant_names(api: APIClient, config: ServiceCertificateConfig) -> bool:
     """Grant names to a service of this host. Return False if this node is not the primary."""
-    body = AuthorizeServiceCertificateBody(config.names, config.use)
     try:
-        api.post(f"/v1/guests/{quote_path_segment(config.label)}/grant", GuestView, body)
+        api.call(AuthorizeServiceCertificate(config.label, config.names, config.use))
     except NotPrimaryError:
         return False
     return True

@@ -15,7 +15,6 @@ from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_leaf_summary
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import wall_clock_s
 from broker.deploy.service import ServiceCertificateConfig, ServiceStatus, read_config, read_status
 from broker.display import vocabulary
@@ -256,9 +255,8 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool) -> int:
         if config and deletes
         else ""
     )
-    if existed and not ask_yes_no(ctx, f"Delete the key of {label} on this host{also}?"):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
+    if existed:
+        ctx.confirm(f"Delete the key of {label} on this host{also}?")
     emptied = destination.undo(ctx, label, config, keep=keep_files or not existed)
     if config is not None and config.command:
         polkit.remove_polkit_rule_for_hook(ctx.home, label)

@@ -57,8 +57,8 @@ def sign(
     key = parse_public_key(
         inputs.read_key_file(key_file), "the input" if key_file == "-" else key_file
     )
-    body = wire.SignSSHUserKeyBody(label, key.line, inputs.parse_names(roles, "role"), lifetime.s)
-    answer = ctx.create_api_client().post("/v1/ssh/sign", wire.SSHUserCertificate, body)
+    request = wire.SignSSHUserKey(label, key.line, inputs.parse_names(roles, "role"), lifetime.s)
+    answer = ctx.create_api_client().call(request)
     line, file = f"{answer.certificate} {label}", ""
     if key_file != "-":
         stem = re.sub(r"(?i)(\.pub)?(\.txt)?$", "", key_file, count=1)
@@ -157,7 +157,7 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
     """
     if ports and what != "known-hosts":
         raise click.UsageError("--port applies only to known-hosts")
-    view = ctx.create_api_client().get("/v1/ssh/trust", wire.SSHTrustView)
+    view = ctx.create_api_client().call(wire.GetSSHTrust())
     trust, is_krl = view.trust, what.endswith("krl")
     if not view.pin:
         raise UnavailableError("this node has no trust bundle yet", hint="certmesh status")

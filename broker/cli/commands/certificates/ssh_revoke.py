@@ -13,7 +13,6 @@ from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import inputs
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.display.duration import Duration
 from broker.display.formatting import format_date
 from broker.runtime.exit_codes import Exit
@@ -57,13 +56,13 @@ def revoke(
     api = ctx.create_api_client()
 
     def send(*, dry_run: bool) -> wire.SSHRevocationAnswer:
-        body = wire.RevokeSSHUserBody(label, key_hash, reason, dry_run, force, host)
-        return api.post("/v1/ssh/revoke", wire.SSHRevocationAnswer, body)
+        return api.call(
+            wire.RevokeSSHUser(label, key_hash, reason, dry_run, force=force, host_key=host)
+        )
 
     plan = send(dry_run=True)
-    if not plan.already and not ask_yes_no(ctx, _format_question(plan, label, host=host)):
-        ctx.screen.print_note("nothing was revoked")
-        return Exit.FAILED
+    if not plan.already:
+        ctx.confirm(_format_question(plan, label, host=host), "nothing was revoked")
     # Repeating a label's revocation extends it to certificates that the CA may have lost since.
     send(dry_run=False)
     answer = replace(_wait_for_hosts(lambda: send(dry_run=True), wait), already=plan.already)
@@ -161,8 +160,7 @@ def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wai
     api = ctx.create_api_client()
 
     def send(*, dry_run: bool) -> wire.SSHCARevocationAnswer:
-        body = wire.RevokeSSHCABody(current, reason, dry_run)
-        return api.post("/v1/ssh/revoke-ca", wire.SSHCARevocationAnswer, body)
+        return api.call(wire.RevokeSSHCA(current, reason, dry_run))
 
     answer = send(dry_run=True)
     already = answer.revocation.already
@@ -174,9 +172,8 @@ def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wai
             "ssh enable there to trust a new CA; make sure that you have another way in"
         )
     if not dry_run:
-        if not already and not ask_yes_no(ctx, "Permanently revoke the SSH CA keys?"):
-            ctx.screen.print_note("nothing was revoked")
-            return Exit.FAILED
+        if not already:
+            ctx.confirm("Permanently revoke the SSH CA keys?", "nothing was revoked")
         send(dry_run=False)
         enforced = _wait_for_hosts(lambda: send(dry_run=True).revocation, wait)
         answer = replace(answer, revocation=replace(enforced, already=already))

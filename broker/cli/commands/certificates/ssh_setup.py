@@ -13,7 +13,6 @@ from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import config, inputs, plan, server
 from broker.cli.ssh.install import as_root, install, uninstall, wait_for_report
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.errors import ConflictError
 from broker.host import openssh, sshd
 from broker.host.openssh import SSHSetup
@@ -72,13 +71,11 @@ def enable(ctx: CLIContext, *, allow: tuple[str, ...], host_key: str, dry_run: b
     if (previous := _load_own_setup(ctx)) is not None:
         mapping = mapping if allow else previous.allow
         host_key = host_key or _get_earlier_host_key(previous)
-    view = ctx.create_api_client().get("/v1/ssh/trust", wire.SSHTrustView)
+    view = ctx.create_api_client().call(wire.GetSSHTrust())
     request = plan.Request(ctx.home, load_own_membership(ctx).mesh_id, mapping, host_key)
     with as_root(ctx):
         planned = plan.make(request, previous, view)
-    if not _confirm(ctx, planned, dry_run=dry_run):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
+    _confirm(ctx, planned, dry_run=dry_run)
     report = None
     if not dry_run:
         planned = replace(planned, setup=install(ctx, planned))
@@ -97,13 +94,14 @@ def _get_earlier_host_key(previous: SSHSetup) -> str:
     return server.NO_HOST_KEY if not file else file if Path(file).exists() else ""
 
 
-def _confirm(ctx: CLIContext, planned: plan.Plan, *, dry_run: bool) -> bool:
+def _confirm(ctx: CLIContext, planned: plan.Plan, *, dry_run: bool) -> None:
     """Say who is affected, and ask. A script needs --yes only to apply other people's changes."""
     consequences = _list_consequences(planned)
     for consequence in consequences:
         ctx.screen.warn(consequence)
     must_ask = planned.unloaded or (consequences and ctx.is_interactive)
-    return dry_run or not must_ask or ask_yes_no(ctx, "Continue?")
+    if must_ask and not dry_run:
+        ctx.confirm("Continue?")
 
 
 def _list_consequences(planned: plan.Plan) -> list[str]:
@@ -164,9 +162,8 @@ def disable(ctx: CLIContext) -> int:
     """
     setup = _load_own_setup(ctx)
     question = "Users who have only a certificate will no longer be able to log in here. Continue?"
-    if setup is not None and setup.allow and not ask_yes_no(ctx, question):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
+    if setup is not None and setup.allow:
+        ctx.confirm(question)
     changed = uninstall(ctx)
     if ctx.json:
         ctx.screen.print_json("ssh-disable", {"changed": changed})

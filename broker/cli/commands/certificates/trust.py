@@ -9,7 +9,6 @@ from msgspec.structs import asdict
 from broker.cli.commands.certificates.trust_page import page
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.cli.truststore.anchor import TrustAnchor, load_node_trust_anchors
 from broker.cli.truststore.base import Finding, Store
 from broker.cli.truststore.discovery import STORE_KINDS, find_trust_stores
@@ -173,9 +172,7 @@ def _run_trust_store_operation(
     if not dry_run and any(finding.state != "unavailable" for finding in pending):
         for anchor in anchors:
             ctx.screen.print_note(f"mesh {anchor.mesh}  root sha256 {group_digits(anchor.pin)}")
-        if not ask_yes_no(ctx, question):
-            ctx.screen.print_note("nothing was changed")
-            return Exit.FAILED
+        ctx.confirm(question)
         findings = [(anchor, operation.apply_to_store(store, anchor)) for anchor, store in pairs]
     if ctx.json:
         answer = {

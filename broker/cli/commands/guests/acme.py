@@ -13,7 +13,7 @@ from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.display.acme_address import DEFAULT_ACME_PORT, get_ca_address, iter_dns_config_snippets
 from broker.runtime.exit_codes import Exit
 from broker.settings.advertised_addresses import join_host_port, split_host_and_port
-from broker.wire.acme import ACMEEndpointsView
+from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 
 OPEN_TIMEOUT_MS = 10_000
 
@@ -130,7 +130,7 @@ def show(ctx: CLIContext) -> None:
 
 
 def _fetch_acme_endpoints(ctx: CLIContext) -> ACMEEndpointsView:
-    return ctx.create_api_client().get("/v1/acme", ACMEEndpointsView)
+    return ctx.create_api_client().call(GetACMEEndpoints())
 
 
 def _print_endpoint_summary(ctx: CLIContext, endpoint: ACMEEndpointsView) -> None:

@@ -29,27 +29,26 @@ from broker.cli.commands.guests.probe import (
 )
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session
-from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.prompt import ask_yes_no, read_secret_from_file_or_stdin
+from broker.cli.terminal.prompt import read_secret_from_file_or_stdin
 from broker.clock import wall_clock_s
 from broker.display import vocabulary
 from broker.display.duration import Duration, format_due_in, format_duration_floor
 from broker.display.formatting import format_rfc3339
 from broker.errors import ConflictError, NotFoundError
 from broker.runtime.exit_codes import Exit
-from broker.wire.base import Ack
 from broker.wire.guests import (
-    AuthorizeServiceCertificateBody,
-    ChangeGuestNamesBody,
+    AuthorizeServiceCertificate,
+    ChangeGuestNames,
+    GetGuest,
     GuestCertificateIssued,
     GuestListEntry,
-    GuestRevokeBody,
     GuestsView,
     GuestUse,
     GuestView,
-    IssueGuestCertificateBody,
+    IssueGuestCertificate,
     KeyType,
+    RevokeGuest,
 )
 from broker.wire.reasons import Reason
 
@@ -132,8 +131,8 @@ def sign(  # noqa: PLR0913 (one parameter per option)
     form, paths = choose_output_files(form, output, label, has_key=False)
     request = load_pki_file(read_input_file(csr), csr).request()
     csr_names = certificate_formats.get_csr_names(request)
-    params = IssueGuestCertificateBody(request, names, use, lifetime.s if lifetime else 0)
-    result = _request_certificate(ctx, label, params, csr_names)
+    params = IssueGuestCertificate(label, request, names, use, lifetime.s if lifetime else 0)
+    result = _request_certificate(ctx, params, csr_names)
     issued = replace(result.issued, cross=b"") if short_chain else result.issued
     files = certificate_formats.build_output_files(form, issued, None)
     write_certificate_output_files(paths, files)
@@ -151,12 +150,11 @@ def sign(  # noqa: PLR0913 (one parameter per option)
 
 
 def _request_certificate(
-    ctx: CLIContext, label: str, params: IssueGuestCertificateBody, csr_names: tuple[str, ...]
+    ctx: CLIContext, params: IssueGuestCertificate, csr_names: tuple[str, ...]
 ) -> GuestCertificateIssued:
     """Request the certificate. If a new guest has no names, suggest those from its CSR."""
-    path = f"/v1/guests/{quote_path_segment(label)}/certificate"
     try:
-        return ctx.create_api_client().post(path, GuestCertificateIssued, params)
+        return ctx.create_api_client().call(params)
     except ConflictError as error:
         qualified = [name for name in csr_names if "." in name]
         if params.names or not qualified or error.reason != Reason.GUEST_NEEDS_NAME:
@@ -223,11 +221,15 @@ def make(  # noqa: PLR0913 (one parameter per option)
         else certificate_formats.generate_pkcs12_password()
     )
     key = certificate_formats.generate_key(kind or "p256")
-    params = IssueGuestCertificateBody(
-        certificate_formats.build_csr(key, label), names, use, lifetime.s if lifetime else 0, "made"
+    params = IssueGuestCertificate(
+        label,
+        certificate_formats.build_csr(key, label),
+        names,
+        use,
+        lifetime.s if lifetime else 0,
+        "made",
     )
-    path = f"/v1/guests/{quote_path_segment(label)}/certificate"
-    result = ctx.create_api_client().post(path, GuestCertificateIssued, params)
+    result = ctx.create_api_client().call(params)
     issued = replace(result.issued, cross=b"") if short_chain else result.issued
     write_certificate_output_files(
         paths,
@@ -357,11 +359,7 @@ def _print_revoked_guests(ctx: CLIContext, guests: list[GuestListEntry]) -> None
 @pass_session
 def show(ctx: CLIContext, *, label: str) -> None:
     """Show a guest's names, certificates and ACME clients."""
-    _print_guest(
-        ctx,
-        ctx.create_api_client().get(f"/v1/guests/{quote_path_segment(label)}", GuestView),
-        "guest-show",
-    )
+    _print_guest(ctx, ctx.create_api_client().call(GetGuest(label)), "guest-show")
 
 
 def _print_guest(ctx: CLIContext, view: GuestView, command: str) -> None:
@@ -437,18 +435,14 @@ def names(
     """
     if not add and not domains and not remove:
         raise click.UsageError("specify --add NAME, --below DOMAIN or --remove NAME")
-    if remove and not ask_yes_no(
-        ctx,
-        f"Remove {', '.join(remove)} from {label}? Certificates with these names will be revoked.",
-    ):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
-    path, api = f"/v1/guests/{quote_path_segment(label)}", ctx.create_api_client()
-    body = ChangeGuestNamesBody(add, remove, domains)
-    changed = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post(f"{path}/names", GuestView, body)
-    )
-    _print_guest(ctx, changed or api.get(path, GuestView), "guest-names")
+    if remove:
+        ctx.confirm(
+            f"Remove {', '.join(remove)} from {label}? "
+            "Certificates with these names will be revoked."
+        )
+    api = ctx.create_api_client()
+    changed = ctx.unless_done(lambda: api.call(ChangeGuestNames(label, add, remove, below=domains)))
+    _print_guest(ctx, changed or api.call(GetGuest(label)), "guest-names")
     if add and changed and not ctx.json:
         ctx.screen.print_note("the new names will be included in the next certificate")
     return Exit.OK
@@ -483,26 +477,17 @@ def grant(
     if host is None:
         if use or lifetime or not (names or domains):
             raise click.UsageError("specify --to HOST, or use only --name NAME and --below DOMAIN")
-        params = ChangeGuestNamesBody(names, (), domains)
-        view = ctx.create_api_client().post(
-            f"/v1/guests/{quote_path_segment(label)}/names", GuestView, params
-        )
+        view = ctx.create_api_client().call(ChangeGuestNames(label, names, below=domains))
         _print_guest(ctx, view, "guest-grant")
         return
     if domains:
         raise click.UsageError(
             "--below cannot be used with --to; list the service's names with --name"
         )
-    path = f"/v1/guests/{quote_path_segment(label)}/grant"
-    _print_guest(
-        ctx,
-        ctx.create_api_client().post(
-            path,
-            GuestView,
-            AuthorizeServiceCertificateBody(names, use, host, lifetime.s if lifetime else 0),
-        ),
-        "guest-grant",
+    request = AuthorizeServiceCertificate(
+        label, names, use, host, lifetime_s=lifetime.s if lifetime else 0
     )
+    _print_guest(ctx, ctx.create_api_client().call(request), "guest-grant")
     if not ctx.json:
         # A repeated `cert add` replaces the options, so without any it would end the deployment.
         ctx.screen.print_note(f"if {host} has this service, run there: certmesh cert renew {label}")
@@ -524,28 +509,28 @@ def revoke(
     """Revoke a guest's certificates and release its names."""
     if serial and account:
         raise click.UsageError("--serial and --account cannot be used together")
-    body = GuestRevokeBody(
-        reason, _parse_hex(serial, "--serial"), _parse_hex(account, "--account"), compromised
+    request = RevokeGuest(
+        label,
+        reason,
+        serial=_parse_hex(serial, "--serial"),
+        account=_parse_hex(account, "--account"),
+        compromised=compromised,
     )
     target = f"certificate {serial} of {label}" if serial else f"{label} and all its certificates"
     if account:
         target = f"ACME account {account} of {label} and the certificates that it ordered"
-    path, api = f"/v1/guests/{quote_path_segment(label)}", ctx.create_api_client()
+    api = ctx.create_api_client()
     # Fail before prompting.
-    view = api.get(path, GuestView)
+    view = api.call(GetGuest(label))
     if account and not any(client.account_id for client in view.clients):
         # An older release would ignore the account and revoke the whole guest.
         raise NotFoundError(
             f"{label} has no ACME account {account}", hint=ctx.format_command(f"guest show {label}")
         )
-    if not ask_yes_no(ctx, f"Revoke {target}?"):
-        ctx.screen.print_note("nothing was revoked")
-        return Exit.FAILED
-    result = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post(f"{path}/revoke", Ack, body)
-    )
+    ctx.confirm(f"Revoke {target}?", "nothing was revoked")
+    result = ctx.unless_done(lambda: api.call(request))
     if ctx.json:
-        payload = {"guest": label, "serial": body.serial, "account": body.account}
+        payload = {"guest": label, "serial": request.serial, "account": request.account}
         ctx.screen.print_json("guest-revoke", payload | {"state": "revoked"})
     elif result is not None:
         ctx.screen.line(f"revoked {target}")

@@ -7,7 +7,6 @@ from pathlib import Path
 import click
 
 from broker.certfiles.output_file import OutputFile
-from broker.cli.api.client import quote_path_segment
 from broker.cli.commands.guests.output import (
     below_option,
     format_granted_names,
@@ -22,7 +21,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.display import acme_client_configs
 from broker.display.acme_address import get_ca_address
 from broker.errors import ConflictError
-from broker.wire.acme import GuestEABCredentials, GuestInvitationBody
+from broker.wire.acme import CreateGuestEABCredentials
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -70,10 +69,8 @@ def invite(
         raise click.UsageError("--output requires --for CLIENT")
     require_format_fits(output, "text")
     paths = resolve_output_paths(output, label, ("",)) if output else ()
-    invitation = ctx.create_api_client().post(
-        f"/v1/guests/{quote_path_segment(label)}/invitation",
-        GuestEABCredentials,
-        GuestInvitationBody(names, domains),
+    invitation = ctx.create_api_client().call(
+        CreateGuestEABCredentials(label, names, below=domains)
     )
     address = get_ca_address(invitation.door)
     setup = acme_client_configs.build_params(invitation)

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 
 import click
 
-from broker.cli.api.client import quote_path_segment
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.probe_option import probe_option
@@ -15,7 +14,14 @@ from broker.display import vocabulary
 from broker.display.duration import format_age, format_due_in
 from broker.errors import ConflictError, DeadlineError, MeshError
 from broker.runtime.exit_codes import Exit
-from broker.wire.guests import PROBE_PROBLEMS, GuestProbe, GuestProbesBody, GuestView
+from broker.wire.guests import (
+    PROBE_PROBLEMS,
+    ChangeGuestProbes,
+    CheckGuestProbes,
+    GetGuest,
+    GuestProbe,
+    GuestView,
+)
 from broker.wire.hostname import is_dns_name
 
 CHECK_TIMEOUT_MS = 90_000
@@ -40,10 +46,12 @@ def probe(ctx: CLIContext, *, label: str, add: tuple[str, ...], remove: tuple[st
     Exit status of a check without options: 0 if every target is current, 3 if one needs attention,
     4 if none answers.
     """
-    api, path = ctx.create_api_client(), f"/v1/guests/{quote_path_segment(label)}"
+    api = ctx.create_api_client()
     if add or remove:
-        api.post(f"{path}/probes", GuestView, GuestProbesBody(add, remove))
-    view = api.get(path, GuestView) if remove and not add else _run_guest_probes_and_wait(ctx, path)
+        api.call(ChangeGuestProbes(label, add, remove))
+    view = (
+        api.call(GetGuest(label)) if remove and not add else _run_guest_probes_and_wait(ctx, label)
+    )
     if not view.probes and not remove:
         raise ConflictError(
             f"{label} has no probe targets",
@@ -61,12 +69,12 @@ def probe(ctx: CLIContext, *, label: str, add: tuple[str, ...], remove: tuple[st
     return Exit.UNREACHABLE if states == {"unreachable"} else Exit.ATTENTION
 
 
-def _run_guest_probes_and_wait(ctx: CLIContext, path: str) -> GuestView:
+def _run_guest_probes_and_wait(ctx: CLIContext, label: str) -> GuestView:
     api = ctx.create_api_client()
-    api.post(f"{path}/probes/check", GuestView)
+    api.call(CheckGuestProbes(label))
 
     def fetch_guest_if_probes_finished() -> GuestView | None:
-        view = api.get(path, GuestView)
+        view = api.call(GetGuest(label))
         return None if any(target.pending for target in view.probes) else view
 
     timeout_ms = ctx.get_timeout_ms_or_default(CHECK_TIMEOUT_MS)
@@ -106,9 +114,8 @@ def add_or_suggest_probes(
     `served` is as in `GuestListEntry`.
     """
     if targets:
-        path = f"/v1/guests/{quote_path_segment(label)}/probes"
         try:
-            ctx.create_api_client().post(path, GuestView, GuestProbesBody(targets))
+            ctx.create_api_client().call(ChangeGuestProbes(label, targets))
         except MeshError as error:
             ctx.screen.warn(
                 "; ".join(filter(None, (f"--probe failed: {error.detail}", error.hint)))

@@ -6,7 +6,7 @@ certified can show the same phrase.
 
 import click
 
-from broker.cli.api.client import APIClient, quote_path_segment
+from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.arguments import matches_id_or_host, resolve_id_from_prefix_or_host
@@ -16,8 +16,13 @@ from broker.clock import wall_clock_s
 from broker.display.duration import format_age, format_due_in
 from broker.display.formatting import group_digits, short_id
 from broker.errors import NotFoundError
-from broker.wire.approval import SERVICE_METHOD, ApprovalListView, ApprovalView, JoinApprovalRequest
-from broker.wire.console_api import ApprovalDecisionBody
+from broker.wire.approval import (
+    SERVICE_METHOD,
+    ApprovalListView,
+    DecideApproval,
+    GetApproval,
+    JoinApprovalRequest,
+)
 
 REQUEST_KINDS = {
     "acme": "Certificate request (ACME)",
@@ -85,7 +90,7 @@ def show(ctx: CLIContext, *, approval_id: str) -> None:
     """
     api = ctx.create_api_client()
     resolved_id = _find_request(api, approval_id, "").approval_id
-    view = api.get(f"/v1/approvals/{quote_path_segment(resolved_id)}", ApprovalView)
+    view = api.call(GetApproval(resolved_id))
     if ctx.json:
         ctx.screen.print_json("approval-show", to_json_value(view))
     else:
@@ -144,8 +149,8 @@ def _approve_or_deny_join_request(
 ) -> None:
     api = ctx.create_api_client()
     request = _find_pending_or_latest_request(api, approval_id)
-    path, method = f"/v1/approvals/{quote_path_segment(request.approval_id)}", request.method
-    view = api.post(f"{path}/{verdict}", ApprovalView, ApprovalDecisionBody(reason, method))
+    method, approve = request.method, verdict == "approve"
+    view = api.call(DecideApproval(request.approval_id, approve, reason=reason, method=method))
     if ctx.json:
         ctx.screen.print_json(f"approval-{verdict}", to_json_value(view))
     else:

@@ -13,11 +13,15 @@ from broker.cli.terminal.prompt import read_secret_from_file_or_stdin
 from broker.display.duration import format_duration
 from broker.errors import BadCredentialError
 from broker.text import remove_whitespace
-from broker.wire.console_api import ConfirmTOTPCodeBody, SetEnrollmentOpenBody
-from broker.wire.enrollment import EnrollmentView, TOTPRotationView
+from broker.wire.enrollment import (
+    EnrollmentView,
+    FinishTOTPRotation,
+    GetEnrollmentStatus,
+    SetTOTPEnrollmentOpen,
+    StartTOTPRotation,
+    TOTPRotationView,
+)
 
-ENROLLMENT_ROUTE = "/v1/enrollment"
-ROTATE_ROUTE, CONFIRM_ROUTE = f"{ENROLLMENT_ROUTE}/totp/rotate", f"{ENROLLMENT_ROUTE}/totp/confirm"
 MAX_CODE_ATTEMPTS = 3
 CODE_LENGTH_MIN, CODE_LENGTH_MAX = 6, 16
 
@@ -48,7 +52,7 @@ def close(ctx: CLIContext) -> None:
 @pass_session
 def show(ctx: CLIContext) -> None:
     """Show whether enrollment is open and requires approval."""
-    _print_enrollment_status(ctx, ctx.create_api_client().get(ENROLLMENT_ROUTE, EnrollmentView))
+    _print_enrollment_status(ctx, ctx.create_api_client().call(GetEnrollmentStatus()))
 
 
 @enrollment.command("rotate-totp")
@@ -79,7 +83,7 @@ def rotate_totp(ctx: CLIContext, *, start: bool, code_file: str | None) -> None:
     if not start and (ctx.json or not ctx.is_interactive):
         raise click.UsageError("cannot prompt for a code; use --start, then --code-file -")
     api = ctx.create_api_client()
-    _print_new_totp_secret(ctx, api.post(ROTATE_ROUTE, TOTPRotationView))
+    _print_new_totp_secret(ctx, api.call(StartTOTPRotation()))
     if not start:
         _print_enrollment_status(
             ctx, _confirm_totp_secret_interactively(ctx, api), schema="enrollment-rotate-totp"
@@ -123,16 +127,11 @@ def _confirm_totp_secret(api: APIClient, code: str) -> EnrollmentView:
     digits = remove_whitespace(code)
     if not CODE_LENGTH_MIN <= len(digits) <= CODE_LENGTH_MAX:
         raise BadCredentialError("a TOTP code must have six digits", hint="enter the current code")
-    return api.post(CONFIRM_ROUTE, EnrollmentView, ConfirmTOTPCodeBody(code=digits))
+    return api.call(FinishTOTPRotation(digits))
 
 
 def _open_or_close_enrollment(ctx: CLIContext, *, is_open: bool) -> None:
-    _print_enrollment_status(
-        ctx,
-        ctx.create_api_client().request(
-            "PUT", ENROLLMENT_ROUTE, EnrollmentView, SetEnrollmentOpenBody(open=is_open)
-        ),
-    )
+    _print_enrollment_status(ctx, ctx.create_api_client().call(SetTOTPEnrollmentOpen(is_open)))
 
 
 def _print_enrollment_status(

@@ -5,12 +5,11 @@ from collections.abc import Iterable, Iterator
 
 import click
 
-from broker.cli.api.client import APIClient, quote_path_segment
+from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.node.options import warn_about_bridge_network
 from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.options import DURATION, CommandGroup, pass_session
-from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.arguments import HOST, resolve_id_from_prefix_or_host
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import draw_qr
@@ -19,10 +18,9 @@ from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_rfc3339, short_id
 from broker.host.addresses import LOOPBACK, is_local_address
 from broker.settings.advertised_addresses import split_host_and_port
-from broker.wire.base import Ack
 from broker.wire.console_api import CreateInviteBody, InviteCreated
-from broker.wire.enrollment import InviteListView
-from broker.wire.node import NodeView
+from broker.wire.enrollment import InviteListView, RevokeInvite
+from broker.wire.node import GetNode
 
 ID_LENGTH = 64
 """Length of a full invite ID, which is longer than any host name without a dot.
@@ -78,9 +76,7 @@ def create(
         raise click.BadParameter("must be greater than zero", param_hint="--lifetime")
     params = CreateInviteBody(host=host, sans=san, ttl_s=ttl.s if ttl else 0, rejoin=rejoin)
     api = ctx.create_api_client()
-    created = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post("/v1/invites", InviteCreated, params)
-    )
+    created = ctx.unless_done(lambda: api.post("/v1/invites", InviteCreated, params))
     if created is None:
         if ctx.json:
             ctx.screen.print_json(
@@ -108,7 +104,7 @@ def create(
 
 def _build_empty_invite_for_member(api: APIClient, params: CreateInviteBody) -> InviteCreated:
     """Return the empty invite that is reported for a host that is already a member."""
-    mesh = api.get("/v1/node", NodeView).mesh
+    mesh = api.call(GetNode()).mesh
     return InviteCreated(
         invite="",
         invite_id="",
@@ -185,8 +181,7 @@ def revoke(ctx: CLIContext, *, invite_id: str) -> None:
             if already_revoked
             else resolve_id_from_prefix_or_host(invite_id, open_invites, "open invite")
         )
-    path = f"/v1/invites/{quote_path_segment(resolved_id)}"
-    run_ignoring_already_done_error(ctx.screen, lambda: api.request("DELETE", path, Ack))
+    ctx.unless_done(lambda: api.call(RevokeInvite(resolved_id)))
     if ctx.json:
         ctx.screen.print_json("invite-revoke", {"invite_id": resolved_id, "state": "revoked"})
     else:

@@ -2,23 +2,26 @@
 
 import click
 
-from broker.cli.api.client import quote_path_segment
 from broker.cli.commands.members import table
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session
-from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import wall_clock_s
 from broker.display.duration import Duration, format_time_left
 from broker.display.formatting import format_count, format_rfc3339
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
-from broker.wire.base import Ack
-from broker.wire.console_api import ChangeMemberSANsBody, RenameMemberBody, RevokeMemberBody
-from broker.wire.roster import MemberView, RevocationAnswer
+from broker.wire.roster import (
+    ChangeMemberSANs,
+    GetMember,
+    GetRevocationPropagation,
+    ReinstateMember,
+    RenameMember,
+    RevocationAnswer,
+    RevokeMember,
+)
 
 _WAIT_OPTION = click.option(
     "--wait",
@@ -89,7 +92,7 @@ def list_(
 @pass_session
 def show(ctx: CLIContext, *, host: str) -> None:
     """Show one member and its certificates."""
-    view = ctx.create_api_client().get(f"/v1/members/{quote_path_segment(host)}", MemberView)
+    view = ctx.create_api_client().call(GetMember(host))
     if ctx.json:
         ctx.screen.print_json("member-show", to_json_value(view))
         return
@@ -123,15 +126,11 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
 
     With --wait, exits with status 8 if an online node does not enforce the revocation in time.
     """
-    if not dry_run and not ask_yes_no(ctx, f"Permanently revoke {host} and all its certificates?"):
-        ctx.screen.print_note("nothing was revoked")
-        return Exit.FAILED
-    path, api = f"/v1/members/{quote_path_segment(host)}", ctx.create_api_client()
-    body = RevokeMemberBody(reason=reason, dry_run=dry_run)
-    revoked = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post(f"{path}/revoke", RevocationAnswer, body)
-    )
-    answer = revoked or api.get(f"{path}/reach", RevocationAnswer)
+    if not dry_run:
+        ctx.confirm(f"Permanently revoke {host} and all its certificates?", "nothing was revoked")
+    api = ctx.create_api_client()
+    revoked = ctx.unless_done(lambda: api.call(RevokeMember(host, reason, dry_run=dry_run)))
+    answer = revoked or api.call(GetRevocationPropagation(host))
     if not dry_run:
         answer = _wait_for_revocation_to_propagate(ctx, answer, wait)
     status = Exit.WAITING if wait is not None and answer.lacking and not dry_run else Exit.OK
@@ -169,9 +168,7 @@ def reach(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
 
     Exits with status 0 if all online nodes enforce it, or 8 if some do not yet.
     """
-    answer = ctx.create_api_client().get(
-        f"/v1/members/{quote_path_segment(host)}/reach", RevocationAnswer
-    )
+    answer = ctx.create_api_client().call(GetRevocationPropagation(host))
     answer = wait_until_nodes_enforce_revocation(ctx, answer, wait.ms if wait is not None else 0)
     return report_revocation_enforcement(ctx, "member-reach", answer)
 
@@ -184,13 +181,9 @@ def reinstate(ctx: CLIContext, *, host: str) -> int:
 
     The host joins as a new member. Its old identity and certificates stay revoked.
     """
-    if not ask_yes_no(ctx, f"Allow {host} to join again as a new member?"):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
+    ctx.confirm(f"Allow {host} to join again as a new member?")
     api = ctx.create_api_client()
-    run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post(f"/v1/members/{quote_path_segment(host)}/reinstate", Ack)
-    )
+    ctx.unless_done(lambda: api.call(ReinstateMember(host)))
     if ctx.json:
         ctx.screen.print_json("member-reinstate", {"host": host, "state": "free"})
     else:
@@ -206,14 +199,12 @@ def reinstate(ctx: CLIContext, *, host: str) -> int:
 def rename(ctx: CLIContext, *, host: str, new_host: str, dry_run: bool) -> int:
     """Rename a member. It keeps its identity and renews its certificate automatically."""
     question = f"Rename {host} to {new_host}? Clients will have to use the new name."
-    if not dry_run and not ask_yes_no(ctx, question):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
-    path, api = f"/v1/members/{quote_path_segment(host)}/rename", ctx.create_api_client()
-    body = RenameMemberBody(new_host=new_host, dry_run=dry_run)
-    view = run_ignoring_already_done_error(ctx.screen, lambda: api.post(path, MemberView, body))
+    if not dry_run:
+        ctx.confirm(question)
+    api = ctx.create_api_client()
+    view = ctx.unless_done(lambda: api.call(RenameMember(host, new_host, dry_run=dry_run)))
     if view is None:
-        view = api.get(f"/v1/members/{quote_path_segment(new_host)}", MemberView)
+        view = api.call(GetMember(new_host))
     if ctx.json:
         payload = {"before": host, "host": view.member.host, "names": list(view.member.sans)}
         ctx.screen.print_json("member-rename", payload | {"dry_run": dry_run})
@@ -249,14 +240,13 @@ def names(
 
     The member gets a new certificate automatically, immediately if the primary can reach it.
     """
-    path, api = f"/v1/members/{quote_path_segment(host)}", ctx.create_api_client()
+    api = ctx.create_api_client()
     view = None
     if add or remove:
-        body = ChangeMemberSANsBody(add=add, remove=remove, dry_run=dry_run)
-        view = run_ignoring_already_done_error(
-            ctx.screen, lambda: api.post(f"{path}/names", MemberView, body)
+        view = ctx.unless_done(
+            lambda: api.call(ChangeMemberSANs(host, add, remove, dry_run=dry_run))
         )
-    view = view or api.get(path, MemberView)
+    view = view or api.call(GetMember(host))
     sans = view.member.sans
     if ctx.json:
         answer = {"host": view.member.host, "names": list(sans), "dry_run": dry_run}
@@ -289,9 +279,7 @@ def wait_until_nodes_enforce_revocation(
     latest = [answer]
 
     def poll_revocation_enforcement() -> RevocationAnswer | None:
-        latest[0] = ctx.create_api_client().get(
-            f"/v1/members/{quote_path_segment(answer.host)}/reach", RevocationAnswer
-        )
+        latest[0] = ctx.create_api_client().call(GetRevocationPropagation(answer.host))
         return None if latest[0].lacking else latest[0]
 
     ctx.screen.print_note(f"waiting for {_format_truncated_host_list(answer.lacking)}")

@@ -8,7 +8,7 @@ import click
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
-from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
+from broker.wire.failover_probes import DiscoveredMDNSService, ListPeers, PeerProbeResult
 from broker.wire.signed_statements import KeyHolderRoleReport
 
 PROBE_HEADINGS = ("HOST", "ADDRESS", "ROLE", "STATE", "TERM", "ROW")
@@ -19,7 +19,7 @@ DISCOVERED_HEADINGS = ("SERVICE", "ADDRESS", "ROLE", "TERM")
 @pass_session
 def peers(ctx: CLIContext) -> None:
     """Show the other CA nodes and those discovered by mDNS."""
-    view = ctx.create_api_client().get("/v1/peers", PeersView)
+    view = ctx.create_api_client().call(ListPeers())
     screen = ctx.screen
     if ctx.json:
         screen.print_json("peers", to_json_value(view))

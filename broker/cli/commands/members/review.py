@@ -20,7 +20,6 @@ from broker.clock import wall_clock_s
 from broker.display.duration import format_age
 from broker.display.formatting import escape_for_terminal, format_rfc3339, short_id
 from broker.wire import failover
-from broker.wire.base import Ack
 from broker.wire.facts_failover import RECOVERY_RULES
 
 REVIEWS_ROUTE = "/v1/reviews"
@@ -98,7 +97,7 @@ def close(ctx: CLIContext, *, review_id: str) -> None:
     """
     api = ctx.create_api_client()
     resolved_id = _find_merge_conflict(api, review_id).review_id
-    api.post(f"{REVIEWS_ROUTE}/{quote_path_segment(resolved_id)}/close", Ack)
+    api.call(failover.CloseMergeConflictReview(resolved_id))
     if ctx.json:
         ctx.screen.print_json("review-close", {"review_id": resolved_id, "state": "closed"})
     else:

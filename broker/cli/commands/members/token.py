@@ -4,19 +4,16 @@ from typing import get_args
 
 import click
 
-from broker.cli.api.client import APIClient, quote_path_segment
+from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session
-from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import wall_clock_s
 from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_rfc3339, short_id
 from broker.runtime.exit_codes import Exit
-from broker.wire.base import Ack
 from broker.wire.ids import Scope
-from broker.wire.tokens import CreateAPITokenBody, TokenCreated, TokensView
+from broker.wire.tokens import CreateAPITokenBody, ListTokens, RevokeToken, TokenCreated
 
 SCOPES: tuple[Scope, ...] = get_args(Scope)
 
@@ -55,9 +52,7 @@ def create(ctx: CLIContext, *, name: str, scopes: tuple[Scope, ...], ttl: Durati
         CreateAPITokenBody(name=name, scopes=scopes, ttl_s=ttl.s if ttl else 0),
         ctx.create_api_client(),
     )
-    created = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post("/v1/tokens", TokenCreated, params)
-    )
+    created = ctx.unless_done(lambda: api.post("/v1/tokens", TokenCreated, params))
     if created is None:
         _print_existing_token(ctx, api, name)
         return
@@ -76,7 +71,7 @@ def create(ctx: CLIContext, *, name: str, scopes: tuple[Scope, ...], ttl: Durati
 
 def _print_existing_token(ctx: CLIContext, api: APIClient, name: str) -> None:
     """Report an existing token. Its secret cannot be shown again."""
-    tokens = api.get("/v1/tokens", TokensView).tokens
+    tokens = api.call(ListTokens()).tokens
     existing = next(entry for entry in tokens if entry.name == name and entry.state == "active")
     if ctx.json:
         payload = TokenCreated(
@@ -92,7 +87,7 @@ def _print_existing_token(ctx: CLIContext, api: APIClient, name: str) -> None:
 @pass_session
 def list_(ctx: CLIContext) -> None:
     """List API tokens and their states."""
-    view = ctx.create_api_client().get("/v1/tokens", TokensView)
+    view = ctx.create_api_client().call(ListTokens())
     if ctx.json:
         ctx.screen.print_json("token-list", to_json_value(view))
         return
@@ -118,13 +113,11 @@ def list_(ctx: CLIContext) -> None:
 @pass_session
 def revoke(ctx: CLIContext, *, name: str) -> int:
     """Permanently revoke an API token by name or ID."""
-    if not ask_yes_no(ctx, f"Revoke {name}? Programs that use this token will stop working."):
-        ctx.screen.print_note("nothing was revoked")
-        return Exit.FAILED
-    api = ctx.create_api_client()
-    run_ignoring_already_done_error(
-        ctx.screen, lambda: api.request("DELETE", f"/v1/tokens/{quote_path_segment(name)}", Ack)
+    ctx.confirm(
+        f"Revoke {name}? Programs that use this token will stop working.", "nothing was revoked"
     )
+    api = ctx.create_api_client()
+    ctx.unless_done(lambda: api.call(RevokeToken(name)))
     if ctx.json:
         ctx.screen.print_json("token-revoke", {"name": name, "state": "revoked"})
     else:

@@ -9,7 +9,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.display.formatting import format_rfc3339
 from broker.runtime.exit_codes import Exit
 from broker.wire import remote_workers
-from broker.wire.node import NodeView
+from broker.wire.node import GetNode
 
 KEY_PREFIX_LENGTH = 16
 _DRY_RUN_OPTION = click.option("--dry-run", is_flag=True, help="Show what would be done.")
@@ -51,7 +51,7 @@ def enroll(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
             "this node does not listen for remote workers: set workers under [listen] (for "
             "example 0.0.0.0:7645), then run certmesh down, then certmesh up"
         )
-    if view.host == api.get("/v1/node", NodeView).host:
+    if view.host == api.call(GetNode()).host:
         ctx.screen.print_note(
             f"{view.host} is the primary, so its remote workers stay idle until a failover"
         )

@@ -12,7 +12,12 @@ from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.display.formatting import format_count, format_rfc3339
 from broker.runtime.exit_codes import Exit
-from broker.wire.audit import EMPTY_BYTES_TEXT, AuditLogEntry, AuditVerificationResult, AuditView
+from broker.wire.audit import (
+    EMPTY_BYTES_TEXT,
+    AuditLogEntry,
+    AuditView,
+    VerifyAudit,
+)
 from broker.wire.hash_chain import verify_audit_export
 
 TIMESTAMP_FIELDS = frozenset({"not_before", "not_after", "renew_at", "expires_at"})
@@ -86,9 +91,7 @@ def verify(ctx: CLIContext, *, export: Path | None) -> int:
     """
     if export is not None:
         return _verify_audit_export_file(ctx, export)
-    verdict = ctx.create_api_client(VERIFY_TIMEOUT_MS).get(
-        "/v1/audit/verify", AuditVerificationResult
-    )
+    verdict = ctx.create_api_client(VERIFY_TIMEOUT_MS).call(VerifyAudit())
     is_intact, contradicting = verdict.first_bad is None, verdict.contradicted_by
     if ctx.json:
         ctx.screen.print_json(

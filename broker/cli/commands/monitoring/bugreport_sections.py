@@ -20,7 +20,7 @@ from broker.errors import MeshError
 from broker.runtime.paths import Paths
 from broker.settings.notify_targets import OPTION_KEYS, redact_url
 from broker.settings.sections import Settings
-from broker.wire.node import StatusView, WorkersView
+from broker.wire.node import ListWorkers, StatusView
 
 LOG_BYTES_MAX = 512 * 1024
 FILES_MAX = 5000
@@ -45,7 +45,7 @@ def collect_bug_report_sections(doctor: DoctorContext) -> Iterator[tuple[str, st
         "status.json": lambda doctor: _dump_json(
             to_json_value(doctor.get("/v1/status", StatusView))
         ),
-        "ps.json": lambda doctor: _dump_json(to_json_value(doctor.get("/v1/workers", WorkersView))),
+        "ps.json": lambda doctor: _dump_json(to_json_value(doctor.call(ListWorkers()))),
         "files.txt": lambda doctor: "\n".join(_iter_home_directory_listing(doctor.paths)) + "\n",
         "supervisord.conf": lambda doctor: doctor.paths.supervisord.read_text(errors="replace"),
     }

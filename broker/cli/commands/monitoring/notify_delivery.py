@@ -4,7 +4,11 @@ import msgspec
 
 from broker.cli.context import CLIContext
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.wire.notifications import NotificationOutboxEntry, NotificationsView
+from broker.wire.notifications import (
+    NotificationOutboxEntry,
+    NotificationsView,
+    SendTestNotification,
+)
 
 TIMEOUT_MARGIN_MS = 5_000
 """Added to the delivery timeout to allow for the broker and the notify worker."""
@@ -29,8 +33,7 @@ class DeliveryResult(msgspec.Struct, frozen=True):
 def send_test_notification(ctx: CLIContext, target: str = "") -> tuple[str, list[DeliveryResult]]:
     """Send a test to one target or to all. Return the notification's ID and the results."""
     timeout_ms = ctx.get_timeout_ms_or_default(ctx.settings.notify.timeout.ms + TIMEOUT_MARGIN_MS)
-    path = f"/v1/notices/test/{target}" if target else "/v1/notices/test"
-    posted = ctx.create_api_client().post(path, NotificationsView)
+    posted = ctx.create_api_client().call(SendTestNotification(target=target))
     latest = posted.notices[0]
     notice_id = latest.notice.notice_id
 

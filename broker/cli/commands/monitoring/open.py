@@ -15,7 +15,7 @@ from broker.display.duration import format_duration
 from broker.errors import MeshError
 from broker.wire import console_api, operator_names
 from broker.wire.ids import Scope
-from broker.wire.policy import PolicyView
+from broker.wire.policy import GetPolicy
 
 SCOPES: tuple[Scope, ...] = get_args(Scope)
 
@@ -84,6 +84,6 @@ def open_(
 
 def _is_operator_name_required(ctx: CLIContext) -> bool:
     try:
-        return ctx.create_api_client().get("/v1/ca/policy", PolicyView).policy.operator_required
+        return ctx.create_api_client().call(GetPolicy()).policy.operator_required
     except MeshError:
         return False  # a plain member has no policy, and no changes that need a name

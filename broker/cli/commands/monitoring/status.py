@@ -24,7 +24,7 @@ from broker.display.health import (
 )
 from broker.errors import UnavailableError
 from broker.runtime.exit_codes import Exit
-from broker.wire.audit import ComplianceView
+from broker.wire.audit import GetComplianceReport
 from broker.wire.deployments import Deployment
 from broker.wire.expiry_dates import ExpiringPart
 from broker.wire.node import GuestsSummary, OutageToleranceView, StatusView
@@ -317,7 +317,7 @@ def _describe_members_below_outage_budget(outage: OutageToleranceView) -> str:
 
 def print_compliance_results(ctx: CLIContext) -> int:
     """Print the result of each compliance rule. Return status 3 on failures, but not warnings."""
-    view = ctx.create_api_client(COMPLIANCE_TIMEOUT_MS).get("/v1/compliance", ComplianceView)
+    view = ctx.create_api_client(COMPLIANCE_TIMEOUT_MS).call(GetComplianceReport())
     fails = sum(result.state == "fail" for result in view.lines)
     warns = sum(result.state == "warn" for result in view.lines)
     if ctx.json:

@@ -118,8 +118,7 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
         guard.require_same_mesh(ctx, lambda: check_result)
         if options["dry_run"]:
             return _report_join_result(ctx, check_result)
-        if not _confirm_and_leave_current_mesh(ctx):
-            return Exit.FAILED
+        _confirm_and_leave_current_mesh(ctx)
     # A host that left can rejoin under a new name, using an invite for it and --node-name.
     renames = bool(host and node.node_name)
     home = prepare_node_home_directory(
@@ -198,18 +197,14 @@ def _dry_run_join_against_new_ca(
     return _run_enroll_subprocess(ctx, home, {**params, "host": host, "dry_run": True}, "")
 
 
-def _confirm_and_leave_current_mesh(ctx: CLIContext) -> bool:
-    """Ask for confirmation and leave the current mesh. Return False if the user declines."""
+def _confirm_and_leave_current_mesh(ctx: CLIContext) -> None:
     membership = load_own_membership(ctx)
     leave.require_no_ca_key(ctx, membership)
     question = (
         f"Leave {membership.mesh_name}, delete the private key of {membership.host} and join again?"
     )
-    if not prompt.ask_yes_no(ctx, question):
-        ctx.screen.print_note("nothing was changed")
-        return False
+    ctx.confirm(question)
     leave.leave_without_notifying_ca(ctx)
-    return True
 
 
 def _build_join_params(ctx: CLIContext, options: Mapping[str, Any]) -> tuple[dict[str, Any], str]:

@@ -19,11 +19,10 @@ from broker.cli.context import CLIContext
 from broker.cli.node import subprocesses
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import guard
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import wall_clock_s
 from broker.runtime.exit_codes import Exit
 from broker.wire.json_files import decode_json
-from broker.wire.node import Membership, NodeEndpoint, NodeView
+from broker.wire.node import GetNode, Membership, NodeEndpoint, NodeView
 
 ENROLL_MODULE = "workers.enroll"
 FORCEABLE_ERRORS = frozenset(
@@ -55,9 +54,7 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
             )
         guard.require_disabled(ctx)
         question = f"Leave {membership.mesh_name} as {membership.host} and delete its private key?"
-        if not ask_yes_no(ctx, question):
-            ctx.screen.print_note("nothing was changed")
-            return Exit.FAILED
+        ctx.confirm(question)
         # If the CA key is still here, the node was already removed, so skip the notification.
         notified = not ctx.paths.authority.exists() and _notify_ca_of_leave(
             ctx, membership, force=force
@@ -112,7 +109,7 @@ def require_no_ca_key(ctx: CLIContext, membership: Membership) -> None:
     if not ctx.paths.authority.exists():
         return
     try:
-        node = ctx.create_api_client().get("/v1/node", NodeView)
+        node = ctx.create_api_client().call(GetNode())
     except (errors.UnavailableError, errors.NoMeshError):
         node = None
     if node is None or not node.put_out:
@@ -191,7 +188,7 @@ def _send_leave_request(ctx: CLIContext) -> None:
 def _find_primary_endpoint(ctx: CLIContext) -> NodeEndpoint | None:
     """Return the primary's endpoint, or None if the node is stopped or does not know it."""
     try:
-        mesh = ctx.create_api_client().get("/v1/node", NodeView).mesh
+        mesh = ctx.create_api_client().call(GetNode()).mesh
     except (errors.UnavailableError, errors.NoMeshError):
         return None
     return mesh.primary if mesh is not None else None

@@ -10,12 +10,11 @@ from broker.cli.node.settings_file import add_toml_key, read_settings_text, remo
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.settings_storage import write_settings_file
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
 from broker.settings.validation import validate_database_url
 from broker.wire.cross_sign_and_migrate import LedgerMigrationParams, LedgerMigrationResult
-from broker.wire.failover import StandbyListView
+from broker.wire.failover import ListStandbys
 
 FILE_DESTINATION = "file"
 
@@ -50,9 +49,8 @@ def migrate(ctx: CLIContext, *, place: str) -> int:
             ctx.screen.line("the ledger is already stored there; nothing was changed")
         return Exit.OK
     _run_migrate_subprocess(ctx, LedgerMigrationParams(address, only_look=True))
-    if address and not _confirm_failover_risk(ctx):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
+    if address:
+        _confirm_failover_risk(ctx)
     was_running = stop_node(ctx)
     try:
         result = _run_migrate_subprocess(ctx, LedgerMigrationParams(address))
@@ -68,20 +66,21 @@ def migrate(ctx: CLIContext, *, place: str) -> int:
     return Exit.OK
 
 
-def _confirm_failover_risk(ctx: CLIContext) -> bool:
+def _confirm_failover_risk(ctx: CLIContext) -> None:
     """Warn about standbys that could take over during the migration, and confirm if interactive."""
     try:
-        standbys = ctx.create_api_client().get("/v1/standbys", StandbyListView).lines
+        standbys = ctx.create_api_client().call(ListStandbys()).lines
     except MeshError:
-        return True  # the node is already stopped, so any failover has happened
+        return  # the node is already stopped, so any failover has happened
     ready = [standby.host for standby in standbys if standby.state == "ready"]
     if not ready:
-        return True
+        return
     ctx.screen.warn(
         f"{', '.join(ready)} may become primary while this node is stopped, and changes made "
         "there would not be migrated; stop them first with: certmesh down"
     )
-    return not ctx.is_interactive or ask_yes_no(ctx, "Continue anyway?")
+    if ctx.is_interactive:
+        ctx.confirm("Continue anyway?")
 
 
 def _run_migrate_subprocess(

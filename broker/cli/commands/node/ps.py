@@ -15,7 +15,7 @@ from broker.clock import wall_clock_s
 from broker.display.duration import format_age, format_duration
 from broker.errors import ForbiddenError, MeshError
 from broker.runtime.exit_codes import Exit
-from broker.wire.node import WorkersView, WorkerView
+from broker.wire.node import ListWorkers, WorkersView, WorkerView
 from broker.wire.watchdog import SupervisedProcessEntry
 
 HEADINGS = (
@@ -67,7 +67,7 @@ def _fetch_processes(ctx: CLIContext) -> tuple[WorkersView, str]:
         MeshError: Nothing is running, or the node belongs to another user.
     """
     try:
-        return ctx.create_api_client(BROKER_TIMEOUT_MS).get("/v1/workers", WorkersView), ""
+        return ctx.create_api_client(BROKER_TIMEOUT_MS).call(ListWorkers()), ""
     except ForbiddenError:
         raise
     except MeshError as error:

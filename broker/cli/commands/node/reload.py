@@ -37,9 +37,8 @@ def reload_node(ctx: CLIContext, *, dry_run: bool) -> int:
     if dry_run:
         _print_reload_result(ctx, plan, 0.0)
         return Exit.OK
-    if not reload.confirm_locking_ca(ctx, plan):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
+    if plan.locks_ca and ctx.is_interactive:
+        ctx.confirm(reload.LOCK_CONFIRMATION)
     result = reload.apply_reload(ctx, supervisor, plan)
     _print_reload_result(ctx, result, (boottime_ms() - started_ms) / 1000)
     return Exit.OK

@@ -40,9 +40,8 @@ def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
     selected = _select_programs(ctx, programs or (), names)
     restarts_broker = any(program.group == reload_plan.BROKER for program in selected)
     locks_ca = restarts_broker and reload.restart_would_lock_ca(ctx.create_api_client())
-    if not reload.confirm_locking_ca(ctx, reload.ReloadResult((), locks_ca=locks_ca)):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
+    if locks_ca and ctx.is_interactive:
+        ctx.confirm(reload.LOCK_CONFIRMATION)
     if programs is not None and _can_keep_node_running(ctx, supervisor, required=bool(names)):
         supervisor.restart_failed_programs()
         running = (

@@ -27,7 +27,6 @@ from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
 from broker.cli.ssh import guard
 from broker.cli.ssh.conversion import convert_ssh
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.display.duration import Duration
 from broker.errors import ConflictError, MeshError
 from broker.runtime.exit_codes import Exit
@@ -144,9 +143,8 @@ def uninstall(ctx: CLIContext, *, purge: bool, mesh: str, dry_run: bool) -> int:
         if unit.system and (helper := root_helper.find(ctx.home)):
             steps.append(UndoableStep(f"remove {helper.name}.socket", helper.uninstall))
         steps.append(UndoableStep(f"remove {ctx.home}", lambda: _purge_node_directories(ctx)))
-        if not dry_run and not _confirm_purge(ctx, mesh):
-            ctx.screen.print_note("nothing was changed")
-            return Exit.FAILED
+        if not dry_run:
+            _confirm_purge(ctx, mesh)
     if not dry_run:
         apply_steps_or_roll_back(steps, ctx.screen.warn)
     _print_systemd_unit_change_steps(ctx, "uninstall", unit, steps, dry_run=dry_run)
@@ -217,11 +215,11 @@ def _print_crontab_line(ctx: CLIContext, every_s: int) -> None:
     ctx.screen.line(line)
 
 
-def _confirm_purge(ctx: CLIContext, mesh: str) -> bool:
+def _confirm_purge(ctx: CLIContext, mesh: str) -> None:
     """Confirm a purge. If the node is in a mesh, the user must also enter the mesh name."""
     if ctx.settings_file.exists() and ctx.paths.membership.exists():
         confirm_mesh_name(ctx, mesh, load_own_membership(ctx).mesh_name)
-    return ask_yes_no(ctx, f"Delete {ctx.home}, including all keys and data?")
+    ctx.confirm(f"Delete {ctx.home}, including all keys and data?")
 
 
 def _purge_node_directories(ctx: CLIContext) -> None:

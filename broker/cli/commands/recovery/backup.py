@@ -24,11 +24,11 @@ from broker.display.formatting import format_count, format_rfc3339, group_digits
 from broker.errors import ConflictError
 from broker.runtime.exit_codes import Exit
 from broker.wire.backup import (
-    BackupListView,
     BackupView,
-    CreateBackupBody,
+    ListBackups,
     RestoreParams,
     RestoreResult,
+    TakeBackup,
 )
 
 CREATE_TIMEOUT_MS = 600_000
@@ -74,9 +74,7 @@ def create(ctx: CLIContext, *, output: str) -> None:
 
 
 def _request_backup(ctx: CLIContext, path: str) -> BackupView:
-    return ctx.create_api_client(CREATE_TIMEOUT_MS).post(
-        "/v1/backups", BackupView, CreateBackupBody(path=path)
-    )
+    return ctx.create_api_client(CREATE_TIMEOUT_MS).call(TakeBackup(path=path))
 
 
 def _create_backup_at(ctx: CLIContext, path: Path) -> BackupView:
@@ -97,7 +95,7 @@ def _create_backup_at(ctx: CLIContext, path: Path) -> BackupView:
 @pass_session
 def list_(ctx: CLIContext) -> None:
     """List the backups in the backup directory, newest first."""
-    view = ctx.create_api_client().get("/v1/backups", BackupListView)
+    view = ctx.create_api_client().call(ListBackups())
     if ctx.json:
         ctx.screen.print_json("backup-list", to_json_value(view))
         return
@@ -193,9 +191,7 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
         f"Restore {info.host} of mesh {info.mesh_name} (journal entry {info.sequence}) on "
         "this machine?"
     )
-    if not prompt.ask_yes_no(ctx, question):
-        ctx.screen.print_note("nothing was changed")
-        return Exit.FAILED
+    ctx.confirm(question)
     source = args["new_passphrase_file"]
     params = msgspec.structs.replace(
         params,

@@ -24,12 +24,14 @@ from broker.clock import wall_clock_s
 from broker.display.duration import format_duration
 from broker.errors import MeshError, NoMeshError
 from broker.runtime.exit_codes import Exit
-from broker.wire.base import Ack
-from broker.wire.console_api import DrillCheckResult, DrillReport, RecordDrillResultBody
-from broker.wire.failover import Drill, DrillVerdict, StandbyListView
+from broker.wire.console_api import DrillCheckResult, DrillReport
+from broker.wire.failover import (
+    Drill,
+    DrillVerdict,
+    ListStandbys,
+    RecordDrillResult,
+)
 from broker.wire.node import StatusView
-
-STANDBYS_ROUTE = "/v1/standbys"
 
 
 @click.group(cls=CommandGroup)
@@ -153,7 +155,7 @@ def _forecast_failover(
     The forecast is None if they are unknown.
     """
     try:
-        view = ctx.create_api_client().get(STANDBYS_ROUTE, StandbyListView)
+        view = ctx.create_api_client().call(ListStandbys())
     except MeshError as error:
         return None, (DrillCheckResult("succession", "fail", error.detail, error.hint),)
     forecast = FailoverForecast(view, report, ctx.settings.failover, wall_clock_s())
@@ -236,10 +238,8 @@ def record_drill_result(ctx: CLIContext, drill: Drill, status: Exit, summary: st
     if ctx.print_request:
         return  # sending a write under --print-request would end the command
     with contextlib.suppress(MeshError):
-        ctx.create_api_client().post(
-            "/v1/drills",
-            Ack,
-            RecordDrillResultBody(drill, exit_status_to_drill_verdict(status), summary),
+        ctx.create_api_client().call(
+            RecordDrillResult(drill, exit_status_to_drill_verdict(status), summary)
         )
 
 

@@ -8,29 +8,30 @@ from typing import Any
 
 import click
 
-from broker.cli.api.client import APIClient, quote_path_segment
+from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session
-from broker.cli.terminal.already_done import run_ignoring_already_done_error
 from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.cli.terminal.prompt import ask_yes_no
 from broker.clock import boottime_ms, wall_clock_s
 from broker.display import standby_text
 from broker.display.duration import Duration
 from broker.errors import ConflictError, MeshError, NotPrimaryError
 from broker.runtime.exit_codes import Exit
-from broker.wire.base import Ack
-from broker.wire.console_api import PromoteStandbyBody, StepDownBody
-from broker.wire.failover import PromotionAnswer, StandbyListEntry, StandbyListView, StepDownAnswer
-from broker.wire.node import NodeView
+from broker.wire.failover import (
+    ListStandbys,
+    NominateStandby,
+    PromoteNode,
+    PromotionAnswer,
+    RemoveStandby,
+    StandbyListEntry,
+    StandbyListView,
+    StepDown,
+    TriggerRosterSync,
+)
+from broker.wire.node import GetNode, NodeView
 
-STANDBYS_ROUTE = "/v1/standbys"
-PROMOTE_ROUTE = "/v1/standby/promote"
-STEP_DOWN_ROUTE = "/v1/standby/step-down"
-SYNC_ROUTE = "/v1/standby/sync"
-NODE_ROUTE = "/v1/node"
 ROLE_CHANGE_TIMEOUT_MS = 20_000
 """Longer than the admin API's broker timeout, so that its error message reaches the user."""
 PROMOTE_WAIT = Duration(60_000)
@@ -47,7 +48,7 @@ def standby() -> None:
 @pass_session
 def list_(ctx: CLIContext) -> int:
     """Show the standbys in failover order. Exits with status 3 if any of them needs attention."""
-    view = ctx.create_api_client().get(STANDBYS_ROUTE, StandbyListView)
+    view = ctx.create_api_client().call(ListStandbys())
     confirm = ctx.format_command("standby promote")
     warnings = list(
         standby_text.collect_failover_warnings(view, ctx.settings.failover.tick.ms, confirm)
@@ -95,9 +96,7 @@ def nominate(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
     HOST receives the CA key so that it can take over. Run this on the primary.
     """
     api, started_ms = ctx.create_api_client(), boottime_ms()
-    nominated = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post(f"{STANDBYS_ROUTE}/{quote_path_segment(host)}", Ack)
-    )
+    nominated = ctx.unless_done(lambda: api.call(NominateStandby(host)))
     if not ctx.node_option and ctx.settings.listen.acme:
         ctx.screen.print_note(
             f"to keep ACME available after a failover, run this on {host} once it is ready: "
@@ -141,7 +140,7 @@ class _StandbyNominationWatcher:
         Raises:
             ConflictError: The nomination was withdrawn.
         """
-        entries = self._api.get(STANDBYS_ROUTE, StandbyListView).lines
+        entries = self._api.call(ListStandbys()).lines
         entry = next((entry for entry in entries if entry.host == self._host), None)
         if entry is None:
             if self.state:
@@ -161,13 +160,9 @@ class _StandbyNominationWatcher:
 @pass_session
 def remove(ctx: CLIContext, *, host: str) -> int:
     """Remove a standby or cancel its nomination."""
-    if not ask_yes_no(ctx, f"Remove {host} as a standby?"):
-        return _report_confirmation_declined(ctx)
+    ctx.confirm(f"Remove {host} as a standby?")
     api = ctx.create_api_client()
-    removed = run_ignoring_already_done_error(
-        ctx.screen,
-        lambda: api.request("DELETE", f"{STANDBYS_ROUTE}/{quote_path_segment(host)}", Ack),
-    )
+    removed = ctx.unless_done(lambda: api.call(RemoveStandby(host)))
     negation = "no longer" if removed is not None else "not"
     _print_message_or_json(ctx, "standby-remove", f"{host} is {negation} a standby", {"host": host})
     if removed is not None:
@@ -197,15 +192,12 @@ def promote(ctx: CLIContext, *, force: bool, dry_run: bool, wait: Duration) -> i
     old primary has.
     """
     question = "Promote this node even though it may be behind or isolated?"
-    if force and not dry_run and not ask_yes_no(ctx, question):
-        return _report_confirmation_declined(ctx)
+    if force and not dry_run:
+        ctx.confirm(question)
     api, started_ms = ctx.create_api_client(ROLE_CHANGE_TIMEOUT_MS), boottime_ms()
-    body = PromoteStandbyBody(force=force, dry_run=dry_run)
-    answer = run_ignoring_already_done_error(
-        ctx.screen, lambda: api.post(PROMOTE_ROUTE, PromotionAnswer, body)
-    )
+    answer = ctx.unless_done(lambda: api.call(PromoteNode(force=force, dry_run=dry_run)))
     if answer is None:
-        this_node = api.get(NODE_ROUTE, NodeView)
+        this_node = api.call(GetNode())
         payload = {"outcome": "confirmed", "term": this_node.term, "detail": "", "dry_run": dry_run}
         _print_message_or_json(
             ctx, "standby-promote", f"{this_node.host} is primary, term {this_node.term}", payload
@@ -254,13 +246,13 @@ def _describe_promotion(answer: PromotionAnswer) -> str:
 
 
 def _get_node_status_if_primary(api: APIClient) -> NodeView | None:
-    node = api.get(NODE_ROUTE, NodeView)
+    node = api.call(GetNode())
     return node if node.role == "primary" and node.phase != "pending" else None
 
 
 def _fetch_failover_blocked_reason(api: APIClient) -> str:
     try:
-        return api.get(STANDBYS_ROUTE, StandbyListView).withheld
+        return api.call(ListStandbys()).withheld
     except MeshError:
         return ""
 
@@ -283,17 +275,16 @@ def _fetch_failover_blocked_reason(api: APIClient) -> str:
 def step_down(ctx: CLIContext, *, successor: str, wait: Duration) -> int:
     """Hand over the primary role to a standby. Fails if no standby is ready."""
     target = successor or "the first ready standby"
-    if not ask_yes_no(ctx, f"Hand over the primary role to {target}?"):
-        return _report_confirmation_declined(ctx)
+    ctx.confirm(f"Hand over the primary role to {target}?")
     api, started_ms = ctx.create_api_client(ROLE_CHANGE_TIMEOUT_MS), boottime_ms()
     try:
-        answer = api.post(STEP_DOWN_ROUTE, StepDownAnswer, StepDownBody(successor=successor))
+        answer = api.call(StepDown(successor=successor))
     except NotPrimaryError as error:
         if not successor or error.leader != successor:
             raise
         payload = {
             "successor": successor,
-            "term": api.get(NODE_ROUTE, NodeView).term,
+            "term": api.call(GetNode()).term,
             "took_over": True,
         }
         _print_message_or_json(
@@ -327,7 +318,7 @@ def step_down(ctx: CLIContext, *, successor: str, wait: Duration) -> int:
 
 
 def _get_status_if_successor_is_primary(api: APIClient, successor: str) -> NodeView | None:
-    node = api.get(NODE_ROUTE, NodeView)
+    node = api.call(GetNode())
     primary = node.mesh.primary if node.mesh else None
     followed = node.role != "primary" and primary is not None and primary.host == successor
     return node if followed else None
@@ -340,13 +331,8 @@ def sync(ctx: CLIContext) -> None:
 
     Fetches new journal entries and sends any that the primary lacks.
     """
-    ctx.create_api_client().post(SYNC_ROUTE, Ack)
+    ctx.create_api_client().call(TriggerRosterSync())
     _print_message_or_json(ctx, "standby-sync", "synchronization started")
-
-
-def _report_confirmation_declined(ctx: CLIContext) -> int:
-    ctx.screen.print_note("nothing was changed")
-    return Exit.FAILED
 
 
 def _print_message_or_json(

@@ -72,7 +72,7 @@ class HTTPRequest:
 
     method: str
     path: str
-    body: msgspec.Struct | None = None
+    body: msgspec.Struct | Mapping[str, object] | None = None
     headers: Mapping[str, str] | None = None
 
 

@@ -6,11 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from random import Random
 
-import msgspec
-
 from broker.clock import boottime_ms
 from broker.wire.approval import ApprovalListView
-from broker.wire.console_api import ApprovalDecisionBody
 from broker.wire.failover import MergeConflictListView
 from broker.wire.node import NodeView
 from tests.support.polling import eventually
@@ -321,7 +318,7 @@ def deny_approvals_and_close_reviews(history: MeshWithRequestHistory) -> None:
                 history,
                 node,
                 f"/v1/approvals/{approval.approval_id}/deny",
-                ApprovalDecisionBody("tidy"),
+                {"reason": "tidy"},
             )
         reviews = node.fetch_from_admin_api("/v1/reviews", MergeConflictListView)
         for review in reviews.reviews if reviews else ():
@@ -329,7 +326,7 @@ def deny_approvals_and_close_reviews(history: MeshWithRequestHistory) -> None:
 
 
 def _post_as_operator(
-    history: MeshWithRequestHistory, node: ProxiedNode, path: str, body: msgspec.Struct | None
+    history: MeshWithRequestHistory, node: ProxiedNode, path: str, body: dict[str, str] | None
 ) -> None:
     facts = {"approval": path.split("/")[3]} if body is not None else {}
     kind = "deny" if body is not None else "look"

@@ -14,10 +14,8 @@ import msgspec
 from broker.clock import wall_clock_s
 from broker.wire.base import Ack
 from broker.wire.console_api import (
-    ApprovalDecisionBody,
     CreateInviteBody,
     InviteCreated,
-    RevokeMemberBody,
 )
 from broker.wire.enrollment import JoinAnswer
 from broker.wire.invite import decode_invite
@@ -257,7 +255,7 @@ class WorkloadActor:
             return {"member": answer.member_id, "serials": ",".join(answer.serials)}
 
         path = f"/v1/members/{member.host}/revoke"
-        request = HTTPRequest("POST", path, RevokeMemberBody("lost"), {IDEMPOTENCY_HEADER: op})
+        request = HTTPRequest("POST", path, {"reason": "lost"}, {IDEMPOTENCY_HEADER: op})
         known = {"member": member.member}
         operation = WorkloadOperation(op, "revoke", member.host, request, parse_response, known)
         with ThreadPoolExecutor(2) as both:  # sometimes sent twice concurrently
@@ -302,7 +300,7 @@ class WorkloadActor:
         request = HTTPRequest(
             "POST",
             f"/v1/approvals/{ticket}/{action}",
-            ApprovalDecisionBody("drill"),
+            {"reason": "drill"},
             {IDEMPOTENCY_HEADER: op},
         )
         return self._client.send_to_admin_api(
