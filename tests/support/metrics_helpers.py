@@ -79,4 +79,4 @@ def find_tested_metrics() -> set[Metric]:
     marks = (
         re.findall(r"^@asserts_metrics_change\(([^)]*)", text, re.MULTILINE) for text in sources
     )
-    return {Metric[name] for mark in marks for name in re.findall(r"Metric\.(\w+)", "".join(mark))}
+    return {Metric[name] for mark in marks for name in re.findall(r"Metric\.(\w+)", " ".join(mark))}

@@ -94,7 +94,7 @@ def test_rejected_client_rate_limits_handshakes(broker: ThreadedBroker) -> None:
 def test_client_tries_next_address_when_one_does_not_answer(
     broker: ThreadedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("broker.client.remote.REMOTE_HANDSHAKE_MS", 200)
+    monkeypatch.setattr("broker.runtime.sockets.REMOTE_HANDSHAKE_MS", 200)
     port, server_key = broker.wait_for_remote_worker_port()
     endpoint = RemoteEndpoint(
         ("127.0.0.2", "not-an-address", LOOPBACK), port, server_key, broker.authorize_worker_key()

@@ -227,7 +227,7 @@ def test_wall_clock_stepping_back_and_forward_renews_each_member_once(
     hosts = [f"m{number}" for number in range(5)]
     for host in hosts:
         mesh_with_30_day_certificates.enroll(host)
-    mesh_with_30_day_certificates.clock.advance((20 * DAY_S + 60) * 1000)
+    mesh_with_30_day_certificates.clock.advance((20 * DAY_S + 900) * 1000)
     mesh_with_30_day_certificates.tick()
     mesh_with_30_day_certificates.start()
     mesh_with_30_day_certificates.wait(1)

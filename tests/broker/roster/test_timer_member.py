@@ -84,7 +84,7 @@ def test_timer_member_renews_itself_when_due_and_gets_no_ca_initiated_renewal(ma
     mesh = make_mesh("cedar", "dora")
     run_once(mesh, "cedar")
     assert (RenewOwnCertificate, "cedar") not in lease_all_work(mesh["cedar"])
-    mesh.clock.advance(20 * DAY_MS + 60_000)  # due, but a full member would still wait for a push
+    mesh.clock.advance(20 * DAY_MS + 900_000)  # due, but a full member would still wait for a push
     run_once(mesh, "cedar")
     pushed = {host for kind, host in lease_all_work(mesh["atlas"]) if kind is RenewMember}
     assert pushed == {"dora"}
