@@ -20,7 +20,7 @@ from broker.authority.bundle import reload_saved_bundle
 from broker.authority.revocation_memory import load_remembered_revocations
 from broker.authority.state import AuthorityState
 from broker.authority.trust import sync_trusted_roots_and_ca
-from broker.authority.unlock import try_unlock_ca_without_operator
+from broker.authority.unlock import try_unlock_ca_without_operator, would_restart_lock_ca
 from broker.authority.vault import load_ca_key_directory
 from broker.backup.state import BackupState
 from broker.clock import boottime_ms, wall_clock_s
@@ -185,6 +185,7 @@ def _connect_callbacks(subsystems: Subsystems) -> None:
     failover.known_alerts = partial(list_alerts_sent_by_this_node, subsystems.notifications)
     subsystems.processes.grant_of = partial(find_active_remote_worker_grant, subsystems.renewal)
     subsystems.processes.has_guest_probes = lambda: bool(subsystems.guests.probes.checks)
+    subsystems.processes.restart_locks_ca = partial(would_restart_lock_ca, subsystems.authority)
     subsystems.processes.work = work_sources.map_by_service(
         subsystems.enrollment, subsystems.renewal, subsystems.acme, subsystems.notifications
     )

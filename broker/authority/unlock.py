@@ -47,7 +47,7 @@ from broker.wire.codec import convert_error_to_reply, decode_untagged_struct, en
 from broker.wire.events import CALockStateChanged, WorkAvailable
 from broker.wire.facts import AuthorityLocked, AuthorityUnlocked, AuthorityUnlockFailed
 from broker.wire.ids import Count, Service, Text
-from broker.wire.key_slots import SlotKind, UnlockWithTOTP
+from broker.wire.key_slots import UNATTENDED_SLOT_KINDS, SlotKind, UnlockWithTOTP
 from broker.wire.problems import Problem, ProblemCode
 
 
@@ -94,6 +94,14 @@ def try_unlock_ca_without_operator(
             authority.keys.opened_by = opened.slot_id
             log(EventName.CA_UNLOCKED, slot=opened.slot_id, kind=kind)
             return
+
+
+def would_restart_lock_ca(authority: AuthorityState) -> bool:
+    """Return whether the CA is unlocked now, but has no key slot that unlocks it automatically."""
+    if authority.keys.state != "unlocked":
+        return False
+    slots = get_stored_ca_or_raise(authority).sealed.slots
+    return not any(slot.kind in UNATTENDED_SLOT_KINDS for slot in slots)
 
 
 def describe_credential_problem(authority: AuthorityState) -> Problem | None:

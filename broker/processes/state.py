@@ -168,6 +168,7 @@ class ProcessRegistry(Subsystem):
         restarts: Pending restart requests.
         grant_of: Looks up the current grant of a CURVE key.
         has_guest_probes: Returns whether this node has guests to probe.
+        restart_locks_ca: Returns whether a restarted broker could not unlock the CA again.
         remote_port: The state of the listener for remote workers.
         remote_renewals: Renewals completed by remote workers, by grant ID.
     """
@@ -182,5 +183,6 @@ class ProcessRegistry(Subsystem):
     restarts: RestartRequests = msgspec.field(default_factory=RestartRequests)
     grant_of: GrantLookup = null_worker_grant_lookup
     has_guest_probes: Callable[[], bool] = bool
+    restart_locks_ca: Callable[[], bool] = bool
     remote_port: RemoteListenerState = msgspec.field(default_factory=RemoteListenerState)
     remote_renewals: Counter[str] = msgspec.field(default_factory=Counter)

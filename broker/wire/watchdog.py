@@ -90,6 +90,7 @@ class OverdueProcessesView(Reply, frozen=True, tag="overdue-view"):
     `greeted` holds the reported PIDs that have registered, which the watchdog passes on to a
     restarted broker. `keyless` is true on a plain member, where the `KEY_HOLDER_GROUPS` programs
     have no work. `needs_validator` is false if there is neither ACME nor a guest to probe.
+    `restart_locks_ca` is true if the CA is unlocked, and only a person could unlock it again.
     """
 
     overdue: tuple[OverdueProcess, ...]
@@ -97,6 +98,7 @@ class OverdueProcessesView(Reply, frozen=True, tag="overdue-view"):
     greeted: tuple[Count, ...] = ()
     keyless: bool = False
     needs_validator: bool = True
+    restart_locks_ca: bool = False
 
 
 @endpoint(

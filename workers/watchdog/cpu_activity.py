@@ -1,21 +1,41 @@
-"""Reads kernel counters that show whether an unresponsive process is still active."""
+"""Reads what the kernel reports about an unresponsive process. See proc(5)."""
 
+import contextlib
 from pathlib import Path
+from typing import NamedTuple
 
-ActivityCounters = tuple[int, ...]
-"""Monotonic counters that advance when a process computes, polls or does I/O."""
+_STATE, _USER_TICKS, _SYSTEM_TICKS = 0, 11, 12
+"""Fields of `stat`, counted from the one after the name."""
 
 
-def read_activity_counters(pid: int) -> ActivityCounters | None:
-    """Return a process's CPU time and context switch counts, or None if they are unreadable.
+class Activity(NamedTuple):
+    """Whether a process computes, polls or waits for a disk.
 
-    See proc(5): fields 14 and 15 of `stat`, and the last two lines of `status`.
+    Attributes:
+        cpu_ticks: The CPU time of the main thread. ZeroMQ's threads run on if that one hangs.
+        switches: The context switches of the main thread.
+        is_blocked: Some thread is in uninterruptible sleep, which nearly always means disk I/O.
     """
-    proc_dir = Path(f"/proc/{pid}")
+
+    cpu_ticks: int
+    switches: int
+    is_blocked: bool = False
+
+
+def read_activity(pid: int) -> Activity | None:
+    """Return a process's activity, or None if it is unreadable."""
+    threads, states = Path(f"/proc/{pid}/task"), set()
     try:
-        after_name = (proc_dir / "stat").read_text().rpartition(")")[2].split()
-        status = (proc_dir / "status").read_text(errors="replace").splitlines()
+        main = _read_stat(threads / str(pid))
+        status = (threads / f"{pid}/status").read_text(errors="replace").splitlines()
+        for thread in threads.iterdir():
+            with contextlib.suppress(OSError):  # it has exited
+                states.add(_read_stat(thread)[_STATE])
     except OSError:
         return None
-    switches = (line.split()[1] for line in status if "ctxt_switches:" in line)
-    return tuple(map(int, (*after_name[11:13], *switches)))
+    switches = sum(int(line.split()[1]) for line in status if "ctxt_switches:" in line)
+    return Activity(int(main[_USER_TICKS]) + int(main[_SYSTEM_TICKS]), switches, "D" in states)
+
+
+def _read_stat(thread: Path) -> list[str]:
+    return (thread / "stat").read_text(errors="replace").rpartition(")")[2].split()

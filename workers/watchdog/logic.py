@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from broker.units import Millis
 from broker.wire.failover import StepDown
 from broker.wire.watchdog import KEY_HOLDER_GROUPS, OverdueProcess, PendingProcessRestart
-from workers.watchdog.cpu_activity import ActivityCounters
 
 RUNNING_STATES = ("STARTING", "RUNNING")
 STOPPED_STATES = ("STOPPED", "EXITED", "FATAL")
@@ -30,11 +29,6 @@ IDLE_INTERVAL_MS_MAX = 5000
 """Longest interval between reports to the broker."""
 STALL_MS = IDLE_INTERVAL_MS_MAX + 2000
 """After a gap this long between its own checks, the watchdog restarts its timers."""
-
-BROKER_STARTUP_MS = 120_000
-"""Time allowed for a new broker's first response. It may be verifying a large ledger."""
-BROKER_INACTIVE_MS = 30_000
-"""A shorter limit for a new broker that shows no CPU activity. It exceeds any slow fsync."""
 
 REPAIR_MS_MIN = 1000
 REPAIR_MS_MAX = 60_000
@@ -294,48 +288,3 @@ def plan_supervisord_group_changes(
         to_stop=tuple(row for row in unneeded if row.state in RUNNING_STATES),
         to_remove=tuple(sorted({row.group for row in unneeded} - busy)),
     )
-
-
-class BrokerLiveness(msgspec.Struct, frozen=True):
-    """Tracks how long the broker process has been unresponsive and without CPU activity."""
-
-    pid: int = 0
-    since_ms: Millis = BOOT
-    checked_ms: Millis = BOOT
-    answered: bool = False
-    active_ms: Millis = BOOT
-    activity: ActivityCounters | None = None
-
-    def update_from_observation(
-        self,
-        pid: int,
-        heard_ms: Millis | None,
-        now_ms: Millis,
-        activity: ActivityCounters | None = None,
-    ) -> "BrokerLiveness":
-        """Return the updated state after one check.
-
-        Args:
-            pid: The broker's PID according to supervisord, or 0 if it must not be checked.
-            heard_ms: When a broker last responded.
-            now_ms: The boot clock.
-            activity: The process's activity counters, or None if they are unavailable.
-        """
-        if pid != self.pid:
-            return BrokerLiveness(pid, now_ms, now_ms, active_ms=now_ms, activity=activity)
-        if now_ms - self.checked_ms > STALL_MS:
-            return replace(self, since_ms=now_ms, checked_ms=now_ms, active_ms=now_ms)
-        if heard_ms is not None and heard_ms > self.since_ms:
-            return BrokerLiveness(pid, heard_ms, now_ms, answered=True)
-        active_ms = now_ms if activity is None or activity != self.activity else self.active_ms
-        return replace(self, checked_ms=now_ms, active_ms=active_ms, activity=activity)
-
-    def is_hung(self, now_ms: Millis, dead_after_ms: int) -> bool:
-        """Return whether the broker has been unresponsive for too long."""
-        if not self.pid:
-            return False
-        silent_ms = now_ms - self.since_ms
-        if self.answered:
-            return silent_ms >= dead_after_ms
-        is_inactive = now_ms - self.active_ms >= max(dead_after_ms, BROKER_INACTIVE_MS)
-        return is_inactive or silent_ms >= max(dead_after_ms, BROKER_STARTUP_MS)

@@ -36,7 +36,8 @@ from broker.wire.watchdog import (
 )
 from workers.shared.loop import RELEASE_MISMATCH
 from workers.watchdog import logic, report, supervisor_client
-from workers.watchdog.cpu_activity import read_activity_counters
+from workers.watchdog.broker_liveness import BrokerLiveness
+from workers.watchdog.cpu_activity import read_activity
 from workers.watchdog.exit_watcher import ProcessExitWatcher
 from workers.watchdog.restart_counts import RestartCountStore
 from workers.watchdog.supervisord_event_listener import EventListener
@@ -71,7 +72,8 @@ class WatchdogState(msgspec.Struct):
     repairs: dict[str, logic.FatalRestartSchedule] = msgspec.field(default_factory=dict)
     suspects: logic.Suspects = msgspec.field(default_factory=dict)
     signaled: Mapping[int, Millis] = msgspec.field(default_factory=dict)
-    broker: logic.BrokerLiveness = msgspec.field(default_factory=logic.BrokerLiveness)
+    broker: BrokerLiveness = msgspec.field(default_factory=BrokerLiveness)
+    would_lock: bool = False
     checked_ms: Millis = logic.BOOT
     read_ms: Millis = logic.BOOT
     busy_until_ms: Millis = logic.BOOT
@@ -269,6 +271,7 @@ class Watchdog:
         if not isinstance(answer.reply, OverdueProcessesView):
             return
         state = self.state
+        state.would_lock = answer.reply.restart_locks_ca
         state.registered_pids = self._get_pids_registered_with_broker(answer.reply.greeted)
         overdue = answer.reply.overdue if now_ms >= state.lenient_until_ms else ()
         state.suspects, confirmed = logic.update_suspected_hung_workers(
@@ -353,16 +356,17 @@ class Watchdog:
         # Use the reported state, so that a broker in its startup backoff is not treated as hung.
         brokers = (line for line in state.reported if line.program == "broker")
         pid = next((line.pid for line in brokers if line.state in logic.RUNNING_STATES), 0)
-        activity = read_activity_counters(pid) if pid and not state.broker.answered else None
-        state.broker = state.broker.update_from_observation(
-            pid, self._client.heard_ms, now_ms, activity
-        )
-        if not state.broker.is_hung(now_ms, self._dead_after_ms) or not self._read_process_table():
+        heard_ms = self._client.heard_ms
+        is_silent = state.broker.is_waiting and (heard_ms or 0) <= state.broker.since_ms
+        activity = read_activity(pid) if pid and is_silent else None
+        state.broker = state.broker.observe(pid, state.checked_ms, heard_ms, now_ms, activity)
+        is_hung = state.broker.is_hung(now_ms, self._dead_after_ms, would_lock=state.would_lock)
+        if not is_hung or not self._read_process_table():
             return
         for row in state.rows:
             if row.program == "broker" and row.pid == pid and row.state in logic.RUNNING_STATES:
                 self._kill_process_group(row, now_ms - state.broker.since_ms)
-        state.broker = logic.BrokerLiveness()
+        state.broker = BrokerLiveness()
 
     def _kill_process_group(self, row: logic.ProcessInfo, silent_ms: int) -> None:
         """Kill the whole process group, so that a hung hook does not outlive its worker."""

@@ -8,15 +8,11 @@ from broker.units import Millis
 from broker.wire.failover import StepDown
 from broker.wire.watchdog import KEY_HOLDER_GROUPS, OverdueProcess, PendingProcessRestart
 from workers.watchdog.logic import (
-    BROKER_INACTIVE_MS,
-    BROKER_STARTUP_MS,
     CONFIRM_MS,
     REPAIR_MS_MAX,
     STABLE_MS,
-    STALL_MS,
     STEP_DOWN_TIMEOUT_MS,
     STOP_MS,
-    BrokerLiveness,
     FatalRestartSchedule,
     ProcessGroupChanges,
     ProcessInfo,
@@ -31,8 +27,6 @@ from workers.watchdog.logic import (
     update_restart_counts,
     update_suspected_hung_workers,
 )
-
-DEAD_AFTER_MS = 15_000
 
 
 def _make_process_info(
@@ -181,77 +175,6 @@ def test_restart_backoff_of_a_fatal_program_resets_only_once_it_runs_stably() ->
         before, [_make_process_info()], _as_millis(8000 + STABLE_MS)
     )
     assert settled == {}
-
-
-# --- Broker liveness
-
-
-def _apply_broker_liveness_checks(
-    *looks: tuple[int, int | None], pid: int = 50
-) -> tuple[BrokerLiveness, int]:
-    """Apply checks of (current time, last reply time) and return the liveness and final time."""
-    liveness, now = BrokerLiveness(), 0
-    for now, heard in looks:
-        liveness = liveness.update_from_observation(
-            pid, None if heard is None else _as_millis(heard), _as_millis(now)
-        )
-    return liveness, now
-
-
-def _make_liveness_checks_each_second(
-    until_ms: int, heard: int | None
-) -> list[tuple[int, int | None]]:
-    return [(now, heard) for now in range(1000, until_ms + 1, 1000)]
-
-
-def test_broker_that_stops_replying_is_hung_after_the_timeout() -> None:
-    looks = [(1000, None), (2000, 1500), *[(now, 1500) for now in range(3000, 40_000, 1000)]]
-    liveness, _ = _apply_broker_liveness_checks(*looks)
-    assert not liveness.is_hung(_as_millis(1500 + DEAD_AFTER_MS - 1), DEAD_AFTER_MS)
-    assert liveness.is_hung(_as_millis(1500 + DEAD_AFTER_MS), DEAD_AFTER_MS)
-
-
-def test_starting_broker_gets_the_longer_startup_timeout() -> None:
-    """Killing a broker that is checking a large ledger would restart the check forever."""
-    liveness, now = _apply_broker_liveness_checks(*_make_liveness_checks_each_second(60_000, None))
-    assert not liveness.is_hung(_as_millis(now), DEAD_AFTER_MS)
-    liveness, now = _apply_broker_liveness_checks(
-        *_make_liveness_checks_each_second(BROKER_STARTUP_MS + 2000, None)
-    )
-    assert liveness.is_hung(_as_millis(now), DEAD_AFTER_MS)
-
-
-def test_starting_broker_without_cpu_activity_is_judged_hung_before_startup_timeout() -> None:
-    liveness = BrokerLiveness()
-    for now in range(1000, 1000 + BROKER_INACTIVE_MS, 1000):
-        liveness = liveness.update_from_observation(50, None, _as_millis(now), (7, 3))
-        assert not liveness.is_hung(_as_millis(now), DEAD_AFTER_MS)
-    assert liveness.is_hung(_as_millis(1000 + BROKER_INACTIVE_MS), DEAD_AFTER_MS)
-    moved = liveness.update_from_observation(
-        50, None, _as_millis(1000 + BROKER_INACTIVE_MS), (7, 4)
-    )
-    assert not moved.is_hung(_as_millis(1000 + BROKER_INACTIVE_MS), DEAD_AFTER_MS)
-
-
-def test_new_broker_pid_resets_the_liveness_timer() -> None:
-    liveness, _ = _apply_broker_liveness_checks(*_make_liveness_checks_each_second(14_000, 500))
-    liveness = liveness.update_from_observation(51, _as_millis(500), _as_millis(15_000))
-    assert not liveness.is_hung(_as_millis(20_000), DEAD_AFTER_MS)
-
-
-def test_broker_is_not_hung_after_the_watchdog_itself_was_suspended() -> None:
-    liveness, _ = _apply_broker_liveness_checks((1000, None), (2000, 1500), (3000, 1500))
-    woken = 3000 + 3_600_000
-    assert woken - 3000 > STALL_MS
-    liveness = liveness.update_from_observation(50, _as_millis(1500), _as_millis(woken))
-    assert not liveness.is_hung(_as_millis(woken), DEAD_AFTER_MS)
-
-
-def test_broker_that_is_not_running_is_never_judged_hung() -> None:
-    liveness, now = _apply_broker_liveness_checks(
-        *_make_liveness_checks_each_second(300_000, None), pid=0
-    )
-    assert not liveness.is_hung(_as_millis(now), DEAD_AFTER_MS)
 
 
 # --- Stepping down at shutdown
