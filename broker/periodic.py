@@ -4,6 +4,7 @@ from broker.acme.ca_hostname import renew_own_cert_if_missing_ca_name
 from broker.acme.challenges import fail_timed_out_challenges
 from broker.audit import journal_head_witness
 from broker.audit.retention import start_archiving_if_due
+from broker.authority import revocation_adoption
 from broker.authority.machine_key import register_primary_machine_key
 from broker.authority.renew import journal_issuing_cert_if_unpublished
 from broker.authority.rollover import retire_old_ca_if_unused
@@ -110,6 +111,7 @@ class PeriodicTasks:
             check_disk_full_or_recovered(subsystems.core, now_ms)
             update_storage_alert(subsystems.notifications, batch, now_ms)
         run_periodic_failover_tasks(subsystems.failover, batch, now_ms)
+        revocation_adoption.continue_recovery(subsystems.node, batch, now)
         release_expired_or_dead_worker_leases(subsystems.processes, batch, now_ms)
         self._time_out_deferred_replies(now_ms)
         reply_to_expired_long_polls(subsystems.replication, now_ms, now)

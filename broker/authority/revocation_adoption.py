@@ -3,11 +3,16 @@
 A takeover, a restore, a rollback and a member's report all end here. What can be journaled goes
 through `broker.authority.revocation`. The rest, such as a guest that this ledger never knew, is
 kept in the node's `RememberedRevocations`, so that every later bundle and CRL still lists it.
+
+A long list is journaled in steps, so that the broker keeps answering. What has not had its turn is
+remembered in the same way.
 """
 
+from collections.abc import Container, Iterable
 from contextlib import suppress
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.authority import revocation_kinds
 from broker.authority.revocation import revoke_certificate_holder, revoke_serials
@@ -22,6 +27,9 @@ from broker.node.state import NodeState
 from broker.pki.crl import list_crl_serials
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
 from broker.units import UnixSeconds
+
+STEP_MAX = 500
+"""The revocations that one transaction journals, unless too many would be left to remember."""
 
 
 class ReappliedRevocationsSummary(msgspec.Struct, frozen=True):
@@ -68,18 +76,24 @@ def apply_evidence(
     missing = _find_missing_from_journal(ledger, evidence.revocations, now)
     own_key = make_key(MEMBER_KIND, node.membership.member_id)
     missing.pop(own_key, None)
+    step, later = _split_off_next_step(missing, evidence.tried)
     descriptions = []
-    for key in missing:
+    for key in step:
         with suppress(StandbyTooOldError):
             descriptions.append(revocation_kinds.reapply_revocation(ledger, batch, key, reason))
     serials = {key: at for key, at in missing.items() if revocations.is_serial_revocation_key(key)}
-    descriptions += _revoke_serials_and_holders(node, batch, serials, evidence.bare, reason, now)
+    descriptions += _revoke_serials_and_holders(node, batch, serials, step, evidence, reason, now)
+    if postponed := set(later) - memory.omitted.keys():
+        descriptions.append(f"{len(postponed)} more item(s), which follow in the audit log")
+    if later:
+        rest = replace(evidence, tried=evidence.tried | set(step)), reason
+        batch.after_commit.append(lambda: node.mesh_view.unfinished_recoveries.append(rest))
     # An expiry that nobody stated must be bounded, or members would require the serial forever.
     latest = now + GUEST_LIFETIME_S_MAX
     bounded = {s: at or memory.omitted.get(s) or latest for s, at in serials.items()}
     omitted = _find_missing_from_journal(ledger, memory.omitted | missing | bounded, now)
     omitted.pop(own_key, None)
-    added = omitted.keys() - memory.omitted.keys()
+    added = omitted.keys() - memory.omitted.keys() - set(later)
     repeated = revocation_kinds.find_name_removals_already_in_journal(
         ledger, added, revocations.REMEMBERED_MAX
     )
@@ -91,11 +105,32 @@ def apply_evidence(
     updated = revocations.RememberedRevocations(
         omitted=revocations.keep_newest_revocations(omitted),
         departed=revocations.select_expired_revocations(memory.departed, now),
+        is_recovering=bool(later),
     )
     save_remembered_revocations(node, batch, updated)
     return ReappliedRevocationsSummary(
         tuple(filter(None, descriptions)), members_before - ledger.member_count()
     )
+
+
+def continue_recovery(node: NodeState, batch: Batch, now: UnixSeconds) -> None:
+    """Take the next step of a recovery that was too long for one transaction."""
+    memory, unfinished = node.mesh_view.revocations, node.mesh_view.unfinished_recoveries
+    if not node.is_active_primary:
+        unfinished.clear()  # the next primary finds the rest in the bundle
+    elif unfinished or memory.is_recovering:
+        # After a restart or a failed commit, only what is remembered remains.
+        remembered = RevocationEvidence(dict(memory.omitted)), "revoked earlier"
+        apply_evidence(node, batch, *(unfinished.popleft() if unfinished else remembered), now)
+
+
+def _split_off_next_step(
+    missing: Iterable[str], tried: Container[str]
+) -> tuple[list[str], list[str]]:
+    """Return the keys to journal now, and those to leave for later. Serials follow holders."""
+    keys = sorted((k for k in missing if k not in tried), key=revocations.is_serial_revocation_key)
+    count = max(STEP_MAX, len(keys) - revocations.REMEMBERED_MAX // 2)
+    return keys[:count], keys[count:]
 
 
 def _find_missing_from_journal(
@@ -122,21 +157,23 @@ def _revoke_serials_and_holders(
     node: NodeState,
     batch: Batch,
     serials: dict[str, int],
-    bare: set[str],
+    step: Iterable[str],
+    evidence: RevocationEvidence,
     reason: str,
     now: UnixSeconds,
 ) -> list[str]:
-    """Revoke certificates by serial, and sometimes their holders; describe what was revoked.
+    """Revoke the `serials` that are in `step`, and sometimes their holders; describe the result.
 
-    `bare` lists the serials whose source, such as a CRL, does not say whether the holder was
-    revoked too. Such a holder is revoked if it has no other valid certificate.
+    The source of a bare serial, such as a CRL, does not say whether the holder was revoked too.
+    Such a holder is revoked if it has no other valid certificate.
 
     A member's serial is otherwise left to the caller: journaling the one in use would revoke the
     member, which may only have been renamed.
     """
     ledger, descriptions, unknown = node.ledger, [], {}
-    for serial, expiry in serials.items():
-        row = ledger.find_certificate(serial)
+    bare = evidence.bare
+    for serial in filter(serials.__contains__, step):
+        row, expiry = ledger.find_certificate(serial), serials[serial]
         if row is None:
             unknown[serial] = expiry
         elif row.revoked_at is not None or (row.kind == "member" and row.holder == node.host):

@@ -1,5 +1,6 @@
 """State of this node within its mesh: identity, role, and what it knows of the other nodes."""
 
+from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -19,7 +20,7 @@ from broker.node.logic.certificate import LocalCertificateState
 from broker.node.logic.clock import ClockJumpDetector
 from broker.node.logic.deployments import DeploymentTable
 from broker.node.logic.presence import PresenceTable
-from broker.node.logic.revocations import RememberedRevocations
+from broker.node.logic.revocations import RememberedRevocations, RevocationEvidence
 from broker.units import Millis
 from broker.wire.base import with_schema_name
 from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult
@@ -27,6 +28,7 @@ from broker.wire.ids import Role, UnixSeconds
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.roster import KeyHolder, TrustBundleContents
 
+UNFINISHED_RECOVERIES_MAX = 8
 CLONE_TRACKING_HOSTS_MAX = 10_000
 """Maximum number of members that a key holder tracks for clone detection."""
 
@@ -50,6 +52,8 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
         renew_at: The policy's renewal fraction, from the primary's last reply.
         key_taken: Whether the CA key was fetched since this node last checked the bundle.
         revocations: The revocations that the bundle, or on a primary the journal, does not list.
+        unfinished_recoveries: Evidence of lost revocations that is journaled only in part, each
+            with the reason to record.
         is_bundle_requested: Whether the primary has asked for this node's bundle.
         rejected_by: Key holders that no longer accept this node as a member, with their messages.
         original_address: If this node is a clone, the address of the original machine.
@@ -62,6 +66,9 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
     renew_at: float | None = None
     key_taken: bool = False
     revocations: RememberedRevocations = msgspec.field(default_factory=RememberedRevocations)
+    unfinished_recoveries: deque[tuple[RevocationEvidence, str]] = msgspec.field(
+        default_factory=lambda: deque(maxlen=UNFINISHED_RECOVERIES_MAX)
+    )
     proofs_reported: int = 0
     is_bundle_requested: bool = False
     bundle: TrustBundleContents | None = None

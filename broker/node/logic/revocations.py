@@ -58,24 +58,28 @@ class RememberedRevocations(Body, frozen=True):
         omitted: Revocations that still apply. A primary adds them to its bundles and CRLs.
         proofs: The evidence for `omitted` that is yet to be reported, oldest first.
         departed: The expiry of serials that left the bundle because they expired or it is full.
+        is_recovering: On a primary, some of `omitted` still have to be journaled.
     """
 
     serials: tuple[str, ...] = ()
     omitted: dict[str, int] = msgspec.field(default_factory=dict)
     proofs: tuple[StoredRevocationProof, ...] = ()
     departed: dict[str, int] = msgspec.field(default_factory=dict)
+    is_recovering: bool = False
 
 
 class RevocationEvidence(msgspec.Struct):
     """Revocations collected from verified trust bundles and CRLs.
 
     `bare` are the serials whose source does not say whether their holder was revoked too: a CRL, or
-    a bundle of an earlier release. `incomplete` names the lists that a bundle had cut.
+    a bundle of an earlier release. `incomplete` names the lists that a bundle had cut. `tried`
+    are the keys that earlier steps of the recovery have handled.
     """
 
     revocations: dict[str, int] = msgspec.field(default_factory=dict)
     bare: set[str] = msgspec.field(default_factory=set)
     incomplete: set[str] = msgspec.field(default_factory=set)
+    tried: frozenset[str] = frozenset()
 
     def add(self, revocations: Revocations, *, is_bare: bool = False) -> None:
         for key, expiry in revocations.items():

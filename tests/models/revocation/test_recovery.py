@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from broker.authority import revocation_adoption
 from broker.authority.revocation_memory import LOCAL_STILL_REVOKED
 from broker.errors import BundleRejectedError, MeshError, NotAMemberError, NotPrimaryError
 from broker.node.logic import revocations
@@ -109,6 +110,36 @@ def test_snapshot_rollback_keeps_revocations_and_tells_the_operator(cluster: Clu
     cluster.run(10_000)
     cluster.primary().ask(Service.CONSOLE, CloseMergeConflictReview(review.review_id, "ann"), Ack)
     assert not [text for text in list_warnings(cluster) if "review" in text or "audit" in text]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("restarts", [False, True])
+def test_long_recovery_is_journaled_in_steps_and_the_crl_stays_complete(
+    cluster: Cluster,
+    monkeypatch: pytest.MonkeyPatch,
+    restarts: bool,  # noqa: FBT001
+) -> None:
+    monkeypatch.setattr(revocation_adoption, "STEP_MAX", 2)
+    phones = [grant(cluster, "guest", f"phone{number}") for number in range(5)]
+    backup = take_backup(cluster["atlas"].broker)
+    for phone in phones:
+        revoke_guest(cluster, phone.label)
+    cluster["birch"].down = cluster["cedar"].down = True
+    cluster.restore("atlas", backup)
+    proof = RevocationProof(bundle=cluster["cedar"].broker.subsystems.node.mesh_view.bundle_bytes)
+
+    def count_revoked() -> int:
+        return sum(get_guest(cluster, phone.label).guest.state == "revoked" for phone in phones)
+
+    report = ReportRevocations(cluster["cedar"].peer, proof)
+    cluster.primary().ask(Service.GATEWAY, report, RevocationsAdopted)
+    assert count_revoked() == 2
+    assert cluster.read_crl("atlas") == {phone.certificates[0].serial for phone in phones}
+    if restarts:
+        cluster["atlas"].restart()
+    cluster.run(5_000)
+    assert count_revoked() == 5
+    assert len(list_reviews(cluster)) == 1
 
 
 def test_restored_primary_recovers_a_revocation_from_one_timer_member_sync(
