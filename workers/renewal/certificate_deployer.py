@@ -1,4 +1,4 @@
-"""Deploys a certificate: install it, run the hooks, probe the ports, and roll back on failure.
+"""Installs an X.509 certificate, takes it through the deployment `pipeline`, and keeps a record.
 
 The host certificate and every service certificate go through this code. They differ only in their
 hooks and their `ProbePolicy`.
@@ -13,13 +13,14 @@ import contextlib
 import fcntl
 import os
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 
 from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import CSRRejectedError, MalformedMessageError, MeshError, NotFoundError
+from broker.errors import CSRRejectedError, MalformedMessageError, NotFoundError
 from broker.runtime.files import ensure_private_directory, replace_file_without_fsync
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
@@ -32,14 +33,14 @@ from broker.wire.ids import ServedState
 from broker.wire.json_files import decode_json
 from broker.wire.renewal import ReportOwnCertificate
 from broker.wire.work import DryRunHookResult, InstallResult
-from workers.renewal import logic, reusable_certificate
+from workers.renewal import logic, pipeline, reusable_certificate
 from workers.renewal.hookset import HookSet, build_hook_environment
 from workers.renewal.probe import TLSPortProber
 from workers.renewal.probe_policy import ProbePolicy, get_next_check_ms
+from workers.renewal.tls_target import TLSTarget
 from workers.shared.certificates.leaf_validation import parse_certificate
 from workers.shared.certificates.store import CertificateStore, RepairResult
 from workers.shared.certificates.versions import LiveCertificate
-from workers.shared.peers.threaded_calls import WorkerShuttingDownError
 
 RETRYABLE_STATES: frozenset[ServedState] = frozenset({"failed", "stale"})
 """Deployment states that a retry may fix."""
@@ -61,15 +62,6 @@ class CertificateInUse(NamedTuple):
 
     serial: str
     not_after: UnixSeconds
-
-
-class _Attempt(msgspec.Struct, frozen=True):
-    """A deployment in progress, the version to roll back to, and the record from before it."""
-
-    live: LiveCertificate
-    event: logic.HookEvent
-    previous: str
-    earlier: logic.DeploymentRecord | None
 
 
 class CertificateDeployer(msgspec.Struct):
@@ -224,8 +216,9 @@ class CertificateDeployer(msgspec.Struct):
         elif all(probe.served for probe in probes) or (
             abs(wall_clock_s() - record.at) * 1000 >= self.probing.slow_wait_ms
         ):
-            attempt = _Attempt(live, "renewed", record.roll_back_to, record)
-            self._conclude(attempt, (), probes, self.probing.slow_wait_ms)
+            target = self._make_target(live, "renewed", record.roll_back_to)
+            seen = pipeline.Observation((), probes)
+            self._conclude(target, record, seen, self.probing.slow_wait_ms)
 
     def _is_port_check_due(self, record: logic.DeploymentRecord) -> bool:
         interval_ms = self.probing.get_check_interval_ms(record, wall_clock_s(), boottime_ms())
@@ -321,7 +314,7 @@ class CertificateDeployer(msgspec.Struct):
     def run_hooks_for_event(self, event: str) -> list[HookRun]:
         """Run the hooks for a node event, and return the runs that failed."""
         environment = build_hook_environment(self.store, self.store.load_live_certificate())
-        return _filter_failed_hook_runs(self.hooks.run("deploy", event, environment))
+        return logic.select_failed(self.hooks.run("deploy", event, environment))
 
     def dry_run_hook(self, name: str) -> DryRunHookResult:
         """Run one hook with CERTMESH_DRY_RUN=1 and return its result.
@@ -347,7 +340,7 @@ class CertificateDeployer(msgspec.Struct):
     def _run_pre_hooks(self, event: logic.HookEvent, before: LiveCertificate | None) -> None:
         self.hooks.clear_finished_hook_attempts()
         runs = self.hooks.run("pre", event, build_hook_environment(self.store, before))
-        failures = _filter_failed_hook_runs(runs)
+        failures = logic.select_failed(runs)
         if failures:
             raise CSRRejectedError(
                 f"certificate not installed: {logic.describe_hook_failures(failures)}",
@@ -358,114 +351,60 @@ class CertificateDeployer(msgspec.Struct):
         self, live: LiveCertificate, event: logic.HookEvent, previous: str
     ) -> InstallResult:
         """Run the hooks and probes for the live certificate, and roll back if they fail."""
-        attempt = _Attempt(live, event, previous, self._read_deployment_record())
-        started_ms = boottime_ms()
-        runs = self.hooks.run("deploy", event, build_hook_environment(self.store, live))
-        hook_ms = boottime_ms() - started_ms if runs else 0
-        failures, is_slow = _filter_failed_hook_runs(runs), bool(self.probing.slow_wait_ms)
-        probes = [] if failures else self._probe(live, wait=not is_slow)
+        target, earlier = self._make_target(live, event, previous), self._read_deployment_record()
+        started_ms, is_slow = boottime_ms(), bool(self.probing.slow_wait_ms)
+        seen = pipeline.activate(target, wait=not is_slow)
         self._checked_ms = boottime_ms()
-        if is_slow and not all(probe.served for probe in probes):
-            in_use = self._find_certificate_in_use(attempt.earlier)
+        if is_slow and not all(probe.served for probe in seen.probes):
+            in_use = self._find_certificate_in_use(earlier)
             record = _build_record(live, in_use, "installed", "", "")
             record = msgspec.structs.replace(record, is_probing=True, roll_back_to=previous)
             self._write_deployment_record(record)
         else:
-            record = self._conclude(attempt, failures, probes, boottime_ms() - started_ms)
-        return InstallResult(live.serial, record.state, record.detail, hook_ms)
+            record = self._conclude(target, earlier, seen, boottime_ms() - started_ms)
+        return InstallResult(live.serial, record.state, record.detail, target.hook_ms)
+
+    def _make_target(
+        self, live: LiveCertificate, event: logic.HookEvent, previous: str
+    ) -> TLSTarget:
+        forget_record = partial(self._deployment_record_path.unlink, missing_ok=True)
+        probe = partial(self._probe, live)
+        return TLSTarget(self.store, self.hooks, live, event, previous, probe, forget_record)
 
     def _conclude(
         self,
-        attempt: _Attempt,
-        failures: Sequence[HookRun],
-        probes: Sequence[logic.ProbeResult],
+        target: TLSTarget,
+        earlier: logic.DeploymentRecord | None,
+        seen: pipeline.Observation,
         took_ms: int,
     ) -> logic.DeploymentRecord:
-        """Roll back if the hooks or probes call for it, run the post hooks, and record it."""
-        live, previous = attempt.live, self.store.version(attempt.previous)
+        """Finish the pipeline, and record the result in place of the `earlier` one."""
+        live, previous = target.live, self.store.version(target.previous)
         probes = [  # the previous certificate is not unrelated, even if it has other names
             msgspec.structs.replace(probe, foreign_identity="")
             if previous is not None and probe.served_serial == previous.serial
             else probe
-            for probe in probes
+            for probe in seen.probes
         ]
         attempts_ms = ROLLBACK_MARGIN_ATTEMPTS * (self.policy.attempt_every.ms + took_ms)
         may_roll_back = self.policy.rollback and logic.can_roll_back_to(
             previous, attempts_ms, wall_clock_s()
         )
-        outcome = self.probing.decide_outcome(
-            failures,
-            probes,
+        result = pipeline.conclude(
+            target,
+            seen._replace(probes=probes),
+            self.probing,
             previous.serial if previous is not None and may_roll_back else "",
-            was_served=attempt.earlier is not None and attempt.earlier.state == "served",
+            was_served=earlier is not None and earlier.state == "served",
         )
-        restored, error_text = None, ""
-        if outcome.roll_back:
-            restored, error_text = self._roll_back_to_previous_certificate(
-                attempt.previous, live, attempt.event, failures
-            )
-        error_text = error_text or self._run_post_hooks(attempt.event, restored or live)
-        detail = logic.format_deployment_status_message(
-            outcome, restored.serial if restored else "", error_text
-        )
-        state = "failed" if restored and self.probing.is_strict else outcome.state
-        in_use = self._find_certificate_in_use(attempt.earlier)
-        record = _build_record(
-            restored or live,
-            in_use if state in RETRYABLE_STATES else live,
-            state,
-            detail,
-            logic.find_failed_step(failures, probes),
-        )
-        record = msgspec.structs.replace(record, is_final=bool(restored or error_text or failures))
+        has_failed = result.state in RETRYABLE_STATES
+        in_use = self._find_certificate_in_use(earlier) if has_failed else live
+        record = _build_record(target.live, in_use, result.state, result.detail, result.step)
+        record = msgspec.structs.replace(record, is_final=result.is_final)
         self._write_deployment_record(record)
-        if outcome.state == "stale":
-            log(EventName.CERTIFICATE_SERVED_MISMATCH, host=live.host, detail=detail)
+        if result.is_mismatch:
+            log(EventName.CERTIFICATE_SERVED_MISMATCH, host=live.host, detail=result.detail)
         return record
-
-    def _roll_back_to_previous_certificate(
-        self,
-        previous: str,
-        failed: LiveCertificate,
-        event: logic.HookEvent,
-        earlier_failures: Sequence[HookRun],
-    ) -> tuple[LiveCertificate | None, str]:
-        """Restore the previous version and rerun its deploy hooks.
-
-        Return the restored certificate (None if the rollback failed) and a description of any
-        errors. Failures that are already in `earlier_failures` are not repeated in full.
-        """
-        try:
-            restored = self.store.rollback(previous, instead_of=failed.version)
-        except MeshError as error:
-            return None, f"rollback failed: {error.detail}"
-        log(EventName.CERTIFICATE_ROLLED_BACK, host=restored.host, serial=restored.serial)
-        environment = build_hook_environment(self.store, restored)
-        try:
-            failures = _filter_failed_hook_runs(
-                self.hooks.run("deploy", event, environment, retry=False)
-            )
-        except WorkerShuttingDownError:
-            # The record may still describe the restored certificate's original deployment. Remove
-            # it so that the hooks run again, because the service may have loaded the failed
-            # certificate in the meantime.
-            self._deployment_record_path.unlink(missing_ok=True)
-            raise
-        known = set(map(logic.describe_hook_failure, earlier_failures))
-        what = next((run.step for run in failures if isinstance(run, logic.FailedStep)), "hook")
-        messages = dict.fromkeys(
-            f"the {what} also fails with the previous certificate"
-            if text in known
-            else f"after the rollback, {text}"
-            for text in map(logic.describe_hook_failure, failures)
-        )
-        return restored, "; ".join(messages)
-
-    def _run_post_hooks(self, event: logic.HookEvent, live: LiveCertificate) -> str:
-        # A failed post hook is reported but causes no rollback, because the certificate is
-        # deployed.
-        runs = self.hooks.run("post", event, build_hook_environment(self.store, live))
-        return logic.describe_hook_failures(_filter_failed_hook_runs(runs))
 
     def _load_last_deployed_certificate(
         self,
@@ -539,7 +478,3 @@ def _build_record(
     return logic.DeploymentRecord(
         live.serial, state, detail[: logic.DETAIL_LENGTH_MAX], 0, step, serial, not_after
     )
-
-
-def _filter_failed_hook_runs(runs: Sequence[HookRun]) -> list[HookRun]:
-    return [run for run in runs if run.failed]

@@ -108,6 +108,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
         remark: Something to tell the operator about a port that does serve the certificate.
         rollback_helps: False if the fault lies in the service's configuration, so that the previous
             certificate would fail in the same way.
+        description: The whole message, for a port that does not speak TLS.
     """
 
     target: str
@@ -118,6 +119,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
     audience: str = ""
     remark: str = ""
     rollback_helps: bool = True
+    description: str = ""
 
     @property
     def served(self) -> bool:
@@ -211,6 +213,10 @@ def can_roll_back_to(earlier: "LiveCertificate | None", attempts_ms: int, now: U
     return (earlier.not_after - now) * 1000 > min(attempts_ms, lifetime_ms // 4)
 
 
+def select_failed(runs: Sequence[HookRun]) -> list[HookRun]:
+    return [run for run in runs if run.failed]
+
+
 def describe_hook_failure(run: HookRun) -> str:
     """Describe a failed hook in one line, including its last line of output."""
     if isinstance(run, FailedStep):
@@ -234,6 +240,8 @@ def find_failed_step(failures: Sequence[HookRun], probes: Sequence[ProbeResult])
 
 def describe_served_certificate_mismatch(probe: ProbeResult) -> str:
     """Describe a port that does not serve the expected certificate, in one line."""
+    if probe.description:
+        return probe.description
     target, serial, audience = probe.target, probe.served_serial[:16], probe.audience
     if not serial:
         return f"{target} is not responding" + (f" ({probe.problem})" if probe.problem else "")

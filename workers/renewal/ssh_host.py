@@ -19,7 +19,10 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.wire.ssh import SSHHostCertificate, SSHHostKeyBody, SSHTrustView
 from broker.wire.ssh_trust import UNCHECKED, SSHAnchors, SSHHostReport
+from workers.renewal import pipeline
 from workers.renewal.logic import DETAIL_LENGTH_MAX
+from workers.renewal.probe_policy import ProbePolicy
+from workers.renewal.ssh_target import SSHTarget
 from workers.shared.loop import WorkerContext
 from workers.shared.push_renewal.report import format_error_with_hint
 from workers.shared.ssh_krls import update_krls
@@ -184,47 +187,22 @@ class SSHHostMaintainer:
         if not setup.anchors.authorities or not openssh.SERVER_DROP_IN.exists():
             # `certmesh ssh enable` is waiting for the certificate, or was interrupted.
             return SSHHostReport("installed", "", issued.serial)
-        if problem := self._deploy(server, answer.certificate, previous):
-            return SSHHostReport("stale", problem[:DETAIL_LENGTH_MAX], issued.serial)
-        if answer.needs_confirmation:
+        result = self._deploy(server, answer.certificate, previous)
+        if result.state == "served" and answer.needs_confirmation:
             self._request(SSHHostKeyBody(key.line, issued.serial, server.proofs))
-        return SSHHostReport("served", "", issued.serial)
+        return SSHHostReport(result.state, result.detail, issued.serial)
 
-    def _deploy(self, server: SSHServer, certificate: str, previous: str) -> str:
-        """Have sshd serve the installed certificate. Return why it does not, or ""."""
+    def _deploy(self, server: SSHServer, certificate: str, previous: str) -> pipeline.Result:
+        """Have sshd serve the installed certificate."""
         self._ctx.send_heartbeat(5 * openssh.TOOL_TIMEOUT_S * 1000)
-        endpoint = self._choose_endpoint(server)
-        # Before OpenSSH 9.8, sshd reads the certificate for every connection.
-        if sshd.serves(endpoint, certificate):
-            return ""
-        advice = f"check that it runs, then: {openssh.ENABLE_HINT}"
-        if self._sshd is None or not sshd.answers(endpoint):
-            return f"sshd does not answer on {endpoint} ({advice})"
-        problem = f"sshd on {endpoint} does not serve the current certificate"
-        # A reload would apply someone's unfinished edit, and a restart might not come back.
-        files = sshd_usage.read_config(self._sshd)
-        for path in sshd_usage.list_unloaded_changes(server, self._sshd, files):
-            return f"{problem} (review the change in {path}, then: {self._sshd.reload_command})"
-        was_served = previous not in {"", certificate} and sshd.serves(endpoint, previous)
+        target = SSHTarget(server, self._sshd, certificate, previous, self._wait)
         try:
-            sshd.reload(self._sshd)
-            if not sshd.wait_for([endpoint], lambda at: sshd.serves(at, certificate), self._wait):
-                return ""
-            if was_served and not sshd.serves(endpoint, previous):
-                openssh.write_if_changed(openssh.HOST_CERTIFICATE, f"{previous}\n".encode())
-                sshd.reload(sshd.find(server.pid_file) or self._sshd)
-        except errors.MeshError as error:
-            return f"{problem}: {error.detail} ({error.hint or openssh.ENABLE_HINT})"
+            seen = pipeline.activate(target)
+            serial = target.previous_serial
+            return pipeline.conclude(target, seen, ProbePolicy(), serial, was_served=bool(serial))
         finally:
-            self._find_sshd(server)
-        return f"{problem} ({openssh.ENABLE_HINT})"
-
-    def _choose_endpoint(self, server: SSHServer) -> sshd.Endpoint:
-        """Return where root found sshd, unless its socket unit now listens on another port."""
-        sockets = self._sshd.sockets if self._sshd is not None else ()
-        if sockets and all(socket.port != server.port for socket in sockets):
-            return sockets[0].to_local()
-        return sshd.Endpoint(server.address, server.port)
+            if target.was_reloaded:
+                self._find_sshd(server)
 
     def _wait(self, wait_ms: int) -> None:
         self._ctx.wait(wait_ms)
