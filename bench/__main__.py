@@ -12,6 +12,7 @@ from bench import (
     cost_by_mesh_size,
     deployments,
     failover,
+    fleet,
     gateway_mtls_throughput,
     ledger_growth,
     push_renewal,
@@ -27,6 +28,7 @@ from bench.report import BenchmarkResult, format_results_table, write
 
 BENCHMARKS = {
     "mesh_port": gateway_mtls_throughput.measure_gateway_throughput,
+    "fleet": fleet.measure_fleet,
     "beside": step_ca_renewal.measure_renewal_against_step_ca,
     "acme": acme.measure_acme_issuance,
     "refusals": rejected_joins.measure_rejected_join_cost,

@@ -15,6 +15,7 @@ from broker.runtime.logs import log
 from broker.runtime.paths import Paths
 from broker.runtime.throttle import PerKeyIntervalThrottle
 from broker.settings.sections import Settings
+from workers.gateway.limits import require_room_for_members
 from workers.gateway.logic import check_peer_certificate_not_expired
 from workers.gateway.peer_identity import identify_peer
 from workers.gateway.routes import ENROLL_ROUTES, MESH_ROUTES
@@ -74,8 +75,8 @@ class Gateway:
         """Reload the certificate if it changed, and open any closed listeners.
 
         Raises:
-            UnavailableError: The certificate or a port is unavailable. Open listeners are
-                unaffected.
+            UnavailableError: The certificate or a port is unavailable, or the mesh port is nearly
+                full. Open listeners are unaffected.
         """
         material = load_tls_material(self._paths)
         if material != self._material:
@@ -85,6 +86,9 @@ class Gateway:
         self._open_listener(self.mesh, self._listen.mesh, self._contexts.mesh)
         if self.http is not None:  # last, so that a busy port cannot keep the others closed
             self._open_listener(self.http, self._listen.http, None)
+        require_room_for_members(
+            self._limits, self.mesh.connection_count, self.mesh.authenticated_count
+        )
 
     @property
     def is_open(self) -> bool:

@@ -1,7 +1,7 @@
 """Resource limits for an HTTP server: timeouts, connection quotas and log throttling."""
 
 import resource
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -27,6 +27,9 @@ class HTTPServerLimits(msgspec.Struct, frozen=True):
     token bucket: an initial burst, then one per interval. An interval of 0 disables the limit.
     `close_timeout_s` bounds closing a connection, including the TLS shutdown. asyncio has no such
     bound if the peer closed first while reading was paused.
+
+    `authenticated` is room for connections that have presented a valid client certificate. Those
+    do not count toward `connections`, which can therefore stay small.
     """
 
     body_bytes: int = 65_536
@@ -45,19 +48,25 @@ class HTTPServerLimits(msgspec.Struct, frozen=True):
     arrivals_every_ms: int = 0
     requests_burst: int = 400
     requests_every_ms: int = 0
+    authenticated: int = 0
 
 
 def cap_connections_to_fd_limit(limits: HTTPServerLimits, server_count: int) -> HTTPServerLimits:
     """Lower the per-server connection limit to fit this process's file descriptor limit.
 
     The server must reject connections before the process runs out of descriptors. It still needs
-    some for the broker client, the log and new certificates.
+    some for the broker client, the log and new certificates. Authenticated connections get the
+    descriptors that remain.
     """
     soft, _hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return limits
     available = max(CONNECTIONS_MIN, (soft - RESERVED_DESCRIPTORS) // server_count)
-    return replace(limits, connections=min(limits.connections, available))
+    connections = min(limits.connections, available)
+    remaining = max(0, soft - RESERVED_DESCRIPTORS - server_count * connections)
+    return replace(
+        limits, connections=connections, authenticated=min(limits.authenticated, remaining)
+    )
 
 
 class EvictableConnection(Protocol):
@@ -100,8 +109,8 @@ class ConnectionQuota(Generic[G]):
         self._by_group: dict[str, OrderedDict[G, None]] = {}
         self.count = 0
 
-    def is_below_quota(self, group: str) -> bool:
-        return self.count_connections_in_group(group) < self._per_group
+    def is_below_quota(self, group: str, held_elsewhere: int = 0) -> bool:
+        return self.count_connections_in_group(group) + held_elsewhere < self._per_group
 
     def count_connections_in_group(self, group: str) -> int:
         return len(self._by_group.get(group, ()))
@@ -148,6 +157,44 @@ class ConnectionQuota(Generic[G]):
         return handshaking or next(
             (connection for connection in largest if connection.is_idle), None
         )
+
+
+class AuthenticatedQuota(Generic[G]):
+    """Counts the connections that have presented a valid client certificate. None is evicted.
+
+    One certificate gets at most `per_certificate` of them, so that a revoked host with many
+    addresses cannot take the room of all others.
+    """
+
+    def __init__(self, per_certificate: int, total: int) -> None:
+        self._per_certificate = per_certificate
+        self._total = total
+        self._connections: dict[G, tuple[str, str]] = {}
+        self._by_serial: Counter[str] = Counter()
+        self._by_group: Counter[str] = Counter()
+
+    def __len__(self) -> int:
+        return len(self._connections)
+
+    def count_connections_in_group(self, group: str) -> int:
+        return self._by_group[group]
+
+    def try_add(self, group: str, serial: str, connection: G) -> bool:
+        """Add a connection if there is room for it, and return whether there was."""
+        if len(self) >= self._total or self._by_serial[serial] >= self._per_certificate:
+            return False
+        self._connections[connection] = group, serial
+        self._by_group[group] += 1
+        self._by_serial[serial] += 1
+        return True
+
+    def remove(self, connection: G) -> None:
+        """Remove a connection, if it was added."""
+        keys = self._connections.pop(connection, ())
+        for counter, key in zip((self._by_group, self._by_serial), keys, strict=False):
+            counter[key] -= 1
+            if not counter[key]:
+                del counter[key]
 
 
 class RejectionSummary(NamedTuple):

@@ -31,7 +31,12 @@ from broker.runtime.logs import log
 from broker.runtime.metrics import MetricsRecorder
 from broker.runtime.throttle import PerKeyIntervalThrottle, TokenBuckets
 from workers.shared.httpserver.connection import Connection, ConnectionOrigin
-from workers.shared.httpserver.limits import ConnectionQuota, HTTPServerLimits, RejectionLogThrottle
+from workers.shared.httpserver.limits import (
+    AuthenticatedQuota,
+    ConnectionQuota,
+    HTTPServerLimits,
+    RejectionLogThrottle,
+)
 from workers.shared.httpserver.metrics import ListenerMetrics, Serve
 from workers.shared.httpserver.problem import to_http_error
 
@@ -123,6 +128,9 @@ class HTTPServer:
         self._quota: ConnectionQuota[_ConnectionSlot] = ConnectionQuota(
             limits.per_source, limits.connections
         )
+        self._authenticated: AuthenticatedQuota[_ConnectionSlot] = AuthenticatedQuota(
+            limits.per_source, limits.authenticated
+        )
         self._evicted: set[_ConnectionSlot] = set()
         self._connection_rate = TokenBuckets()
         self._request_rate = TokenBuckets()
@@ -136,7 +144,12 @@ class HTTPServer:
     @property
     def connection_count(self) -> int:
         """The number of open connections, including those still handshaking."""
-        return self._quota.count
+        return self._quota.count + len(self._authenticated)
+
+    @property
+    def authenticated_count(self) -> int:
+        """The number of connections that count toward `limits.authenticated`."""
+        return len(self._authenticated)
 
     @property
     def is_open(self) -> bool:
@@ -243,7 +256,8 @@ class HTTPServer:
 
         Return the reason for rejecting it, or "" to accept it.
         """
-        if not self._quota.is_below_quota(group):
+        authenticated = self._authenticated.count_connections_in_group(group)
+        if not self._quota.is_below_quota(group, authenticated):
             return "too many connections"
         now_ms, limits = boottime_ms(), self.limits
         if self._connection_rate.take_token_or_get_wait_ms(
@@ -284,7 +298,7 @@ class HTTPServer:
             self._check_rate_limit,
         )
         try:
-            await self._loop.connect_accepted_socket(
+            transport, _ = await self._loop.connect_accepted_socket(
                 lambda: connection,
                 peer,
                 ssl=context,
@@ -303,6 +317,19 @@ class HTTPServer:
                 self._log_rejection(
                     self._handshake_log, EventName.TLS_HANDSHAKE_FAILED, group, reason
                 )
+        else:
+            if self.limits.authenticated and connection.is_established and not slot.is_evicted:
+                self._count_as_authenticated(slot, transport)
+
+    def _count_as_authenticated(
+        self, slot: "_ConnectionSlot", transport: asyncio.BaseTransport
+    ) -> None:
+        """Move a connection with a verified certificate out of the quota that strangers share."""
+        certificate = transport.get_extra_info("peercert")
+        if certificate and self._authenticated.try_add(
+            slot.group, certificate["serialNumber"], slot
+        ):
+            self._quota.remove(slot.group, slot)
 
     def _check_rate_limit(self, origin: ConnectionOrigin) -> None:
         """Apply the per-source request rate limit.
@@ -332,7 +359,8 @@ class HTTPServer:
     def _release_connection_slot(self, slot: "_ConnectionSlot") -> None:
         self._evicted.discard(slot)
         self._quota.remove(slot.group, slot)
-        if not self._quota.count:
+        self._authenticated.remove(slot)
+        if not self.connection_count:
             self._empty.set()
 
     def _count_and_log_throttled_client(self, group: str, reason: str) -> None:

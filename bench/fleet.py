@@ -1,0 +1,172 @@
+"""Benchmark a real primary and standby under the heartbeats of 2,000 members, with a handover."""
+
+import asyncio
+import contextlib
+import resource
+import ssl
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+from bench.loopback_nodes import (
+    PORTS,
+    BenchNode,
+    fetch_node_status,
+    require_reply_type,
+    running_primary_and_member,
+    wait_until,
+)
+from bench.process_usage import live_processes_cpu_time_s, read_process_tree_pss_mb
+from bench.report import BenchmarkResult, summarize_samples
+from broker.clock import wall_clock_s
+from broker.wire.failover import StepDown, StepDownAnswer
+from broker.wire.mesh_api import HeartbeatBody
+from broker.wire.node import Membership
+from broker.wire.roster import HeartbeatAnswer
+from tests.support.workers.fake_members import FakeMemberState
+
+MEMBERS = 2_000
+INTERVAL_S, TIMEOUT_S = 10.0, 5.0
+"""The default `heartbeat.interval`, and the time after which a real member gives up."""
+SAMPLE_S = 40.0
+Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+class SimulatedMember:
+    """Sends heartbeats to every key holder from its own address, over one connection to each.
+
+    Like a real member, it relays the signed statements that it hears, and fetches each new bundle.
+    """
+
+    def __init__(self, mesh: Membership, state: FakeMemberState, number: int) -> None:
+        self._source = f"127.1.{number // 250}.{number % 250 + 1}"
+        self._offset_s = number / MEMBERS * INTERVAL_S
+        self._context = ssl.create_default_context(cadata=mesh.root_pem)
+        self._context.check_hostname = False  # loopback addresses are not in the certificates
+        with tempfile.NamedTemporaryFile() as pair:
+            Path(pair.name).write_bytes(state.chain + state.key)
+            self._context.load_cert_chain(pair.name)
+        self._beat = HeartbeatBody(mesh.pin, state.serial, "served", wall_clock_s(), 0, 1)
+        self._streams: dict[str, Stream] = {}
+
+    async def run(self, addresses: Sequence[str], outcomes: Counter[str]) -> None:
+        """Send heartbeats until canceled, and count their outcomes."""
+        due = time.perf_counter() + self._offset_s
+        try:
+            while True:
+                await asyncio.sleep(due - time.perf_counter())
+                for address in addresses:
+                    outcomes[await self._try_heartbeat(address)] += 1
+                due += INTERVAL_S
+        finally:
+            for _, writer in self._streams.values():
+                writer.transport.abort()
+
+    async def _try_heartbeat(self, address: str) -> str:
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                if address not in self._streams:
+                    self._streams[address] = await self._connect(address)
+                await self._send_heartbeat(address)
+        except (OSError, EOFError, ValueError) as error:
+            if stream := self._streams.pop(address, None):
+                stream[1].transport.abort()
+            return f"{type(error).__name__} {error}"[:120]
+        return "ok"
+
+    async def _send_heartbeat(self, address: str) -> None:
+        beat = msgspec.structs.replace(self._beat, clock=wall_clock_s())
+        body = msgspec.json.encode(beat)
+        data = await _request(self._streams[address], "POST /v1/heartbeat", body)
+        answer = msgspec.json.decode(data, type=HeartbeatAnswer)
+        known, offered = (beat.term, beat.bundle_sequence), (answer.term, answer.bundle_sequence)
+        if offered > known:
+            stream = await self._connect(address)
+            with contextlib.closing(stream[1]):
+                await _request(stream, f"GET /v1/bundle?after={known[1]}&term={known[0]}")
+        term, sequence = max(known, offered)
+        self._beat = msgspec.structs.replace(
+            beat, term=term, bundle_term=term, bundle_sequence=sequence, gossip=answer.gossip
+        )
+
+    async def _connect(self, address: str) -> Stream:
+        return await asyncio.open_connection(
+            address,
+            int(PORTS[1]),
+            ssl=self._context,
+            local_addr=(self._source, 0),
+        )
+
+
+async def _request(stream: Stream, line: str, body: bytes = b"") -> bytes:
+    reader, writer = stream
+    head = f"{line} HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
+    writer.write(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
+    response = (await reader.readuntil(b"\r\n\r\n")).lower()
+    length = response.partition(b"content-length:")[2].split()[:1] or [b"0"]
+    data = await reader.readexactly(int(length[0]))
+    if not response.startswith((b"http/1.1 20", b"http/1.1 304")):
+        raise ValueError(f"{response[9:12].decode()} {data.decode(errors='replace')}")
+    return data
+
+
+def measure_fleet() -> list[BenchmarkResult]:
+    """Measure the primary before and after a handover, and count the heartbeats that failed."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65_536), hard))
+    with running_primary_and_member() as (atlas, birch):
+        mesh = msgspec.json.decode(atlas.paths.membership.read_bytes(), type=Membership)
+        states = atlas.enroll_stand_in_members(MEMBERS)
+        atlas.certmesh("standby", "nominate", birch.name, "--wait", "120s")
+        members = [SimulatedMember(mesh, state, number) for number, state in enumerate(states)]
+        return asyncio.run(_run_through_handover(members, atlas, birch))
+
+
+async def _run_through_handover(
+    members: Sequence[SimulatedMember], atlas: BenchNode, birch: BenchNode
+) -> list[BenchmarkResult]:
+    outcomes: Counter[str] = Counter()
+    addresses = (atlas.address, birch.address)
+    tasks = [asyncio.create_task(member.run(addresses, outcomes)) for member in members]
+    await asyncio.sleep(2 * INTERVAL_S)
+    samples = [await _sample_usage(atlas)]
+    await asyncio.to_thread(_hand_over, atlas, birch)
+    samples.append(await _sample_usage(birch))
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    answered = outcomes.pop("ok", 0)
+    if answered < MEMBERS * len(addresses) * 2 * SAMPLE_S / INTERVAL_S:
+        raise RuntimeError(f"only {answered} heartbeats were answered: {outcomes.most_common(3)}")
+    failures = f"{answered} were answered {outcomes.most_common(3) or ''}".strip()
+    (cpu_before, pss_before), (cpu_after, pss_after) = samples
+    steady, after = f"{MEMBERS} members", "the new primary, from the moment of the handover"
+    return [
+        summarize_samples(name, [value], unit=unit, better="lower", target=target, note=note)
+        for name, value, unit, target, note in (
+            ("fleet_failed_heartbeats", outcomes.total(), "count", 0, failures),
+            ("fleet_cpu_percent", cpu_before, "%", 25, steady),
+            ("fleet_pss_mb", pss_before, "MB", 400, steady),
+            ("fleet_handover_cpu_percent", cpu_after, "%", 25, after),
+            ("fleet_handover_pss_mb", pss_after, "MB", 400, after),
+        )
+    ]
+
+
+async def _sample_usage(node: BenchNode) -> tuple[float, float]:
+    """Return a node's share of one core in percent, and its PSS in MB."""
+    pid = node.read_supervisord_pid()
+    before_s = live_processes_cpu_time_s(pid)
+    await asyncio.sleep(SAMPLE_S)
+    percent = (live_processes_cpu_time_s(pid) - before_s) / SAMPLE_S * 100
+    return percent, read_process_tree_pss_mb(pid)
+
+
+def _hand_over(old: BenchNode, new: BenchNode) -> None:
+    with contextlib.closing(old.client()) as source, contextlib.closing(new.client()) as target:
+        require_reply_type(source.ask(StepDown("bench")), StepDownAnswer)
+        wait_until(lambda: fetch_node_status(target).role == "primary", "the new primary")
