@@ -44,6 +44,7 @@ from broker.roster import (
     heartbeat,
     lifecycle,
     members,
+    revocation_checks,
     revocation_reports,
     trust_and_crl,
 )
@@ -95,6 +96,7 @@ HANDLERS = collect_declared_handlers(
     deployments,
     heartbeat,
     trust_and_crl,
+    revocation_checks,
     revocation_reports,
     members,
     lifecycle,

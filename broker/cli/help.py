@@ -31,6 +31,10 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "init": ("init home", "init home --domain lan --network 100.64.0.0/10"),
     "invite create": ("invite create web", "invite create web --name wiki.home.arpa --lifetime 1d"),
     "join": ("join INVITE",),
+    "trust check": (
+        "trust check --enable --for caddy --site photos.home.arpa --backend 2283",
+        "trust check --for nginx --site wiki.home.arpa --allow phone-anna --allow member:nas",
+    ),
     "trust install": ("trust install", "trust install --url http://192.168.1.10:7647 --pin HEX"),
     "trust page": ("trust page --enable",),
     "cert add": ("cert add wiki --name wiki.home.arpa -- systemctl reload wiki",),

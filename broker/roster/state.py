@@ -13,6 +13,7 @@ from broker.failover.state import FailoverState
 from broker.node.state import NodeState
 from broker.renewal.state import RenewalState
 from broker.replication.state import ReplicationState
+from broker.units import Millis
 
 
 class RosterState(Subsystem):
@@ -21,6 +22,7 @@ class RosterState(Subsystem):
     Attributes:
         prune_queue: Member IDs still to be checked by `prune_departed_members`.
         partial_crls: The parts received so far of CRLs that span several messages.
+        check_report: The CRL number that the revocation check last reported using, and when.
     """
 
     core: CoreState
@@ -33,3 +35,4 @@ class RosterState(Subsystem):
     renewal: RenewalState
     prune_queue: deque[str] = msgspec.field(default_factory=deque)
     partial_crls: bytes = b""
+    check_report: tuple[int, Millis] | None = None

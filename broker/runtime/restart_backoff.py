@@ -184,8 +184,9 @@ def compute_settings_section_checksums(settings: Settings) -> dict[str, str]:
     """Return a checksum of each settings section, for change detection only."""
     sections = msgspec.structs.asdict(settings)
     # These keys count separately, so that changing them does not restart the broker.
-    sections["listen"] = msgspec.structs.replace(settings.listen, http="")
+    sections["listen"] = msgspec.structs.replace(settings.listen, http="", check="")
     sections["listen.http"] = settings.listen.http
+    sections["listen.check"] = settings.listen.check
     sections["renewal"] = msgspec.structs.replace(settings.renewal, probe=())
     sections["renewal.probe"] = settings.renewal.probe
     checksums = {}

@@ -47,7 +47,8 @@ class ListenSettings(validation.SettingsSection, frozen=True):
     require TLS 1.3, except `acme`. `dashboard` is plain HTTP on a loopback address and requires an
     API token. `metrics` is plain HTTP for Prometheus; it exposes host names and dates, but no
     secrets. `workers` accepts remote renewal workers (ZeroMQ with CURVE). `acme` serves ACME
-    clients and also accepts TLS 1.2. `http` serves the public trust page and CRLs.
+    clients and also accepts TLS 1.2. `http` serves the public trust page and CRLs. `check`
+    answers a reverse proxy's revocation checks over plain HTTP.
     """
 
     enroll: str = "[::]:7642"
@@ -59,6 +60,7 @@ class ListenSettings(validation.SettingsSection, frozen=True):
     per_source: Annotated[int, Meta(ge=1, le=512)] = 64
     acme: str = ""
     http: str = ""
+    check: str = ""
 
 
 class CASettings(validation.SettingsSection, frozen=True):
@@ -101,6 +103,19 @@ class SSHSettings(validation.SettingsSection, frozen=True):
     """`[ssh]`: set by `certmesh ssh enable` and `certmesh ssh disable`."""
 
     enabled: bool = False
+
+
+class CheckSettings(validation.SettingsSection, frozen=True):
+    """`[check]`: the sites at which `certmesh doctor` tests the revocation check."""
+
+    sites: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        for text in self.sites:
+            try:
+                parse_tls_probe_target(text)
+            except ValueError:
+                raise ValueError(f'`sites` must be tcp://NAME:PORT, not "{text}"') from None
 
 
 class ACMESettings(validation.SettingsSection, frozen=True):
@@ -440,3 +455,4 @@ class Settings(validation.SettingsSection, frozen=True):
     broker: BrokerSettings = BrokerSettings()
     acme: ACMESettings = ACMESettings()
     ssh: SSHSettings = SSHSettings()
+    check: CheckSettings = CheckSettings()

@@ -140,11 +140,13 @@ class CRLProbeReport(Body, frozen=True):
     """Output of `python -m workers.renewal --test-lists`: one result per probed port.
 
     `crl_number` is the number of the CA's latest CRL. `trouble` explains why nothing was probed.
+    `sites` has the results for `[check] sites`.
     """
 
     crl_number: Count = 0
     looks: tuple[CRLProbeResult, ...] = ()
     trouble: Text = ""
+    sites: tuple[CRLProbeResult, ...] = ()
 
 
 class HookTestResult(HookRun, frozen=True):

@@ -47,4 +47,4 @@ class RosterSyncRequested(Event, frozen=True, tag="sync-wanted"):
 
 
 class DeploymentsChanged(Event, frozen=True, tag="deployments-changed"):
-    """A key holder lacks this node's latest deployment reports or SSH report."""
+    """A key holder lacks this node's latest report on deployments, SSH or its revocation check."""

@@ -84,6 +84,7 @@ class HeartbeatBody(Body, frozen=True):
     timer_s: Annotated[int, Meta(ge=0, le=INTERVAL_S_MAX)] = 0
     ssh: SSHHostReport | None = None
     deployments: DeploymentExchange | None = None
+    check_crl: ids.Count | None = None
 
 
 @with_schema_name("RekeyBody")

@@ -28,6 +28,7 @@ from broker.wire import (
     remote_workers,
     renewal,
     replication,
+    revocation_checks,
     revocation_reports,
     rollover,
     roster,
@@ -42,7 +43,7 @@ from broker.wire.ids import Count, RequestId
 _MODULES = (
     *(acme, approval, audit, authority, backup, base, enrollment, failover, failover_probes),
     *(guests, inventory, liveness, metrics, node, notifications, policy, remote_workers, renewal),
-    *(deployments, revocation_reports),
+    *(deployments, revocation_checks, revocation_reports),
     *(replication, rollover, roster, key_slots, ssh, tokens, watchdog, work),
 )
 """Every module that defines requests or replies. Messages defined elsewhere cannot be decoded."""

@@ -301,6 +301,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
         timer_s: The interval between the runs of a timer member, or 0 for a full node.
         fact_level: The newest fact level that it can read, or 0 from releases that do not say.
         deployments: The state of its service certificates, or None from older releases.
+        check_crl: The number of the CRL that its revocation check uses, or None if it runs none.
     """
 
     peer: AuthenticatedPeer
@@ -327,6 +328,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
     timer_s: Annotated[int, Meta(ge=0, le=INTERVAL_S_MAX)] = 0
     ssh: SSHHostReport | None = None
     deployments: DeploymentExchange | None = None
+    check_crl: ids.Count | None = None
 
 
 class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
@@ -393,6 +395,7 @@ class HeartbeatPlan(Reply, frozen=True, tag="heartbeat-plan"):
     ssh: SSHHostReport | None = None
     deployments: DeploymentExchange | None = None
     deployments_for: tuple[ids.Host, ...] = ()
+    check_crl: ids.Count | None = None
 
 
 class ReportHeartbeatReply(Request, frozen=True, tag="note-heartbeat"):

@@ -16,6 +16,8 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from broker.certfiles.describe import Description
+from broker.cli.commands.certificates.trust_check import TrustCheckResult
+from broker.cli.commands.guests.checking_nodes import CheckReach
 from broker.units import UnixSeconds
 from broker.wire import (
     acme,
@@ -193,7 +195,10 @@ ANSWERS: dict[str, Shape] = {
     "guest-names": GUEST,
     "guest-grant": GUEST,
     "guest-probe": GUEST,
-    "guest-revoke": (None, dict.fromkeys(("guest", "serial", "account", "state"), str)),
+    "guest-revoke": (
+        None,
+        dict.fromkeys(("guest", "serial", "account", "state"), str) | {"checks": CheckReach | None},
+    ),
     "cert-add": (
         None,
         {"service": str, "not_after": UnixSeconds, "files": str, "served": str, "setup": str},
@@ -251,6 +256,7 @@ ANSWERS: dict[str, Shape] = {
     "acme-show": (acme.ACMEEndpointsView, {"directory": str, "records": dict[str, list[str]]}),
     "acme-enable": (None, {"listen": str, "changed": bool, "serving": bool}),
     "acme-disable": (None, {"listen": str, "changed": bool, "serving": bool}),
+    "trust-check": (TrustCheckResult, {}),
     "trust-page": (
         None,
         {"url": str, "serving": bool, "pin": str, "sha1": str, "other_pins": list[str]},

@@ -33,6 +33,7 @@ CONTENTS = {
             "renewal",
             "clients",
             "guests",
+            "proxies",
             "acme",
             "ssh",
             "failover",

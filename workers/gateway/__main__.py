@@ -31,4 +31,5 @@ def main(settings: Settings, paths: Paths) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_process(main, privileges=RequiredPrivileges(listens=("enroll", "mesh", "http"))))
+    privileges = RequiredPrivileges(listens=("enroll", "mesh", "http", "check"))
+    sys.exit(run_process(main, privileges=privileges))

@@ -29,7 +29,9 @@ def build_gateway_limits(listen: ListenSettings) -> HTTPServerLimits:
         requests_every_ms=REQUESTS_EVERY_MS,
         authenticated=MEMBER_CONNECTIONS_MAX,
     )
-    return cap_connections_to_fd_limit(limits, LISTENER_COUNT + bool(listen.http))
+    return cap_connections_to_fd_limit(
+        limits, LISTENER_COUNT + bool(listen.http) + bool(listen.check)
+    )
 
 
 def require_room_for_members(limits: HTTPServerLimits, connections: int, members: int) -> None:

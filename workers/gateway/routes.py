@@ -169,6 +169,7 @@ def _build_heartbeat_request(request: routes.HTTPRequest) -> roster.RecordHeartb
         missed=body.missed,
         timer_s=body.timer_s,
         ssh=body.ssh,
+        check_crl=body.check_crl,
         deployments=body.deployments,
         fact_level=body.fact_level,
     )

@@ -7,6 +7,7 @@ successfully.
 import asyncio
 import ssl
 from socket import socket
+from typing import TYPE_CHECKING
 
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import ErrorCode, MeshError, UnavailableError
@@ -28,6 +29,9 @@ from workers.shared.httpserver.listener import open_tcp_listener, parse_host_and
 from workers.shared.httpserver.routes import BrokerRequester, Caller, RouteTable
 from workers.shared.httpserver.server import LOG_INTERVAL_MS, HTTPServer
 from workers.shared.httpserver.tls import TLSMaterial, load_tls_material
+
+if TYPE_CHECKING:
+    from workers.gateway.check.server import RevocationCheck
 
 AUTH_FAILURE_CODES = frozenset({ErrorCode.REVOKED, ErrorCode.NOT_A_MEMBER, ErrorCode.FORBIDDEN})
 
@@ -65,6 +69,12 @@ class Gateway:
 
             page = TrustPage(settings, paths)
             self.http = build_trust_page_server(page, broker, identify_caller_by_address, limits)
+        self.check: RevocationCheck | None = None
+        if self._listen.check:
+            from workers.gateway.check import server as check_server  # noqa: PLC0415 (off by default)
+
+            parse_host_and_port(self._listen.check)
+            self.check = check_server.RevocationCheck(broker, limits)
 
     @property
     def version(self) -> str:
@@ -78,6 +88,14 @@ class Gateway:
             UnavailableError: The certificate or a port is unavailable, or the mesh port is nearly
                 full. Open listeners are unaffected.
         """
+        try:
+            self._reload_certificate_and_listeners()
+        finally:
+            if self.check is not None:  # it needs neither a certificate nor the other ports
+                self._open_listener(self.check.server, self._listen.check, None)
+                self.check.start_refreshing()
+
+    def _reload_certificate_and_listeners(self) -> None:
         material = load_tls_material(self._paths)
         if material != self._material:
             self._swap_tls_contexts(material, build_tls_contexts(material))
@@ -99,7 +117,8 @@ class Gateway:
     async def close(self) -> None:
         """Shut down the servers gracefully."""
         servers = filter(None, (self.enroll, self.mesh, self.http))
-        await asyncio.gather(*(server.close() for server in servers))
+        check = () if self.check is None else (self.check.close(),)
+        await asyncio.gather(*(server.close() for server in servers), *check)
 
     def _swap_tls_contexts(self, material: TLSMaterial, contexts: TLSContexts) -> None:
         self._material, self._contexts = material, contexts

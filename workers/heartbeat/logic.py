@@ -69,6 +69,7 @@ def build_heartbeat(plan: HeartbeatPlan, now: UnixSeconds, timer_s: int = 0) -> 
         ssh=plan.ssh,
         fact_level=plan.fact_level,
         deployments=plan.deployments,
+        check_crl=plan.check_crl,
     )
 
 

@@ -9,6 +9,9 @@ server, and they send at most an HTTP HEAD request.
 In TLS 1.3 the client finishes the handshake before the server checks the client certificate, and
 nginx reports a rejection only in its HTTP response. The result is therefore based on what happens
 after the handshake.
+
+A site in `[check] sites` may refuse this host for not being on its list, so only the revocation
+check's own verdict in the response counts there.
 """
 
 import ssl
@@ -25,9 +28,11 @@ from broker.host.starttls import connect_and_prepare_for_tls_handshake
 from broker.runtime.exit_codes import Exit
 from broker.runtime.logs import setup_logs
 from broker.runtime.paths import Paths
-from broker.settings.probe_target import TLSProbeTarget, parse_tls_probe_target
+from broker.settings.advertised_addresses import split_host_and_port
+from broker.settings.probe_target import LOCAL_HOST, TLSProbeTarget, parse_tls_probe_target
 from broker.settings.sections import Settings
-from broker.wire.console_api import CRLProbeReport, CRLProbeResult
+from broker.settings.validation import is_loopback
+from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState
 from broker.wire.mesh_api import CRLTestCertificatesBody
 from broker.wire.node import NodeEndpoint
 from broker.wire.renewal import CRLTestCertificatesReply
@@ -44,6 +49,7 @@ REJECTION_TIMEOUT_S: Final = 2.0
 """How long to wait for a rejection. A service that is still silent is waiting for a request."""
 STATUS_LENGTH: Final = 12
 """Length of `HTTP/1.1 200`."""
+HEAD_LENGTH: Final = 4096
 
 
 def report_each_service(settings: Settings, paths: Paths) -> int:
@@ -98,7 +104,28 @@ def _probe_crls_loaded_by_services(
             )
             for target in settings.renewal.probe
         )
-    return CRLProbeReport(answer.crl_number, results)
+        sites = tuple(
+            CRLProbeResult(site, _probe_site(parse_tls_probe_target(site), settings, pairs))
+            for site in settings.check.sites
+        )
+    return CRLProbeReport(answer.crl_number, results, sites=sites)
+
+
+def _probe_site(
+    site: TLSProbeTarget, settings: Settings, pairs: dict[str, tuple[Path, Path] | None]
+) -> CRLState:
+    """Probe a site on this host if only a local proxy can reach the check, and else by its name."""
+    is_local = is_loopback(split_host_and_port(settings.listen.check)[0])
+
+    def connect(which: str) -> logic.ServiceResponse:
+        for host in (LOCAL_HOST, site.host) if is_local else (site.host,):
+            target = TLSProbeTarget(site.scheme, host, site.port)
+            response = probe_service_with_client_cert(target, site.host, pairs[which], HEAD_LENGTH)
+            if response != logic.UNREACHABLE:
+                break
+        return response
+
+    return logic.infer_crl_enforced_by_proxy(connect)
 
 
 def _make_client_certificate_probe(
@@ -109,7 +136,7 @@ def _make_client_certificate_probe(
 
 
 def probe_service_with_client_cert(
-    target: TLSProbeTarget, name: str, pair: tuple[Path, Path] | None
+    target: TLSProbeTarget, name: str, pair: tuple[Path, Path] | None, length: int = STATUS_LENGTH
 ) -> logic.ServiceResponse:
     """Connect with the given client certificate and key, and return how the service responds.
 
@@ -132,7 +159,7 @@ def probe_service_with_client_cert(
                 request = f"HEAD / HTTP/1.1\r\nHost: {name}\r\nConnection: close\r\n\r\n"
                 tls_socket.sendall(request.encode())
             tls_socket.settimeout(REJECTION_TIMEOUT_S)
-            response = tls_socket.recv(STATUS_LENGTH)
+            response = tls_socket.recv(length)
     except TimeoutError:
         return logic.SILENT
     except OSError:

@@ -17,6 +17,7 @@ from broker.wire.console_api import CRLState, HookRun
 from broker.wire.deployments import DeploymentStep
 from broker.wire.ids import Hex, ServedState, Text, UnixSeconds
 from broker.wire.node import NodeEndpoint
+from broker.wire.revocation_checks import VERDICT_HEADER
 
 if TYPE_CHECKING:  # importing it loads cryptography
     from workers.shared.certificates.versions import LiveCertificate
@@ -358,3 +359,21 @@ def infer_crl_loaded_by_service(connect: Callable[[str], ServiceResponse]) -> CR
     if connect("always") != baseline:
         return "old"
     return "open" if connect("none") == baseline else "none"
+
+
+def infer_crl_enforced_by_proxy(connect: Callable[[str], ServiceResponse]) -> CRLState:
+    """Infer which CRL a proxy enforces through the revocation check. See the function above.
+
+    The result is `shut` if the proxy fails or refuses without the check's verdict, which proves
+    nothing.
+    """
+    verdict = f"\r\n{VERDICT_HEADER}: revoked\r\n".lower()
+    states: dict[str, CRLState] = {"newest": "newest", "always": "old"}
+    for which, state in states.items():
+        response = connect(which)
+        if response == UNREACHABLE:
+            return "silent"
+        if response.startswith("HTTP/1.1 403") and verdict in response.lower():
+            return state
+    is_served = response.startswith(("HTTP/1.1 2", "HTTP/1.1 3"))
+    return "none" if is_served or response[9:12] in {"401", "404", "405"} else "shut"

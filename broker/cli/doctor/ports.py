@@ -120,7 +120,7 @@ def check_ports_and_addresses(node: DoctorContext) -> Iterator[Finding]:
     listen = node.settings.listen
     ports = [
         _probe_port(key, endpoint, own_pids)
-        for key in ("enroll", "mesh", "dashboard", "metrics", "workers", "http")
+        for key in ("enroll", "mesh", "dashboard", "metrics", "workers", "http", "check")
         if (endpoint := getattr(listen, key)) and not endpoint.endswith(":0")
     ]
     # A node does not listen until it has a certificate.

@@ -22,11 +22,33 @@ CRL_STATE_MESSAGES: dict[CRLState, tuple[State, str]] = {
     "open": ("skip", "does not request a client certificate"),
     "silent": ("skip", "is not responding"),
 }
+SITE_FINDINGS: dict[CRLState, tuple[State, str, str]] = {
+    "newest": ("ok", "enforces the newest CRL", ""),
+    "old": (
+        "fail",
+        "enforces an outdated CRL and accepts recently revoked certificates",
+        "a new CRL takes a few seconds to arrive; if this persists: certmesh logs roster-sync",
+    ),
+    "none": (
+        "fail",
+        "accepts a revoked certificate",
+        "give the proxy the configuration from `certmesh trust check --for PROXY`, and reload it",
+    ),
+    "shut": (
+        "warn",
+        "fails or refuses without a verdict from the revocation check",
+        "compare the proxy's configuration with `certmesh trust check --for PROXY`; see its log",
+    ),
+    "silent": ("warn", "is not responding", "start the proxy, or remove it from check.sites"),
+}
 
 
 def check_services_use_current_crl(node: DoctorContext) -> Iterator[Finding]:
-    """Present a revoked test certificate to every port in `[renewal] probe`."""
-    if not node.settings.renewal.probe:
+    """Present a revoked test certificate to every port in `[renewal] probe` and `[check] sites`."""
+    if node.settings.listen.check and not node.settings.check.sites:
+        command = node.format_command("trust check --enable --site NAME")
+        yield Finding(NAME, "warn", "the revocation check is on, but no site is tested", command)
+    if not node.settings.renewal.probe and not node.settings.check.sites:
         return  # the `served` check already reports this
     mesh = node.status.node.mesh if node.status is not None else None
     if mesh is None or mesh.primary is None:
@@ -42,6 +64,9 @@ def check_services_use_current_crl(node: DoctorContext) -> Iterator[Finding]:
     except (msgspec.MsgspecError, UnicodeDecodeError):
         raise build_helper_crash_error(PROGRAM, result.status, node.paths) from None
     yield from evaluate_crl_probes(report, node.settings.hook)
+    for site in report.sites:
+        state, message, hint = SITE_FINDINGS[site.has]
+        yield Finding(NAME, state, f"{site.target.removeprefix('tcp://')} {message}", hint)
 
 
 def evaluate_crl_probes(report: CRLProbeReport, hooks: Iterable[HookSettings]) -> Iterator[Finding]:

@@ -204,6 +204,7 @@ def _check_users_can_bind_their_ports(settings: Settings) -> None:
         "enroll": Service.GATEWAY.value,
         "mesh": Service.GATEWAY.value,
         "http": Service.GATEWAY.value,
+        "check": Service.GATEWAY.value,
         "acme": Service.ACME.value,
         "dashboard": Service.CONSOLE.value,
         "metrics": Service.CONSOLE.value,

@@ -36,6 +36,7 @@ class MemberPresence(Body, frozen=True):
     fact_level: int = 0
     timer_s: int = 0
     ssh: SSHHostReport | None = None
+    check_crl: int | None = None
 
 
 def compute_member_liveness_state(

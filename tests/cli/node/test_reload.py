@@ -86,6 +86,8 @@ def test_reload_plan_lists_every_settings_section_each_worker_reads() -> None:
         read = set(_READ.findall(text)) & sections
         # These services reload the hooks on every use.
         reloaded_on_use = {"hook"} if service in {Service.RENEWAL, Service.CONSOLE} else set()
+        if service is Service.RENEWAL:
+            reloaded_on_use |= {"check", "listen"}  # only `--test-lists` reads these
         known = get_settings_sections_for_service(service.value) | reloaded_on_use
         assert read <= known, service
 

@@ -396,6 +396,7 @@ class InProcessMesh:
                 missed=plan.missed,
                 timer_s=self.timers.get(node.host, 0),
                 ssh=plan.ssh,
+                check_crl=plan.check_crl,
                 deployments=None
                 if level
                 else omit_unneeded_reports(beat, plan, target.host).deployments,

@@ -12,9 +12,11 @@ import pytest
 
 from broker.cli.service.crontab import format_crontab_line
 from broker.runtime.exit_codes import Exit
+from tests.support.documented_commands import parse_documented_commands
 from tests.support.polling import eventually
+from tests.support.services.doc_examples import DOCS
 from tests.system.packaging import debian_host
-from tests.system.packaging.deployment_site import MEMBER, PRIMARY, WAIT_S, Site
+from tests.system.packaging.deployment_site import MEMBER, PRIMARY, ROOT_PEM, WAIT_S, Site
 
 pytestmark = [*debian_host.needs_debian_host, pytest.mark.long]
 
@@ -57,6 +59,33 @@ def check_presets_through_renewal_and_reboot(site: Site, *presets: str) -> None:
     site.reboot()
     for preset in presets:
         assert site.wait_until_served(preset, *PORTS[preset]).lstrip("0") == serials[preset]
+
+
+def test_guide_protects_an_application_behind_caddy_and_locks_out_a_lost_phone(site):
+    debian_host.install_debian_packages(site.host, "caddy")
+    site.add_unit("photos", "ExecStart=/usr/bin/python3 -m http.server -b 127.0.0.1 -d /usr 2283")
+    site.shell("systemctl start photos caddy")
+    visit = "curl -s -o /dev/null -w '%{http_code}' --resolve photos.home.arpa:443:127.0.0.1"
+    visit += f" --cacert {ROOT_PEM} --cert /srv/phone.pem https://photos.home.arpa/ || true"
+    for step in parse_documented_commands((DOCS / "proxies.md").read_text()):
+        line = step.line.replace("--to web", "--to nas")
+        if step.machine == "atlas":
+            line = line.replace("sudo certmesh", " ".join(PRIMARY))
+        if "doctor" in line:
+            eventually(lambda: site.shell(visit) == "200", WAIT_S)
+        done = site.host.run("bash", "-o", "pipefail", "-c", f"cd /srv; {line}")
+        output = done.stdout.replace("on: nas", "on: web")
+        assert done.returncode == 0 or "doctor" in line, (line, done.stdout, done.stderr)
+        assert step.find_missing_output_lines(output) == [], (line, output, done.stderr)
+        if "password: " in output:
+            password = output.partition("password: ")[2].split()[0]
+            site.shell(
+                f"openssl pkcs12 -in /srv/*.p12 -passin pass:{password} -nodes >/srv/phone.pem"
+            )
+    assert site.shell(visit) == "403"
+    site.shell("systemctl disable --now caddy photos\ncertmesh trust check --disable")
+    site.host.check_output(*MEMBER, "cert", "remove", "photos", "--yes")
+    eventually(lambda: not site.get_deployment("photos"), WAIT_S)
 
 
 @pytest.mark.parametrize(("preset", "package"), [("apache", "apache2"), ("haproxy", "haproxy")])

@@ -6,6 +6,7 @@ from typing import Any
 import click
 from msgspec.structs import asdict
 
+from broker.cli.commands.certificates.trust_check import check
 from broker.cli.commands.certificates.trust_page import page
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
@@ -59,12 +60,12 @@ pin_option = click.option(
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would be done.")
 
 
-@click.group(cls=CommandGroup, commands=(page,))
+@click.group(cls=CommandGroup, commands=(page, check))
 def trust() -> None:
     """Make browsers and devices trust the CA.
 
-    `page` serves the root certificate to any device. The other commands work on this machine's
-    system, NSS and Firefox stores.
+    `page` serves the root certificate to any device, and `check` lets a reverse proxy refuse
+    revoked certificates. The other commands work on this machine's system, NSS and Firefox stores.
     """
 
 

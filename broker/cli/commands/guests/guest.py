@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from broker.certfiles.output_file import OutputFormat
 from broker.cli.api.client import quote_path_segment
+from broker.cli.commands.guests import checking_nodes
 from broker.cli.commands.guests.invite import invite
 from broker.cli.commands.guests.output import (
     CRL_NOTE,
@@ -506,7 +507,11 @@ def grant(
 def revoke(
     ctx: CLIContext, *, label: str, reason: str, serial: str, account: str, compromised: bool
 ) -> int:
-    """Revoke a guest's certificates and release its names."""
+    """Revoke a guest's certificates and release its names.
+
+    It then waits up to 20 seconds (--timeout) for the nodes that run `trust check`, and reports
+    which of them have the new CRL.
+    """
     if serial and account:
         raise click.UsageError("--serial and --account cannot be used together")
     request = RevokeGuest(
@@ -531,8 +536,11 @@ def revoke(
     result = ctx.unless_done(lambda: api.call(request))
     if ctx.json:
         payload = {"guest": label, "serial": request.serial, "account": request.account}
-        ctx.screen.print_json("guest-revoke", payload | {"state": "revoked"})
-    elif result is not None:
+        reach = checking_nodes.wait_for_new_crl(ctx)
+        checks = {"checks": None if reach is None else to_json_value(reach)}
+        ctx.screen.print_json("guest-revoke", payload | {"state": "revoked"} | checks)
+        return Exit.OK
+    if result is not None:
         ctx.screen.line(f"revoked {target}")
         if account:
             command = ctx.format_command(f"guest revoke {label}")
@@ -544,6 +552,7 @@ def revoke(
                 f"{ctx.format_command('cert revoke FILE')}"
             )
         ctx.screen.print_note(CRL_NOTE)
+    checking_nodes.print_reach(ctx, checking_nodes.wait_for_new_crl(ctx))
     return Exit.OK
 
 

@@ -1,0 +1,208 @@
+"""`certmesh trust check`: control the revocation check, and print a proxy's configuration."""
+
+import re
+import sys
+
+import click
+import msgspec
+
+from broker.cli.context import CLIContext
+from broker.cli.node.readiness import accepts_tcp_connections
+from broker.cli.node.settings_change import change_settings, print_settings_change_notes
+from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.display import proxy_configs
+from broker.errors import ConflictError
+from broker.runtime.exit_codes import Exit
+from broker.settings import advertised_addresses, probe_target
+from broker.settings.validation import is_loopback
+from broker.wire.hostname import is_dns_name
+from broker.wire.revocation_checks import MEMBER_PREFIX
+
+DEFAULT_ADDRESS = "127.0.0.1:7649"
+EXAMPLE_SITE, EXAMPLE_BACKEND = "app.home.arpa", "127.0.0.1:8080"
+OPEN_TIMEOUT_MS = 10_000
+PERMITTED_LENGTH_MAX = 4_000
+"""The list is part of a request line, which the check limits to 8 KiB."""
+_HOLDER = re.compile(rf"(?:{MEMBER_PREFIX})?[a-z0-9][a-z0-9._@+-]*")
+
+
+class TrustCheckResult(msgspec.Struct, frozen=True):
+    """The state of the revocation check. `configuration` is empty without --for."""
+
+    address: str
+    serving: bool
+    sites: tuple[str, ...]
+    changed: bool
+    configuration: str
+
+
+@click.command(cls=CommandWithGlobalOptions)
+@click.option("--enable/--disable", default=None, help="Turn the check on or off on this node.")
+@click.option(
+    "--for",
+    "proxy",
+    type=click.Choice(tuple(proxy_configs.TEMPLATES)),
+    help="Print the configuration for this proxy.",
+)
+@click.option(
+    "--site", metavar="NAME[:PORT]", help="The site to protect. With --enable, doctor tests it."
+)
+@click.option("--backend", metavar="[HOST:]PORT", help="Where the application listens.")
+@click.option(
+    "--allow",
+    "holders",
+    multiple=True,
+    metavar="HOLDER",
+    help="Permit only this guest, or member:HOST. Repeatable (default: every holder).",
+)
+@click.option(
+    "--listen", metavar="[ADDRESS:]PORT", help=f"With --enable (default: {DEFAULT_ADDRESS})."
+)
+@pass_session
+def check(
+    ctx: CLIContext,
+    *,
+    enable: bool | None,
+    proxy: str | None,
+    site: str | None,
+    backend: str | None,
+    holders: tuple[str, ...],
+    listen: str | None,
+) -> int:
+    """Let a reverse proxy refuse revoked client certificates.
+
+    The proxy asks this node about every request, so a revocation applies within seconds, also to
+    open connections. Only the configuration goes to standard output. Exits with status 3 if the
+    check is on but not being served.
+    """
+    if enable is False and proxy:
+        raise click.UsageError("--disable cannot be used with --for")
+    if listen and not enable:
+        raise click.UsageError("--listen requires --enable")
+    if not proxy and (holders or backend or (site and not enable)):
+        raise click.UsageError("--allow, --backend and --site require --for")
+    permitted = _parse_holders(holders)
+    target = _parse_target(site or EXAMPLE_SITE, "--site")
+    if not is_dns_name(target.host):
+        raise click.BadParameter(f"{site!r} has no DNS name", param_hint="--site")
+    upstream = _parse_address(backend or EXAMPLE_BACKEND, "--backend")
+    ctx.require_settings_file()
+    changed = is_starting = False
+    if enable is not None:
+        values = _choose_settings(ctx, listen, target.url if site else "") if enable else {}
+        change = change_settings(ctx, values or {"listen.check": None, "check.sites": None})
+        print_settings_change_notes(ctx, change)
+        changed, is_starting = change.changed, change.reload is not None
+    address = ctx.settings.listen.check
+    is_serving = bool(address) and bool(
+        poll_until_result_or_timeout(
+            lambda: accepts_tcp_connections(address) or None, OPEN_TIMEOUT_MS if is_starting else 0
+        )
+    )
+    configuration = ""
+    if proxy:
+        configuration = proxy_configs.render(
+            proxy,
+            name=target.host,
+            port=target.port,
+            backend=upstream,
+            check=_get_address_for_proxy(address or DEFAULT_ADDRESS),
+            permitted=permitted,
+        )
+    sites = ctx.settings.check.sites
+    result = TrustCheckResult(address, is_serving, sites, changed, configuration)
+    if ctx.json:
+        ctx.screen.print_json("trust-check", to_json_value(result))
+    elif proxy:
+        sys.stdout.write(configuration)
+        _print_next_steps(ctx, proxy, target, is_restricted=bool(permitted))
+    else:
+        rows = [("revocation check", address or "off")]
+        rows += [("site", each.removeprefix("tcp://")) for each in sites]
+        ctx.screen.print_label_value_pairs(rows)
+    _print_warnings(ctx, result, enable=enable)
+    # Enabling the check of a stopped node has succeeded; a note says when it takes effect.
+    if address and not is_serving and (is_starting or not enable):
+        ctx.screen.warn(f"nothing is listening on {address}; see {ctx.format_command('doctor')}")
+        return Exit.ATTENTION
+    return Exit.OK
+
+
+def _choose_settings(ctx: CLIContext, listen: str | None, site: str) -> dict[str, object]:
+    if ctx.paths.timer.exists():
+        raise ConflictError(
+            "this node runs from a timer, so it cannot answer a proxy",
+            hint="run this command on a node that is always up",
+        )
+    address = _parse_address(listen, "--listen") if listen else ctx.settings.listen.check
+    values: dict[str, object] = {"listen.check": address or DEFAULT_ADDRESS}
+    if site and site not in ctx.settings.check.sites:
+        values["check.sites"] = [*ctx.settings.check.sites, site]
+    return values
+
+
+def _parse_holders(texts: tuple[str, ...]) -> tuple[str, ...]:
+    names = tuple(dict.fromkeys(name.lower() for text in texts for name in text.split(",")))
+    for name in names:
+        if not _HOLDER.fullmatch(name):
+            message = f"{name!r} is neither a guest's label nor {MEMBER_PREFIX}HOST"
+            raise click.BadParameter(message, param_hint="--allow")
+    if len(",".join(names)) > PERMITTED_LENGTH_MAX:
+        message = f"the names exceed {PERMITTED_LENGTH_MAX} characters in total"
+        raise click.BadParameter(message, param_hint="--allow")
+    return names
+
+
+def _parse_target(text: str, option: str) -> probe_target.TLSProbeTarget:
+    try:
+        url = probe_target.normalize_probe_target(text)
+    except ValueError:
+        url = ""
+    if not url or "/" in text:
+        message = f"{text!r} is not a host and port, such as nas.home.arpa:8443"
+        raise click.BadParameter(message, param_hint=option)
+    return probe_target.parse_tls_probe_target(url)
+
+
+def _parse_address(text: str, option: str) -> str:
+    target = _parse_target(text, option)
+    if not re.search(r"(^|:)[0-9]+$", text):
+        raise click.BadParameter(f"{text!r} has no port", param_hint=option)
+    return advertised_addresses.join_host_port(target.host, target.port)
+
+
+def _get_address_for_proxy(address: str) -> str:
+    host, port = advertised_addresses.split_host_and_port(address)
+    return f"127.0.0.1:{port}" if host in advertised_addresses.WILDCARD_ADDRESSES else address
+
+
+def _print_next_steps(
+    ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTarget, *, is_restricted: bool
+) -> None:
+    add = (
+        f"cert add {proxy_configs.get_service_label(site.host)} --name {site.host} "
+        f"--to {proxy_configs.get_certificate_directory(site.host)} "
+        f"--user {'root' if proxy == 'nginx' else proxy} --reload {proxy} --probe {site.port}"
+    )
+    ctx.screen.print_note(f"if the site has no certificate yet: {ctx.format_command(add)}")
+    if not is_restricted:
+        ctx.screen.print_note("every member and client guest passes; to name some, add --allow")
+    if site.url in ctx.settings.check.sites:
+        ctx.screen.print_note(f"reload {proxy}, then test it: {ctx.format_command('doctor')}")
+    else:
+        ctx.screen.print_note("to have doctor test the proxy, add --enable --site NAME")
+
+
+def _print_warnings(ctx: CLIContext, result: TrustCheckResult, *, enable: bool | None) -> None:
+    if not result.address and enable is None:
+        command = ctx.format_command("trust check --enable")
+        ctx.screen.print_note(f"the check is off; to turn it on: {command}")
+    elif not result.address and result.changed:
+        ctx.screen.warn("a proxy that still asks this node now refuses every request")
+    elif enable and not is_loopback(advertised_addresses.split_host_and_port(result.address)[0]):
+        ctx.screen.warn(
+            f"{result.address} is not a loopback address, and the check uses plain HTTP; anyone "
+            "who can intercept the proxy's connection to it can admit any client"
+        )

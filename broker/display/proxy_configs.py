@@ -1,0 +1,116 @@
+"""Configurations that make a reverse proxy ask the revocation check about every request.
+
+Each one requires a client certificate in the TLS handshake, overwrites the header that carries it
+and `Remote-User`, and passes the reason for a refusal on to the client, where `doctor` reads it.
+"""
+
+from collections.abc import Sequence
+from string import Template
+
+_CADDY = """\
+$name:$port {
+    tls $directory/fullchain.pem $directory/key.pem {
+        client_auth {
+            mode require_and_verify
+            trusted_ca_cert_file $directory/ca.pem
+        }
+    }
+    forward_auth $check {
+        uri $path
+        header_up X-Client-Cert {http.request.tls.client.certificate_der_base64}
+        header_up -Cookie
+        copy_headers Remote-User
+    }
+    reverse_proxy $backend
+}
+"""
+_TRAEFIK = """\
+http:
+  routers:
+    $key:
+      rule: Host(`$name`)
+      middlewares: [$key-certificate, $key-check]
+      service: $key
+      tls:
+        options: $key
+  middlewares:
+    $key-certificate:
+      passTLSClientCert:
+        pem: true
+    $key-check:
+      forwardAuth:
+        address: http://$check$path
+        authRequestHeaders: [X-Forwarded-Tls-Client-Cert, Remote_User]
+        authResponseHeaders: [Remote-User]
+  services:
+    $key:
+      loadBalancer:
+        servers:
+          - url: http://$backend
+tls:
+  certificates:
+    - certFile: $directory/fullchain.pem
+      keyFile: $directory/key.pem
+  options:
+    $key:
+      clientAuth:
+        clientAuthType: RequireAndVerifyClientCert
+        caFiles: [$directory/ca.pem]
+"""
+_NGINX = """\
+server {
+    listen $port ssl;
+    server_name $name;
+    ssl_certificate $directory/fullchain.pem;
+    ssl_certificate_key $directory/key.pem;
+    ssl_client_certificate $directory/ca.pem;
+    ssl_verify_client on;
+    ssl_verify_depth 3;
+    auth_request /.certmesh-check;
+    auth_request_set $$certmesh_user $$upstream_http_remote_user;
+    auth_request_set $$certmesh_verdict $$upstream_http_certmesh_check;
+    error_page 403 @certmesh_refused;
+    location / {
+        proxy_pass http://$backend;
+        proxy_set_header Host $$http_host;
+        proxy_set_header Remote-User $$certmesh_user;
+    }
+    location = /.certmesh-check {
+        internal;
+        proxy_pass http://$check$path;
+        proxy_pass_request_body off;
+        proxy_pass_request_headers off;
+        proxy_set_header Content-Length "";
+        proxy_set_header X-Client-Cert $$ssl_client_escaped_cert;
+    }
+    location @certmesh_refused {
+        add_header Certmesh-Check $$certmesh_verdict always;
+        return 403;
+    }
+}
+"""
+TEMPLATES = {"caddy": _CADDY, "traefik": _TRAEFIK, "nginx": _NGINX}
+
+
+def get_service_label(name: str) -> str:
+    """Return the label that the configuration expects for the site's own certificate."""
+    return name.partition(".")[0]
+
+
+def get_certificate_directory(name: str) -> str:
+    return f"/etc/ssl/certmesh/{get_service_label(name)}"
+
+
+def render(
+    proxy: str, *, name: str, port: int, backend: str, check: str, permitted: Sequence[str]
+) -> str:
+    """Return the configuration of one site. The caller has validated every value."""
+    return Template(TEMPLATES[proxy]).substitute(
+        name=name,
+        key=name.replace(".", "-"),
+        port=port,
+        directory=get_certificate_directory(name),
+        backend=backend,
+        check=check,
+        path=f"/check/{proxy}/{','.join(permitted)}".removesuffix("/"),
+    )

@@ -1,0 +1,77 @@
+"""Supply this node's revocation check with its data, and track which CRL each node's check uses."""
+
+import zlib
+
+from broker.authority import crl, trust
+from broker.core.batch import Batch
+from broker.core.caller import Caller
+from broker.core.handler import handler
+from broker.node.presence import compute_heartbeat_timeout_s
+from broker.roster.state import RosterState
+from broker.units import Millis
+from broker.wire import revocation_checks as wire
+from broker.wire.events import DeploymentsChanged
+from broker.wire.ids import Service
+
+REPORT_TTL_MS = 10_000
+"""The gateway reports every second. After this long without a report, the check is off or down."""
+
+
+@handler(by=Service.GATEWAY)
+def get_check_state(
+    roster: RosterState, batch: Batch, caller: Caller, request: wire.GetCheckState
+) -> wire.CheckState:
+    """Record which CRL the check uses, and return its other inputs if anything has changed.
+
+    The bundle's serials arrive before the CRL, and also when the CRL is too large to serve.
+    """
+    before = get_crl_number_in_use(roster, caller.now_ms)
+    roster.check_report = (request.crl_number, caller.now_ms)
+    if before is None or request.crl_number > before:
+        batch.publish(DeploymentsChanged())  # sends a heartbeat now
+    crls = crl.get_or_sign_crls(roster.authority, batch, caller.now)
+    issuers, bundle = (
+        trust.list_trusted_issuing_certs(roster.authority),
+        roster.node.mesh_view.bundle,
+    )
+    position = (bundle.head.term, bundle.bundle_sequence) if bundle else ()
+    version = f"{crls.number if crls else 0} {position} {zlib.crc32(b''.join(issuers))}"
+    if version == request.version:
+        return wire.CheckState(version)
+    serials = (*bundle.revoked_serials, *bundle.outgrown_serials) if bundle else ()
+    return wire.CheckState(version, issuers, serials)
+
+
+def get_crl_number_in_use(roster: RosterState, now_ms: Millis) -> int | None:
+    """Return the number of the CRL that this node's check uses, or None if no check is running."""
+    if roster.check_report is None:
+        return None
+    number, reported_ms = roster.check_report
+    return number if now_ms - reported_ms < REPORT_TTL_MS else None
+
+
+@handler(by=Service.CONSOLE)
+def list_checking_nodes(
+    roster: RosterState, batch: Batch, caller: Caller, _request: wire.ListCheckingNodes
+) -> wire.CheckingNodesView:
+    """List the nodes whose last heartbeat reported a running check."""
+    node, ledger = roster.node, roster.ledger
+    node.require_active_primary_role()
+    own = get_crl_number_in_use(roster, caller.now_ms)
+    nodes = [] if own is None else [wire.CheckingNode(node.host, own, online=True)]
+    online_since = caller.now - compute_heartbeat_timeout_s(node)
+    for member_id in node.presence.ids():
+        presence = node.presence.get(member_id)
+        if presence is None or presence.check_crl is None:
+            continue
+        member = ledger.member(member_id)
+        if member is not None and member.state == "active" and member.host != node.host:
+            is_online = presence.seen_at >= online_since
+            nodes.append(wire.CheckingNode(member.host, presence.check_crl, is_online))
+    nodes.sort(key=lambda each: (each.crl_number, each.host))
+    crls = crl.get_or_sign_crls(roster.authority, batch, caller.now)
+    version = (ledger.term, ledger.get_last_bundle_change_sequence())
+    is_current = crls is not None and crls.crl and (crls.term, crls.bundle_sequence) == version
+    return wire.CheckingNodesView(
+        crls.number if crls and is_current else None, tuple(nodes[: wire.CHECKING_NODES_MAX])
+    )

@@ -1,0 +1,56 @@
+"""Messages of the revocation check that proxies call, and of the OCSP responder."""
+
+from broker.wire import ids
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.base import Body, Reply, Request
+
+MEMBER_PREFIX = "member:"
+"""Marks a member's name, so that a host cannot pass for a former guest with the same name."""
+VERDICT_HEADER = "Certmesh-Check"
+"""The response header that says why the check refused a request."""
+CHECKING_NODES_MAX = 200
+
+
+class GetCheckState(Request, frozen=True, tag="get-check-state"):
+    """Report what the revocation check has loaded, and ask whether that is still current."""
+
+    version: ids.Text = ""
+    crl_number: ids.Count = 0
+
+
+class CheckState(Reply, frozen=True, tag="check-state"):
+    """The trusted intermediates and the trust bundle's revoked serials.
+
+    `version` changes with them and with the CRL. Both are omitted if the caller has that version.
+    """
+
+    version: ids.Text
+    issuers: tuple[ids.DER, ...] = ()
+    serials: tuple[ids.Hex, ...] = ()
+
+
+@endpoint(
+    "GET /v1/checks",
+    "List the nodes that run the revocation check, with the CRL that each one uses.",
+    scope="read",
+)
+class ListCheckingNodes(APIRequest["CheckingNodesView"], frozen=True, tag="list-checking-nodes"):
+    """List the nodes that answer revocation checks for a proxy."""
+
+
+class CheckingNode(Body, frozen=True):
+    """A node that answers revocation checks, and the CRL that it last reported using."""
+
+    host: ids.Host
+    crl_number: ids.Count
+    online: bool
+
+
+class CheckingNodesView(Reply, frozen=True, tag="checking-nodes-view"):
+    """Up to 200 checking nodes, oldest CRL first.
+
+    `crl_number` is that of the CRL that lists every revocation so far, or null if there is none.
+    """
+
+    crl_number: ids.Count | None
+    nodes: tuple[CheckingNode, ...]

@@ -1,0 +1,75 @@
+"""`trust check`, and what `guest revoke` reports about the nodes that run the check."""
+
+from pathlib import Path
+
+import pytest
+
+from broker.runtime.exit_codes import Exit
+from broker.runtime.paths import Paths
+from broker.settings.loading import load_settings
+from broker.wire.ids import Service
+from broker.wire.revocation_checks import CheckState, GetCheckState
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.revocation.clients import issue
+
+CHECK = ("trust", "check")
+
+
+def test_enable_is_idempotent_and_disable_undoes_it(certmesh: Certmesh, member_home: Paths) -> None:
+    enable = (*CHECK, "--enable", "--site", "Photos.home.arpa", "--json")
+    assert [certmesh(*enable).body["changed"] for _ in range(2)] == [True, False]
+    body = certmesh(*CHECK, "--enable", "--site", "wiki.home.arpa:8443", "--json").body
+    assert (body["address"], body["serving"]) == ("127.0.0.1:7649", False)
+    assert body["sites"] == ["tcp://photos.home.arpa:443", "tcp://wiki.home.arpa:8443"]
+    assert certmesh(*CHECK, "--disable").status == Exit.OK
+    settings = load_settings(member_home.settings)
+    assert (settings.listen.check, settings.check.sites) == ("", ())
+
+
+@pytest.mark.usefixtures("member_home")
+def test_configuration_has_the_address_backend_and_holders(certmesh: Certmesh) -> None:
+    options = ("--backend", "2283", "--allow", "Phone,member:nas", "--allow", "ann@example.org")
+    done = certmesh(*CHECK, "--enable", "--listen", "127.0.0.9:17649", "--for", "nginx", *options)
+    assert "http://127.0.0.9:17649/check/nginx/phone,member:nas,ann@example.org;" in done.out
+    assert "proxy_pass http://127.0.0.1:2283;" in done.out
+    assert "warning" not in done.err
+    assert certmesh(*CHECK).status == Exit.ATTENTION
+    assert "warning" in certmesh(*CHECK, "--enable", "--listen", "192.0.2.1:7649").err
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--for caddy --allow a;b",
+        "--for caddy --allow=",
+        "--for caddy --allow guest:a",
+        "--for caddy --site 10.0.0.1",
+        "--for caddy --site a{b",
+        "--for caddy --backend nas",
+        "--for caddy --backend https://nas:1",
+        "--listen 99999",
+        "--allow phone",
+    ],
+)
+def test_bad_option_changes_nothing(certmesh: Certmesh, member_home: Paths, options: str) -> None:
+    assert certmesh(*CHECK, "--enable", *options.split()).status == Exit.USAGE
+    assert load_settings(member_home.settings).listen.check == ""
+
+
+def test_timer_member_cannot_enable_the_check(certmesh: Certmesh, member_home: Paths) -> None:
+    Path(member_home.timer).write_text("{}")
+    assert certmesh(*CHECK, "--enable").status == Exit.CONFLICT
+
+
+def test_guest_revoke_reports_whether_the_check_has_the_new_crl(
+    certmesh: Certmesh, real_broker: InProcessBroker
+) -> None:
+    issue(real_broker, "phone")
+    revoke = ("guest", "revoke", "phone", "--yes", "--timeout", "300ms")
+    real_broker.ask(Service.GATEWAY, GetCheckState("", 1), CheckState)
+    checks = certmesh(*revoke, "--json").body["checks"]
+    assert checks == {"enforcing": [], "lacking": ["atlas"], "away": []}
+    assert "warning: atlas" in certmesh(*revoke).err
+    real_broker.ask(Service.GATEWAY, GetCheckState("", 1 << 50), CheckState)
+    assert certmesh(*revoke, "--json").body["checks"]["enforcing"] == ["atlas"]

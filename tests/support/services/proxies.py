@@ -1,0 +1,99 @@
+"""Run Caddy, Traefik and nginx with a printed configuration, in front of an echo server."""
+
+import contextlib
+import http.client
+import socket
+import ssl
+import threading
+from collections.abc import Iterator, Mapping
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+from tests.support.services.third_party_programs import (
+    find_program_or_skip_test,
+    run_server_process,
+    wait_for_port,
+)
+
+SITE = "photos.home.arpa"
+SITE_DIRECTORY = "/etc/ssl/certmesh/photos"
+
+
+class _EchoUser(BaseHTTPRequestHandler):
+    """Responds with every header that an application could take for `Remote-User`."""
+
+    def do_GET(self) -> None:
+        names = ("remote-user", "remote_user")
+        body = ",".join(v for k, v in self.headers.items() if k.lower() in names).encode()
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body if self.command == "GET" else b"")
+
+    do_HEAD = do_POST = do_GET  # noqa: N815 (the base class's names)
+
+    def log_message(self, *_args: object) -> None:
+        pass
+
+
+@contextlib.contextmanager
+def running_backend() -> Iterator[int]:
+    """Run the application and yield its port."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), _EchoUser) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield server.server_address[1]
+        finally:
+            server.shutdown()
+
+
+@contextlib.contextmanager
+def running_proxy(proxy: str, site: str, port: int, directory: Path) -> Iterator[None]:
+    """Run a proxy on loopback with the configuration `site`, keeping its files in `directory`."""
+    program, file = find_program_or_skip_test(proxy), directory / f"{proxy}-{port}.yml"
+    if proxy == "caddy":
+        options = (
+            f"admin off\nauto_https off\ndefault_bind 127.0.0.1\nstorage file_system {directory}"
+        )
+        file.write_text(f"{{\n{options}\n}}\n{site}")
+        homes = (f"XDG_CONFIG_HOME={directory}", f"XDG_DATA_HOME={directory}")
+        command = ["env", *homes, program, "run", "--adapter", "caddyfile", "--config", str(file)]
+    elif proxy == "traefik":
+        file.write_text(site)
+        command = [program, f"--providers.file.filename={file}", "--global.checknewversion=false"]
+        command.append(f"--entrypoints.web.address=127.0.0.1:{port}")
+    else:
+        kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+        temporary = "".join(f"{kind}_temp_path {directory}/{kind};\n" for kind in kinds)
+        file.write_text(
+            f"daemon off;\npid {directory}/nginx-{port}.pid;\nerror_log stderr;\nevents {{}}\n"
+            f"http {{ access_log off; keepalive_timeout 600;\n{temporary}"
+            f"{site.replace('listen ', 'listen 127.0.0.1:')} }}\n"
+        )
+        command = [program, "-e", "stderr", "-c", str(file)]
+    log = file.with_suffix(".log")
+    with run_server_process(command, log):
+        wait_for_port(port, log)
+        yield
+
+
+class Browser(contextlib.AbstractContextManager):
+    """One TLS connection to the site. It never reconnects."""
+
+    def __init__(self, port: int, ca_file: Path, identity: Path) -> None:
+        context = ssl.create_default_context(cafile=ca_file)
+        context.load_cert_chain(identity)
+        self._connection = http.client.HTTPConnection(SITE, port)
+        self._connection.auto_open = 0
+        plain = socket.create_connection(("127.0.0.1", port), 30)
+        self._connection.sock = context.wrap_socket(plain, server_hostname=SITE)
+
+    def __exit__(self, *_details: object) -> None:
+        self._connection.close()
+
+    def get(self, path: str = "/", headers: Mapping[str, str] | None = None) -> str | int:
+        """Return the user that the application saw, or the status of a refusal."""
+        self._connection.request("GET", path, headers=headers or {})
+        response = self._connection.getresponse()
+        body = response.read()
+        return body.decode() if response.status == 200 else response.status

@@ -1,0 +1,164 @@
+"""The revocation check's verdicts, on the data of real brokers."""
+
+import base64
+import ssl
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from broker.authority import crl
+from broker.clock import wall_clock_s
+from broker.wire.ids import Service
+from broker.wire.revocation_checks import (
+    CheckingNodesView,
+    CheckState,
+    GetCheckState,
+    ListCheckingNodes,
+)
+from tests.support.mesh import rollover_steps
+from tests.support.mesh.crl_helpers import request_crl_test_certificates
+from tests.support.mesh.guest_helpers import revoke
+from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.mesh.in_process_mesh import InProcessNode, install_fake_clock
+from tests.support.revocation.clients import PROXIES, encode_header, issue
+from tests.support.revocation.cluster import Cluster, shortened_limits
+from workers.gateway.check import logic
+
+DAY_S = 86_400
+
+
+@pytest.fixture
+def cluster(home: Path) -> Iterator[Cluster]:
+    with install_fake_clock() as clock, shortened_limits():
+        yield Cluster.create(home / "mesh", clock, standby=False)
+
+
+def load(node: InProcessNode) -> logic.Checker:
+    """Load a node's data and report its CRL, as the gateway does."""
+    state = node.ask(Service.GATEWAY, GetCheckState(), CheckState)
+    trust = rollover_steps.fetch_served_trust_material(node)
+    loaded = GetCheckState(state.version, trust.crl_number)
+    assert node.ask(Service.GATEWAY, loaded, CheckState) == CheckState(state.version)
+    return logic.Checker(state.issuers, trust.crl, state.serials)
+
+
+def judge(checker: logic.Checker, leaf: bytes, path: str = "/check", later_s: int = 0) -> str:
+    """Return the holder's name, or the verdict in parentheses."""
+    site = logic.parse_path(path)
+    try:
+        return checker.admit(site, [encode_header(site.proxy, leaf)], wall_clock_s() + later_s)
+    except logic.RefusedError as error:
+        return f"({error.verdict})"
+
+
+def read_certificate(node: InProcessNode) -> bytes:
+    file = node.broker.paths.certificates / node.host / "live/cert.pem"
+    return ssl.PEM_cert_to_DER_cert(file.read_text())
+
+
+def test_only_valid_client_certificates_of_the_mesh_pass(cluster: Cluster, home: Path) -> None:
+    atlas = cluster["atlas"].broker
+    phone, lost, printer = issue(atlas, "phone"), issue(atlas, "lost"), issue(atlas, "tv", "server")
+    revoke(atlas, lost.serial)
+    (home / "other").mkdir()
+    foreign = issue(InProcessBroker.create_with_new_mesh(home / "other"), "phone")
+    cluster.settle()
+    checker, member = load(cluster["cedar"]), read_certificate(cluster["birch"])
+    forged = phone.leaf.replace(b"phone", b"admin")
+    for proxy in PROXIES:
+        path = f"/check/{proxy}"
+        assert judge(checker, phone.leaf, path) == "phone"
+        assert judge(checker, member, path) == "member:birch"
+        assert judge(checker, lost.leaf, path) == "(revoked)"
+        for bad in (printer.leaf, foreign.leaf, forged, phone.issuing, phone.leaf[:-1], b""):
+            assert judge(checker, bad, path) == "(invalid)"
+    assert judge(checker, member, later_s=31 * DAY_S) == "(expired)"
+    assert judge(checker, phone.leaf, later_s=-DAY_S) == "(expired)"
+    assert judge(checker, phone.leaf, later_s=900 * DAY_S) == "(no-crl)"
+    assert judge(logic.Checker([phone.issuing], b""), phone.leaf) == "(no-crl)"
+    test_certificates = request_crl_test_certificates(cluster)
+    assert judge(checker, test_certificates.newest) == "(revoked)"
+
+
+def test_list_of_holders_tells_a_member_from_a_guest(cluster: Cluster) -> None:
+    phone, member = issue(cluster["atlas"].broker, "phone"), read_certificate(cluster["birch"])
+    checker = load(cluster["atlas"])
+    assert judge(checker, phone.leaf, "/check/caddy/tablet,phone") == "phone"
+    assert judge(checker, member, "/check/caddy/member:birch") == "member:birch"
+    for names in ("birch", "member:phone", "phone-2,hone,", ",", "*"):
+        for leaf in (phone.leaf, member):
+            assert judge(checker, leaf, f"/check/caddy/{names}") == "(not-permitted)"
+
+
+@pytest.mark.parametrize(
+    "path", ["/", "/check/", "/check/caddy/", "/check/phone", "/check/nginx/a/"]
+)
+def test_mistyped_path_is_no_site(path: str) -> None:
+    assert logic.parse_path(path) is None
+
+
+@pytest.mark.parametrize("proxy", PROXIES)
+def test_missing_repeated_or_altered_header_is_refused(proxy: str) -> None:
+    der = base64.b64decode("++++////")
+    value = encode_header(proxy, der, b"issuer")
+    assert logic.decode_header(proxy, [value]) == der
+    for values in ([], [value, value], [value.replace("+", " ").replace("%2B", " ")], ["é"]):
+        with pytest.raises(logic.RefusedError):
+            logic.decode_header(proxy, values)
+
+
+def list_checking_nodes(cluster: Cluster) -> dict[str, tuple[bool, bool]]:
+    """Return for each checking node whether it has the newest CRL and whether it is online."""
+    view = cluster.primary().ask(Service.CONSOLE, ListCheckingNodes(), CheckingNodesView)
+    return {n.host: (n.crl_number == view.crl_number, n.online) for n in view.nodes}
+
+
+def test_primary_lists_the_crl_that_each_check_has_loaded(cluster: Cluster) -> None:
+    assert list_checking_nodes(cluster) == {}
+    for host in ("atlas", "birch", "cedar"):
+        load(cluster[host])
+    cluster.run(500)
+    assert list(list_checking_nodes(cluster).values()) == [(True, True)] * 3
+    cluster["birch"].down = True
+    revoke(cluster["atlas"].broker, issue(cluster["atlas"].broker, "phone").serial)
+    cluster.run(5_000)
+    load(cluster["atlas"])
+    expected = {"atlas": (True, True), "birch": (False, False), "cedar": (False, True)}
+    assert list_checking_nodes(cluster) == expected
+    cluster.run(11_000)  # the checks that are online stop reporting, as when they are turned off
+    assert list_checking_nodes(cluster) == {"birch": (False, False)}
+
+
+def test_member_refuses_a_new_revocation_when_the_crl_is_too_large_to_serve(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    phone = issue(cluster["atlas"].broker, "phone")
+    monkeypatch.setattr(crl, "CRL_BYTES_MAX", 10)
+    revoke(cluster["atlas"].broker, phone.serial)
+    cluster.run(2_000)
+    assert judge(load(cluster["cedar"]), phone.leaf) == "(revoked)"
+    assert judge(load(cluster["atlas"]), phone.leaf) == "(no-crl)"
+    assert list_checking_nodes(cluster)["atlas"] == (False, True)
+
+
+@pytest.mark.long
+def test_clients_of_both_cas_are_judged_until_the_old_ca_retires(cluster: Cluster) -> None:
+    atlas, cluster.renewing = cluster["atlas"].broker, True
+    old, old_lost = issue(atlas, "old"), issue(atlas, "old-lost")
+    rollover_steps.start_rollover(cluster)
+    cluster.finish()
+    cluster.run(2_000)
+    new, new_lost = issue(atlas, "new"), issue(atlas, "new-lost")
+    assert new.issuing != old.issuing
+    revoke(atlas, old_lost.serial)
+    revoke(atlas, new_lost.serial)
+    cluster.run(2_000)
+    for host in ("atlas", "cedar"):
+        checker = load(cluster[host])
+        verdicts = [judge(checker, each.leaf) for each in (old, new, old_lost, new_lost)]
+        assert verdicts == ["old", "new", "(revoked)", "(revoked)"]
+    revoke(atlas, old.serial)
+    rollover_steps.wait_until_old_ca_is_retired(cluster)
+    checker = load(cluster["cedar"])
+    assert [judge(checker, each.leaf) for each in (old, new)] == ["(invalid)", "new"]

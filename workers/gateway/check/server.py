@@ -1,0 +1,115 @@
+"""The listener of the revocation check.
+
+A request never waits for the broker. A task asks it for changes once a second, and the last answer
+stays in use while the broker is down.
+"""
+
+import asyncio
+from contextlib import suppress
+from http import HTTPStatus
+
+from aiohttp import web
+from msgspec.structs import replace
+
+from broker.clock import wall_clock_s
+from broker.errors import MeshError
+from broker.wire.revocation_checks import VERDICT_HEADER, CheckState, GetCheckState
+from workers.gateway.check import logic
+from workers.shared.httpserver.connection import Connection, make_response_with_default_headers
+from workers.shared.httpserver.limits import HTTPServerLimits
+from workers.shared.httpserver.metrics import ROUTE_KEY
+from workers.shared.httpserver.routes import BrokerRequester
+from workers.shared.httpserver.server import HTTPServer
+from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
+
+REFRESH_S = 1.0
+KEEPALIVE_S = 150.0
+"""Longer than the idle timeouts of Caddy and Traefik, so that they never reuse a closing socket."""
+USER_HEADER = "Remote-User"
+USER_HEADER_ALIAS = "Remote_User"
+"""CGI and WSGI applications take it for `Remote-User`, but the proxy does not replace it."""
+
+
+class RevocationCheck:
+    """Answers a proxy's subrequests, and keeps the CRL for them up to date."""
+
+    def __init__(self, broker: BrokerRequester, limits: HTTPServerLimits) -> None:
+        self._broker = broker
+        self._trust = CACertificateAndCRLCache()
+        self._checker = logic.Checker((), b"")
+        self._loaded = GetCheckState()
+        self._refresher: asyncio.Task[None] | None = None
+        # Every request comes from the proxy, so a limit per address would apply to all its clients.
+        limits = replace(
+            limits,
+            per_source=limits.connections,
+            authenticated=0,
+            arrivals_every_ms=0,
+            requests_every_ms=0,
+            keepalive_s=KEEPALIVE_S,
+        )
+        self.server = HTTPServer("check", self._handle_request, limits, meter=broker.meter)
+
+    def start_refreshing(self) -> None:
+        """Start the task that follows the broker, unless it is running."""
+        if self._refresher is None:
+            self._refresher = asyncio.create_task(self._refresh_forever())
+
+    async def close(self) -> None:
+        await self.server.close()
+        if self._refresher is not None:
+            self._refresher.cancel()
+            with suppress(asyncio.CancelledError):
+                await self._refresher
+
+    async def _refresh_forever(self) -> None:
+        try:
+            while True:
+                with suppress(MeshError):
+                    await self._refresh()
+                await asyncio.sleep(REFRESH_S)
+        finally:
+            self._checker = logic.Checker((), b"")  # fail closed
+
+    async def _refresh(self) -> None:
+        state = await self._broker.ask(self._loaded, CheckState)
+        if state.version != self._loaded.version:
+            trust = await self._trust.read(self._broker)
+            self._checker = logic.Checker(state.issuers, trust.crl, state.serials)
+            self._loaded = GetCheckState(state.version, trust.crl_number if trust.crl else 0)
+
+    async def _handle_request(self, request: web.BaseRequest) -> web.Response:
+        connection = request.protocol
+        assert isinstance(connection, Connection), "HTTPServer always creates a Connection"
+        connection.mark_request_started()
+        try:
+            response = self._answer(request)
+        finally:
+            connection.mark_request_finished()
+        if not request.content.is_eof():
+            response.force_close()  # the body is never read
+        return response
+
+    def _answer(self, request: web.BaseRequest) -> web.Response:
+        site = logic.parse_path(request.rel_url.raw_path)
+        if site is None:
+            return _build_refusal(HTTPStatus.NOT_FOUND, "unknown-path")
+        request[ROUTE_KEY] = "/check"
+        if USER_HEADER_ALIAS in request.headers:
+            return _build_refusal(HTTPStatus.FORBIDDEN, "invalid")
+        values = request.headers.getall(logic.CERTIFICATE_HEADERS[site.proxy], ())
+        try:
+            name = self._checker.admit(site, values, wall_clock_s())
+        except logic.RefusedError as error:
+            is_down = error.verdict == "no-crl"
+            status = HTTPStatus.SERVICE_UNAVAILABLE if is_down else HTTPStatus.FORBIDDEN
+            return _build_refusal(status, error.verdict)
+        return web.Response(headers={USER_HEADER: name, "Server": "certmesh"})
+
+
+def _build_refusal(status: HTTPStatus, verdict: str) -> web.Response:
+    """Build a refusal. Caddy and Traefik show its body to the client."""
+    body = f"certmesh refused this request: {verdict}\n".encode()
+    response = make_response_with_default_headers(body, status, "text/plain", "")
+    response.headers[VERDICT_HEADER] = verdict
+    return response
