@@ -20,6 +20,7 @@ from bench import (
     renewal_latency,
     renewal_storm,
     resource_usage,
+    revocation_check,
     startup_and_recovery,
     step_ca_renewal,
     timer_member,
@@ -29,6 +30,7 @@ from bench.report import BenchmarkResult, format_results_table, write
 BENCHMARKS = {
     "mesh_port": gateway_mtls_throughput.measure_gateway_throughput,
     "fleet": fleet.measure_fleet,
+    "check": revocation_check.measure_revocation_check,
     "beside": step_ca_renewal.measure_renewal_against_step_ca,
     "acme": acme.measure_acme_issuance,
     "refusals": rejected_joins.measure_rejected_join_cost,

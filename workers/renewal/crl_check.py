@@ -122,8 +122,8 @@ def _probe_site(
             target = TLSProbeTarget(site.scheme, host, site.port)
             response = probe_service_with_client_cert(target, site.host, pairs[which], HEAD_LENGTH)
             if response != logic.UNREACHABLE:
-                break
-        return response
+                return response
+        return logic.UNREACHABLE
 
     return logic.infer_crl_enforced_by_proxy(connect)
 

@@ -369,6 +369,7 @@ def infer_crl_enforced_by_proxy(connect: Callable[[str], ServiceResponse]) -> CR
     """
     verdict = f"\r\n{VERDICT_HEADER}: revoked\r\n".lower()
     states: dict[str, CRLState] = {"newest": "newest", "always": "old"}
+    response = UNREACHABLE
     for which, state in states.items():
         response = connect(which)
         if response == UNREACHABLE:

@@ -74,7 +74,7 @@ class Lab:
 
     def run_doctor(self) -> dict[str, str]:
         """Return the state that `doctor` reports for each site."""
-        findings = json.loads(self.web.run("doctor", timeout=WAIT_S).stdout)["checks"]
+        findings = json.loads(self.web.run("doctor", timeout=WAIT_S).stdout)["findings"]
         return {f["detail"].split()[0]: f["state"] for f in findings if f["check"] == "revocation"}
 
 

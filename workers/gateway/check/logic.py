@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 from urllib.parse import quote, unquote
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from broker.certfiles.x509_fields import PARSE_ERRORS
@@ -140,7 +140,7 @@ class Checker:
 def _is_issued_by(leaf: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         leaf.verify_directly_issued_by(issuer)
-    except (InvalidSignature, *PARSE_ERRORS):
+    except (InvalidSignature, UnsupportedAlgorithm, ValueError, TypeError):
         return False
     return True
 

@@ -43,7 +43,6 @@ class RevocationCheck:
         limits = replace(
             limits,
             per_source=limits.connections,
-            authenticated=0,
             arrivals_every_ms=0,
             requests_every_ms=0,
             keepalive_s=KEEPALIVE_S,
