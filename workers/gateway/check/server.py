@@ -108,7 +108,7 @@ class RevocationCheck:
 
 def _build_refusal(status: HTTPStatus, verdict: str) -> web.Response:
     """Build a refusal. Caddy and Traefik show its body to the client."""
-    body = f"certmesh refused this request: {verdict}\n".encode()
+    body = f"Refused by the certificate check: {verdict}\n".encode()
     response = make_response_with_default_headers(body, status, "text/plain", "")
     response.headers[VERDICT_HEADER] = verdict
     return response
