@@ -28,10 +28,10 @@ from broker.backup import handlers as backup_requests
 from broker.core.handler import BoundHandler, collect_declared_handlers
 from broker.enrollment import approvals, invites, join, tokens
 from broker.failover import probes, promotion
+from broker.guests import dashboard_access, service_certs
 from broker.guests import download as guest_downloads
 from broker.guests import handlers as guest_requests
 from broker.guests import probes as guest_probes
-from broker.guests import service_certs
 from broker.inventory import handlers as inventory_requests
 from broker.notifications import outbox
 from broker.processes import leases, registry, remote
@@ -92,6 +92,7 @@ HANDLERS = collect_declared_handlers(
     ssh_revocation,
     ssh_users,
     guest_downloads,
+    dashboard_access,
     bundle,
     deployments,
     heartbeat,

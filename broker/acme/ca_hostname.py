@@ -1,4 +1,4 @@
-"""Ensure that each node that serves ACME has the CA's shared hostname in its certificate."""
+"""Ensure that each node that serves ACME or the dashboard has the CA's shared hostname."""
 
 from cryptography import x509
 
@@ -32,7 +32,7 @@ def renew_own_cert_if_missing_ca_name(acme: ACMEState, batch: Batch) -> None:
     """
     if (
         acme.ca_hostname_checked
-        or not acme.settings.listen.acme
+        or not (acme.settings.listen.acme or acme.settings.listen.dashboard_https)
         or acme.node.role not in KEY_HOLDERS
     ):
         return

@@ -144,6 +144,10 @@ def _plan_reapplying_key_compromise(
 
 
 def _plan_for_token(ledger: Ledger, token_id: str, _reason: str) -> Reapplication | None:
+    """Plan for an API token or a dashboard grant, whose revocations share one list."""
+    if (grant := ledger.get_dashboard_grant(token_id)) is not None:
+        fact = facts.DashboardAccessWithdrawn(token_id, grant.label, grant.serial, recovered=True)
+        return Reapplication(fact, f"dashboard access of {grant.label}")
     token = ledger.token(token_id)
     if token is None or token.revoked:
         return None

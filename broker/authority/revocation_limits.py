@@ -50,7 +50,7 @@ _RECOVERY_EVENTS = {
     "name": ("guest.changed",),
     "account": ("acme.account_ended", "guest.revoked"),
     "key": ("certificate.revoked", "guest.revoked", "member.revoked"),
-    "token": ("token.revoked",),
+    "token": ("token.revoked", "dashboard.withdrawn"),
 }
 """For each list that only a recovery needs, the journal events that can add to it."""
 NOUNS = {

@@ -66,6 +66,10 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "config unset": ("config unset log.level",),
     "service install": ("service install --dry-run",),
     "open": ("open", "open --https"),
+    "dashboard grant": (
+        "dashboard grant alice --scope admin",
+        "dashboard grant alice -o alice-phone.p12",
+    ),
     "member list": ("member list",),
     "member names": ("member names web --add wiki.home.internal",),
     "member revoke": ("member revoke web",),
@@ -92,7 +96,6 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
 GUESSED_COMMANDS: Mapping[str, str] = {
     "start": "use certmesh up",
     "stop": "use certmesh down",
-    "dashboard": "use certmesh open",
     "login": "use certmesh open",
     "issue": "use certmesh cert add for a local service, or certmesh guest make for a device",
     "sign": "use certmesh guest sign",

@@ -44,6 +44,10 @@ _COMMANDS_BY_TASK = {
     },
     "Manage the mesh": {
         "open": ("monitoring.open:open_", "Print a single-use login link for the dashboard."),
+        "dashboard": (
+            "monitoring.dashboard:dashboard",
+            "Serve a dashboard that can be bookmarked.",
+        ),
         "member": ("members.member:member", "List, revoke, reinstate or rename members."),
         "approval": (
             "members.approval:approval",

@@ -61,6 +61,8 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "merge.reviewed": "a merge conflict was reviewed",
         "token.created": "API token {name} was created",
         "token.revoked": "API token {name} was revoked",
+        "dashboard.granted": "a certificate of {label} was given dashboard access: {scopes}",
+        "dashboard.withdrawn": "the dashboard access of a certificate of {label} was withdrawn",
         "backup.created": "{host} created a backup",
         "backup.restored": "the mesh was restored from a backup on {host}",
         "audit.broken": "the journal head recorded by {host} does not match this journal",

@@ -18,6 +18,7 @@ from broker.errors import MeshError, StorageError
 from broker.ledger import journal, projection
 from broker.ledger.acme import ACMEQueries
 from broker.ledger.backend import Backend, Connection
+from broker.ledger.dashboard_grants import DashboardGrantQueries
 from broker.ledger.enrollment import EnrollmentQueries
 from broker.ledger.external_root import ExternalRootQueries
 from broker.ledger.guest_probes import GuestProbeQueries
@@ -52,6 +53,7 @@ class Ledger(
     MetricQueries,
     EnrollmentQueries,
     TokenQueries,
+    DashboardGrantQueries,
     RemoteWorkerGrantQueries,
     GuestQueries,
     GuestProbeQueries,

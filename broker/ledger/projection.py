@@ -21,6 +21,7 @@ from typing import Any
 
 from broker.ledger import (
     acme,
+    dashboard_grants,
     enrollment,
     external_root,
     failover,
@@ -177,6 +178,8 @@ PROJECTORS: dict[type, Projector] = {
     facts.MemberRenamed: roster_projection.apply_member_renamed,
     facts.APITokenCreated: tokens.apply_token_created,
     facts.TokenRevoked: tokens.apply_token_revoked,
+    facts.DashboardAccessGranted: dashboard_grants.apply_granted,
+    facts.DashboardAccessWithdrawn: dashboard_grants.apply_withdrawn,
     facts.RemoteWorkerHostAuthorized: remote_workers.apply_worker_host_authorized,
     facts.RemoteWorkerKeyRegistered: remote_workers.apply_worker_key_registered,
     facts.RemoteWorkerGrantRevoked: remote_workers.apply_worker_grant_revoked,

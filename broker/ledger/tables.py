@@ -35,6 +35,7 @@ PROJECTION_TABLES = (
     "outside_roots",
     "tokens",
     "token_revocations",
+    "dashboard_grants",
     "worker_grants",
     "worker_keys",
     "worker_revocations",
@@ -307,6 +308,16 @@ PROJECTIONS: tuple[str, ...] = (
         token_id TEXT PRIMARY KEY,
         sequence INTEGER NOT NULL
     ) STRICT, WITHOUT ROWID""",
+    # A withdrawn grant has its ID in `token_revocations`.
+    """CREATE TABLE dashboard_grants (
+        sequence INTEGER PRIMARY KEY,
+        grant_id TEXT NOT NULL UNIQUE,
+        label TEXT NOT NULL,
+        serial TEXT NOT NULL,
+        scopes TEXT NOT NULL,
+        created_at INTEGER NOT NULL
+    ) STRICT""",
+    "CREATE INDEX dashboard_grants_by_serial ON dashboard_grants (serial)",
     """CREATE TABLE worker_grants (
         sequence INTEGER PRIMARY KEY,
         grant_id TEXT NOT NULL UNIQUE,

@@ -2,8 +2,9 @@
 
 The projections already keep a revoked member, guest or serial revoked. This module covers what
 needs the history of both sides: a removed name or domain, and a deactivated ACME account, win
-against every grant and issuance whose primary had not seen them. The corrections are journaled as
-ordinary records, so a standby of any release applies them. Running twice changes nothing.
+against every grant and issuance whose primary had not seen them, and so does a withdrawal of a
+person's dashboard access. The corrections are journaled as ordinary records, so a standby of any
+release applies them. Running twice changes nothing.
 """
 
 from collections.abc import Iterator, Sequence
@@ -13,6 +14,7 @@ import msgspec
 from broker.authority import revocation
 from broker.authority.name_registry import list_names_derived_from_host
 from broker.core.batch import Batch
+from broker.ledger import dashboard_grants
 from broker.ledger.inventory import InventoryRow
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import GuestRow, MeshRow
@@ -108,6 +110,8 @@ def reapply_after_merge(
                 facts.CertificateIssued() | facts.CertificateRenewed() | facts.CertificateRevoked()
             ):
                 _revoke_member_if_its_serial_is_revoked(ledger, batch, fact.serial, actor)
+            case facts.DashboardAccessGranted() | facts.DashboardAccessWithdrawn():
+                _withdraw_concurrent_dashboard_grants(history, batch, fact.label, actor)
             case _:
                 pass
     revocation.revoke_certificates_of_compromised_keys(ledger, batch, actor)
@@ -228,6 +232,28 @@ def _revoke_member_if_its_serial_is_revoked(
         reason = f"{facts.MERGE_REASON_PREFIX}its certificate {serial} was revoked"
         fact = facts.MemberRevoked(member.member_id, member.host, reason)
         revocation.record_revocation(ledger, batch, fact, actor)
+
+
+def _withdraw_concurrent_dashboard_grants(
+    history: _History, batch: Batch, label: str, actor: str
+) -> None:
+    """Withdraw a person's grants that one primary made while the other withdrew any of them."""
+    ledger = history.ledger
+    records = ledger.list_name_and_account_change_records(dashboard_grants.make_history_key(label))
+    withdrawals = [
+        record
+        for record in records
+        if isinstance(record.fact, facts.DashboardAccessWithdrawn) and not record.fact.recovered
+    ]
+    for record in records:
+        grant = record.fact
+        if (
+            isinstance(grant, facts.DashboardAccessGranted)
+            and ledger.get_dashboard_grant(grant.grant_id) is not None
+            and any(history.are_concurrent(record, withdrawal) for withdrawal in withdrawals)
+        ):
+            fact = facts.DashboardAccessWithdrawn(grant.grant_id, label, grant.serial)
+            revocation.record_revocation(ledger, batch, fact, actor)
 
 
 def _open_reviews_for_domains_granted_twice(

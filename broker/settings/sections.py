@@ -49,6 +49,7 @@ class ListenSettings(validation.SettingsSection, frozen=True):
     secrets. `workers` accepts remote renewal workers (ZeroMQ with CURVE). `acme` serves ACME
     clients and also accepts TLS 1.2. `http` serves the public trust page and CRLs. `check`
     answers a reverse proxy's revocation checks over plain HTTP.
+    `dashboard_https` serves the dashboard to people with a client certificate.
     """
 
     enroll: str = "[::]:7642"
@@ -61,6 +62,7 @@ class ListenSettings(validation.SettingsSection, frozen=True):
     acme: str = ""
     http: str = ""
     check: str = ""
+    dashboard_https: str = ""
 
 
 class CASettings(validation.SettingsSection, frozen=True):

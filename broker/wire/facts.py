@@ -32,6 +32,7 @@ from broker.wire.facts_authority import (
     RootCrossSigned,
     UnlockKeyShareSentToPeer,
 )
+from broker.wire.facts_dashboard import DashboardAccessGranted, DashboardAccessWithdrawn
 from broker.wire.facts_enrollment import (
     APITokenCreated,
     ApprovalDenied,
@@ -120,6 +121,8 @@ __all__ = [
     "CertificateRenewed",
     "CertificateRevoked",
     "ConflictSide",
+    "DashboardAccessGranted",
+    "DashboardAccessWithdrawn",
     "EnrollmentClosed",
     "EnrollmentOpened",
     "FailoverPromoted",
@@ -363,6 +366,8 @@ AnyFact = (
     | UnlockKeyShareSentToPeer
     | APITokenCreated
     | TokenRevoked
+    | DashboardAccessGranted
+    | DashboardAccessWithdrawn
     | BackupCreated
     | BackupRestored
     | RolloverStarted

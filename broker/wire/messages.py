@@ -12,6 +12,7 @@ from broker.wire import (
     authority,
     backup,
     base,
+    dashboard,
     deployments,
     enrollment,
     events,
@@ -43,7 +44,7 @@ from broker.wire.ids import Count, RequestId
 _MODULES = (
     *(acme, approval, audit, authority, backup, base, enrollment, failover, failover_probes),
     *(guests, inventory, liveness, metrics, node, notifications, policy, remote_workers, renewal),
-    *(deployments, revocation_checks, revocation_reports),
+    *(dashboard, deployments, revocation_checks, revocation_reports),
     *(replication, rollover, roster, key_slots, ssh, tokens, watchdog, work),
 )
 """Every module that defines requests or replies. Messages defined elsewhere cannot be decoded."""

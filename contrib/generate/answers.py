@@ -18,6 +18,7 @@ from msgspec import UNSET, Meta, UnsetType
 from broker.certfiles.describe import Description
 from broker.cli.commands.certificates.trust_check import TrustCheckResult
 from broker.cli.commands.guests.checking_nodes import CheckReach
+from broker.cli.commands.monitoring import dashboard
 from broker.units import UnixSeconds
 from broker.wire import (
     acme,
@@ -268,6 +269,11 @@ ANSWERS: dict[str, Shape] = {
     "audit-export": (None, {"file": str, "rows": int, "last": int}),
     "backup-create": (backup.BackupView, {}),
     "backup-list": (backup.BackupListView, {}),
+    "dashboard-enable": (dashboard.ListenerResult, {}),
+    "dashboard-disable": (dashboard.ListenerResult, {}),
+    "dashboard-grant": (dashboard.GrantResult, {}),
+    "dashboard-withdraw": (dashboard.WithdrawResult, {}),
+    "dashboard-list": (dashboard.ListResult, {}),
     "token-create": (token.TokenCreated, {}),
     "token-list": (token.TokensView, {}),
     "token-revoke": (None, {"name": str, "state": str}),

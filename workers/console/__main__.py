@@ -8,6 +8,7 @@ from broker.runtime.main import has_once_flag, run_process
 from broker.runtime.paths import Paths
 from broker.runtime.privileges import RequiredPrivileges
 from broker.settings.sections import Settings
+from broker.wire.events import BundleChanged, CertificateChanged
 from broker.wire.ids import Service
 from workers.console.service import ConsoleService
 from workers.shared.httpserver.lifecycle import run_listeners
@@ -25,10 +26,12 @@ def main(settings: Settings, paths: Paths) -> int:
     def build_console(broker: BrokerRequester) -> ConsoleService:
         return ConsoleService(settings, paths, broker, limits)
 
+    wake_events = (CertificateChanged, BundleChanged) if settings.listen.dashboard_https else ()
     return asyncio.run(
-        run_listeners(paths, Service.CONSOLE, (), build_console, once=has_once_flag())
+        run_listeners(paths, Service.CONSOLE, wake_events, build_console, once=has_once_flag())
     )
 
 
 if __name__ == "__main__":
-    sys.exit(run_process(main, privileges=RequiredPrivileges(listens=("dashboard", "metrics"))))
+    privileges = RequiredPrivileges(listens=("dashboard", "dashboard_https", "metrics"))
+    sys.exit(run_process(main, privileges=privileges))

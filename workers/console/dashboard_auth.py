@@ -1,12 +1,17 @@
-"""Authenticate requests on the dashboard's ports by API token or browser session.
+"""Authenticate requests on the dashboard's ports by API token, session or client certificate.
 
-The HTTPS port accepts sessions only. The other port uses plain HTTP, so three rules protect its
+The HTTPS port accepts no tokens. The other port uses plain HTTP, so three rules protect its
 credentials: it binds only to a loopback address, the `Host` header must name this machine (against
 DNS rebinding), and responses carry no CORS headers.
+
+A browser presents a client certificate whichever site caused the request, and has no `SameSite`
+for it. Another site may therefore only link to the dashboard, and the `Host` header must be a name
+in this node's certificate.
 """
 
 import hashlib
 import re
+import ssl
 from collections import OrderedDict
 from collections.abc import Collection
 from ipaddress import ip_address
@@ -16,6 +21,7 @@ from msgspec.structs import replace
 from broker.clock import boottime_ms
 from broker.errors import BadCredentialError, ForbiddenError, SettingsError
 from broker.units import Millis
+from broker.wire.dashboard import AuthenticateDashboardCertificate, DashboardGrants
 from broker.wire.tokens import AuthenticateAPIToken, TokenView
 from workers.console.sessions import Session, SessionStore
 from workers.shared.httpserver.dispatch import RequestCredentials
@@ -143,9 +149,13 @@ def hash_token(token: str) -> str:
 
 
 class SessionCaller(Caller, frozen=True, kw_only=True):
-    """A caller authenticated by a browser session."""
+    """A caller authenticated by a browser session, or by a client certificate.
+
+    A certificate's `session` is not stored, and lasts for one request.
+    """
 
     session: Session
+    by_certificate: bool = False
 
 
 def check_same_origin(credentials: RequestCredentials, scheme: str = "http") -> None:
@@ -161,13 +171,15 @@ def check_same_origin(credentials: RequestCredentials, scheme: str = "http") -> 
 
 
 class DashboardAuthenticator:
-    """Authenticates dashboard requests by session cookie or API token.
+    """Authenticates dashboard requests by session cookie, API token or client certificate.
 
     On the loopback port, the token is used if the request has one, or if it has no valid session.
+    On the HTTPS port, the certificate is used if the request has no valid session.
     """
 
     def __init__(self, sessions: SessionStore, broker: BrokerRequester) -> None:
         self._sessions = sessions
+        self._broker = broker
         self._tokens = APITokenAuthenticator(broker)
 
     async def __call__(self, caller: Caller, credentials: RequestCredentials) -> Caller:
@@ -179,16 +191,58 @@ class DashboardAuthenticator:
                 return await self._tokens(caller, credentials)
         if credentials.scope == "none":
             return caller
+        by_certificate, holder, command = session is None, "this session", "certmesh open"
         if session is None:
-            raise BadCredentialError(
-                "this port requires a browser session", hint="certmesh open --https"
-            )
+            person, session = await self._authenticate_certificate(credentials)
+            holder, command = person, f"certmesh dashboard grant {person}"
         check_same_origin(credentials, "https" if self._sessions.https else "http")
-        require_scope_for_route("this session", session.scopes, credentials.scope, "certmesh open")
+        require_scope_for_route(holder, session.scopes, credentials.scope, command)
         return SessionCaller(
             source=caller.source,
             operator=session.operator,
             lacks_admin_scope="admin" not in session.scopes,
             is_token_or_session=True,
             session=session,
+            by_certificate=by_certificate,
+        )
+
+    async def _authenticate_certificate(
+        self, credentials: RequestCredentials
+    ) -> tuple[str, Session]:
+        """Return the person and the scopes. Nothing is cached, so a revocation applies at once."""
+        if not self._sessions.server_names:
+            raise BadCredentialError(
+                "this port requires a browser session", hint="certmesh open --https"
+            )
+        request = _read_client_certificate(credentials.tls)
+        _require_own_site(credentials, self._sessions.server_names)
+        (grant,) = (await self._broker.ask(request, DashboardGrants)).grants
+        operator = f"{grant.person} (by certificate)"
+        return grant.person, Session(operator, grant.scopes, Millis(0))
+
+
+def _read_client_certificate(tls: ssl.SSLObject | None) -> AuthenticateDashboardCertificate:
+    """Identify the certificate that the TLS handshake has verified."""
+    if tls is None or (der := tls.getpeercert(binary_form=True)) is None:
+        raise BadCredentialError(
+            "no client certificate was presented", hint="certmesh dashboard grant PERSON"
+        )
+    from cryptography import x509  # noqa: PLC0415 (only the HTTPS listener needs it)
+
+    serial = x509.load_der_x509_certificate(der).serial_number
+    return AuthenticateDashboardCertificate(f"{abs(serial):x}", hashlib.sha256(der).hexdigest())
+
+
+def _require_own_site(credentials: RequestCredentials, names: Collection[str]) -> None:
+    """Raise ForbiddenError for a foreign `Host`, or a request made by another site's page."""
+    match = _HOST.fullmatch(credentials.host)
+    if match is None or match["name"].strip("[]").lower().removesuffix(".") not in names:
+        raise ForbiddenError(
+            "this port only accepts requests addressed to a name in the node's certificate",
+            hint="use the URL from certmesh dashboard list",
+        )
+    if credentials.is_embedded or credentials.origin not in ("", f"https://{credentials.host}"):
+        raise ForbiddenError(
+            "this request did not come from a page of this dashboard",
+            hint="open the page in this dashboard and try again",
         )

@@ -1,12 +1,12 @@
 """The dashboard's HTTPS listener, for phones and other machines.
 
-It opens on `certmesh open --https` and closes once its last link and session have ended, so the
-network reaches the dashboard only while an operator uses it. It presents the node's certificate.
+It presents the node's certificate. With `listen.dashboard_https`, it is always open and asks for a
+client certificate. Otherwise it opens on `certmesh open --https` and closes once its last link and
+session have ended, so the network reaches the dashboard only while an operator uses it.
 """
 
 import asyncio
 import ssl
-from pathlib import Path
 
 from cryptography import x509
 
@@ -20,11 +20,12 @@ from broker.wire.console_api import DEFAULT_DASHBOARD_HTTPS_PORT
 from workers.console.dashboard_server import DashboardServer
 from workers.console.listen import start_http_server_on_port
 from workers.console.sessions import SessionStore
+from workers.shared.certificates.listener_chain import get_tls_listener_chain_path
 from workers.shared.httpserver import tls
 
 
 class HTTPSDashboard:
-    """Serves the dashboard over HTTPS for as long as `sessions` has a login link or session."""
+    """Serves the dashboard over HTTPS, permanently or while `sessions` has a link or session."""
 
     def __init__(
         self, settings: Settings, paths: Paths, dashboard: DashboardServer, sessions: SessionStore
@@ -33,7 +34,8 @@ class HTTPSDashboard:
         self._settings = settings
         self._paths = paths
         self._dashboard = dashboard
-        self._version: Path | None = None
+        self._address = settings.listen.dashboard_https
+        self._material: tls.TLSMaterial | None = None
         self._closing: asyncio.Task[None] | None = None
 
     async def open_and_get_origin(self, port: int) -> str:
@@ -49,6 +51,8 @@ class HTTPSDashboard:
         context, names = self._load_certificate()
         if server.is_open:
             server.swap_tls_context(context)
+        elif self._address:
+            start_http_server_on_port(server, self._address, "listen.dashboard_https", context)
         else:
             host, _ = advertised_addresses.split_host_and_port(listen.enroll or listen.mesh)
             address = advertised_addresses.join_host_port(
@@ -64,13 +68,19 @@ class HTTPSDashboard:
         return f"https://{advertised_addresses.join_host_port(host, open_port)}"
 
     def round(self) -> None:
-        """Close the listener if nobody can log in, or else pick up a renewed certificate."""
+        """Open or close the listener as needed, and pick up a renewed certificate or a new root.
+
+        Raises:
+            UnavailableError: The port is in use, or the node has no usable certificate.
+        """
         server = self._dashboard.server
         if not server.is_open:
-            return
-        if not self.sessions.is_in_use(boottime_ms()):
+            if self._address:
+                context, _ = self._load_certificate()
+                start_http_server_on_port(server, self._address, "listen.dashboard_https", context)
+        elif not self._address and not self.sessions.is_in_use(boottime_ms()):
             self._closing = asyncio.create_task(server.close())
-        elif tls.load_tls_material(self._paths).directory != self._version:
+        elif tls.load_tls_material(self._paths) != self._material:
             server.swap_tls_context(self._load_certificate()[0])
 
     async def close(self) -> None:
@@ -81,10 +91,19 @@ class HTTPSDashboard:
     def _load_certificate(self) -> tuple[ssl.SSLContext, x509.SubjectAlternativeName]:
         material = tls.load_tls_material(self._paths)
         with tls.translate_certificate_load_errors(material):
-            context = tls.build_server_tls_context(material)
+            context = tls.build_server_tls_context(material, cross_signed=bool(self._address))
+            if self._address:
+                # Without a certificate, a browser gets the login page instead of a TLS error.
+                context.verify_mode = ssl.CERT_OPTIONAL
+                # The file adds the intermediate CA, which some browsers do not send.
+                chain = get_tls_listener_chain_path(material.directory)
+                context.load_verify_locations(chain, cadata=material.root_pem)
             leaf = x509.load_pem_x509_certificate((material.directory / "cert.pem").read_bytes())
-        self._version = material.directory
-        return context, leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        self._material = material
+        if self._address:
+            self.sessions.server_names = frozenset(str(name.value) for name in names)
+        return context, names
 
     def _choose_host_from_certificate_sans(self, names: x509.SubjectAlternativeName) -> str:
         """Choose the host for the dashboard's URL from this node's certificate SANs.

@@ -3,7 +3,7 @@
 The socket authenticates callers by peer credentials. The port authenticates them by API token or
 browser session, and opens at startup if configured or otherwise on the first `certmesh open`. Both
 have the same routes, and each route declares the scope that a token or session needs.
-`certmesh open --https` adds a third listener, for browser sessions only.
+`listen.dashboard_https` or `certmesh open --https` adds a third listener, which accepts no tokens.
 """
 
 import asyncio
@@ -103,8 +103,8 @@ class ConsoleService:
             self.metrics.round()
         finally:
             # A port that is in use must not keep the HTTPS listener open to the network.
-            if self._https is not None:
-                self._https.round()
+            if self._https is not None or self._settings.listen.dashboard_https:
+                self._load_https_dashboard().round()
 
     def _open_admin_api_socket(self) -> None:
         path = self._paths.api_socket
@@ -135,13 +135,17 @@ class ConsoleService:
     async def _open_dashboard(self, body: OpenDashboardSessionBody) -> tuple[SessionStore, str]:
         if not body.https:
             return self._sessions, f"http://{self._dashboard.open_port_and_get_address()}"
+        https = self._load_https_dashboard()
+        return https.sessions, await https.open_and_get_origin(body.port)
+
+    def _load_https_dashboard(self) -> "HTTPSDashboard":
         if self._https is None:
             from workers.console.https_dashboard import HTTPSDashboard  # noqa: PLC0415 (lazy import)
 
             sessions = SessionStore(https=True)
             server = self._create_dashboard_server("", sessions, "dashboard-https")
             self._https = HTTPSDashboard(self._settings, self._paths, server, sessions)
-        return self._https.sessions, await self._https.open_and_get_origin(body.port)
+        return self._https
 
 
 async def _raise_dashboard_unavailable(_body: OpenDashboardSessionBody) -> tuple[SessionStore, str]:

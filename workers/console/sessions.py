@@ -44,10 +44,15 @@ class SessionStore:
     Cookies are not isolated by port, so each process uses a random cookie name. Otherwise the
     dashboards of several nodes on one machine would overwrite each other's cookies. Each listener
     has its own store, so a link or cookie that has traveled over plain HTTP is useless elsewhere.
+
+    Attributes:
+        server_names: The names and addresses under which the listener also accepts client
+            certificates; empty if it accepts none.
     """
 
     def __init__(self, *, https: bool = False) -> None:
         self.https = https
+        self.server_names: frozenset[str] = frozenset()
         self.cookie = f"{'__Host-' if https else ''}certmesh-{secrets.token_hex(4)}"
         self._links: OrderedDict[str, Session] = OrderedDict()
         self._open: OrderedDict[str, Session] = OrderedDict()

@@ -118,9 +118,10 @@ def check_ports_and_addresses(node: DoctorContext) -> Iterator[Finding]:
     programs = node.supervised_programs
     own_pids = {program.pid for program in programs or ()}
     listen = node.settings.listen
+    keys = ("enroll", "mesh", "dashboard", "dashboard_https", "metrics", "workers", "http", "check")
     ports = [
         _probe_port(key, endpoint, own_pids)
-        for key in ("enroll", "mesh", "dashboard", "metrics", "workers", "http", "check")
+        for key in keys
         if (endpoint := getattr(listen, key)) and not endpoint.endswith(":0")
     ]
     # A node does not listen until it has a certificate.

@@ -207,6 +207,7 @@ def _check_users_can_bind_their_ports(settings: Settings) -> None:
         "check": Service.GATEWAY.value,
         "acme": Service.ACME.value,
         "dashboard": Service.CONSOLE.value,
+        "dashboard_https": Service.CONSOLE.value,
         "metrics": Service.CONSOLE.value,
     }
     for key, program in program_by_key.items():

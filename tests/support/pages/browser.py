@@ -1,11 +1,15 @@
 """Launches the system Chromium and records problems on a page."""
 
+import json
+import os
 import shutil
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
-from playwright.sync_api import Browser, Page, Request, sync_playwright
+from playwright.sync_api import Browser, BrowserContext, Page, Request, sync_playwright
 
 CHROMIUM = shutil.which("chromium") or ""
 
@@ -19,6 +23,38 @@ def launch_chromium() -> Iterator[Browser]:
             yield browser
         finally:
             browser.close()
+
+
+@contextmanager
+def launch_chromium_with_certificate(
+    home: Path, root: Path, pkcs12: Path, password: str, *arguments: str
+) -> Iterator[BrowserContext]:
+    """Launch Chromium in a new `home`, after importing a root and a client certificate.
+
+    It presents the certificate to any site that asks, like a user who has chosen it before.
+    """
+    store, profile = home / ".pki" / "nssdb", home / "profile"
+    store.mkdir(parents=True)
+    for command in (
+        ("certutil", "-N", "--empty-password"),
+        ("certutil", "-A", "-n", "mesh", "-t", "C,,", "-i", root),
+        ("pk12util", "-i", pkcs12, "-W", password),
+    ):
+        subprocess.run([*command, "-d", f"sql:{store}"], check=True, capture_output=True)
+    exceptions = {"auto_select_certificate": {"*,*": {"setting": {"filters": [{}]}}}}
+    (profile / "Default").mkdir(parents=True)
+    (profile / "Default" / "Preferences").write_text(
+        json.dumps({"profile": {"content_settings": {"exceptions": exceptions}}})
+    )
+    environment = {**os.environ, "HOME": str(home), "XDG_CONFIG_HOME": "", "XDG_DATA_HOME": ""}
+    with sync_playwright() as playwright:
+        context = playwright.chromium.launch_persistent_context(
+            profile, executable_path=CHROMIUM, env=environment, args=arguments
+        )
+        try:
+            yield context
+        finally:
+            context.close()
 
 
 class ErrorRecordingBrowserPage:

@@ -20,6 +20,7 @@ from broker.wire.approval import ApprovalListView, DecideApproval, ListApprovals
 from broker.wire.authority import CAInfoView, GetCAInfo, LockAuthority, UnlockAuthority
 from broker.wire.backup import TakeBackup
 from broker.wire.base import Request
+from broker.wire.dashboard import GrantDashboardAccess, WithdrawDashboardAccess
 from broker.wire.enrollment import (
     CreateInvite,
     FinishTOTPRotation,
@@ -239,6 +240,11 @@ def _prepare_remove_key_slot(_stage: PreparedMesh, ask: Ask) -> Request:
     return RemoveKeySlot(slot.slot_id, PASSPHRASE.encode(), OPERATOR)
 
 
+def _prepare_dashboard_withdrawal(_stage: PreparedMesh, ask: Ask) -> Request:
+    ask(Service.CONSOLE, GrantDashboardAccess("bob", ("read",), make_csr("bob"), operator=OPERATOR))
+    return WithdrawDashboardAccess("bob", operator=OPERATOR)
+
+
 def _prepare_request_during_rollover(request: Request) -> Callable[[PreparedMesh, Ask], Request]:
     """Return a setup function that starts a CA rollover and then returns `request`."""
 
@@ -278,6 +284,10 @@ CASES: dict[type[Request], RetryCase] = {
         lambda _: CreateToken("ef" * 32, "writer", ("admin",), 3600, OPERATOR)
     ),
     RevokeToken: _make_console_retry_case(lambda _: RevokeToken("reader", OPERATOR)),
+    GrantDashboardAccess: _make_console_retry_case(
+        lambda _: GrantDashboardAccess("alice", ("read",), make_csr("alice"), operator=OPERATOR)
+    ),
+    WithdrawDashboardAccess: RetryCase(Service.CONSOLE, _prepare_dashboard_withdrawal),
     AuthorizeRemoteWorker: _make_console_retry_case(
         lambda _: AuthorizeRemoteWorker("oak", OPERATOR)
     ),

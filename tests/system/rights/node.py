@@ -40,6 +40,7 @@ enroll = "127.0.0.1:0"
 mesh = "127.0.0.1:0"
 metrics = "127.0.0.1:0"
 dashboard = "127.0.0.1:0"
+dashboard_https = "127.0.0.1:0"
 workers = "127.0.0.1:0"
 [failover]
 grace = "20m"
@@ -73,7 +74,7 @@ class Node:
         self.paths = resolve_node_paths(home / "certmesh.toml", self.settings)
         self.caller = ConnectionOrigin(source="uid:0", uid=0)
         self.own: IssuedCertificateChain | None = None
-        self.enroll = self.mesh = self.dashboard = self.metrics = 0
+        self.enroll = self.mesh = self.dashboard = self.dashboard_https = self.metrics = 0
 
     def install_certificate(
         self, issued: IssuedCertificateChain, key: ec.EllipticCurvePrivateKey
@@ -119,6 +120,7 @@ class Node:
                 get_listening_port(console.dashboard),
                 get_listening_port(console.metrics.server),
             )
+            self.dashboard_https = get_listening_port(console._https._dashboard.server)
             yield self
 
     @contextmanager

@@ -24,6 +24,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/ca/unlock-code": {"code": "123456"},
     "POST /v1/enrollment/totp/confirm": {"code": "123456"},
     "POST /v1/invites": {"host": "guest"},
+    "POST /v1/dashboard/grants/{name}": {},
     "POST /v1/backups": {},
     "POST /v1/ssh/revoke-ca": {},
     "POST /v1/ssh/revoke": {"label": "nobody"},

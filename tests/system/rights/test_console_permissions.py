@@ -4,8 +4,11 @@ import base64
 import itertools
 import os
 import re
+import ssl
 from collections.abc import Callable, Iterator
+from urllib.parse import urlsplit
 
+import msgspec
 import pytest
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
@@ -13,6 +16,7 @@ from cryptography.hazmat.primitives.twofactor.totp import TOTP
 from broker.clock import wall_clock_s
 from broker.wire.acme import CreateGuestEABCredentials
 from broker.wire.api import get_endpoint
+from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.operator_names import OPERATOR_HEADER
 from contrib.generate.openapi_files import apis_by_file_name
 from tests.support.mesh.in_process_broker import PASSPHRASE
@@ -23,8 +27,15 @@ from tests.system.rights.client import (
     HTTPClient,
     make_tcp_connector,
     make_unix_socket_connector,
+    tls,
 )
-from tests.system.rights.mesh import Mesh
+from tests.system.rights.mesh import (
+    ClientIdentity,
+    Mesh,
+    generate_private_key,
+    make_base64_csr,
+    make_client_tls_context,
+)
 from tests.system.rights.permission_checks import (
     assert_permissions_match_table,
     diff_routes_against_table,
@@ -64,6 +75,7 @@ class ConsoleCallers:
         self.origin = f"http://127.0.0.1:{self.node.dashboard}"
         self._credentials: dict[str, dict[str, str]] = {"no token": {}}
         self._browser_keys: dict[str, bytes] = {}
+        self._certificates = self._create_certificates()
         for scope in SCOPES:
             self._credentials[f"{scope} token"] = self._create_token_headers(scope, scope)
         self._credentials["unknown token"] = {"Authorization": "Bearer cmt_" + "Z" * 43}
@@ -93,6 +105,8 @@ class ConsoleCallers:
             response = client.ask(route.method, path, body)
             self.node.caller = ConnectionOrigin(source="uid:0", uid=0)
             return response
+        if caller.endswith("certificate"):
+            return self._ask_with_certificate(caller, route, path, body)
         headers, source = self._get_caller_headers(caller), next(SOURCES)
         if format_route_label(route) == "POST /continuity" and isinstance(body, bytes):
             body += b"&browser_key=" + self._browser_keys.get(headers.get("Cookie", ""), b"")
@@ -101,6 +115,50 @@ class ConsoleCallers:
             who, lambda: HTTPClient(make_tcp_connector(self.node.dashboard, source), headers)
         )
         return client.ask(route.method, path, body)
+
+    def _ask_with_certificate(
+        self, caller: str, route: Route, path: str, body: object
+    ) -> HTTPResponse:
+        port = self.node.dashboard_https
+        host = f"evil.example:{port}" if caller == "rebound certificate" else f"127.0.0.1:{port}"
+        origin = "https://evil.example" if caller == "cross-site certificate" else f"https://{host}"
+        if "{link}" in route.path:
+            login = self.mesh.send_admin_request("POST", "/v1/dashboard/open", {"https": True})
+            path = urlsplit(login["url"]).path
+        if caller == "invite certificate" and isinstance(body, bytes):
+            body = body.replace(b"gadget", b"gizmo")  # the invite session owns the guest gadget
+        connect = tls(port, self._certificates[caller], "127.0.0.1", next(SOURCES))
+        client = self.last.get(
+            caller, lambda: HTTPClient(connect, {"Host": host, "Origin": origin})
+        )
+        return client.ask(route.method, path, body)
+
+    def _create_certificates(self) -> dict[str, ssl.SSLContext]:
+        mesh = self.mesh
+
+        def issue(label: str, path: str, **fields: object) -> ssl.SSLContext:
+            key = generate_private_key()
+            body = {"csr": make_base64_csr(label, key), **fields}
+            reply = mesh.send_admin_request("POST", path.format(label), body)
+            issued = msgspec.convert(reply["issued"], IssuedCertificateChain)
+            return ClientIdentity(issued, key, label, self.node.paths.home).context
+
+        grant, guest = "/v1/dashboard/grants/{}", "/v1/guests/{}/certificate"
+        contexts = {scope: issue(scope, grant, scopes=[scope]) for scope in SCOPES}
+        contexts |= {
+            name: issue(name, grant, scopes=["admin"]) for name in ("withdrawn", "revoked")
+        }
+        mesh.send_admin_request("POST", "/v1/dashboard/grants/withdrawn/withdraw", {})
+        mesh.send_admin_request("POST", "/v1/guests/revoked/revoke", {"reason": "lost"})
+        contexts |= {
+            "guest": issue("phone", guest, use="client"),
+            "reissued": issue("admin", guest),
+            "member": mesh.primary.context,
+            "no": make_client_tls_context(mesh.primary.issued.root),
+            "cross-site": contexts["admin"],
+            "rebound": contexts["admin"],
+        }
+        return {f"{name} certificate": context for name, context in contexts.items()}
 
     def discard_cached_login_session(self, caller: str) -> None:
         """Drop a caller's session after logout, so that the next request logs in again."""
@@ -242,6 +300,11 @@ def test_other_user_and_foreign_host_header_are_denied_on_every_route(
                 caller,
                 route.path,
             )
+    for caller in ("rebound certificate", "cross-site certificate"):
+        for route in apis_by_file_name()["openapi.json"][1]:
+            path, body = fill_sample_path_parameters(route.path), make_sample_request_body(route)
+            code = get_response_error_code(console_callers.ask(caller, route, path, body))
+            assert code == ("" if route.scope == "none" else expected["HTTPS dashboard", caller])
     with HTTPClient(
         make_tcp_connector(console_callers.node.metrics), {"Host": "evil.example"}
     ) as client:

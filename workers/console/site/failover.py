@@ -87,20 +87,25 @@ class AddStandbyForm(RedactedRepr, Body, frozen=True):
 
 
 async def _add_standby(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    """Nominate a standby, if the request comes from the browser that used the login link.
+    form, caller = request.get_typed_body(AddStandbyForm), request.caller
+    assert isinstance(caller, SessionCaller), "every page requires a session"
+    if not caller.by_certificate:
+        _require_browser_key(form, caller)
+    await broker.ask(failover.NominateStandby(form.host, caller.operator), Ack)
+    return await _build_failover_page_context(request, broker)
+
+
+def _require_browser_key(form: AddStandbyForm, caller: SessionCaller) -> None:
+    """Check that the request comes from the browser that used the login link.
 
     A standby receives the CA key. A cookie is not proof enough for that, because browsers also send
     it to other programs on this host.
     """
-    form, caller = request.get_typed_body(AddStandbyForm), request.caller
-    assert isinstance(caller, SessionCaller), "every page requires a session"
     if not hmac.compare_digest(form.browser_key.encode(), caller.session.browser_key.encode()):
         raise ForbiddenError(
             "a standby can be added only from the browser that logged in, with JavaScript enabled",
             hint=f"certmesh standby nominate {shlex.quote(form.host)}",
         )
-    await broker.ask(failover.NominateStandby(form.host, caller.operator), Ack)
-    return await _build_failover_page_context(request, broker)
 
 
 ADD_STANDBY = replace(

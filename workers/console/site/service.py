@@ -131,6 +131,7 @@ class DashboardSite:
             "no_path": PATH_NOT_FOUND,
             "primary": primary,
             "request_id": request_id,
+            "accepts_certificates": bool(self.sessions.server_names),
         }
         page = self._renderer.render(template, content, http_error.status)
         response = make_response_with_default_headers(

@@ -11,6 +11,7 @@ written, so a slow client costs one chunk of memory and a stalled client is disc
 import asyncio
 import contextlib
 import secrets
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from functools import partial
 
@@ -51,6 +52,8 @@ class RequestCredentials(RedactedRepr, msgspec.Struct, frozen=True):
     """The credentials in a request, and the scope that its route requires.
 
     `origin` is the browser's Origin header. `changes` is true for methods other than GET and HEAD.
+    `is_embedded` is true if the browser says that another origin's page made the request for its
+    own use (Fetch Metadata), as opposed to following a link. `tls` is the TLS session, if any.
     """
 
     scope: routes.RouteScope
@@ -59,6 +62,8 @@ class RequestCredentials(RedactedRepr, msgspec.Struct, frozen=True):
     cookies: Mapping[str, str] = msgspec.field(default_factory=dict)
     origin: str = ""
     changes: bool = False
+    is_embedded: bool = False
+    tls: ssl.SSLObject | None = None
 
 
 IdentifyCaller = Callable[[Connection], routes.Caller]
@@ -188,6 +193,9 @@ class RequestDispatcher:
             cookies=request.cookies,
             origin=request.headers.get(hdrs.ORIGIN, ""),
             changes=request.method not in SAFE_METHODS,
+            is_embedded=request.headers.get("Sec-Fetch-Site") in ("cross-site", "same-site")
+            and request.headers.get("Sec-Fetch-Dest") != "document",
+            tls=request.get_extra_info("ssl_object"),
         )
         return await self._guard(caller, credentials)
 
