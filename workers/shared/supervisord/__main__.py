@@ -13,7 +13,7 @@ from supervisor import supervisord
 
 from broker.runtime import last_tick
 from broker.runtime.heap_sharing import HeapSharing
-from workers.shared.supervisord import heap, preload
+from workers.shared.supervisord import heap, member_groups, preload
 from workers.shared.supervisord.server_options import PreloadingServerOptions
 
 
@@ -22,13 +22,16 @@ def main() -> None:
     # In a container this is PID 1, which would ignore the signal until supervisord has started.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     preloaded = preload.PreloadedPrograms.load(preload.read_config_file_named_in_argv(sys.argv))
-    share = preload.read_share_memory_setting(sys.argv)
+    node = preload.read_node_settings(sys.argv)
+    share = node is not None and node[0].pool.share_memory
+    unneeded = () if node is None else member_groups.list_unneeded(node[1])
     # Supervisord's own objects come later, so they are still freed.
     sharing = heap.freeze_existing_objects(share=share and bool(preloaded.programs))
     if share and not preloaded.programs:
         sharing = HeapSharing.NOT_PRELOADED
     last_tick.shared_page.map()
     supervisord.ServerOptions = partial(PreloadingServerOptions, preloaded, sharing)
+    supervisord.Supervisor = partial(member_groups.SelectiveSupervisor, unneeded)
     supervisord.main()
 
 

@@ -12,7 +12,9 @@ from pathlib import Path
 import msgspec
 
 from broker.errors import SettingsError
+from broker.runtime.paths import Paths, resolve_node_paths
 from broker.settings.loading import apply_environment_overrides, load_settings, parse_settings
+from broker.settings.sections import Settings
 
 PROGRAMS = (
     "broker",
@@ -110,13 +112,14 @@ def read_config_file_named_in_argv(argv: Sequence[str]) -> str:
         return ""  # supervisord reports the error itself
 
 
-def read_share_memory_setting(argv: Sequence[str]) -> bool:
-    """Return `pool.share_memory` from the settings file beside the configuration file."""
+def read_node_settings(argv: Sequence[str]) -> tuple[Settings, Paths] | None:
+    """Return the settings beside the configuration file and the node's paths, or None."""
     try:
-        config = Path(argv[argv.index("-c") + 1])
-        return load_settings(config.with_name("certmesh.toml")).pool.share_memory
+        file = Path(argv[argv.index("-c") + 1]).with_name("certmesh.toml")
+        settings = load_settings(file)
+        return settings, resolve_node_paths(file, settings)
     except (ValueError, IndexError, SettingsError):
-        return False  # the programs report the error
+        return None  # the programs report the error
 
 
 def _hash_file_metadata(files: str) -> str:

@@ -1,0 +1,32 @@
+"""Keeps supervisord from starting the key holders' programs on a plain member.
+
+Their groups stay in the configuration, so the watchdog can add them when the member is nominated.
+"""
+
+from typing import Any
+
+from supervisor.supervisord import Supervisor
+
+from broker.runtime.paths import Paths
+from broker.wire.watchdog import KEY_HOLDER_GROUPS
+
+
+def list_unneeded(paths: Paths) -> tuple[str, ...]:
+    """Return the groups that this node does not need at its start."""
+    is_plain_member = paths.membership.exists() and not paths.authority.exists()
+    return KEY_HOLDER_GROUPS if is_plain_member else ()
+
+
+class SelectiveSupervisor(Supervisor):  # type: ignore[misc]  # supervisor has no types
+    """Stock supervisord, except that the groups in `skipped` are not added when it starts."""
+
+    def __init__(self, skipped: tuple[str, ...], options: Any) -> None:
+        super().__init__(options)
+        self._skipped = skipped
+
+    def add_process_group(self, config: Any) -> bool:
+        return config.name not in self._skipped and bool(super().add_process_group(config))
+
+    def runforever(self) -> None:
+        self._skipped = ()
+        super().runforever()
