@@ -5,6 +5,8 @@ the primary has seen the proof. A bundle that drops one is still installed, beca
 the key holders and the roots. A CRL that drops one is rejected.
 """
 
+from collections.abc import Mapping
+
 from msgspec.structs import replace
 
 from broker.authority.state import AuthorityState
@@ -88,6 +90,19 @@ def remember_expired_serials(
     """
     serials = (*replaced.revoked_serials, *replaced.outgrown_serials)
     expiries = dict(zip(serials, replaced.serial_expiries or (), strict=False))
+    add_expired_serials(node, batch, expiries, now)
+
+
+def list_expired_serials(node: NodeState, now: UnixSeconds) -> dict[str, int]:
+    """Return the newest revoked serials that this node knows to have expired, with the expiry."""
+    expired = revocations.select_expired_revocations(node.mesh_view.revocations.departed, now)
+    return revocations.keep_newest_revocations(expired, BUNDLE_REVOKED_MAX)
+
+
+def add_expired_serials(
+    node: NodeState, batch: Batch, expiries: Mapping[str, int], now: UnixSeconds
+) -> None:
+    """Remember those of these revoked serials that have expired."""
     if expired := revocations.select_expired_revocations(expiries, now):
         memory = node.mesh_view.revocations
         departed = revocations.keep_newest_revocations(
@@ -109,7 +124,9 @@ def require_crl_keeps_revocations(
     dropped = sorted(list_crl_serials(stored, skip_tests=True) - listed)
     missing = revocations.find_serials_next_crl_must_list(memory, view.bundle, dropped, now)
     if not missing or (read_crl_next_update(stored) or 0) < now + CRL_LAST_DAY_S:
-        departed = {serial: at for serial, at in memory.departed.items() if serial in listed}
+        # A standby keeps the expired serials for the reason given in `remember_expired_serials`.
+        expired = list_expired_serials(node, now) if node.role == "standby" else {}
+        departed = expired | {s: at for s, at in memory.departed.items() if s in listed}
         save_remembered_revocations(node, batch, replace(memory, departed=departed))
         return
     proven = {key for kept in memory.proofs for key in kept.keys}

@@ -5,7 +5,7 @@ the mesh, both nodes' certificates and the term. An existing standby must also s
 key with its machine key, because a certificate is not enough (see `broker.authority.machine_key`).
 """
 
-from broker.authority import machine_key, rollover_keys, trust
+from broker.authority import machine_key, revocation_memory, rollover_keys, trust
 from broker.authority.inactive_ca_keys import store_inactive_ca
 from broker.authority.unlock import load_unlocked_keys
 from broker.authority.vault import (
@@ -81,6 +81,7 @@ def send_ca_key(
         key_transfer.encrypt_key_material(material, request.public_key, binding),
         replication.ledger.term,
         sender_fingerprint,
+        revocation_memory.list_expired_serials(node, caller.now),
     )
 
 
@@ -144,6 +145,7 @@ def install_received_ca_key(
     key_transfer.verify_key_material(
         material, pin=key.pin or pin, mesh_id=membership.mesh_id, now=caller.now
     )
+    revocation_memory.add_expired_serials(node, batch, package.expired_serials, caller.now)
     if material.link is not None:
         _store_next_ca_key(replication, material)
         return Ack()

@@ -7,7 +7,7 @@ relay.
 
 from typing import Annotated, Literal
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from broker.wire.base import Body, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Hex, Host, Sequence, Term, Text, UnixSeconds
@@ -243,6 +243,10 @@ class EncryptedCAKeyPackage(Reply, frozen=True, tag="key-package"):
     term: Term
     giver: Hex
     """The fingerprint of the primary's certificate, which the encryption is bound to."""
+    expired_serials: Annotated[dict[Hex, Count], Meta(max_length=4_000)] = field(
+        default_factory=dict
+    )
+    """Revoked serials that have expired, so that the standby never takes them for lost ones."""
 
 
 class InstallCAKey(Request, frozen=True, tag="install-key"):

@@ -84,7 +84,9 @@ _FIXED: dict[type[inspect.Type], Callable[[Any, str], Any]] = {
     inspect.EnumType: lambda kind, _name: next(iter(kind.cls)),
     inspect.StructType: lambda kind, _name: make_sample_message(kind.cls),
     inspect.VarTupleType: lambda kind, name: (_make_sample_value(kind.item_type, name),),
-    inspect.DictType: lambda kind, name: {name: _make_sample_value(kind.value_type, name)},
+    inspect.DictType: lambda kind, name: {
+        _make_sample_value(kind.key_type, name): _make_sample_value(kind.value_type, name)
+    },
     inspect.UnionType: _make_sample_union_value,
 }
 
@@ -140,7 +142,7 @@ _STRATEGIES: dict[type[inspect.Type], Callable[[Any], st.SearchStrategy[Any]]] =
     inspect.StructType: lambda kind: make_message_strategy(kind.cls),
     inspect.VarTupleType: _make_tuple_strategy,
     inspect.DictType: lambda kind: st.dictionaries(
-        st.text(max_size=8), _make_strategy_for_type(kind.value_type), max_size=3
+        _make_strategy_for_type(kind.key_type), _make_strategy_for_type(kind.value_type), max_size=3
     ),
     inspect.UnionType: lambda kind: st.one_of(
         [_make_strategy_for_type(part) for part in kind.types]

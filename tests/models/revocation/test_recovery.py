@@ -338,8 +338,9 @@ def test_expired_serial_dropped_from_the_crl_is_not_reported_as_a_lost_revocatio
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("successor", ["none", "standby at the time", "nominated later"])
 def test_reported_old_crl_with_a_pruned_expired_serial_creates_no_operator_review(
-    cluster: Cluster,
+    cluster: Cluster, successor: str
 ) -> None:
     def issue() -> str:
         csr = make_csr("badge")
@@ -348,6 +349,8 @@ def test_reported_old_crl_with_a_pruned_expired_serial_creates_no_operator_revie
         cluster.issued_serials.add(answer.issued.serial)
         return answer.issued.serial
 
+    if successor == "standby at the time":
+        cluster.nominate_standby("birch")
     serial = issue()
     revoke_guest(cluster, "badge", serial)
     proof = RevocationProof(crl=get_ca_certificates_and_crls(cluster, "atlas").crl)
@@ -355,6 +358,13 @@ def test_reported_old_crl_with_a_pruned_expired_serial_creates_no_operator_revie
     cluster.settle()
     issue()
     revoke_guest(cluster, "badge", issue())
+    if successor == "nominated later":
+        cluster.nominate_standby("birch")
+    if successor != "none":
+        cluster.settle()
+        cluster["atlas"].down = True
+        cluster.run(60_000, until=lambda: cluster.is_active_primary(cluster["birch"]))
+        cluster.settle()
     assert cluster.primary().broker.ledger.find_certificate(serial) is None
     for _ in range(2):
         report = ReportRevocations(cluster["cedar"].peer, proof)
