@@ -8,7 +8,7 @@ an encoding could turn `für` into a different passphrase.
 import codecs
 import re
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import IO
 
@@ -40,6 +40,8 @@ _BOMS = (
 )
 
 
+TEXT_LENGTH_MAX = 1024
+"""The length limit of free text in messages. A longer text makes a message undecodable."""
 LINE_BYTES_MAX = 4 * 1024 * 1024
 """Maximum bytes read per line, so that binary input cannot exhaust memory."""
 BLANK_LINES_MAX = 100
@@ -138,3 +140,10 @@ def quote_if_unprintable(text: str) -> str:
 def truncate(text: str, limit: int) -> str:
     """Shorten `text` to at most `limit` characters, ending with "..." if it was cut."""
     return text if len(text) <= limit else f"{text[: limit - 3]}..."
+
+
+def abbreviate_list(names: Iterable[object], limit: int = 3) -> str:
+    """Join the first `limit` names and count the rest: `a, b, c and 4 more`."""
+    texts = [str(name) for name in names]
+    more = f" and {len(texts) - limit} more" if len(texts) > limit else ""
+    return ", ".join(texts[:limit]) + more

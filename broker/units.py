@@ -1,4 +1,4 @@
-"""Time types, kept separate from `broker.clock` so that sans-IO code never imports `time`."""
+"""Time units, kept separate from `broker.clock` so that sans-IO code never imports `time`."""
 
 from typing import NewType
 
@@ -7,3 +7,11 @@ Millis = NewType("Millis", int)
 
 UnixSeconds = NewType("UnixSeconds", int)
 """Whole seconds of wall time, only for comparison with certificate validity."""
+
+HOUR_S = 3_600
+DAY_S = 86_400
+
+
+def compute_backoff_ms(doublings: int, first_ms: int, max_ms: int) -> int:
+    """Return `first_ms`, doubled that many times, but at most `max_ms`."""
+    return min(first_ms << min(max(doublings, 0), 32), max_ms)

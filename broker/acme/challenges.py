@@ -21,7 +21,7 @@ from broker.policy.names import canonicalize_sans
 from broker.processes.leases import make_wrong_result_type_error
 from broker.processes.logic.lease import WorkLease
 from broker.processes.state import POLL_DELAY_MS_MAX, Candidate, LeasableWorkCallbacks
-from broker.units import Millis
+from broker.units import Millis, compute_backoff_ms
 from broker.wire.acme import (
     ACMEOrderView,
     ACMERequestSigner,
@@ -174,7 +174,7 @@ def _record_challenge_result(
         _fail_challenge(acme, batch, key, validation)
     else:
         attempt.last_result, attempt.failures = validation, attempt.failures + 1
-        delay_ms = min(RETRY_DELAY_MS << attempt.failures, RETRY_DELAY_MS_MAX)
+        delay_ms = compute_backoff_ms(attempt.failures, RETRY_DELAY_MS, RETRY_DELAY_MS_MAX)
         remaining_ms = attempt.started_ms + RETRY_WINDOW_MS - caller.now_ms
         attempt.next_ms = Millis(caller.now_ms + min(delay_ms, remaining_ms))
 

@@ -19,7 +19,7 @@ from broker.ledger.rows import ACMEAccountRow, ACMEOrderRow, GuestRow
 from broker.pki.csr import CertificateRequest, parse_csr
 from broker.policy.names import canonicalize_sans
 from broker.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
-from broker.units import UnixSeconds
+from broker.units import HOUR_S, UnixSeconds
 from broker.wire.acme import (
     ACMECertificate,
     ACMEOrderList,
@@ -41,7 +41,6 @@ PARALLEL_ORDERS_MAX = 4
 """Unfinalized orders for one set of names, such as one each for an RSA and an ECDSA key."""
 LISTED_ORDERS_MAX = 1_000
 HOURLY_ORDERS_MAX = 60
-HOUR_S = 3_600
 RETRY_AFTER_MS = 60_000
 CERTIFICATE_LIFETIME_S_MIN = 60
 

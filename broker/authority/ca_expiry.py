@@ -10,23 +10,16 @@ import msgspec
 from broker.authority import cross_certificate_status
 from broker.authority.state import AuthorityState
 from broker.authority.vault import find_sealed_root_key
+from broker.display import thresholds
 from broker.pki.chain import parse_der_certificate
 from broker.pki.cross_sign import find_earliest_not_after
 from broker.units import UnixSeconds
-
-DAY_S = 86_400
-WARNING_THRESHOLDS_S = (365 * DAY_S, 30 * DAY_S, 7 * DAY_S)
-"""Lead times of the expiry warnings.
-
-The first is a year, because the operator may have to find a passphrase or distribute a new root to
-devices that are rarely online.
-"""
 
 
 class CAExpiryWarning(msgspec.Struct, frozen=True):
     """A warning that a CA certificate expires soon.
 
-    `step` is the number of `WARNING_THRESHOLDS_S` already passed.
+    `step` is the number of `thresholds.CA_EXPIRY_WARNINGS_S` already passed.
     """
 
     not_after: UnixSeconds
@@ -47,7 +40,7 @@ def build_issuing_ca_warning(authority: AuthorityState, now: UnixSeconds) -> CAE
     not_before = int(parse_der_certificate(vault.issuing).not_valid_before_utc.timestamp())
     step = sum(
         1
-        for threshold_s in WARNING_THRESHOLDS_S
+        for threshold_s in thresholds.CA_EXPIRY_WARNINGS_S
         if expires_at - now < min(threshold_s, (expires_at - not_before) // 2)
     )
     return (
@@ -65,7 +58,9 @@ def build_cross_signature_warning(
     if chain is None:
         return None
     expires_at = cross_certificate_status.get_cutoff_time(authority, chain)
-    step = sum(1 for threshold_s in WARNING_THRESHOLDS_S if expires_at - now < threshold_s)
+    step = sum(
+        1 for threshold_s in thresholds.CA_EXPIRY_WARNINGS_S if expires_at - now < threshold_s
+    )
     if not step:
         return None
     is_root_expiring = find_earliest_not_after(chain.root) <= chain.ends_at

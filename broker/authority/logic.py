@@ -10,10 +10,12 @@ for the mesh, but an attacker with its key cannot move a node that has already s
 
 from collections.abc import Callable, Iterable
 from enum import StrEnum
+from functools import partial
 
 import msgspec
 
 from broker.errors import ConflictError
+from broker.text import abbreviate_list
 from broker.units import UnixSeconds
 from broker.wire.ids import Host, Text
 from broker.wire.rollover import RolloverPhase
@@ -22,7 +24,7 @@ ONLINE_WINDOW_MIN_S = 60
 """Minimum time without a heartbeat before a member counts as offline."""
 MISSED_HEARTBEATS_MAX = 3
 HOSTS_IN_STATUS_MAX = 200
-HOSTS_IN_ERROR_MAX = 10
+_format_hosts = partial(abbreviate_list, limit=10)
 """Maximum number of hosts named in an error message; the status lists all of them."""
 OFFLINE_SSH_HOSTS_ADVICE = (
     "start each offline SSH host and run there: sudo certmesh ssh enable; if you can log in to "
@@ -146,10 +148,7 @@ def summarize_rollover_readiness(
 def format_standby_upgrade_advice(outdated: tuple[Host, ...]) -> str:
     """Return advice for standbys whose release is too old to fetch the next CA key."""
     runs, it = ("runs a release", "it") if len(outdated) == 1 else ("run releases", "them")
-    return (
-        f"{_format_truncated_host_list(outdated)} {runs} too old to fetch the next CA key: "
-        f"upgrade {it}"
-    )
+    return f"{_format_hosts(outdated)} {runs} too old to fetch the next CA key: upgrade {it}"
 
 
 def format_renominate_standby_advice(unknown: tuple[Host, ...]) -> str:
@@ -161,7 +160,7 @@ def format_renominate_standby_advice(unknown: tuple[Host, ...]) -> str:
         return ""
     host = unknown[0]
     return (
-        f"cannot verify the identity of standby {_format_truncated_host_list(unknown)}: certmesh "
+        f"cannot verify the identity of standby {_format_hosts(unknown)}: certmesh "
         "standby remove "
         f"{host}, then certmesh standby nominate {host}"
     )
@@ -178,7 +177,7 @@ def check_rollover_can_start(unknown: tuple[Host, ...]) -> None:
     """
     if unknown:
         raise ConflictError(
-            f"cannot verify the identity of standby {_format_truncated_host_list(unknown)}: the "
+            f"cannot verify the identity of standby {_format_hosts(unknown)}: the "
             "next CA key "
             "could be "
             "sent to an attacker",
@@ -208,14 +207,11 @@ def check_rollover_can_finish(
     if readiness.online_not_ready:
         verb = "does" if len(readiness.online_not_ready) == 1 else "do"
         parts.append(
-            f"{_format_truncated_host_list(readiness.online_not_ready)} {verb} not trust the "
-            "next root yet"
+            f"{_format_hosts(readiness.online_not_ready)} {verb} not trust the next root yet"
         )
     if standbys_lacking:
         lacks = "lacks" if len(standbys_lacking) == 1 else "lack"
-        parts.append(
-            f"standby {_format_truncated_host_list(standbys_lacking)} {lacks} the next key"
-        )
+        parts.append(f"standby {_format_hosts(standbys_lacking)} {lacks} the next key")
     if parts:
         raise ConflictError(
             "; ".join(parts),
@@ -228,15 +224,10 @@ def check_no_ssh_host_is_cut_off(offline: tuple[Host, ...]) -> None:
     """Raise `ConflictError` if there are offline SSH hosts that do not trust the next CA."""
     if offline:
         raise ConflictError(
-            f"SSH on {_format_truncated_host_list(offline)} (offline) does not trust the next CA, "
+            f"SSH on {_format_hosts(offline)} (offline) does not trust the next CA, "
             "and would refuse its certificates",
             hint=OFFLINE_SSH_HOSTS_ADVICE,
         )
-
-
-def _format_truncated_host_list(hosts: tuple[Host, ...]) -> str:
-    more = len(hosts) - HOSTS_IN_ERROR_MAX
-    return ", ".join(hosts[:HOSTS_IN_ERROR_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 def describe_impact_on_non_mesh_clients(

@@ -18,12 +18,13 @@ from broker.backup.state import BackupState
 from broker.clock import boottime_ms
 from broker.core.batch import Batch
 from broker.core.subprocess_jobs import run_broker_subcommand
+from broker.display import thresholds
 from broker.pki import backup_format
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
-from broker.units import Millis, UnixSeconds
+from broker.units import DAY_S, Millis, UnixSeconds
 from broker.wire import backup
 from broker.wire.base import Body
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
@@ -44,7 +45,6 @@ TRANSIENT_RETRY_DELAY_MS = 5_000
 """Retry delay after a transient failure."""
 SUBPROCESS_TIMEOUT_S = 1800
 """Backing up a ledger with a million rows takes a few minutes."""
-DAY_S = 86_400
 
 
 class LastScheduledBackup(Body, frozen=True):
@@ -129,7 +129,7 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | No
         return Problem(
             ProblemCode.BACKUP_FAILED, f"the last backup failed: {backups.progress.failure}"
         )
-    if every_s and last is not None and now - last.at > 2 * every_s + DAY_S // 24:
+    if last is not None and thresholds.is_backup_overdue(last.at, every_s, now):
         return Problem(
             ProblemCode.BACKUP_OVERDUE,
             f"the newest backup of this node is {(now - last.at) // 3600} hours old",

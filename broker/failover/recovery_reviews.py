@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from broker.authority.revocation_kinds import ACTOR
 from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
-from broker.text import truncate
+from broker.text import abbreviate_list, truncate
 from broker.wire.facts import MergeConflict
 from broker.wire.facts_failover import ROLLBACK_RULE
 
@@ -32,9 +32,9 @@ def open_for_revocations(
 
     `recovered` describes each revocation that was applied again.
     """
-    kept = ", ".join(recovered[:ITEMS_LISTED_MAX])
+    kept = abbreviate_list(recovered, ITEMS_LISTED_MAX)
     if len(recovered) > ITEMS_LISTED_MAX:
-        kept += f" and {len(recovered) - ITEMS_LISTED_MAX} more (see certmesh audit show)"
+        kept += " (see certmesh audit show)"
     review_id = hashlib.sha256(f"{rule} {ledger.head.hash}".encode()).hexdigest()[:32]
     kept, lost = truncate(kept, TEXT_LENGTH_MAX), truncate(lost, TEXT_LENGTH_MAX)
     batch.append(MergeConflict(review_id, rule, host, kept, lost), ACTOR)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+from typing_extensions import override
 
 from broker.errors import InternalError, MeshError, UnavailableError
 from broker.host import openssh
@@ -38,7 +39,8 @@ class Endpoint(NamedTuple):
     address: str
     port: int
 
-    def __str__(self) -> str:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def __str__(self) -> str:
         return f"{self.address} port {self.port}"
 
     def to_local(self) -> "Endpoint":

@@ -166,7 +166,6 @@ _BY_KEY = f"{_MEMBER_CERTIFICATES} AND c.key_hash = ?3 ORDER BY held.place LIMIT
 
 PARTIAL_INDEX_QUERIES = (
     _DUE,
-    _NEXT_RENEWAL,
     _NEXT_RENEWAL_AFTER,
     _KEY_HOLDERS,
     _NOMINATED,
@@ -274,10 +273,6 @@ class RosterQueries(HostNameHistoryQueries):
         """
         rows = self._fetch_all(_DUE, (now, limit, *after))
         return [(_to_member_row(row), _to_certificate_row(row[_MEMBER_WIDTH:])) for row in rows]
-
-    def get_earliest_renewal_time(self) -> int | None:
-        """Return the earliest renewal time of any active member."""
-        return self._fetch_optional_timestamp(_NEXT_RENEWAL)
 
     def get_earliest_renewal_time_after(self, now: int) -> int | None:
         """Return the earliest renewal time after `now` of any active member."""

@@ -249,13 +249,10 @@ def _build_first_node_sans(
         policy, endpoint.host, domain, endpoint.addresses, settings.node.sans
     )
     # Wildcards can only be granted by an operator's invite; a host cannot claim one for itself.
-    try:
-        rules.require_sans_allowed(replace(policy, wildcards=False), domain, sans)
-    except NameNotAllowedError as error:
-        # There is no CA to reissue yet, and `init` takes the same options.
-        _, has_command, options = error.hint.partition("certmesh ca reissue")
-        hint = f"repeat init with{options}" if has_command else error.hint
-        raise NameNotAllowedError(error.detail, hint=hint) from None
+    # There is no CA to reissue yet, and `init` takes the same options.
+    rules.require_sans_allowed(
+        replace(policy, wildcards=False), domain, sans, remedy="repeat init with"
+    )
     return sans
 
 

@@ -7,6 +7,8 @@ current one expires, verified as a peer would verify it, and discarded.
 
 from collections.abc import Iterator
 
+from typing_extensions import override
+
 from broker.authority.issue import issue_and_verify_test_certificate
 from broker.clock import wall_clock_s
 from broker.display.duration import format_duration_floor
@@ -37,7 +39,8 @@ def run_expiry_drill(settings: Settings, paths: Paths) -> int:
 class RenewalAtExpiryDrill(FailoverDrill):
     """A drill that checks whether each certificate can be renewed on its last day."""
 
-    def run(self) -> DrillReport:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def run(self) -> DrillReport:
         """Run each expiry check whose prerequisites passed, and return a report."""
         if not (
             self._run_check("copies", self._copy_ledger_and_ca_files)

@@ -30,6 +30,7 @@ from broker.pki.seal import unlock_ca_keys_with_credential_file
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
+from broker.text import TEXT_LENGTH_MAX
 from broker.units import UnixSeconds
 from broker.wire.console_api import DrillCheckResult, DrillReport
 from broker.wire.expiry_dates import ExpiryDates, find_earliest_expiry
@@ -37,7 +38,6 @@ from broker.wire.facts import FailoverPromoted
 from broker.wire.node import Membership
 
 ACTOR = "drill"
-TEXT_MAX = 1024
 
 
 class CheckResult(NamedTuple):
@@ -113,7 +113,9 @@ class FailoverDrill:
         except MeshError as error:
             state, detail, hint = "fail", error.detail, error.hint
         elapsed_ms = boottime_ms() - started_ms
-        step = DrillCheckResult(name, state, detail[:TEXT_MAX], hint[:TEXT_MAX], elapsed_ms)
+        step = DrillCheckResult(
+            name, state, detail[:TEXT_LENGTH_MAX], hint[:TEXT_LENGTH_MAX], elapsed_ms
+        )
         self._steps.append(step)
         return state != "fail"
 

@@ -15,11 +15,11 @@ from broker.certfiles.pem import split_concatenated_der
 from broker.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
 from broker.pki.chain import compute_key_identifier, encode_public_key_info, parse_der_certificate
 from broker.pki.profile import Network
+from broker.text import TEXT_LENGTH_MAX
 from broker.wire.hostname import is_dns_name
 
 NAMES_LISTED_MAX = 8
 SUBJECT_LENGTH_MAX = 200
-WARNING_LENGTH_MAX = 1024
 TEST_LABEL = "certmesh-test"
 
 Subtree = str | Network
@@ -91,7 +91,7 @@ class ExternalChain:
             f"devices that trust only {self.name} will reject {certificates}, because its name "
             f"constraints do not cover {listed}{more} (docs/moving.md)"
         )
-        return (text[:WARNING_LENGTH_MAX],)
+        return (text[:TEXT_LENGTH_MAX],)
 
     def iter_warnings(self, allowed: Iterable[str], domain: str, issuing: bytes) -> Iterator[str]:
         """Yield a warning for each kind of client that will reject this chain.

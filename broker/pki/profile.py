@@ -9,7 +9,7 @@ See RFC 5280 4.2.1.6 and 4.2.1.10, and RFC 1123 2.1 for host names.
 
 import ipaddress
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import msgspec
 from cryptography import x509
@@ -135,6 +135,8 @@ def lint_member_certificate(leaf: LeafProfile, constraints: IssuerConstraints) -
             *_find_validity_period_problems(leaf, constraints),
             *_find_serial_and_id_problems(leaf, leaf.member_id),
         ],
+        is_outside=bool(name_problems)
+        and _has_name_outside((leaf.host, *leaf.sans), leaf, constraints),
     )
 
 
@@ -149,14 +151,33 @@ def lint_guest_certificate_profile(guest: GuestProfile, constraints: IssuerConst
     ]
     if len(guest.common_name) > COMMON_NAME_LENGTH_MAX:
         other_problems.append(f"the common name is longer than {COMMON_NAME_LENGTH_MAX} characters")
-    _raise_if_problems([*_find_san_list_problems(guest, constraints)], other_problems)
+    name_problems = [*_find_san_list_problems(guest, constraints)]
+    _raise_if_problems(
+        name_problems,
+        other_problems,
+        is_outside=bool(name_problems) and _has_name_outside(guest.sans, guest, constraints),
+    )
 
 
-def _raise_if_problems(name_problems: list[str], other_problems: list[str]) -> None:
+def _has_name_outside(names: Sequence[str], leaf: Profile, constraints: IssuerConstraints) -> bool:
+    """Return whether a well-formed name is outside the issuer's name constraints."""
+    for name in (_strip_wildcard(name, leaf) for name in names[: SANS_MAX + 1]):
+        if (address := parse_ip_san(name)) is not None:
+            if not any(address in network for network in constraints.networks):
+                return True
+        elif (
+            "." in name and is_dns_name(name) and not _is_name_within_constraints(constraints, name)
+        ):
+            return True
+    return False
+
+
+def _raise_if_problems(
+    name_problems: list[str], other_problems: list[str], *, is_outside: bool
+) -> None:
     problems = [*name_problems, *other_problems]
     if name_problems:
         # A merge or restore can leave the policy wider than the issuing certificate.
-        is_outside = any(" is outside the " in problem for problem in name_problems)
         hint = "if the policy allows it, run on the CA: certmesh ca reissue" if is_outside else ""
         raise NameNotAllowedError("; ".join(problems), hint=hint)
     if problems:

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.display import duration
-from broker.units import Millis, UnixSeconds
+from broker.units import Millis, UnixSeconds, compute_backoff_ms
 from broker.wire.policy import Policy
 
 BACKDATE_S = 60
@@ -92,7 +92,7 @@ class Backoff(msgspec.Struct, frozen=True):
         If `left_s`, the certificate's remaining validity, is positive, the delay is capped at a
         third of it, so that retries become more frequent near expiry. `now_ms` is boot-clock time.
         """
-        wait_ms = min(min_ms << min(self.failures, 20), max_ms)
+        wait_ms = compute_backoff_ms(self.failures, min_ms, max_ms)
         if left_s > 0:
             wait_ms = min(
                 wait_ms, max(left_s * 1000 // REMAINING_VALIDITY_DIVISOR, RETRY_DELAY_MIN_MS)

@@ -27,6 +27,7 @@ from broker.policy.names import (
     make_tls_server_name,
     validate_host_name_syntax,
 )
+from broker.text import abbreviate_list
 from broker.units import UnixSeconds
 from broker.wire import hostname
 from broker.wire.approval import WITHIN_POLICY_NOTE
@@ -39,6 +40,7 @@ NAMES_LISTED_MAX = 8
 DOMAINS_LENGTH_MAX = 2048
 """The name constraints are sent in every TLS handshake, also to devices with little memory."""
 NOTE_LENGTH_MAX = 1024
+REISSUE_REMEDY = "see certmesh ca policy show; to permit it, run on the CA: certmesh ca reissue"
 """The length limit of `Text`; a longer note would invalidate its journal row."""
 WILDCARD_PREFIX = "*."
 PRIVATE_DOMAINS = (
@@ -82,8 +84,12 @@ def find_disallowed_sans(policy: Policy, domain: str, sans: Iterable[str]) -> tu
     return tuple(san for san in sans if not _is_san_allowed(policy, domain, san))
 
 
-def require_sans_allowed(policy: Policy, domain: str, sans: Iterable[str]) -> None:
+def require_sans_allowed(
+    policy: Policy, domain: str, sans: Iterable[str], *, remedy: str = REISSUE_REMEDY
+) -> None:
     """Reject SANs that `policy` does not allow, or more than fit in one certificate.
+
+    The hint suggests `remedy`, followed by the options that would permit the names.
 
     Raises:
         NameNotAllowedError: There are too many SANs, or some are not allowed; the detail lists
@@ -108,7 +114,7 @@ def require_sans_allowed(policy: Policy, domain: str, sans: Iterable[str]) -> No
         )
     raise NameNotAllowedError(
         f"not allowed by this mesh's policy: {_format_names(disallowed)}",
-        hint=_advise_on_disallowed_sans(policy, domain, disallowed),
+        hint=_advise_on_disallowed_sans(policy, domain, disallowed, remedy),
     )
 
 
@@ -118,7 +124,9 @@ def _describe_forbidden_character(san: str) -> str:
     return f" (a host name cannot contain {forbidden!r})" if forbidden else ""
 
 
-def _advise_on_disallowed_sans(policy: Policy, domain: str, sans: Sequence[str]) -> str:
+def _advise_on_disallowed_sans(
+    policy: Policy, domain: str, sans: Sequence[str], remedy: str
+) -> str:
     """Return how to get valid names that the policy does not allow."""
     advice, domains, networks = [], [], []
     for san in sans[:NAMES_LISTED_MAX]:
@@ -135,10 +143,7 @@ def _advise_on_disallowed_sans(policy: Policy, domain: str, sans: Sequence[str])
             networks.append(_suggest_network_to_allow(san))
     if domains or networks:
         options = format_domain_and_network_options(domains, networks)
-        advice.append(
-            f"see certmesh ca policy show; "
-            f"to permit it, run on the CA: certmesh ca reissue {options}"
-        )
+        advice.append(f"{remedy} {options}")
     return "; ".join(dict.fromkeys(advice))[:NOTE_LENGTH_MAX]
 
 
@@ -439,12 +444,7 @@ def _is_subnet(inner: Network, outer: Network) -> bool:
 
 
 def _format_names(names: Sequence[str]) -> str:
-    shown = ", ".join(repr(name) for name in names[:NAMES_LISTED_MAX])
-    return (
-        shown
-        if len(names) <= NAMES_LISTED_MAX
-        else f"{shown} and {len(names) - NAMES_LISTED_MAX} more"
-    )
+    return abbreviate_list(map(repr, names), NAMES_LISTED_MAX)
 
 
 ADDRESSES_MAX = 8

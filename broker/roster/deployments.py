@@ -20,7 +20,7 @@ from broker.errors import NotFoundError
 from broker.node.state import NodeState
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
 from broker.roster.state import RosterState
-from broker.text import truncate
+from broker.text import TEXT_LENGTH_MAX, truncate
 from broker.units import UnixSeconds
 from broker.wire import deployments
 from broker.wire.ids import Service
@@ -31,7 +31,6 @@ HOSTS_MAX = 64
 """Limit on the hosts of one page, and on those reported per kind of problem."""
 PAGE_BYTES_MAX = 200_000
 REASON_LENGTH_MAX = 400
-PROBLEM_LENGTH_MAX = 1024
 SSH_OUTDATED = "its SSH configuration is incomplete or out of date (sudo certmesh ssh enable)"
 
 
@@ -232,10 +231,10 @@ def _describe_service(
         not_after=report.not_after,
         place=report.place,
         probes=report.probes,
-        problem=truncate(f"service {report.label} on {host} {problem}", PROBLEM_LENGTH_MAX)
+        problem=truncate(f"service {report.label} on {host} {problem}", TEXT_LENGTH_MAX)
         if problem
         else "",
-        hint=truncate(f"certmesh cert {command}, on {host}", PROBLEM_LENGTH_MAX) if problem else "",
+        hint=truncate(f"certmesh cert {command}, on {host}", TEXT_LENGTH_MAX) if problem else "",
     )
 
 
@@ -282,5 +281,5 @@ def _describe_ssh(
         detail=detail,
         serial=report.serial,
         not_after=not_after,
-        problem=truncate(f"SSH on {host}: {detail}", PROBLEM_LENGTH_MAX) if detail else "",
+        problem=truncate(f"SSH on {host}: {detail}", TEXT_LENGTH_MAX) if detail else "",
     )

@@ -57,6 +57,11 @@ def create_and_fsync_file(path: Path, content: bytes, mode: int = FILE_MODE) -> 
         os.fsync(file.fileno())
 
 
+def create_empty_file(path: Path) -> None:
+    """Create a new file that only its owner can read, before a library opens it by name."""
+    os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, FILE_MODE))
+
+
 def create_and_fsync_files(directory: Path, files: Iterable[tuple[str, bytes]]) -> None:
     """Create several files in `directory`. They and their names are durable on return.
 

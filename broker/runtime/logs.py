@@ -19,6 +19,7 @@ from typing import Any, Protocol
 
 from pythonjsonlogger.core import LogData
 from pythonjsonlogger.msgspec import MsgspecFormatter
+from typing_extensions import override
 
 from broker.runtime.log_events import DEBUG_EVENTS, ERROR_EVENTS, WARNING_EVENTS, EventName
 from broker.settings.sections import Settings
@@ -109,7 +110,8 @@ class JSONFormatter(MsgspecFormatter):
         super().__init__([])
         self._base = base
 
-    def add_fields(  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def add_fields(
         self, log_data: LogData, record: logging.LogRecord, message_dict: dict[str, Any]
     ) -> None:
         """Fill `log_data` in the documented order."""
@@ -136,7 +138,8 @@ class ConsoleFormatter(logging.Formatter):
         super().__init__()
         self._worker = base["worker"]
 
-    def format(self, record: logging.LogRecord) -> str:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def format(self, record: logging.LogRecord) -> str:
         """Format the line, followed by the traceback if there is one."""
         fields = _extract_log_record_fields(record)
         timestamp = datetime.fromtimestamp(record.created).astimezone()
@@ -161,7 +164,8 @@ class NonBlockingHandler(logging.Handler):
         self._lost = 0
         self._partial_line = False
 
-    def emit(self, record: logging.LogRecord) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def emit(self, record: logging.LogRecord) -> None:
         """Write one line, or count it as lost."""
         if self._lost and isinstance(record.msg, dict):
             record.msg = {**record.msg, "lost": self._lost}

@@ -100,6 +100,7 @@ class SSHHostReport(Body, frozen=True):
     If `accepts_users` is set, `uses_user_ca` and `uses_user_krl` say whether sshd trusts our user
     CA and checks our user KRL. `uses_user_krl` is `yes` only if that holds for every connection,
     so a revocation is enforced only where it is `yes`. `detail` explains a `no`.
+    `hint` repeats the advice at the end of `detail` if the state is `failed`.
     """
 
     state: ids.ServedState
@@ -112,6 +113,7 @@ class SSHHostReport(Body, frozen=True):
     krl_sequence: ids.Sequence = 0
     uses_user_ca: SSHDirectiveState = "unknown"
     uses_user_krl: SSHDirectiveState = "unknown"
+    hint: ids.Text = ""
 
 
 UNCHECKED = SSHHostReport("unknown")

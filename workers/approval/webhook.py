@@ -15,6 +15,7 @@ from broker.runtime.logs import log
 from broker.runtime.paths import Paths
 from broker.runtime.secret_file import read_secret_file
 from broker.settings.sections import ApprovalSettings
+from broker.units import compute_backoff_ms
 from broker.wire.base import RedactedRepr
 from broker.wire.work import ApprovalResult, RequestApproval
 from workers.approval import webhook_protocol
@@ -137,7 +138,7 @@ class WebhookDecider:
                 last_error = error.detail
                 break
             if attempt < self._config.retries:
-                pause_ms = min(self._config.backoff_ms << attempt, BACKOFF_MS_MAX)
+                pause_ms = compute_backoff_ms(attempt, self._config.backoff_ms, BACKOFF_MS_MAX)
                 if not _sleep_unless_stopped(
                     waiter, min(pause_ms, max(0, deadline_ms - boottime_ms()))
                 ):

@@ -19,6 +19,7 @@ from prometheus_client.core import (
     Metric as Family,
 )
 from prometheus_client.registry import Collector
+from typing_extensions import override
 
 from broker.runtime.version import get_installed_version
 from broker.wire.codec import WIRE_VERSION
@@ -39,7 +40,8 @@ class MetricsViewCollector(Collector):
     def __init__(self, view: MetricsView) -> None:
         self._view = view
 
-    def collect(self) -> Iterable[Family]:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def collect(self) -> Iterable[Family]:
         """Yield the metric families."""
         series: dict[str, list[MetricSample]] = {}
         for sample in (

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Self
 from broker.clock import boottime_ms
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from broker.units import Millis
+from broker.units import Millis, compute_backoff_ms
 from broker.wire.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
 from workers.failover.logic import add_discovered_service
 
@@ -197,7 +197,7 @@ class MDNSThread:
         self._close_backend(reason)
 
     def _compute_retry_delay_ms(self) -> int:
-        return int(min(self._backoff_ms * 2 ** min(self._failures - 1, 16), BACKOFF_MS_MAX))
+        return compute_backoff_ms(self._failures - 1, self._backoff_ms, BACKOFF_MS_MAX)
 
     def _close_backend(self, reason: str) -> None:
         backend, self._backend = self._backend, None

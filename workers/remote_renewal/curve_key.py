@@ -4,11 +4,8 @@ All workers on a machine share one key, because a grant binds exactly one. When 
 key as already used, the first worker generates a new one and the others load it.
 """
 
-import fcntl
-import os
-
 from broker.errors import StorageError
-from broker.runtime import zmq_curve_keys
+from broker.runtime import locks, zmq_curve_keys
 from broker.runtime.paths import Paths
 
 
@@ -20,23 +17,12 @@ def replace_rejected_curve_key(paths: Paths, rejected_public: str) -> zmq_curve_
         StorageError: The key directory is unusable.
     """
     try:
-        directory_fd = os.open(
-            zmq_curve_keys.get_curve_key_directory(paths),
-            os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC,
-        )
-    except OSError as error:
-        raise StorageError(
-            f"cannot open {zmq_curve_keys.get_curve_key_directory(paths)}: {error.strerror}"
-        ) from None
-    try:
         # Two processes that were rejected at the same time must not overwrite each other's new key.
-        fcntl.flock(directory_fd, fcntl.LOCK_EX)
-        if zmq_curve_keys.load_worker_key_pair(paths).public == rejected_public:
-            zmq_curve_keys.get_worker_key_path(paths).unlink(missing_ok=True)
-        return zmq_curve_keys.load_worker_key_pair(paths)
+        with locks.lock_directory(zmq_curve_keys.get_curve_key_directory(paths)):
+            if zmq_curve_keys.load_worker_key_pair(paths).public == rejected_public:
+                zmq_curve_keys.get_worker_key_path(paths).unlink(missing_ok=True)
+            return zmq_curve_keys.load_worker_key_pair(paths)
     except OSError as error:
         raise StorageError(
             f"cannot replace {zmq_curve_keys.get_worker_key_path(paths)}: {error.strerror}"
         ) from None
-    finally:
-        os.close(directory_fd)

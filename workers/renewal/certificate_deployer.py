@@ -10,8 +10,6 @@ certificate, that certificate's hooks still have to run.
 """
 
 import contextlib
-import fcntl
-import os
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -21,6 +19,7 @@ import msgspec
 
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import CSRRejectedError, MalformedMessageError, NotFoundError
+from broker.runtime import locks
 from broker.runtime.files import ensure_private_directory, replace_file_without_fsync
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
@@ -455,16 +454,8 @@ class CertificateDeployer(msgspec.Struct):
         """Try to take the deployment lock without blocking, and yield whether it was acquired."""
         ensure_private_directory(self.store.directory.parent)
         ensure_private_directory(self.store.directory)
-        flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
-        descriptor = os.open(self.store.directory / ".settling", flags, 0o600)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            yield False
-        else:
-            yield True
-        finally:
-            os.close(descriptor)
+        with locks.lock_file(self.store.directory / ".settling", blocking=False) as acquired:
+            yield acquired
 
 
 def _build_record(

@@ -11,10 +11,10 @@ from collections.abc import Iterable
 import msgspec
 
 from broker.errors import MalformedMessageError
+from broker.runtime import locks
 from broker.runtime.files import replace_file_without_fsync
 from broker.runtime.paths import Paths
 from broker.wire.json_files import decode_json
-from workers.renewal.hook_log import lock_directory
 
 TRIES_MAX = 3
 """More than one, because an operator may also restart the node while a slow hook is running."""
@@ -73,7 +73,7 @@ class HookAttemptStore:
 
         Interrupted hooks keep their counts.
         """
-        with lock_directory(self._path.parent):
+        with locks.lock_directory(self._path.parent):
             prefixes = tuple(events)
             self._write_all_attempts(
                 entry
@@ -82,7 +82,7 @@ class HookAttemptStore:
             )
 
     def _upsert_attempt(self, attempt: HookAttempt) -> None:
-        with lock_directory(self._path.parent):
+        with locks.lock_directory(self._path.parent):
             self._write_all_attempts(
                 [
                     *(

@@ -5,16 +5,15 @@ is retried later without blocking the other services. Any renewal process can re
 their state is on disk.
 """
 
-import contextlib
-import fcntl
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 from broker.clock import boottime_ms
 from broker.deploy.service import STATUS_FILE, ServiceCertificateConfig, read_status
 from broker.errors import MalformedMessageError, MeshError
 from broker.host import service_files
+from broker.runtime import locks
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.main import has_once_flag
@@ -76,7 +75,7 @@ class ServiceCertManager:
         trust_stats = tuple(map(get_crl_file_inode_and_mtime, self._watched))
         # A timer member has no next iteration to leave work to.
         until_ms = None if has_once_flag() else boottime_ms() + ITERATION_MS_MAX
-        with _try_lock_directory(self._directory) as acquired:
+        with locks.lock_directory(self._directory, blocking=False) as acquired:
             services = list(filter(None, map(self._load_if_changed, labels if acquired else ())))
             for service in sorted(services, key=lambda service: service.handled_ms):
                 if until_ms is not None and boottime_ms() >= until_ms:
@@ -141,17 +140,3 @@ def _get_change_stamp(file: str) -> int:
     except OSError:
         return 0
     return status.st_ctime_ns + status.st_ino  # two replacements can share a timestamp
-
-
-@contextlib.contextmanager
-def _try_lock_directory(directory: Path) -> Iterator[bool]:
-    """Try to lock the services directory without blocking, and yield whether it succeeded."""
-    lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        yield False
-    else:
-        yield True
-    finally:
-        os.close(lock)

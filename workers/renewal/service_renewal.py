@@ -24,6 +24,7 @@ from broker.runtime.metrics import MetricsRecorder
 from broker.runtime.paths import Paths
 from broker.settings.probe_target import parse_tls_probe_target
 from broker.settings.sections import RenewalSettings, Settings
+from broker.units import compute_backoff_ms
 from broker.wire.deployments import DeploymentReport, DeploymentStep
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody
@@ -87,7 +88,7 @@ class _Task(msgspec.Struct):
 
     def back_off(self, policy: RenewalSettings, left_s: int = 0) -> None:
         """Schedule a retry, sooner if the certificate has only `left_s` to go."""
-        delay_ms = min(policy.backoff_min.ms << min(self.failures, 16), policy.backoff_max.ms)
+        delay_ms = compute_backoff_ms(self.failures, policy.backoff_min.ms, policy.backoff_max.ms)
         if left_s > 0:
             delay_ms = min(delay_ms, max(policy.backoff_min.ms, left_s * 1000 // 4))
         self.due_ms, self.failures = boottime_ms() + delay_ms, self.failures + 1

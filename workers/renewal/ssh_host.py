@@ -17,6 +17,7 @@ from broker.host import openssh, sshd, sshd_usage
 from broker.host.openssh import SSHServer, SSHSetup, SSHStatus
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.units import compute_backoff_ms
 from broker.wire.ssh import SSHHostCertificate, SSHHostKeyBody, SSHTrustView
 from broker.wire.ssh_trust import UNCHECKED, SSHAnchors, SSHHostReport
 from workers.renewal import pipeline
@@ -149,7 +150,7 @@ class SSHHostMaintainer:
             self._result = _make_failed_ssh_host_report(failure, self._result)
         self._needs_retry |= setup.server is not None and self._sshd is None
         self._failures = self._failures + 1 if self._needs_retry or self._result.detail else 0
-        retry_ms = min(RETRY_MS_MIN << min(self._failures, 16), RETRY_MS_MAX)
+        retry_ms = compute_backoff_ms(self._failures, RETRY_MS_MIN, RETRY_MS_MAX)
         self._next_check_ms = boottime_ms() + (retry_ms if self._failures else CHECK_INTERVAL_MS)
 
     def _find_sshd(self, server: SSHServer | None) -> None:
@@ -240,7 +241,8 @@ def _is_certificate_usable_during_ca_outage(
 
 
 def _make_failed_ssh_host_report(error: errors.MeshError, before: SSHHostReport) -> SSHHostReport:
-    return replace(before, state="failed", detail=format_error_with_hint(error)[:DETAIL_LENGTH_MAX])
+    detail = format_error_with_hint(error)[:DETAIL_LENGTH_MAX]
+    return replace(before, state="failed", detail=detail, hint=error.hint[:DETAIL_LENGTH_MAX])
 
 
 def _read_text(path: Path) -> str:

@@ -8,6 +8,7 @@ import msgspec
 
 from broker import errors
 from broker.display.formatting import format_count
+from broker.units import compute_backoff_ms
 from broker.wire.node import NodeEndpoint, NodeView
 from broker.wire.replication import JournalPageApplied
 from broker.wire.roster import SignedTrustBundle
@@ -153,7 +154,7 @@ def compute_member_retry_delay_ms(failures: int, period_ms: int) -> int:
 
     The member must retry, because the change may not be announced again.
     """
-    return min(period_ms, MEMBER_BACKOFF_MS << min(max(failures, 1) - 1, 16))
+    return compute_backoff_ms(failures - 1, MEMBER_BACKOFF_MS, period_ms)
 
 
 def format_replication_state(source: str, installed: JournalPageApplied) -> str:

@@ -25,7 +25,8 @@ from broker.runtime.paths import Paths
 from broker.runtime.privileges import NO_PRIVILEGES, RequiredPrivileges
 from broker.runtime.signals import StopSignal
 from broker.settings.sections import Settings
-from broker.units import Millis, UnixSeconds
+from broker.text import TEXT_LENGTH_MAX
+from broker.units import Millis, UnixSeconds, compute_backoff_ms
 from broker.wire.base import Event, Request
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
@@ -46,8 +47,6 @@ RECONNECT_INTERVAL_MS = 50
 
 RELEASE_MISMATCH = "the broker is running a different release"
 """The reason that is logged when a worker exits without a stop signal."""
-
-TEXT_MAX = 1024
 
 
 class IterationResult(msgspec.Struct, frozen=True):
@@ -256,9 +255,9 @@ class WorkerStatus(msgspec.Struct):
             progress=self.progress,
             within_ms=within_ms,
             last_success_at=self.last_success_at,
-            last_error=self.last_error[:TEXT_MAX],
+            last_error=self.last_error[:TEXT_LENGTH_MAX],
             next_run_ms=next_run_ms,
-            state=self.state[:TEXT_MAX],
+            state=self.state[:TEXT_LENGTH_MAX],
         )
 
 
@@ -388,9 +387,9 @@ class LoopRunner:
 
     def _make_failure_result(self, error: MeshError) -> IterationResult:
         """Return the result of an iteration that raised, with an exponential retry delay."""
-        wait_ms = BACKOFF_MS_MIN << min(self._failures, 20)
+        wait_ms = compute_backoff_ms(self._failures, BACKOFF_MS_MIN, self._loop.period_ms)
         self._failures += 1
-        wait_ms = max(min(wait_ms, self._loop.period_ms), error.retry_after_ms)
+        wait_ms = max(wait_ms, error.retry_after_ms)
         return IterationResult(next_in_ms=wait_ms, error=error.detail, state=self._ctx.status.state)
 
     def _record_iteration_result(self, result: IterationResult) -> None:

@@ -5,12 +5,11 @@ renewal worker calls it every few seconds, which repairs a damaged file.
 """
 
 import contextlib
-import fcntl
-import os
 
 from broker.errors import ConflictError, NotFoundError, StorageError
 from broker.host import openssh
 from broker.host.openssh import SSHSetup
+from broker.runtime import locks
 from broker.wire.ssh import GetSSHTrust, SSHTrustView
 from workers.shared.loop import WorkerContext
 
@@ -24,9 +23,7 @@ def update_krls(ctx: WorkerContext, setup: SSHSetup) -> SSHTrustView:
     """
     try:
         # The lock keeps one worker from replacing the other's newer lists with older ones.
-        flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
-        with os.fdopen(os.open(openssh.LOCK_FILE, flags, 0o600), "wb") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with locks.lock_file(openssh.LOCK_FILE):
             view = ctx.ask(GetSSHTrust(), SSHTrustView)
             if view.pin:
                 _require_same_mesh(ctx, setup, view)

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
+from typing_extensions import override
 
 from broker.cli.api.client import OK_STATUSES, build_error_from_response, connect_unix_socket
 from broker.clock import boottime_ms
@@ -28,7 +29,8 @@ class UnixConnection(http.client.HTTPConnection):
         super().__init__("localhost")
         self._path, self._timeout_s = path, timeout_s
 
-    def connect(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def connect(self) -> None:
         """Connect to the Unix socket."""
         self.sock = connect_unix_socket(self._path, self._timeout_s)
 

@@ -59,7 +59,8 @@ class TCPAPIClient(APIClient):
         return {"Host": authority, "Authorization": f"Bearer {token}"}
 
     @property
-    def curl_arguments(self) -> str:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def curl_arguments(self) -> str:
         """The `curl` arguments. The shell reads the token from its file, so it is never printed."""
         host, port = self._address
         file = shlex.quote(str(self._token_file))

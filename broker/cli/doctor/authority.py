@@ -10,13 +10,12 @@ from cryptography import x509
 from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
+from broker.display import thresholds
 from broker.display.duration import format_time_left
 from broker.errors import MeshError
 from broker.wire.authority import GetCAInfo
 
 NAME = "CA"
-EXPIRY_WARNING_S = 365 * 86_400
-"""Same threshold as `status`: finding the passphrase or distributing a new root takes time."""
 
 
 class CAStatus(msgspec.Struct, frozen=True):
@@ -86,7 +85,7 @@ def build_ca_expiry_and_lock_findings(
         yield Finding(
             NAME, "fail", f"{remaining}: the CA can no longer issue certificates", renew_hint
         )
-    elif authority.not_after - now < EXPIRY_WARNING_S:
+    elif authority.not_after - now < thresholds.CA_EXPIRY_WARNINGS_S[0]:
         yield Finding(NAME, "warn", remaining, renew_hint)
     elif not authority.is_locked:
         yield Finding(

@@ -17,6 +17,7 @@ from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node import certificates
+from broker.display import thresholds
 from broker.display.duration import format_duration, format_time_left
 from broker.display.formatting import short_serial
 from broker.wire.node import Membership
@@ -92,7 +93,7 @@ def build_certificate_findings(
         yield Finding(NAME, "fail", early, "timedatectl")
     elif leaf.not_after < now:
         yield Finding(NAME, "fail", summary, renew_command)
-    elif overdue_s > (leaf.not_after - facts.renew_at) / 3:
+    elif thresholds.is_renewal_overdue(facts.renew_at, leaf.not_after, now):
         cause = f": {facts.delivery_error}" if facts.delivery_error else ""
         yield Finding(
             NAME,

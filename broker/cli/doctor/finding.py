@@ -1,11 +1,11 @@
 """The result of a doctor check, and the repairs that `--fix` can apply. No I/O."""
 
-from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
 
 from broker.cli.terminal.check_output import State
+from broker.text import abbreviate_list as abbreviate_list  # noqa: PLC0414
 
 
 class RestrictPermissionsFix(msgspec.Struct, frozen=True):
@@ -54,10 +54,3 @@ class Finding(msgspec.Struct, frozen=True):
     detail: str
     hint: str = ""
     remedies: tuple[Remedy, ...] = ()
-
-
-def abbreviate_list(names: Iterable[object], limit: int = 3) -> str:
-    """Join the first `limit` names and count the rest: `a, b, c and 4 more`."""
-    texts = [str(name) for name in names]
-    more = f" and {len(texts) - limit} more" if len(texts) > limit else ""
-    return ", ".join(texts[:limit]) + more

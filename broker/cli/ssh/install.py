@@ -176,8 +176,8 @@ def _wait_for_certificate(ctx: CLIContext, setup: SSHSetup) -> SSHTrustView:
         if (report := _read_report(setup)) is None:
             return None
         if report.state == "failed":
-            detail, _, hint = report.detail.partition(" (")
-            raise ConflictError(f"cannot enable SSH: {detail}", hint=hint.removesuffix(")"))
+            detail = report.detail.removesuffix(f" ({report.hint})")
+            raise ConflictError(f"cannot enable SSH: {detail}", hint=report.hint)
         view = api.call(GetSSHTrust())
         return view if any(ca.pin == view.pin for ca in view.trust.anchors.authorities) else None
 

@@ -21,7 +21,7 @@ from broker.errors import LedgerDamagedError, StorageError
 from broker.ledger import journal_pages
 from broker.ledger.rows import JournalRow
 from broker.ledger.sqlite.copy import require_space_for_copy
-from broker.runtime.files import FILE_MODE, fsync_directory
+from broker.runtime.files import create_empty_file, fsync_directory
 from broker.wire.hash_chain import GENESIS
 from broker.wire.replication import JournalPosition, ReplicatedJournalEntry
 
@@ -173,7 +173,7 @@ class SQLiteJournalArchive:
         """Atomically create an empty archive."""
         staged = self.path.with_name(f"{self.path.name}.new")
         staged.unlink(missing_ok=True)
-        os.close(os.open(staged, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, FILE_MODE))
+        create_empty_file(staged)
         with closing(sqlite3.connect(staged, isolation_level=None)) as connection:
             connection.execute("PRAGMA synchronous = EXTRA")
             connection.execute(f"PRAGMA application_id = {_APPLICATION_ID:d}")
@@ -200,6 +200,6 @@ def copy_archive(ledger: Path, copy: Path) -> None:
     require_space_for_copy(
         live.path.stat().st_size, shutil.disk_usage(copy.parent).free, copy.parent
     )
-    os.close(os.open(copy, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, FILE_MODE))
+    create_empty_file(copy)
     with live.connect() as source, closing(sqlite3.connect(copy)) as target:
         source.backup(target)

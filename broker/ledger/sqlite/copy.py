@@ -8,7 +8,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from broker.errors import LedgerDamagedError, NoMeshError, StorageError
-from broker.runtime.files import FILE_MODE
+from broker.runtime.files import create_empty_file
 
 SPARE_BYTES = 16 * 1024 * 1024
 """Space that must remain free after the copy, for journal growth and other writers."""
@@ -33,7 +33,7 @@ def copy_ledger(live: Path, copy: Path) -> int:
         raise NoMeshError(f"{live} is missing", hint="certmesh status")
     size = sum(path.stat().st_size for path in (live, append_suffix(live, "-wal")) if path.exists())
     require_space_for_copy(size, shutil.disk_usage(copy.parent).free, copy.parent)
-    os.close(os.open(copy, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, FILE_MODE))
+    create_empty_file(copy)
     uri_options = "mode=ro" if append_suffix(live, "-wal").exists() else "mode=ro&immutable=1"
     try:
         with (

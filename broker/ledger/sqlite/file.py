@@ -18,6 +18,7 @@ from broker.ledger.journal import ChainVerificationResult, has_row, verify_hash_
 from broker.ledger.rows import JournalHead
 from broker.ledger.sqlite import pre_upgrade_backup
 from broker.ledger.sqlite.archive import SQLiteJournalArchive
+from broker.runtime.files import create_empty_file
 
 SQLITE_MIN_VERSION = (3, 37, 0)
 """First release with STRICT tables."""
@@ -231,7 +232,7 @@ def create_empty_ledger_file(path: Path) -> None:
 
 def _create_atomically(path: Path, staged: Path) -> None:
     staged.unlink(missing_ok=True)
-    os.close(os.open(staged, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600))
+    create_empty_file(staged)
     with closing(connect(staged)) as connection:
         connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID:d}")
         schema.migrate(connection)

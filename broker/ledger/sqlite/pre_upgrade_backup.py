@@ -20,6 +20,7 @@ from urllib.parse import quote
 from broker.clock import wall_clock_s
 from broker.errors import StorageError
 from broker.ledger import journal
+from broker.runtime.files import create_empty_file
 
 BACKUPS_MAX = 2
 """Backups to keep per schema version. Older ones hold a prefix of the same journal."""
@@ -68,7 +69,7 @@ def list_upgrade_backups(path: Path, version: int | None = None) -> tuple[Path, 
 
 def _write_ledger_backup_file(connection: sqlite3.Connection, staged: Path) -> None:
     staged.unlink(missing_ok=True)
-    os.close(os.open(staged, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600))
+    create_empty_file(staged)
     with closing(_connect(staged, "rw")) as target:
         connection.backup(target)
         # Leave no WAL file that could be forgotten when the backup is moved.

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from broker.notifications.logic.alerts import DAY_S, Alert, parse_service_subject, sanitize_line
 from broker.notifications.logic.messages import TEXTS, get_alert_text
-from broker.units import Millis, UnixSeconds
+from broker.units import Millis, UnixSeconds, compute_backoff_ms
 from broker.wire.notifications import NoticeEvent, Notification, NotificationOutboxEntry
 
 OUTBOX_ENTRIES_MAX = 256
@@ -99,7 +99,7 @@ class OutboxEntry(msgspec.Struct, frozen=True):
 
 def compute_retry_delay_ms(failures: int) -> int:
     """Return the retry delay after consecutive failures: 30 s, doubling up to an hour."""
-    return min(RETRY_MS_MIN << min(max(0, failures - 1), 20), RETRY_MS_MAX)
+    return compute_backoff_ms(failures - 1, RETRY_MS_MIN, RETRY_MS_MAX)
 
 
 WINDOW_MS = 600_000

@@ -6,21 +6,21 @@ on this node reports `warn`, never `ok`.
 """
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Literal
 
 import msgspec
 
 from broker.display.formatting import format_count
-from broker.units import UnixSeconds
+from broker.text import TEXT_LENGTH_MAX, abbreviate_list
+from broker.units import DAY_S, UnixSeconds
 from broker.wire.audit import ComplianceRuleResult
 from broker.wire.node import OutageToleranceView
 from broker.wire.policy import Policy
 from broker.wire.profiles import PROFILES
 
-DAY_S = 86_400
 BACKUP_AGE_S_MAX = 2 * DAY_S
-MAX_HOSTS_SHOWN = 5
-TEXT_MAX = 1024
+_format_hosts = partial(abbreviate_list, limit=5)
 
 State = Literal["ok", "warn", "fail"]
 
@@ -256,12 +256,7 @@ def _evaluate_setting_required_by_profile(
 
 
 def _make_rule_result(rule: str, state: State, detail: str, hint: str = "") -> ComplianceRuleResult:
-    return ComplianceRuleResult(rule, state, detail[:TEXT_MAX], hint)
-
-
-def _format_hosts(hosts: tuple[str, ...]) -> str:
-    more = len(hosts) - MAX_HOSTS_SHOWN
-    return ", ".join(hosts[:MAX_HOSTS_SHOWN]) + (f" and {more} more" if more > 0 else "")
+    return ComplianceRuleResult(rule, state, detail[:TEXT_LENGTH_MAX], hint)
 
 
 def _format_coarse_duration(seconds: int) -> str:

@@ -168,7 +168,7 @@ def test_certificate_from_a_former_primary_becomes_current_only_if_it_is_the_new
     member = ledger.member("a1")
     assert member is not None
     assert member.current_serial == "06"
-    assert ledger.get_earliest_renewal_time() == NOW + 22 * DAY_S
+    assert ledger.get_earliest_renewal_time_after(0) == NOW + 22 * DAY_S
     write(ledger, certificate_renewed("a1", "07", "06", NOW + DAY_S))
     assert [row.serial for row in ledger.list_member_certificates("a1", 9)][:2] == ["07", "06"]
 

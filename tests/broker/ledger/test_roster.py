@@ -130,7 +130,7 @@ def test_revocation_applies_to_member_and_all_its_certificates(home: Path) -> No
     assert ledger.revoked_members() == ["a1"]
     assert (
         ledger.members_due_for_renewal(NOW + 99 * DAY_S, 9),
-        ledger.get_earliest_renewal_time(),
+        ledger.get_earliest_renewal_time_after(0),
     ) == (
         [],
         None,
@@ -161,7 +161,7 @@ def test_later_journal_records_do_not_undo_a_revocation(home: Path) -> None:
     assert sorted(list_revoked(ledger, NOW, "member")) == [("01", NOW), ("02", NOW)]
     assert (
         ledger.list_ca_key_holders(),
-        ledger.get_earliest_renewal_time(),
+        ledger.get_earliest_renewal_time_after(0),
         ledger.member_count(),
     ) == (
         [],
@@ -249,7 +249,7 @@ def test_members_due_returns_only_due_members_most_overdue_first(home: Path) -> 
             certificate_issued(f"a{number}", f"0{number}", NOW - number),
         )
     due = NOW + 20 * DAY_S
-    assert ledger.get_earliest_renewal_time() == due - 3
+    assert ledger.get_earliest_renewal_time_after(0) == due - 3
     assert [member.host for member, _ in ledger.members_due_for_renewal(due, 9)] == [
         "web2",
         "web1",
@@ -267,7 +267,7 @@ def test_members_due_returns_only_due_members_most_overdue_first(home: Path) -> 
         "mail",
         "db",
     ]
-    assert ledger.get_earliest_renewal_time() == due - 2
+    assert ledger.get_earliest_renewal_time_after(0) == due - 2
     write(ledger, make_member_revoked_record("a2"))
     assert [certificate.serial for _, certificate in ledger.members_due_for_renewal(due, 9)] == [
         "01",

@@ -57,7 +57,10 @@ def test_empty_ledger_starts_at_term_one_and_sequence_zero(home: Path) -> None:
         0,
         0,
     )
-    assert (ledger.get_earliest_renewal_time(), ledger.find_member_with_earliest_expiry()) == (
+    assert (
+        ledger.get_earliest_renewal_time_after(0),
+        ledger.find_member_with_earliest_expiry(),
+    ) == (
         None,
         None,
     )

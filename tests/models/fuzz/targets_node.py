@@ -15,7 +15,7 @@ from broker.cli.commands.certificates import trust
 from broker.cli.commands.certificates.cert import get_live_certificate_dir
 from broker.cli.commands.node import leave, leave_cleanup
 from broker.cli.context import CLIContext
-from broker.cli.node import settings_file
+from broker.cli.node import hook_runs, settings_file
 from broker.cli.node.certificates import read_last_deployment_result
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.node.home import parse_setting_options
@@ -46,7 +46,6 @@ from workers.enroll.logic import EnrollRequest, SavedJoinState, parse_enroll_req
 from workers.enroll.ticket import TicketFile
 from workers.failover.logic import add_discovered_service, parse_mdns_record
 from workers.renewal.certificate_deployer import CertificateDeployer
-from workers.renewal.hook_log import HookRunLog
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.httpserver.tls import load_tls_material
 from workers.shared.membership import load_membership
@@ -175,7 +174,7 @@ def _fuzz_hook_run_log(data: bytes) -> None:
         data, str(get_scratch_node_paths().hook_log_file.relative_to(get_scratch_dir()))
     )
     parse_hook_runs(data.splitlines(), "", 50)
-    HookRunLog(get_scratch_node_paths()).read_runs()
+    hook_runs.read_runs(get_scratch_node_paths())
 
 
 def _fuzz_join_ticket_file(data: bytes) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from broker.cli.node import hook_runs
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.units import UnixSeconds
@@ -287,7 +288,7 @@ def test_hook_run_log_keeps_the_newest_runs_and_skips_corrupt_lines(paths: Paths
                 serial="",
             )
         )
-    assert [run.hook for run in log.read_runs()] == ["h0", "h1", "h2"]
+    assert [run.hook for run in hook_runs.read_runs(paths)] == ["h0", "h1", "h2"]
     assert len((paths.data / "hook-runs.ndjson").read_bytes().splitlines()) == RUNS_KEPT
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from broker.cli.node import hook_runs
 from broker.clock import boottime_ms
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
@@ -24,7 +25,6 @@ from workers.renewal.hook import (
     HookCommand,
     run_hook_process,
 )
-from workers.renewal.hook_log import HookRunLog
 from workers.renewal.probe import ServedCertificate, TLSPortProber
 from workers.shared.peers.threaded_calls import WorkerShuttingDownError
 
@@ -89,7 +89,7 @@ def test_deployment_interrupted_by_shutdown_is_resumed_by_the_next_worker(
     )
     with pytest.raises(WorkerShuttingDownError):
         deploy_new_certificate(make_deployer_stopped_by_file(paths, settings, began), ca)
-    assert HookRunLog(paths).read_runs()[-1].cut_short
+    assert hook_runs.read_runs(paths)[-1].cut_short
     restarted = make_certificate_deployer(paths, settings)
     assert read_live_version_name(restarted) == "v0002"
     earlier = restarted.store.version("v0001")
@@ -98,7 +98,7 @@ def test_deployment_interrupted_by_shutdown_is_resumed_by_the_next_worker(
 
     (paths.home / "mended").touch()
     restarted.resume_interrupted_deployment()
-    assert not HookRunLog(paths).read_runs()[-1].failed
+    assert not hook_runs.read_runs(paths)[-1].failed
     assert read_live_version_name(restarted) == "v0002"
     now_live = restarted.store.load_live_certificate()
     assert now_live is not None

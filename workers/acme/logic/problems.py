@@ -11,14 +11,13 @@ from typing import ClassVar
 import msgspec
 
 from broker.errors import ErrorCode, MeshError
-from broker.text import replace_unprintable
+from broker.text import TEXT_LENGTH_MAX, replace_unprintable
 from broker.wire.challenges import ACMEAuthorizationState
 from workers.shared.httpserver.problem import HTTPError, to_retry_after_seconds
 
 ERROR_PREFIX = "urn:ietf:params:acme:error:"
 BAD_NONCE = "JWS has an invalid anti-replay nonce"
 """Do not reword: acme.sh retries only when it sees exactly this sentence."""
-DETAIL_LENGTH_MAX = 1024
 
 BAD_REQUEST, UNAUTHORIZED, FORBIDDEN, NOT_FOUND, CONFLICT = 400, 401, 403, 404, 409
 TOO_MANY, INTERNAL_ERROR, UNAVAILABLE = 429, 500, 503
@@ -125,4 +124,4 @@ def format_problem_detail(error: MeshError) -> str:
 
 def _sanitize_detail(text: str) -> str:
     printable = replace_unprintable(text, " ")
-    return printable.replace('"', "'").replace("\\", "/")[:DETAIL_LENGTH_MAX]
+    return printable.replace('"', "'").replace("\\", "/")[:TEXT_LENGTH_MAX]

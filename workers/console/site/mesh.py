@@ -8,12 +8,13 @@ from msgspec.structs import replace
 
 from broker.display.audit_text import describe_audit_entry
 from broker.display.health import collect_health_problems
+from broker.display.vocabulary import Tone
 from broker.runtime.log_events import ERROR_EVENTS, WARNING_EVENTS
-from broker.units import UnixSeconds
+from broker.units import DAY_S, UnixSeconds
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
 from broker.wire.node import GetStatus, MemberListEntry, StatusView
 from workers.console.site.failover import find_next_primary
-from workers.console.site.headline import Tone, build_status_headline
+from workers.console.site.headline import build_status_headline
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.console.site.topology_map import compute_mesh_map_layout
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest
@@ -28,7 +29,6 @@ More are read than shown, because repeated denials are collapsed.
 """
 DENIAL_EVENTS = frozenset({"action.refused", "join.refused", "auth.failed", "ca.unlock_failed"})
 """Events that are collapsed into one line with a count, and shown for a day only."""
-DAY_S = 86_400
 BAD_EVENTS = frozenset(
     {"member.revoked", "guest.revoked", "certificate.revoked", "approval.denied"}
 )

@@ -16,7 +16,6 @@ one that replaced it.
 """
 
 import contextlib
-import fcntl
 import os
 import re
 import shutil
@@ -31,6 +30,7 @@ from broker.certfiles.key_types import get_key_type
 from broker.certfiles.x509_fields import get_sans
 from broker.clock import wall_clock_s
 from broker.errors import CSRRejectedError, NameNotAllowedError, NotFoundError
+from broker.runtime import locks
 from broker.runtime.files import (
     create_and_fsync_files,
     ensure_private_directory,
@@ -457,12 +457,8 @@ class CertificateStore:
     def _lock_directory(self) -> Iterator[None]:
         ensure_private_directory(self._root)
         ensure_private_directory(self.directory)
-        descriptor = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        with locks.lock_directory(self.directory):
             yield
-        finally:
-            os.close(descriptor)
 
 
 def _has_same_leaf(certificate: versions.LiveCertificate, leaf: x509.Certificate) -> bool:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 from aiohttp import web
 from aiohttp.http_exceptions import LineTooLong
+from typing_extensions import override
 
 from broker.errors import MalformedMessageError, OversizedMessageError, UnavailableError
 from broker.wire.mesh_api import REPLY_JSON
@@ -94,7 +95,8 @@ class Connection(web.RequestHandler):
         self._deferred: asyncio.Future[Any] | None = None
         self._is_closing = False
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the deadline for the first request's headers."""
         super().connection_made(transport)
         self._open_transport = self.transport
@@ -103,7 +105,8 @@ class Connection(web.RequestHandler):
             self._task_handler.add_done_callback(lambda _done: self._start_close_timer())
         self._start_header_timeout()
 
-    def data_received(self, data: bytes) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def data_received(self, data: bytes) -> None:
         """Feed the parser. The first bytes of a request start its header deadline."""
         super().data_received(data)
         if not (self._handling or self._messages or self._deadline):
@@ -116,7 +119,8 @@ class Connection(web.RequestHandler):
         if self._header_bytes > HEADER_BYTES_MAX:  # and the headers are still incomplete
             self.abort()
 
-    def connection_lost(self, exc: BaseException | None) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def connection_lost(self, exc: BaseException | None) -> None:
         """Cancel the timers and release the connection's slot."""
         self._open_transport = None
         if self._close_timer is not None:
@@ -148,7 +152,8 @@ class Connection(web.RequestHandler):
         if transport is not None:
             transport.abort()
 
-    def force_close(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def force_close(self) -> None:
         """Close the connection, and abort it if that takes longer than `close_timeout_s`."""
         super().force_close()
         self._start_close_timer()
@@ -172,7 +177,8 @@ class Connection(web.RequestHandler):
         """Record that the response is ready."""
         self._handling = False
 
-    async def finish_response(  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    async def finish_response(
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
         """Send a response, and abort the connection if the client does not read it in time."""
@@ -217,12 +223,13 @@ class Connection(web.RequestHandler):
         finally:
             self._deferred = None
 
-    def handle_error(  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def handle_error(
         self,
         request: web.BaseRequest,
         status: int = 500,
         exc: BaseException | None = None,
-        message: str | None = None,  # noqa: ARG002 (contains client input, so never echoed)
+        message: str | None = None,
     ) -> web.StreamResponse:
         """Respond to a malformed request or an unhandled exception."""
         if request.writer.output_size > 0:

@@ -11,6 +11,8 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
+from typing_extensions import override
+
 from broker.settings.validation import is_public_address
 
 if TYPE_CHECKING:
@@ -55,12 +57,14 @@ class OpenSockets:
         sockets = self
 
         class Connection(HTTPSConnection):
-            def connect(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+            @override
+            def connect(self) -> None:
                 super().connect()
                 sockets.check_server_certificate(self)
                 sockets.register(self)
 
-            def close(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+            @override
+            def close(self) -> None:
                 sockets.unregister(self)
                 super().close()
 
@@ -80,14 +84,16 @@ class OpenSockets:
         sockets = self
 
         class Connection(HTTPConnection):
-            def connect(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+            @override
+            def connect(self) -> None:
                 super().connect()
                 if self.sock is not None and is_public_address(self.sock.getpeername()[0]):
                     self.close()
                     raise PermissionError("plain HTTP is not allowed to a public address")
                 sockets.register(self)
 
-            def close(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+            @override
+            def close(self) -> None:
                 sockets.unregister(self)
                 super().close()
 

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 import msgspec
 import requests
 from requests.adapters import HTTPAdapter
+from typing_extensions import override
 from urllib3.exceptions import HTTPError
 from urllib3.util import Timeout
 
@@ -87,12 +88,14 @@ class DeadlineSocket(ssl.SSLSocket):
 
     _until_ms: float | None = None
 
-    def settimeout(self, value: float | None, /) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def settimeout(self, value: float | None, /) -> None:
         """Set the deadline for all reads to `value` seconds from now. None means no deadline."""
         super().settimeout(value)
         self._until_ms = None if value is None else boottime_ms() + value * 1000
 
-    def recv_into(self, *args: Any, **kwargs: Any) -> int:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def recv_into(self, *args: Any, **kwargs: Any) -> int:
         """Read from the socket, for no longer than the remaining time.
 
         Raises:
@@ -159,7 +162,8 @@ class _FixedTLSContextAdapter(HTTPAdapter):
             "https": sockets.make_abortable_https_pool_class()
         }
 
-    def build_connection_pool_key_attributes(  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def build_connection_pool_key_attributes(
         self, request: requests.PreparedRequest, verify: Any, cert: Any = None
     ) -> tuple[Any, Any]:
         """Return the pool's host and TLS parameters, ignoring `verify` and `cert`."""
@@ -173,9 +177,8 @@ class _FixedTLSContextAdapter(HTTPAdapter):
             tls_params["server_hostname"] = self._name
         return host_params, tls_params
 
-    def cert_verify(  # type: ignore[explicit-override]  # typing.override is 3.12
-        self, conn: Any, url: Any, verify: Any, cert: Any
-    ) -> None:
+    @override
+    def cert_verify(self, conn: Any, url: Any, verify: Any, cert: Any) -> None:
         """Do nothing, so that requests cannot change the context's trust settings."""
 
 
@@ -187,7 +190,8 @@ class NoRedirectSession(requests.Session):
 
     last_address: str = ""
 
-    def get_redirect_target(self, resp: requests.Response) -> str | None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def get_redirect_target(self, resp: requests.Response) -> str | None:
         """Return None, so that no response is treated as a redirect."""
         del resp
         return None

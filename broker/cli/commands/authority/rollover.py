@@ -14,6 +14,7 @@ from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdi
 from broker.display.duration import Duration
 from broker.display.formatting import format_date, group_digits
 from broker.runtime.exit_codes import Exit
+from broker.text import abbreviate_list
 from broker.wire.rollover import (
     AbortRollover,
     FinishRollover,
@@ -202,14 +203,9 @@ def _build_rollover_summary_rows(view: RolloverView) -> list[tuple[str, str]]:
         ("standbys", view.standbys_lacking),
     ):
         if hosts:
-            rows.append((label, _format_truncated_host_list(hosts)))
+            rows.append((label, abbreviate_list(hosts, MAX_HOSTS_SHOWN)))
     if view.outside:
         rows.append(("elsewhere", view.outside))
     if view.ssh:
         rows.append(("SSH", view.ssh))
     return [*rows, ("", view.detail)] if view.detail else rows
-
-
-def _format_truncated_host_list(hosts: tuple[str, ...]) -> str:
-    more = len(hosts) - MAX_HOSTS_SHOWN
-    return ", ".join(hosts[:MAX_HOSTS_SHOWN]) + (f" and {more} more" if more > 0 else "")

@@ -1,5 +1,7 @@
 """`certmesh member`: list, revoke, reinstate and rename members."""
 
+from functools import partial
+
 import click
 
 from broker.cli.commands.members import table
@@ -13,6 +15,7 @@ from broker.display.duration import Duration, format_time_left
 from broker.display.formatting import format_count, format_rfc3339
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
+from broker.text import abbreviate_list
 from broker.wire.roster import (
     ChangeMemberSANs,
     GetMember,
@@ -30,7 +33,7 @@ _WAIT_OPTION = click.option(
     metavar="DUR",
     help="Wait up to DUR for all online nodes to enforce the revocation.",
 )
-MAX_HOSTS_SHOWN = 10
+_format_hosts = partial(abbreviate_list, limit=10)
 DEFAULT_WAIT_MS = 4_000
 """How long to wait for online members to enforce a revocation if --wait is not given."""
 
@@ -282,7 +285,7 @@ def wait_until_nodes_enforce_revocation(
         latest[0] = ctx.create_api_client().call(GetRevocationPropagation(answer.host))
         return None if latest[0].lacking else latest[0]
 
-    ctx.screen.print_note(f"waiting for {_format_truncated_host_list(answer.lacking)}")
+    ctx.screen.print_note(f"waiting for {_format_hosts(answer.lacking)}")
     return poll_until_result_or_timeout(poll_revocation_enforcement, wait_ms) or latest[0]
 
 
@@ -292,13 +295,13 @@ def print_revocation_enforcement(ctx: CLIContext, answer: RevocationAnswer) -> N
     screen.line(f"enforced by {answer.enforced_by} of {format_count(answer.members, 'node')}")
     if answer.lacking:
         screen.line(
-            f"not yet enforced by {_format_truncated_host_list(answer.lacking)}; this normally "
+            f"not yet enforced by {_format_hosts(answer.lacking)}; this normally "
             "takes a few "
             "seconds"
         )
     if answer.away:
         screen.line(
-            f"offline or between timer runs: {_format_truncated_host_list(answer.away)}; they "
+            f"offline or between timer runs: {_format_hosts(answer.away)}; they "
             "will get the revocation when they next connect"
         )
     if answer.standbys:
@@ -313,8 +316,3 @@ def report_revocation_enforcement(ctx: CLIContext, command: str, answer: Revocat
     else:
         print_revocation_enforcement(ctx, answer)
     return Exit.WAITING if answer.lacking else Exit.OK
-
-
-def _format_truncated_host_list(hosts: tuple[str, ...]) -> str:
-    more = len(hosts) - MAX_HOSTS_SHOWN
-    return ", ".join(hosts[:MAX_HOSTS_SHOWN]) + (f" and {more} more" if more > 0 else "")

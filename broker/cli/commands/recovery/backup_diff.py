@@ -10,6 +10,7 @@ from broker.cli.commands.members.table import MemberQuery, fetch_members
 from broker.cli.context import CLIContext
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.errors import MeshError
+from broker.text import abbreviate_list
 from broker.wire.backup import (
     MID_ROLLOVER_PROBLEM,
     RestoreResult,
@@ -55,13 +56,10 @@ def _check_for_newer_members(ctx: CLIContext, backup: RestoreResult) -> DrillChe
     new_hosts = [member.host for member in active if (member.joined_at or 0) > backup.created_at]
     if not new_hosts:
         return DrillCheckResult("joined since", "ok", "no host has joined since the backup")
-    more = (
-        f" and {len(new_hosts) - MAX_HOSTS_SHOWN} more" if len(new_hosts) > MAX_HOSTS_SHOWN else ""
-    )
     noun, have = ("hosts", "they have") if len(new_hosts) > 1 else ("host", "it has")
     summary = (
         f"{len(new_hosts)} {noun} joined since the backup: "
-        f"{', '.join(new_hosts[:MAX_HOSTS_SHOWN])}{more}"
+        f"{abbreviate_list(new_hosts, MAX_HOSTS_SHOWN)}"
     )
     detail = f"{summary}; after a restore {have} to join again"
     return DrillCheckResult("joined since", "warn", detail, ctx.format_command("backup create"))

@@ -18,6 +18,7 @@ from broker.cli.node.options import NodeOptions, build_default_node_settings
 from broker.cli.node.settings_file import add_toml_key, parse_toml, remove_toml_key
 from broker.cli.user_files import copy_if_unreadable_by_node_user
 from broker.clock import wall_clock_s
+from broker.display import thresholds
 from broker.display.duration import format_age, format_duration
 from broker.display.formatting import format_count
 from broker.errors import MeshError
@@ -31,8 +32,6 @@ from broker.wire.backup import RestoreParams, RestoreResult
 from broker.wire.console_api import DrillCheckResult
 
 BACKUP_GLOB = "*.cmbackup"
-OVERDUE_FACTOR = 2
-"""The newest backup is overdue once it is older than this many `[backup] every` periods."""
 MACHINE_PATH_SETTINGS = (("node", "data_dir"), ("node", "run_dir"))
 """Settings with paths of the old machine. They are dropped on restore."""
 
@@ -110,7 +109,7 @@ def _check_backup_age(ctx: CLIContext, file: Path, info: RestoreResult) -> Drill
     detail = f"{file.name}, created {format_age(info.created_at, now)}"
     if not info.signed:
         return DrillCheckResult("backup", "warn", f"{detail}; unsigned because the CA was locked")
-    if every_s and now - info.created_at > OVERDUE_FACTOR * every_s:
+    if thresholds.is_backup_overdue(info.created_at, every_s, now):
         late = f"{detail}, but a backup is due every {format_duration(every_s)}"
         return DrillCheckResult("backup", "warn", late, ctx.format_command("backup create"))
     return DrillCheckResult("backup", "ok", f"{detail}; intact, with a valid CA signature")
