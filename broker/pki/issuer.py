@@ -11,6 +11,7 @@ and openssl on the output.
 
 import functools
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -34,6 +35,9 @@ from broker.pki.chain import (
 )
 from broker.pki.csr import CertificateRequest
 from broker.wire.hostname import COMMON_NAME_LENGTH_MAX
+
+if TYPE_CHECKING:
+    from cryptography.x509 import ocsp
 
 Extensions = list[x509.Extension[x509.ExtensionType]]
 
@@ -167,6 +171,15 @@ class Issuer:
         if not crl.is_signature_valid(self._public):
             raise InternalError("the signed CRL failed verification and was discarded")
         return crl
+
+    def sign_ocsp_response(self, builder: "ocsp.OCSPResponseBuilder") -> "ocsp.OCSPResponse":
+        """Sign an OCSP response and verify the result. Raises like `sign_crl`."""
+        response = builder.sign(self._key, _SHA256)
+        try:
+            self._public.verify(response.signature, response.tbs_response_bytes, _ECDSA)
+        except InvalidSignature:
+            raise InternalError("the OCSP response failed verification and was discarded") from None
+        return response
 
     def get_authority_key_identifier(self) -> x509.AuthorityKeyIdentifier:
         """Return the authority key identifier for certificates and CRLs signed here."""

@@ -120,6 +120,12 @@ class CheckSettings(validation.SettingsSection, frozen=True):
                 raise ValueError(f'`sites` must be tcp://NAME:PORT, not "{text}"') from None
 
 
+class OCSPSettings(validation.SettingsSection, frozen=True):
+    """`[ocsp]`: whether a key holder answers OCSP requests on `listen.http`."""
+
+    enabled: bool = False
+
+
 class ACMESettings(validation.SettingsSection, frozen=True):
     """`[acme]`: which clients may use `listen.acme`. The primary's settings apply.
 
@@ -458,3 +464,4 @@ class Settings(validation.SettingsSection, frozen=True):
     acme: ACMESettings = ACMESettings()
     ssh: SSHSettings = SSHSettings()
     check: CheckSettings = CheckSettings()
+    ocsp: OCSPSettings = OCSPSettings()

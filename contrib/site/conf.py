@@ -34,6 +34,7 @@ CONTENTS = {
             "clients",
             "guests",
             "proxies",
+            "ocsp",
             "acme",
             "ssh",
             "failover",

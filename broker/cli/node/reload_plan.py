@@ -30,7 +30,7 @@ from broker.wire.watchdog import KEY_HOLDER_GROUPS
 
 BROKER = "broker"
 COMMON_SECTIONS = frozenset({"node", "log"})
-NON_BROKER_SECTIONS = frozenset({"check", "hook", "pool", "ssh", "sync"})
+NON_BROKER_SECTIONS = frozenset({"check", "hook", "ocsp", "pool", "ssh", "sync"})
 """Hooks are reread on each use, and the pool settings apply to supervisord."""
 
 SECTIONS = {
@@ -42,7 +42,7 @@ SECTIONS = {
     Service.HEARTBEAT: frozenset({"heartbeat"}),
     Service.NOTIFY: frozenset({"notify"}),
     Service.FAILOVER: frozenset({"failover", "discovery", "broker"}),
-    Service.GATEWAY: frozenset({"listen", "listen.http", "listen.check"}),
+    Service.GATEWAY: frozenset({"listen", "listen.http", "listen.check", "ocsp"}),
     Service.CONSOLE: frozenset({"listen", "listen.http", "enrollment"}),
     Service.VALIDATOR: frozenset({"acme", "discovery"}),
     Service.WATCHDOG: frozenset({"broker"}),

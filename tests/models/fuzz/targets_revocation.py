@@ -1,13 +1,16 @@
-"""Fuzz targets for the parsers of the revocation check."""
+"""Fuzz targets for the parsers of the revocation check and the OCSP responder."""
 
 import functools
 
 from broker.pki.crl import sign_crl
 from broker.pki.csr import parse_csr
+from broker.pki.ocsp import is_about_issuer, sign_response
 from tests.models.fuzz.target import FuzzTarget
 from tests.support.pki import factories
-from tests.support.revocation.clients import PROXIES, encode_header
+from tests.support.revocation.clients import PROXIES, build_ocsp_request, encode_header
 from workers.gateway.check import logic
+from workers.gateway.trust_page import ocsp
+from workers.gateway.trust_page.server import OCSP_BYTES_MAX
 from workers.shared.httpserver.connection import HEADER_LINE_BYTES
 
 
@@ -44,7 +47,27 @@ def _fuzz_check_certificate(der: bytes) -> None:
     _make_checker().admit(logic.Site("caddy", None), [encode_header("caddy", der)], factories.NOW)
 
 
+def _fuzz_ocsp_request(der: bytes) -> None:
+    """Whatever the gateway accepts, the broker must be able to sign."""
+    ocsp.decode_path(der.decode("latin-1"))
+    request, issuer = ocsp.parse_request(der), factories.get_shared_ca_issuer()
+    if request is not None and is_about_issuer(request, issuer.issuing_der):
+        sign_response(issuer, request, None, factories.NOW)
+
+
+def _make_ocsp_requests() -> tuple[bytes, ...]:
+    issuing = factories.authority().issuing
+    return tuple(build_ocsp_request(_make_leaf(), issuing, nonce) for nonce in (b"", b"n" * 32))
+
+
 REVOCATION_TARGETS = (
+    FuzzTarget(
+        "ocsp-request",
+        _fuzz_ocsp_request,
+        _make_ocsp_requests,
+        expected_errors=(),
+        bytes_max=OCSP_BYTES_MAX,
+    ),
     FuzzTarget(
         "check-request",
         _fuzz_check_request,

@@ -1,8 +1,13 @@
-"""Client certificates, and the headers in which proxies forward them."""
+"""Client certificates, the headers in which proxies forward them, and OCSP requests."""
 
 import base64
 import ssl
 from urllib.parse import quote
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509 import ocsp
 
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import GuestCertificateIssued, GuestUse, IssueGuestCertificate
@@ -25,3 +30,12 @@ def encode_header(proxy: str, leaf: bytes, issuing: bytes = b"") -> str:
         return quote(ssl.DER_cert_to_PEM_cert(leaf), safe="")
     chain = (leaf, issuing) if proxy == "traefik" and issuing else (leaf,)
     return ",".join(base64.b64encode(der).decode() for der in chain)
+
+
+def build_ocsp_request(leaf: bytes, issuing: bytes, nonce: bytes = b"") -> bytes:
+    """Return a DER OCSP request for a DER certificate."""
+    pair = map(x509.load_der_x509_certificate, (leaf, issuing))
+    builder = ocsp.OCSPRequestBuilder().add_certificate(*pair, hashes.SHA256())
+    if nonce:
+        builder = builder.add_extension(x509.OCSPNonce(nonce), critical=False)
+    return builder.build().public_bytes(Encoding.DER)

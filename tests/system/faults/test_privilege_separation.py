@@ -246,3 +246,9 @@ def test_node_works_when_only_the_watchdog_is_root(
     """With `renewal` and `console` users configured, hooks run as the renewal user."""
     assert multi_user_scenario_results["restarted"]["roots"] == ["watchdog"]
     assert multi_user_scenario_results["restarted"]["hook_ran_as"] == WORKER_USER
+
+
+def test_gateway_user_answers_the_revocation_check(
+    multi_user_scenario_results: dict[str, Any],
+) -> None:
+    assert multi_user_scenario_results["check"] == "member:atlas"

@@ -6,9 +6,12 @@ interpreter is under a root-only directory, that directory is replaced within th
 Usage: `python -m tests.system.faults.users_scenario PORT`
 """
 
+import contextlib
+import http.client
 import json
 import os
 import shutil
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -18,6 +21,7 @@ from typing import Any
 
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
+from tests.support.revocation.clients import encode_header
 
 BROKER_USER, GATEWAY_USER, WORKER_USER, HOOK_USER = "_apt", "nobody", "sync", "games"
 GROUP = "nogroup"
@@ -108,6 +112,7 @@ class MultiUserScenario:
             "processes": read_process_credentials(self.node.get_program_pids()),
             "mesh": self._join_and_renew(),
             "service": self._add_service_certificate(HOOK_USER),
+            "check": self._ask_revocation_check(),
             "files": self._try_file_access(),
             "registrations": self._try_service_impersonations(),
             "denials": self._read_audited_denials(),
@@ -144,6 +149,20 @@ class MultiUserScenario:
         key = directory / "key.pem"
         ownership = f"{key.owner()} {oct(key.stat().st_mode & 0o777)}" if key.exists() else ""
         return {"status": added.returncode, "stderr": added.stderr, "key": ownership}
+
+    def _ask_revocation_check(self) -> str:
+        """Enable the revocation check, and return the name that it gives the node's certificate."""
+        self.node.certmesh("trust", "check", "--enable")
+        leaf = ssl.PEM_cert_to_DER_cert((self.data / "certs/atlas/live/cert.pem").read_text())
+
+        def ask() -> str:
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", 7649)) as proxy:
+                proxy.request(
+                    "GET", "/check", headers={"X-Client-Cert": encode_header("caddy", leaf)}
+                )
+                return proxy.getresponse().getheader("Remote-User", "")
+
+        return eventually(ask, within_s=START_S)
 
     def _try_file_access(self) -> dict[str, Any]:
         home, data, settings = self.node.home, self.data, str(self.node.home / "certmesh.toml")

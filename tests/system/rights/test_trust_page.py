@@ -26,7 +26,7 @@ from broker.display.formatting import group_digits
 from broker.errors import PinMismatchError, UnavailableError
 from broker.pki.authority import CAProfile, CreatedAuthority, create_authority
 from broker.runtime.paths import Paths
-from broker.settings.sections import ListenSettings, Settings
+from broker.settings.sections import ListenSettings, OCSPSettings, Settings
 from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from broker.wire.ids import Service
 from broker.wire.roster import WhoAmI
@@ -105,8 +105,9 @@ class Site:
 
 
 @contextlib.contextmanager
-def run_gateway(paths: Paths, http: str) -> Iterator[GatewayHarness]:
-    settings = Settings(listen=ListenSettings(enroll=ANY_PORT, mesh=ANY_PORT, http=http))
+def run_gateway(paths: Paths, http: str, *, ocsp: bool = False) -> Iterator[GatewayHarness]:
+    listen = ListenSettings(enroll=ANY_PORT, mesh=ANY_PORT, http=http)
+    settings = Settings(listen=listen, ocsp=OCSPSettings(ocsp))
     with (
         StubBroker(paths, {WhoAmI: active_member_whoami_reply}) as broker,
         EventLoopThread(paths, Service.GATEWAY) as loop,
@@ -211,13 +212,19 @@ def test_other_paths_and_methods_are_refused(site: Site) -> None:
     assert site.ask("/root.crt", "HEAD").status == 200
 
 
-def test_trust_page_permissions_match_the_documented_table(site: Site) -> None:
+def test_trust_page_alone_does_not_answer_ocsp(site: Site) -> None:
+    assert (site.ask("/ocsp", "POST").status, site.ask("/ocsp/MAA=").status) == (404, 404)
+
+
+def test_trust_page_permissions_match_the_documented_table(paths: Paths) -> None:
     table = load_documented_permission_tables()["Trust page"]
-    routes = server.TrustPage(Settings(), site.harness.paths).routes()
+    routes = server.TrustPage(Settings(ocsp=OCSPSettings(enabled=True)), paths).routes()
     assert diff_routes_against_table(table, list(map(format_route_label, routes))) == ([], [])
-    assert_permissions_match_table(
-        table, lambda _caller, row: get_response_error_code(site.ask(row.split()[1]))
-    )
+    with run_gateway(paths, ANY_PORT, ocsp=True) as harness:
+        site = Site(harness)
+        assert_permissions_match_table(
+            table, lambda _caller, row: get_response_error_code(site.ask(*reversed(row.split())))
+        )
 
 
 def test_repeated_trust_page_requests_use_one_cached_broker_reply(

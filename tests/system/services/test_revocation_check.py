@@ -6,8 +6,10 @@ The tests share one mesh and run in order.
 import contextlib
 import http.client
 import json
+import re
 import socket
 import ssl
+import subprocess
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -17,18 +19,41 @@ import pytest
 
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
-from tests.support.revocation.clients import PROXIES, encode_header
+from tests.support.revocation.clients import PROXIES, build_ocsp_request, encode_header
 from tests.support.services import proxies
+from tests.support.services.doc_examples import DOCS, read_doc_code_blocks
 from tests.support.services.proxies import SITE, Browser
+from tests.support.services.third_party_programs import (
+    find_program_or_skip_test,
+    make_env_with_library_paths,
+)
 from tests.system.services.conftest import PORT
 
 pytestmark = pytest.mark.mesh
 
 MESH_PORT, CHECK_PORT, PAGE_PORT, OTHER_PORT = (PORT + offset for offset in (40, 42, 43, 44))
 PORTS = {proxy: PORT + 45 + number for number, proxy in enumerate(PROXIES)}
-SETTINGS = ('broker.worker_dead_after="120s"', 'heartbeat.interval="1s"')
+SETTINGS = ('broker.worker_dead_after="120s"', 'heartbeat.interval="1s"', 'failover.grace="16s"')
 WAIT_S = 120
 PROMISED_S = 15
+
+
+def run(program: str, *args: str) -> str:
+    """Run a client and return all its output."""
+    environment = make_env_with_library_paths() | {
+        "no_proxy": "*",
+        "http_proxy": "",
+        "HTTP_PROXY": "",
+    }
+    command = [find_program_or_skip_test(program), *args]
+    done = subprocess.run(
+        command, env=environment, capture_output=True, text=True, check=False, timeout=WAIT_S
+    )
+    return done.stderr + done.stdout
+
+
+def get_ocsp_url(node: RealNode) -> str:
+    return f"http://{node.address}:{PAGE_PORT}/ocsp"
 
 
 @dataclass
@@ -49,10 +74,31 @@ class Lab:
         file = str(self.directory / f"{label}.pem")
         self.atlas.certmesh("guest", "make", label, "--use", "client", "-o", file)
 
-    def read_leaf(self, label: str) -> bytes:
+    def read_chain(self, label: str) -> list[str]:
+        """Return a guest's certificates as PEM, leaf first."""
         text = (self.directory / f"{label}.pem").read_text()
-        start = text.index(ssl.PEM_HEADER)
-        return ssl.PEM_cert_to_DER_cert(text[start:].partition(ssl.PEM_FOOTER)[0] + ssl.PEM_FOOTER)
+        return re.findall(f"(?s){ssl.PEM_HEADER}.*?{ssl.PEM_FOOTER}\n", text)
+
+    def read_leaf(self, label: str) -> bytes:
+        return ssl.PEM_cert_to_DER_cert(self.read_chain(label)[0])
+
+    def write_leaf_and_issuer(self, label: str) -> list[str]:
+        files = [self.directory / f"{label}.{part}" for part in ("leaf", "issuer")]
+        for file, text in zip(files, self.read_chain(label), strict=False):
+            file.write_text(text)
+        return list(map(str, files))
+
+    def write_root(self) -> Path:
+        (self.directory / "root").write_text(self.atlas.certmesh("ca", "export")["pem"])
+        return self.directory / "root"
+
+    def ask_openssl(self, node: RealNode, label: str) -> str:
+        """Return the status in a verified response with the right nonce, or all the output."""
+        leaf, issuer = self.write_leaf_and_issuer(label)
+        options = ("-issuer", issuer, "-cert", leaf, "-CAfile", str(self.ca_file))
+        output = run("openssl", "ocsp", *options, "-url", get_ocsp_url(node))
+        is_verified = "Response verify OK" in output and "WARNING" not in output
+        return output.partition(f"{leaf}: ")[2].split()[0] if is_verified else output
 
     def configure(self, proxy: str) -> str:
         """Enable the check for a proxy's site, and return the printed configuration."""
@@ -202,10 +248,108 @@ def test_member_renews_while_its_check_is_flooded(lab: Lab) -> None:
     eventually(lambda: lab.visit("phone") == {"phone"}, WAIT_S)
 
 
+@pytest.fixture(scope="module")
+def responder(lab: Lab) -> None:
+    for node in (lab.atlas, lab.birch):
+        node.certmesh("trust", "page", "--port", str(PAGE_PORT))
+        node.certmesh("config", "set", "ocsp.enabled", "true")
+    eventually(lambda: lab.ask_openssl(lab.birch, "phone") == "good", WAIT_S)
+
+
+@pytest.mark.usefixtures("responder")
+@pytest.mark.parametrize("role", ["atlas", "birch"])
+def test_ocsp_clients_report_good_and_revoked(lab: Lab, role: str) -> None:
+    node, expected = getattr(lab, role), {"phone": "good", "lost": "revoked"}
+    url, root = get_ocsp_url(node), str(lab.write_root())
+    for label, status in expected.items():
+        assert lab.ask_openssl(node, label) == status
+        leaf, issuer = lab.write_leaf_and_issuer(label)
+        options = (f"--load-cert={leaf}", f"--load-issuer={issuer}", f"--load-signer={issuer}")
+        output = run("ocsptool", f"--ask={url}", "--nonce", *options)
+        assert f"Certificate Status: {status}" in output
+        assert "Verifying OCSP Response: Success" in output
+    leaves = [lab.write_leaf_and_issuer(label)[0] for label in expected]
+    source = str(Path(__file__).with_name("OcspClient.java"))
+    output = run("java", "-XX:TieredStopAtLevel=1", source, root, issuer, url, *leaves)
+    assert output.split()[-2:] == list(expected.values()), output
+
+
+@pytest.mark.usefixtures("responder")
+@pytest.mark.parametrize("role", ["atlas", "birch"])
+def test_nginx_checks_clients_and_staples_as_documented(lab: Lab, role: str) -> None:
+    photos = lab.directory / "photos"
+    lines = read_doc_code_blocks("nginx", DOCS / "ocsp.md")["nginx"]
+    lines = lines.replace("http://ca.home.arpa:7647/ocsp", get_ocsp_url(getattr(lab, role)))
+    site = f"""server {{ listen {OTHER_PORT} ssl;
+        ssl_certificate {photos}/fullchain.pem; ssl_certificate_key {photos}/key.pem;
+        {lines.replace(proxies.SITE_DIRECTORY, str(photos))}
+        location / {{ return 200 ok; }} }}"""
+    curl = ("curl", "-sS", "--cert-status", "--noproxy", "*", "--cacert", str(lab.ca_file))
+    curl += ("--resolve", f"{SITE}:{OTHER_PORT}:127.0.0.1", f"https://{SITE}:{OTHER_PORT}/")
+    with proxies.running_proxy("nginx", site, OTHER_PORT, lab.directory):
+        for label, expected in (("phone", "ok"), ("lost", 400)):
+            with Browser(OTHER_PORT, lab.ca_file, lab.directory / f"{label}.pem") as browser:
+                assert browser.get() == expected
+        # nginx fetches the staple during its first handshake.
+        eventually(lambda: run(*curl, "--cert", str(lab.directory / "phone.pem")) == "ok", WAIT_S)
+
+
+@pytest.mark.usefixtures("responder")
+def test_primary_refuses_bad_ocsp_requests_and_renews_during_a_flood(lab: Lab) -> None:
+    leaf, issuer = lab.write_leaf_and_issuer("phone")
+    twice = ("-issuer", issuer, "-cert", leaf, "-serial", "5", "-url", get_ocsp_url(lab.atlas))
+    assert "malformedrequest" in run("openssl", "ocsp", *twice)
+    for body, expected in ((b"", b"\x30\x03\x0a\x01\x01"), (b"0" * 9000, b"oversized")):
+        with contextlib.closing(http.client.HTTPConnection(lab.atlas.address, PAGE_PORT)) as client:
+            client.request("POST", "/ocsp", body)
+            assert expected in client.getresponse().read()
+    der = build_ocsp_request(
+        lab.read_leaf("phone"), ssl.PEM_cert_to_DER_cert(Path(issuer).read_text()), b"n" * 16
+    )
+    request = f"POST /ocsp HTTP/1.1\r\nHost: a\r\nContent-Length: {len(der)}\r\n\r\n".encode() + der
+    with flooding((lab.atlas.address, PAGE_PORT), request, idle=200):
+        lab.birch.certmesh("cert", "renew")
+    eventually(lambda: lab.ask_openssl(lab.atlas, "phone") == "good", WAIT_S)
+
+
+@pytest.mark.usefixtures("running_proxies", "responder")
+def test_check_and_ocsp_judge_the_clients_of_both_cas_in_a_rollover(lab: Lab) -> None:
+    """The guest `phone` keeps the old CA from retiring."""
+    secret = lab.directory / "passphrase"
+    secret.write_text(lab.atlas.passphrase)
+    secret.chmod(0o600)
+    lab.atlas.certmesh("ca", "rollover", "start", "--passphrase-file", str(secret))
+    eventually(lambda: lab.atlas.run("ca", "rollover", "finish", "--yes").returncode == 0, WAIT_S)
+    for label in ("new", "new-lost"):
+        lab.make_guest(label)
+    lab.atlas.certmesh("guest", "revoke", "new-lost", "--yes")
+    assert lab.read_chain("new")[1] != lab.read_chain("phone")[1]
+    for label, status in (
+        ("phone", "good"),
+        ("new", "good"),
+        ("lost", "revoked"),
+        ("new-lost", "revoked"),
+    ):
+        header = ("X-Client-Cert", encode_header("caddy", lab.read_leaf(label)))
+        assert ask_check(header) == (200 if status == "good" else 403)
+        for node in (lab.atlas, lab.birch):
+            eventually(
+                lambda n=node, each=label: lab.ask_openssl(n, each) in {"good", "revoked"}, WAIT_S
+            )
+            assert lab.ask_openssl(node, label) == status
+
+
+@pytest.mark.usefixtures("responder")
+def test_standby_answers_ocsp_by_itself_after_a_failover(lab: Lab) -> None:
+    lab.atlas.certmesh("down")
+    eventually(lambda: lab.ask_openssl(lab.birch, "phone") == "good", WAIT_S)
+    assert lab.ask_openssl(lab.birch, "lost") == "revoked"
+
+
 @pytest.mark.usefixtures("running_proxies")
 def test_verdicts_hold_without_key_holders_and_a_stopped_member_admits_nobody(lab: Lab) -> None:
     for node in (lab.atlas, lab.birch, lab.web):
-        node.certmesh("down")
+        node.run("down")
     assert lab.visit("phone") <= {500, 502}
     lab.web.run("up")
     eventually(lambda: lab.visit("phone") == {"phone"}, WAIT_S)

@@ -15,7 +15,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
+from broker.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
 from broker.wire.revocation_checks import MEMBER_PREFIX
 
 Verdict = Literal["invalid", "expired", "revoked", "not-permitted", "no-crl"]
@@ -121,7 +121,7 @@ class Checker:
 
     def _verify(self, der: bytes) -> Holder:
         try:
-            leaf = x509.load_der_x509_certificate(der)
+            leaf = load_third_party_certificate(der)
             # A reissued intermediate has the same key as its predecessor.
             signers = [issuer for issuer in self._issuers if _is_issued_by(leaf, issuer)]
             if not signers:

@@ -1,6 +1,6 @@
 """The listener of the trust page. It has its own routes and limits, and no authentication.
 
-However many requests arrive, the broker is asked at most once per `REFRESH_MS`.
+However many requests arrive, the broker is asked at most once per `REFRESH_MS`, except for OCSP.
 """
 
 import asyncio
@@ -13,11 +13,12 @@ from broker.errors import MeshError, NotFoundError, UnavailableError
 from broker.host.trust_page import get_trust_page_url
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
-from broker.wire.base import Ack
+from broker.wire.base import Ack, Body
 from workers.gateway.logic import NOT_MODIFIED
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.httpserver.dispatch import IdentifyCaller, RequestDispatcher
 from workers.shared.httpserver.limits import HTTPServerLimits
+from workers.shared.httpserver.listener import parse_host_and_port
 from workers.shared.httpserver.routes import (
     BrokerRequester,
     HTTPRequest,
@@ -36,6 +37,7 @@ REFRESH_MS = 1_000
 CONNECTIONS_MAX = 128
 PER_SOURCE_MAX = 32
 KEEPALIVE_S = 5.0
+OCSP_BYTES_MAX = 8192
 FILE_ROUTES = {
     "/root.crt": "Download the root certificate as DER.",
     "/root.pem": "Download the root certificate as PEM.",
@@ -44,6 +46,10 @@ FILE_ROUTES = {
     "/previous/{file}": "Download the old root, after a rollover's finish and until it retires.",
     "/crl/{file}": "Download KEYID.crl, the DER CRL of the CA with that subject key identifier.",
 }
+
+
+class _RawBody(Body, frozen=True):
+    content: bytes
 
 
 class TrustPage:
@@ -56,6 +62,7 @@ class TrustPage:
         self._content: TrustPageContent | None = None
         self._refresh_at_ms = 0
         self._refreshing = asyncio.Lock()
+        self._ocsp_turn = asyncio.Lock()
 
     def routes(self) -> tuple[Route, ...]:
         """Return the route table."""
@@ -65,7 +72,34 @@ class TrustPage:
             Route(method="GET", path=path, summary=summary, reply=Ack, serve=self._serve_file)
             for path, summary in FILE_ROUTES.items()
         )
-        return (page, *files)
+        if not self._settings.ocsp.enabled:
+            return (page, *files)
+        summary = "Get the status of a certificate by OCSP."
+        get = Route(
+            method="GET", path="/ocsp/{request}", summary=summary, reply=Ack, serve=self._serve_ocsp
+        )
+        post = replace(
+            get,
+            method="POST",
+            path="/ocsp",
+            body=_RawBody,
+            body_bytes=OCSP_BYTES_MAX,
+            decode=lambda raw, _kind: _RawBody(raw),
+        )
+        return (page, *files, get, post)
+
+    async def _serve_ocsp(self, request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+        from workers.gateway.trust_page import ocsp  # noqa: PLC0415 (as in `_refresh`)
+
+        if request.body is None:
+            der = ocsp.decode_path(request.parameters["request"])
+        else:
+            der = request.get_typed_body(_RawBody).content
+        # Key holders share the port. A request is relayed once at most.
+        port = (
+            0 if "relayed" in request.query else parse_host_and_port(self._settings.listen.http)[1]
+        )
+        return await ocsp.respond(der, broker, self._ocsp_turn, port)
 
     async def _serve_page(self, request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
         return (await self._get_content(broker)).get_page(request.head.agent, request.head.host)

@@ -1,0 +1,109 @@
+"""Answer OCSP requests.
+
+Invariant: only a primary that has no reason to doubt its journal says `good`. A standby may always
+be one entry behind, so it refers the gateway to the primary. Any unlocked key holder says
+`revoked`.
+
+A serial that the ledger lacks is `good`, because a restore forgets valid certificates. The status
+comes from the ledger and not from the CRL, whose size is limited.
+"""
+
+from broker.authority import crl, revocation_memory, trust
+from broker.authority.state import AuthorityState
+from broker.core.batch import Batch
+from broker.core.caller import Caller
+from broker.core.handler import handler
+from broker.failover import member_queries
+from broker.node.clock import is_clock_too_skewed_to_issue
+from broker.node.presence import compute_heartbeat_timeout_s
+from broker.pki import ocsp
+from broker.pki.authority import compute_sha256_fingerprint
+from broker.pki.issuer import Issuer
+from broker.roster.state import RosterState
+from broker.units import Millis
+from broker.wire.ids import Service
+from broker.wire.ocsp import GetOCSPResponse, OCSPRefusal, OCSPReply
+
+
+@handler(by=Service.GATEWAY)
+def get_ocsp_response(
+    roster: RosterState, _batch: Batch, caller: Caller, request: GetOCSPResponse
+) -> OCSPReply:
+    """Sign a certificate's status, or say why this node cannot."""
+    node, authority = roster.node, roster.authority
+    if node.role not in {"primary", "standby"}:
+        return OCSPReply(refusal="off")
+    issuers = trust.list_trusted_issuing_certs(authority)
+    if not any(ocsp.is_about_issuer(request, issuing) for issuing in issuers):
+        return OCSPReply(refusal="unknown-issuer")
+    issuer = _find_unlocked_issuer(authority, request)
+    revoked_at = _find_revocation_time(authority, request.serial, caller.now)
+    refusal = _find_doubt(roster, caller) if revoked_at is None else ""
+    if issuer is not None and not refusal:
+        return OCSPReply(ocsp.sign_response(issuer, request, revoked_at, caller.now))
+    primary = node.get_remote_primary_endpoint() if node.role == "standby" else None
+    return OCSPReply(refusal=refusal or "locked", primary=primary.addresses if primary else ())
+
+
+def _find_doubt(roster: RosterState, caller: Caller) -> OCSPRefusal:
+    """Return why this node may be unaware of a revocation, or "" if it can say `good`."""
+    node, election = roster.node, roster.node.election
+    if node.hold_reason():
+        return "recovering"
+    if election is None or not node.is_active_primary:
+        return "not-primary"
+    # Stop well before a standby that has lost contact with this node can take over.
+    is_cut_off = (
+        election.contacts.silent_ms(caller.now_ms) > roster.settings.failover.grace.ms // 2
+        and bool(node.get_other_key_holder_endpoints())
+        and not election.persisted_state.vouched
+    )
+    if is_cut_off or election.restriction(node.get_election_inputs(), caller.now_ms) != "full":
+        return "isolated"
+    if _may_members_know_more(roster, caller.now_ms):
+        return "recovering"
+    return "clock" if is_clock_too_skewed_to_issue(node, caller.now) else ""
+
+
+def _may_members_know_more(roster: RosterState, now_ms: Millis) -> bool:
+    """Return whether a member may yet prove a revocation that a restore or a rollback has lost.
+
+    A rollback looks like any other start until a member's heartbeat reveals it.
+    """
+    node, failover, started_ms = roster.node, roster.failover, roster.core.started_ms
+    silent = failover.restored.mark.silent if failover.restored else ()
+    if any(map(roster.ledger.member_by_host, silent)) or member_queries.has_pending_fetches(
+        failover
+    ):
+        return True
+    if now_ms - started_ms > compute_heartbeat_timeout_s(node) * 1000:
+        return False
+    assert node.election is not None
+    return not all(
+        node.election.contacts.has_contact_since(host, started_ms)
+        for member_id, host in roster.ledger.list_active_member_ids_and_hosts()
+        if host != node.host and member_id not in node.presence.timer_ids
+    )
+
+
+def _find_unlocked_issuer(authority: AuthorityState, request: GetOCSPResponse) -> Issuer | None:
+    issuer = authority.keys.issuer
+    if issuer is not None and not ocsp.is_about_issuer(request, issuer.issuing_der):
+        issuer = trust.unlock_inactive_ca_issuer(authority)
+    return issuer if issuer and ocsp.is_about_issuer(request, issuer.issuing_der) else None
+
+
+def _find_revocation_time(authority: AuthorityState, serial: str, now: int) -> int | None:
+    """Return when a serial was revoked, or None. It covers everything that the CRL lists."""
+    row = authority.ledger.find_certificate(serial)
+    if row is not None and row.revoked_at is not None:
+        return row.revoked_at
+    if serial in revocation_memory.list_revoked_serials_missing_from_journal(authority.node, 0):
+        return authority.node.restored_at() or now
+    stored = crl.load_crls(authority.ledger) if row is None else None
+    if stored is None or authority.keys.vault is None:
+        return None
+    pin = compute_sha256_fingerprint(authority.keys.vault.root)
+    numbers = (0, stored.number, *(number for number, _ in stored.replaced))
+    tests = {crl.derive_serial_of_crl_test_cert(pin, number) for number in numbers}
+    return stored.this_update if int(serial, 16) in tests else None

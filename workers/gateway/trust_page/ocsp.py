@@ -1,0 +1,106 @@
+"""Parse OCSP requests (RFC 6960, appendix A), and pass them to the broker or to the primary."""
+
+import asyncio
+import base64
+from contextlib import suppress
+
+import aiohttp
+import msgspec
+from cryptography import x509
+from cryptography.x509 import ocsp
+
+from broker.certfiles.x509_fields import PARSE_ERRORS
+from broker.errors import MeshError
+from broker.settings.advertised_addresses import join_host_port
+from broker.wire.ocsp import GetOCSPResponse, OCSPReply
+from workers.shared.httpserver.routes import BrokerRequester, HTTPResponse
+
+RESPONSE_TYPE = "application/ocsp-response"
+REASON_HEADER = "Certmesh-OCSP"
+TIMEOUT_S = 4.0
+CONNECT_TIMEOUT_S = 1.0
+RESPONSE_BYTES_MAX = 65_536
+SERIAL_LIMIT = 1 << 159
+"""A serial is positive and has at most 20 octets (RFC 5280, section 4.1.2.2)."""
+_ERROR_STATUSES = {"malformed": 1, "off": 6, "unknown-issuer": 6}
+_TRY_LATER = 3
+_REQUEST_ERRORS: tuple[type[Exception], ...] = (
+    *PARSE_ERRORS,
+    NotImplementedError,
+    msgspec.ValidationError,
+)
+
+
+def decode_path(text: str) -> bytes:
+    """Return the request in the path of a GET, or b"" if it is not base64."""
+    try:
+        return base64.b64decode(text, validate=True)
+    except ValueError:
+        return b""
+
+
+def parse_request(der: bytes) -> GetOCSPResponse | None:
+    """Parse a request for one certificate. Return None if it is malformed or asks for several."""
+    try:
+        request = ocsp.load_der_ocsp_request(der)
+        nonces = [e.value.nonce for e in request.extensions if isinstance(e.value, x509.OCSPNonce)]
+        fields = {
+            "algorithm": request.hash_algorithm.name,
+            "name_hash": request.issuer_name_hash,
+            "key_hash": request.issuer_key_hash,
+            "serial": f"{request.serial_number:x}",
+            "nonce": nonces[0] if nonces else b"",
+        }
+        is_valid = 0 < request.serial_number < SERIAL_LIMIT
+        return msgspec.convert(fields, GetOCSPResponse) if is_valid else None
+    except _REQUEST_ERRORS:
+        return None
+
+
+async def respond(
+    der: bytes, broker: BrokerRequester, turn: asyncio.Lock, relay_port: int
+) -> HTTPResponse:
+    """Answer a request. A standby asks the primary on `relay_port`, unless that is 0.
+
+    With `turn`, the broker gets one request at a time, so a flood cannot queue ahead of a renewal.
+    """
+    request = parse_request(der)
+    if request is None:
+        return _build_error("malformed")
+    reason = "busy"
+    with suppress(MeshError, TimeoutError):
+        async with asyncio.timeout(TIMEOUT_S):
+            async with turn:
+                reply = await broker.ask(request, OCSPReply)
+            if reply.response:
+                return HTTPResponse(reply.response, content_type=RESPONSE_TYPE)
+            reason = reply.refusal
+            for address in reply.primary if relay_port else ():
+                with suppress(aiohttp.ClientError):
+                    return await _relay(der, join_host_port(address, relay_port))
+    return _build_error(reason)
+
+
+async def _relay(der: bytes, endpoint: str) -> HTTPResponse:
+    """Return the primary's answer. It is signed, so the connection needs no authentication."""
+    async with aiohttp.request(
+        "POST",
+        f"http://{endpoint}/ocsp?relayed",
+        data=der,
+        allow_redirects=False,
+        auto_decompress=False,
+        raise_for_status=True,
+        timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
+    ) as response:
+        is_bounded = 0 < (response.content_length or 0) <= RESPONSE_BYTES_MAX
+        if response.content_type != RESPONSE_TYPE or not is_bounded:
+            raise aiohttp.ClientPayloadError
+        reason = response.headers.get(REASON_HEADER, "")
+        headers = {REASON_HEADER: reason} if reason.replace("-", "").isalpha() else {}
+        return HTTPResponse(await response.read(), content_type=RESPONSE_TYPE, headers=headers)
+
+
+def _build_error(reason: str) -> HTTPResponse:
+    """Build an unsigned response: a SEQUENCE that holds only the ENUMERATED responseStatus."""
+    body = b"\x30\x03\x0a\x01" + bytes([_ERROR_STATUSES.get(reason, _TRY_LATER)])
+    return HTTPResponse(body, content_type=RESPONSE_TYPE, headers={REASON_HEADER: reason})
