@@ -1,7 +1,7 @@
 """CLI fixtures: the command runner, and a real broker or a fake console for it to talk to."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -18,6 +18,7 @@ from tests.support.cli.fake_console import FakeConsole, running_fake_console
 from tests.support.cli.real_console import running_console
 from tests.support.cli.sample_views import membership
 from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.mesh.in_process_mesh import InProcessMesh
 
 
 @pytest.fixture(autouse=True)
@@ -39,8 +40,10 @@ def _isolated_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def certmesh(home: Path) -> Certmesh:
-    """A function that runs the CLI in-process with the test's home directory."""
+def certmesh(home: Path, request: pytest.FixtureRequest) -> Certmesh:
+    """A function that runs the CLI in-process, in `home` or on the primary of `real_mesh`."""
+    if "real_mesh" in request.fixturenames:
+        home /= "atlas"
 
     def run(*words: str, typed: str | bytes = "") -> CommandResult:
         done = CliRunner().invoke(root, ["--home", str(home), *words], input=typed)
@@ -72,6 +75,19 @@ def real_broker(home: Path) -> Iterator[InProcessBroker]:
     broker = InProcessBroker.create_with_new_mesh(home)
     with running_console(broker):
         yield broker
+
+
+@pytest.fixture
+def real_mesh(make_mesh: Callable[..., InProcessMesh]) -> Iterator[InProcessMesh]:
+    """The primary `atlas` behind the real console, and the member `nas`.
+
+    Each request advances the fake clock and the simulated workers by one step, so a command that
+    waits for another node sees it react. A command that waits without sending requests never
+    times out here; test it with `real_broker`.
+    """
+    mesh = make_mesh("nas")
+    with running_console(mesh["atlas"].broker, lambda: mesh.run(mesh.step_ms)):
+        yield mesh
 
 
 @pytest.fixture

@@ -37,8 +37,8 @@ def walk_commands(
 
 def find_used_options(source: str, commands: Collection[Command]) -> set[tuple[Command, str]]:
     """Return the (command, flag) pairs that a module uses."""
-    scopes = _find_scopes(source)
-    runs = {scope[0]: list(_iter_word_runs(scope[0])) for scope in scopes.values()}
+    scopes = find_scopes(source)
+    runs = {scope[0]: list(iter_word_runs(scope[0])) for scope in scopes.values()}
     used: set[tuple[Command, str]] = set()
     for scope in scopes.values():
         used |= _assign_flags([run for node in scope for run in runs[node]], commands)
@@ -52,7 +52,7 @@ def reads_global_timeout(command: click.Command) -> bool:
     source = Path(inspect.getfile(function)).read_text("utf-8")
     if not _TIMEOUT.search(source):
         return False
-    scope = _find_scopes(source)[function.__name__]
+    scope = find_scopes(source)[function.__name__]
     return any(_TIMEOUT.search(ast.unparse(node)) for node in scope)
 
 
@@ -90,11 +90,11 @@ def _assign_flags(runs: list[Command], commands: Collection[Command]) -> set[tup
     return used | {(command, flag) for command in named - {()} for flag in loose_flags}
 
 
-def _find_scopes(source: str) -> dict[str, list[ast.stmt]]:
+def find_scopes(source: str) -> dict[str, list[ast.stmt]]:
     """Map each top-level name to its definition, followed by the definitions that it needs."""
     nodes = {name: node for node in ast.parse(source).body for name in _list_defined_names(node)}
     uses = {
-        node: {nodes[name] for name in _find_names(node) & nodes.keys()} for node in nodes.values()
+        node: {nodes[name] for name in find_names(node) & nodes.keys()} for node in nodes.values()
     }
     scopes = {name: [node] for name, node in nodes.items()}
     for scope in scopes.values():
@@ -112,11 +112,15 @@ def _list_defined_names(node: ast.stmt) -> list[str]:
     return []
 
 
-def _find_names(node: ast.stmt) -> set[str]:
-    return {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
+def find_names(node: ast.stmt) -> set[str]:
+    """Return the variables and fixtures that a definition uses."""
+    names = (each for each in ast.walk(node) if isinstance(each, ast.Name | ast.arg))
+    marks = " ".join(map(ast.unparse, getattr(node, "decorator_list", ())))
+    fixtures = re.findall(r"\w+", " ".join(re.findall(r"usefixtures\((.*?)\)", marks)))
+    return {*fixtures, *(each.id if isinstance(each, ast.Name) else each.arg for each in names)}
 
 
-def _iter_word_runs(node: ast.AST) -> Iterator[Command]:
+def iter_word_runs(node: ast.AST) -> Iterator[Command]:
     """Yield the words of each argument list, tuple, list and separate string."""
     children = list(ast.iter_child_nodes(node))
     if isinstance(node, ast.Compare):  # its literal operands are expected output
@@ -130,7 +134,7 @@ def _iter_word_runs(node: ast.AST) -> Iterator[Command]:
         yield from (tuple(_split(child)) for child in children if _is_string(child))
     for child in children:
         if not _is_string(child):
-            yield from _iter_word_runs(child)
+            yield from iter_word_runs(child)
 
 
 def _is_string(node: ast.AST) -> bool:

@@ -30,7 +30,6 @@ from broker.pki.csr import parse_csr
 from broker.units import UnixSeconds
 from broker.wire.enrollment import IssuedCertificateChain
 from tests.support.cli.cli_runner import Certmesh
-from tests.support.cli.fake_console import FakeConsole
 from tests.support.pki.factories import authority, get_shared_ca_issuer, make_leaf_profile
 
 KEY = generate_key("p256")
@@ -145,12 +144,11 @@ def test_explain_short_lifetime_distinguishes_intermediate_from_external_root_ex
     )
 
 
-def test_guest_sign_quotes_csr_names_in_its_hint(
-    home: Path, console: FakeConsole, certmesh: Certmesh
-) -> None:
-    name = "printer$(touch marker).home.arpa"
-    (home / "printer.csr").write_bytes(build_csr(KEY, name))
-    error = ConflictError("printer has no name", reason="guest.needs_name")
-    console.set_error_reply("POST", "/v1/guests/printer/certificate", error)
+@pytest.mark.usefixtures("real_broker")
+def test_guest_sign_quotes_csr_names_in_its_hint(certmesh: Certmesh, home: Path) -> None:
     arguments = ("printer", str(home / "printer.csr"), "-o", str(home / "printer.pem"), "--json")
-    assert shlex.split(certmesh("guest", "sign", *arguments).body["hint"])[-2:] == ["--name", name]
+    for name in ("printer$(touch marker).home.arpa", "printer.home.arpa"):
+        (home / "printer.csr").write_bytes(build_csr(KEY, name))
+        advice = shlex.split(certmesh("guest", "sign", *arguments).body["hint"])[-2:]
+        assert advice == ["--name", name]
+    assert certmesh("guest", "sign", *arguments, *advice).status == 0

@@ -2,11 +2,14 @@
 
 from msgspec.structs import replace
 
-from broker.wire.guests import GuestACMEClient
+from broker.wire.guests import ChangeGuestProbes, GuestACMEClient, GuestView
+from broker.wire.ids import Service
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.guests import PRINTER_VIEW
 from tests.support.cli.sample_views import NOW
+from tests.support.mesh import guest_helpers
+from tests.support.mesh.in_process_broker import InProcessBroker
 
 
 def test_guest_show_lists_every_client_with_its_address(
@@ -22,9 +25,12 @@ def test_guest_show_lists_every_client_with_its_address(
 
 
 def test_guest_show_and_probe_print_the_guest_as_json(
-    console: FakeConsole, certmesh: Certmesh
+    real_broker: InProcessBroker, certmesh: Certmesh
 ) -> None:
-    console.answer("GET", "/v1/guests/printer", PRINTER_VIEW)
-    console.answer("POST", "/v1/guests/printer/probes", PRINTER_VIEW)
-    for words in (("show", "printer"), ("probe", "printer", "--remove", "tcp://printer:443")):
-        assert certmesh("--json", "guest", *words).body["guest"]["label"] == "printer"
+    guest_helpers.sign(real_broker, "printer", "printer.home.arpa")
+    target = "tcp://printer.home.arpa:443"
+    real_broker.ask(Service.CONSOLE, ChangeGuestProbes("printer", (target,)), GuestView)
+    shown = certmesh("--json", "guest", "show", "printer").body
+    assert (shown["guest"]["label"], len(shown["probes"])) == ("printer", 1)
+    shown = certmesh("--json", "guest", "probe", "printer", "--remove", target).body
+    assert (shown["guest"]["label"], shown["probes"]) == ("printer", [])

@@ -1,6 +1,8 @@
-"""`certmesh ca slot` and `ca unlock --code` against a fake console."""
+"""`certmesh ca slot` and `ca unlock --code`."""
 
+import base64
 import json
+import re
 import subprocess
 from pathlib import Path
 
@@ -14,12 +16,15 @@ from broker.wire.key_slots import KeySlotChangeReply
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import NOW, authority, node
+from tests.support.mesh.in_process_broker import PASSPHRASE
+from tests.support.mesh.in_process_mesh import InProcessMesh
+from tests.support.mesh.totp import generate_totp_code
 
 SLOTS = "/v1/ca/slots"
-PASSPHRASE, PEER = "ab" * 8, "cd" * 8
+PASSPHRASE_SLOT, PEER = "ab" * 8, "cd" * 8
 VIEW = replace(
     authority(),
-    slots=(KeySlotView(PASSPHRASE, "passphrase", NOW), KeySlotView(PEER, "peer", NOW, "nas")),
+    slots=(KeySlotView(PASSPHRASE_SLOT, "passphrase", NOW), KeySlotView(PEER, "peer", NOW, "nas")),
 )
 
 
@@ -27,7 +32,7 @@ VIEW = replace(
 def passphrase_file(tmp_path: Path) -> str:
     """A file containing the current passphrase."""
     path = tmp_path / "proof"
-    path.write_text("the old passphrase\n")
+    path.write_text(f"{PASSPHRASE}\n")
     return str(path)
 
 
@@ -35,7 +40,7 @@ def passphrase_file(tmp_path: Path) -> str:
 def new_passphrase_file(tmp_path: Path) -> str:
     """A file with a new passphrase."""
     path = tmp_path / "fresh"
-    path.write_text("a new passphrase\n")
+    path.write_text("a new and long passphrase, für später\n")
     return str(path)
 
 
@@ -64,20 +69,22 @@ def test_ca_show_lists_peer_slot(console: FakeConsole, certmesh: Certmesh) -> No
     assert "peer nas (since" in certmesh("ca", "show").out
 
 
+def list_slot_kinds(certmesh: Certmesh) -> list[str]:
+    return [slot["kind"] for slot in certmesh("ca", "slot", "list", "--json").body["slots"]]
+
+
 def test_slot_add_passphrase_sends_both_passphrases_and_prints_note(
-    console: FakeConsole, certmesh: Certmesh, passphrase_file: str, new_passphrase_file: str
+    real_mesh: InProcessMesh, certmesh: Certmesh, passphrase_file: str, new_passphrase_file: str
 ) -> None:
-    answer = KeySlotChangeReply("ef" * 8, "passphrase", note="the other key holders keep theirs")
-    console.answer("POST", SLOTS, answer)
+    real_mesh.nominate_standby("nas")
     words = ("ca", "slot", "add", "passphrase", "--passphrase-file", passphrase_file)
     result = certmesh(*words, "--new-passphrase-file", new_passphrase_file)
-    assert result.status == Exit.OK
-    assert "ef" * 8 in result.out
-    assert "the other key holders keep theirs" in result.err
-    assert last_request_body(console)["passphrase"] == "the old passphrase"
-    assert last_request_body(console)["new"] == "a new passphrase"
-    shown = certmesh("--json", *words, "--new-passphrase-file", new_passphrase_file).body
-    assert shown["note"] == "the other key holders keep theirs"
+    assert (result.status, "other" in result.err) == (Exit.OK, True)
+    # Only a passphrase that has a slot can authorize the next change.
+    added = certmesh(
+        "ca", "slot", "add", "totp", "--passphrase-file", new_passphrase_file, "--json"
+    )
+    assert (added.status, "note" in added.body) == (Exit.OK, True)
 
 
 def test_secrets_are_not_accepted_as_command_line_arguments(
@@ -91,25 +98,21 @@ def test_secrets_are_not_accepted_as_command_line_arguments(
     assert console.asked == []
 
 
+@pytest.mark.usefixtures("real_broker")
 def test_slot_add_totp_prints_secret_and_disk_theft_warning(
-    console: FakeConsole, certmesh: Certmesh, passphrase_file: str
+    certmesh: Certmesh, passphrase_file: str
 ) -> None:
-    answer = KeySlotChangeReply(
-        "ef" * 8, "totp", "/x/totp-ef", "otpauth://totp/certmesh", "ABCD EFGH"
-    )
-    console.answer("POST", SLOTS, answer)
     result = certmesh("ca", "slot", "add", "totp", "--passphrase-file", passphrase_file)
-    for part in ("otpauth://totp/certmesh", "ABCD EFGH", "disk theft", "ca unlock --code"):
+    for part in ("otpauth://totp/", "disk theft", "ca unlock --code"):
         assert part in result.out
 
 
-def test_slot_add_systemd_prints_setup_commands(
-    console: FakeConsole, certmesh: Certmesh, passphrase_file: str
-) -> None:
-    console.answer("POST", SLOTS, KeySlotChangeReply("ef" * 8, "systemd", "/x/systemd-ef"))
+@pytest.mark.usefixtures("real_broker")
+def test_slot_add_systemd_prints_setup_commands(certmesh: Certmesh, passphrase_file: str) -> None:
     result = certmesh("ca", "slot", "add", "systemd", "--passphrase-file", passphrase_file)
-    assert "systemd-creds encrypt --name=certmesh-ca /x/systemd-ef " in result.out
-    assert "shred -u /x/systemd-ef" in result.out
+    [secret] = re.findall(r"systemd-creds encrypt --name=certmesh-ca (\S+) ", result.out)
+    assert Path(secret).exists()
+    assert f"shred -u {secret}" in result.out
     assert "LoadCredentialEncrypted=certmesh-ca:" in result.out
 
 
@@ -148,30 +151,27 @@ def test_peer_option_is_required_for_peer_slot_and_rejected_otherwise(
     assert last_request_body(console)["peer"] == "nas"
 
 
-def test_slot_remove_requires_yes_even_with_json(
-    console: FakeConsole, certmesh: Certmesh, passphrase_file: str
-) -> None:
-    console.answer("GET", "/v1/ca", VIEW)
-    console.answer("DELETE", f"{SLOTS}/{PEER}", KeySlotChangeReply(PEER, "peer"))
-    words = ("ca", "slot", "remove", PEER[:8], "--passphrase-file", passphrase_file)
+@pytest.mark.usefixtures("real_broker")
+def test_slot_remove_requires_yes_even_with_json(certmesh: Certmesh, passphrase_file: str) -> None:
+    end = ("--passphrase-file", passphrase_file)
+    slot_id = certmesh("ca", "slot", "add", "totp", *end, "--json").body["slot_id"]
+    words = ("ca", "slot", "remove", slot_id[:8], *end)
     for before in ((), ("--json",)):
         assert certmesh(*before, *words).status == Exit.USAGE
-    assert {asked.method for asked in console.asked} == {"GET"}
-    assert certmesh("--yes", *words).status == Exit.OK
-    assert (console.asked[-1].method, last_request_body(console)) == (
-        "DELETE",
-        {"passphrase": "the old passphrase"},
-    )
-    assert certmesh("--yes", "--json", *words).body["slot_id"] == PEER
+    assert "totp" in list_slot_kinds(certmesh)
+    assert certmesh("--yes", "--json", *words).body["slot_id"] == slot_id
+    assert "totp" not in list_slot_kinds(certmesh)
 
 
+@pytest.mark.usefixtures("real_broker")
 def test_slot_remove_with_unknown_id_removes_nothing(
-    console: FakeConsole, certmesh: Certmesh, passphrase_file: str
+    certmesh: Certmesh, passphrase_file: str
 ) -> None:
-    console.answer("GET", "/v1/ca", VIEW)
-    words = ("--yes", "ca", "slot", "remove")
-    assert certmesh(*words, "0123", "--passphrase-file", passphrase_file).status == Exit.FAILED
-    assert {asked.method for asked in console.asked} == {"GET"}
+    before, words = list_slot_kinds(certmesh), ("--yes", "ca", "slot", "remove")
+    assert (
+        certmesh(*words, "0123456789", "--passphrase-file", passphrase_file).status == Exit.FAILED
+    )
+    assert list_slot_kinds(certmesh) == before
 
 
 def test_slot_add_exits_7_for_wrong_passphrase_and_9_for_conflict(
@@ -184,14 +184,18 @@ def test_slot_add_exits_7_for_wrong_passphrase_and_9_for_conflict(
     assert certmesh(*words).status == Exit.CONFLICT
 
 
+@pytest.mark.usefixtures("real_broker")
 def test_ca_unlock_reads_totp_code_from_file_and_strips_spaces(
-    console: FakeConsole, certmesh: Certmesh, tmp_path: Path
+    certmesh: Certmesh, passphrase_file: str, tmp_path: Path
 ) -> None:
-    console.answer("POST", "/v1/ca/unlock-code", VIEW)
+    slot = certmesh(
+        "ca", "slot", "add", "totp", "--passphrase-file", passphrase_file, "--json"
+    ).body
+    certmesh("ca", "lock")
+    code = generate_totp_code(base64.b32decode(slot["totp_key"].replace(" ", "")))
     path = tmp_path / "code"
-    path.write_text("123 456\n")
+    path.write_text(f"{code[:3]} {code[3:]}\n")
     assert "CA unlocked" in certmesh("ca", "unlock", "--code-file", str(path)).out
-    assert last_request_body(console) == {"code": "123456"}
     assert certmesh("ca", "unlock", "--code", typed="123456\n").status == Exit.USAGE
     both = ("--code-file", str(path), "--passphrase-file", str(path))
     assert certmesh("ca", "unlock", *both).status == Exit.USAGE

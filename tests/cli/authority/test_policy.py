@@ -1,20 +1,28 @@
 """The commands `ca policy`, `enrollment rotate-totp` and `invite create --qr`."""
 
+import base64
 import json
 
 import msgspec
 import pytest
 
 from broker.display.policy_text import format_policy_items, parse_policy_patch
-from broker.errors import BadCredentialError, PolicyRefusedError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
-from broker.wire.console_api import InviteCreated
-from broker.wire.enrollment import EnrollmentView, TOTPRotationView
+from broker.wire.enrollment import EnrollmentView, JoinAnswer, TOTPRotationView
+from broker.wire.ids import Service
 from broker.wire.policy import Policy, PolicyPatch, PolicyView, PolicyViolationEntry
-from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
+from tests.support.cli.cli_runner import Certmesh, get_suggested_command, run_cli_on_pseudo_terminal
 from tests.support.cli.fake_console import FakeConsole
-from tests.support.cli.sample_views import MESH_ID, NOW, PIN
+from tests.support.mesh import guest_helpers
+from tests.support.mesh.in_process_broker import (
+    PASSPHRASE,
+    InProcessBroker,
+    make_csr,
+    make_join_request,
+)
+from tests.support.mesh.in_process_mesh import InProcessMesh
+from tests.support.mesh.totp import current_totp_code, generate_totp_code
 
 PATH = "/v1/ca/policy"
 ROTATE, CONFIRM = "/v1/enrollment/totp/rotate", "/v1/enrollment/totp/confirm"
@@ -71,57 +79,65 @@ def test_policy_show_lists_out_of_policy_members_and_exits_3(
     assert body["policy"]["leaf_lifetime_s"] == 30 * 86_400
 
 
-def test_policy_set_needs_no_confirmation_if_no_member_is_excluded(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
-    console.answer("PUT", PATH, make_policy_view(("leaf_lifetime_s",)))
-    result = certmesh("ca", "policy", "set", "leaf_lifetime=30d")
-    assert (result.status, result.out) == (Exit.OK, "leaf_lifetime  30d\n")
-    looked, done = get_received_request_bodies(console)
-    assert (looked["dry_run"], done["dry_run"]) == (True, False)
-    assert done["patch"] == looked["patch"]
-    assert done["patch"]["leaf_lifetime_s"] == 30 * 86_400  # type: ignore[index]  # an object
+def get_policy(certmesh: Certmesh) -> dict[str, object]:
+    return dict(certmesh("ca", "policy", "show", "--json").body["policy"])
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_policy_set_needs_no_confirmation_if_no_member_is_excluded(certmesh: Certmesh) -> None:
+    result = certmesh("ca", "policy", "set", "leaf_lifetime=20d")
+    assert (result.status, result.out) == (Exit.OK, "leaf_lifetime  20d\n")
+    assert get_policy(certmesh)["leaf_lifetime_s"] == 20 * 86_400
+
+
+EXCLUDE_NAS = "names=*.internal,*.local"
+
+
+@pytest.fixture
+def policy_before(real_mesh: InProcessMesh, certmesh: Certmesh) -> dict[str, object]:
+    """The policy of a mesh in which only `nas` has a name that `EXCLUDE_NAS` forbids."""
+    guest_helpers.change_member(real_mesh["atlas"].broker, "nas", add="nas.home.arpa")
+    return get_policy(certmesh)
 
 
 def test_policy_set_requires_yes_if_members_are_excluded(
-    console: FakeConsole, certmesh: Certmesh
+    certmesh: Certmesh, policy_before: dict[str, object]
 ) -> None:
-    console.answer("PUT", PATH, make_policy_view(("names",), "nas"))
     for words in ((), ("--json",)):
-        result = certmesh("ca", "policy", "set", "names=*.internal,*.local", *words)
+        result = certmesh("ca", "policy", "set", EXCLUDE_NAS, *words)
         assert result.status == Exit.USAGE
-        assert "--yes" in result.err or "--yes" in result.out
-    assert [body["dry_run"] for body in get_received_request_bodies(console)] == [True, True]
-    assert certmesh("ca", "policy", "set", "names=*.internal", "--yes").status == Exit.OK
-    assert get_received_request_bodies(console)[-1]["dry_run"] is False
+        assert "--yes" in result.err + result.out
+    assert get_policy(certmesh) == policy_before
+    assert certmesh("ca", "policy", "set", EXCLUDE_NAS, "--yes").status == Exit.OK
+    assert get_policy(certmesh)["names"] == ["*.internal", "*.local"]
 
 
-def test_policy_set_dry_run_needs_no_confirmation(console: FakeConsole, certmesh: Certmesh) -> None:
-    console.answer("PUT", PATH, make_policy_view(("names",), "nas"))
-    result = certmesh("ca", "policy", "set", "names=*.internal", "--dry-run")
+def test_policy_set_dry_run_needs_no_confirmation(
+    certmesh: Certmesh, policy_before: dict[str, object]
+) -> None:
+    result = certmesh("ca", "policy", "set", EXCLUDE_NAS, "--dry-run")
     assert result.status == Exit.ATTENTION
     assert "out of policy: nas would get no certificate for nas.home.arpa" in result.out
-    assert [body["dry_run"] for body in get_received_request_bodies(console)] == [True]
-    assert certmesh("ca", "policy", "set", "names=*.internal", "--dry-run", "--json").body[
-        "dry_run"
-    ]
+    assert certmesh("ca", "policy", "set", EXCLUDE_NAS, "--dry-run", "--json").body["dry_run"]
+    assert get_policy(certmesh) == policy_before
 
 
 def test_policy_set_with_unchanged_values_sends_only_dry_run(
-    console: FakeConsole, certmesh: Certmesh
+    real_broker: InProcessBroker, certmesh: Certmesh
 ) -> None:
-    console.answer("PUT", PATH, make_policy_view())
-    result = certmesh("ca", "policy", "set", "wildcards=no")
-    assert "nothing was changed" in result.out
-    assert [body["dry_run"] for body in get_received_request_bodies(console)] == [True]
+    head = real_broker.ledger.head
+    assert "nothing was changed" in certmesh("ca", "policy", "set", "wildcards=no").out
+    assert real_broker.ledger.head == head
 
 
-def test_rejected_policy_prints_hint_and_exits_7(console: FakeConsole, certmesh: Certmesh) -> None:
-    error = PolicyRefusedError("beyond the certificate", hint="certmesh ca rollover start")
-    console.set_error_reply("PUT", PATH, error, 400)
-    result = certmesh("ca", "policy", "set", "names=*.example.com")
+@pytest.mark.usefixtures("real_broker")
+def test_rejected_policy_prints_hint_and_exits_7(certmesh: Certmesh) -> None:
+    words = ("ca", "policy", "set", "names=*.internal,*.local,*.example.com", "--json")
+    result = certmesh(*words)
     assert result.status == Exit.REFUSED
-    assert "certmesh ca rollover start" in result.err
+    advice = (*get_suggested_command(result), "--passphrase-file", "-")
+    assert certmesh(*advice, typed=PASSPHRASE).status == Exit.OK
+    assert certmesh(*words).status == Exit.OK
 
 
 @pytest.mark.parametrize(
@@ -157,16 +173,23 @@ def test_parse_policy_patch_rejects_duplicate_key() -> None:
     )
 
 
+def can_join(broker: InProcessBroker, code: str) -> bool:
+    request = make_join_request("pi", make_csr("pi"), totp_code=code)
+    return broker.ask(Service.GATEWAY, request, JoinAnswer).issued is not None
+
+
 def test_rotate_totp_works_in_two_steps_without_terminal(
-    console: FakeConsole, certmesh: Certmesh
+    real_broker: InProcessBroker, certmesh: Certmesh
 ) -> None:
-    console.answer("POST", ROTATE, TOTPRotationView(URI, "ABCD EFGH", 600))
-    console.answer("POST", CONFIRM, ENROLLMENT)
     shown = certmesh("enrollment", "rotate-totp", "--start", "--json").body
-    assert (shown["totp_uri"], shown["ttl_s"]) == (URI, 600)
-    result = certmesh("enrollment", "rotate-totp", "--code-file", "-", typed="123 456\n")
+    assert shown["totp_uri"].startswith("otpauth://totp/")
+    secret = base64.b32decode(shown["totp_key"].replace(" ", ""))
+    code = generate_totp_code(secret)
+    result = certmesh(
+        "enrollment", "rotate-totp", "--code-file", "-", typed=f"{code[:3]} {code[3:]}\n"
+    )
     assert "the new TOTP key is active" in result.out
-    assert get_received_request_bodies(console)[-1] == {"code": "123456"}
+    assert can_join(real_broker, generate_totp_code(secret, 30))
 
 
 @pytest.mark.parametrize("words", [(), ("--json",), ("--start", "--code-file", "-")])
@@ -178,16 +201,15 @@ def test_rotate_totp_is_not_started_if_it_cannot_be_confirmed(
     assert console.asked == []
 
 
-def test_rotate_totp_with_wrong_code_exits_7(console: FakeConsole, certmesh: Certmesh) -> None:
-    console.set_error_reply(
-        "POST", CONFIRM, BadCredentialError("the old secret is still active"), 401
-    )
-    result = certmesh("enrollment", "rotate-totp", "--code-file", "-", typed="123456\n")
-    assert result.status == Exit.REFUSED
-    assert "the old secret is still active" in result.err
-    short = certmesh("enrollment", "rotate-totp", "--code-file", "-", typed="1\n")
-    assert short.status == Exit.REFUSED
-    assert len(console.asked) == 1
+def test_rotate_totp_with_wrong_code_exits_7(
+    real_broker: InProcessBroker, certmesh: Certmesh
+) -> None:
+    old_code = current_totp_code(real_broker)
+    certmesh("enrollment", "rotate-totp", "--start")
+    for code in ("abcdef\n", "1\n"):
+        result = certmesh("enrollment", "rotate-totp", "--code-file", "-", typed=code)
+        assert result.status == Exit.REFUSED
+    assert can_join(real_broker, old_code)
 
 
 @pytest.mark.long
@@ -206,21 +228,12 @@ def test_rotate_totp_shows_qr_code_before_prompt_on_terminal(
     assert get_received_request_bodies(console)[-1] == {"code": "123456"}
 
 
-def test_invite_qr_code_goes_to_stderr(console: FakeConsole, certmesh: Certmesh) -> None:
+@pytest.mark.usefixtures("real_broker")
+def test_invite_qr_code_goes_to_stderr(certmesh: Certmesh) -> None:
     """This keeps `$(certmesh invite create nas --qr)` usable."""
-    made = InviteCreated(
-        invite="cm1:abc",
-        invite_id="ab12",
-        host="nas",
-        sans=(),
-        expires_at=NOW,
-        state="open",
-        pin=PIN,
-        mesh_id=MESH_ID,
-    )
-    console.answer("POST", "/v1/invites", made)
     result = certmesh("invite", "create", "nas", "--qr")
-    assert result.out == "cm1:abc\n"
+    [invite] = result.out.splitlines()
+    assert invite.startswith("cm1:")
     assert "▀" in result.err or "█" in result.err
-    assert "▀" not in certmesh("invite", "create", "nas").err
-    assert certmesh("invite", "create", "nas", "--qr", "--json").err == ""
+    assert "▀" not in certmesh("invite", "create", "pi").err
+    assert certmesh("invite", "create", "web", "--qr", "--json").err == ""

@@ -1,15 +1,21 @@
-"""`certmesh ca rollover` against a fake console."""
+"""`certmesh ca rollover`."""
 
 from pathlib import Path
+from typing import Any
 
-import msgspec
+import pytest
 
-from broker.errors import BadPassphraseError, ConflictError
+from broker.clock import wall_clock_s
 from broker.runtime.exit_codes import Exit
 from broker.units import UnixSeconds
+from broker.wire.base import Ack
+from broker.wire.ids import Service
+from broker.wire.renewal import ReportOwnCertificate
 from broker.wire.rollover import RolloverPhase, RolloverView
-from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.cli_runner import Certmesh, CommandResult
 from tests.support.cli.fake_console import FakeConsole
+from tests.support.mesh.in_process_broker import PASSPHRASE
+from tests.support.mesh.in_process_mesh import InProcessMesh
 
 PATH = "/v1/ca/rollover"
 OLD, NEW = "0a" * 32, "0b" * 32
@@ -37,17 +43,43 @@ def make_rollover_view(
     )
 
 
+@pytest.fixture
+def older_mesh(real_mesh: InProcessMesh) -> InProcessMesh:
+    """A mesh whose root is old enough to be replaced by a newer one."""
+    real_mesh.clock.advance(2_000)
+    return real_mesh
+
+
+@pytest.fixture
+def ready_to_finish(older_mesh: InProcessMesh, certmesh: Certmesh) -> None:
+    """A started rollover whose new root every member trusts."""
+    certmesh("member", "revoke", "nas", "--yes")
+    start(certmesh)
+    status, atlas = get_status(certmesh), older_mesh["atlas"]
+    roots = (status["pin"], status["next_pin"])
+    serial, not_after = atlas.peer.serial, atlas.peer.not_after
+    report = ReportOwnCertificate(True, serial, wall_clock_s(), not_after, "installed", "", roots)
+    atlas.ask(Service.RENEWAL, report, Ack)
+
+
+def start(certmesh: Certmesh, passphrase: str = PASSPHRASE) -> CommandResult:
+    return certmesh("ca", "rollover", "start", "--passphrase-file", "-", typed=passphrase)
+
+
+def get_status(certmesh: Certmesh) -> dict[str, Any]:
+    return certmesh("ca", "rollover", "status", "--json").body
+
+
+@pytest.mark.usefixtures("older_mesh")
 def test_rollover_start_reads_passphrase_file_and_prints_next_fingerprint(
-    certmesh: Certmesh, console: FakeConsole, tmp_path: Path
+    certmesh: Certmesh, tmp_path: Path
 ) -> None:
-    console.answer("POST", PATH, make_rollover_view())
     secret = tmp_path / "passphrase"
-    secret.write_text("thickness islamic barman\n")
+    secret.write_text(f"{PASSPHRASE}\n")
     result = certmesh("ca", "rollover", "start", "--passphrase-file", str(secret))
     assert result.status == Exit.OK
-    body = msgspec.json.decode(console.asked[0].body)
-    assert body["passphrase"] == "thickness islamic barman"
-    assert "0b0b 0b0b" in result.out
+    pin = get_status(certmesh)["next_pin"]
+    assert f"{pin[:4]} {pin[4:8]}" in result.out
     assert "thickness" not in result.out + result.err
 
 
@@ -59,14 +91,10 @@ def test_rollover_start_without_terminal_requires_passphrase_file(
     assert "--passphrase-file" in result.err
 
 
-def test_rollover_start_with_wrong_passphrase_exits_7(
-    certmesh: Certmesh, console: FakeConsole, tmp_path: Path
-) -> None:
-    console.set_error_reply("POST", PATH, BadPassphraseError("no slot opens"), 401)
-    secret = tmp_path / "passphrase"
-    secret.write_text("wrong\n")
-    result = certmesh("ca", "rollover", "start", "--passphrase-file", str(secret))
-    assert result.status == Exit.REFUSED
+@pytest.mark.usefixtures("older_mesh")
+def test_rollover_start_with_wrong_passphrase_exits_7(certmesh: Certmesh) -> None:
+    assert start(certmesh, "wrong\n").status == Exit.REFUSED
+    assert get_status(certmesh)["phase"] == "none"
 
 
 def test_rollover_status_lists_blocking_hosts_and_exits_3(
@@ -88,50 +116,43 @@ def test_rollover_status_exits_0_if_only_offline_members_lack_new_root(
     assert certmesh("ca", "rollover", "status").status == Exit.OK
 
 
-def test_rollover_status_reports_when_no_rollover_is_in_progress(
-    certmesh: Certmesh, console: FakeConsole
-) -> None:
-    console.answer("GET", PATH, make_rollover_view("none"))
+@pytest.mark.usefixtures("older_mesh")
+def test_rollover_status_reports_when_no_rollover_is_in_progress(certmesh: Certmesh) -> None:
     result = certmesh("ca", "rollover", "status")
     assert result.status == Exit.OK
     assert "no rollover is in progress" in result.out
 
 
-def test_rollover_finish_requires_confirmation_except_for_dry_run(
-    certmesh: Certmesh, console: FakeConsole
-) -> None:
-    console.answer("POST", f"{PATH}/finish", make_rollover_view("switched"))
+@pytest.mark.usefixtures("ready_to_finish")
+def test_rollover_finish_requires_confirmation_except_for_dry_run(certmesh: Certmesh) -> None:
     assert certmesh("ca", "rollover", "finish").status == Exit.USAGE
-    assert console.asked == []
     assert certmesh("ca", "rollover", "finish", "--dry-run").status == Exit.OK
+    before = get_status(certmesh)
+    assert before["phase"] == "trusting"
     assert certmesh("ca", "rollover", "finish", "--yes").status == Exit.OK
-    bodies = [msgspec.json.decode(asked.body) for asked in console.asked]
-    assert [body["dry_run"] for body in bodies] == [True, False]
+    assert get_status(certmesh)["pin"] == before["next_pin"]
 
 
-def test_rollover_finish_prints_how_to_revoke_existing_acme_accounts(
-    certmesh: Certmesh, console: FakeConsole
-) -> None:
-    console.answer("POST", f"{PATH}/finish", make_rollover_view("switched"))
+@pytest.mark.usefixtures("ready_to_finish")
+def test_rollover_finish_prints_how_to_revoke_existing_acme_accounts(certmesh: Certmesh) -> None:
     result = certmesh("ca", "rollover", "finish", "--yes")
     assert "certmesh guest revoke GUEST --account ID" in " ".join(result.err.split())
 
 
-def test_blocked_rollover_finish_prints_error_and_exits_9(
-    certmesh: Certmesh, console: FakeConsole
-) -> None:
-    error = ConflictError("pi does not trust the next root yet", hint="wait and try again")
-    console.set_error_reply("POST", f"{PATH}/finish", error)
+@pytest.mark.usefixtures("older_mesh")
+def test_blocked_rollover_finish_prints_error_and_exits_9(certmesh: Certmesh) -> None:
+    start(certmesh)
     result = certmesh("ca", "rollover", "finish", "--yes")
-    assert result.status == Exit.CONFLICT
-    assert "pi does not trust the next root yet" in result.err
+    assert (result.status, "nas" in result.err) == (Exit.CONFLICT, True)
 
 
-def test_rollover_abort_requires_confirmation(certmesh: Certmesh, console: FakeConsole) -> None:
-    console.answer("DELETE", PATH, make_rollover_view("none"))
+@pytest.mark.usefixtures("older_mesh")
+def test_rollover_abort_requires_confirmation(certmesh: Certmesh) -> None:
+    start(certmesh)
     assert certmesh("ca", "rollover", "abort").status == Exit.USAGE
+    assert get_status(certmesh)["phase"] == "trusting"
     assert certmesh("ca", "rollover", "abort", "--yes").status == Exit.OK
-    assert [asked.method for asked in console.asked] == ["DELETE"]
+    assert get_status(certmesh)["phase"] == "none"
 
 
 def test_rollover_commands_share_one_json_schema(certmesh: Certmesh, console: FakeConsole) -> None:

@@ -8,22 +8,24 @@ import pytest
 from cryptography import x509
 from msgspec.structs import replace
 
-from broker.errors import ConflictError, NotPrimaryError
 from broker.pki.csr import parse_csr
+from broker.runtime.exit_codes import Exit
 from broker.wire.base import Ack
 from broker.wire.guests import GuestsView
 from broker.wire.inventory import CertificateListEntry, CertificateRevocation, CertificatesView
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.guests import BEGAN, ENDS, PHONE, PRINTER, PRINTER_VIEW
-from tests.support.mesh.in_process_broker import make_csr
+from tests.support.cli.real_console import running_console
+from tests.support.mesh import guest_helpers
+from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
+from tests.support.mesh.in_process_mesh import InProcessMesh
 from tests.support.pki.factories import get_shared_ca_issuer, make_leaf_profile
 
 SERIAL = "4c" * 16
 ENTRY = CertificateListEntry(
     SERIAL, "guest", "caddy", ("a.home.arpa",), BEGAN, ENDS, "acme", "active"
 )
-REVOKE_PATH = f"/v1/certificates/{SERIAL}/revoke"
 
 
 def test_cert_list_all_reads_every_page(console: FakeConsole, certmesh: Certmesh) -> None:
@@ -37,19 +39,22 @@ def test_cert_list_all_reads_every_page(console: FakeConsole, certmesh: Certmesh
     assert [entry["holder"] for entry in listed] == ["caddy", "tv"]
 
 
-@pytest.mark.parametrize(
-    "text", [SERIAL, f"serial={SERIAL.upper()}", "00:" + ":".join(["4C"] * 16)]
-)
+@pytest.fixture
+def serial(real_broker: InProcessBroker) -> str:
+    """The serial number of the certificate of the guest `tv`."""
+    return guest_helpers.sign(real_broker, "tv", "tv.home.arpa").serial
+
+
+@pytest.mark.parametrize("form", ["plain", "openssl", "colons"])
 def test_cert_revoke_previews_and_then_revokes(
-    console: FakeConsole, certmesh: Certmesh, text: str
+    real_broker: InProcessBroker, certmesh: Certmesh, serial: str, form: str
 ) -> None:
-    console.answer("POST", REVOKE_PATH, CertificateRevocation(ENTRY))
+    colons = "00:" + bytes.fromhex(serial.zfill(len(serial) + len(serial) % 2)).hex(":").upper()
+    text = {"plain": serial, "openssl": f"serial={serial.upper()}", "colons": colons}[form]
+    assert certmesh("cert", "revoke", text, "--compromised").status == Exit.USAGE
+    assert not guest_helpers.is_on_crl(real_broker, serial)
     assert certmesh("--json", "--yes", "cert", "revoke", text, "--compromised").body["changed"]
-    bodies = [json.loads(request.body) for request in console.asked]
-    assert [(body["dry_run"], body["compromised"]) for body in bodies] == [
-        (True, True),
-        (False, True),
-    ]
+    assert guest_helpers.is_on_crl(real_broker, serial)
 
 
 def test_cert_revoke_with_a_file_argument_sends_the_certificate_from_that_file(
@@ -67,9 +72,11 @@ def test_cert_revoke_with_a_file_argument_sends_the_certificate_from_that_file(
     assert base64.b64decode(json.loads(request.body)["certificate"]) == leaf
 
 
-def test_cert_revoke_succeeds_if_already_revoked(console: FakeConsole, certmesh: Certmesh) -> None:
-    console.set_error_reply("POST", REVOKE_PATH, ConflictError("already revoked", already=True))
-    result = certmesh("--json", "cert", "revoke", SERIAL)
+def test_cert_revoke_succeeds_if_already_revoked(
+    real_broker: InProcessBroker, certmesh: Certmesh, serial: str
+) -> None:
+    guest_helpers.revoke(real_broker, serial)
+    result = certmesh("--json", "cert", "revoke", serial)
     assert (result.status, result.body["changed"]) == (0, False)
 
 
@@ -85,12 +92,15 @@ def test_guest_list_shows_renewal_method_and_revoked_guests(
 
 
 def test_guest_list_on_a_member_says_to_run_it_on_the_primary(
-    console: FakeConsole, certmesh: Certmesh
+    real_mesh: InProcessMesh, certmesh: Certmesh
 ) -> None:
-    error = NotPrimaryError("web is not the primary", hint="use ca1 (10.0.0.1:7642)")
-    error.leader = "ca1"
-    console.set_error_reply("GET", "/v1/guests?after=", error, 503)
-    assert "run this command on ca1" in certmesh("guest", "list").err
+    member = real_mesh["nas"].broker
+    with running_console(member):
+        assert (
+            "run this command on atlas"
+            in certmesh("--home", str(member.paths.home), "guest", "list").err
+        )
+    assert certmesh("guest", "list").status == Exit.OK
 
 
 def test_guest_revoke_after_a_restore_says_that_certificates_may_be_missing(

@@ -1,6 +1,7 @@
-"""The output of `certmesh ssh` against a fake console."""
+"""The output of `certmesh ssh`."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -12,7 +13,6 @@ from broker.wire.ssh import (
     SSHCertificatesView,
     SSHRevocationAnswer,
     SSHTrustView,
-    SSHUserCertificate,
 )
 from broker.wire.ssh_formats import encode_krl
 from broker.wire.ssh_trust import SSHAnchors, SSHAuthority, SSHHostReport, SSHRevocations, SSHTrust
@@ -35,22 +35,29 @@ def test_list_omits_revoked_certificate_of_a_key_that_was_certified_again(
     assert len(certmesh("ssh", "list", "--json").body["certificates"]) == 3
 
 
+def sign(certmesh: Certmesh, key_file: Path) -> dict[str, Any]:
+    """Certify a new key for `alice`, and return the result."""
+    key_file.write_text(make_ssh_public_key())
+    return certmesh("ssh", "sign", "alice", str(key_file), "--role", "ci", "--json").body
+
+
 @pytest.mark.parametrize("name", ["key.pub", "key.txt", "key.PUB", "key.pub.txt"])
+@pytest.mark.usefixtures("real_broker")
 def test_sign_names_the_certificate_after_the_private_key(
-    console: FakeConsole, certmesh: Certmesh, tmp_path: Path, name: str
+    certmesh: Certmesh, tmp_path: Path, name: str
 ) -> None:
-    entry = SSHCertificateEntry("user", "ann", "SHA256:a", "01", ("ci",), UnixSeconds(1), "active")
-    console.answer("POST", "/v1/ssh/sign", SSHUserCertificate("certificate", entry))
-    (tmp_path / name).write_text(make_ssh_public_key())
-    certmesh("ssh", "sign", "ann", str(tmp_path / name), "--role", "ci")
-    assert (tmp_path / "key-cert.pub").read_text() == "certificate ann\n"
+    certificate = sign(certmesh, tmp_path / name)["certificate"]
+    assert (tmp_path / "key-cert.pub").read_text() == f"{certificate} alice\n"
 
 
+@pytest.mark.usefixtures("real_broker")
 def test_ssh_revoke_prints_the_key_fingerprint_and_its_user_label(
-    console: FakeConsole, certmesh: Certmesh
+    certmesh: Certmesh, tmp_path: Path
 ) -> None:
-    console.answer("POST", "/v1/ssh/revoke", SSHRevocationAnswer(("SHA256:a",), False, 1, (), ()))
-    assert "revoked SHA256:a of alice" in certmesh("ssh", "revoke", "alice", "--yes").out
+    fingerprint = sign(certmesh, tmp_path / "key.pub")["entry"]["fingerprint"]
+    assert f"revoked {fingerprint} of alice" in certmesh("ssh", "revoke", "alice", "--yes").out
+    [entry] = certmesh("ssh", "list", "--json").body["certificates"]
+    assert entry["state"] == "revoked"
 
 
 @pytest.mark.parametrize(
@@ -109,3 +116,13 @@ def test_export_adds_known_hosts_patterns_for_another_port(
         "[home.arpa]:2222,[*.home.arpa]:2222",
         "[*]:2222,![*.*]:2222,![*:*]:2222,![localhost]:2222",
     ]
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_revoke_ca_with_current_stops_new_user_certificates(
+    certmesh: Certmesh, tmp_path: Path
+) -> None:
+    sign(certmesh, tmp_path / "key.pub")
+    result = certmesh("ssh", "revoke-ca", "--current", "--yes", "--json")
+    assert (result.status, result.body["holders"]) == (0, ["alice"])
+    assert sign(certmesh, tmp_path / "other.pub")["schema"] == "certmesh.error/1"

@@ -1,70 +1,67 @@
-"""`certmesh token` against a fake console."""
+"""`certmesh token`."""
 
-import json
+import pytest
 
-from broker.errors import ConflictError, NotFoundError
 from broker.runtime.exit_codes import Exit
-from broker.units import UnixSeconds
-from broker.wire.base import Ack
-from broker.wire.tokens import TokenCreated, TokensView, TokenView
-from tests.support.cli.cli_runner import Certmesh
-from tests.support.cli.fake_console import FakeConsole
-from tests.support.cli.sample_views import NOW
-
-SECRET = "cmt_" + "S" * 43
-EXPIRES_AT = UnixSeconds(NOW + 3600)
-CREATED = TokenCreated(SECRET, "ab" * 32, "grafana", ("read", "audit"), EXPIRES_AT)
+from broker.wire.ids import Service
+from broker.wire.tokens import AuthenticateAPIToken, TokenView
+from tests.support.cli.cli_runner import Certmesh, get_suggested_command
+from tests.support.mesh.in_process_broker import InProcessBroker
+from workers.console.dashboard_auth import hash_token
 
 
-def make_token_view(name: str, state: str) -> TokenView:
-    """Return a token listing entry."""
-    return TokenView("ab" * 32, name, ("read",), EXPIRES_AT, NOW, "ann", state)
+def list_tokens(certmesh: Certmesh) -> dict[str, dict[str, object]]:
+    return {token["name"]: token for token in certmesh("token", "list", "--json").body["tokens"]}
 
 
-def test_token_create_prints_only_token_on_stdout(console: FakeConsole, certmesh: Certmesh) -> None:
-    console.answer("POST", "/v1/tokens", CREATED)
-    words = ("token", "create", "grafana", "--scope", "read", "--scope", "audit", "--ttl", "1h")
-    result = certmesh(*words)
-    assert (result.status, result.out) == (Exit.OK, SECRET + "\n")
-    assert SECRET not in result.err
-    expected = {"name": "grafana", "scopes": ["read", "audit"], "ttl_s": 3600}
-    assert json.loads(console.asked[-1].body) == expected
-    shown = certmesh(*words, "--json").body
-    assert (shown["schema"], shown["token"]) == ("certmesh.token-create/1", SECRET)
+def test_token_create_prints_only_token_on_stdout(
+    real_broker: InProcessBroker, certmesh: Certmesh
+) -> None:
+    words = ("--scope", "read", "--scope", "audit", "--ttl", "1h")
+    result = certmesh("token", "create", "grafana", *words)
+    [secret] = result.out.splitlines()
+    assert (result.status, secret in result.err) == (Exit.OK, False)
+    token = real_broker.ask(
+        Service.CONSOLE, AuthenticateAPIToken(hash_token(secret), "test"), TokenView
+    )
+    assert (token.name, set(token.scopes)) == ("grafana", {"read", "audit"})
+    assert token.expires_at - token.created_at == 3600
+    shown = certmesh("token", "create", "ci", *words, "--json").body
+    assert (shown["schema"], shown["token"][:4]) == ("certmesh.token-create/1", "cmt_")
 
 
-def test_token_create_defaults_to_read_scope(console: FakeConsole, certmesh: Certmesh) -> None:
-    console.answer("POST", "/v1/tokens", CREATED)
+@pytest.mark.usefixtures("real_broker")
+def test_token_create_defaults_to_read_scope(certmesh: Certmesh) -> None:
     certmesh("token", "create", "grafana")
-    assert json.loads(console.asked[-1].body) == {"name": "grafana", "scopes": ["read"], "ttl_s": 0}
+    assert list_tokens(certmesh)["grafana"]["scopes"] == ["read"]
     assert certmesh("token", "create", "x", "--scope", "root").status == Exit.USAGE
 
 
-def test_token_create_with_duplicate_name_exits_9(console: FakeConsole, certmesh: Certmesh) -> None:
-    error = ConflictError("a token named grafana is in use", hint="revoke it first")
-    console.set_error_reply("POST", "/v1/tokens", error)
-    result = certmesh("token", "create", "grafana")
-    assert (result.status, "revoke it first" in result.err) == (Exit.CONFLICT, True)
+@pytest.mark.usefixtures("real_broker")
+def test_token_create_with_duplicate_name_exits_9(certmesh: Certmesh) -> None:
+    certmesh("token", "create", "grafana")
+    words = ("token", "create", "grafana", "--scope", "admin", "--json")
+    result = certmesh(*words)
+    assert result.status == Exit.CONFLICT
+    assert certmesh("--yes", *get_suggested_command(result)).status == Exit.OK
+    assert certmesh(*words).status == Exit.OK
 
 
-def test_token_list_includes_revoked_tokens(console: FakeConsole, certmesh: Certmesh) -> None:
-    console.answer(
-        "GET",
-        "/v1/tokens",
-        TokensView((make_token_view("ci", "active"), make_token_view("old", "revoked"))),
-    )
-    out = certmesh("token", "list").out
-    assert "ci" in out
-    assert "revoked" in out
-    assert certmesh("token", "list", "--json").body["tokens"][1]["state"] == "revoked"
+@pytest.mark.usefixtures("real_broker")
+def test_token_list_includes_revoked_tokens(certmesh: Certmesh) -> None:
+    for name in ("ci", "old"):
+        certmesh("token", "create", name)
+    certmesh("token", "revoke", "old", "--yes")
+    assert {"ci", "revoked"} <= set(certmesh("token", "list").out.split())
+    assert list_tokens(certmesh)["old"]["state"] == "revoked"
 
 
-def test_token_revoke_requires_confirmation(console: FakeConsole, certmesh: Certmesh) -> None:
-    console.answer("DELETE", "/v1/tokens/ci", Ack())
+@pytest.mark.usefixtures("real_broker")
+def test_token_revoke_requires_confirmation(certmesh: Certmesh) -> None:
+    certmesh("token", "create", "ci")
     result = certmesh("token", "revoke", "ci", "--no-input")
     assert (result.status, "--yes" in result.err) == (Exit.USAGE, True)
-    assert not console.asked
+    assert list_tokens(certmesh)["ci"]["state"] == "active"
     result = certmesh("token", "revoke", "ci", "--yes", "--json")
     assert (result.status, result.body["state"]) == (Exit.OK, "revoked")
-    console.set_error_reply("DELETE", "/v1/tokens/no", NotFoundError("no token"), 404)
     assert certmesh("token", "revoke", "no", "--yes").status == Exit.FAILED

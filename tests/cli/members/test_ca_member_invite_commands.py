@@ -3,25 +3,44 @@
 import json
 import re
 import socket
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
 
 from broker.cli.commands.members.invite import iter_reachability_warnings
-from broker.errors import BadPassphraseError, CALockedError
+from broker.clock import wall_clock_s
+from broker.errors import CALockedError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
 from broker.wire.approval import ApprovalListView, ApprovalView
 from broker.wire.audit import AuditLogEntry, AuditVerificationResult, AuditView
 from broker.wire.base import Ack
-from broker.wire.console_api import CertificateView, InviteCreated
-from broker.wire.enrollment import EnrollmentView, InviteListView, InviteView
-from broker.wire.ids import ServedState
-from broker.wire.roster import MemberCertificateEntry, MembersView, MemberView, RevocationAnswer
+from broker.wire.console_api import CertificateView
+from broker.wire.enrollment import (
+    InviteListView,
+    InviteView,
+    JoinAnswer,
+    ListInvites,
+)
+from broker.wire.ids import ServedState, Service
+from broker.wire.roster import RevocationAnswer
+from broker.wire.work import LeaseWork, LeaseWorkReply
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
-from tests.support.cli.sample_views import MESH_ID, NOW, PIN, approval, authority, member, node
+from tests.support.cli.real_console import running_console
+from tests.support.cli.sample_views import NOW, PIN, approval, authority, node
+from tests.support.mesh.in_process_broker import (
+    PASSPHRASE,
+    InProcessBroker,
+    make_csr,
+    make_join_request,
+)
+from tests.support.mesh.in_process_mesh import InProcessMesh
+from tests.support.mesh.totp import current_totp_code
 
 REVOKE = "/v1/members/nas/revoke"
 
@@ -33,12 +52,13 @@ def make_revocation_reply(host: str = "nas") -> RevocationAnswer:
     )
 
 
-def test_ca_show_prints_fingerprint_in_groups(console: FakeConsole, certmesh: Certmesh) -> None:
-    console.answer("GET", "/v1/ca", authority())
-    console.answer("GET", "/v1/node", node())
-    assert "9f3a 41c2 07de b8aa 9f3a" in certmesh("ca", "show").out
-    assert certmesh("ca", "show", "--pem").out.startswith("-----BEGIN CERTIFICATE-----\nAAAA\n")
-    assert certmesh("ca", "show", "--json").body["pin"] == PIN
+def test_ca_show_prints_fingerprint_in_groups(
+    real_broker: InProcessBroker, certmesh: Certmesh
+) -> None:
+    pin = real_broker.creation.pin
+    assert f"{pin[:4]} {pin[4:8]} {pin[8:12]}" in certmesh("ca", "show").out
+    assert certmesh("ca", "show", "--pem").out.startswith("-----BEGIN CERTIFICATE-----\n")
+    assert certmesh("ca", "show", "--json").body["pin"] == pin
 
 
 def test_ca_show_names_the_primary_as_the_signing_node(
@@ -60,18 +80,17 @@ def _ca_show_search_args(certmesh: Certmesh) -> tuple[str, re.RegexFlag]:
     return certmesh("ca", "show").out, re.MULTILINE
 
 
-def test_ca_unlock_reads_passphrase_from_stdin_not_argv(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
-    console.answer("POST", "/v1/ca/unlock", authority())
-    result = certmesh("ca", "unlock", "--passphrase-file", "-", typed="six words of mine\n")
+@pytest.mark.usefixtures("real_broker")
+def test_ca_unlock_reads_passphrase_from_stdin_not_argv(certmesh: Certmesh) -> None:
+    assert certmesh("ca", "lock").out == "CA locked\n"
+    result = certmesh("ca", "unlock", "--passphrase-file", "-", typed=f"{PASSPHRASE}\n")
     assert result.out == "CA unlocked\n"
-    assert json.loads(console.asked[-1].body) == {"passphrase": "six words of mine"}
     assert certmesh("ca", "unlock", "--passphrase", "x").status == Exit.USAGE
 
 
-def test_ca_unlock_with_wrong_passphrase_exits_7(console: FakeConsole, certmesh: Certmesh) -> None:
-    console.set_error_reply("POST", "/v1/ca/unlock", BadPassphraseError("no slot opens"), 403)
+@pytest.mark.usefixtures("real_broker")
+def test_ca_unlock_with_wrong_passphrase_exits_7(certmesh: Certmesh) -> None:
+    certmesh("ca", "lock")
     result = certmesh("ca", "unlock", "--passphrase-file", "-", typed="wrong\n")
     assert result.status == Exit.REFUSED
 
@@ -98,23 +117,24 @@ def test_command_that_cannot_prompt_fails_and_names_the_option_to_use_instead(
     assert flag in result.err
 
 
-def test_member_revoke_without_yes_sends_no_request(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
-    console.answer("POST", REVOKE, make_revocation_reply())
+def get_member_state(certmesh: Certmesh, host: str) -> str:
+    return str(certmesh("member", "show", host, "--json").body["member"]["state"])
+
+
+@pytest.mark.usefixtures("real_mesh")
+def test_member_revoke_without_yes_sends_no_request(certmesh: Certmesh) -> None:
     assert certmesh("member", "revoke", "nas").status == Exit.USAGE
     assert certmesh("member", "revoke", "nas", "--json").status == Exit.USAGE
-    assert console.asked == []
+    assert get_member_state(certmesh, "nas") != "revoked"
 
 
-def test_member_revoke_prints_how_many_nodes_enforce_the_revocation(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
-    console.answer("POST", REVOKE, make_revocation_reply())
+@pytest.mark.usefixtures("real_mesh")
+def test_member_revoke_prints_how_many_nodes_enforce_the_revocation(certmesh: Certmesh) -> None:
     result = certmesh("member", "revoke", "nas", "--reason", "stolen", "--yes")
     assert result.status == Exit.OK
-    assert "enforced by 2 of 3 nodes" in result.out
-    assert json.loads(console.asked[-1].body) == {"reason": "stolen", "dry_run": False}
+    assert "enforced by 1 of 1 node" in result.out
+    assert get_member_state(certmesh, "nas") == "revoked"
+    assert "stolen" in certmesh("audit", "show").out
 
 
 @pytest.mark.parametrize(
@@ -140,13 +160,10 @@ def test_member_revoke_prints_how_many_standbys_stored_the_revocation(
     assert (body["standbys"], body["standbys_durable"]) == reach
 
 
-def test_member_revoke_dry_run_needs_no_confirmation(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
-    console.answer("POST", REVOKE, make_revocation_reply())
-    result = certmesh("member", "revoke", "nas", "--dry-run")
-    assert "would be revoked" in result.out
-    assert json.loads(console.asked[-1].body)["dry_run"] is True
+@pytest.mark.usefixtures("real_mesh")
+def test_member_revoke_dry_run_needs_no_confirmation(certmesh: Certmesh) -> None:
+    assert "would be revoked" in certmesh("member", "revoke", "nas", "--dry-run").out
+    assert get_member_state(certmesh, "nas") != "revoked"
 
 
 def test_member_name_is_percent_encoded_in_request_path(
@@ -162,12 +179,12 @@ def test_member_name_is_percent_encoded_in_request_path(
     ]
 
 
-def test_member_list_prints_cursor_for_next_page(console: FakeConsole, certmesh: Certmesh) -> None:
-    view = MembersView(members=(member("nas"),), total=7, next_after="nas")
-    console.answer("GET", "/v1/members?after=&limit=1", view)
-    result = certmesh("member", "list", "--limit", "1")
-    assert "nas" in result.out
-    assert "--after nas" in result.err
+@pytest.mark.usefixtures("real_mesh")
+def test_member_list_prints_cursor_for_next_page(certmesh: Certmesh) -> None:
+    first = certmesh("member", "list", "--limit", "1")
+    assert "nas" not in first.out.split()
+    [cursor] = re.findall(r"--after (\w+)", first.err)
+    assert "nas" in certmesh("member", "list", "--after", cursor).out.split()
 
 
 def test_reachability_warnings_flag_closed_nonlocal_and_loopback_addresses() -> None:
@@ -181,38 +198,25 @@ def test_reachability_warnings_flag_closed_nonlocal_and_loopback_addresses() -> 
     ]
 
 
-def test_member_show_lists_certificates(console: FakeConsole, certmesh: Certmesh) -> None:
-    line = MemberCertificateEntry(
-        serial="4c11e0", not_before=NOW, not_after=NOW, state="superseded", fingerprint="ab"
-    )
-    console.answer("GET", "/v1/members/nas", MemberView(member=member("nas"), certificates=(line,)))
-    out = certmesh("member", "show", "nas").out
-    assert "4c11e0" in out
-    assert "superseded" in out
+def test_member_show_lists_certificates(real_mesh: InProcessMesh, certmesh: Certmesh) -> None:
+    last_row = certmesh("member", "show", "nas").out.splitlines()[-1]
+    assert last_row.split()[:2] == [real_mesh["nas"].peer.serial, "active"]
+
+
+def list_invites(certmesh: Certmesh) -> list[tuple[str, str]]:
+    invites = certmesh("invite", "list", "--json").body["invites"]
+    return [(invite["host"], invite["state"]) for invite in invites]
 
 
 def test_invite_create_prints_only_invite_on_stdout(
-    console: FakeConsole, certmesh: Certmesh
+    real_broker: InProcessBroker, certmesh: Certmesh
 ) -> None:
-    made = InviteCreated(
-        invite="cm1:abc",
-        invite_id="ab12",
-        host="nas",
-        sans=(),
-        expires_at=NOW,
-        state="open",
-        pin=PIN,
-        mesh_id=MESH_ID,
-    )
-    console.answer("POST", "/v1/invites", made)
-    result = certmesh("invite", "create", "nas", "--ttl", "10m", "--san", "nas.local")
-    assert result.out == "cm1:abc\n"
-    assert json.loads(console.asked[-1].body) == {
-        "host": "nas",
-        "sans": ["nas.local"],
-        "ttl_s": 600,
-        "rejoin": False,
-    }
+    before = wall_clock_s()
+    result = certmesh("invite", "create", "nas", "--ttl", "10m", "--san", "files.local")
+    assert re.fullmatch(r"cm1:\S+\n", result.out)
+    [invite] = real_broker.ask(Service.CONSOLE, ListInvites(), InviteListView).invites
+    assert (invite.host, "files.local" in invite.sans) == ("nas", True)
+    assert before <= invite.expires_at - 600 <= wall_clock_s()
 
 
 def test_unitless_or_zero_ttl_is_usage_error(console: FakeConsole, certmesh: Certmesh) -> None:
@@ -231,11 +235,11 @@ def make_invite_list_view(*lines: tuple[str, str, str]) -> InviteListView:
     )
 
 
-def test_invite_revoke_accepts_id_prefix(console: FakeConsole, certmesh: Certmesh) -> None:
-    console.answer("GET", "/v1/invites", make_invite_list_view(("abcd" * 16, "nas", "open")))
-    console.answer("DELETE", f"/v1/invites/{'abcd' * 16}", Ack())
-    assert certmesh("invite", "revoke", "abcdab").status == Exit.OK
-    assert console.asked[-1].method == "DELETE"
+@pytest.mark.usefixtures("real_broker")
+def test_invite_revoke_accepts_id_prefix(certmesh: Certmesh) -> None:
+    invite_id = certmesh("invite", "create", "nas", "--json").body["invite_id"]
+    assert certmesh("invite", "revoke", invite_id[:6]).status == Exit.OK
+    assert list_invites(certmesh) == [("nas", "revoked")]
 
 
 def test_invite_revoke_with_full_id_skips_listing(console: FakeConsole, certmesh: Certmesh) -> None:
@@ -271,12 +275,23 @@ def test_approve_by_host_requires_exactly_one_pending_request(
     assert json.loads(console.asked[-1].body) == {"reason": "mine", "method": "totp"}
 
 
-def test_approval_list_shows_verification_words(console: FakeConsole, certmesh: Certmesh) -> None:
-    console.answer("GET", "/v1/approvals?state=pending", ApprovalListView((approval(),)))
-    assert "copper  lantern  orbit  seven" in certmesh("approval", "list").out
-    console.answer("GET", "/v1/approvals", ApprovalListView((approval(),)))
-    console.answer("GET", f"/v1/approvals/{approval().approval_id}", ApprovalView(approval()))
-    assert "192.0.2.9 (totp)" in certmesh("approval", "show", "a1b2").out
+@pytest.fixture
+def pending_request(home: Path, certmesh: Certmesh) -> Iterator[dict[str, Any]]:
+    """The request of `pi`, in a mesh that requires approval."""
+    broker = InProcessBroker.create_with_new_mesh(home, approval=True)
+    request = make_join_request("pi", make_csr("pi"), totp_code=current_totp_code(broker))
+    broker.ask(Service.GATEWAY, request, JoinAnswer)
+    with running_console(broker):
+        yield certmesh("approval", "list", "--json").body["approvals"][0]
+
+
+def test_approval_list_shows_verification_words(
+    certmesh: Certmesh, pending_request: dict[str, Any]
+) -> None:
+    assert "  ".join(pending_request["words"]) in certmesh("approval", "list").out
+    assert (
+        "127.0.0.9 (totp)" in certmesh("approval", "show", pending_request["approval_id"][:4]).out
+    )
 
 
 def test_approval_of_an_acme_client_is_shown_as_a_certificate_request(
@@ -306,25 +321,23 @@ def test_request_of_a_service_shows_its_names_and_is_approved_as_such(
     assert json.loads(console.asked[-1].body)["method"] == "service"
 
 
-def test_approval_deny_sends_reason(console: FakeConsole, certmesh: Certmesh) -> None:
-    pending = approval()
-    console.answer("GET", "/v1/approvals?state=pending", ApprovalListView((pending,)))
-    console.answer("POST", f"/v1/approvals/{pending.approval_id}/deny", ApprovalView(pending))
-    assert certmesh("approval", "deny", "a1b2", "--reason", "who?").status == Exit.OK
-    assert json.loads(console.asked[-1].body) == {"reason": "who?", "method": "totp"}
+def test_approval_deny_sends_reason(certmesh: Certmesh, pending_request: dict[str, Any]) -> None:
+    result = certmesh("approval", "deny", pending_request["approval_id"][:4], "--reason", "who?")
+    assert (result.status, result.out) == (Exit.OK, "pi: denied\n")
+    assert "who?" in certmesh("audit", "show").out
 
 
-@pytest.mark.parametrize(("verb", "is_open"), [("open", True), ("close", False)])
+@pytest.mark.parametrize(
+    ("line", "is_open"), [("enrollment open", True), ("enrollment close", False)]
+)
+@pytest.mark.usefixtures("real_broker")
 def test_enrollment_open_and_close_send_new_state(
-    verb: str,
-    is_open: bool,  # noqa: FBT001 (a parametrized value)
-    console: FakeConsole,
-    certmesh: Certmesh,
+    certmesh: Certmesh, line: str, *, is_open: bool
 ) -> None:
-    console.answer("PUT", "/v1/enrollment", EnrollmentView(open=is_open, approval=True))
-    result = certmesh("enrollment", verb, "--json")
-    assert result.body == {"schema": "certmesh.enrollment/1", "open": is_open, "approval": True}
-    assert json.loads(console.asked[-1].body) == {"open": is_open}
+    certmesh("enrollment", "close" if is_open else "open")
+    result = certmesh(*line.split(), "--json")
+    assert result.body == {"schema": "certmesh.enrollment/1", "open": is_open, "approval": False}
+    assert certmesh("enrollment", "show", "--json").body["open"] is is_open
 
 
 def test_audit_verify_fails_and_prints_the_first_bad_entry(
@@ -402,13 +415,21 @@ def test_failed_cert_renew_prints_error_and_matching_hint(
     assert advice in result.err.partition(why)[2]
 
 
+def is_renewal_due(mesh: InProcessMesh) -> bool:
+    return mesh["atlas"].ask(Service.RENEWAL, LeaseWork(), LeaseWorkReply).lease is not None
+
+
 def test_cert_renew_dry_run_sends_only_get_requests(
-    console: FakeConsole, certmesh: Certmesh
+    real_mesh: InProcessMesh, certmesh: Certmesh
 ) -> None:
-    console.answer("GET", "/v1/certificate", make_certificate_view())
     result = certmesh("cert", "renew", "--dry-run", "--json")
-    assert result.body["renewed"] is False
-    assert {asked.method for asked in console.asked} == {"GET"}
+    assert (result.body["before"], result.body["renewed"]) == (
+        real_mesh["atlas"].peer.serial,
+        False,
+    )
+    assert not is_renewal_due(real_mesh)
+    assert certmesh("cert", "renew", "--no-wait").status == Exit.OK
+    assert is_renewal_due(real_mesh)
 
 
 def test_cert_renew_with_locked_ca_exits_5(console: FakeConsole, certmesh: Certmesh) -> None:
@@ -426,3 +447,10 @@ def test_command_times_out_if_console_does_not_respond(
         result = certmesh("status", "--timeout", "100ms")
     assert result.status == Exit.UNREACHABLE
     assert "within 0.1 s" in result.err
+
+
+@pytest.mark.usefixtures("pending_request")
+def test_approval_approve_by_host_can_be_repeated(certmesh: Certmesh) -> None:
+    for _ in range(2):
+        result = certmesh("approval", "approve", "pi", "--reason", "mine")
+        assert (result.status, result.out) == (Exit.OK, "pi: approved\n")

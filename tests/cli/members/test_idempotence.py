@@ -72,16 +72,14 @@ def test_conflict_exits_0_if_the_change_was_already_made_and_9_otherwise(
             assert result.status == status, (line, result.out, result.err)
 
 
-def test_already_done_message_is_not_printed_on_stdout(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
+@pytest.mark.usefixtures("real_mesh")
+def test_already_done_message_is_not_printed_on_stdout(certmesh: Certmesh) -> None:
     """Scripts read the new invite or token from stdout, and would mistake a notice for one."""
-    for path, view in GET_REPLIES.items():
-        console.answer("GET", path, view)
+    certmesh("token", "create", "grafana")
     for line in ("invite create nas", "token create grafana"):
-        console.set_error_reply(*COMMANDS[line], ConflictError("nas is a member", already=True))
         result = certmesh(*line.split())
-        assert (result.out, "nas is a member" in result.err) == ("", True)
+        assert (result.status, result.out) == (Exit.OK, "")
+        assert "nothing was changed" in result.err
 
 
 def test_approving_already_approved_host_succeeds_using_its_newest_request(
@@ -162,3 +160,26 @@ def test_ca_lock_command_reports_new_primary_if_locking_causes_failover(
     assert result.out == "CA locked\n"
     assert "nas is now the primary" in result.err
     assert "ca unlock, then" in result.err
+
+
+@pytest.mark.parametrize(
+    ("preparation", "line"),
+    [
+        ("", "invite create nas"),
+        ("invite create web", "invite revoke web"),
+        ("", "member revoke nas"),
+        ("member revoke nas", "member reinstate nas"),
+        ("", "member rename nas files"),
+        ("", "member names nas --add wiki.home.arpa"),
+        ("", "standby nominate nas"),
+        ("standby nominate nas", "standby remove nas"),
+        ("", "standby promote"),
+        ("", "token create grafana"),
+        ("token create grafana", "token revoke grafana"),
+    ],
+)
+@pytest.mark.usefixtures("real_mesh")
+def test_repeated_command_succeeds(certmesh: Certmesh, preparation: str, line: str) -> None:
+    for words in filter(None, (preparation, line, line, f"{line} --json")):
+        result = certmesh(*words.split(), "--yes")
+        assert result.status == Exit.OK, (words, result.err)

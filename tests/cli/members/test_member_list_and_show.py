@@ -3,6 +3,7 @@
 import json
 
 import msgspec
+import pytest
 
 from broker.runtime.exit_codes import Exit
 from broker.units import UnixSeconds
@@ -78,12 +79,11 @@ def test_truncated_member_list_prints_next_page_cursor(
     assert "--after 1795440000:ab" in result.err
 
 
-def test_member_list_filters_by_role(console: FakeConsole, certmesh: Certmesh) -> None:
-    lines = (member("atlas", role="primary"), member("pi"))
-    console.answer("GET", LIST, MembersView(lines, total=2))
+@pytest.mark.usefixtures("real_mesh")
+def test_member_list_filters_by_role(certmesh: Certmesh) -> None:
     out = certmesh("member", "list", "--role", "primary").out
     assert "atlas" in out
-    assert "pi " not in out
+    assert "nas " not in out
 
 
 def test_member_show_prints_deployment_failure_and_outage_tolerance(

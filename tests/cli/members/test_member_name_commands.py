@@ -1,62 +1,40 @@
 """The commands `member rename`, `member names`, `member reinstate` and `invite --rejoin`."""
 
-import json
-
 import pytest
 
-from broker.errors import ConflictError
 from broker.runtime.exit_codes import Exit
-from broker.wire.base import Ack
-from broker.wire.console_api import InviteCreated
-from broker.wire.roster import MemberView
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
-from tests.support.cli.sample_views import MESH_ID, NOW, PIN, member
-
-RENAME = "/v1/members/nas/rename"
-REINSTATE = "/v1/members/nas/reinstate"
+from tests.support.mesh.in_process_mesh import InProcessMesh
 
 
-def make_renamed_member_view() -> MemberView:
-    """Return the view of the member nas after it is renamed to `files`."""
-    return MemberView(member("files", sans=("files.home.internal",)), ())
-
-
-def test_member_rename_prints_new_names_and_next_step(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
-    console.answer("POST", RENAME, make_renamed_member_view())
+@pytest.mark.usefixtures("real_mesh")
+def test_member_rename_prints_new_names_and_next_step(certmesh: Certmesh) -> None:
     result = certmesh("--yes", "member", "rename", "nas", "files")
     assert result.status == Exit.OK
     assert "nas is now files: files.home.internal" in result.out
     assert "heartbeat" in result.err
-    asked = json.loads(console.asked[-1].body)
-    assert (asked["new_host"], asked.get("dry_run", False)) == ("files", False)
+    assert certmesh("member", "show", "files").status == Exit.OK
 
 
-def test_member_rename_dry_run_needs_no_confirmation(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
-    console.answer("POST", RENAME, make_renamed_member_view())
+@pytest.mark.usefixtures("real_mesh")
+def test_member_rename_dry_run_needs_no_confirmation(certmesh: Certmesh) -> None:
     body = certmesh("--json", "member", "rename", "nas", "files", "--dry-run").body
     assert (body["before"], body["host"], body["dry_run"]) == ("nas", "files", True)
-    assert body["names"] == ["files.home.internal"]
-    assert json.loads(console.asked[-1].body)["dry_run"] is True
+    assert "files.home.internal" in body["names"]
+    assert certmesh("member", "show", "files").status == Exit.FAILED
 
 
-def test_member_names_command_changes_or_shows_subject_alt_names(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
-    names = ("web.home.internal", "wiki.home.internal")
-    view = MemberView(member("web", sans=names), ())
-    console.answer("POST", "/v1/members/web/names", view)
-    console.answer("GET", "/v1/members/web", view)
-    result = certmesh("member", "names", "web", "--add", "wiki.home.internal", "--remove", "x")
-    assert result.out == "web: web.home.internal, wiki.home.internal\n"
-    asked = json.loads(console.asked[-1].body)
-    assert (asked["add"], asked["remove"]) == (["wiki.home.internal"], ["x"])
-    body = certmesh("member", "names", "web", "--json").body
-    assert (console.asked[-1].method, body["names"]) == ("GET", list(names))
+@pytest.mark.usefixtures("real_mesh")
+def test_member_names_command_changes_or_shows_subject_alt_names(certmesh: Certmesh) -> None:
+    before = certmesh("member", "names", "nas", "--json").body["names"]
+    certmesh("member", "names", "nas", "--add", "old.home.arpa")
+    result = certmesh(
+        "member", "names", "nas", "--add", "wiki.home.arpa", "--remove", "old.home.arpa"
+    )
+    after = certmesh("member", "names", "nas", "--json").body["names"]
+    assert set(after) == {*before, "wiki.home.arpa"}
+    assert result.out == f"nas: {', '.join(after)}\n"
 
 
 @pytest.mark.parametrize("words", [("reinstate", "nas"), ("rename", "nas", "files")])
@@ -68,31 +46,25 @@ def test_reinstate_and_rename_require_yes_without_terminal(
 
 
 def test_member_reinstate_notes_that_old_certificates_stay_revoked(
-    console: FakeConsole, certmesh: Certmesh
+    real_mesh: InProcessMesh, certmesh: Certmesh
 ) -> None:
-    console.answer("POST", REINSTATE, Ack())
+    certmesh("--yes", "member", "revoke", "nas")
     result = certmesh("--yes", "member", "reinstate", "nas")
     assert result.status == Exit.OK
     assert "stay revoked" in result.out
     assert certmesh("--yes", "--json", "member", "reinstate", "nas").body["state"] == "free"
+    assert real_mesh.join("nas", 3, rejoin=True).role == "member"
 
 
-def test_member_reinstate_exits_9_if_the_host_name_is_not_blocked(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
-    console.set_error_reply("POST", REINSTATE, ConflictError("the name nas is already free"))
-    result = certmesh("--yes", "member", "reinstate", "nas")
-    assert result.status == Exit.CONFLICT
-    assert "already free" in result.err
+@pytest.mark.usefixtures("real_mesh")
+def test_member_reinstate_exits_9_if_the_host_name_is_not_blocked(certmesh: Certmesh) -> None:
+    assert certmesh("--yes", "member", "reinstate", "nas").status == Exit.CONFLICT
 
 
-def test_invite_create_rejoin_sends_flag_and_warns_of_replacement(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
-    made = InviteCreated("cm1:abc", "ab" * 32, "nas", (), NOW, "open", PIN, MESH_ID)
-    console.answer("POST", "/v1/invites", made)
+@pytest.mark.usefixtures("real_mesh")
+def test_invite_create_rejoin_sends_flag_and_warns_of_replacement(certmesh: Certmesh) -> None:
     result = certmesh("invite", "create", "nas", "--rejoin")
+    assert result.out.startswith("cm1:")
     assert "replaces the existing member" in result.err
-    assert json.loads(console.asked[-1].body)["rejoin"] is True
-    assert "replaces" not in certmesh("invite", "create", "nas").err
-    assert not json.loads(console.asked[-1].body).get("rejoin", False)
+    without = certmesh("invite", "create", "nas")
+    assert (without.out, "replaces the existing" in without.err) == ("", False)

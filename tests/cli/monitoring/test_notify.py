@@ -1,10 +1,7 @@
-"""`certmesh notify` against a fake console."""
-
-from typing import Any
+"""`certmesh notify`."""
 
 import pytest
 
-from broker.errors import NotFoundError
 from broker.runtime.exit_codes import Exit
 from tests.cli.monitoring.sample_notifications import (
     LIST,
@@ -87,10 +84,7 @@ def test_notify_test_fails_if_no_delivery_is_attempted(
     assert "is the notify process running?" in result.out
 
 
-def test_notify_test_without_targets_is_usage_error(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
-    error = NotFoundError("no notification targets", hint="set notify.webhook")
-    console.set_error_reply("POST", TEST, error, 404)
-    result: Any = certmesh("notify", "test")
-    assert (result.status, "set notify.webhook" in result.err) == (Exit.USAGE, True)
+@pytest.mark.usefixtures("real_broker")
+def test_notify_test_without_targets_is_usage_error(certmesh: Certmesh) -> None:
+    result = certmesh("notify", "test")
+    assert (result.status, "notify add" in result.err) == (Exit.USAGE, True)

@@ -13,6 +13,7 @@ from broker.errors import SettingsError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.settings.loading import load_settings
+from broker.wire.ids import Service
 from tests.cli.monitoring.sample_notifications import (
     LIST,
     make_notification_entry,
@@ -20,6 +21,8 @@ from tests.cli.monitoring.sample_notifications import (
 )
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.real_console import running_console
+from tests.support.mesh import notification_helpers
 from tests.support.workers.small_ca import SmallCA
 
 SLACK = ("notify", "add", "slack", "https://hooks.example.org/services/T0K3N")
@@ -133,3 +136,21 @@ def test_add_warns_if_no_event_is_selected(certmesh: Certmesh) -> None:
     assert "notify.on" not in certmesh(*SLACK).err
     certmesh("config", "set", "notify.on", "[]")
     assert "notify.on" in certmesh(*SLACK).err
+
+
+@pytest.mark.usefixtures("running")
+def test_added_target_gets_a_test_notification_from_a_real_broker(
+    certmesh: Certmesh, make_mesh, home: Path
+) -> None:
+    url = "https://127.0.0.1:9/hook"
+    atlas = make_mesh(notify={"webhook": url})["atlas"]
+    worker = atlas.broker.register_worker(Service.NOTIFY)
+
+    def pretend_to_deliver() -> None:
+        if claimed := notification_helpers.claim_next_notification_to_send(atlas, worker):
+            notification_helpers.report_notification_delivery(atlas, worker, claimed[0], "webhook")
+
+    options = ("--home", str(home / "atlas"), "--json")
+    with running_console(atlas.broker, pretend_to_deliver):
+        assert certmesh(*options, "notify", "add", "webhook", url).body["test"]["taken"]
+        assert certmesh(*options, "notify", "test").body["targets"][0]["taken"]

@@ -29,12 +29,12 @@ from broker.pki.recovery_kit import parse_recovery_secret
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
-from broker.wire.backup import BackupListEntry, BackupListView, BackupView
+from broker.wire.backup import BackupListEntry, BackupListView
 from broker.wire.codec import encode_untagged_struct
 from broker.wire.enrollment import CACertificatesAndCRLsReply
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
-from tests.support.mesh.backup_helpers import take_backup
+from tests.support.mesh.backup_helpers import run_backups_in_process, take_backup
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.namespaces import needs_mount_namespace
 from tests.support.services.third_party_programs import (
@@ -120,16 +120,19 @@ def test_init_prints_secret_and_passphrase_when_writing_recovery_kit_fails(
 
 
 def test_backup_create_sends_absolute_path_and_prints_location(
-    certmesh: Certmesh, console: FakeConsole, tmp_path: Path
+    real_broker: InProcessBroker,
+    certmesh: Certmesh,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The CLI makes the backup path absolute, because the broker has another working directory."""
-    console.answer("POST", "/v1/backups", BackupView(LINE, ("old.cmbackup",)))
-    result = certmesh("backup", "create", "-o", str(tmp_path / "x"))
+    run_backups_in_process(real_broker)
+    monkeypatch.chdir(tmp_path)
+    result = certmesh("backup", "create", "-o", "x.cmbackup")
     assert result.status == Exit.OK, result.err
-    assert "/b/a.cmbackup" in result.out
+    assert str(tmp_path / "x.cmbackup") in result.out
     assert "verified" in result.out
-    asked = msgspec.json.decode(console.asked[-1].body)
-    assert asked == {"path": str(tmp_path / "x")}
+    assert (tmp_path / "x.cmbackup").exists()
 
 
 def test_backup_list_shows_problem_of_damaged_backup(

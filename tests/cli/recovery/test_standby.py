@@ -1,6 +1,7 @@
-"""`standby`, `review` and `peers` against a fake console: output, waiting and confirmation."""
+"""`standby`, `review` and `peers`: output, waiting and confirmation."""
 
 import json
+import shlex
 
 import pytest
 
@@ -19,12 +20,15 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
 from broker.wire.base import Ack
+from broker.wire.events import RosterSyncRequested
+from broker.wire.facts import MergeConflict
 from broker.wire.failover import MergeConflictListView, PromotionAnswer, StepDownAnswer
 from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
 from broker.wire.ids import Role
 from broker.wire.signed_statements import KeyHolderRoleReport
 from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
 from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.real_console import running_console
 from tests.support.cli.sample_views import (
     node,
     sample_conflict_review,
@@ -32,6 +36,8 @@ from tests.support.cli.sample_views import (
     sample_standby_list,
     standby,
 )
+from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.mesh.in_process_mesh import InProcessMesh
 
 LIST = ("GET", "/v1/standbys")
 PROMOTE = ("POST", "/v1/standby/promote")
@@ -77,25 +83,21 @@ def test_standby_list_shows_primary_then_standbys_in_failover_order(
     assert result.status == Exit.ATTENTION
 
 
-def test_standby_list_exits_ok_when_healthy(console: FakeConsole, certmesh: Certmesh) -> None:
-    console.answer(*LIST, sample_standby_list())
+def test_standby_list_exits_ok_when_healthy(real_mesh: InProcessMesh, certmesh: Certmesh) -> None:
+    real_mesh.nominate_standby("nas")
+    real_mesh.run(3_000)
     result = certmesh("standby", "list")
     assert (result.status, result.out.splitlines()[-1]) == (Exit.OK, "ok")
 
 
 def test_standby_list_without_standby_suggests_nominate(
-    console: FakeConsole, certmesh: Certmesh
+    real_mesh: InProcessMesh, certmesh: Certmesh
 ) -> None:
-    console.answer(*LIST, sample_standby_list(sample_primary_entry()))
     result = certmesh("standby", "list")
     assert result.status == Exit.OK
-    assert f"no standby: certmesh --home {get_home_option_from_output(certmesh)}" in result.out
-    assert "standby nominate HOST" in result.out
-
-
-def get_home_option_from_output(certmesh: Certmesh) -> str:
-    """Return the `--home` value that appears in the output of `standby list`."""
-    return certmesh("standby", "list").out.rpartition("--home ")[2].partition(" ")[0]
+    advice = result.out.partition("no standby: certmesh ")[2].splitlines()[0]
+    assert certmesh(*shlex.split(advice.replace("HOST", "nas"))).status == Exit.OK
+    real_mesh.run(5_000, until=lambda: real_mesh["nas"].role == "standby")
 
 
 def test_standby_list_warns_about_silent_primary_and_blocked_takeover(
@@ -219,13 +221,12 @@ def test_standby_list_counts_conflicts_awaiting_review(
 
 
 def test_nominate_without_wait_returns_immediately(
-    console: FakeConsole, certmesh: Certmesh
+    real_mesh: InProcessMesh, certmesh: Certmesh
 ) -> None:
-    console.answer("POST", "/v1/standbys/nas", Ack())
+    real_mesh["nas"].down = True
     result = certmesh("standby", "nominate", "nas")
     assert result.status == Exit.OK
     assert "nas is nominated" in result.out
-    assert [(asked.method, asked.path) for asked in console.asked] == [("POST", "/v1/standbys/nas")]
 
 
 def test_nominate_mentions_acme_only_if_this_node_serves_it(
@@ -304,16 +305,15 @@ def test_nominate_wait_retries_when_broker_is_temporarily_unavailable(
 
 
 def test_standby_remove_requires_yes_and_warns_about_key_copy(
-    console: FakeConsole, certmesh: Certmesh
+    real_mesh: InProcessMesh, certmesh: Certmesh
 ) -> None:
-    console.answer("DELETE", "/v1/standbys/nas", Ack())
+    real_mesh.nominate_standby("nas")
     assert certmesh("standby", "remove", "nas").status == Exit.USAGE
     assert certmesh("standby", "remove", "nas", "--json").status == Exit.USAGE
-    assert console.asked == []
     result = certmesh("standby", "remove", "nas", "--yes")
     assert (result.status, result.out) == (Exit.OK, "nas is no longer a standby\n")
     assert "may still have a copy" in result.err
-    assert console.asked[-1].method == "DELETE"
+    real_mesh.run(10_000, until=lambda: real_mesh["nas"].role == "member")
 
 
 @pytest.mark.parametrize(
@@ -439,10 +439,15 @@ def test_step_down_exits_with_waiting_status_when_successor_does_not_take_over(
     assert (without.status, without.out) == (Exit.OK, "nas was asked to take over\n")
 
 
-def test_standby_sync_starts_synchronization(console: FakeConsole, certmesh: Certmesh) -> None:
-    console.answer("POST", "/v1/standby/sync", Ack())
-    assert certmesh("standby", "sync").out == "synchronization started\n"
-    assert certmesh("standby", "sync", "--json").body["schema"] == "certmesh.standby-sync/1"
+def test_standby_sync_starts_synchronization(real_mesh: InProcessMesh, certmesh: Certmesh) -> None:
+    real_mesh.nominate_standby("nas")
+    broker = real_mesh["nas"].broker
+    broker.events.clear()
+    words = ("--home", str(broker.paths.home), "standby", "sync")
+    with running_console(broker):
+        assert certmesh(*words).out == "synchronization started\n"
+        assert any(isinstance(event, RosterSyncRequested) for event in broker.events)
+        assert certmesh(*words, "--json").body["schema"] == "certmesh.standby-sync/1"
 
 
 def test_review_commands_list_show_and_close_conflict_by_id_prefix(
@@ -478,9 +483,13 @@ def test_review_commands_list_show_and_close_conflict_by_id_prefix(
 
 
 def test_review_list_without_conflicts_prints_message(
-    console: FakeConsole, certmesh: Certmesh
+    real_broker: InProcessBroker, certmesh: Certmesh
 ) -> None:
-    console.answer("GET", "/v1/reviews", MergeConflictListView(reviews=(), total=0))
+    batch = real_broker.dispatcher.start_request_batch()
+    batch.append(MergeConflict("a1b2c3d4e5f6a7b8", "guest", "tv", "", ""), "test")
+    real_broker.dispatcher.finish(batch, [])
+    assert certmesh("review", "list").out.startswith("a1b2c3d4e5f6")
+    assert certmesh("review", "close", "a1b2").status == Exit.OK
     assert certmesh("review", "list").out == "nothing to review\n"
 
 
@@ -525,8 +534,19 @@ def test_peers_command_lists_each_nodes_role_and_marks_mdns_records_unverified(
     assert certmesh("peers", "--json").body["sightings"][0]["claim"]["serving"] is True
 
 
-def test_peers_command_prints_message_if_no_peer_has_been_probed(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
-    console.answer("GET", "/v1/peers", PeersView(sightings=(), hints=()))
+@pytest.mark.usefixtures("real_broker")
+def test_peers_command_prints_message_if_no_peer_has_been_probed(certmesh: Certmesh) -> None:
     assert certmesh("peers").out == "no other CA nodes have been probed\n"
+
+
+@pytest.mark.long
+def test_step_down_and_promote_move_the_primary_role_there_and_back(
+    real_mesh: InProcessMesh, certmesh: Certmesh
+) -> None:
+    assert certmesh("standby", "nominate", "nas", "--wait", "1m").status == Exit.OK
+    real_mesh.run(3_000)
+    assert certmesh("standby", "step-down", "--to", "nas", "--yes").status == Exit.OK
+    real_mesh.run(10_000)
+    assert real_mesh.primary().host == "nas"
+    assert certmesh("standby", "promote").status == Exit.OK
+    assert real_mesh.primary().host == "atlas"

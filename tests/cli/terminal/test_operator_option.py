@@ -1,14 +1,15 @@
 """`--operator`: names the operator when the Unix account does not identify one."""
 
 import os
+from types import SimpleNamespace
 
 import pytest
 
 from broker.cli.context import CLIContext
-from broker.errors import ForbiddenError
 from broker.wire.approval import ApprovalListView
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
+from workers.console import service
 
 LIST = ("approval", "list")
 
@@ -63,13 +64,15 @@ def test_invalid_operator_name_is_rejected_before_any_request(
     assert console_without_approvals.asked == []
 
 
+@pytest.mark.usefixtures("real_broker")
 def test_missing_operator_error_shows_hint_and_exits_7(
-    certmesh: Certmesh, console: FakeConsole
+    certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hint = "pass --operator NAME, or set CERTMESH_OPERATOR"
-    console.set_error_reply(
-        "GET", "/v1/approvals?state=pending", ForbiddenError("no name", hint=hint), status=403
+    monkeypatch.setattr(
+        service, "lookup_account", lambda _uid: SimpleNamespace(name="root", shared=True)
     )
-    done = certmesh(*LIST)
+    assert certmesh("ca", "policy", "set", "operator_required=yes", "--operator", "ann").status == 0
+    done = certmesh("invite", "create", "nas")
     assert done.status == 7
     assert "--operator NAME" in done.err
+    assert certmesh("invite", "create", "nas", "--operator", "ann").status == 0

@@ -3,6 +3,8 @@
 import json
 import os
 import pty
+import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Callable
@@ -29,6 +31,13 @@ class CommandResult:
 
 
 Certmesh = Callable[..., CommandResult]
+
+
+def get_suggested_command(result: CommandResult) -> list[str]:
+    """Return the arguments of the first `certmesh` command in the hint of a `--json` error."""
+    command = re.search(r"certmesh ([^;]*?)(?:[,;] |$)", result.body["hint"])
+    assert command is not None, result.body
+    return shlex.split(command[1])
 
 
 def run_cli_on_pseudo_terminal(words: tuple[str, ...], typed: bytes) -> tuple[int, bytes]:

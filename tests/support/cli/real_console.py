@@ -1,14 +1,14 @@
 """The real console on a node's API socket, in front of an in-process broker.
 
 A command's requests pass through HTTP, the route table, the broker's handlers and the ledger, as in
-production. There are no workers and no periodic tasks, so nothing changes between requests.
+production. No workers or periodic tasks run unless `before_request` runs them.
 """
 
 import asyncio
 import secrets
 import select
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
@@ -30,8 +30,9 @@ STOP_TIMEOUT_S = 30
 class InProcessRequester:
     """The console's broker client. It waits for replies that depend on background jobs."""
 
-    def __init__(self, broker: InProcessBroker) -> None:
+    def __init__(self, broker: InProcessBroker, before_request: Callable[[], object]) -> None:
         self._broker = broker
+        self._before_request = before_request
         self._identity = b""
         self.meter = MetricsRecorder()
 
@@ -44,6 +45,7 @@ class InProcessRequester:
         request_id: bytes | None = None,
     ) -> R:
         del timeout_ms  # a busy machine must not fail a test
+        self._before_request()
         reply = self._send(request, request_id or secrets.token_bytes(16))
         if isinstance(reply, ErrorReply):
             raise convert_reply_to_error(reply)
@@ -69,10 +71,13 @@ class InProcessRequester:
 
 
 @contextmanager
-def running_console(broker: InProcessBroker) -> Iterator[ConsoleService]:
+def running_console(
+    broker: InProcessBroker, before_request: Callable[[], object] = lambda: None
+) -> Iterator[ConsoleService]:
     """Serve the admin API of `broker` until the block ends, so that commands can reach it."""
     paths = broker.paths
-    paths.api_socket.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for directory in (paths.api_socket.parent, paths.log):
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not paths.settings.exists():
         paths.settings.write_text(
             f'[node]\nname = "{broker.settings.node.name}"\n'
@@ -81,7 +86,7 @@ def running_console(broker: InProcessBroker) -> Iterator[ConsoleService]:
 
     async def start() -> ConsoleService:
         console = ConsoleService(
-            broker.settings, paths, InProcessRequester(broker), HTTPServerLimits()
+            broker.settings, paths, InProcessRequester(broker, before_request), HTTPServerLimits()
         )
         console._open_admin_api_socket()  # the dashboard and metrics ports stay closed
         return console

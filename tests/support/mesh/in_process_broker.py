@@ -214,4 +214,5 @@ def convert_reply_to_error(fault: ErrorReply) -> MeshError:
         hint=fault.hint,
         retry_after_ms=fault.retry_after_ms,
         already=fault.already,
+        reason=fault.reason,
     )

@@ -1,0 +1,49 @@
+"""The `certmesh guest` commands that change a guest, against a real broker."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from broker.runtime.exit_codes import Exit
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.mesh import guest_helpers
+from tests.support.mesh.in_process_broker import InProcessBroker
+
+
+def show(certmesh: Certmesh, label: str) -> dict[str, Any]:
+    return dict(certmesh("guest", "show", label, "--json").body["guest"])
+
+
+def test_revoke_puts_the_certificate_from_make_on_the_crl_and_can_be_repeated(
+    real_broker: InProcessBroker, certmesh: Certmesh, home: Path
+) -> None:
+    made = certmesh("guest", "make", "tv", "--name", "tv.home.arpa", "-o", str(home / "tv.pem"))
+    assert made.status == Exit.OK, made.err
+    [certificate] = guest_helpers.get_guest(real_broker, "tv").certificates
+    assert [certmesh("guest", "revoke", "tv", "--yes").status for _ in range(2)] == [0, 0]
+    assert guest_helpers.is_on_crl(real_broker, certificate.serial)
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_names_and_grant_change_the_names_of_an_invited_guest(certmesh: Certmesh) -> None:
+    assert certmesh("guest", "invite", "proxy", "--name", "a.home.arpa", "--json").body["kid"]
+    certmesh("guest", "grant", "proxy", "--name", "b.home.arpa", "--below", "apps.home.arpa")
+    certmesh("guest", "names", "proxy", "--add", "c.home.arpa", "--remove", "a.home.arpa", "--yes")
+    guest = show(certmesh, "proxy")
+    assert (guest["names"], guest["below"]) == (["b.home.arpa", "c.home.arpa"], ["apps.home.arpa"])
+
+
+@pytest.mark.usefixtures("real_mesh")
+def test_grant_gives_a_service_to_a_member(certmesh: Certmesh) -> None:
+    certmesh("guest", "grant", "wiki", "--to", "nas", "--name", "wiki.home.arpa")
+    assert show(certmesh, "wiki")["owner"] == "nas"
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("real_broker")
+def test_cert_add_on_the_primary_grants_the_names_to_this_host(certmesh: Certmesh) -> None:
+    # No renewal worker runs, so the command stops waiting for the certificate.
+    certmesh("cert", "add", "wiki", "--name", "wiki.home.arpa", "--yes", "--timeout", "2s")
+    guest = show(certmesh, "wiki")
+    assert (guest["owner"], guest["names"]) == ("atlas", ["wiki.home.arpa"])
