@@ -49,6 +49,7 @@ from broker.roster import (
     revocation_reports,
     trust_and_crl,
 )
+from broker.sharing import handlers as sharing_requests
 from broker.ssh import authority as ssh_authority
 from broker.ssh import hosts as ssh_hosts
 from broker.ssh import revocation as ssh_revocation
@@ -111,6 +112,7 @@ HANDLERS = collect_declared_handlers(
     forwarded_requests,
     backup_requests,
     outbox,
+    sharing_requests,
     compliance,
     metrics,
     status_node,

@@ -37,6 +37,8 @@ from broker.roster.heartbeat import prune_departed_members
 from broker.runtime import last_tick
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.sharing import apply as shared_settings
+from broker.sharing.observe import resolve_names_if_due
 from broker.ssh.authority import update_published_ssh_ca_keys
 from broker.status.metrics import count_next_page_of_members
 from broker.status.unreadable_ledger_status import refresh_ca_outage_tolerance_cache
@@ -171,6 +173,8 @@ class PeriodicTasks:
         merge_own_unreplicated_entries(subsystems.replication, batch, now_ms)
         rollback.cancel_superseded_recovery(subsystems.failover, batch, now_ms)
         resume_as_primary_if_poll_allows(subsystems.failover, batch, now_ms)
+        shared_settings.run_periodic_tasks(subsystems.sharing, batch, now_ms)
+        resolve_names_if_due(subsystems.sharing, now_ms)
         start_backup_if_due(subsystems.backups, now_ms, now)
         update_published_ssh_ca_keys(subsystems.roster, batch)
         retire_old_ca_if_unused(subsystems.authority, batch, now_ms, now)

@@ -58,6 +58,8 @@ from broker.replication.state import ReplicationState
 from broker.roster.state import RosterState
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
+from broker.sharing import gaps, observe
+from broker.sharing.state import SharingState
 from broker.status.logic.counts import make_recorder_with_counters_at_zero
 from broker.status.state import StatusState
 
@@ -81,6 +83,7 @@ class Subsystems(msgspec.Struct, frozen=True):
     acme: ACMEState
     backups: BackupState
     notifications: NotificationState
+    sharing: SharingState
     status: StatusState
 
 
@@ -138,6 +141,9 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
     notifications = NotificationState(
         *common, core, node, processes, failover, renewal, replication
     )
+    sharing = SharingState(
+        *common, core, node, processes, authority, failover, replication, backups
+    )
     status = StatusState(
         *common,
         core,
@@ -150,6 +156,7 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
         renewal,
         roster,
         backups,
+        sharing,
     )
     return Subsystems(
         core,
@@ -166,6 +173,7 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
         acme,
         backups,
         notifications,
+        sharing,
         status,
     )
 
@@ -183,12 +191,21 @@ def _connect_callbacks(subsystems: Subsystems) -> None:
         subsystems.renewal.clear_member_renewal_queues,
     )
     failover.known_alerts = partial(list_alerts_sent_by_this_node, subsystems.notifications)
+    failover.report_features = partial(observe.report_features, subsystems.sharing)
+    subsystems.replication.find_gaps = partial(gaps.find, subsystems.sharing)
+    subsystems.sharing.use_settings = partial(_replace_settings, subsystems)
     subsystems.processes.grant_of = partial(find_active_remote_worker_grant, subsystems.renewal)
     subsystems.processes.has_guest_probes = lambda: bool(subsystems.guests.probes.checks)
     subsystems.processes.restart_locks_ca = partial(would_restart_lock_ca, subsystems.authority)
     subsystems.processes.work = work_sources.map_by_service(
         subsystems.enrollment, subsystems.renewal, subsystems.acme, subsystems.notifications
     )
+
+
+def _replace_settings(subsystems: Subsystems, settings: Settings) -> None:
+    subsystems.processes.once_needed.update(subsystems.processes.list_needed_programs())
+    for subsystem in msgspec.structs.astuple(subsystems):
+        subsystem.settings = settings
 
 
 def _load_state_from_previous_run(subsystems: Subsystems) -> None:

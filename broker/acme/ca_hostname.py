@@ -5,18 +5,16 @@ from cryptography import x509
 from broker.acme.state import ACMEState
 from broker.authority.issue import KEY_HOLDERS, get_dns_name_shared_by_ca_nodes
 from broker.core.batch import Batch
+from broker.node.state import NodeState
 from broker.renewal import local_retry
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
 
 
-def own_certificate_has_name(acme: ACMEState, name: str) -> bool | None:
+def certificate_has_name(node: NodeState, name: str) -> bool | None:
     """Return whether this node's certificate has `name`, or None if it is not in the ledger."""
-    record = (
-        acme.ledger.certificate(acme.node.own_certificate.serial)
-        if acme.node.own_certificate.serial
-        else None
-    )
+    serial = node.own_certificate.serial
+    record = node.ledger.certificate(serial) if serial else None
     if record is None:
         return None
     extensions = x509.load_der_x509_certificate(record[1].certificate).extensions
@@ -39,7 +37,7 @@ def renew_own_cert_if_missing_ca_name(acme: ACMEState, batch: Batch) -> None:
     if acme.node.get_mesh_row() is None:
         return  # new standby: the first journal rows have not arrived yet
     name = get_dns_name_shared_by_ca_nodes(acme.authority)
-    has_name = own_certificate_has_name(acme, name)
+    has_name = certificate_has_name(acme.node, name)
     if has_name is None:
         return
     acme.ca_hostname_checked = True

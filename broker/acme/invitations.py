@@ -5,7 +5,7 @@ from base64 import urlsafe_b64encode
 from broker.acme import accounts
 from broker.acme.account_approval import grant_guest_more_names_and_domains
 from broker.acme.authorizations import is_acme_open_to_any_client
-from broker.acme.ca_hostname import own_certificate_has_name
+from broker.acme.ca_hostname import certificate_has_name
 from broker.acme.eab import derive_eab_key
 from broker.acme.state import ACMEState
 from broker.authority.issue import get_dns_name_shared_by_ca_nodes
@@ -91,7 +91,7 @@ def _build_acme_endpoint_view(acme: ACMEState) -> ACMEEndpointsView:
         name=name,
         port=split_host_and_port(listen)[1] if listen else 0,
         invited=accounts.is_eab_required(acme),
-        named=bool(own_certificate_has_name(acme, name)),
+        named=bool(certificate_has_name(node, name)),
         holders=(build_local_endpoint(node, mesh.domain), *others),
         root=node.membership.root_pem if node.membership else "",
         mesh=mesh.name,

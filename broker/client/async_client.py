@@ -45,6 +45,7 @@ class AsyncBrokerClient:
         self._wakeup = asyncio.Event()
         self._progress = 0
         self._last_success: UnixSeconds | None = None
+        self._ports: tuple[int, ...] = ()
         self._last_error = ""
         self._state = self._reported_state = ""
 
@@ -119,12 +120,15 @@ class AsyncBrokerClient:
         self._core.close()
         self._context.term()
 
-    def note(self, *, state: str = "", error: str = "") -> None:
-        """Set the worker status and last error that heartbeats report to the broker.
+    def note(self, *, state: str = "", error: str = "", ports: tuple[int, ...] = ()) -> None:
+        """Set the worker status, last error and open ports that heartbeats report to the broker.
 
         An empty `error` records a success.
         """
-        self._state, self._last_error = state, error
+        has_other_ports = ports != self._ports
+        self._state, self._last_error, self._ports = state, error, ports
+        if has_other_ports:
+            self._reported_state = ""
         if not error:
             self._last_success = wall_clock_s()
         if state != self._reported_state:
@@ -257,6 +261,7 @@ class AsyncBrokerClient:
             last_success_at=self._last_success,
             last_error=self._last_error,
             state=self._state,
+            ports=self._ports,
         )
         was_sent = self._core.send_liveness(beat, self._heartbeat_interval_ms())
         if was_sent:

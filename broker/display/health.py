@@ -39,6 +39,11 @@ def collect_health_problems(
         Problem(ProblemCode.STANDBY_NOT_READY, standby_text.format_unready(holder), holder.host)
         for holder in standby_text.list_unready_standbys(view.standbys)
     )
+    problems += (
+        Problem(ProblemCode.STANDBY_INCOMPLETE, text, holder.host)
+        for holder in view.standbys
+        for text in standby_text.list_gap_warnings(holder)
+    )
     if view.approvals_pending:
         text = f"{view.approvals_pending} waiting for approval: {format_command('approval list')}"
         problems.append(Problem(ProblemCode.APPROVAL_PENDING, text))

@@ -6,6 +6,7 @@ from broker.display import vocabulary
 from broker.display.duration import format_age, format_duration
 from broker.units import UnixSeconds
 from broker.wire.failover import StandbyListEntry, StandbyListView
+from broker.wire.sharing import FailoverGap
 
 UNRESTRICTED_POWERS = frozenset({"", "full"})
 PRIMARY_PHASES = frozenset({"pending", "serving", "caretaking"})
@@ -65,6 +66,15 @@ def list_standbys(holders: Iterable[StandbyListEntry]) -> list[StandbyListEntry]
 def format_unready(holder: StandbyListEntry) -> str:
     """Return the warning, with its hint, about a standby that cannot take over now."""
     return f"standby {holder.host} is {format_standby_state_with_hint(holder)}"
+
+
+def format_gap(holder: StandbyListEntry, gap: FailoverGap) -> str:
+    """Say what would be lost if a standby took over, and why."""
+    return f"{gap.title} would be lost if {holder.host} took over: {gap.reason}"
+
+
+def list_gap_warnings(holder: StandbyListEntry) -> list[str]:
+    return [f"{format_gap(holder, gap)}; {gap.hint}" for gap in holder.gaps]
 
 
 def list_unready_standbys(holders: Iterable[StandbyListEntry]) -> list[StandbyListEntry]:
@@ -167,6 +177,7 @@ def collect_failover_warnings(
     warnings += [restrictions] if restrictions else []
     warnings += map(format_unready, list_unready_standbys(view.lines))
     warnings += filter(None, map(describe_cut_off_members, view.lines))
+    warnings += (text for holder in view.lines for text in list_gap_warnings(holder))
     return tuple(warnings)
 
 

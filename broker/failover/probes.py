@@ -193,6 +193,7 @@ def build_own_role_report(failover: FailoverState, now_ms: Millis) -> KeyHolderR
         life=failover.core.boot_id,
         doubled=tuple(failover.gossip.clones.find_cloned_hosts(now_ms))[:CLONES_MAX],
         visit=reachability.build_last_member_contact_report(failover, now_ms),
+        features=failover.report_features(now_ms),
     )
 
 

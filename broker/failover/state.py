@@ -20,6 +20,7 @@ from broker.wire import signed_statements
 from broker.wire.base import Body
 from broker.wire.ids import Hex, Host, Sequence, Term, UnixSeconds
 from broker.wire.notifications import NotifiedAlert
+from broker.wire.sharing import FeatureReport
 
 
 class GossipState(msgspec.Struct):
@@ -175,6 +176,7 @@ class FailoverState(Subsystem):
         takeover_ms: How long the mesh had no primary before this node took over.
         on_step_down: Callbacks that other subsystems run when this node stops being the primary.
         known_alerts: Callback that returns the alerts already sent to operators.
+        report_features: Callback that returns what this node provides besides signing.
     """
 
     core: CoreState
@@ -198,3 +200,4 @@ class FailoverState(Subsystem):
     takeover_ms: int | None = None
     on_step_down: tuple[Callable[[], None], ...] = ()
     known_alerts: Callable[[], tuple[NotifiedAlert, ...] | None] = _default_known_alerts_callback
+    report_features: Callable[[Millis], tuple[FeatureReport, ...]] = lambda _now_ms: ()

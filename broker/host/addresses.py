@@ -177,3 +177,17 @@ def _is_tunnel(interface: str) -> bool:
 
 def _is_global_ipv6(text: str) -> bool:
     return ":" in text and not advertised_addresses.is_private_address(text)
+
+
+def resolve_name(name: str) -> frozenset[str]:
+    """Resolve `name` on this machine. Return an empty set if the lookup fails."""
+    try:
+        results = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return frozenset()
+    return frozenset(normalize_ip(str(target[0])) for *_, target in results)
+
+
+def normalize_ip(address: str) -> str:
+    """Return the canonical form of an IP address, without its machine-local IPv6 zone."""
+    return str(ipaddress.ip_address(address.partition("%")[0]))

@@ -31,6 +31,7 @@ from broker.ledger.replica import JournalReplicationStore
 from broker.ledger.revocation_queries import RevocationQueries
 from broker.ledger.rollover import RolloverQueries
 from broker.ledger.rows import JournalHead, JournalRow, LeaderLeaseRow
+from broker.ledger.shared_settings import SharedSettingsQueries
 from broker.ledger.sqlite.backend import SQLiteBackend
 from broker.ledger.sqlite.file import open_and_verify_ledger_file
 from broker.ledger.ssh import SSHQueries
@@ -62,6 +63,7 @@ class Ledger(
     RevocationQueries,
     RolloverQueries,
     ExternalRootQueries,
+    SharedSettingsQueries,
     NotificationStore,
     JournalReplicationStore,
 ):

@@ -32,6 +32,7 @@ from broker.ledger import (
     revocation_projection,
     rollover,
     roster_projection,
+    shared_settings,
     ssh,
     tokens,
 )
@@ -176,6 +177,7 @@ PROJECTORS: dict[type, Projector] = {
     facts.TOTPRotated: enrollment.apply_totp_rotated,
     facts.RevokedHostNameUnblocked: roster_projection.apply_revoked_host_name_unblocked,
     facts.MemberRenamed: roster_projection.apply_member_renamed,
+    facts.SettingsShared: shared_settings.apply_settings_shared,
     facts.APITokenCreated: tokens.apply_token_created,
     facts.TokenRevoked: tokens.apply_token_revoked,
     facts.DashboardAccessGranted: dashboard_grants.apply_granted,

@@ -33,6 +33,7 @@ _STEP_CERTIFICATE = """SELECT c.sequence, c.member_id FROM certificates c
 _WINDOW = "SELECT enrollment_sequence FROM mesh WHERE id = 1"
 _POLICY = "SELECT policy_sequence FROM mesh WHERE id = 1 AND policy_sequence > 0"
 _TOTP_SECRET = "SELECT totp_sequence FROM mesh WHERE id = 1 AND totp_sequence > 0"
+_FEATURE = "SELECT sequence FROM shared_settings WHERE feature = ?"
 _ROLE = "SELECT role_sequence FROM members WHERE member_id = ?"
 _PROMOTIONS = "SELECT sequence FROM promotions ORDER BY stamp"
 _REVIEW_EXISTS = "SELECT 1 FROM reviews WHERE review_id = ?"
@@ -169,6 +170,9 @@ class MergeQueries(JournalQueries):
             ):
                 yield from self._iter_records_about_member(fact.member_id)
                 yield from self._iter_records_for_query(_ROLE, (fact.member_id,))
+                yield from self._iter_records_for_query(_PROMOTIONS)
+            case facts.SettingsShared():
+                yield from self._iter_records_for_query(_FEATURE, (fact.feature,))
                 yield from self._iter_records_for_query(_PROMOTIONS)
             case _:
                 yield from self._iter_records_about_setting(fact)

@@ -54,6 +54,7 @@ PROJECTION_TABLES = (
     "acme_accounts",
     "acme_orders",
     "acme_proofs",
+    "shared_settings",
 )
 """In foreign key order. Tables are dropped in reverse."""
 
@@ -507,6 +508,11 @@ PROJECTIONS: tuple[str, ...] = (
         detail TEXT NOT NULL,
         at INTEGER NOT NULL,
         PRIMARY KEY (order_id, name)
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE shared_settings (
+        feature TEXT PRIMARY KEY,
+        sequence INTEGER NOT NULL,
+        stamp TEXT NOT NULL
     ) STRICT, WITHOUT ROWID""",
 )
 

@@ -245,4 +245,5 @@ def _remove_key_directories(paths: Paths) -> None:
                 path.unlink()
         if directory.is_dir():
             directory.rmdir()
+    paths.shared_settings.unlink(missing_ok=True)
     fsync_directory(paths.data)

@@ -97,6 +97,8 @@ def handle_watchdog_process_report(
         tuple(line.pid for line in request.processes if line.pid in known),
         keyless=processes.node.role == "member" and not processes.node.mesh_view.nominated,
         needs_validator=bool(processes.settings.listen.acme) or processes.has_guest_probes(),
+        needed=processes.list_needed_programs(),
+        unneeded=processes.list_unneeded_programs(),
         restart_locks_ca=processes.restart_locks_ca(),
     )
 

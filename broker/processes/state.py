@@ -169,6 +169,7 @@ class ProcessRegistry(Subsystem):
         grant_of: Looks up the current grant of a CURVE key.
         has_guest_probes: Returns whether this node has guests to probe.
         restart_locks_ca: Returns whether a restarted broker could not unlock the CA again.
+        once_needed: The on-demand programs that the settings have needed since the broker started.
         remote_port: The state of the listener for remote workers.
         remote_renewals: Renewals completed by remote workers, by grant ID.
     """
@@ -186,3 +187,16 @@ class ProcessRegistry(Subsystem):
     restart_locks_ca: Callable[[], bool] = bool
     remote_port: RemoteListenerState = msgspec.field(default_factory=RemoteListenerState)
     remote_renewals: Counter[str] = msgspec.field(default_factory=Counter)
+    once_needed: set[Service] = msgspec.field(default_factory=set)
+
+    def list_needed_programs(self) -> tuple[Service, ...]:
+        """Return which of the ACME and notify programs the settings need."""
+        acme = (Service.ACME,) if self.settings.listen.acme else ()
+        return (*acme, Service.NOTIFY) if self.settings.notify.configured_target_names else acme
+
+    def list_unneeded_programs(self) -> tuple[Service, ...]:
+        """Return the programs that were turned off while this broker was running."""
+        unneeded = self.once_needed.difference(self.list_needed_programs())
+        if Service.ACME in unneeded and not self.has_guest_probes():
+            unneeded.add(Service.VALIDATOR)
+        return tuple(sorted(unneeded))

@@ -269,6 +269,7 @@ def _build_key_holder_list_entry(
         missed_by=reachability.list_nodes_unable_to_reach_host(replication.failover, host, now_ms)
         if line_state == "ready"
         else (),
+        gaps=replication.find_gaps(host, now_ms) if line_state in {"ready", "locked"} else (),
     )
 
 
@@ -328,6 +329,7 @@ def _build_local_entry(
         hint=_make_unreachable_standby_hint(replication, node.host, unreachable)
         if unreachable
         else "",
+        gaps=replication.find_gaps(node.host, now_ms) if node.role == "standby" else (),
     )
 
 

@@ -1,6 +1,7 @@
 """State of the replication subsystem."""
 
 from collections import OrderedDict
+from collections.abc import Callable
 
 import msgspec
 
@@ -10,7 +11,9 @@ from broker.core.subsystem import Subsystem
 from broker.failover.state import FailoverState
 from broker.node.state import NodeState
 from broker.pki.key_transfer import EphemeralTransferKeyPair
+from broker.units import Millis
 from broker.wire.replication import Locator, UnreplicatedJournalEntry
+from broker.wire.sharing import FailoverGap
 
 
 class JournalLongPoll(msgspec.Struct, frozen=True):
@@ -31,6 +34,7 @@ class ReplicationState(Subsystem):
         transfer: The ephemeral key for a CA key transfer in progress.
         behind: How many rows this node lags the primary, according to the last page.
         rejecting_since_ms: Since when every page from the primary has failed to install.
+        find_gaps: Callback that returns what would be lost if a standby took over.
     """
 
     core: CoreState
@@ -43,3 +47,4 @@ class ReplicationState(Subsystem):
     transfer: EphemeralTransferKeyPair | None = None
     behind: int | None = None
     rejecting_since_ms: int | None = None
+    find_gaps: Callable[[str, Millis], tuple[FailoverGap, ...]] = lambda _host, _now_ms: ()

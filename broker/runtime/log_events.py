@@ -16,6 +16,8 @@ class EventName(StrEnum):
     """A process registered with the broker and began its work."""
     PROCESS_STOPPING = "process.stopping"
     """A process is shutting down cleanly; `reason` says why."""
+    CONFIG_APPLIED = "config.applied"
+    """The broker switched to changed settings without restarting."""
     CONFIG_REJECTED = "config.rejected"
     """A setting or node file is invalid; the detail says which."""
     BROKER_STARTED = "broker.started"

@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 
 from broker.errors import SettingsError
+from broker.settings import shared
 from broker.settings.sections import Settings
 
 SOCKET_PATH_BYTES_MAX = 107
@@ -80,6 +81,16 @@ class Paths(msgspec.Struct, frozen=True):
     def holder_key(self) -> Path:
         """The private key file with which this machine proves that it may hold the CA key."""
         return self.data / "credentials" / "key-holder"
+
+    @property
+    def shared_settings(self) -> Path:
+        """The settings that key holders share, as this node's processes read them."""
+        return self.data / shared.FILE_NAME
+
+    @property
+    def shared_secrets(self) -> Path:
+        """The broker's private copy of the shared settings, with their files and keys."""
+        return self.data / "credentials" / "shared-settings"
 
     @property
     def hook_log_file(self) -> Path:

@@ -19,6 +19,7 @@ import msgspec
 from broker.clock import boottime_ms
 from broker.runtime.exit_history import ProcessExit, read_last_exit_of_each_process
 from broker.runtime.files import FILE_MODE, SHARED_FILE_MODE, is_group_shared_directory
+from broker.settings import shared
 from broker.settings.sections import Settings
 from broker.units import Millis
 
@@ -183,10 +184,11 @@ def record_loaded_settings_checksums(home: Path, settings: Settings) -> None:
 def compute_settings_section_checksums(settings: Settings) -> dict[str, str]:
     """Return a checksum of each settings section, for change detection only."""
     sections = msgspec.structs.asdict(settings)
-    # These keys count separately, so that changing them does not restart the broker.
-    sections["listen"] = msgspec.structs.replace(settings.listen, http="", check="")
-    sections["listen.http"] = settings.listen.http
-    sections["listen.check"] = settings.listen.check
+    # These keys count separately, so that changing them restarts only the programs that read them.
+    listeners = (*shared.LISTENERS, "listen.check")
+    cleared = {key.removeprefix("listen."): "" for key in listeners}
+    sections["listen"] = msgspec.structs.replace(settings.listen, **cleared)
+    sections |= {key: shared.get_value(settings, key) for key in listeners}
     sections["renewal"] = msgspec.structs.replace(settings.renewal, probe=())
     sections["renewal.probe"] = settings.renewal.probe
     checksums = {}

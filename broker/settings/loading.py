@@ -1,7 +1,8 @@
 """Read a node's settings from its TOML file and the environment.
 
-`CERTMESH_<SECTION>_<KEY>` environment variables override the file, which overrides the defaults.
-An unknown key is an error that gives the key's path, and the process exits with status 78.
+`CERTMESH_<SECTION>_<KEY>` environment variables override the file, which overrides the settings
+that key holders share (see `shared`) and the defaults. An unknown key is an error that gives the
+key's path, and the process exits with status 78.
 """
 
 import errno
@@ -17,15 +18,35 @@ import msgspec
 
 from broker.display.duration import Duration
 from broker.errors import SettingsError
-from broker.settings import validation
+from broker.settings import shared, validation
 from broker.settings.hooks import fill_in_default_hook_events
 from broker.settings.sections import Settings
 from broker.settings.toml_parsing import parse_lenient_toml, read_toml_text
 from broker.settings.values import ADDRESS_LISTS, iter_unusable_items, parse_setting_text
 
 
+class Layers(msgspec.Struct, frozen=True):
+    """A node's settings, and where those that can be shared come from.
+
+    Attributes:
+        unshared: The settings as they would be without the shared ones.
+        own: The values that the file or the environment sets, for keys that can be shared.
+        rejected: By shared feature, why it cannot be combined with the node's own settings.
+    """
+
+    settings: Settings
+    unshared: Settings
+    own: shared.Values
+    rejected: dict[str, str]
+
+
 def load_settings(path: Path, environ: Mapping[str, str] | None = None) -> Settings:
-    """Load the settings file and apply environment overrides.
+    """Return the settings in effect. Raises like `load_layers`."""
+    return load_layers(path, environ).settings
+
+
+def load_layers(path: Path, environ: Mapping[str, str] | None = None) -> Layers:
+    """Load the settings file, with environment overrides and the shared settings.
 
     Raises:
         SettingsError: The file is missing, unreadable or invalid. The detail names the file and
@@ -42,7 +63,26 @@ def load_settings(path: Path, environ: Mapping[str, str] | None = None) -> Setti
         ) from None
     except tomllib.TOMLDecodeError as error:
         raise SettingsError(f"{path}: {error}", hint="fix the syntax error in the file") from None
-    return parse_with_environment(raw, environ or os.environ, str(path))
+    return parse_layers(raw, environ or os.environ, path)
+
+
+def parse_layers(raw: dict[str, Any], environ: Mapping[str, str], path: Path) -> Layers:
+    """Like `load_layers`, given the parsed file. Shared settings never make a node's invalid."""
+    settings = unshared = parse_with_environment(raw, environ, str(path))
+    merged = apply_environment_overrides(raw, environ)
+    own, rejected = shared.find_own_values(merged), {}
+    values = shared.read_file(Path(settings.node.data_dir or path.parent))
+    for name, feature in shared.FEATURES.items():
+        if name not in values:
+            continue
+        try:
+            candidate = shared.merge(merged, settings.listen, feature, values[name])
+            settings, merged = parse_settings(candidate, name), candidate
+        except SettingsError as error:
+            rejected[name] = error.detail
+        except ValueError as error:
+            rejected[name] = str(error)
+    return Layers(settings, unshared, own, rejected)
 
 
 def parse_with_environment(

@@ -10,6 +10,7 @@ from urllib.parse import SplitResult, parse_qs, urlsplit
 import msgspec
 
 from broker.settings.validation import is_loopback, is_public_address
+from broker.wire.base import RedactedRepr
 
 MAIL_SCHEMES = ("smtp", "smtps", "smtp+plain")
 SMTPS_PORT = 465
@@ -41,13 +42,14 @@ ORIGINAL_KINDS = frozenset({"webhook", "ntfy", "smtp"})
 """Existing setups rely on `notify.ca_file` pinning these, and on reading their URLs as JSON."""
 
 
-class NotifyTarget(msgspec.Struct, frozen=True):
+class NotifyTarget(RedactedRepr, msgspec.Struct, frozen=True):
     """One destination for notifications. File names are relative to the node's home directory.
 
     Attributes:
         secret_file: The webhook's signing secret, a token, or the password of `user`.
         ca_file: CAs to trust in addition to the system's and the mesh's.
         trusts_only_ca_file: Whether `ca_file` replaces those instead, as `notify.ca_file` does.
+        shared_files: The content of the files that come from the shared settings, by name.
     """
 
     kind: str
@@ -59,6 +61,7 @@ class NotifyTarget(msgspec.Struct, frozen=True):
     ca_file: str = ""
     trusts_only_ca_file: bool = False
     allow_http: bool = False
+    shared_files: Mapping[str, bytes] = {}
 
     @property
     def has_token_in_url(self) -> bool:

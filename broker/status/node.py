@@ -13,6 +13,7 @@ from broker.processes.logic.liveness import RegisteredWorker
 from broker.renewal.deployed_certificates import list_certificates_in_use
 from broker.replication.standbys import describe_standbys
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
+from broker.sharing import observe
 from broker.status import warnings
 from broker.status.ca_outage_tolerance import build_outage_tolerance_view
 from broker.status.state import StatusState
@@ -140,6 +141,7 @@ def _build_status_view(
         unreachable=tuple(warnings.find_key_holders_not_answering(status, caller)),
         deployments=deployments,
         problems=problems,
+        unshared=observe.list_unshared(status.sharing) if node.role == "primary" else (),
     )
 
 

@@ -16,6 +16,7 @@ from broker.processes.state import ProcessRegistry
 from broker.renewal.state import RenewalState
 from broker.replication.state import ReplicationState
 from broker.roster.state import RosterState
+from broker.sharing.state import SharingState
 from broker.status.logic.counts import MemberCounter
 from broker.units import Millis
 from broker.wire.node import NodeView, OutageToleranceView
@@ -47,6 +48,7 @@ class StatusState(Subsystem):
     renewal: RenewalState
     roster: RosterState
     backups: BackupState
+    sharing: SharingState
     outage_cache: CachedOutageTolerance | None = None
     member_counter: MemberCounter = msgspec.field(default_factory=MemberCounter)
     _view: SingleValueCache[NodeView] = msgspec.field(default_factory=SingleValueCache)

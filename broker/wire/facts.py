@@ -73,6 +73,7 @@ from broker.wire.facts_guests import (
     GuestRevoked,
 )
 from broker.wire.facts_revocation import CertificateRevoked
+from broker.wire.facts_settings import SettingsShared
 from broker.wire.facts_ssh import (
     SSHAuthorityPublished,
     SSHAuthorityRetired,
@@ -173,6 +174,7 @@ __all__ = [
     "SSHLabelRevoked",
     "SSHRevoked",
     "SSHUserCertified",
+    "SettingsShared",
     "StandbyNominated",
     "StandbyReady",
     "StandbyRemoved",
@@ -401,4 +403,5 @@ AnyFact = (
     | OrderPlaced
     | NameValidated
     | NameValidationFailed
+    | SettingsShared
 )

@@ -5,6 +5,7 @@ from typing import Literal
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
 from broker.wire.ids import CAState, Count, Hex, Host, Role, Sequence, Term, Text, UnixSeconds
+from broker.wire.sharing import FailoverGap
 
 ROLE_CHANGE_TIMEOUT_MS = 15_000
 """A role change is one transaction, but the disk may be very slow."""
@@ -18,7 +19,7 @@ class StandbyListEntry(Body, frozen=True):
     for a grace period), `unreachable` (it sends heartbeats but cannot be reached at its advertised
     address) or `unready` (see `reason` and `hint`). `lag` is in journal rows, or null if unknown.
     `rank` is its position in the failover order, starting at 0. `missed_by` lists online members
-    that cannot reach it.
+    that cannot reach it, and `gaps` what would be lost if it took over.
     """
 
     host: Host
@@ -34,6 +35,7 @@ class StandbyListEntry(Body, frozen=True):
     reason: Text = ""
     hint: Text = ""
     missed_by: tuple[Host, ...] = ()
+    gaps: tuple[FailoverGap, ...] = ()
 
 
 Drill = Literal["primary-loss", "expiry", "restore"]

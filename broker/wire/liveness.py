@@ -33,7 +33,8 @@ class WorkerHeartbeat(Request, frozen=True, tag="beat"):
     """A worker heartbeat: the loop made progress, and the next one follows within `within_ms`.
 
     `last_success_at` and `last_error` describe the last finished iteration, and `next_run_ms` is
-    the time until the next. `readings` holds the metrics since the previous heartbeat.
+    the time until the next. `readings` holds the metrics since the previous heartbeat. `ports`
+    lists the TCP ports that the process listens on.
     """
 
     progress: Count
@@ -43,6 +44,7 @@ class WorkerHeartbeat(Request, frozen=True, tag="beat"):
     next_run_ms: Count | None = None
     state: Text = ""
     readings: tuple[MetricSample, ...] = ()
+    ports: tuple[Count, ...] = ()
 
 
 class Goodbye(Request, frozen=True, tag="goodbye"):

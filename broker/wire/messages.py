@@ -34,6 +34,7 @@ from broker.wire import (
     revocation_reports,
     rollover,
     roster,
+    sharing,
     ssh,
     tokens,
     watchdog,
@@ -45,7 +46,7 @@ from broker.wire.ids import Count, RequestId
 _MODULES = (
     *(acme, approval, audit, authority, backup, base, enrollment, failover, failover_probes),
     *(guests, inventory, liveness, metrics, node, notifications, policy, remote_workers, renewal),
-    *(dashboard, deployments, ocsp, revocation_checks, revocation_reports),
+    *(dashboard, deployments, ocsp, revocation_checks, revocation_reports, sharing),
     *(replication, rollover, roster, key_slots, ssh, tokens, watchdog, work),
 )
 """Every module that defines requests or replies. Messages defined elsewhere cannot be decoded."""

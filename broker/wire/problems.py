@@ -172,6 +172,8 @@ class ProblemCode(StrEnum):
 
     STANDBY_CLONED = "standby.cloned"
     """Two machines run as one key holder."""
+    STANDBY_INCOMPLETE = "standby.incomplete"
+    """A standby could not provide something that the primary provides."""
     STANDBY_LAGGING = "standby.lagging"
     """This standby is too far behind the primary."""
     STANDBY_NOT_READY = "standby.not_ready"

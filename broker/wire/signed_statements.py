@@ -10,6 +10,7 @@ from msgspec import Meta
 
 from broker.wire.base import Body, with_schema_name
 from broker.wire.ids import DER, Count, Hex, Host, Role, Sequence, Term, Text, UnixSeconds
+from broker.wire.sharing import FEATURES_MAX, FeatureReport
 
 GOSSIP_BEATS_MAX = 8
 BOOT_BITS = 24
@@ -165,7 +166,7 @@ class KeyHolderRoleReport(Body, frozen=True):
     `promotable` is false, it is skipped in the failover order, and `reason` says why. `called`
     means that an operator requested its promotion. `life` changes with each start of its broker.
     `doubled` lists key holders from which it sees two alternating `life` values. `visit` shows
-    whether members can reach it; older releases omit it.
+    whether members can reach it, and `features` what it provides; older releases omit both.
     """
 
     host: Host
@@ -182,3 +183,4 @@ class KeyHolderRoleReport(Body, frozen=True):
     life: Text = ""
     doubled: Annotated[tuple[Host, ...], Meta(max_length=CLONES_MAX)] = ()
     visit: LastMemberContact | None = None
+    features: Annotated[tuple[FeatureReport, ...], Meta(max_length=FEATURES_MAX)] | None = None

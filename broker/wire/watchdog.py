@@ -10,15 +10,17 @@ EXTRA_GROUP_SUFFIX = "-more"
 """Suffix of the supervisord group for a service's extra processes, which only key holders run."""
 KEY_HOLDER_GROUPS = ("approval", f"renewal{EXTRA_GROUP_SUFFIX}", "acme", "validator")
 """Supervisord groups that are needed only on a key holder."""
+ON_DEMAND_GROUPS = ("acme", "notify", "validator")
+"""Supervisord groups that the watchdog starts when the broker needs them."""
 
 
 def is_dormant(process_info: Mapping[str, object]) -> bool:
-    """Return whether a supervisord process is the ACME validator and was never started.
+    """Return whether a supervisord process is one of `ON_DEMAND_GROUPS` and was never started.
 
-    Without ACME it has `autostart=false`. The watchdog starts it when guests are probed, and
-    otherwise removes it, so it does not count as one of the node's programs.
+    Unless the settings need it, it has `autostart=false`. The watchdog either starts or removes it,
+    so it does not count as one of the node's programs.
     """
-    return process_info["group"] == "validator" and process_info.get("start") == 0
+    return process_info["group"] in ON_DEMAND_GROUPS and process_info.get("start") == 0
 
 
 def get_service_name_for_process_group(group: str) -> str:
@@ -90,6 +92,7 @@ class OverdueProcessesView(Reply, frozen=True, tag="overdue-view"):
     `greeted` holds the reported PIDs that have registered, which the watchdog passes on to a
     restarted broker. `keyless` is true on a plain member, where the `KEY_HOLDER_GROUPS` programs
     have no work. `needs_validator` is false if there is neither ACME nor a guest to probe.
+    `needed` lists the other `ON_DEMAND_GROUPS` that must run, and `unneeded` those that must stop.
     `restart_locks_ca` is true if the CA is unlocked, and only a person could unlock it again.
     """
 
@@ -99,6 +102,8 @@ class OverdueProcessesView(Reply, frozen=True, tag="overdue-view"):
     keyless: bool = False
     needs_validator: bool = True
     restart_locks_ca: bool = False
+    needed: tuple[Text, ...] = ()
+    unneeded: tuple[Text, ...] = ()
 
 
 @endpoint(

@@ -19,6 +19,8 @@ from broker.certfiles.describe import Description
 from broker.cli.commands.certificates.trust_check import TrustCheckResult
 from broker.cli.commands.guests.checking_nodes import CheckReach
 from broker.cli.commands.monitoring import dashboard
+from broker.cli.commands.node.config_share import SharingResult
+from broker.cli.commands.recovery.backup_schedule import ScheduleResult
 from broker.units import UnixSeconds
 from broker.wire import (
     acme,
@@ -151,11 +153,17 @@ ANSWERS: dict[str, Shape] = {
         None,
         {"at": str, "program": str, "level": str, "message": str, "fields": dict[str, Any]},
     ),
-    "notify-add": (None, {"target": str, "changed": bool, "test": TARGET | None}),
-    "notify-remove": (None, {"target": str, "changed": bool}),
+    "notify-add": (
+        None,
+        {"target": str, "changed": bool, "test": TARGET | None, "holders": list[str]},
+    ),
+    "notify-remove": (None, {"target": str, "changed": bool, "holders": list[str]}),
     "cert-inspect": (None, {"items": list[Description]}),
     "config-set": (None, SETTINGS_CHANGE),
     "config-unset": (None, SETTINGS_CHANGE),
+    "config-share": (SharingResult, {}),
+    "config-unshare": (SharingResult, {}),
+    "backup-schedule": (ScheduleResult, {}),
     "config-validate": (None, {"file": str, "ok": bool}),
     "config-path": (None, {"file": str, "exists": bool}),
     "config-init": (None, {"file": str, "dry_run": bool, "text": make_optional_field_type(str)}),
@@ -255,12 +263,20 @@ ANSWERS: dict[str, Shape] = {
         STEPS | {"heir": str | None, "takeover_s": float | None},
     ),
     "acme-show": (acme.ACMEEndpointsView, {"directory": str, "records": dict[str, list[str]]}),
-    "acme-enable": (None, {"listen": str, "changed": bool, "serving": bool}),
-    "acme-disable": (None, {"listen": str, "changed": bool, "serving": bool}),
+    "acme-enable": (None, {"listen": str, "changed": bool, "serving": bool, "holders": list[str]}),
+    "acme-disable": (None, {"listen": str, "changed": bool, "serving": bool, "holders": list[str]}),
     "trust-check": (TrustCheckResult, {}),
     "trust-page": (
         None,
-        {"url": str, "serving": bool, "pin": str, "sha1": str, "other_pins": list[str]},
+        {
+            "url": str,
+            "serving": bool,
+            "pin": str,
+            "sha1": str,
+            "other_pins": list[str],
+            "changed": bool,
+            "holders": list[str],
+        },
     ),
     "trust-status": (None, TRUST),
     "trust-install": (None, TRUST | DRY),

@@ -19,6 +19,8 @@ def read_secret(target: NotifyTarget, paths: Paths, bytes_min: int = 1) -> bytes
         NotificationSendError: The file is missing, as after a restore on another machine.
         SettingsError: The file is unusable.
     """
+    if target.secret_file in target.shared_files:
+        return target.shared_files[target.secret_file].rstrip(b"\r\n")
     path = paths.home / target.secret_file
     setting = f"notify.{OPTION_KEYS[target.kind]['secret_file']}"
     if not path.exists():
@@ -34,14 +36,15 @@ def build_tls_context(target: NotifyTarget, paths: Paths) -> ssl.SSLContext:
     Raises:
         NotificationSendError: The CA file is unusable.
     """
-    ca_file = paths.home / target.ca_file if target.ca_file else None
+    path = paths.home / target.ca_file if target.ca_file else None
+    ca_file = target.shared_files.get(target.ca_file, path)
     try:
         if target.trusts_only_ca_file:
             return external_post.build_tls_context(ca_file)
         return external_post.build_default_trust_tls_context(paths, ca_file)
     except OSError as error:
         raise NotificationSendError(
-            f"cannot load the CA file {ca_file}: {error}; repeat certmesh notify add with --ca-file"
+            f"cannot load the CA file {path}: {error}; repeat certmesh notify add with --ca-file"
         ) from None
 
 

@@ -17,11 +17,13 @@ from broker.errors import MeshError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
+from broker.settings import shared
 from broker.settings.sections import NotifySettings, Settings
 from broker.wire import work as wire
 from broker.wire.base import Ack, Event
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
+from broker.wire.sharing import GetSharedFiles, SharedFiles
 from workers.notify.logic import IDLE, SEND_INTERVAL_MS, NotificationSendError
 from workers.shared.loop import IterationResult, WorkerContext
 
@@ -55,6 +57,11 @@ class NotifyLoop:
     def __init__(self, settings: Settings, paths: Paths) -> None:
         self._notify = settings.notify
         self._paths = paths
+        self._uses_shared_files = any(
+            name.startswith(shared.FILE_PREFIX)
+            for target in settings.notify.targets.values()
+            for name in (target.secret_file, target.ca_file)
+        )
         self._senders: dict[str, Sender] = {}
         self._next_send_ms: dict[str, int] = {}
         self._failing: dict[str, str] = {}
@@ -115,7 +122,10 @@ class NotifyLoop:
     def _prepare_attempt(self, ctx: WorkerContext, lease: wire.Lease) -> SendAttempt | None:
         item = lease.item
         # Build the targets on first use, so that an idle process does not import HTTP and TLS.
-        self._senders = self._senders or _load_senders(self._notify, self._paths)
+        if self._uses_shared_files:  # they can change without a restart
+            files = ctx.ask(GetSharedFiles(), SharedFiles).files
+            self._senders = _load_senders(self._notify, self._paths, files)
+        self._senders = self._senders or _load_senders(self._notify, self._paths, {})
         waiting = item.waiting if isinstance(item, wire.SendNotification) else ()
         configured = [name for name in waiting if name in self._senders]
         if not isinstance(item, wire.SendNotification) or not configured:
@@ -202,7 +212,9 @@ def _to_notification_result(target: str, answer: str | Exception) -> wire.Notifi
     return wire.NotificationResult((target,), answer[:DETAIL_LENGTH_MAX])
 
 
-def _load_senders(notify: NotifySettings, paths: Paths) -> "dict[str, Sender]":
+def _load_senders(
+    notify: NotifySettings, paths: Paths, shared_files: dict[str, bytes]
+) -> "dict[str, Sender]":
     from workers.notify.targets import build_senders  # noqa: PLC0415 (costs 12 MB, so loaded on first use)
 
-    return build_senders(notify, paths)
+    return build_senders(notify, paths, shared_files)

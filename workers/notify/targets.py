@@ -1,6 +1,9 @@
 """Builds a sender for each configured target. Imported on first use to save memory."""
 
+from collections.abc import Mapping
 from typing import Protocol
+
+from msgspec.structs import replace
 
 from broker.runtime.paths import Paths
 from broker.settings.sections import NotifySettings
@@ -23,11 +26,13 @@ class Sender(Protocol):
         ...
 
 
-def build_senders(notify: NotifySettings, paths: Paths) -> dict[str, Sender]:
+def build_senders(
+    notify: NotifySettings, paths: Paths, shared_files: Mapping[str, bytes] | None = None
+) -> dict[str, Sender]:
     """Return the senders by target name."""
     return {
         name: (MailSender if target.kind == "smtp" else HTTPSender)(
-            target, paths, notify.timeout.seconds
+            replace(target, shared_files=shared_files or {}), paths, notify.timeout.seconds
         )
         for name, target in notify.targets.items()
     }

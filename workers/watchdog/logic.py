@@ -16,7 +16,12 @@ from msgspec.structs import replace
 
 from broker.units import Millis
 from broker.wire.failover import StepDown
-from broker.wire.watchdog import KEY_HOLDER_GROUPS, OverdueProcess, PendingProcessRestart
+from broker.wire.watchdog import (
+    KEY_HOLDER_GROUPS,
+    ON_DEMAND_GROUPS,
+    OverdueProcess,
+    PendingProcessRestart,
+)
 
 RUNNING_STATES = ("STARTING", "RUNNING")
 STOPPED_STATES = ("STOPPED", "EXITED", "FATAL")
@@ -262,29 +267,31 @@ def plan_supervisord_group_changes(
     keyless: bool,
     needs_validator: bool = True,
     stopped: Collection[str] = (),
+    needed: Collection[str] = (),
+    unneeded: Collection[str] = (),
 ) -> ProcessGroupChanges:
-    """Plan which supervisord groups to add or remove, based on whether the node has a CA key.
+    """Plan which supervisord groups to add, start, stop or remove.
 
-    Only CA key holders run `KEY_HOLDER_GROUPS`. Removal takes two steps, because supervisord cannot
-    remove a group that has a running process. Groups in `unknown` are missing from its
-    configuration and are not added. A dormant validator is started or removed. `stopped` names the
-    programs that the watchdog has stopped; a nomination between the two steps starts them again.
+    Only CA key holders run `KEY_HOLDER_GROUPS`, and `ON_DEMAND_GROUPS` start only if they are
+    needed. Removal takes two steps, because supervisord cannot remove a group that has a running
+    process. Groups in `unknown` are missing from its configuration and are not added. `stopped`
+    names the programs that the watchdog has stopped; a nomination between the two steps starts them
+    again.
     """
+    unwanted = {*unneeded, *(KEY_HOLDER_GROUPS if keyless else ())}
+    on_demand = {*needed, *(("validator",) if needs_validator else ())}
+    wanted = [
+        name
+        for name in dict.fromkeys((*KEY_HOLDER_GROUPS, *ON_DEMAND_GROUPS))
+        if name not in unwanted and (name in on_demand or name not in ON_DEMAND_GROUPS)
+    ]
     present = {*unknown, *(row.group for row in rows)}
-    if not keyless:
-        dormant = tuple(row for row in rows if row.is_dormant)
-        missing = tuple(name for name in KEY_HOLDER_GROUPS if name not in present)
-        resumed = tuple(r for r in rows if r.program in stopped and r.state in STOPPED_STATES)
-        if needs_validator:
-            return ProcessGroupChanges(to_add=missing, to_start=(*dormant, *resumed))
-        return ProcessGroupChanges(
-            to_add=tuple(name for name in missing if name != "validator"),
-            to_remove=tuple(row.group for row in dormant),
-            to_start=resumed,
-        )
-    unneeded = [row for row in rows if row.group in KEY_HOLDER_GROUPS]
-    busy = {row.group for row in unneeded if row.state not in STOPPED_STATES}
+    idle = (r for r in rows if r.is_dormant or (r.program in stopped and r.state in STOPPED_STATES))
+    surplus = [r for r in rows if r.group in unwanted or (r.is_dormant and r.group not in wanted)]
+    busy = {row.group for row in surplus if row.state not in STOPPED_STATES}
     return ProcessGroupChanges(
-        to_stop=tuple(row for row in unneeded if row.state in RUNNING_STATES),
-        to_remove=tuple(sorted({row.group for row in unneeded} - busy)),
+        to_add=tuple(name for name in wanted if name not in present),
+        to_start=tuple(row for row in idle if row.group in wanted),
+        to_stop=tuple(row for row in surplus if row.state in RUNNING_STATES),
+        to_remove=tuple(sorted({row.group for row in surplus} - busy)),
     )

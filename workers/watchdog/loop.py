@@ -315,7 +315,7 @@ class Watchdog:
             )
 
     def _add_or_remove_ca_only_programs(self, view: OverdueProcessesView) -> None:
-        """Add or remove the supervisord programs that run only on nodes that hold the CA key."""
+        """Add or remove the supervisord programs that depend on the node's role and settings."""
         state = self.state
 
         def plan_changes() -> logic.ProcessGroupChanges:
@@ -325,6 +325,8 @@ class Watchdog:
                 keyless=view.keyless,
                 needs_validator=view.needs_validator,
                 stopped=state.stopped_programs,
+                needed=view.needed,
+                unneeded=view.unneeded,
             )
 
         if view.keyless:

@@ -4,25 +4,15 @@ Clients try each address in turn, so a missing record would otherwise go unnotic
 fails.
 """
 
-import socket
 from collections.abc import Iterator
-from ipaddress import ip_address
 
 from broker.display.acme_address import DEFAULT_ACME_PORT, format_address_record
+from broker.host.addresses import normalize_ip, resolve_name
 from broker.settings.advertised_addresses import filter_ip_literals
 from broker.wire.acme import ACMEEndpointsView
 
 DNSProblem = tuple[str, str]
 """A problem and a hint for fixing it."""
-
-
-def resolve_name(name: str) -> frozenset[str]:
-    """Resolve `name` on this machine. Return an empty set if the lookup fails."""
-    try:
-        results = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except OSError:
-        return frozenset()
-    return frozenset(_normalize_ip(str(target[0])) for *_, target in results)
 
 
 def find_ca_dns_problems(endpoint: ACMEEndpointsView) -> Iterator[DNSProblem]:
@@ -89,9 +79,4 @@ def _resolve_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:
     resolved = (
         ip for address in addresses if address not in ips for ip in sorted(resolve_name(address))
     )
-    return tuple(dict.fromkeys((*map(_normalize_ip, ips), *resolved)))
-
-
-def _normalize_ip(address: str) -> str:
-    """Return the canonical form of an IP address, without its machine-local IPv6 zone."""
-    return str(ip_address(address.partition("%")[0]))
+    return tuple(dict.fromkeys((*map(normalize_ip, ips), *resolved)))

@@ -43,6 +43,7 @@ from broker.runtime.privileges import FIRST_UNPRIVILEGED_PORT
 from broker.runtime.restart_backoff import DIRECTORY as STARTS
 from broker.settings import users
 from broker.settings.sections import Settings
+from broker.settings.shared import read_file
 from broker.wire.ids import Service
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
@@ -141,8 +142,8 @@ def _chown_data_directories(paths: Paths, settings: Settings, group: int) -> Non
         old_hook_runs.replace(paths.hook_log_file)
         _set_owner_and_mode(paths.hook_log_file, renewal.uid, group, SHARED_FILE_MODE)
     chown_tree(paths.data, Ownership(broker.uid, group), exclude=tuple(shared))
-    if paths.membership.exists():
-        _set_owner_and_mode(paths.membership, broker.uid, group, SHARED_FILE_MODE)
+    for file in filter(Path.exists, (paths.membership, paths.shared_settings)):
+        _set_owner_and_mode(file, broker.uid, group, SHARED_FILE_MODE)
     if settings.backup.directory:
         _chown_backup_directory(Path(settings.backup.directory), Ownership(broker.uid, group))
 
@@ -194,11 +195,11 @@ def _validate_users_and_get_shared_gid(paths: Paths, settings: Settings) -> int:
             "[users] cannot be combined with [pool] remote_renewal",
             hint="run the remote renewal workers in a separate home directory without [users]",
         )
-    _check_users_can_bind_their_ports(settings)
+    _check_users_can_bind_their_ports(paths, settings)
     return group
 
 
-def _check_users_can_bind_their_ports(settings: Settings) -> None:
+def _check_users_can_bind_their_ports(paths: Paths, settings: Settings) -> None:
     program_by_key = {
         "workers": users.BROKER,
         "enroll": Service.GATEWAY.value,
@@ -210,8 +211,17 @@ def _check_users_can_bind_their_ports(settings: Settings) -> None:
         "dashboard_https": Service.CONSOLE.value,
         "metrics": Service.CONSOLE.value,
     }
+    # Another node's choice must not keep this one from starting. The status reports it instead.
+    shared_values = {
+        item
+        for values in read_file(paths.data).values()
+        for item in values.items()
+        if isinstance(item[1], str)
+    }
     for key, program in program_by_key.items():
         port = getattr(settings.listen, key).rpartition(":")[2]
+        if (f"listen.{key}", f":{port}") in shared_values:
+            continue
         is_privileged = port.isdecimal() and 0 < int(port) < _read_first_unprivileged_port()
         if is_privileged and users.get_account_for_program(settings.users, program).uid != 0:
             raise SettingsError(

@@ -1,5 +1,7 @@
 """Apply the settings file to a running node."""
 
+import contextlib
+
 import msgspec
 
 from broker.cli.api.client import APIClient
@@ -15,6 +17,7 @@ from broker.units import Millis
 from broker.wire.authority import GetCAInfo
 from broker.wire.ids import Service
 from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
+from broker.wire.sharing import ReloadSettings
 from broker.wire.watchdog import get_service_names_for_process_groups
 
 RELOAD_TIMEOUT_MS = 120_000
@@ -88,6 +91,7 @@ def apply_reload(ctx: CLIContext, supervisor: Supervisor, plan: ReloadResult) ->
         InternalError: A program did not come back in time.
     """
     deadline_ms = Millis(boottime_ms() + ctx.get_timeout_ms_or_default(RELOAD_TIMEOUT_MS))
+    update_broker_settings(ctx)
     supervisord_conf.write_supervisord_conf(ctx.paths, ctx.settings)
     is_generated = supervisord_conf.is_supervisord_conf_generated(ctx.paths)
     changed_groups = supervisor.apply_config_changes() if is_generated else ()
@@ -104,6 +108,17 @@ def apply_reload(ctx: CLIContext, supervisor: Supervisor, plan: ReloadResult) ->
     return ReloadResult(
         remaining, get_service_names_for_process_groups(changed_groups), locks_ca=plan.locks_ca
     )
+
+
+def update_broker_settings(ctx: CLIContext) -> None:
+    """Make the broker reread the settings that can be shared, which needs no restart.
+
+    Otherwise it would have the watchdog undo what the caller is about to start or stop. A broker
+    that does not answer reads them when it starts.
+    """
+    if not ctx.print_request and not ctx.node_option:
+        with contextlib.suppress(MeshError):
+            ctx.create_api_client().call(ReloadSettings(restart=False))
 
 
 def restart_would_lock_ca(api: APIClient) -> bool:

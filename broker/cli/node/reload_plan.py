@@ -21,12 +21,13 @@ from broker.errors import InternalError, MeshError, SettingsError
 from broker.host.addresses import resolve_wildcard_bind_address
 from broker.runtime.paths import Paths
 from broker.runtime.restart_backoff import ProcessStartHistory, compute_settings_section_checksums
+from broker.settings import shared
 from broker.settings.probe_target import PORT_MAX
 from broker.settings.sections import Settings
 from broker.units import Millis
 from broker.wire.ids import Service
 from broker.wire.node import ListWorkers
-from broker.wire.watchdog import KEY_HOLDER_GROUPS
+from broker.wire.watchdog import KEY_HOLDER_GROUPS, ON_DEMAND_GROUPS
 
 BROKER = "broker"
 COMMON_SECTIONS = frozenset({"node", "log"})
@@ -42,12 +43,12 @@ SECTIONS = {
     Service.HEARTBEAT: frozenset({"heartbeat"}),
     Service.NOTIFY: frozenset({"notify"}),
     Service.FAILOVER: frozenset({"failover", "discovery", "broker"}),
-    Service.GATEWAY: frozenset({"listen", "listen.http", "listen.check", "ocsp"}),
-    Service.CONSOLE: frozenset({"listen", "listen.http", "enrollment"}),
+    Service.GATEWAY: frozenset({"listen", "listen.check", "ocsp"}),
+    Service.CONSOLE: frozenset({"listen", "enrollment"}),
     Service.VALIDATOR: frozenset({"acme", "discovery"}),
     Service.WATCHDOG: frozenset({"broker"}),
 }
-"""The settings sections that each worker reads in addition to `COMMON_SECTIONS`."""
+"""The settings sections that each worker reads, besides the common and the shared ones."""
 
 _HTTP_SERVERS = (Service.ACME.value, Service.GATEWAY.value, Service.CONSOLE.value)
 _RESTART_LAST = (*_HTTP_SERVERS, Service.WATCHDOG.value, BROKER)
@@ -91,9 +92,10 @@ def find_programs_with_stale_settings(
 def get_settings_sections_for_service(service: str) -> frozenset[str]:
     """Return the settings sections that a program reads."""
     if service == BROKER:
-        return frozenset(Settings.__struct_fields__) - NON_BROKER_SECTIONS
+        return frozenset({*Settings.__struct_fields__, "listen.acme"}) - NON_BROKER_SECTIONS
+    features = (feature for feature in shared.FEATURES.values() if service in feature.programs)
     try:
-        return COMMON_SECTIONS | SECTIONS[Service(service)]
+        return COMMON_SECTIONS.union(SECTIONS[Service(service)], *(f.sections for f in features))
     except ValueError:
         return frozenset()  # a program that the user added to supervisord.conf
 
@@ -203,8 +205,8 @@ class RollingRestart:
     def _has_restarted(self, old: SupervisedProgram) -> bool:
         rows = self._supervisor.list_programs() or ()
         current = next((row for row in rows if row.name == old.name), None)
-        if current is None and rows and old.group in KEY_HOLDER_GROUPS:
-            return True  # the watchdog removes these from a member shortly after its start
+        if current is None and rows and old.group in {*KEY_HOLDER_GROUPS, *ON_DEMAND_GROUPS}:
+            return True  # the watchdog removes these if the node does not need them
         if current is None or current.pid in (0, old.pid) or current.state != "RUNNING":
             return False
         return current.pid in self._fetch_registered_pids()

@@ -80,7 +80,7 @@ def edit_settings(
         old_text = settings_file.read_settings_text(file)
         new_text = edit(old_text)
         try:
-            old_settings = parse_settings_text(old_text, file)
+            old_settings = _parse_with_shared_settings(old_text, file)
         except SettingsError:
             old_settings = None  # this edit may repair the file
         settings = _parse_new_settings(new_text, file, was_valid=old_settings is not None)
@@ -92,6 +92,7 @@ def edit_settings(
         is_running = reload and supervisor.list_programs() is not None
         if is_running:
             reload_plan.check_listen_addresses_bindable(settings, old_settings)
+        settings = _parse_with_shared_settings(new_text, file)
         plan = _plan_reload_for_new_settings(ctx, settings, supervisor) if is_running else None
         if dry_run:
             return SettingsChange(new_text != old_text, plan)
@@ -126,10 +127,16 @@ def print_settings_change_notes(ctx: CLIContext, change: SettingsChange) -> None
 
 
 def parse_settings_text(text: str, file: Path) -> Settings:
-    """Return the settings that the node would load from `text`, or raise `SettingsError`."""
+    """Return the node's own settings from `text`, or raise `SettingsError`."""
     return loading.parse_with_environment(
         settings_file.parse_toml(text, str(file)), os.environ, str(file)
     )
+
+
+def _parse_with_shared_settings(text: str, file: Path) -> Settings:
+    return loading.parse_layers(
+        settings_file.parse_toml(text, str(file)), os.environ, file
+    ).settings
 
 
 @contextlib.contextmanager

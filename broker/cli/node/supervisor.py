@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from broker.cli.node.home import PRIVATE_UMASK
-from broker.cli.node.supervisord_conf import is_validator_started_by_watchdog
+from broker.cli.node.supervisord_conf import list_groups_started_by_watchdog
 from broker.clock import boottime_ms
 from broker.errors import InternalError
 from broker.runtime import heap_sharing, xmlrpc
@@ -161,8 +161,7 @@ class Supervisor:
                 hint=f"see {self._paths.log / 'supervisord.log'}",
             )
         added, changed, removed = result[0]
-        if is_validator_started_by_watchdog(self._paths):
-            excluded = (*excluded, "validator")
+        excluded = (*excluded, *list_groups_started_by_watchdog(self._paths))
         added = [name for name in added if name not in excluded]
         for name in (*changed, *removed):
             self._call_xmlrpc("supervisor.stopProcessGroup", name, timeout_s=STOP_TIMEOUT_S)

@@ -1,8 +1,8 @@
 """Generate a node's supervisord.conf from the packaged template and the node's settings.
 
 `[pool]` sets the process counts, and `[notify]` and `[listen]` decide whether the notification and
-ACME programs are included. The first line marks the file as generated. A file without that line
-belongs to the user and is never changed.
+ACME programs start at once or are left to the watchdog. The first line marks the file as generated.
+A file without that line belongs to the user and is never changed.
 """
 
 import re
@@ -19,7 +19,11 @@ from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.settings.users import get_account_name_for_program
 from broker.wire.ids import Service
-from broker.wire.watchdog import EXTRA_GROUP_SUFFIX, get_service_name_for_process_group
+from broker.wire.watchdog import (
+    EXTRA_GROUP_SUFFIX,
+    ON_DEMAND_GROUPS,
+    get_service_name_for_process_group,
+)
 
 SUPERVISORD_CONF, SETTINGS_FILE = "supervisord.conf", "certmesh.toml"
 GENERATED_MARKER = "; certmesh writes this file at every `certmesh up`, from certmesh.toml."
@@ -27,8 +31,7 @@ GENERATED_HEADER = f"""{GENERATED_MARKER}
 ; Its [pool], [notify] and [listen] sections decide what runs. To keep your edits, delete line 1.
 ;
 """
-_VALIDATOR_LOG = "/log/validator.log\n"
-_ON_DEMAND = "; Started by the watchdog when guests are probed.\nautostart=false\n"
+_ON_DEMAND = "; Started by the watchdog when it is needed.\nautostart=false\n"
 _SECTION = re.compile(r"^(?=\[)", re.MULTILINE)
 _SPECIAL = re.compile(r"[^\w/.,:@+=~-]")
 _COMMENT = re.compile(r"\s[;#]")
@@ -103,19 +106,24 @@ def find_missing_programs(paths: Paths, settings: Settings) -> tuple[str, ...]:
     if is_supervisord_conf_generated(paths):
         return ()
     present = set(_HEADING.findall(paths.supervisord.read_text(encoding="utf-8")))
-    required = set(_HEADING.findall(render_supervisord_conf(settings)))
-    default_programs = set(_HEADING.findall(render_supervisord_conf(Settings())))
-    if settings.listen.acme:
-        default_programs.discard(Service.VALIDATOR.value)
-    return tuple(sorted((required - default_programs) - present))
+    required = {Service.REMOTE_RENEWAL.value} if settings.pool.remote_renewal else set()
+    return tuple(sorted(required.union(_list_enabled_groups(settings)) - present))
 
 
-def is_validator_started_by_watchdog(paths: Paths) -> bool:
-    """Return whether supervisord.conf leaves it to the watchdog to start the validator."""
+def _list_enabled_groups(settings: Settings) -> set[str]:
+    """Return those of `ON_DEMAND_GROUPS` that the settings need."""
+    acme = {Service.ACME.value, Service.VALIDATOR.value} if settings.listen.acme else set()
+    return acme | ({Service.NOTIFY.value} if settings.notify.configured_target_names else set())
+
+
+def list_groups_started_by_watchdog(paths: Paths) -> tuple[str, ...]:
+    """Return the programs that supervisord.conf leaves to the watchdog to start."""
     try:
-        return _ON_DEMAND in paths.supervisord.read_text(encoding="utf-8")
+        sections = _SECTION.split(paths.supervisord.read_text(encoding="utf-8"))
     except (OSError, UnicodeDecodeError):
-        return False
+        return ()
+    headings = (_HEADING.match(section) for section in sections if _ON_DEMAND in section)
+    return tuple(heading[1] for heading in headings if heading)
 
 
 def render_supervisord_conf(settings: Settings) -> str:
@@ -124,8 +132,6 @@ def render_supervisord_conf(settings: Settings) -> str:
         Service.RENEWAL: settings.pool.renewal,
         Service.GATEWAY: settings.pool.gateway,
         Service.REMOTE_RENEWAL: settings.pool.remote_renewal,
-        Service.NOTIFY: min(1, len(settings.notify.configured_target_names)),
-        Service.ACME: int(bool(settings.listen.acme)),
     }
     sections = _SECTION.split(read_supervisord_template())
     scaled = (_set_process_count(section, counts) for section in sections)
@@ -134,8 +140,8 @@ def render_supervisord_conf(settings: Settings) -> str:
         for section in scaled
         for part in _split_off_first_renewal_worker(section)
     )
-    if not settings.listen.acme:
-        config = config.replace(_VALIDATOR_LOG, f"{_VALIDATOR_LOG}{_ON_DEMAND}")
+    for group in set(ON_DEMAND_GROUPS) - _list_enabled_groups(settings):
+        config = config.replace(f"/log/{group}.log\n", f"/log/{group}.log\n{_ON_DEMAND}")
     if settings.users.uses_separate_accounts:
         # Every process reads its last exit from supervisord.log, and sets its own umask.
         config = config.replace("\numask=077", "\numask=027")

@@ -175,6 +175,13 @@ def _describe_totp_secret_conflict(
     return summary, ("to issue a new secret: certmesh enrollment rotate-totp",)
 
 
+def _describe_settings_conflict(
+    subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
+) -> ConflictText:
+    summary = f"the shared {subject} settings from {kept.by} override those set on {lost.by}"
+    return summary, ("to see the settings in effect: certmesh config show --origin",)
+
+
 def _describe_role_conflict(
     subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
@@ -264,6 +271,7 @@ _DESCRIBERS: dict[
     "policy": _describe_policy_conflict,
     "enrollment": _describe_enrollment_conflict,
     "totp-secret": _describe_totp_secret_conflict,
+    "settings": _describe_settings_conflict,
     "role": _describe_role_conflict,
     "name": _describe_rename_conflict,
     "rollover": _describe_rollover_conflict,

@@ -47,7 +47,8 @@ class ConflictResolution(msgspec.Struct, frozen=True):
     """The winner and loser of a conflict between records that two primaries wrote.
 
     The losing member, if any, is revoked, and a review is opened. `rule` is `hostname`, `restored`,
-    `invite`, `withdrawn`, `totp`, `enrollment`, `policy`, `totp-secret`, `role` or `name`.
+    `invite`, `withdrawn`, `totp`, `enrollment`, `policy`, `totp-secret`, `settings`, `role` or
+    `name`.
     `subject` is the host name, invite, TOTP step or register, or the member for `role` and `name`.
     """
 

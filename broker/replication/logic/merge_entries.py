@@ -136,6 +136,13 @@ def _convert_totp_rotated_record(
     )
 
 
+def _convert_settings_shared_record(
+    stamp: LogicalTimestamp, fact: facts.SettingsShared
+) -> tuple[merge.Entry, ...]:
+    digest = _short_sha256_hex(msgspec.json.encode(fact.values, order="sorted") + fact.ciphertext)
+    return (merge.LastWriterWinsWrite(stamp, f"settings {fact.feature}", f"settings {digest}"),)
+
+
 def _short_sha256_hex(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()[:12]
 
@@ -245,6 +252,7 @@ _CONVERTERS: dict[type, Callable[[LogicalTimestamp, Any], tuple[merge.Entry, ...
     facts.EnrollmentClosed: _convert_enrollment_change_record,
     facts.PolicyChanged: _convert_policy_changed_record,
     facts.TOTPRotated: _convert_totp_rotated_record,
+    facts.SettingsShared: _convert_settings_shared_record,
     facts.MemberJoined: _convert_member_joined_record,
     facts.MemberRenamed: _convert_member_renamed_record,
     facts.CertificateIssued: _convert_certificate_record,

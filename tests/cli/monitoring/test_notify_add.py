@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from broker.cli.commands.monitoring import notify_targets
 from broker.cli.commands.monitoring.bugreport_sections import render_redacted_settings
 from broker.cli.node import settings_change
 from broker.cli.node.reload import ReloadResult
@@ -33,10 +32,11 @@ TEST = "/v1/notices/test/slack"
 def running(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make settings changes report that a running node applied them."""
     reload = ReloadResult(**dict.fromkeys(ReloadResult.__struct_fields__, ()))
+    change = settings_change.change_settings
     monkeypatch.setattr(
-        notify_targets,
+        settings_change,
         "change_settings",
-        lambda *args, **kw: replace(settings_change.change_settings(*args, **kw), reload=reload),
+        lambda *args, **kw: replace(change(*args, **kw), reload=reload),
     )
 
 

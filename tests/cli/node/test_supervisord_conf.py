@@ -32,7 +32,8 @@ def render_and_parse_supervisord_conf(settings: Settings) -> configparser.RawCon
 def test_optional_programs_are_omitted_by_default() -> None:
     table = render_and_parse_supervisord_conf(Settings())
     assert not table.has_section("program:remote-renewal")
-    assert not table.has_section("program:notify")
+    for name in ("acme", "notify", "validator"):  # a shared setting may need them later
+        assert table.get(f"program:{name}", "autostart") == "false"
     assert table.get("program:renewal", "numprocs") == "1"
     # The workers that renew other members.
     assert table.get("program:renewal-more", "numprocs") == "1"
@@ -138,7 +139,8 @@ def test_up_command_does_not_reload_hand_written_conf(
 
 def test_missing_programs_lists_programs_absent_from_hand_written_conf(paths: Paths) -> None:
     notifying = replace(Settings(), notify=NotifySettings(ntfy="https://ntfy.example/mesh"))
-    paths.supervisord.write_text(render_supervisord_conf(Settings()).removeprefix(GENERATED_MARKER))
+    custom = render_supervisord_conf(Settings()).removeprefix(GENERATED_MARKER)
+    paths.supervisord.write_text(custom.replace("[program:notify]", "[program:other]"))
     assert supervisord_conf.find_missing_programs(paths, Settings()) == ()
     assert supervisord_conf.find_missing_programs(paths, notifying) == ("notify",)
     paths.supervisord.write_text(render_supervisord_conf(Settings()))

@@ -237,7 +237,7 @@ def test_nominate_mentions_acme_only_if_this_node_serves_it(
     text = paths.settings.read_text()
     paths.settings.write_text(text.replace("[listen]\n", '[listen]\nacme = "127.0.0.1:7646"\n'))
     result = certmesh("standby", "nominate", "nas")
-    assert (result.status, "certmesh acme enable" in result.err) == (Exit.OK, True)
+    assert (result.status, "config share" in result.err) == (Exit.OK, True)
 
 
 @pytest.mark.long

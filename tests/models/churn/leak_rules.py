@@ -44,7 +44,7 @@ HISTORY_TABLES = frozenset(
         *("revoked_serials", "compromised_keys", "holder_changes"),
         *("guest_name_changes", "guest_probe_lists", "guest_probes"),
         *("ssh_authorities", "ssh_certificates", "ssh_revocations"),
-        *("ssh_label_revocations", "ssh_host_keys"),
+        *("ssh_label_revocations", "ssh_host_keys", "shared_settings"),
     }
 )
 """Tables that hold the journal or are derived from it, and grow by design."""

@@ -45,7 +45,8 @@ class WorkerStatusRecorder:
         self.states: list[str] = []
         self.errors: list[str] = []
 
-    def note(self, *, state: str = "", error: str = "") -> None:
+    def note(self, *, state: str = "", error: str = "", ports: tuple[int, ...] = ()) -> None:
+        del ports
         self.states.append(state)
         self.errors.append(error)
 

@@ -280,8 +280,21 @@ def test_ordinary_member_stops_and_removes_programs_that_only_ca_key_holders_nee
 @pytest.mark.long
 def test_new_key_holder_adds_the_missing_supervisord_programs_from_its_config() -> None:
     both = {"acme", "validator"}
-    assert plan_supervisord_group_changes(MEMBER, (), keyless=False).to_add == KEY_HOLDER_GROUPS
+    plan = plan_supervisord_group_changes(MEMBER, (), keyless=False, needed=("acme",))
+    assert plan.to_add == KEY_HOLDER_GROUPS
     assert plan_supervisord_group_changes(MEMBER, {"approval", *both}, keyless=False).to_add == (
         "renewal-more",
     )
     assert plan_supervisord_group_changes(KEY_HOLDER, both, keyless=False) == ProcessGroupChanges()
+
+
+def test_on_demand_program_is_started_when_needed_and_removed_afterward() -> None:
+    def plan(row: ProcessInfo, **needs: tuple[str, ...]) -> ProcessGroupChanges:
+        return plan_supervisord_group_changes((*MEMBER, row), (), keyless=True, **needs)
+
+    dormant = ProcessInfo("notify", "notify", 0, "STOPPED", 0, is_dormant=True)
+    running = ProcessInfo("notify", "notify", 7, "RUNNING", 0)
+    assert plan(dormant, needed=("notify",)) == ProcessGroupChanges(to_start=(dormant,))
+    assert plan(dormant) == ProcessGroupChanges(to_remove=("notify",))
+    assert plan(running) == ProcessGroupChanges()  # a custom configuration started it
+    assert plan(running, unneeded=("notify",)) == ProcessGroupChanges(to_stop=(running,))

@@ -23,6 +23,7 @@ from broker.runtime.paths import Paths
 from broker.runtime.throttle import PerKeyIntervalThrottle
 from broker.wire.base import Event
 from broker.wire.ids import Service
+from workers.shared.httpserver.listener import list_open_ports
 from workers.shared.httpserver.routes import BrokerRequester
 from workers.shared.loop import RELEASE_MISMATCH, get_process_instance_name
 
@@ -216,8 +217,8 @@ async def _set_wake_flag_on_broker_events(
 class ProcessStateReporter(Protocol):
     """Reports this process's state to the broker. `AsyncBrokerClient` implements it."""
 
-    def note(self, *, state: str = "", error: str = "") -> None:
-        """Set the state and error that the next worker heartbeats report."""
+    def note(self, *, state: str = "", error: str = "", ports: tuple[int, ...] = ()) -> None:
+        """Set the state, error and open ports that the next worker heartbeats report."""
         ...
 
 
@@ -243,7 +244,7 @@ class ListenerRefresher:
         except MeshError as error:
             return self._report_failure_and_get_retry_delay(error)
         self._logged_error = ""
-        self._reporter.note(state="ready")
+        self._reporter.note(state="ready", ports=list_open_ports())
         self._backoff.reset()
         return RECHECK_S
 
@@ -254,6 +255,8 @@ class ListenerRefresher:
         # A listener that is still open with its previous certificate is ready, but reports the
         # error.
         self._reporter.note(
-            state="ready" if self._listeners.is_open else error.detail, error=error.detail
+            state="ready" if self._listeners.is_open else error.detail,
+            error=error.detail,
+            ports=list_open_ports(),
         )
         return self._backoff.next_delay_s()

@@ -5,12 +5,14 @@ import os
 import socket
 import stat
 from pathlib import Path
+from weakref import WeakSet
 
 from broker.errors import ConflictError, SettingsError
 from broker.host.addresses import resolve_wildcard_bind_address
 
 SOCKET_MODE = 0o600
 PORT_MAX = 65_535
+_TCP_LISTENERS: WeakSet[socket.socket] = WeakSet()
 
 
 def parse_host_and_port(text: str) -> tuple[str, int]:
@@ -51,7 +53,13 @@ def open_tcp_listener(address: str, backlog: int, *, shared: bool = True) -> soc
     except OSError:
         listener.close()
         raise
+    _TCP_LISTENERS.add(listener)
     return listener
+
+
+def list_open_ports() -> tuple[int, ...]:
+    """Return the TCP ports that this process listens on."""
+    return tuple(sorted({each.getsockname()[1] for each in _TCP_LISTENERS if each.fileno() >= 0}))
 
 
 def open_unix_listener(path: Path, backlog: int) -> socket.socket:

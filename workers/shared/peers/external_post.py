@@ -36,16 +36,21 @@ class ExternalResponse(msgspec.Struct, frozen=True):
     headers: Mapping[str, str]
 
 
-def build_tls_context(ca_file: Path | None) -> ssl.SSLContext:
+def build_tls_context(ca_file: Path | bytes | None) -> ssl.SSLContext:
     """Return a TLS client context that trusts `ca_file`, or the system store if it is None.
+
+    The file may be given by its PEM content.
 
     Raises:
         OSError: The file is unreadable or contains no certificate.
     """
     try:
-        context = ssl.create_default_context(cafile=str(ca_file) if ca_file else None)
+        if isinstance(ca_file, bytes):
+            context = ssl.create_default_context(cadata=ca_file.decode("ascii", "ignore") or "\n")
+        else:
+            context = ssl.create_default_context(cafile=str(ca_file) if ca_file else None)
     except ssl.SSLError:
-        if ca_file is None:
+        if not isinstance(ca_file, Path):
             raise
         context = ssl.create_default_context(cadata=_convert_to_pem(ca_file))
     # Many external servers still support only TLS 1.2.
@@ -53,7 +58,9 @@ def build_tls_context(ca_file: Path | None) -> ssl.SSLContext:
     return context
 
 
-def build_default_trust_tls_context(paths: Paths, ca_file: Path | None = None) -> ssl.SSLContext:
+def build_default_trust_tls_context(
+    paths: Paths, ca_file: Path | bytes | None = None
+) -> ssl.SSLContext:
     """Return a context that trusts the system store, the mesh's current roots and `ca_file`.
 
     The roots change in a rollover, so build a context for each request. Raises like

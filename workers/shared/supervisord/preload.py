@@ -66,7 +66,7 @@ class PreloadedPrograms(msgspec.Struct, frozen=True):
         """
         if os.environ.get("PYTHONPATH"):
             return cls.from_files(frozenset(), ())
-        programs = [name for name in PROGRAMS if not config or f"-m {name} " in config]
+        programs = [name for name in PROGRAMS if not config or _is_in_use(name, config)]
         gc.disable()  # collections would take a tenth of the import time
         try:
             with _set_environment_temporarily(EMPTY_TRUST_ENV):
@@ -94,6 +94,13 @@ class PreloadedPrograms(msgspec.Struct, frozen=True):
         A fork would also keep an outdated system library, such as libssl.
         """
         return bool(self.fingerprint) and _hash_file_metadata(self.files) == self.fingerprint
+
+
+def _is_in_use(program: str, config: str) -> bool:
+    """Return whether the configuration starts a program. Others would cost memory on every node."""
+    sections = (section for section in config.split("\n[") if f"-m {program} " in section)
+    # Guest probes start the validator on many nodes, and it is small.
+    return any("autostart=false" not in s or program == "workers.validator" for s in sections)
 
 
 def list_loaded_shared_libraries() -> set[str]:

@@ -7,8 +7,8 @@ import click
 
 from broker.certfiles.root_formats import compute_root_fingerprints
 from broker.cli.context import CLIContext
+from broker.cli.node import shared_settings
 from broker.cli.node.readiness import accepts_tcp_connections
-from broker.cli.node.settings_change import change_settings, print_settings_change_notes
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.output import draw_qr
 from broker.cli.terminal.polling import poll_until_result_or_timeout
@@ -23,19 +23,23 @@ OPEN_TIMEOUT_MS = 5_000
 
 
 @click.command(cls=CommandWithGlobalOptions)
-@click.option("--enable/--disable", default=None, help="Turn the page on or off on this node.")
+@click.option("--enable/--disable", default=None, help="Turn the page on or off.")
 @click.option(
     "--port",
     type=click.IntRange(1, 65_535),
     help=f"Turn the page on, on this port (default: {DEFAULT_TRUST_PAGE_PORT}).",
 )
 @click.option("--qr/--no-qr", default=None, help="Print a QR code (default: on a terminal).")
+@shared_settings.local_option
 @pass_session
-def page(ctx: CLIContext, *, enable: bool | None, port: int | None, qr: bool | None) -> int:
+def page(
+    ctx: CLIContext, *, enable: bool | None, port: int | None, qr: bool | None, local: bool
+) -> int:
     """Show or enable the page where phones and laptops get the root certificate.
 
-    Any node can serve the page. It uses plain HTTP, so compare the fingerprint that the device
-    shows with the one printed here. Exits with status 3 if the page is on but not being served.
+    On a key holder, a change applies to every key holder. A plain member can serve the page too.
+    It uses plain HTTP, so compare the fingerprint that the device shows with the one printed here.
+    Exits with status 3 if the page is on but not being served.
     """
     if enable is False and port:
         raise click.UsageError("--disable cannot be used with --port")
@@ -45,12 +49,11 @@ def page(ctx: CLIContext, *, enable: bool | None, port: int | None, qr: bool | N
             "this node runs from a timer, so it cannot serve the page",
             hint="run this command on a node that is always up",
         )
-    is_starting = False
+    change = shared_settings.Outcome(changed=False, is_running=False)
     if enable is not None or port:
         address = None if enable is False else _choose_listen_address(ctx, port)
-        change = change_settings(ctx, {"listen.http": address})
-        print_settings_change_notes(ctx, change)
-        is_starting = change.reload is not None
+        change = shared_settings.change(ctx, "trust-page", {"listen.http": address}, local=local)
+    is_starting = change.is_running
     url, listen = get_trust_page_url(ctx.settings), ctx.settings.listen.http
     is_serving = bool(url) and bool(
         poll_until_result_or_timeout(
@@ -60,7 +63,8 @@ def page(ctx: CLIContext, *, enable: bool | None, port: int | None, qr: bool | N
     root, *others = (compute_root_fingerprints(ssl.PEM_cert_to_DER_cert(a.pem)) for a in anchors)
     if ctx.json:
         result = {"url": url, "serving": is_serving, "pin": root.sha256, "sha1": root.sha1}
-        ctx.screen.print_json("trust-page", result | {"other_pins": [o.sha256 for o in others]})
+        result |= {"other_pins": [other.sha256 for other in others], "changed": change.changed}
+        ctx.screen.print_json("trust-page", result | {"holders": change.holders})
     else:
         rows = [("trust page", url or "off")]
         for label, each in (("", root), *(("other root ", other) for other in others)):

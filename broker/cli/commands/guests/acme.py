@@ -4,8 +4,8 @@ import click
 
 from broker.cli.acme.dns_check import find_ca_dns_problems
 from broker.cli.context import CLIContext
+from broker.cli.node import shared_settings
 from broker.cli.node.readiness import accepts_tcp_connections
-from broker.cli.node.settings_change import change_settings, print_settings_change_notes
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
@@ -27,7 +27,7 @@ def acme() -> None:
 @click.option(
     "--port",
     type=click.IntRange(1, 65_535),
-    help=f"Port to listen on (default: {DEFAULT_ACME_PORT}). Use the same one on every CA node.",
+    help=f"Port to listen on (default: {DEFAULT_ACME_PORT}).",
 )
 @click.option(
     "--mode",
@@ -35,11 +35,13 @@ def acme() -> None:
     help="Accept only invited clients, also those that an operator approves, or any client that "
     "passes a challenge.",
 )
+@shared_settings.local_option
 @pass_session
-def enable(ctx: CLIContext, *, port: int | None, mode: str | None) -> int:
-    """Serve ACME on this node.
+def enable(ctx: CLIContext, *, port: int | None, mode: str | None, local: bool) -> int:
+    """Serve ACME on every key holder.
 
-    Run it on the primary and on every standby. Exits with status 3 if the port does not open.
+    This includes standbys that are added later. Exits with status 3 if the port does not open on
+    this node.
     """
     ctx.require_settings_file()
     if Supervisor(ctx.paths).list_programs() is not None:
@@ -48,9 +50,9 @@ def enable(ctx: CLIContext, *, port: int | None, mode: str | None) -> int:
     host, _ = split_host_and_port(listen.acme or listen.enroll or listen.mesh)
     port = port or split_host_and_port(listen.acme)[1] or DEFAULT_ACME_PORT
     address = join_host_port(host or "::", port)
-    change = change_settings(ctx, {"listen.acme": address} | ({"acme.mode": mode} if mode else {}))
-    print_settings_change_notes(ctx, change)
-    is_running = change.reload is not None
+    values = {"listen.acme": address} | ({"acme.mode": mode} if mode else {})
+    change = shared_settings.change(ctx, "acme", values, local=local)
+    is_running = change.is_running
     is_serving = is_running and bool(
         poll_until_result_or_timeout(
             lambda: accepts_tcp_connections(address) or None, OPEN_TIMEOUT_MS
@@ -58,9 +60,9 @@ def enable(ctx: CLIContext, *, port: int | None, mode: str | None) -> int:
     )
     if ctx.json:
         result = {"listen": address, "changed": change.changed, "serving": is_serving}
-        ctx.screen.print_json("acme-enable", result)
+        ctx.screen.print_json("acme-enable", result | {"holders": change.holders})
     elif is_serving:
-        _print_acme_enable_result(ctx, _fetch_acme_endpoints(ctx))
+        _print_acme_enable_result(ctx, _fetch_acme_endpoints(ctx), change)
     elif not is_running:
         ctx.screen.line(f"ACME is enabled on {address}")
     if is_running and not is_serving:
@@ -69,29 +71,29 @@ def enable(ctx: CLIContext, *, port: int | None, mode: str | None) -> int:
     return Exit.OK
 
 
-def _print_acme_enable_result(ctx: CLIContext, endpoint: ACMEEndpointsView) -> None:
+def _print_acme_enable_result(
+    ctx: CLIContext, endpoint: ACMEEndpointsView, change: shared_settings.Outcome
+) -> None:
     _print_endpoint_summary(ctx, endpoint)
-    if others := ", ".join(holder.host for holder in endpoint.holders[1:]):
-        ctx.screen.print_note(f"ACME must also be enabled on: {others}")
-    ctx.screen.print_note(f"open TCP port {endpoint.port} in the firewall, if there is one")
+    ctx.screen.print_note(f"open TCP port {endpoint.port} in any firewall {change.scope}")
     invite = ctx.format_command("guest invite LABEL --name NAME --for caddy")
     ctx.screen.print_note(f"to set up a client: {invite}")
 
 
 @acme.command()
+@shared_settings.local_option
 @pass_session
-def disable(ctx: CLIContext) -> None:
-    """Stop serving ACME on this node.
+def disable(ctx: CLIContext, *, local: bool) -> None:
+    """Stop serving ACME on every key holder.
 
-    Accounts and certificates stay valid, but clients cannot renew through this node.
+    Accounts and certificates stay valid, but clients cannot renew.
     """
-    change = change_settings(ctx, {"listen.acme": None})
-    print_settings_change_notes(ctx, change)
+    change = shared_settings.change(ctx, "acme", {"listen.acme": None}, local=local)
     if ctx.json:
         result = {"listen": "", "changed": change.changed, "serving": False}
-        ctx.screen.print_json("acme-disable", result)
+        ctx.screen.print_json("acme-disable", result | {"holders": change.holders})
     else:
-        ctx.screen.line(f"ACME is {'' if change.changed else 'already '}disabled on this node")
+        ctx.screen.line(f"ACME is {'' if change.changed else 'already '}disabled {change.scope}")
 
 
 @acme.command()
@@ -119,7 +121,7 @@ def show(ctx: CLIContext) -> None:
             ctx.screen.line(f"# {server_type}")
             ctx.screen.print_multiline("\n".join(lines))
     if not endpoint.port:
-        ctx.screen.warn(f"to enable ACME, run on each CA node: {ctx.format_command('acme enable')}")
+        ctx.screen.warn(f"to enable ACME: {ctx.format_command('acme enable')}")
     elif not endpoint.named and not endpoint.url:
         ctx.screen.warn(
             f"this node's certificate does not include {address.name or 'the name of the CA'}: "

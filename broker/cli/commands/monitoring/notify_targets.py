@@ -12,16 +12,18 @@ import msgspec
 
 from broker.cli.commands.monitoring.notify_delivery import DeliveryResult, send_test_notification
 from broker.cli.context import CLIContext
-from broker.cli.node.settings_change import change_settings, print_settings_change_notes
+from broker.cli.node import shared_files, shared_settings
+from broker.cli.node.settings_change import change_settings
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
-from broker.errors import ConflictError, MeshError, StorageError
+from broker.errors import CALockedError, ConflictError, MeshError, StorageError
 from broker.runtime.files import write_atomic
 from broker.runtime.secret_file import SECRET_BYTES_MIN
+from broker.settings import shared
 from broker.settings.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token, redact_url
 from broker.settings.users import get_account_for_program
 from broker.wire.ids import Service
+from broker.wire.sharing import FeatureChange
 
 _FLAGS = {"sender": "--from", "recipients": "--to"}
 """The options whose flag does not follow from their name."""
@@ -36,7 +38,7 @@ kind_argument = click.argument("kind", type=click.Choice(tuple(OPTION_KEYS)))
     "--secret-file",
     metavar="FILE",
     help="Read the token, password or webhook signing secret from FILE (- for stdin). "
-    "The node keeps a private copy.",
+    "certmesh keeps a private copy.",
 )
 @click.option("--from", "sender", metavar="ADDRESS", help="Sender of the email.")
 @click.option("--to", "recipients", multiple=True, metavar="ADDRESS", help="Recipient. Repeatable.")
@@ -45,28 +47,38 @@ kind_argument = click.argument("kind", type=click.Choice(tuple(OPTION_KEYS)))
     "--ca-file",
     metavar="FILE",
     help="Trust these CA certificates for this target, besides the system's and the mesh's. "
-    "The node keeps a copy.",
+    "certmesh keeps a copy.",
 )
 @click.option(
     "--allow-http", is_flag=True, help="Allow http:// on the LAN. Alerts and tokens go unencrypted."
 )
 @click.option("--replace", is_flag=True, help="Replace the existing target of this kind.")
 @click.option("--no-test", is_flag=True, help="Do not send a test notification.")
+@shared_settings.local_option
 @pass_session
 def add(
-    ctx: CLIContext, /, kind: str, url: str, *, replace: bool, no_test: bool, **options: Any
+    ctx: CLIContext,
+    /,
+    kind: str,
+    url: str,
+    *,
+    replace: bool,
+    no_test: bool,
+    local: bool,
+    **options: Any,
 ) -> None:
     """Send alerts to a chat service, a push service, a webhook or email.
 
     A running node sends a test to a new or changed target. If the test fails, the target is kept
     and the exit status is still 0; scripts can check with `certmesh notify test KIND`.
 
-    A node has one target of each kind. Add the same targets on each standby, so that alerts
-    continue after a failover.
+    There is one target of each kind. On a key holder, it applies to every key holder, so that
+    alerts continue after a failover. Its URL and secret are encrypted in the journal.
     """
     if getattr(ctx.settings.notify, kind) not in ("", url) and not replace:
         raise ConflictError(f"a different {kind} target exists", hint="add --replace to replace it")
-    target = _build_target(ctx, kind, url, options)
+    is_shared = shared_settings.fetch_view(ctx, local=local) is not None
+    target = _build_target(ctx, kind, url, options, is_shared=is_shared)
     values = {f"notify.{kind}": url} | {
         f"notify.{key}": getattr(target, option) or None
         for option, key in OPTION_KEYS[kind].items()
@@ -75,24 +87,29 @@ def add(
     secret_path, ca_path = _get_file_paths(ctx, kind)
     files: dict[Path, bytes | None] = {}
     if options["ca_file"] or not target.ca_file:
-        files[ca_path] = _read_ca_file(ctx, options["ca_file"]) if target.ca_file else None
+        files[ca_path] = (
+            shared_files.read_ca_file(ctx, options["ca_file"]) if target.ca_file else None
+        )
     files[secret_path] = (
         _read_secret(ctx, target, options["secret_file"]) if target.secret_file else None
     )
-    with _replace_files(ctx, files) as have_files_changed:
-        change = change_settings(ctx, values)
+    change = _share_target(ctx, target, values, files) if is_shared else None
+    has_new_files = False
+    if change is None:
+        with _replace_files(ctx, files) as has_new_files:
+            change = shared_settings.change_locally(ctx, shared.FEATURES[kind], values)
     if not ctx.json:  # the URL's path may be a secret
         ctx.screen.line(f"alerts go to {kind} at {urlsplit(url).hostname}")
     if not ctx.settings.notify.on:
         command = ctx.format_command("config unset notify.on")
         ctx.screen.warn(f"notify.on is empty, so only tests are sent; to send alerts: {command}")
-    print_settings_change_notes(ctx, change)
-    is_test_due = change.reload is not None and (change.changed or have_files_changed)
+    is_test_due = change.is_running and (change.changed or has_new_files)
     result = _send_test(ctx, kind) if is_test_due and not no_test else None
     if ctx.json:
         test = result and msgspec.to_builtins(result)
         ctx.screen.print_json(
-            "notify-add", {"target": kind, "changed": change.changed, "test": test}
+            "notify-add",
+            {"target": kind, "changed": change.changed, "test": test, "holders": change.holders},
         )
     test_command = ctx.format_command(f"notify test {kind}")
     if result is None:
@@ -108,23 +125,56 @@ def add(
 
 @click.command(cls=CommandWithGlobalOptions)
 @kind_argument
+@shared_settings.local_option
 @pass_session
-def remove(ctx: CLIContext, *, kind: str) -> None:
-    """Stop sending alerts to a target."""
-    keys = (kind, *OPTION_KEYS[kind].values())
-    change = change_settings(ctx, {f"notify.{key}": None for key in keys})
-    for path in _get_file_paths(ctx, kind):
-        path.unlink(missing_ok=True)
+def remove(ctx: CLIContext, *, kind: str, local: bool) -> None:
+    """Stop sending alerts to a target, from every key holder."""
+    values = dict.fromkeys(shared.FEATURES[kind].keys)
+    change = shared_settings.change(ctx, kind, values, local=local)
+    shared_files.delete_copies(ctx, kind)
     if ctx.json:
-        ctx.screen.print_json("notify-remove", {"target": kind, "changed": change.changed})
+        result = {"target": kind, "changed": change.changed, "holders": change.holders}
+        ctx.screen.print_json("notify-remove", result)
     else:
         ctx.screen.line(
-            f"{kind} target removed" if change.changed else f"there is no {kind} target"
+            f"{kind} target removed {change.scope}"
+            if change.changed
+            else f"there is no {kind} target"
         )
-    print_settings_change_notes(ctx, change)
 
 
-def _build_target(ctx: CLIContext, kind: str, url: str, options: dict[str, Any]) -> NotifyTarget:
+def _share_target(
+    ctx: CLIContext, target: NotifyTarget, values: shared.Values, files: Mapping[Path, bytes | None]
+) -> shared_settings.Outcome | None:
+    """Set the target for all key holders. Return None if the mesh cannot keep secrets yet."""
+    feature, keys = shared.FEATURES[target.kind], OPTION_KEYS[target.kind]
+    if ctx.settings.notify.allow_http and "allow_http" in keys and target.url.startswith("http:"):
+        values = values | {
+            f"notify.{keys['allow_http']}": True
+        }  # other nodes may lack that setting
+    given = {
+        key: content
+        for key, name in values.items()
+        if name and shared.names_file(key) and (content := files.get(ctx.home / name))
+    }
+    shared_files.check_sizes(given)
+    rest = shared_files.build_change(ctx, feature, {k: values[k] for k in values.keys() - given})
+    change = FeatureChange(feature.name, rest.values, rest.files | given)
+    try:
+        outcome = shared_settings.share(
+            ctx, [change], dict.fromkeys(values), hint=shared_settings.LOCAL_HINT
+        )
+    except CALockedError:
+        unlock, share = ctx.format_command("ca unlock"), ctx.format_command("config share")
+        ctx.screen.warn(f"the CA is locked, so only this node gets the target: {unlock}; {share}")
+        return None
+    shared_files.delete_copies(ctx, target.kind)
+    return outcome
+
+
+def _build_target(
+    ctx: CLIContext, kind: str, url: str, options: dict[str, Any], *, is_shared: bool
+) -> NotifyTarget:
     """Return the target as it will be stored, with the names of the node's own file copies."""
     given = {option: value for option, value in options.items() if value}
     if kind == "smtp":
@@ -143,7 +193,10 @@ def _build_target(ctx: CLIContext, kind: str, url: str, options: dict[str, Any])
         given["secret_file"] = secret_path.name
     if options["ca_file"]:
         given["ca_file"] = ca_path.name
-    return NotifyTarget(kind, url, **(_get_options_to_keep(ctx, kind, url) | given))
+    kept = _get_options_to_keep(ctx, kind, url)
+    if not is_shared and kept.get("ca_file", "").startswith(shared.FILE_PREFIX):
+        del kept["ca_file"]  # it belongs to the shared target, and may be removed with it
+    return NotifyTarget(kind, url, **(kept | given))
 
 
 def _get_options_to_keep(ctx: CLIContext, kind: str, url: str) -> dict[str, Any]:
@@ -156,14 +209,8 @@ def _get_options_to_keep(ctx: CLIContext, kind: str, url: str) -> dict[str, Any]
 
 def _get_file_paths(ctx: CLIContext, kind: str) -> tuple[Path, Path]:
     """Return where the secret and the CA file are copied, so that the node can always read them."""
-    return ctx.home / f"notify-{kind}.secret", ctx.home / f"notify-{kind}-ca.pem"
-
-
-def _read_ca_file(ctx: CLIContext, source: str) -> bytes:
-    import ssl  # noqa: PLC0415 (rarely needed)
-
-    chain = read_cert_key_or_csr_file(ctx, source, lambda contents: contents.chain())
-    return "".join(map(ssl.DER_cert_to_PEM_cert, chain)).encode()
+    secret, ca_file = shared_files.get_copy_names(kind)
+    return ctx.home / secret, ctx.home / ca_file
 
 
 def _read_secret(ctx: CLIContext, target: NotifyTarget, source: str | None) -> bytes:

@@ -150,6 +150,9 @@ def _print_status(ctx: CLIContext, view: StatusView, concerns: tuple[str, ...]) 
         rows = [_format_deployment_row(entry, view.now) for entry in deployments]
         screen.print_table(("SERVICE", "HOST", "STATE", "CERTIFICATE"), rows)
         screen.line()
+    if view.unshared:
+        titles, command = ", ".join(view.unshared), ctx.format_command("config share")
+        screen.line(f"note      set only on this node: {titles}; for every key holder: {command}")
     for concern in concerns:
         screen.line(f"warning   {concern}")
     if not concerns:

@@ -9,6 +9,7 @@ import click
 import msgspec
 
 from broker.cli.commands.node.config_set import set_, unset
+from broker.cli.commands.node.config_share import share, unshare
 from broker.cli.context import CLIContext
 from broker.cli.node import settings_file
 from broker.cli.node.home import SettingValues, parse_setting_options
@@ -18,7 +19,14 @@ from broker.display.duration import Duration, format_duration_exact
 from broker.errors import ConflictError, SettingsError
 from broker.runtime.files import ensure_private_directory, write_atomic
 from broker.runtime.paths import resolve_node_paths
-from broker.settings.loading import apply_environment_overrides, check_address_lists, parse_settings
+from broker.settings import shared
+from broker.settings.loading import (
+    apply_environment_overrides,
+    check_address_lists,
+    load_layers,
+    parse_layers,
+    parse_settings,
+)
 from broker.settings.notify_targets import redact_setting
 from broker.settings.sections import HookSettings, Settings
 from broker.wire.hostname import consists_of_dns_labels
@@ -33,7 +41,7 @@ setting_override_option = click.option(
 DURATION_TEXT = Annotated[str, msgspec.Meta(pattern=r"^\d{1,9}(\.\d{1,3})?(ms|s|m|h|d)$")]
 
 
-@click.group(cls=CommandGroup, commands=(set_, unset))
+@click.group(cls=CommandGroup, commands=(set_, unset, share, unshare))
 def config() -> None:
     """Show, change and validate settings."""
 
@@ -46,8 +54,9 @@ def config() -> None:
 def show(ctx: CLIContext, *, section: str, origin: bool, trial: tuple[str, ...]) -> None:
     """Show the effective settings, optionally for one SECTION.
 
-    Precedence, highest first: --setting, environment (CERTMESH_SECTION_KEY), file, default.
-    The paths of notification URLs are left out, because they may be secrets.
+    Precedence, highest first: --setting, environment (CERTMESH_SECTION_KEY), file, the
+    settings that key holders share (mesh), default. The paths of notification URLs are left out,
+    because they may be secrets.
     """
     file, overrides = ctx.settings_file, parse_setting_options(trial)
     settings = _load_effective_settings(ctx, overrides)
@@ -57,6 +66,7 @@ def show(ctx: CLIContext, *, section: str, origin: bool, trial: tuple[str, ...])
         overrides,
         settings_file.parse_toml(settings_file.read_settings_text(file), str(file)),
         str(file),
+        _list_shared_keys(ctx),
     )
     lines = [
         (name, redact_setting(name, value, as_json=ctx.json), source)
@@ -85,30 +95,45 @@ def _load_effective_settings(ctx: CLIContext, overrides: SettingValues) -> Setti
     )
     for (section, key), value in overrides.items():
         raw.setdefault(section, {})[key] = value
-    return parse_settings(raw, "--setting")
+    parse_settings(raw, "--setting")  # so that an error names the option
+    return parse_layers(raw, {}, file).settings
+
+
+def _list_shared_keys(ctx: CLIContext) -> frozenset[str]:
+    """Return the keys whose value in effect is the one that the key holders share."""
+    layers, values = load_layers(ctx.settings_file), shared.read_file(ctx.paths.data)
+    return frozenset(
+        key
+        for name, feature in shared.FEATURES.items()
+        if name not in layers.rejected and not (feature.is_target and feature.keys[0] in layers.own)
+        for key in values.get(name, ())
+    )
 
 
 class SettingOrigins(msgspec.Struct, frozen=True):
-    """Determines whether a setting came from --setting, the environment, the file or a default."""
+    """Determines whether a setting came from --setting, the environment, a file or a default."""
 
     overrides: SettingValues
     file_values: Mapping[str, Any]
     file: str
+    shared_keys: frozenset[str] = frozenset()
 
     def get_setting_origin(self, section: str, key: str) -> str:
-        """Return the source of a value: `--setting`, a variable, the file path or `default`."""
+        """Return a value's source: `--setting`, a variable, the file path, `mesh` or `default`."""
         variable = f"CERTMESH_{section.upper()}_{key.upper()}"
         if (section, key) in self.overrides:
             return "--setting"
         if variable in os.environ:
             return variable
-        return self.file if key in self.file_values.get(section, {}) else "default"
+        if key in self.file_values.get(section, {}):
+            return self.file
+        return "mesh" if f"{section}.{key}" in self.shared_keys else "default"
 
     def get_origin_category(self, source: str) -> str:
         """Return the category of a source, for the --origin column."""
         if source == self.file:
             return "file"
-        return source if source in ("default", "--setting") else "environment"
+        return source if source in ("default", "--setting", "mesh") else "environment"
 
 
 def _iter_settings(settings: Settings, origins: SettingOrigins) -> Iterator[tuple[str, Any, str]]:

@@ -13,6 +13,7 @@ from broker.cli.node.settings_file import format_toml_value, parse_toml, read_se
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.errors import ConflictError, SettingsError
 from broker.host import openssh
+from broker.settings import shared
 from broker.settings.loading import get_setting_types
 from broker.settings.notify_targets import redact_setting
 from broker.settings.values import InvalidChoiceError, parse_setting_text
@@ -41,7 +42,7 @@ def set_(ctx: CLIContext, *, words: tuple[str, ...], dry_run: bool) -> None:
 @dry_run_option
 @pass_session
 def unset(ctx: CLIContext, *, keys: tuple[str, ...], dry_run: bool) -> None:
-    """Return settings to their defaults.
+    """Return settings to their defaults or shared values.
 
     This also removes a misspelled or invalid key that keeps the node from starting.
     """
@@ -151,5 +152,15 @@ def _change_settings_and_print_result(
     for name, value in shown.items():
         state = "is not set" if value is None else f"= {format_toml_value(value)}"
         ctx.screen.line(f"{prefix}{name} {state}")
+    if not dry_run:
+        _note_shared_settings(ctx, values)
     if not dry_run or change.reload is not None:
         print_settings_change_notes(ctx, change)
+
+
+def _note_shared_settings(ctx: CLIContext, values: Mapping[str, object]) -> None:
+    """Say so if a key that was removed still has a value, because the key holders share one."""
+    for name, keys in shared.read_file(ctx.paths.data).items():
+        for key in keys.keys() & {key for key, value in values.items() if value is None}:
+            command = ctx.format_command(f"config unshare {name}")
+            ctx.screen.print_note(f"{key} has the mesh's value; to remove that too: {command}")

@@ -101,6 +101,8 @@ def delete_keys_and_archive_node_state(paths: Paths, marker: LeaveInProgressMark
     try:
         with _hold_broker_lock(paths.lock):
             _delete_private_keys(paths.certificates)
+            paths.shared_settings.unlink(missing_ok=True)
+            paths.shared_secrets.unlink(missing_ok=True)
             if paths.authority.exists():
                 _delete_unlock_credentials(paths.ca_unlock_secret_file.parent)
             ensure_private_directory(archive_dir)

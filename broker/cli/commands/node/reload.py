@@ -10,6 +10,7 @@ from broker.clock import boottime_ms
 from broker.display.duration import format_duration
 from broker.errors import UnavailableError
 from broker.runtime.exit_codes import Exit
+from broker.settings.loading import load_layers
 
 
 @click.command(cls=CommandWithGlobalOptions, name="reload")
@@ -32,7 +33,7 @@ def reload_node(ctx: CLIContext, *, dry_run: bool) -> int:
             f"the node in {ctx.home} is not running", hint=ctx.format_command("up")
         )
     reload.check_reload_is_possible(ctx, supervisor)
-    reload_plan.check_listen_addresses_bindable(ctx.settings)
+    reload_plan.check_listen_addresses_bindable(load_layers(ctx.settings_file).unshared)
     plan = reload.plan_reload(ctx, supervisor)
     if dry_run:
         _print_reload_result(ctx, plan, 0.0)

@@ -14,6 +14,7 @@ from broker.display.duration import format_duration
 from broker.errors import ConflictError, NotFoundError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
+from broker.settings.loading import load_layers
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -33,7 +34,7 @@ def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
             hint=f"to run it now: {ctx.format_command('sync')}",
         )
     reject_dirs_other_users_could_create(ctx.paths)
-    reload_plan.check_listen_addresses_bindable(ctx.settings)
+    reload_plan.check_listen_addresses_bindable(load_layers(ctx.settings_file).unshared)
     supervisor = Supervisor(ctx.paths)
     supervisor.resume_if_suspended()
     programs = supervisor.list_programs()

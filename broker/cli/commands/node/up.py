@@ -21,6 +21,7 @@ from broker.cli.node.readiness import (
     check_readiness,
     choose_log_to_show_after_timeout,
 )
+from broker.cli.node.reload import update_broker_settings
 from broker.cli.node.subprocesses import read_log_tail
 from broker.cli.node.supervisor import Supervisor, build_supervisord_environment
 from broker.cli.node.timer import leave_timer_mode
@@ -156,6 +157,7 @@ def _sync_processes_with_settings(ctx: CLIContext, supervisor: Supervisor) -> No
     """Start and stop processes of a running node to match its settings."""
     if supervisord_conf.is_supervisord_conf_generated(ctx.paths):
         check_process_users_match_settings(supervisor, ctx.settings, ctx.format_command("down"))
+        update_broker_settings(ctx)
         changed = get_service_names_for_process_groups(supervisor.apply_config_changes())
         if changed:
             ctx.screen.print_note(

@@ -6,6 +6,7 @@ from typing import Any
 import click
 import msgspec
 
+from broker.cli.commands.recovery.backup_schedule import schedule
 from broker.cli.commands.recovery.restore import (
     create_temporary_node_home,
     find_nonlocal_listen_addresses,
@@ -35,7 +36,7 @@ CREATE_TIMEOUT_MS = 600_000
 DIGEST_PREFIX_LENGTH = 16
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, commands=(schedule,))
 def backup() -> None:
     """Create, list, verify and restore CA backups."""
 

@@ -173,7 +173,11 @@ def _summarize_primary_loss_drill(
     assert successor is not None
     assert takeover_ms is not None
     prefix = f"this mesh would survive the loss of its primary: {successor.host} takes over within"
-    return f"{prefix} {format_duration(takeover_ms / 1000)}{f'; {counts}' if warnings else ''}"
+    lost = ", ".join(dict.fromkeys(gap.title for gap in successor.gaps))
+    summary = (
+        f"{prefix} {format_duration(takeover_ms / 1000)}{f', but without {lost}' if lost else ''}"
+    )
+    return f"{summary}; {counts}" if warnings else summary
 
 
 def _build_primary_loss_drill_json(

@@ -68,6 +68,10 @@ class FailoverForecast(msgspec.Struct, frozen=True):
     def iter_drill_results(self) -> Iterator[DrillCheckResult]:
         """Yield the drill steps in display order."""
         yield from self._iter_standby_readiness_results()
+        for standby in standby_text.list_standbys(self.view.lines):
+            for gap in standby.gaps:
+                detail = standby_text.format_gap(standby, gap)
+                yield DrillCheckResult(f"{gap.feature} on {standby.host}", "warn", detail, gap.hint)
         yield self._build_takeover_candidate_drill_result()
         yield self._build_takeover_time_result()
         yield self._build_ca_outage_tolerance_result()

@@ -19,6 +19,8 @@ from broker.display import standby_text
 from broker.display.duration import Duration
 from broker.errors import ConflictError, MeshError, NotPrimaryError
 from broker.runtime.exit_codes import Exit
+from broker.settings.loading import load_layers
+from broker.settings.shared import FEATURES
 from broker.wire.failover import (
     ListStandbys,
     NominateStandby,
@@ -97,11 +99,8 @@ def nominate(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
     """
     api, started_ms = ctx.create_api_client(), boottime_ms()
     nominated = ctx.unless_done(lambda: api.call(NominateStandby(host)))
-    if not ctx.node_option and ctx.settings.listen.acme:
-        ctx.screen.print_note(
-            f"to keep ACME available after a failover, run this on {host} once it is ready: "
-            "certmesh acme enable"
-        )
+    if not ctx.node_option:
+        _note_what_standby_needs(ctx, host)
     if wait is None:
         nominated_text = f"{host} is nominated and will fetch the CA key automatically"
         message = nominated_text if nominated is not None else f"{host} is a standby"
@@ -123,6 +122,20 @@ def nominate(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
         ctx, "standby-nominate", f"{host} is ready after {took_s:.1f} s", payload
     )
     return Exit.OK
+
+
+def _note_what_standby_needs(ctx: CLIContext, host: str) -> None:
+    """Say what does not reach a new standby by itself."""
+    own = load_layers(ctx.settings_file).own
+    titles = [f.title for f in FEATURES.values() if own.get(f.keys[0]) and f.is_on(ctx.settings)]
+    if titles:
+        ctx.screen.print_note(
+            f"to keep {', '.join(titles)} after a failover: {ctx.format_command('config share')}"
+        )
+    if ctx.settings.listen.acme and not ctx.settings.acme.url:
+        ctx.screen.print_note(
+            f"ACME clients need a DNS record for {host}: {ctx.format_command('acme show')}"
+        )
 
 
 class _StandbyNominationWatcher:

@@ -1,0 +1,194 @@
+"""Change a feature's settings for all key holders, or for this node only.
+
+A command on a running key holder changes the mesh. On a plain member, on a stopped node and with
+`--local`, it edits certmesh.toml.
+"""
+
+import contextlib
+import os
+from collections.abc import Iterable, Mapping, Sequence
+
+import click
+import msgspec
+
+from broker.cli.context import CLIContext
+from broker.cli.node import settings_change, settings_file
+from broker.cli.node.supervisor import Supervisor
+from broker.cli.settings_backup import back_up_settings
+from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.errors import DeadlineError, MeshError, NotFoundError, SettingsError
+from broker.settings import loading, shared
+from broker.settings.advertised_addresses import split_host_and_port
+from broker.wire.sharing import (
+    FeatureChange,
+    GetSharedSettings,
+    ReloadSettings,
+    SharedSettingsView,
+    ShareSettings,
+)
+
+APPLY_TIMEOUT_MS = 60_000
+LOCAL_HINT = "to change only this node, add --local"
+
+local_option = click.option(
+    "--local", is_flag=True, help="Change only this node. Its own setting overrides the mesh's."
+)
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    """The result of a change.
+
+    Attributes:
+        is_running: Whether this node is running and has applied it.
+        holders: The key holders to which it applies. It is empty if only this node was changed.
+    """
+
+    changed: bool
+    is_running: bool
+    holders: tuple[str, ...] = ()
+
+    @property
+    def scope(self) -> str:
+        """Where the change applies, for a sentence."""
+        return "on every key holder" if self.holders else "on this node"
+
+
+def change(ctx: CLIContext, name: str, values: Mapping[str, object], *, local: bool) -> Outcome:
+    """Change the settings of a feature that has no files, and wait until this node applies them.
+
+    `values` are as for `change_settings`. The first change of a feature also shares this node's
+    other settings for it.
+
+    Raises:
+        MeshError: The values are invalid, or the mesh cannot be changed now.
+    """
+    feature, view = shared.FEATURES[name], fetch_view(ctx, local=local)
+    if view is None:
+        return change_locally(ctx, feature, values)
+    if any(value is not None for value in values.values()):
+        settings_change.change_settings(ctx, values, dry_run=True)  # also tries to bind the port
+        if name not in view.shared:
+            values = read_own_values(ctx, feature) | dict(values)
+    patch, kept = convert_listener(ctx, feature, values)
+    own = dict.fromkeys(values) | kept
+    return share(ctx, [FeatureChange(name, patch)], own, hint=LOCAL_HINT)
+
+
+def fetch_view(ctx: CLIContext, *, local: bool = False) -> SharedSettingsView | None:
+    """Return the state of the shared settings, or None if a change can only be local."""
+    ctx.require_settings_file()
+    if local or ctx.node_option or ctx.paths.timer.exists():
+        return None
+    api = ctx.create_api_client()
+    # The console of a running node may be restarting.
+    wait_ms = (
+        0 if Supervisor(ctx.paths).list_programs() is None else ctx.get_timeout_ms_or_default()
+    )
+    try:
+        view = poll_until_result_or_timeout(lambda: api.call(GetSharedSettings()), wait_ms)
+    except NotFoundError:
+        return None  # an older release is running, which the local change reports
+    except MeshError:
+        if wait_ms:
+            raise
+        return None
+    return view if view is not None and view.holders else None
+
+
+def change_locally(
+    ctx: CLIContext, feature: shared.Feature, values: Mapping[str, object]
+) -> Outcome:
+    """Edit certmesh.toml. Turning off a shared feature needs an explicit empty value there."""
+    switch, is_shared = feature.keys[0], shared.read_file(ctx.paths.data).get(feature.name, {})
+    if switch in is_shared and switch in values and values[switch] is None:
+        values = {**values, switch: ""}
+    result = settings_change.change_settings(ctx, values)
+    settings_change.print_settings_change_notes(ctx, result)
+    if switch in is_shared and result.changed:
+        keys = " ".join(key for key, value in values.items() if value is not None)
+        undo = ctx.format_command(f"config unset {keys}")
+        ctx.screen.print_note(f"only this node was changed; to follow the mesh again: {undo}")
+    return Outcome(result.changed, result.reload is not None)
+
+
+def read_own_values(ctx: CLIContext, feature: shared.Feature) -> shared.Values:
+    """Return this node's own settings for a feature."""
+    own = loading.load_layers(ctx.settings_file).own
+    return {key: own[key] for key in feature.keys if key in own}
+
+
+def convert_listener(
+    ctx: CLIContext, feature: shared.Feature, values: Mapping[str, object]
+) -> tuple[shared.Values, shared.Values]:
+    """Return the values to share, and the listener if this node must keep its own address."""
+    patch: shared.Values = dict(values)
+    if feature.listener not in patch:
+        return patch, {}
+    address = patch[feature.listener]
+    port = split_host_and_port(address)[1] if address else 0
+    patch[feature.listener] = f":{port}" if address else None
+    is_custom = address and address != shared.build_listen_address(ctx.settings.listen, port)
+    return patch, {feature.listener: address} if is_custom else {}
+
+
+def share(
+    ctx: CLIContext, changes: Sequence[FeatureChange], own: Mapping[str, object], hint: str = ""
+) -> Outcome:
+    """Change the shared settings, then this node's `own`, and wait until this node applies both.
+
+    `own` is as for `change_settings`. `hint` is added to the hint of a refusal.
+    """
+    api, timeout_ms = ctx.create_api_client(), ctx.get_timeout_ms_or_default(APPLY_TIMEOUT_MS)
+    try:
+        stored = api.call(ShareSettings(tuple(changes)))
+    except MeshError as error:
+        if not isinstance(error, SettingsError):
+            error.hint = "; ".join(filter(None, (error.hint, hint)))
+        raise
+
+    def has_arrived() -> bool | None:
+        return api.call(GetSharedSettings()).sequence >= stored.sequence or None
+
+    def fetch_settled_view() -> SharedSettingsView | None:
+        view = api.call(GetSharedSettings())
+        return view if view.is_settled else None
+
+    # Without its own settings, a standby would stop the feature until the shared ones arrive.
+    if not poll_until_result_or_timeout(has_arrived, timeout_ms):
+        raise DeadlineError(
+            "the change is stored on the primary, but has not reached this node yet",
+            hint=f"see {ctx.format_command('standby list')}, then repeat the command",
+        )
+    has_file_changed = _edit_own_settings(ctx, own)
+    view = poll_until_result_or_timeout(lambda: api.call(ReloadSettings()), timeout_ms)
+    assert view is not None
+    if poll_until_result_or_timeout(fetch_settled_view, timeout_ms) is None:
+        ctx.screen.warn(f"this node's processes are still restarting: {ctx.format_command('ps')}")
+    ctx.invalidate_settings()
+    _warn_about_overrides(ctx, view, (each.feature for each in changes))
+    return Outcome(bool(stored.changed) or has_file_changed, is_running=True, holders=view.holders)
+
+
+def _edit_own_settings(ctx: CLIContext, values: Mapping[str, object]) -> bool:
+    """Edit certmesh.toml without restarting anything, and return whether it changed."""
+    for name in values:
+        if (variable := f"CERTMESH_{name.replace('.', '_').upper()}") in os.environ:
+            ctx.screen.warn(f"the environment variable {variable} overrides {name}")
+    text = settings_file.read_settings_text(ctx.settings_file)
+    if settings_change.set_toml_values(text, values) == text:
+        return False
+    settings_change.edit_settings(
+        ctx, lambda current: settings_change.set_toml_values(current, values), reload=False
+    )
+    with contextlib.suppress(OSError):
+        back_up_settings(ctx.settings_file)
+    return True
+
+
+def _warn_about_overrides(ctx: CLIContext, view: SharedSettingsView, names: Iterable[str]) -> None:
+    for name in names:
+        key = shared.FEATURES[name].keys[0]
+        for host in view.overrides.get(name, ()):
+            ctx.screen.warn(
+                f"{host} keeps its own {key}; for it to follow the mesh, repeat this command there"
+            )

@@ -1,0 +1,82 @@
+"""Compare what the key holders report, to find what a standby's takeover would lose."""
+
+from collections.abc import Iterator, Sequence
+
+from broker.settings import shared
+from broker.sharing import observe
+from broker.sharing.state import SharingState
+from broker.units import Millis
+from broker.wire.sharing import FailoverGap, FeatureReport
+
+Reports = Sequence[FeatureReport]
+
+
+def find(sharing: SharingState, standby: str, now_ms: Millis) -> tuple[FailoverGap, ...]:
+    """Return what the primary provides and `standby` could not."""
+    election = sharing.node.election
+    if election is None or election.leader is None:
+        return ()
+    primary = election.leader.host
+    provided = _get_reports(sharing, primary, now_ms) or ()
+    offered = _get_reports(sharing, standby, now_ms)
+    if offered is None:
+        return tuple(_describe_old_release(provided, standby))
+    # Each node applies a change on its own, and reports it with its next probe.
+    is_changing = sharing.changed_ms and now_ms - sharing.changed_ms < observe.STARTUP_MS
+    return tuple(compare(primary, provided, standby, offered, is_changing=bool(is_changing)))
+
+
+def _get_reports(sharing: SharingState, host: str, now_ms: Millis) -> Reports | None:
+    """Return a key holder's reports, or None if its release sends none."""
+    if host == sharing.node.host:
+        return observe.report_features(sharing, now_ms)
+    claim = sharing.failover.role_reports.get(host)
+    return claim.features if claim is not None else ()
+
+
+def _describe_old_release(provided: Reports, standby: str) -> Iterator[FailoverGap]:
+    for report in provided:
+        # Every release makes backups by default.
+        if report.is_on and report.feature not in {"backup", "notify"}:
+            reason = "its release is too old to receive shared settings or to report its own"
+            yield _build_gap(report.feature, reason, f"upgrade certmesh on {standby}")
+
+
+def compare(
+    primary: str, provided: Reports, standby: str, offered: Reports, *, is_changing: bool = False
+) -> Iterator[FailoverGap]:
+    """Yield the differences that matter.
+
+    With `is_changing`, a difference that neither node's own settings explain is left out.
+    """
+    by_name = {report.feature: report for report in offered}
+    for wanted in provided:
+        found = by_name.get(wanted.feature, FeatureReport(wanted.feature, is_on=False))
+        feature = shared.FEATURES.get(wanted.feature)
+        if not wanted.is_on or found.problem or feature is None:
+            continue
+        if found.is_on:
+            keys = [k for k, digest in wanted.digests.items() if found.digests.get(k) != digest]
+        else:  # a missing target is reported once, not also as missing options
+            keys = [feature.keys[0]] if feature.name != "notify" else []
+        own = [key for key in keys if key in found.own]
+        if own:
+            effect = "differs from the primary's" if found.is_on else "turns it off"
+            unset = " ".join(found.own if feature.is_target else own)
+            hint = f"on {standby}: certmesh config unset {unset}"
+            yield _build_gap(feature.name, f"its own setting {own[0]} {effect}", hint)
+        elif unshared := [key for key in keys if key in wanted.own]:
+            hint = f"on {primary}: certmesh config share"
+            yield _build_gap(feature.name, f"{unshared[0]} is set only on {primary}", hint)
+        elif keys and not is_changing:
+            hint = f"on {standby}: certmesh status"
+            yield _build_gap(feature.name, "it has not applied the shared settings", hint)
+    for found in offered:
+        if found.problem:
+            yield _build_gap(found.feature, found.problem, found.hint)
+
+
+def _build_gap(name: str, reason: str, hint: str) -> FailoverGap:
+    feature = shared.FEATURES.get(name)
+    title = feature.title if feature else "the CRL URL" if name == observe.CRL_URL else name
+    return FailoverGap(name, title, reason, hint)

@@ -1,0 +1,31 @@
+"""The journal record of the settings that all key holders share."""
+
+from typing import Annotated
+
+from msgspec import Meta, field
+
+from broker.wire.base import JournalRecord
+from broker.wire.ids import Text
+
+SettingValue = (
+    bool
+    | Annotated[int, Meta(ge=0, le=2**31)]
+    | Annotated[str, Meta(max_length=4096)]
+    | Annotated[tuple[Text, ...], Meta(max_length=64)]
+)
+
+
+class SettingsShared(JournalRecord, frozen=True, tag="settings.shared"):
+    """A feature's settings were set for all key holders. They replace its earlier ones.
+
+    Secret settings are in `ciphertext` instead of `values`, encrypted with the key `key_id`. If
+    both are empty, the feature is no longer shared. `resealed` is true if a rollover only
+    re-encrypted the same settings.
+    """
+
+    feature: Text
+    values: dict[str, SettingValue] = field(default_factory=dict)
+    key_id: Text = ""
+    nonce: bytes = b""
+    ciphertext: bytes = b""
+    resealed: bool = False

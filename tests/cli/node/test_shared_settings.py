@@ -1,0 +1,102 @@
+"""Commands on a key holder change the mesh's settings, and `--local` only the node's own."""
+
+from pathlib import Path
+
+import pytest
+
+from broker.runtime.exit_codes import Exit
+from broker.settings.loading import load_layers
+from broker.wire.ids import Service
+from broker.wire.sharing import GetSharedFiles, SharedFiles
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.mesh.in_process_broker import InProcessBroker
+
+URL, SECRET = "https://hooks.example.org/T0K3N", "0123456789abcdef0123"
+ADD = ("notify", "add", "webhook", URL, "--no-test", "--json")
+
+
+@pytest.fixture(autouse=True)
+def _ports_open_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No workers run here, so do not wait for their ports."""
+    for module in ("guests.acme", "certificates.trust_page"):
+        monkeypatch.setattr(f"broker.cli.commands.{module}.accepts_tcp_connections", bool)
+
+
+def get_files(broker: InProcessBroker) -> dict[str, bytes]:
+    files = broker.ask(Service.NOTIFY, GetSharedFiles(), SharedFiles).files
+    return {name.rpartition(".")[2]: content.strip() for name, content in files.items()}
+
+
+def get_origin(certmesh: Certmesh, key: str) -> tuple[object, str]:
+    entry = certmesh("config", "show", "--json").body["settings"][key]
+    return entry["value"], Path(entry["origin"]).name
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_acme_is_shared_and_a_local_setting_overrides_it(certmesh: Certmesh) -> None:
+    result = certmesh("acme", "enable", "--mode", "open", "--json").body
+    assert (result["changed"], result["holders"]) == (True, ["atlas"])
+    assert certmesh("acme", "enable", "--json").body["changed"] is False
+    assert get_origin(certmesh, "listen.acme") == ("[::]:7646", "mesh")
+    assert certmesh("acme", "disable", "--local", "--json").body["holders"] == []
+    assert get_origin(certmesh, "listen.acme") == ("", "certmesh.toml")
+    assert certmesh("acme", "enable", "--local", "--port", "8646").status == Exit.OK
+    assert certmesh("acme", "disable", "--json").body["changed"] is True
+    assert get_origin(certmesh, "listen.acme") == ("", "default")
+    assert get_origin(certmesh, "acme.mode") == ("open", "mesh")
+
+
+def test_target_and_its_files_are_shared_and_removed(
+    real_broker: InProcessBroker, certmesh: Certmesh, tmp_path: Path
+) -> None:
+    (ca_file := tmp_path / "ca.pem").write_text(real_broker.subsystems.node.membership.root_pem)
+    words = (*ADD, "--secret-file", "-")
+    assert certmesh(*words, "--ca-file", str(ca_file), typed=SECRET).body["changed"] is True
+    assert certmesh(*words, typed=SECRET).body["changed"] is False  # and it keeps the CA file
+    files = get_files(real_broker)
+    assert files == {
+        "webhook_secret_file": SECRET.encode(),
+        "webhook_ca_file": ca_file.read_bytes().strip(),
+    }
+    assert load_layers(real_broker.paths.settings).own == {}
+    assert not list(real_broker.paths.home.glob("notify-*"))
+    audit = certmesh("audit", "show", "--json")
+    assert ("settings.shared" in audit.out, "T0K3N" in audit.out) == (True, False)
+    assert certmesh("notify", "remove", "webhook", "--local").status == Exit.OK
+    assert get_origin(certmesh, "notify.webhook") == ("", "certmesh.toml")
+    assert certmesh("notify", "remove", "webhook", "--json").body["changed"] is True
+    assert (get_origin(certmesh, "notify.webhook"), get_files(real_broker)) == (("", "default"), {})
+
+
+def test_config_share_moves_own_settings_to_the_mesh(
+    real_broker: InProcessBroker, certmesh: Certmesh
+) -> None:
+    certmesh(*ADD, "--local", "--secret-file", "-", typed=SECRET)
+    certmesh("trust", "page", "--enable", "--local")
+    certmesh("config", "set", "listen.acme=127.0.0.1:7646", "backup.keep=3")
+    before = load_layers(real_broker.paths.settings).settings
+    result = certmesh("config", "share", "--json").body
+    assert result["features"] == ["acme", "trust-page", "backup", "webhook"]
+    layers = load_layers(real_broker.paths.settings)
+    assert layers.own == {"listen.acme": "127.0.0.1:7646"}  # sharing must not widen the address
+    assert (layers.settings.listen, layers.settings.backup) == (before.listen, before.backup)
+    assert get_files(real_broker) == {"webhook_secret_file": SECRET.encode()}
+    assert certmesh("config", "share", "--json").body["changed"] is False
+    assert certmesh("config", "unshare", "trust-page", "--json").body["changed"] is True
+    assert get_origin(certmesh, "listen.http") == ("", "default")
+
+
+def test_backup_schedule(real_broker: InProcessBroker, certmesh: Certmesh) -> None:
+    result = certmesh("backup", "schedule", "--every", "12h", "--keep", "3", "--json").body
+    assert (result["every_s"], result["keep"], result["holders"]) == (43_200, 3, ["atlas"])
+    assert real_broker.subsystems.backups.settings.backup.keep == 3
+    assert certmesh("backup", "schedule", "--off", "--every", "1h").status == Exit.USAGE
+    assert certmesh("backup", "schedule", "--off", "--local", "--json").body["every_s"] == 0
+    assert "mesh's value" in certmesh("config", "unset", "backup.every").err
+    assert certmesh("backup", "schedule", "--json").body["every_s"] == 43_200
+
+
+@pytest.mark.usefixtures("member_home")
+def test_stopped_node_changes_only_itself(certmesh: Certmesh) -> None:
+    assert certmesh(*ADD).body["holders"] == []
+    assert certmesh("config", "share").status == Exit.CONFLICT
