@@ -36,6 +36,7 @@ class Feature(msgspec.Struct, frozen=True):
         keys: Its settings. The first one turns it on, and may be a listener.
         programs: The workers that restart when it changes. The first one provides it.
         is_secret: Whether its values are encrypted in the journal.
+        uses_ca_name: Whether clients connect to it by the DNS name that all key holders share.
     """
 
     name: str
@@ -43,6 +44,7 @@ class Feature(msgspec.Struct, frozen=True):
     keys: tuple[str, ...]
     programs: tuple[Service, ...] = ()
     is_secret: bool = False
+    uses_ca_name: bool = False
 
     @property
     def listener(self) -> str:
@@ -78,9 +80,19 @@ _NOTIFY_KEYS = ("notify.on", "notify.timeout", "notify.allow_http", "notify.ca_f
 FEATURES: Mapping[str, Feature] = {
     feature.name: feature
     for feature in (
-        Feature("acme", "ACME", _ACME_KEYS, (Service.ACME, Service.VALIDATOR)),
+        Feature("acme", "ACME", _ACME_KEYS, (Service.ACME, Service.VALIDATOR), uses_ca_name=True),
         Feature(
-            "trust-page", "the trust page", ("listen.http",), (Service.GATEWAY, Service.CONSOLE)
+            "dashboard",
+            "the dashboard",
+            ("listen.dashboard_https",),
+            (Service.CONSOLE,),
+            uses_ca_name=True,
+        ),
+        Feature(
+            "trust-page",
+            "the trust page",
+            ("listen.http", "ocsp.enabled"),
+            (Service.GATEWAY, Service.CONSOLE),
         ),
         Feature("backup", "scheduled backups", ("backup.every", "backup.keep")),
         Feature("notify", "the alert options", _NOTIFY_KEYS, (Service.NOTIFY,), is_secret=True),

@@ -32,7 +32,8 @@ RESOLVE_INTERVAL_MS = 300_000
 RESOLVE_RETRY_MS = 15_000
 TEXT_LENGTH_MAX = 512
 COMPARED_KEYS = frozenset(
-    {"acme.mode", "acme.url", "notify.on", "notify.smtp_to", *(f"notify.{k}" for k in OPTION_KEYS)}
+    {"acme.mode", "acme.url", "ocsp.enabled", "notify.on", "notify.smtp_to"}
+    | {f"notify.{kind}" for kind in OPTION_KEYS}
 )
 """With the listeners' ports, the settings whose values clients and recipients would miss."""
 
@@ -142,7 +143,7 @@ def _check_errors(sharing: SharingState, feature: shared.Feature) -> Finding | N
         is_current = not sharing.outdated.get(worker.pid)
         if is_current and worker.beat.last_error and port not in worker.beat.ports:
             return _advise(sharing, worker.beat.last_error, f"certmesh logs {worker.service}")
-    return _check_acme_name(sharing) if feature.name == "acme" else None
+    return _check_ca_name(sharing, feature)
 
 
 def _check_started(sharing: SharingState, feature: shared.Feature) -> Finding | None:
@@ -156,7 +157,7 @@ def _check_started(sharing: SharingState, feature: shared.Feature) -> Finding | 
     port = _get_port(sharing, feature)
     if port and not any(port in worker.beat.ports for worker in workers):
         return _advise(sharing, f"it is not listening on port {port}", "certmesh reload")
-    name = _get_acme_name(sharing) if service == Service.ACME else ""
+    name = _get_ca_name(sharing, feature)
     if name and certificate_has_name(sharing.node, name) is False:
         return _advise(sharing, f"its certificate does not include {name}", "certmesh cert renew")
     return None
@@ -167,14 +168,13 @@ def _get_port(sharing: SharingState, feature: shared.Feature) -> int:
     return split_host_and_port(address)[1]
 
 
-def _get_acme_name(sharing: SharingState) -> str:
-    """Return the name by which ACME clients connect to the key holders, or ""."""
-    settings = sharing.settings
-    if not settings.listen.acme or settings.acme.url or sharing.node.get_mesh_row() is None:
+def _get_ca_name(sharing: SharingState, feature: shared.Feature) -> str:
+    """Return the name by which a feature's clients connect to the key holders, or ""."""
+    is_proxied = feature.name == "acme" and sharing.settings.acme.url
+    if not feature.uses_ca_name or is_proxied or not feature.is_on(sharing.settings):
         return ""
-    return (
-        get_dns_name_shared_by_ca_nodes(sharing.authority) if apply.is_key_holder(sharing) else ""
-    )
+    has_roster = sharing.node.get_mesh_row() is not None and apply.is_key_holder(sharing)
+    return get_dns_name_shared_by_ca_nodes(sharing.authority) if has_roster else ""
 
 
 def _get_crl_host(sharing: SharingState) -> str:
@@ -182,14 +182,14 @@ def _get_crl_host(sharing: SharingState) -> str:
     return (urlsplit(mesh.policy.crl_url).hostname or "") if mesh and mesh.policy.crl_url else ""
 
 
-def _check_acme_name(sharing: SharingState) -> Finding | None:
-    name = _get_acme_name(sharing) if sharing.addresses else ""
+def _check_ca_name(sharing: SharingState, feature: shared.Feature) -> Finding | None:
+    name = _get_ca_name(sharing, feature) if sharing.addresses else ""
     if name not in sharing.addresses or _leads_to(sharing, name, sharing.node.addresses):
         return None
     hint = _format_record_hint(sharing, name)
     if sharing.addresses[name]:
         return f"{name} does not resolve to it", hint
-    return f"{name} is not in DNS", f"{hint}, or to /etc/hosts on it and on every ACME client"
+    return f"{name} is not in DNS", f"{hint}, or to /etc/hosts on it and on every client"
 
 
 def _check_crl_url(sharing: SharingState) -> Finding | None:
@@ -225,7 +225,8 @@ def _expand(sharing: SharingState, addresses: tuple[str, ...]) -> frozenset[str]
 
 
 def _iter_names(sharing: SharingState) -> Iterator[str]:
-    if names := list(filter(None, (_get_acme_name(sharing), _get_crl_host(sharing)))):
+    ca_names = (_get_ca_name(sharing, feature) for feature in shared.FEATURES.values())
+    if names := list(filter(None, (*ca_names, _get_crl_host(sharing)))):
         yield from names
         yield from sharing.node.addresses
         for other in sharing.node.get_other_key_holder_endpoints().values():
@@ -253,5 +254,6 @@ def _store_addresses(sharing: SharingState, now_ms: Millis, _batch: Batch, resul
         return
     sharing.addresses = result
     is_complete = result.keys() >= set(_iter_names(sharing))
-    if is_complete and not _check_acme_name(sharing) and not _check_crl_url(sharing):
+    findings = (_check_ca_name(sharing, feature) for feature in shared.FEATURES.values())
+    if is_complete and not any(findings) and not _check_crl_url(sharing):
         sharing.resolve_at_ms = now_ms + RESOLVE_INTERVAL_MS

@@ -52,7 +52,8 @@ def page(
     change = shared_settings.Outcome(changed=False, is_running=False)
     if enable is not None or port:
         address = None if enable is False else _choose_listen_address(ctx, port)
-        change = shared_settings.change(ctx, "trust-page", {"listen.http": address}, local=local)
+        values = {"listen.http": address, "ocsp.enabled": True if address else None}
+        change = shared_settings.change(ctx, "trust-page", values, local=local)
     is_starting = change.is_running
     url, listen = get_trust_page_url(ctx.settings), ctx.settings.listen.http
     is_serving = bool(url) and bool(

@@ -10,8 +10,8 @@ import msgspec
 from broker.cli import user_files
 from broker.cli.commands.guests.output import choose_output_files, write_certificate_output_files
 from broker.cli.context import CLIContext
+from broker.cli.node import shared_settings
 from broker.cli.node.readiness import accepts_tcp_connections
-from broker.cli.node.settings_change import change_settings, print_settings_change_notes
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
@@ -113,9 +113,10 @@ def dashboard() -> None:
     type=click.IntRange(1, 65_535),
     help=f"Port to listen on (default: {DEFAULT_DASHBOARD_HTTPS_PORT}).",
 )
+@shared_settings.local_option
 @pass_session
-def enable(ctx: CLIContext, *, port: int | None) -> int:
-    """Serve the dashboard over HTTPS, and print its URL.
+def enable(ctx: CLIContext, *, port: int | None, local: bool) -> int:
+    """Serve the dashboard on every key holder, and print its URL.
 
     Exits with status 3 if the port does not open.
     """
@@ -124,9 +125,10 @@ def enable(ctx: CLIContext, *, port: int | None) -> int:
     host, _ = split_host_and_port(listen.dashboard_https or listen.enroll or listen.mesh)
     port = port or split_host_and_port(listen.dashboard_https)[1] or DEFAULT_DASHBOARD_HTTPS_PORT
     listen_at = join_host_port(host or "::", port)
-    change = change_settings(ctx, {"listen.dashboard_https": listen_at})
-    print_settings_change_notes(ctx, change)
-    timeout_ms = OPEN_TIMEOUT_MS if change.reload is not None else 0
+    change = shared_settings.change(
+        ctx, "dashboard", {"listen.dashboard_https": listen_at}, local=local
+    )
+    timeout_ms = OPEN_TIMEOUT_MS if change.is_running else 0
     is_serving = bool(
         poll_until_result_or_timeout(lambda: accepts_tcp_connections(listen_at) or None, timeout_ms)
     )
@@ -136,7 +138,7 @@ def enable(ctx: CLIContext, *, port: int | None) -> int:
         ctx.screen.print_json("dashboard-enable", to_json_value(result))
     else:
         _print_address(ctx, address)
-        ctx.screen.print_note(f"open TCP port {port} in the firewall, if there is one")
+        ctx.screen.print_note(f"open TCP port {port} in any firewall {change.scope}")
         ctx.screen.print_note(f"to let someone in: {ctx.format_command(GRANT_EXAMPLE)}")
     if not is_serving:
         command = ctx.format_command("logs console")
@@ -146,20 +148,20 @@ def enable(ctx: CLIContext, *, port: int | None) -> int:
 
 
 @dashboard.command()
+@shared_settings.local_option
 @pass_session
-def disable(ctx: CLIContext) -> None:
+def disable(ctx: CLIContext, *, local: bool) -> None:
     """Stop serving the dashboard permanently.
 
     Grants are kept, and `certmesh open` still works.
     """
-    change = change_settings(ctx, {"listen.dashboard_https": None})
-    print_settings_change_notes(ctx, change)
+    change = shared_settings.change(ctx, "dashboard", {"listen.dashboard_https": None}, local=local)
     if ctx.json:
         result = ListenerResult(change.changed, serving=False, address=DashboardAddress())
         ctx.screen.print_json("dashboard-disable", to_json_value(result))
     else:
         ctx.screen.line(
-            f"the permanent dashboard is {'' if change.changed else 'already '}disabled"
+            f"the permanent dashboard is {'' if change.changed else 'already '}disabled {change.scope}"
         )
 
 

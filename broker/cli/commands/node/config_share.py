@@ -28,9 +28,10 @@ class SharingResult(msgspec.Struct, frozen=True):
 def share(ctx: CLIContext, *, names: tuple[str, ...]) -> None:
     """Apply this node's own settings to every key holder.
 
-    Moves the settings for ACME, the trust page, alerts and the backup schedule from certmesh.toml
-    to the mesh. FEATURE limits that to acme, trust-page, backup, notify (the options for all
-    alerts) or a kind of alert target, such as webhook. Other key holders may then open ports.
+    Moves the settings for ACME, the dashboard, the trust page, alerts and the backup schedule from
+    certmesh.toml to the mesh. Other key holders may then open ports. FEATURE limits that to acme,
+    dashboard, trust-page, backup, notify (the options for all alerts) or a kind of alert target,
+    such as webhook.
     """
     holders = _require_running_key_holder(ctx)
     changes: list[FeatureChange] = []
