@@ -160,9 +160,8 @@ def disable(ctx: CLIContext, *, local: bool) -> None:
         result = ListenerResult(change.changed, serving=False, address=DashboardAddress())
         ctx.screen.print_json("dashboard-disable", to_json_value(result))
     else:
-        ctx.screen.line(
-            f"the permanent dashboard is {'' if change.changed else 'already '}disabled {change.scope}"
-        )
+        state = "disabled" if change.changed else "already disabled"
+        ctx.screen.line(f"the permanent dashboard is {state} {change.scope}")
 
 
 @dashboard.command()
