@@ -20,6 +20,7 @@ from broker.failover import role, rollback
 from broker.failover.post_restore import resume_as_primary_if_poll_allows
 from broker.failover.takeover import get_failover_deadline_ms, run_periodic_failover_tasks
 from broker.guests.probes import update_probe_schedule
+from broker.node import silent_key_holders
 from broker.node.addresses import refresh_advertised_addresses
 from broker.node.clock import check_and_log_clock_skew
 from broker.node.membership import read_membership, repair_membership_file
@@ -61,6 +62,7 @@ class PeriodicTasks:
 
     def __init__(self, subsystems: Subsystems) -> None:
         self._subsystems = subsystems
+        silent_key_holders.load(subsystems.node)
         now_ms = boottime_ms()
         self._next_storage_check_ms = self._next_slow_ms = self._next_flush_ms = now_ms
         self._next_address_check_ms = now_ms
@@ -155,6 +157,7 @@ class PeriodicTasks:
 
     def _save_heartbeat_state(self, batch: Batch) -> None:
         save_changed_member_presence(self._subsystems.node, batch, with_timestamps=True)
+        silent_key_holders.save(self._subsystems.node, batch)
         role.save_election_state_with_heartbeat(self._subsystems.failover, batch)
 
     def _run_slow_tasks(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:

@@ -123,3 +123,29 @@ def test_member_warns_while_a_standby_is_dead(redundant: InProcessMesh) -> None:
     redundant["birch"].down = False
     redundant.run(2_000)
     assert (get_status().unreachable, list_standby_warnings()) == ((), [])
+
+
+@pytest.mark.long
+def test_timer_member_warns_about_a_dead_standby_in_every_later_run(
+    redundant: InProcessMesh,
+) -> None:
+    nas = redundant["nas"]
+
+    def run_once_from_timer() -> tuple[str, ...]:
+        redundant.run(DETECTION_MS)
+        nas.restart()
+        redundant.send_heartbeats(nas)
+        unreachable = nas.ask(Service.CONSOLE, GetStatus(), StatusView).unreachable
+        nas.broker.dispatch_request_batch(
+            [], lambda batch: nas.ticks.flush_state_before_exit(batch, batch.now)
+        )
+        nas.down = True
+        return unreachable
+
+    assert run_once_from_timer() == ()
+    redundant["birch"].down = True
+    assert [run_once_from_timer() for _ in range(3)] == [(), ("birch",), ("birch",)]
+    redundant["birch"].down = False
+    assert run_once_from_timer() == ()
+    redundant["birch"].down = True
+    assert run_once_from_timer() == ()  # the earlier silence has been forgotten
