@@ -163,6 +163,7 @@ PROJECTORS: dict[type, Projector] = {
     facts.CertificateIssued: roster_projection.apply_certificate_issued,
     facts.CertificateRenewed: roster_projection.apply_certificate_issued,
     facts.CertificateDeploymentReported: roster_projection.apply_certificate_deployment_report,
+    facts.RenewalRequested: roster_projection.apply_renewal_requested,
     facts.RenewalFailed: roster_projection.apply_renewal_failed,
     facts.MemberRevoked: roster_projection.apply_member_revoked,
     facts.CertificateRevoked: revocation_projection.apply_certificate_revoked,

@@ -78,6 +78,14 @@ def apply_member_renamed(
         _mark_member_due_for_renewal(db, fact.member_id, ctx.at)
 
 
+def apply_renewal_requested(
+    db: Connection, fact: facts.RenewalRequested, ctx: sql_common.JournalRowContext
+) -> None:
+    current = "SELECT 1 FROM members WHERE member_id = ? AND current_serial = ?"
+    if db.execute(current, (fact.member_id, fact.serial)).fetchone() is not None:
+        _mark_member_due_for_renewal(db, fact.member_id, ctx.at)
+
+
 def _mark_member_due_for_renewal(db: Connection, member_id: str, at: int) -> None:
     """Make renewal due now, since a change to the SANs alone would not trigger it."""
     for (serial,) in db.execute(_SET_MEMBER_DUE, (at, member_id)).fetchall():

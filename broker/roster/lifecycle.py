@@ -1,4 +1,4 @@
-"""Member lifecycle: leaving, reinstating a revoked name, renaming and changing SANs.
+"""Member lifecycle: leaving, reinstating a revoked name, renaming, changing SANs and renewing.
 
 A renamed member keeps its current certificate, available on disk under both names, until it gets
 one for the new name. The new name is repeated in every heartbeat reply, so a failed rename is
@@ -51,7 +51,12 @@ from broker.wire import roster as wire
 from broker.wire.base import Ack
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import RoleChanged, WorkAvailable
-from broker.wire.facts import MemberRenamed, MemberRevoked, RevokedHostNameUnblocked
+from broker.wire.facts import (
+    MemberRenamed,
+    MemberRevoked,
+    RenewalRequested,
+    RevokedHostNameUnblocked,
+)
 from broker.wire.hostname import truncate_name_with_hash_suffix
 from broker.wire.ids import Service
 from broker.wire.node import Membership
@@ -299,13 +304,42 @@ def change_member_sans(
     if not request.dry_run:
         fact = MemberRenamed(member.member_id, member.host, member.host, sans, member.endpoint)
         batch.append(fact, request.operator)
-        batch.after_commit.append(
-            lambda: roster.renewal.rate_limiter.make_next_renewal_ca_initiated(member.member_id)
-        )
-        if member.host == roster.node.host:
-            local_retry.request_renewal(roster.renewal, batch, member.current_serial)
-        batch.publish(WorkAvailable(Service.RENEWAL))
+        _start_renewal(roster, batch, member)
     return _build_member_view(roster, caller, replace(member, sans=sans))
+
+
+@handler(by=Service.CONSOLE, remembered=True)
+def request_member_renewal(
+    roster: RosterState, batch: Batch, caller: Caller, request: wire.RequestMemberRenewal
+) -> wire.MemberView:
+    """Make a member's certificate due now.
+
+    Raises:
+        ConflictError: It is due already, or has expired.
+    """
+    roster.node.require_active_primary_role()
+    member = _require_active_member(roster, request.host)
+    found = roster.ledger.certificate(member.current_serial)
+    if found is None or found[1].not_after <= caller.now:
+        raise errors.ConflictError(
+            f"{member.host} has no valid certificate, so the CA cannot start a renewal",
+            hint=f"on {member.host}: certmesh doctor",
+        )
+    if found[1].renew_at <= caller.now:
+        raise errors.ConflictError(f"the renewal of {member.host} is already due", already=True)
+    batch.append(RenewalRequested(member.member_id, member.current_serial), request.operator)
+    _start_renewal(roster, batch, member)
+    return _build_member_view(roster, caller, member)
+
+
+def _start_renewal(roster: RosterState, batch: Batch, member: MemberRow) -> None:
+    """Wake the renewal workers for a member that the journal has just made due."""
+    batch.after_commit.append(
+        lambda: roster.renewal.rate_limiter.make_next_renewal_ca_initiated(member.member_id)
+    )
+    if member.host == roster.node.host:
+        local_retry.request_renewal(roster.renewal, batch, member.current_serial)
+    batch.publish(WorkAvailable(Service.RENEWAL))
 
 
 def _require_active_member(roster: RosterState, host: str) -> MemberRow:

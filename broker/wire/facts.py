@@ -161,6 +161,7 @@ __all__ = [
     "RemoteWorkerHostAuthorized",
     "RemoteWorkerKeyRegistered",
     "RenewalFailed",
+    "RenewalRequested",
     "RevokedHostNameUnblocked",
     "RolloverAborted",
     "RolloverFinished",
@@ -279,6 +280,13 @@ class CertificateDeploymentReported(JournalRecord, frozen=True, tag="certificate
     detail: Text
 
 
+class RenewalRequested(JournalRecord, frozen=True, tag="certificate.renewal_requested"):
+    """An operator made a member's certificate due, unless it has been replaced since."""
+
+    member_id: Hex
+    serial: Hex
+
+
 class RenewalFailed(JournalRecord, frozen=True, tag="certificate.renewal_failed"):
     """A renewal attempt failed. Written on the first failure and whenever the reason changes."""
 
@@ -346,6 +354,7 @@ AnyFact = (
     | CertificateIssued
     | CertificateRenewed
     | CertificateDeploymentReported
+    | RenewalRequested
     | RenewalFailed
     | MemberRevoked
     | CertificateRevoked

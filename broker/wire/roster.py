@@ -172,6 +172,14 @@ class ChangeMemberSANs(APIRequest[MemberView], frozen=True, tag="change-names"):
     dry_run: bool = False
 
 
+@endpoint("POST /v1/members/{host}/renew", "Make a member's certificate due now.", scope="admin")
+class RequestMemberRenewal(APIRequest[MemberView], frozen=True, tag="request-member-renewal"):
+    """Make a member's certificate due now. The member is renewed as soon as it can be reached."""
+
+    host: ids.Host
+    operator: ids.Text = ""
+
+
 class LeaveMesh(Request, frozen=True, tag="leave-mesh"):
     """A member leaves the mesh and gives up its certificate (POST /v1/leave)."""
 

@@ -24,6 +24,8 @@ PAGES = (
     *("/", "/certificates", "/guests", "/processes", "/approvals", "/continuity"),
     *(
         "/deployments",
+        "/ssh",
+        "/alerts",
         "/hooks",
         "/audit",
         "/settings",
@@ -86,6 +88,7 @@ def _take_docs_screenshots(browser: Browser, site: Dashboard) -> None:
             ("/", "mesh"),
             ("/certificates", "certificates"),
             ("/approvals", "approvals"),
+            ("/members/pi", "host"),
         ):
             take_screenshot(page, path, IMAGES / f"dashboard-{name}-wide.png")
     with logged_in_page(browser, site, WIDE, "dark") as page:

@@ -27,6 +27,7 @@ from broker.wire.roster import (
     ReinstateMember,
     RenameMember,
     ReportHeartbeatReply,
+    RequestMemberRenewal,
     RevocationAnswer,
     RevokeMember,
     WhoAmI,
@@ -170,6 +171,20 @@ def test_changing_member_sans_triggers_immediate_renewal(mesh: InProcessMesh) ->
     certificate = broker.ledger.certificate(member.current_serial)
     assert certificate is not None
     assert certificate[1].renew_at > certificate[1].not_before + 3600
+
+
+def test_requested_renewal_is_pushed_once(mesh: InProcessMesh) -> None:
+    mesh.run(2_000)
+    broker = mesh["atlas"].broker
+    before = broker.ask(Service.CONSOLE, RequestMemberRenewal("cedar", "ann"), MemberView).member
+    mesh.run(1_000)
+    worker = broker.register_worker(Service.RENEWAL)
+    lease = broker.send(worker, LeaseWork(), LeaseWorkReply).lease
+    assert lease is not None
+    assert (type(lease.item), lease.item.host) == (RenewMember, "cedar")
+    request = RenewWithLease(lease.lease_id, make_csr("cedar"))
+    assert broker.send(worker, request, RenewalAnswer).issued.serial != before.serial
+    assert broker.ledger.members_due_for_renewal(wall_clock_s(), 10, (0, "")) == []
 
 
 def test_sans_of_primary_and_standby_can_be_changed(mesh_with_standby: InProcessMesh) -> None:

@@ -56,6 +56,7 @@ from broker.wire.inventory import (
 )
 from broker.wire.metrics import GetMetrics
 from broker.wire.node import GetStatus, ListWorkers, MemberListEntry, StatusView
+from broker.wire.notifications import ListNotifications, NotificationsView, SendTestNotification
 from broker.wire.policy import GetPolicy, Policy, PolicyView, PolicyViolationEntry, SetPolicy
 from broker.wire.renewal import HookTestReply, StartHookTest
 from broker.wire.roster import (
@@ -67,6 +68,7 @@ from broker.wire.roster import (
     RevocationAnswer,
     RevokeMember,
 )
+from broker.wire.ssh import ListSSHCertificates, SSHCertificateEntry, SSHCertificatesView
 from broker.wire.tokens import ListTokens, TokensView
 from broker.wire.watchdog import PendingProcessRestart, RestartProcess
 from tests.support.cli.guests import GUESTS, GUESTS_SUMMARY, PRINTER_VIEW
@@ -182,6 +184,8 @@ class SampleMesh:
     invites: list[InviteView] = field(default_factory=list)
     guest_view: GuestView = PRINTER_VIEW
     services: tuple[Deployment, ...] = SERVICES
+    ssh: tuple[SSHCertificateEntry, ...] = field(default_factory=views.make_ssh_certificates)
+    alerts: NotificationsView = field(default_factory=views.make_alerts)
     is_open: bool = True
     restarts: list[PendingProcessRestart] = field(default_factory=list)
     policy: Policy = views.POLICY
@@ -200,6 +204,9 @@ class SampleMesh:
             ListCertificates: self._list_certificates,
             ListDeployments: self._list_deployments,
             RevokeCertificate: lambda _request: CertificateRevocation(self.list_inventory()[0]),
+            ListSSHCertificates: lambda _request: SSHCertificatesView(self.ssh),
+            ListNotifications: lambda _request: self.alerts,
+            SendTestNotification: lambda _request: self.alerts,
             ListBackups: lambda _request: views.backups(),
             NominateStandby: lambda _request: Ack(),
             RevokeMember: self._revoke_member,
@@ -292,7 +299,8 @@ class SampleMesh:
         return sorted(entries, key=lambda entry: entry.not_after)
 
     def _list_certificates(self, request: ListCertificates) -> CertificatesView:
-        entries, start = self.list_inventory(), int(request.after or 0)
+        entries = [e for e in self.list_inventory() if request.holder_kind in {"", e.kind}]
+        start = int(request.after or 0)
         end = start + request.limit
         return CertificatesView(
             tuple(entries[start:end]), len(entries), str(end) if end < len(entries) else ""

@@ -19,7 +19,10 @@ from broker.wire.enrollment import CreateInvite, InviteView
 from broker.wire.failover import LatestDrillResult, MergeConflictListView, StandbyListView
 from broker.wire.metrics import MetricSample, MetricsView
 from broker.wire.node import WorkersView, WorkerView
+from broker.wire.notifications import Notification, NotificationOutboxEntry, NotificationsView
 from broker.wire.policy import Policy, PolicyView
+from broker.wire.ssh import SSHCertificateEntry
+from broker.wire.ssh_trust import SSHHostReport
 from broker.wire.tokens import TokenView
 from broker.wire.watchdog import PendingProcessRestart, SupervisedProcessEntry
 from tests.support.cli.sample_views import (
@@ -256,3 +259,63 @@ def make_ca_certificate(domain: str = "") -> bytes:
         constraints = x509.NameConstraints([x509.DNSName(domain)], None)
         builder = builder.add_extension(constraints, critical=True)
     return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.DER)
+
+
+def make_ssh_certificates() -> tuple[SSHCertificateEntry, ...]:
+    """Return two hosts, of which one accepts users, and two users, of which one is revoked."""
+    key, end = (
+        "SHA256:" + "mVPwvezndPv/ARoIadVY98vAC0g+P/5633yTC4d/wXE",
+        UnixSeconds(NOW + 17 * 86_400),
+    )
+    report = SSHHostReport("served", accepts_users=True, uses_user_ca="yes", uses_user_krl="yes")
+    return (
+        SSHCertificateEntry(
+            "host", "mail", key, "a1", ("mail", "mail.home.internal"), end, "active", report
+        ),
+        SSHCertificateEntry(
+            "host",
+            "nas",
+            key,
+            "a2",
+            ("nas", "nas.home.internal"),
+            end,
+            "active",
+            SSHHostReport("served"),
+        ),
+        SSHCertificateEntry("user", "ann", key, "b1", ("admins", "backup"), end, "active"),
+        SSHCertificateEntry("user", "old-intern", key, "b2", ("web",), end, "revoked"),
+    )
+
+
+def make_alerts(error: str = "") -> NotificationsView:
+    """Return two alerts. With `error`, the newer one has not reached the webhook."""
+    hook = Notification(
+        "a1",
+        "hook.failed",
+        "error",
+        UnixSeconds(NOW - 11_100),
+        "home",
+        "atlas",
+        "pi-4",
+        "A hook failed on pi-4",
+        'hook "nginx" exited with 1',
+        "on pi-4: certmesh hook log",
+    )
+    takeover = Notification(
+        "a2",
+        "failover.promoted",
+        "warning",
+        UnixSeconds(NOW - 172_800),
+        "home",
+        "atlas",
+        "atlas",
+        "atlas is now the primary",
+    )
+    newest = (
+        NotificationOutboxEntry(hook, "waiting", 3, ("webhook",), error, (error,))
+        if error
+        else NotificationOutboxEntry(hook, "sent", 1, ())
+    )
+    return NotificationsView(
+        (newest, NotificationOutboxEntry(takeover, "sent", 1, ())), ("ntfy", "webhook")
+    )

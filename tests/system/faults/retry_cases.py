@@ -59,6 +59,7 @@ from broker.wire.roster import (
     LeaveMesh,
     ReinstateMember,
     RenameMember,
+    RequestMemberRenewal,
     RevokeMember,
 )
 from broker.wire.ssh import RevokeSSHCA, RevokeSSHUser, SignSSHUserKey
@@ -278,6 +279,7 @@ CASES: dict[type[Request], RetryCase] = {
     ChangeMemberSANs: _make_console_retry_case(
         lambda _: ChangeMemberSANs("oak", ("wiki.home.internal",), (), OPERATOR)
     ),
+    RequestMemberRenewal: _make_console_retry_case(lambda _: RequestMemberRenewal("oak", OPERATOR)),
     NominateStandby: _make_console_retry_case(lambda _: NominateStandby("oak", OPERATOR)),
     RemoveStandby: _make_console_retry_case(lambda _: RemoveStandby("fir", OPERATOR)),
     CreateToken: _make_console_retry_case(

@@ -14,6 +14,7 @@ from broker.wire.enrollment import CreateInvite
 from broker.wire.failover import NominateStandby
 from broker.wire.guests import GetGuest, GuestProbe, GuestsView, GuestView, ListGuests
 from broker.wire.inventory import CertificateListEntry, CertificatesView, ListCertificates
+from broker.wire.notifications import SendTestNotification
 from broker.wire.renewal import StartHookTest
 from broker.wire.roster import RevokeMember
 from broker.wire.watchdog import RestartProcess
@@ -30,6 +31,7 @@ from tests.support.pages.dashboard_test_server import RunningDashboard, run_test
 from tests.support.pages.sample_views import (
     POLICY,
     WORDS,
+    make_alerts,
     make_ca_certificate,
     make_pending_approval,
 )
@@ -56,6 +58,8 @@ PAGES = {
     "/approvals": "is waiting to join",
     "/continuity": "nas takes over",
     "/deployments": "1 deployment needs attention",
+    "/ssh": "2 hosts and 1 user have SSH certificates",
+    "/alerts": "Alerts go to ntfy, webhook",
     "/hooks": "mail failed on the last run",
     "/audit": "Audit log:",
     "/settings": "Hosts can join",
@@ -145,15 +149,28 @@ def test_denying_join_request_requires_reason(
 
 
 @pytest.mark.long
+def test_alerts_page_names_a_failing_target_and_sends_a_test(
+    page: Page, dashboard_server: RunningDashboard
+) -> None:
+    dashboard_server.mesh.alerts = make_alerts("HTTP 502")
+    navigate_to_path(page, "/alerts")
+    expect(page.locator("h1")).to_have_text("Alerts do not reach webhook.")
+    with page.expect_navigation():
+        page.get_by_role("button", name="Send a test alert").click()
+    (request,) = dashboard_server.broker.received_requests(SendTestNotification)
+    assert (request.operator, request.target) == (dashboard_server.operator_name, "")
+
+
+@pytest.mark.long
 def test_revocation_updates_open_page_live(page: Page, dashboard_server: RunningDashboard) -> None:
     expect(page.locator("#stream")).to_have_text("live")
-    expect(page.locator("#map a")).to_have_count(12)
+    expect(page.locator("#hosts tbody a")).to_have_count(12)
     dashboard_server.mesh.get_request_handlers()[RevokeMember](
         RevokeMember("wiki", "stolen", "bob")
     )
     dashboard_server.publish_roster_changed()
     expect(page.locator("#feed li").first).to_contain_text("wiki was revoked: stolen")
-    expect(page.locator("#map a")).to_have_count(11)
+    expect(page.locator("#hosts tbody a")).to_have_count(11)
 
 
 @pytest.mark.long
@@ -424,7 +441,7 @@ def test_overview_with_200_members_loads_quickly(
         make_member_expiring_in(f"host-{item}", 12 + item / 20) for item in range(188)
     )
     navigate_to_path(page, "/")
-    expect(page.locator("#map a")).to_have_count(200)
+    expect(page.locator("#hosts")).to_contain_text("and 175 more hosts")
     made_ms = page.evaluate("performance.getEntriesByType('navigation')[0].duration")
     assert made_ms < 10_000, "this takes about 100 ms on an idle machine"
 
@@ -491,7 +508,7 @@ def test_member_dashboard_shows_local_pages_and_points_to_primary(
     navigate_to_path(page, "/")
     expect(page.locator("#self")).to_contain_text("run certmesh open on atlas")
     assert page.locator("nav a").all_inner_texts() == ["Overview", "Deployments", "Processes"]
-    assert not page.locator("#map").count()
+    assert not page.locator("#upcoming").count()
     navigate_to_path(page, "/certificates")
     expect(page.locator("main")).to_contain_text("certmesh open on atlas")
 

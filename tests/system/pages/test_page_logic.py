@@ -40,14 +40,6 @@ from workers.console.site.logtail import LINES_SHOWN, TEXT_LENGTH_MAX, parse_log
 from workers.console.site.mesh import get_event_severity
 from workers.console.site.process_history import SAMPLES, ProcessLivenessHistory
 from workers.console.site.timeline import build_time_axis_to_fit_certificates
-from workers.console.site.topology_map import (
-    HEIGHT,
-    LABELED_MAX,
-    WIDTH,
-    LabelPosition,
-    MapNode,
-    compute_mesh_map_layout,
-)
 
 
 @dataclass
@@ -113,74 +105,6 @@ def test_outage_timeline_uses_expiry_of_served_certificate() -> None:
     shown = timeline.build_bars(entries, members, {}, scale, 7 * DAY_S)
     assert [bar.ends for bar in shown] == [False, True]
     assert all(0 <= bar.start <= bar.start + bar.width <= 100 for bar in shown)
-
-
-@pytest.mark.parametrize("count", [1, 2, LABELED_MAX, 200, 499])
-def test_mesh_diagram_gives_each_member_a_distinct_position_within_bounds(count: int) -> None:
-    members = tuple(make_member_expiring_in(f"h{index}", 20) for index in range(count))
-    spots = compute_mesh_map_layout(status(members=members, member_count=count)).spots
-    assert len({(spot.x, spot.y) for spot in spots}) == count
-    assert all(0 < spot.x < WIDTH and 0 < spot.y < HEIGHT for spot in spots)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("standbys", range(5))
-@pytest.mark.parametrize("count", [*range(1, LABELED_MAX - 5), 120])
-def test_mesh_diagram_labels_do_not_overlap_nodes_or_lines(count: int, standbys: int) -> None:
-    hosts = [make_member_expiring_in(f"camera-{index:03}", 20) for index in range(count)]
-    late = [make_member_expiring_in("thermostat", 5, delivery="stale")]
-    seconds = [
-        make_member_expiring_in(f"second-{index}", 20, role="standby") for index in range(standbys)
-    ]
-    members = (make_member_expiring_in("atlas", 20, role="primary"), *seconds, *late, *hosts)
-    layout = compute_mesh_map_layout(status(members=members, member_count=len(members)))
-    assert layout.centre is not None
-    spots = [layout.centre, *layout.spots]
-    names = [
-        (spot, _get_label_bounding_box(spot, spot.label))
-        for spot in spots
-        if spot.label is not None
-    ]
-    assert len(names) >= standbys + 2
-    for owner, box in names:
-        assert box[0] > 0
-        assert box[2] < WIDTH
-        covering = [
-            one
-            for one in spots
-            if one is not owner and _boxes_overlap(box, _get_node_bounding_box(one))
-        ]
-        covering += [one for one, other in names if one is not owner and _boxes_overlap(box, other)]
-        covering += [one for one in spots if one.line and _line_crosses_box(box, one.line)]
-        assert [one.member.host for one in covering] == [], owner.member.host
-
-
-Box = tuple[float, float, float, float]
-
-
-def _get_label_bounding_box(spot: MapNode, label: LabelPosition) -> Box:
-    """Return the approximate bounding box of a node's label."""
-    width = 7.4 * max(len(spot.member.host), len(spot.note))
-    left = {"start": 0.0, "middle": width / 2, "end": width}[label.anchor]
-    return label.x - left, label.name_y - 9, label.x - left + width, label.note_y + 2
-
-
-def _get_node_bounding_box(spot: MapNode) -> Box:
-    return (
-        *(spot.x - spot.radius * 0.7, spot.y - spot.radius * 0.7),
-        *(spot.x + spot.radius * 0.7, spot.y + spot.radius * 0.7),
-    )
-
-
-def _boxes_overlap(one: Box, other: Box) -> bool:
-    return one[0] < other[2] and other[0] < one[2] and one[1] < other[3] and other[1] < one[3]
-
-
-def _line_crosses_box(box: Box, line: tuple[tuple[float, float], tuple[float, float]]) -> bool:
-    (x, y), (to_x, to_y) = line
-    steps = [step / 200 for step in range(201)]
-    points = [(x + (to_x - x) * step, y + (to_y - y) * step) for step in steps]
-    return any(_boxes_overlap(box, (*point, *point)) for point in points)
 
 
 @pytest.mark.parametrize(

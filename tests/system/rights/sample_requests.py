@@ -35,6 +35,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/guests/{name}/revoke": {"reason": "lost"},
     "POST /certificates/{serial}/revoke": {"reason": "lost"},
     "POST /v1/certificates/{serial}/revoke": {"reason": "lost"},
+    "POST /members/{host}": {"names": "wiki.home.internal"},
     "POST /continuity": {"host": "nobody"},
     "POST /settings/policy": {"leaf_lifetime": "30d"},
 }

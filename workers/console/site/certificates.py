@@ -7,8 +7,10 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from broker.display import vocabulary
+from broker.errors import MalformedMessageError
 from broker.wire import roster as wire
 from broker.wire.authority import CAInfoView, GetCAInfo
+from broker.wire.base import Body
 from broker.wire.deployments import DeploymentsView, ListDeployments
 from broker.wire.guests import (
     GetGuestCertificateChain,
@@ -16,6 +18,7 @@ from broker.wire.guests import (
     GuestsView,
     ListGuests,
 )
+from broker.wire.ids import Text
 from broker.wire.inventory import (
     CertificateListEntry,
     CertificateRevocation,
@@ -158,7 +161,24 @@ async def _build_member_page_context(request: HTTPRequest, broker: BrokerRequest
         "certificates": view.certificates,
         "reach": revocation_status,
         "deployments": listed.deployments,
+        "entered": request.body.names if isinstance(request.body, MemberNamesForm) else (),
+        "added": (),
     }
+
+
+class MemberNamesForm(Body, frozen=True):
+    """The form that adds DNS names or IP addresses to a member's certificate."""
+
+    names: tuple[Text, ...] = ()
+
+
+async def _add_member_names(request: HTTPRequest, broker: BrokerRequester) -> Content:
+    names = request.get_typed_body(MemberNamesForm).names
+    if not names:
+        raise MalformedMessageError("no name was entered", hint="enter a DNS name or IP address")
+    change = wire.ChangeMemberSANs(request.parameters["host"], names, (), request.caller.operator)
+    await broker.ask(validate_request(change), wire.MemberView)
+    return {**await _build_member_page_context(request, broker), "entered": (), "added": names}
 
 
 CERTIFICATES = DashboardPageSpec(
@@ -193,4 +213,7 @@ MEMBER = DashboardPageSpec(
     template="member.html",
     compose=_build_member_page_context,
     listed=False,
+)
+ADD_MEMBER_NAME = replace(
+    MEMBER, compose=_add_member_names, scope="admin", form=MemberNamesForm, retry=MEMBER
 )

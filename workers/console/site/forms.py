@@ -17,8 +17,9 @@ from broker.wire.enrollment import RevokeInvite, SetTOTPEnrollmentOpen
 from broker.wire.failover import CloseMergeConflictReview
 from broker.wire.guests import RevokeGuest
 from broker.wire.inventory import RevokeCertificate
+from broker.wire.notifications import SendTestNotification
 from broker.wire.renewal import ForceRenewal
-from broker.wire.roster import RevokeMember
+from broker.wire.roster import RequestMemberRenewal, RevokeMember
 from broker.wire.watchdog import RestartProcess
 from workers.console.endpoints import build_route
 from workers.console.site.render import make_redirect_response
@@ -77,6 +78,8 @@ FORMS = (
     (get_endpoint(DecideApproval, approve=True), "/approvals/{id}/approve", "/approvals"),
     (get_endpoint(DecideApproval, approve=False), "/approvals/{id}/deny", "/approvals"),
     (get_endpoint(RevokeMember), "/members/{host}/revoke", "/members/{host}"),
+    (get_endpoint(RequestMemberRenewal), "/members/{host}/renew", "/members/{host}"),
+    (get_endpoint(SendTestNotification, target=""), "/alerts/test", "/alerts"),
     (get_endpoint(RevokeGuest), "/guests/{name}/revoke", "/guests/{name}"),
     (get_endpoint(RestartProcess), "/processes/{name}/restart", "/processes/{name}"),
     (get_endpoint(ForceRenewal), "/certificate/renew", "/"),

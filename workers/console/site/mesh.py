@@ -1,4 +1,4 @@
-"""The overview page: current health, the hosts and recent events."""
+"""The overview page: current health, the hosts, recent events and upcoming expiry dates."""
 
 from collections.abc import Iterable, Mapping
 from functools import partial
@@ -13,10 +13,10 @@ from broker.runtime.log_events import ERROR_EVENTS, WARNING_EVENTS
 from broker.units import DAY_S, UnixSeconds
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
 from broker.wire.node import GetStatus, MemberListEntry, StatusView
+from workers.console.site import upcoming
 from workers.console.site.failover import find_next_primary
 from workers.console.site.headline import build_status_headline
 from workers.console.site.page_spec import Content, DashboardPageSpec
-from workers.console.site.topology_map import compute_mesh_map_layout
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest
 
 MEMBERS_SHOWN = 500
@@ -53,6 +53,7 @@ def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
         rows = (await broker.ask(ListAudit(limit=EVENTS_READ), AuditView)).rows
         events = build_event_feed_entries(rows, status.members)
         active = (member for member in status.members if member.state != "revoked")
+        has_roster = status.node.role in ("primary", "standby")
         troubled = {entry.host for entry in status.deployments if entry.problem}
         return {
             "status": status,
@@ -61,7 +62,8 @@ def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
             "successor": find_next_primary(status.standbys)[0],
             "hosts": sorted(active, key=partial(_host_display_sort_key, troubled))[:HOSTS_SHOWN],
             "troubled": troubled,
-            "ring": compute_mesh_map_layout(status),
+            "renewals": await upcoming.list_manual_renewals(broker) if has_roster else (),
+            "soon": status.now + upcoming.SOON_S,
             "events": collapse_repeated_denials(events, status.now)[:EVENTS_SHOWN],
         }
 

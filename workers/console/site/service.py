@@ -19,6 +19,7 @@ from workers.console.dashboard_auth import SessionCaller, has_scope
 from workers.console.login_link import LOGIN_PATH
 from workers.console.sessions import SESSION_TTL_MS, SessionStore
 from workers.console.site import certificates, processes, render
+from workers.console.site.alerts import ALERTS
 from workers.console.site.approvals import APPROVALS
 from workers.console.site.audit import AuditPageHandler
 from workers.console.site.deployments import DEPLOYMENTS
@@ -32,6 +33,7 @@ from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONRe
 from workers.console.site.policy import POLICY, build_apply_policy_route
 from workers.console.site.process_history import ProcessLivenessHistory
 from workers.console.site.settings import INVITES, SETTINGS, build_create_invite_route
+from workers.console.site.ssh import SSH
 from workers.console.site.trust import build_root_cert_download_routes, build_trust_page_spec
 from workers.shared.httpserver.connection import make_response_with_default_headers
 from workers.shared.httpserver.problem import HTTPError, to_http_error
@@ -82,13 +84,16 @@ class DashboardSite:
             certificates.CERTIFICATES,
             DEPLOYMENTS,
             GUESTS,
+            SSH,
             APPROVALS,
+            ALERTS,
             FAILOVER_PAGE,
             processes.build_process_list_page_spec(self.history),
             build_hooks_page_spec(paths),
             self._audit.build_page_spec(),
             SETTINGS,
             certificates.MEMBER,
+            certificates.ADD_MEMBER_NAME,
             GUEST,
             INVITES,
             ISSUE,

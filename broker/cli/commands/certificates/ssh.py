@@ -20,6 +20,7 @@ from broker.clock import wall_clock_s
 from broker.display import vocabulary
 from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_date
+from broker.display.ssh_certificates import omit_replaced_revocations
 from broker.errors import NotFoundError, StorageError, UnavailableError
 from broker.host import openssh
 from broker.runtime.exit_codes import Exit
@@ -99,25 +100,11 @@ def list_(ctx: CLIContext) -> int:
         ctx.screen.print_note("no SSH certificates; start with: sudo certmesh ssh enable")
     else:
         headings = ("TYPE", "NAME", "STATE", "EXPIRES IN", "NAMES OR ROLES", "KEY")
-        ctx.screen.print_table(
-            headings, map(_format_row, _omit_revoked_certs_of_recertified_keys(entries))
-        )
+        ctx.screen.print_table(headings, map(_format_row, omit_replaced_revocations(entries)))
         for entry in entries:
             if entry.report is not None and entry.report.detail:
                 ctx.screen.warn(f"{entry.label}: {entry.report.detail}")
     return Exit.OK
-
-
-def _omit_revoked_certs_of_recertified_keys(
-    entries: list[wire.SSHCertificateEntry],
-) -> list[wire.SSHCertificateEntry]:
-    """Omit a revoked certificate whose key was certified again, as after a restore or a rejoin."""
-    in_use = {(e.usage, e.label, e.fingerprint) for e in entries if e.state != "revoked"}
-    return [
-        entry
-        for entry in entries
-        if entry.state != "revoked" or (entry.usage, entry.label, entry.fingerprint) not in in_use
-    ]
 
 
 def _format_row(entry: wire.SSHCertificateEntry) -> tuple[str, ...]:

@@ -1,0 +1,69 @@
+"""Adding a name and renewing on a host's page, and the overview's dates, with a real broker."""
+
+import re
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
+from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.ids import Service
+from broker.wire.ssh import SignSSHUserKey, SSHUserCertificate
+from tests.support.mesh.in_process_broker import make_csr, make_join_request
+from tests.support.mesh.ssh_helpers import make_ssh_public_key
+from tests.support.pages.permanent_dashboard import PermanentDashboard, run_permanent_dashboard
+from workers.console.dashboard_auth import hash_token
+
+pytestmark = pytest.mark.long
+DAY_S = 86_400
+
+
+@pytest.fixture
+def site(home: Path) -> Iterator[PermanentDashboard]:
+    with run_permanent_dashboard(home) as running:
+        invite = CreateInvite(hash_token("secret"), "birch", (), 3_600, "ann")
+        running.broker.ask(Service.CONSOLE, invite, InviteView)
+        join = make_join_request("birch", make_csr("birch"), invite_secret="secret")
+        running.broker.ask(Service.GATEWAY, join, JoinAnswer)
+        yield running
+
+
+def fetch(site: PermanentDashboard, identity: Path, route: str, body: str = "") -> tuple[int, str]:
+    with closing(site.connect(identity)) as connection:
+        connection.request(*route.split(), body, {"Origin": site.origin})
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def test_refused_name_stays_in_the_form_and_a_valid_one_is_added(site: PermanentDashboard) -> None:
+    alice = site.grant("alice", "admin")
+    status, page = fetch(site, alice, "POST /members/birch", "names=bank.example.com")
+    assert (400 <= status < 500, 'value="bank.example.com"' in page) == (True, True)
+    assert fetch(site, alice, "POST /members/birch", "names=+")[0] == 400
+    assert fetch(site, alice, "POST /members/birch", "names=wiki.home.internal")[0] == 200
+    assert site.broker.ledger.member_by_host("birch").sans[-1] == "wiki.home.internal"
+
+
+def test_renew_button_makes_another_host_due(site: PermanentDashboard) -> None:
+    alice, action = site.grant("alice", "admin"), "/members/birch/renew"
+    assert action in fetch(site, alice, "GET /members/birch")[1]
+    assert fetch(site, alice, f"POST {action}")[0] == 303
+    assert action not in fetch(site, alice, "GET /members/birch")[1]
+    assert fetch(site, alice, f"POST {action}")[0] == 409
+    assert site.broker.ledger.find_corrupt_derived_tables() == ()
+
+
+def test_overview_lists_only_manual_renewals_earliest_first(site: PermanentDashboard) -> None:
+    alice = site.grant("alice", "read")
+    names, csr = ("printer.home.arpa",), make_csr("printer")
+    printer = IssueGuestCertificate("printer", csr, names, None, 9 * DAY_S, "csr", "ann")
+    site.broker.ask(Service.CONSOLE, printer, GuestCertificateIssued)
+    bob = SignSSHUserKey("bob", make_ssh_public_key(), ("admins",), 90 * DAY_S, "ann")
+    site.broker.ask(Service.CONSOLE, bob, SSHUserCertificate)
+    section = fetch(site, alice, "GET /")[1].partition('id="upcoming"')[2].partition("</ol>")[0]
+    assert re.findall(r">([^<]+)</a>", section) == ["printer", "bob", "alice", "Root CA"]
+    assert section.count('class="warn"') == 1
+    assert "admins" in fetch(site, alice, "GET /ssh")[1]
+    assert fetch(site, alice, "GET /alerts")[0] == 200

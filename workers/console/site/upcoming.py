@@ -1,0 +1,56 @@
+"""The overview's list of the next expiry dates that need a person, because nothing renews them."""
+
+from collections.abc import Iterator
+from urllib.parse import quote
+
+import msgspec
+
+from broker.units import UnixSeconds
+from broker.wire.authority import CAInfoView, GetCAInfo
+from broker.wire.inventory import CertificateListEntry, CertificatesView, ListCertificates
+from workers.console.site.certificates import PAGE_SIZE, search_certificates
+from workers.shared.httpserver.routes import BrokerRequester
+
+SHOWN = 7
+SOON_S = 30 * 86_400
+
+
+class ManualRenewal(msgspec.Struct, frozen=True):
+    """Something that expires at `at`, with the page that shows it."""
+
+    at: UnixSeconds
+    name: str
+    kind: str
+    path: str
+
+
+async def list_manual_renewals(broker: BrokerRequester) -> list[ManualRenewal]:
+    """Return the earliest ones, out of the guests, the SSH users and the CA's own certificates."""
+    renewals = list(_iter_ca_renewals(await broker.ask(GetCAInfo(), CAInfoView)))
+    guests = await search_certificates(
+        broker, ListCertificates("active", "guest", limit=PAGE_SIZE), _is_manual
+    )
+    renewals += (
+        ManualRenewal(entry.not_after, entry.holder, "guest", f"/guests/{quote(entry.holder)}")
+        for entry in guests.certificates
+    )
+    users = await broker.ask(
+        ListCertificates("active", "ssh-user", limit=PAGE_SIZE), CertificatesView
+    )
+    renewals += (
+        ManualRenewal(entry.not_after, entry.holder, "SSH user", "/ssh")
+        for entry in filter(_is_manual, users.certificates)
+    )
+    return sorted(renewals, key=lambda renewal: renewal.at)[:SHOWN]
+
+
+def _is_manual(certificate: CertificateListEntry) -> bool:
+    return certificate.method == "manual"
+
+
+def _iter_ca_renewals(ca: CAInfoView) -> Iterator[ManualRenewal]:
+    if ca.outside_until is not None:
+        yield ManualRenewal(ca.outside_until, "Cross-signature", ca.outside_root, "/certificates")
+    if ca.issuing_not_after < ca.root_not_after:
+        yield ManualRenewal(ca.issuing_not_after, "Intermediate CA", "", "/certificates")
+    yield ManualRenewal(ca.root_not_after, "Root CA", "", "/trust")
