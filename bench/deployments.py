@@ -29,12 +29,13 @@ def measure_idle_cost_of_deployments() -> list[BenchmarkResult]:
             _deploy(primary, busy, f"service{number}", servers)
         threading.Event().wait(WARM_UP_S)
         pids = busy.read_supervisord_pid(), plain.read_supervisord_pid()
-        written_mb, cpu_ratios = read_disk_writes_mb(pids[0]), []
+        written_mb, cpu_ratios, cpu_percents = read_disk_writes_mb(pids[0]), [], []
         for _ in range(SAMPLES):
             before = [live_processes_cpu_time_s(pid) for pid in pids]
             threading.Event().wait(SAMPLE_S)
             used = [live_processes_cpu_time_s(p) - b for p, b in zip(pids, before, strict=True)]
             cpu_ratios.append(used[0] / used[1])
+            cpu_percents.append(used[0] / SAMPLE_S * 100)
         written_mb = read_disk_writes_mb(pids[0]) - written_mb
         pss_ratio = read_process_tree_pss_mb(pids[0]) / read_process_tree_pss_mb(pids[1])
         if {row["served"] for row in busy.certmesh("cert", "list")["services"]} != {"served"}:
@@ -44,6 +45,7 @@ def measure_idle_cost_of_deployments() -> list[BenchmarkResult]:
         summarize_samples(name, values, unit=unit, better="lower", note=text)
         for name, values, unit, text in (
             ("deployments_cpu_ratio", cpu_ratios, "ratio", note),
+            ("deployments_cpu_percent", cpu_percents, "%", "that member's share of one core"),
             ("deployments_pss_ratio", [pss_ratio], "ratio", note),
             ("deployments_written_mb", [written_mb], "MB", "by that member in four minutes"),
         )

@@ -15,15 +15,12 @@ import msgspec
 from bench.loopback_nodes import (
     PORTS,
     BenchNode,
-    fetch_node_status,
-    require_reply_type,
+    hand_over,
     running_primary_and_member,
-    wait_until,
 )
 from bench.process_usage import live_processes_cpu_time_s, read_process_tree_pss_mb
 from bench.report import BenchmarkResult, summarize_samples
 from broker.clock import wall_clock_s
-from broker.wire.failover import StepDown, StepDownAnswer
 from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import Membership
 from broker.wire.roster import HeartbeatAnswer
@@ -32,7 +29,8 @@ from tests.support.workers.fake_members import FakeMemberState
 MEMBERS = 2_000
 INTERVAL_S, TIMEOUT_S = 10.0, 5.0
 """The default `heartbeat.interval`, and the time after which a real member gives up."""
-SAMPLE_S = 40.0
+START_S, SAMPLE_S = 50.0, 40.0
+"""Members start within `START_S`, because their side of the handshakes runs on this machine too."""
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
@@ -44,7 +42,7 @@ class SimulatedMember:
 
     def __init__(self, mesh: Membership, state: FakeMemberState, number: int) -> None:
         self._source = f"127.1.{number // 250}.{number % 250 + 1}"
-        self._offset_s = number / MEMBERS * INTERVAL_S
+        self._offset_s = number / MEMBERS * START_S
         self._context = ssl.create_default_context(cadata=mesh.root_pem)
         self._context.check_hostname = False  # loopback addresses are not in the certificates
         with tempfile.NamedTemporaryFile() as pair:
@@ -132,9 +130,9 @@ async def _run_through_handover(
     outcomes: Counter[str] = Counter()
     addresses = (atlas.address, birch.address)
     tasks = [asyncio.create_task(member.run(addresses, outcomes)) for member in members]
-    await asyncio.sleep(2 * INTERVAL_S)
+    await asyncio.sleep(START_S + TIMEOUT_S)
     samples = [await _sample_usage(atlas)]
-    await asyncio.to_thread(_hand_over, atlas, birch)
+    await asyncio.to_thread(hand_over, atlas, birch)
     samples.append(await _sample_usage(birch))
     for task in tasks:
         task.cancel()
@@ -164,9 +162,3 @@ async def _sample_usage(node: BenchNode) -> tuple[float, float]:
     await asyncio.sleep(SAMPLE_S)
     percent = (live_processes_cpu_time_s(pid) - before_s) / SAMPLE_S * 100
     return percent, read_process_tree_pss_mb(pid)
-
-
-def _hand_over(old: BenchNode, new: BenchNode) -> None:
-    with contextlib.closing(old.client()) as source, contextlib.closing(new.client()) as target:
-        require_reply_type(source.ask(StepDown("bench")), StepDownAnswer)
-        wait_until(lambda: fetch_node_status(target).role == "primary", "the new primary")

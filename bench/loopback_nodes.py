@@ -21,6 +21,7 @@ import msgspec
 from bench.standalone_broker import RawBrokerClient
 from broker.runtime.paths import Paths, resolve_node_paths
 from broker.settings.loading import load_settings
+from broker.wire.failover import StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from broker.wire.messages import AnyReply
 from broker.wire.node import GetNode, Membership, NodeView
@@ -106,6 +107,13 @@ def wait_until(probe: Callable[[], object], what: str) -> float:
 def fetch_node_status(client: RawBrokerClient) -> NodeView:
     """Return the node's current state."""
     return require_reply_type(client.ask(GetNode()), NodeView)
+
+
+def hand_over(old: BenchNode, new: BenchNode) -> None:
+    """Have the primary step down, and wait until the standby has taken over."""
+    with contextlib.closing(old.client()) as source, contextlib.closing(new.client()) as target:
+        require_reply_type(source.ask(StepDown("bench")), StepDownAnswer)
+        wait_until(lambda: fetch_node_status(target).role == "primary", "the new primary")
 
 
 def require_reply_type(reply: AnyReply, kind: type[T]) -> T:
