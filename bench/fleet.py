@@ -27,9 +27,9 @@ from broker.wire.roster import HeartbeatAnswer
 from tests.support.workers.fake_members import FakeMemberState
 
 MEMBERS = 2_000
-INTERVAL_S, TIMEOUT_S = 10.0, 5.0
-"""The default `heartbeat.interval`, and the time after which a real member gives up."""
-START_S, SAMPLE_S = 50.0, 40.0
+TIMEOUT_S = 5.0
+"""The time after which a real member gives up."""
+START_S, SAMPLE_S = 40.0, 40.0
 """Members start within `START_S`, because their side of the handshakes runs on this machine too."""
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -37,7 +37,8 @@ Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 class SimulatedMember:
     """Sends heartbeats to every key holder from its own address, over one connection to each.
 
-    Like a real member, it relays the signed statements that it hears, and fetches each new bundle.
+    Like a real member, it keeps the interval that it is told, relays the signed statements that it
+    hears, and fetches each new bundle over a second connection.
     """
 
     def __init__(self, mesh: Membership, state: FakeMemberState, number: int) -> None:
@@ -50,6 +51,7 @@ class SimulatedMember:
             self._context.load_cert_chain(pair.name)
         self._beat = HeartbeatBody(mesh.pin, state.serial, "served", wall_clock_s(), 0, 1)
         self._streams: dict[str, Stream] = {}
+        self.interval_s = 10.0
 
     async def run(self, addresses: Sequence[str], outcomes: Counter[str]) -> None:
         """Send heartbeats until canceled, and count their outcomes."""
@@ -59,7 +61,7 @@ class SimulatedMember:
                 await asyncio.sleep(due - time.perf_counter())
                 for address in addresses:
                     outcomes[await self._try_heartbeat(address)] += 1
-                due += INTERVAL_S
+                due += self.interval_s
         finally:
             for _, writer in self._streams.values():
                 writer.transport.abort()
@@ -81,6 +83,7 @@ class SimulatedMember:
         body = msgspec.json.encode(beat)
         data = await _request(self._streams[address], "POST /v1/heartbeat", body)
         answer = msgspec.json.decode(data, type=HeartbeatAnswer)
+        self.interval_s = answer.next_beat_ms / 1000
         known, offered = (beat.term, beat.bundle_sequence), (answer.term, answer.bundle_sequence)
         if offered > known:
             stream = await self._connect(address)
@@ -137,12 +140,13 @@ async def _run_through_handover(
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
-    answered = outcomes.pop("ok", 0)
-    if answered < MEMBERS * len(addresses) * 2 * SAMPLE_S / INTERVAL_S:
+    answered, interval_s = outcomes.pop("ok", 0), members[0].interval_s
+    if answered < MEMBERS * len(addresses) * 2 * SAMPLE_S / interval_s:
         raise RuntimeError(f"only {answered} heartbeats were answered: {outcomes.most_common(3)}")
     failures = f"{answered} were answered {outcomes.most_common(3) or ''}".strip()
     (cpu_before, pss_before), (cpu_after, pss_after) = samples
-    steady, after = f"{MEMBERS} members", "the new primary, from the moment of the handover"
+    steady = f"{MEMBERS} members, a heartbeat every {interval_s:.0f} s"
+    after = "the new primary, from the moment of the handover"
     return [
         summarize_samples(name, [value], unit=unit, better="lower", target=target, note=note)
         for name, value, unit, target, note in (

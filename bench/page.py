@@ -4,7 +4,6 @@ import sys
 from pathlib import Path
 
 from bench.report import BenchmarkReport, BenchmarkResult, is_benchmark_target_met, read
-from bench.scale import format_sizing_table, get_operation_costs_us
 
 PAGE = Path("docs/reference/benchmarks.md")
 END = "<!-- end -->"
@@ -55,9 +54,6 @@ def _format_table_row(row: BenchmarkResult) -> str:
 def main() -> int:
     report = read()
     PAGE.write_text(replace_markdown_table(PAGE, "figures", format_results_as_markdown(report)))
-    PAGE.write_text(
-        replace_markdown_table(PAGE, "sites", format_sizing_table(get_operation_costs_us(report)))
-    )
     return 0
 
 

@@ -32,8 +32,12 @@ def save_changed_member_presence(node: NodeState, batch: Batch, *, with_timestam
         batch.save_last_member_heartbeats({key: _encoder.encode(row) for key, row in rows.items()})
 
 
-HEARTBEATS_PER_S = 1000
-"""Target maximum heartbeat rate for one primary. Larger meshes get a longer interval."""
+HEARTBEATS_PER_S = 100
+"""The rate that costs a key holder about a fifth of a core. Larger meshes get a longer interval."""
+SPREAD_MS_MAX = 50_000
+"""Keeps a member's connection open, and lets it learn of a revocation within a minute."""
+HEARTBEATS_PER_S_MAX = 1000
+"""The rate at which the interval grows again, because one core could not keep up."""
 
 
 HEARTBEAT_TIMEOUT_S_MIN = 2
@@ -41,8 +45,14 @@ HEARTBEAT_TIMEOUT_S_MIN = 2
 
 def compute_heartbeat_interval_ms(node: NodeState) -> int:
     """Return the interval between a member's heartbeats, scaled to the size of the mesh."""
-    spread_ms = node.get_roster_summary().members * 1000 // HEARTBEATS_PER_S
-    return max(node.settings.heartbeat.interval.ms, spread_ms)
+    return scale_heartbeat_interval_ms(
+        node.settings.heartbeat.interval.ms, node.get_roster_summary().members
+    )
+
+
+def scale_heartbeat_interval_ms(configured_ms: int, members: int) -> int:
+    spread_ms = min(members * 1000 // HEARTBEATS_PER_S, SPREAD_MS_MAX)
+    return max(configured_ms, spread_ms, members * 1000 // HEARTBEATS_PER_S_MAX)
 
 
 def compute_heartbeat_timeout_s(node: NodeState) -> int:

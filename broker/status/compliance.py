@@ -24,11 +24,8 @@ from broker.wire.ids import Service
 from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
 
 PAGE_SIZE = 500
-MEMBERS_MAX = 1_000
-"""Members checked individually, at about 20 µs each.
-
-Larger meshes rely on an index for the rest.
-"""
+MEMBERS_MAX = 10_000
+"""Members whose names are checked, at about 20 µs each. No larger mesh is supported."""
 REPORTED_HOSTS_MAX = 200
 
 

@@ -31,8 +31,8 @@ BACKOFF_S_MIN = 0.2
 BACKOFF_S_MAX = 3.0
 OUTDATED_CHECK_S = 1.0
 REGISTERED_CHECK_S = 5.0
-TLS_READ_BYTES = 32_768
-"""The read buffer size per TLS connection: two TLS records.
+TLS_READ_BYTES = 8_192
+"""The read buffer size per TLS connection, which holds a whole heartbeat.
 
 asyncio's default of 256 KiB would exhaust a small machine's memory at a thousand connections.
 """
