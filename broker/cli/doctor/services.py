@@ -1,13 +1,16 @@
 """Check that services present their live certificate, and that no deployment is failing."""
 
-from collections.abc import Iterator
+import ssl
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from broker.certfiles import chain_check
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.cli.node.certificates import fetch_leaf_from_probe_target, read_leaf_summary
+from broker.cli.node.certificates import fetch_chain, parse_peer_leaf, read_leaf_summary
 from broker.cli.terminal.check_output import State
+from broker.clock import wall_clock_s
 from broker.display.formatting import short_serial
 from broker.errors import MalformedMessageError, PeerUnreachableError
 from broker.settings.probe_target import parse_tls_probe_target
@@ -17,11 +20,15 @@ CONNECT_TIMEOUT_S = 3.0
 
 
 class ServedSerialProbeResult(msgspec.Struct, frozen=True):
-    """The serial that one `[renewal] probe` target serves, or the error from probing it."""
+    """The serial that one `[renewal] probe` target serves, or the error from probing it.
+
+    `rejection` says why a client rejects the chain.
+    """
 
     target: str
     serial: str = ""
     error: str = ""
+    rejection: str = ""
 
 
 def check_served_certificates(node: DoctorContext) -> Iterator[Finding]:
@@ -37,8 +44,10 @@ def check_served_certificates(node: DoctorContext) -> Iterator[Finding]:
     if live_leaf is None:
         yield Finding(NAME, "skip", "there is no certificate to compare with")
         return
-    name = node.membership.server_name if node.membership else ""
-    results = [_probe_served_certificate(target, name) for target in targets]
+    mesh = node.membership
+    pems = (mesh.root_pem, *mesh.other_roots) if mesh else ()
+    roots = [ssl.PEM_cert_to_DER_cert(pem) for pem in pems]
+    results = [_probe_target(target, mesh.server_name if mesh else "", roots) for target in targets]
     yield from evaluate_served_certificates(
         results, live_leaf.serial, node.format_command("hook log")
     )
@@ -60,6 +69,9 @@ def evaluate_served_certificates(
             old = f"{result.target} serves {short_serial(result.serial)}"
             detail = f"{old}, but the live certificate is {short_serial(serial)}"
             yield Finding(NAME, "fail", detail, f"reload that service; see {hook_log}")
+        elif result.rejection:
+            detail = f"clients reject what {result.target} serves: {result.rejection}"
+            yield Finding(NAME, "fail", detail, "have that service load the live fullchain.pem")
         else:
             yield Finding(NAME, "ok", f"{result.target} serves the live certificate")
 
@@ -86,13 +98,12 @@ def check_deployments(node: DoctorContext) -> Iterator[Finding]:
             yield Finding("deployments", "ok", f"{entry.name} is {entry.state}")
 
 
-def _probe_served_certificate(target: str, name: str) -> ServedSerialProbeResult:
+def _probe_target(target: str, name: str, roots: Sequence[bytes]) -> ServedSerialProbeResult:
+    """Connect as a client that trusts the DER `roots`. Without any, the chain is not verified."""
     try:
-        return ServedSerialProbeResult(
-            target,
-            fetch_leaf_from_probe_target(
-                parse_tls_probe_target(target), name, CONNECT_TIMEOUT_S
-            ).serial,
-        )
+        chain = fetch_chain(parse_tls_probe_target(target), name, CONNECT_TIMEOUT_S)
+        serial = parse_peer_leaf(chain[0], target).serial
     except PeerUnreachableError as error:
         return ServedSerialProbeResult(target, error=error.detail)
+    problem = chain_check.find_chain_problem(chain, roots, wall_clock_s()) if roots else None
+    return ServedSerialProbeResult(target, serial, rejection=problem.detail if problem else "")

@@ -78,13 +78,19 @@ def fetch_leaf_from_probe_target(
     target: TLSProbeTarget, server_name: str, timeout_s: float
 ) -> LeafSummary:
     """Fetch the certificate that a `[renewal] probe` target presents, without verifying it."""
+    chain = fetch_chain(target, server_name, timeout_s)
+    return parse_peer_leaf(chain[0], f"{target.host}:{target.port}")
+
+
+def fetch_chain(target: TLSProbeTarget, server_name: str, timeout_s: float) -> tuple[bytes, ...]:
+    """Fetch the DER certificates that a target presents, or raise `PeerUnreachableError`."""
     import ssl  # noqa: PLC0415 (slow import)
 
     from broker.host.tls_probe import fetch_certificate_chain  # noqa: PLC0415 (slow import)
 
     endpoint = f"{target.host}:{target.port}"
     try:
-        der = fetch_certificate_chain(target, server_name, timeout_s)[0]
+        return fetch_certificate_chain(target, server_name, timeout_s)
     except ssl.SSLError as error:
         raise PeerUnreachableError(
             f"TLS handshake with {endpoint} failed: {error.reason or error}"
@@ -94,7 +100,6 @@ def fetch_leaf_from_probe_target(
             f"cannot connect to {endpoint}: {error.strerror or error}",
             hint="check that the service is running and that the port is correct",
         ) from None
-    return parse_peer_leaf(der, endpoint)
 
 
 def parse_peer_leaf(der: bytes, endpoint: str) -> LeafSummary:

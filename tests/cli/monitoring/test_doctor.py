@@ -28,6 +28,7 @@ from tests.cli.certificates.mutual_tls import (
 from tests.cli.stopped_node import create_stopped_node, install_certificate
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.mesh.failover_drill_helpers import FailoverDrillTestMesh
+from tests.support.tls_devices import TLSDevice
 from tests.support.workers.small_ca import SmallCA
 from workers.shared.certificates.pem import encode_crl_pem
 
@@ -224,6 +225,18 @@ def test_doctor_reports_service_serving_old_certificate(
         finding = run_doctor_and_get_findings(certmesh)["served"]
     assert finding["state"] == "fail"
     assert f"tcp://{address} serves 4c:11:e0" in finding["detail"]
+
+
+@pytest.mark.parametrize(("file", "state"), [("fullchain.pem", "ok"), ("cert.pem", "fail")])
+def test_doctor_verifies_the_chain_that_a_service_presents(
+    stopped_node_paths: Paths, certmesh: Certmesh, tmp_path: Path, file: str, state: str
+) -> None:
+    live, pair = stopped_node_paths.certificates / "atlas/live", tmp_path / "pair.pem"
+    pair.write_bytes((live / file).read_bytes() + (live / "key.pem").read_bytes())
+    with TLSDevice() as service:
+        service.load(pair)
+        stopped_node_paths.settings.write_text(f'[renewal]\nprobe = ["{service.target}"]\n')
+        assert run_doctor_and_get_findings(certmesh)["served"]["state"] == state
 
 
 def test_doctor_reports_missing_and_failed_hooks(
