@@ -113,11 +113,8 @@ def get_or_sign_crls(authority: AuthorityState, batch: Batch, now: UnixSeconds) 
         (int(serial, 16), min(at, this_update - 1))
         for serial, at in _list_crl_entries(authority, now)
     ]
-    numbers = (0, number, *(old_number for old_number, _ in replaced))
     pin = compute_sha256_fingerprint(authority.keys.issuer.root_der)
-    revoked += [
-        (derive_serial_of_crl_test_cert(pin, crl_number), this_update) for crl_number in numbers
-    ]
+    revoked += [(serial, this_update) for serial in list_test_serials(pin, number, replaced)]
     next_update = UnixSeconds(
         max(now + 2 * (lifetime_s + CRL_MARGIN_S), latest_expiry + CRL_MARGIN_S)
     )
@@ -142,6 +139,22 @@ def get_or_sign_crls(authority: AuthorityState, batch: Batch, now: UnixSeconds) 
     )
     batch.set_node_local_value(LOCAL_CRL, encode_untagged_struct(updated))
     return updated
+
+
+def list_test_serials(
+    pin: Hex, number: int, replaced: tuple[tuple[int, UnixSeconds], ...]
+) -> set[int]:
+    """Return the serials of the test certificates that a CRL revokes."""
+    numbers = (0, number, *(old_number for old_number, _ in replaced))
+    return {derive_serial_of_crl_test_cert(pin, strip_reissue(each)) for each in numbers}
+
+
+def strip_reissue(number: int) -> int:
+    """Return the number of the first CRL with the same revocations.
+
+    Members do not fetch a CRL that only extends the validity, so it needs no test of its own.
+    """
+    return number >> CRL_REISSUE_BITS << CRL_REISSUE_BITS
 
 
 def derive_serial_of_crl_test_cert(pin: Hex, number: int) -> int:

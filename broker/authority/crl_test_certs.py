@@ -18,6 +18,7 @@ from broker.core.logic.write_limits import RateQuota
 from broker.errors import NotFoundError, ThrottledError
 from broker.node.peer_auth import authorize_member
 from broker.pki.authority import compute_sha256_fingerprint
+from broker.pki.crl import is_serial_listed_in_crl
 from broker.pki.csr import parse_csr
 from broker.pki.profile import LeafProfile
 from broker.policy.renewal_schedule import BACKDATE_S
@@ -56,13 +57,14 @@ def issue_revoked_test_certificates(
     crls = crl.get_or_sign_crls(authority, batch, caller.now)
     if crls is None or not crls.crl:
         raise NotFoundError("this CA does not serve a CRL", hint="on the CA, run: certmesh status")
+    pin, first = compute_sha256_fingerprint(issuer.root_der), crl.strip_reissue(crls.number)
+    if not is_serial_listed_in_crl(crls.crl, crl.derive_serial_of_crl_test_cert(pin, first)):
+        first = crls.number  # an earlier release signed this CRL
     newest, always = (
         issuer.sign_member_certificate(
             csr,
             LeafProfile(
-                serial=crl.derive_serial_of_crl_test_cert(
-                    compute_sha256_fingerprint(issuer.root_der), number
-                ),
+                serial=crl.derive_serial_of_crl_test_cert(pin, number),
                 host=subject.host,
                 sans=subject.sans,
                 not_before=caller.now - BACKDATE_S,
@@ -73,6 +75,6 @@ def issue_revoked_test_certificates(
                 crl_url=mesh.policy.crl_url,
             ),
         )
-        for number in (crls.number, 0)
+        for number in (first, 0)
     )
     return CRLTestCertificatesReply(crls.number, newest, always, issuer.issuing_der)

@@ -104,6 +104,6 @@ def _find_revocation_time(authority: AuthorityState, serial: str, now: int) -> i
     if stored is None or authority.keys.vault is None:
         return None
     pin = compute_sha256_fingerprint(authority.keys.vault.root)
-    numbers = (0, stored.number, *(number for number, _ in stored.replaced))
-    tests = {crl.derive_serial_of_crl_test_cert(pin, number) for number in numbers}
+    tests = crl.list_test_serials(pin, stored.number, stored.replaced)
+    tests.add(crl.derive_serial_of_crl_test_cert(pin, stored.number))  # from an earlier release
     return stored.this_update if int(serial, 16) in tests else None

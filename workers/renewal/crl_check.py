@@ -14,6 +14,7 @@ A site in `[check] sites` may refuse this host for not being on its list, so onl
 check's own verdict in the response counts there.
 """
 
+import select
 import ssl
 import sys
 import tempfile
@@ -23,6 +24,7 @@ from typing import Final
 
 import msgspec
 
+from broker.clock import boottime_ms
 from broker.errors import MeshError, NotAMemberError
 from broker.host.starttls import connect_and_prepare_for_tls_handshake
 from broker.runtime.exit_codes import Exit
@@ -50,6 +52,9 @@ REJECTION_TIMEOUT_S: Final = 2.0
 STATUS_LENGTH: Final = 12
 """Length of `HTTP/1.1 200`."""
 HEAD_LENGTH: Final = 4096
+RETRY_MS: Final = 1_000
+CRL_ARRIVAL_MS: Final = 15_000
+"""How long a site gets to enforce a CRL that may have been signed just now."""
 
 
 def report_each_service(settings: Settings, paths: Paths) -> int:
@@ -104,15 +109,21 @@ def _probe_crls_loaded_by_services(
             )
             for target in settings.renewal.probe
         )
+        deadline_ms = boottime_ms() + CRL_ARRIVAL_MS
         sites = tuple(
-            CRLProbeResult(site, _probe_site(parse_tls_probe_target(site), settings, pairs))
+            CRLProbeResult(
+                site, _probe_site(parse_tls_probe_target(site), settings, pairs, deadline_ms)
+            )
             for site in settings.check.sites
         )
     return CRLProbeReport(answer.crl_number, results, sites=sites)
 
 
 def _probe_site(
-    site: TLSProbeTarget, settings: Settings, pairs: dict[str, tuple[Path, Path] | None]
+    site: TLSProbeTarget,
+    settings: Settings,
+    pairs: dict[str, tuple[Path, Path] | None],
+    deadline_ms: int,
 ) -> CRLState:
     """Probe a site on this host if only a local proxy can reach the check, and else by its name."""
     is_local = is_loopback(split_host_and_port(settings.listen.check)[0])
@@ -125,7 +136,11 @@ def _probe_site(
                 return response
         return logic.UNREACHABLE
 
-    return logic.infer_crl_enforced_by_proxy(connect)
+    while (state := logic.infer_crl_enforced_by_proxy(connect)) == "old":
+        if boottime_ms() >= deadline_ms:
+            break
+        select.poll().poll(RETRY_MS)
+    return state
 
 
 def _make_client_certificate_probe(

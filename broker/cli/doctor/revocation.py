@@ -27,7 +27,7 @@ SITE_FINDINGS: dict[CRLState, tuple[State, str, str]] = {
     "old": (
         "fail",
         "enforces an outdated CRL and accepts recently revoked certificates",
-        "a new CRL takes a few seconds to arrive; if this persists: certmesh logs roster-sync",
+        "see why this node has not fetched the CRL: certmesh logs roster-sync",
     ),
     "none": (
         "fail",

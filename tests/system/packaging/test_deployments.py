@@ -76,7 +76,7 @@ def test_guide_protects_an_application_behind_caddy_and_locks_out_a_lost_phone(s
         done = site.host.run("bash", "-o", "pipefail", "-c", f"cd /srv; {line}")
         output = done.stdout.replace("on: nas", "on: web")
         assert done.returncode == 0 or "doctor" in line, (line, done.stdout, done.stderr)
-        assert step.find_missing_output_lines(output) == [], (line, output, done.stderr)
+        assert step.find_missing_output_lines(output) == [], f"{line}\n{output}{done.stderr}"
         if "password: " in output:
             password = output.partition("password: ")[2].split()[0]
             site.shell(

@@ -108,6 +108,16 @@ def test_missing_repeated_or_altered_header_is_refused(proxy: str) -> None:
             logic.decode_header(proxy, values)
 
 
+def test_test_certificate_ignores_a_crl_that_only_extends_the_validity(cluster: Cluster) -> None:
+    checker, before = load(cluster["cedar"]), request_crl_test_certificates(cluster)
+    phone = issue(cluster["atlas"].broker, "phone")  # it outlives the CRL
+    after = request_crl_test_certificates(cluster)
+    assert after.crl_number > before.crl_number
+    assert judge(checker, after.newest) == "(revoked)"
+    revoke(cluster["atlas"].broker, phone.serial)
+    assert judge(checker, request_crl_test_certificates(cluster).newest) == "member:birch"
+
+
 def list_checking_nodes(cluster: Cluster) -> dict[str, tuple[bool, bool]]:
     """Return for each checking node whether it has the newest CRL and whether it is online."""
     view = cluster.primary().ask(Service.CONSOLE, ListCheckingNodes(), CheckingNodesView)
