@@ -19,8 +19,8 @@ from tests.support.services.third_party_programs import DOWNLOAD_DIR
 
 CHECK_PORT, CHECKED_PORT, PLAIN_PORT = 14749, 14750, 14751
 ROUNDS = 5
-CONNECTIONS, CHECKS = 8, 500
-REQUESTS = 300
+CONNECTIONS, CHECKS = 8, 250
+REQUESTS = 200
 
 
 class CheckClient(HTTPSClient):

@@ -29,9 +29,9 @@ def test_enable_is_idempotent_and_disable_undoes_it(certmesh: Certmesh, member_h
 
 @pytest.mark.usefixtures("member_home")
 def test_configuration_has_the_address_backend_and_holders(certmesh: Certmesh) -> None:
-    options = ("--backend", "2283", "--allow", "Phone,member:nas", "--allow", "ann@example.org")
+    options = ("--backend", "2283", "--allow", "Phone,member:nas", "--allow", "a@b.org,sub_X")
     done = certmesh(*CHECK, "--enable", "--listen", "127.0.0.9:17649", "--for", "nginx", *options)
-    assert "http://127.0.0.9:17649/check/nginx/phone,member:nas,ann@example.org;" in done.out
+    assert "http://127.0.0.9:17649/check/nginx/phone,member:nas,a@b.org,sub_X;" in done.out
     assert "proxy_pass http://127.0.0.1:2283;" in done.out
     assert "warning" not in done.err
     assert certmesh(*CHECK).status == Exit.ATTENTION

@@ -25,7 +25,7 @@ EXAMPLE_SITE, EXAMPLE_BACKEND = "app.home.arpa", "127.0.0.1:8080"
 OPEN_TIMEOUT_MS = 10_000
 PERMITTED_LENGTH_MAX = 4_000
 """The list is part of a request line, which the check limits to 8 KiB."""
-_HOLDER = re.compile(rf"(?:{MEMBER_PREFIX})?[a-z0-9][a-z0-9._@+-]*")
+_HOLDER = re.compile(rf"(?:{MEMBER_PREFIX})?[A-Za-z0-9_][A-Za-z0-9._@+-]*")
 
 
 class TrustCheckResult(msgspec.Struct, frozen=True):
@@ -144,7 +144,9 @@ def _choose_settings(ctx: CLIContext, listen: str | None, site: str) -> dict[str
 
 
 def _parse_holders(texts: tuple[str, ...]) -> tuple[str, ...]:
-    names = tuple(dict.fromkeys(name.lower() for text in texts for name in text.split(",")))
+    given = (name for text in texts for name in text.split(","))
+    # Only a label from an identity provider's subject, which has a `_` and no `@`, has capitals.
+    names = tuple(dict.fromkeys(n if "_" in n and "@" not in n else n.lower() for n in given))
     for name in names:
         if not _HOLDER.fullmatch(name):
             message = f"{name!r} is neither a guest's label nor {MEMBER_PREFIX}HOST"
