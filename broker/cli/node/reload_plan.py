@@ -43,7 +43,7 @@ SECTIONS = {
     Service.HEARTBEAT: frozenset({"heartbeat"}),
     Service.NOTIFY: frozenset({"notify"}),
     Service.FAILOVER: frozenset({"failover", "discovery", "broker"}),
-    Service.GATEWAY: frozenset({"listen", "listen.check", "ocsp"}),
+    Service.GATEWAY: frozenset({"listen", "listen.check"}),
     Service.CONSOLE: frozenset({"listen", "enrollment"}),
     Service.VALIDATOR: frozenset({"acme", "discovery"}),
     Service.WATCHDOG: frozenset({"broker"}),

@@ -2,15 +2,20 @@
 
 from pathlib import Path
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
+from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.settings.loading import load_settings
 from broker.wire.ids import Service
 from broker.wire.revocation_checks import CheckState, GetCheckState
 from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.sample_views import membership
 from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.pki import factories
 from tests.support.revocation.clients import issue
 
 CHECK = ("trust", "check")
@@ -73,3 +78,15 @@ def test_guest_revoke_reports_whether_the_check_has_the_new_crl(
     assert "warning: atlas" in certmesh(*revoke).err
     real_broker.ask(Service.GATEWAY, GetCheckState("", 1 << 50), CheckState)
     assert certmesh(*revoke, "--json").body["checks"]["enforcing"] == ["atlas"]
+
+
+def test_only_enabling_the_trust_page_turns_ocsp_on(certmesh: Certmesh, member_home: Paths) -> None:
+    root = factories.authority().root
+    member = replace(membership(), root_pem=der_to_pem(root), pin=compute_sha256_fingerprint(root))
+    member_home.membership.write_bytes(msgspec.json.encode(member))
+    certmesh("config", "set", "listen.http", "127.0.0.1:17647")  # as an earlier release left it
+    assert certmesh("trust", "page", "--json").body["url"]
+    assert not load_settings(member_home.settings).ocsp.enabled
+    for option, expected in (("--enable", True), ("--disable", False)):
+        assert certmesh("trust", "page", option).status == Exit.OK
+        assert load_settings(member_home.settings).ocsp.enabled is expected

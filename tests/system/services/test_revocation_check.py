@@ -250,9 +250,8 @@ def test_member_renews_while_its_check_is_flooded(lab: Lab) -> None:
 
 @pytest.fixture(scope="module")
 def responder(lab: Lab) -> None:
-    for node in (lab.atlas, lab.birch):
-        node.certmesh("trust", "page", "--port", str(PAGE_PORT))
-        node.certmesh("config", "set", "ocsp.enabled", "true")
+    """Only the primary gets the command. The standby follows the mesh's settings."""
+    lab.atlas.certmesh("trust", "page", "--enable", "--port", str(PAGE_PORT))
     eventually(lambda: lab.ask_openssl(lab.birch, "phone") == "good", WAIT_S)
 
 

@@ -39,7 +39,8 @@ def page(
 
     On a key holder, a change applies to every key holder. A plain member can serve the page too.
     It uses plain HTTP, so compare the fingerprint that the device shows with the one printed here.
-    Exits with status 3 if the page is on but not being served.
+    With --enable, key holders also answer OCSP at /ocsp. Exits with status 3 if the page is on but
+    not being served.
     """
     if enable is False and port:
         raise click.UsageError("--disable cannot be used with --port")
@@ -68,6 +69,8 @@ def page(
         ctx.screen.print_json("trust-page", result | {"holders": change.holders})
     else:
         rows = [("trust page", url or "off")]
+        if url and ctx.settings.ocsp.enabled and change.holders:
+            rows.append(("OCSP", f"{url}ocsp"))
         for label, each in (("", root), *(("other root ", other) for other in others)):
             rows.append((f"{label}SHA-256", group_digits(each.sha256)))
             rows.append((f"{label}SHA-1", f"{group_digits(each.sha1)} (Windows thumbprint)"))
