@@ -62,6 +62,8 @@ def test_overview_lists_only_manual_renewals_earliest_first(site: PermanentDashb
     site.broker.ask(Service.CONSOLE, printer, GuestCertificateIssued)
     bob = SignSSHUserKey("bob", make_ssh_public_key(), ("admins",), 90 * DAY_S, "ann")
     site.broker.ask(Service.CONSOLE, bob, SSHUserCertificate)
+    visitor = SignSSHUserKey("visitor", make_ssh_public_key(), ("web",), 8 * 3_600, "ann")
+    site.broker.ask(Service.CONSOLE, visitor, SSHUserCertificate)
     section = fetch(site, alice, "GET /")[1].partition('id="upcoming"')[2].partition("</ol>")[0]
     assert re.findall(r">([^<]+)</a>", section) == ["printer", "bob", "alice", "Root CA"]
     assert section.count('class="warn"') == 1

@@ -13,6 +13,8 @@ from workers.shared.httpserver.routes import BrokerRequester
 
 SHOWN = 7
 SOON_S = 30 * 86_400
+SHORT_LIVED_S = 8 * 86_400
+"""A certificate with a shorter lifetime is for temporary access, and is meant to expire."""
 
 
 class ManualRenewal(msgspec.Struct, frozen=True):
@@ -45,7 +47,8 @@ async def list_manual_renewals(broker: BrokerRequester) -> list[ManualRenewal]:
 
 
 def _is_manual(certificate: CertificateListEntry) -> bool:
-    return certificate.method == "manual"
+    lifetime_s = certificate.not_after - (certificate.not_before or 0)
+    return certificate.method == "manual" and lifetime_s >= SHORT_LIVED_S
 
 
 def _iter_ca_renewals(ca: CAInfoView) -> Iterator[ManualRenewal]:
