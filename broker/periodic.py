@@ -30,7 +30,7 @@ from broker.notifications.guest_probes import raise_guest_probe_alerts
 from broker.notifications.monitor import scan_for_alerts
 from broker.notifications.storage_alert import update_storage_alert
 from broker.processes.registry import release_expired_or_dead_worker_leases
-from broker.renewal.local_retry import clear_backoff_if_cert_became_valid
+from broker.renewal.local_retry import clear_backoff_if_cert_became_valid, retry_after_takeover
 from broker.renewal.rate_limit import save_renewal_rate_limit_state
 from broker.replication.long_poll import reply_to_expired_long_polls
 from broker.replication.orphans import merge_own_unreplicated_entries
@@ -168,6 +168,7 @@ class PeriodicTasks:
             batch.after_commit.append(lambda: last_tick.record(run, now_ms))
         check_and_log_clock_skew(subsystems.node, now, now_ms)
         clear_backoff_if_cert_became_valid(subsystems.renewal, now)
+        retry_after_takeover(subsystems.renewal, batch)
         expire_undecided_join_requests(subsystems.enrollment, batch, now)
         fail_timed_out_challenges(subsystems.acme, batch, now_ms)
         update_probe_schedule(subsystems.guests, batch, now_ms)

@@ -61,7 +61,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "config show": ("config show listen --origin",),
     "config set": (
         "config set log.level debug",
-        "config set backup.directory=/mnt/backup backup.keep=30",
+        "config set backup.directory=/mnt/backup log.level=debug",
     ),
     "config unset": ("config unset log.level",),
     "service install": ("service install --dry-run",),

@@ -117,6 +117,7 @@ def _render_hosts_file_commands(ca: CAAddress) -> list[str]:
     hosts = "; ".join(f"echo {address} {ca.name}" for address in ca.addresses)
     return [
         "# add the CA's name to /etc/hosts unless it already resolves",
+        "# (a standby that is added later needs a line too; for DNS records: certmesh acme show)",
         f"getent hosts {ca.name} >/dev/null || ({hosts}) | sudo tee -a /etc/hosts",
     ]
 

@@ -16,12 +16,13 @@ from broker.node.clock import has_evidence_of_clock_skew
 from broker.node.logic.certificate import DEPLOYED_STATES, LocalCertificateState
 from broker.node.peer_auth import get_primary_endpoint
 from broker.policy.renewal_schedule import Backoff
-from broker.renewal.rate_limit import OWN_CERTIFICATE_KEY
+from broker.renewal.rate_limit import OWN_CERTIFICATE_KEY, forget_own_attempt
 from broker.renewal.state import RenewalState
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
-from broker.wire.ids import ServedState
+from broker.wire.events import WorkAvailable
+from broker.wire.ids import ServedState, Service
 from broker.wire.node import NodeEndpoint
 from broker.wire.work import RenewOwnCertificate
 
@@ -125,6 +126,20 @@ def clear_backoff_if_cert_became_valid(renewal: RenewalState, now: UnixSeconds) 
             log(EventName.RENEWAL_RECOVERED, host=renewal.node.host, after=renewal.own_failure)
         renewal.own_failure = ""
     renewal.was_valid = is_valid
+
+
+def retry_after_takeover(renewal: RenewalState, batch: Batch) -> None:
+    """Retry at once a renewal that failed at the previous primary, now that this node can sign.
+
+    Clients may be waiting for it: a new standby renews to get the CA's DNS name.
+    """
+    node = renewal.node
+    has_taken_over = node.is_active_primary and not renewal.was_primary
+    renewal.was_primary = node.is_active_primary
+    if has_taken_over and renewal.own_failure and node.own_certificate.state in DEPLOYED_STATES:
+        renewal.backoff.pop(OWN_CERTIFICATE_KEY, None)
+        forget_own_attempt(renewal)
+        batch.publish(WorkAvailable(Service.RENEWAL))
 
 
 def build_work_for_expired_cert(

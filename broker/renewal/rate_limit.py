@@ -205,6 +205,11 @@ def undo_released_attempt(
         renewal.rate_limiter.cancel_attempt(key, None)
 
 
+def forget_own_attempt(renewal: RenewalState) -> None:
+    """Stop counting the last attempt to renew this node's certificate toward the rate limit."""
+    renewal.rate_limiter.cancel_attempt(_OWN_RATE_LIMIT_KEY, None)
+
+
 def allow_forced_retry(renewal: RenewalState, now_ms: Millis) -> None:
     """Let a forced renewal retry before the rate limit ends, after the CA deferred it."""
     renewal.rate_limiter.cancel_attempt(

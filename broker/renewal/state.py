@@ -60,6 +60,7 @@ class RenewalState(Subsystem):
         forced_after_lease: The newest lease ID at the time of that request.
         own_failure: Why this node's last renewal failed, or "".
         was_valid: Whether this node's certificate was valid at the previous tick.
+        was_primary: Whether this node was the active primary at the previous tick.
         outdated: The serial of this node's certificate if it lacks names.
         hook_events: Pending hook events.
     """
@@ -80,6 +81,7 @@ class RenewalState(Subsystem):
     forced_after_lease: int = 0
     own_failure: str = ""
     was_valid: bool = True
+    was_primary: bool = False
     outdated: str = ""
     hook_events: HookEventCache = msgspec.field(default_factory=HookEventCache)
 

@@ -143,7 +143,15 @@ def _check_errors(sharing: SharingState, feature: shared.Feature) -> Finding | N
         is_current = not sharing.outdated.get(worker.pid)
         if is_current and worker.beat.last_error and port not in worker.beat.ports:
             return _advise(sharing, worker.beat.last_error, f"certmesh logs {worker.service}")
-    return _check_ca_name(sharing, feature)
+    return _check_ca_name(sharing, feature) or _check_certificate(sharing, feature)
+
+
+def _check_certificate(sharing: SharingState, feature: shared.Feature) -> Finding | None:
+    name = _get_ca_name(sharing, feature)
+    if not name or certificate_has_name(sharing.node, name) is not False:
+        return None
+    problem, hint = _advise(sharing, f"its certificate lacks {name}", "certmesh cert renew")
+    return problem, f"it should renew within a minute; if not, {hint}"
 
 
 def _check_started(sharing: SharingState, feature: shared.Feature) -> Finding | None:
@@ -157,9 +165,6 @@ def _check_started(sharing: SharingState, feature: shared.Feature) -> Finding | 
     port = _get_port(sharing, feature)
     if port and not any(port in worker.beat.ports for worker in workers):
         return _advise(sharing, f"it is not listening on port {port}", "certmesh reload")
-    name = _get_ca_name(sharing, feature)
-    if name and certificate_has_name(sharing.node, name) is False:
-        return _advise(sharing, f"its certificate does not include {name}", "certmesh cert renew")
     return None
 
 

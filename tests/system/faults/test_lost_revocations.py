@@ -4,9 +4,7 @@ The test runs with a member of this release, and with one of the last release as
 That release is taken from the Git history.
 """
 
-import compileall
 import re
-import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -19,24 +17,10 @@ from broker.pki.crl import list_crl_serials, parse_pem_crls
 from tests.support.documented_commands import DocumentedCommand
 from tests.support.polling import eventually
 from tests.system.faults.runbook import RunbookRunner
-from tests.system.faults.skew.patched_releases import ROOT
+from tests.system.faults.skew.patched_releases import export_release
 
 pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(600)]
 LAST_RELEASE = "ebe1fb4"
-
-
-def export_release(commit: str, directory: Path) -> Path:
-    """Write the source of a released version to `directory`, or skip the test."""
-    if shutil.which("git") is None:
-        pytest.skip("git is not installed")
-    command = ["git", "-C", str(ROOT), "archive", commit, "broker", "workers", "supervisord.conf"]
-    archive = subprocess.run(command, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"the Git history does not contain release {commit}")
-    directory.mkdir()
-    subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
-    compileall.compile_dir(directory, quiet=1)  # once, instead of in every process
-    return directory
 
 
 @pytest.fixture(params=["current", LAST_RELEASE])

@@ -112,7 +112,7 @@ def test_compromised_gateway_cannot_read_ca_keys_or_ledger(
 ) -> None:
     """The gateway cannot even read the encrypted keys or list the files (covers guarantee P3)."""
     tried = multi_user_scenario_results["files"]["gateway_reads"]
-    assert len(tried) == 9
+    assert len(tried) == 10
     assert set(tried.values()) == {"PermissionError"}, tried
 
 
@@ -252,3 +252,12 @@ def test_gateway_user_answers_the_revocation_check(
     multi_user_scenario_results: dict[str, Any],
 ) -> None:
     assert multi_user_scenario_results["check"] == "member:atlas"
+
+
+def test_shared_settings_start_their_workers_and_give_notify_its_secret(
+    multi_user_scenario_results: dict[str, Any],
+) -> None:
+    shared = multi_user_scenario_results["shared"]
+    assert (shared["holders"], shared["acme"]) == (["atlas"], True)
+    assert [signature[:3] for signature in shared["signatures"]] == ["v1="]
+    assert shared["users"] == {"acme": GATEWAY_USER, "notify": WORKER_USER}

@@ -15,7 +15,9 @@ import ssl
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Mapping
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -113,6 +115,7 @@ class MultiUserScenario:
             "mesh": self._join_and_renew(),
             "service": self._add_service_certificate(HOOK_USER),
             "check": self._ask_revocation_check(),
+            "shared": self._share_settings(),
             "files": self._try_file_access(),
             "registrations": self._try_service_impersonations(),
             "denials": self._read_audited_denials(),
@@ -164,10 +167,43 @@ class MultiUserScenario:
 
         return eventually(ask, within_s=START_S)
 
+    def _share_settings(self) -> dict[str, Any]:
+        """Turn on ACME and a webhook with a secret, which the broker's user stores."""
+        signatures: list[str] = []
+
+        class Receiver(BaseHTTPRequestHandler):
+            def do_POST(self) -> None:
+                self.rfile.read(int(self.headers["Content-Length"]))
+                signatures.append(self.headers["X-Certmesh-Signature"])
+                self.send_response(204)
+                self.end_headers()
+
+        (secret := self.directory / "secret").write_text("0123456789abcdef0123")
+        secret.chmod(0o600)
+        with HTTPServer(("127.0.0.1", 0), Receiver) as server:
+            threading.Thread(target=server.serve_forever, daemon=True).start()
+            url = f"http://127.0.0.1:{server.server_port}/"
+            added = self.node.certmesh(
+                "notify", "add", "webhook", url, "--secret-file", str(secret)
+            )
+            server.shutdown()
+        serving = self.node.certmesh("acme", "enable")["serving"]
+        pids = self.node.get_program_pids()
+        users = {name: Path(f"/proc/{pids[name]}").owner() for name in ("acme", "notify")}
+        self.node.certmesh("acme", "disable")
+        self.node.certmesh("notify", "remove", "webhook")
+        return {
+            "holders": added["holders"],
+            "signatures": signatures,
+            "acme": serving,
+            "users": users,
+        }
+
     def _try_file_access(self) -> dict[str, Any]:
         home, data, settings = self.node.home, self.data, str(self.node.home / "certmesh.toml")
         closed = [data / name for name in ("ledger.db", "ledger.db-wal", "ca", "credentials", "")]
         closed += [data / "ca" / "keys.sealed", data / "credentials" / "ca-unlock"]
+        closed += [data / "credentials" / "shared-settings"]
         closed += [data / "broker.lock", home / "supervisord.conf"]
         kept = [home, data, data / "ca", data / "trust", home / "run", home / "run" / "broker"]
         kept += [home / "certmesh.toml", data / "membership.json", home / "hooks.d", home / "log"]

@@ -110,7 +110,7 @@ def invite(
     )
     if not invitation.door.port:
         command = ctx.format_command("acme enable")
-        ctx.screen.warn(f"ACME is disabled on this node; on each CA node, run: {command}")
+        ctx.screen.warn(f"ACME is disabled on this node; to enable it: {command}")
     return finish()
 
 

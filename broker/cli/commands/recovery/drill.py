@@ -6,7 +6,7 @@ subprocess copies what it needs to a private temporary directory and works there
 
 import contextlib
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import click
@@ -15,6 +15,7 @@ import msgspec
 from broker.cli.commands.recovery.failover_forecast import FailoverForecast
 from broker.cli.commands.recovery.restore import run_restore_drill
 from broker.cli.context import CLIContext
+from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.node.subprocesses import build_helper_crash_error, run_python_module_in_subprocess
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal import check_output
@@ -24,14 +25,17 @@ from broker.clock import wall_clock_s
 from broker.display.duration import format_duration
 from broker.errors import MeshError, NoMeshError
 from broker.runtime.exit_codes import Exit
+from broker.settings.advertised_addresses import join_host_port, split_host_and_port
+from broker.settings.shared import FEATURES, get_value
 from broker.wire.console_api import DrillCheckResult, DrillReport
 from broker.wire.failover import (
     Drill,
     DrillVerdict,
     ListStandbys,
     RecordDrillResult,
+    StandbyListView,
 )
-from broker.wire.node import StatusView
+from broker.wire.node import GetNode, StatusView
 
 
 @click.group(cls=CommandGroup)
@@ -159,7 +163,28 @@ def _forecast_failover(
     except MeshError as error:
         return None, (DrillCheckResult("succession", "fail", error.detail, error.hint),)
     forecast = FailoverForecast(view, report, ctx.settings.failover, wall_clock_s())
-    return forecast, tuple(forecast.iter_drill_results())
+    return forecast, (*forecast.iter_drill_results(), *_check_standby_ports(ctx, view))
+
+
+def _check_standby_ports(ctx: CLIContext, view: StandbyListView) -> Iterator[DrillCheckResult]:
+    """Connect to the ports that each standby has opened. It cannot see a firewall itself."""
+    features = [f for f in FEATURES.values() if f.listener and f.is_on(ctx.settings)]
+    standbys = {line.host: line for line in view.lines if line.state == "ready"}
+    if not features or not standbys.keys() - {view.host}:
+        return
+    for holder in ctx.create_api_client().call(GetNode()).key_holders:
+        if holder.host not in standbys:
+            continue
+        reported = {gap.feature for gap in standbys[holder.host].gaps}
+        for feature in (feature for feature in features if feature.name not in reported):
+            port = split_host_and_port(get_value(ctx.settings, feature.listener))[1]
+            name = f"{feature.name} on {holder.host}"
+            if any(accepts_tcp_connections(join_host_port(a, port)) for a in holder.addresses):
+                yield DrillCheckResult(name, "ok", f"port {port} accepts connections")
+            else:
+                detail = f"port {port} is unreachable from here, so {feature.title} may be lost"
+                hint = f"open TCP port {port} in the firewall of {holder.host}"
+                yield DrillCheckResult(name, "warn", detail, hint)
 
 
 def _summarize_primary_loss_drill(

@@ -1,0 +1,98 @@
+"""Shared settings in a mesh whose standby runs the last release, before and after its upgrade."""
+
+import json
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from broker.cli.node.readiness import accepts_tcp_connections
+from broker.runtime.exit_codes import Exit
+from tests.support.polling import eventually
+from tests.system.faults.runbook import ADDRESSES, RunbookRunner
+from tests.system.faults.skew.patched_releases import export_release
+
+pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(900)]
+LAST_RELEASE = "72c9a09"
+FIRST_PORT, WAIT_S = 19672, 120
+CHANGES = (
+    ("trust", "page", "--port", str(FIRST_PORT + 2)),
+    ("notify", "add", "webhook", "http://127.0.0.1:9/", "--no-test"),
+    ("acme", "enable", "--port", str(FIRST_PORT + 3)),
+    ("backup", "schedule", "--keep", "3"),
+)
+
+
+@pytest.fixture
+def runner() -> Iterator[RunbookRunner]:
+    found = RunbookRunner(Path(tempfile.mkdtemp(prefix="cmr-", dir="/tmp")), first_port=FIRST_PORT)
+    try:
+        (found.directory / "safe").mkdir(mode=0o700)
+        found.sources["birch"] = export_release(LAST_RELEASE, found.directory / "release")
+        found.create_mesh("birch")
+        # With a short grace period, a restart on a busy machine would change the roles.
+        for machine in ("atlas", "birch"):
+            found.run(machine, "certmesh", "config", "set", "failover.grace", "60s")
+        found.run("atlas", "certmesh", "standby", "nominate", "birch", "--wait", "2m")
+        yield found
+    finally:
+        found.close()
+
+
+def ask(runner: RunbookRunner, machine: str, *words: str) -> Any:
+    return json.loads(runner.run_command_unchecked(machine, "certmesh", *words, "--json").stdout)
+
+
+def list_gaps(runner: RunbookRunner) -> dict[str, str]:
+    (standby,) = (
+        line for line in ask(runner, "atlas", "status")["standbys"] if line["host"] == "birch"
+    )
+    assert standby["state"] == "ready"
+    return {gap["feature"]: gap["hint"] for gap in standby["gaps"]}
+
+
+def test_sharing_is_refused_until_the_standby_is_upgraded(runner: RunbookRunner) -> None:
+    for words in CHANGES:
+        refused = runner.run_command_unchecked("atlas", "certmesh", *words)
+        assert refused.returncode == Exit.CONFLICT, refused
+        assert "upgrade certmesh on birch" in refused.stderr
+        assert "--local" in refused.stderr
+    assert "mesh" not in {
+        entry["origin"] for entry in ask(runner, "atlas", "config", "show")["settings"].values()
+    }
+    for words in CHANGES[:2]:
+        runner.run("atlas", "certmesh", *words, "--local")
+    too_old = dict.fromkeys(("trust-page", "webhook"), "upgrade certmesh on birch")
+    eventually(lambda: list_gaps(runner) == too_old, WAIT_S)
+    assert (
+        runner.run_command_unchecked("atlas", "certmesh", "config", "share").returncode
+        == Exit.CONFLICT
+    )
+
+    del runner.sources["birch"]
+    runner.run("birch", "certmesh", "up")
+    unshared = dict.fromkeys(too_old, "on atlas: certmesh config share")
+    eventually(lambda: list_gaps(runner) == unshared, WAIT_S)
+    page = f"{ADDRESSES['birch']}:{FIRST_PORT + 2}"
+    assert not accepts_tcp_connections(page)
+    assert (
+        "certmesh config share"
+        in runner.run_command_unchecked("atlas", "certmesh", "status").stdout
+    )
+
+    broker = ask(runner, "atlas", "ps")["broker_pid"]
+    runner.run("atlas", "certmesh", "config", "share")
+    eventually(lambda: accepts_tcp_connections(page) and list_gaps(runner) == {}, WAIT_S)
+    assert ask(runner, "atlas", "ps")["broker_pid"] == broker
+    assert ask(runner, "birch", "notify", "list")["targets"] == ["webhook"]
+    for machine in ("atlas", "birch"):
+        eventually(
+            lambda m=machine: ask(runner, m, "reload", "--dry-run")["restarted"] == [], WAIT_S
+        )
+
+    runner.run("atlas", "certmesh", "trust", "page", "--disable")
+    runner.run("atlas", "certmesh", "notify", "remove", "webhook")
+    eventually(lambda: not accepts_tcp_connections(page), WAIT_S)
+    eventually(lambda: "notify" not in runner.run("birch", "certmesh", "ps"), WAIT_S)
