@@ -13,3 +13,9 @@ class Reason(StrEnum):
 
     GUEST_NEEDS_NAME = "guest.needs_name"
     """A new guest's certificate was requested without any name."""
+
+    HTTP_NO_ROUTE = "http.no_route"
+    """The server has no route with this path."""
+
+    LOGIN_LINK_EXPIRED = "login.link_expired"
+    """The dashboard login link was already used or is too old."""

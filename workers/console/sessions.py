@@ -17,6 +17,7 @@ from broker.errors import BadCredentialError
 from broker.units import Millis
 from broker.wire.base import RedactedRepr
 from broker.wire.ids import Scope
+from broker.wire.reasons import Reason
 
 LINK_TTL_MS = 120_000
 SESSION_TTL_MS = 8 * 3_600_000
@@ -74,6 +75,7 @@ class SessionStore:
             raise BadCredentialError(
                 "this link was already used or is more than two minutes old",
                 hint="run `certmesh open` to get a new one",
+                reason=Reason.LOGIN_LINK_EXPIRED,
             )
         return _store_under_new_secret(
             self._open, replace(link_session, ends_ms=Millis(now_ms + SESSION_TTL_MS))

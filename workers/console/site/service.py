@@ -38,7 +38,6 @@ from workers.console.site.trust import build_root_cert_download_routes, build_tr
 from workers.shared.httpserver.connection import make_response_with_default_headers
 from workers.shared.httpserver.problem import HTTPError, to_http_error
 from workers.shared.httpserver.routes import (
-    PATH_NOT_FOUND,
     BrokerRequester,
     HTTPRequest,
     HTTPResponse,
@@ -133,7 +132,6 @@ class DashboardSite:
         content = {
             "heading": ERROR_HEADINGS.get(http_error.status, "The request failed"),
             "error": http_error.error,
-            "no_path": PATH_NOT_FOUND,
             "primary": primary,
             "request_id": request_id,
             "accepts_certificates": bool(self.sessions.server_names),

@@ -19,6 +19,7 @@ from broker.wire.base import Body, Message, Reply, Request
 from broker.wire.ids import Scope
 from broker.wire.mesh_api import REPLY_JSON
 from broker.wire.operator_names import format_operator
+from broker.wire.reasons import Reason
 from broker.wire.roster import AuthenticatedPeer
 from workers.shared.httpserver.problem import HTTPError, get_http_status_for_error_code
 
@@ -29,7 +30,6 @@ NUMBER_MAX = 10**15 - 1
 TEXT_LENGTH_MAX = 1024
 _NUMBER = re.compile(r"-?[0-9]{1,15}")
 METHOD_NOT_ALLOWED = 405
-PATH_NOT_FOUND = "no such path"
 EMPTY_OBJECT = b"{}"
 
 RouteScope = Scope | Literal["none", "any", "uid"]
@@ -323,7 +323,11 @@ class RouteTable:
                 return route, parameters
         if matches:
             raise _make_method_not_allowed_error({route.method for route, _ in matches})
-        error = NotFoundError(PATH_NOT_FOUND, hint="see the list of routes in the documentation")
+        error = NotFoundError(
+            "no such path",
+            hint="see the list of routes in the documentation",
+            reason=Reason.HTTP_NO_ROUTE,
+        )
         raise HTTPError(error, get_http_status_for_error_code(ErrorCode.NOT_FOUND))
 
     def _find_matching_routes(self, path: str) -> list[tuple[Route, dict[str, str]]]:

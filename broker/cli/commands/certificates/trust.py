@@ -5,6 +5,7 @@ from typing import Any
 
 import click
 from msgspec.structs import asdict
+from typing_extensions import override
 
 from broker.cli.commands.certificates.trust_check import check
 from broker.cli.commands.certificates.trust_page import page
@@ -26,7 +27,8 @@ class TrustStoreNamesType(click.ParamType[tuple[str, ...]]):
 
     name = "stores"
 
-    def convert(  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> tuple[str, ...]:
         """Split and deduplicate the names. An unknown name is a usage error."""
