@@ -21,7 +21,8 @@ QUEUE_MAX = 16
 class BackgroundJobs:
     """Runs jobs one at a time in a daemon thread that exists only while there is work.
 
-    `wakeup` is set when `take_completed` has results. If a job raises, the exception is its result.
+    `wakeup` is set when `pop_completed_jobs` has results. If a job raises, the exception is its
+    result.
     """
 
     def __init__(self) -> None:

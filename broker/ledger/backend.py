@@ -103,7 +103,7 @@ class Backend(Protocol):
         """A second session that sees committed data and is usable during a commit."""
 
     def set_read_during_commit_callback(self, serve: ServeReads | None) -> None:
-        """Set a callback that serves reads from `read_connection` during slow commits.
+        """Set a callback that serves reads from `committed_read_connection` during slow commits.
 
         None removes it. If a backend does not support this, reads wait for the commit.
         """

@@ -19,7 +19,7 @@ _SELECT_ROOT = "SELECT root, cross_certificates FROM outside_roots WHERE pin = ?
 
 
 class ExternalRoot(msgspec.Struct, frozen=True):
-    """An external root and its cross-certificates in DER, as in `facts.RootVouched`."""
+    """An external root and its cross-certificates in DER, as in `facts.RootCrossSigned`."""
 
     root: bytes
     cross: bytes

@@ -118,7 +118,7 @@ NO_LIMIT = 2**62
 class MemberIssuerRow(NamedTuple):
     """The serials of a member's newest certificate and of the one that it serves.
 
-    `is_old` is set if the CA passed to `member_issuer_status` issued the member's certificate.
+    `is_old` is set if the CA that the query asked about issued the member's certificate.
     """
 
     member_id: str

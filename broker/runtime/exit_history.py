@@ -2,7 +2,7 @@
 
 The supervisord process table forgets an exit status once the process restarts, but the log keeps
 it. The result is advisory, for display and restart backoff: a missing line means that the status is
-unknown. The line formats come from `Subprocess.finish` and `_spawn_as_parent` in
+unknown. The line formats come from the class `Subprocess` in
 supervisor/process.py.
 """
 

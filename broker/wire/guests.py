@@ -15,7 +15,7 @@ GuestUse = Literal["server", "client"]
 KeyType = Literal["p256", "p384", "rsa2048", "rsa3072", "rsa4096"]
 
 MANUAL_ISSUE_METHODS = frozenset({"csr", "made"})
-"""Values of `GuestCertified.way` for certificates that are installed manually."""
+"""Values of `GuestCertificateIssued.way` for certificates that are installed manually."""
 
 PROBE_STATES = (
     "served",

@@ -137,7 +137,7 @@ class RenewExpiredCertificate(Request, frozen=True, tag="renew-expired"):
     """Renew an expired certificate on the enrollment port, within `expired_grace`.
 
     This also applies to a certificate that is not yet valid. `signature` is made with the old key
-    over the `expired_renewal_statement` of the mesh ID, the old certificate and the CSR. The reply
+    over `build_expired_cert_statement` of the mesh ID, the old certificate and the CSR. The reply
     is a `RenewalAnswer`.
     """
 

@@ -42,7 +42,7 @@ class LogicalTimestamp(Body, frozen=True, order=True):
 StampedFact = tuple[LogicalTimestamp, AnyFact]
 """A journal record with its timestamp.
 
-A `FactAdopted` is always unwrapped to the original record.
+An adopted record is always unwrapped to the original record.
 """
 
 

@@ -122,7 +122,7 @@ def test_every_supervisord_program_runs_the_python_package_of_the_same_name() ->
 
 
 def test_every_python_subprocess_uses_safe_path_flag() -> None:
-    """Without -P, root could import another user's `msgspec.py` from the working directory."""
+    """Without -P, root could import another user's `msgspec` from the working directory."""
     table = _read_supervisord_conf()
     programs = [name for name in table.sections() if name.startswith(("program:", "event"))]
     open_ones = {name for name in programs if " -P " not in table.get(name, "command")}

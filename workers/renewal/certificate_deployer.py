@@ -107,7 +107,7 @@ class CertificateDeployer(msgspec.Struct):
     ) -> LiveCertificate | None:
         """Return a certificate on disk that still has to be deployed, if there is one.
 
-        This is either a version newer than the live one (see `pending_version`), or the live one if
+        This is either a version newer than the live one, or the live one if
         its hooks or probes failed. The live one is not returned when the operator requested a new
         certificate (`criteria.max_age_s`).
         """

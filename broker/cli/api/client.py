@@ -30,7 +30,7 @@ RETRY_DELAYS_S = (0.1, 0.3, 0.6)
 
 PRIMARY_POLL_INTERVAL_S = 0.5
 ELECTION_SETTLE_MS = 15_000
-"""Extra wait while a returning primary polls its peers; see the election's `Timing.settle_ms`."""
+"""Extra wait while a returning primary polls its peers; see `primary_recheck_timeout_ms`."""
 
 R = TypeVar("R", bound=msgspec.Struct)
 

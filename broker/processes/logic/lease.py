@@ -103,7 +103,7 @@ class LeaseTable:
     def close(self, lease_id: int, holder: bytes, now_ms: Millis) -> WorkLease:
         """Mark a work lease as closing, so that its ID cannot be used again, and return it.
 
-        The item stays reserved until `drop_lease` or `reopen_lease`.
+        The item stays reserved until `remove_lease_if_present` or `restore_lease_after_rollback`.
 
         Raises:
             LeaseLostError: The lease is no longer valid or is already closed.

@@ -1,4 +1,4 @@
-"""The cache key `Ledger.mesh_head` changes whenever cached mesh state may have changed.
+"""`Ledger.mesh_state_cache_key` changes whenever cached mesh state may have changed.
 
 That state is the mesh record, the CA key holders, the member count and the CA rollover.
 """

@@ -2,7 +2,7 @@
 
 Requires atheris, which `make fuzz MINUTES=n` installs from `requirements-fuzz.lock`. Each target
 runs in its own process for an equal share of the time. Findings are saved in `.fuzz/TARGET/`. When
-you fix one, add a minimized copy to `tests/models/fuzz/corpus/TARGET/`. The last line of output is
+you fix one, add a minimized copy to `tests/models/fuzz/corpus/<target>/`. The last output line is
 `N targets, N findings`.
 """
 

@@ -67,7 +67,7 @@ def compute_journal_row_hash(previous: int, stamp: LogicalTimestamp, content: in
 
 
 class SimLedger:
-    """A node's journal and the state derived from it. Implements `MergeLedger`."""
+    """A node's journal and the state derived from it. Implements `JournalMergeQueries`."""
 
     def __init__(
         self, rows: Iterable[SimJournalRow] = (), archive: Iterable[SimJournalRow] = ()
@@ -191,7 +191,7 @@ class SimLedger:
         active = Counter(h for m, h in self.joined.items() if m not in self.revoked)
         return [host for host, count in active.items() if count > 1]
 
-    # The `MergeLedger` interface. It allows treating every fact as related.
+    # The `JournalMergeQueries` interface. It allows treating every fact as related.
 
     @property
     def term(self) -> int:

@@ -1,7 +1,7 @@
 """A broker that runs in a thread with real sockets, including the port for remote workers.
 
-Worker grants come from the `grants` dictionary instead of the ledger. `call_in_loop` runs a
-function in the broker's thread between loop iterations.
+Worker grants come from the `grants` dictionary instead of the ledger. `call_in_broker_thread` runs
+a function in the broker's thread between loop iterations.
 """
 
 import socket

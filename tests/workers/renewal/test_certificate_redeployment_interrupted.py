@@ -124,7 +124,7 @@ def test_sigkill_while_reactivating_a_certificate_version_leaves_a_matching_key_
 
 
 def kill_during_roll_forward(store: CertificateStore, version: str, deadly: int) -> str:
-    """Run `roll_forward` in a subprocess that is killed at the given step.
+    """Run `reactivate_rolled_back_version` in a subprocess that is killed at the given step.
 
     Return the name of that step, or an empty string if the process finished.
     """

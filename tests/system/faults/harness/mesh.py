@@ -4,7 +4,7 @@ Each node listens on its own loopback address but advertises a different one, wh
 forwards to it. Traffic between nodes can therefore be cut or delayed, while the workload clients
 connect to the nodes directly.
 
-Call `SupervisedMesh.create`, poll `unhealthy_reason` to wait for convergence, and always call
+Call `SupervisedMesh.create`, poll `find_unhealthy_reason` to wait for convergence, and always call
 `remove`.
 """
 
