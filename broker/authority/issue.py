@@ -42,6 +42,7 @@ from broker.units import UnixSeconds
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.facts import CertificateIssued, CertificateRenewed
 from broker.wire.hostname import SANS_MAX, is_dns_name
+from broker.wire.reasons import Reason
 
 KEY_HOLDERS = frozenset({"primary", "standby"})
 SERIAL_BYTES = 16
@@ -116,6 +117,7 @@ def check_csr_names_allowed_for_subject(
             "the CSR requests names that do not belong to this host: "
             + ", ".join(repr(name) for name in foreign[:8]),
             hint=f"allowed names: {', '.join(sorted(allowed))}",
+            reason=Reason.CSR_FOREIGN_NAMES,
         )
 
 

@@ -18,6 +18,7 @@ from broker.errors import ConflictError
 from broker.text import abbreviate_list
 from broker.units import UnixSeconds
 from broker.wire.ids import Host, Text
+from broker.wire.reasons import Reason
 from broker.wire.rollover import RolloverPhase
 
 ONLINE_WINDOW_MIN_S = 60
@@ -30,6 +31,7 @@ OFFLINE_SSH_HOSTS_ADVICE = (
     "start each offline SSH host and run there: sudo certmesh ssh enable; if you can log in to "
     "them without a certificate: certmesh ca rollover finish --force"
 )
+NEXT_KEY = "the next key"
 
 
 class RolloverStep(StrEnum):
@@ -183,6 +185,7 @@ def check_rollover_can_start(unknown: tuple[Host, ...]) -> None:
             "sent to an attacker",
             hint="start and upgrade the standby, which then registers its machine key; "
             f"if that does not help: certmesh standby remove {unknown[0]}",
+            reason=Reason.ROLLOVER_STANDBY_UNVERIFIED,
         )
 
 
@@ -211,7 +214,7 @@ def check_rollover_can_finish(
         )
     if standbys_lacking:
         lacks = "lacks" if len(standbys_lacking) == 1 else "lack"
-        parts.append(f"standby {_format_hosts(standbys_lacking)} {lacks} the next key")
+        parts.append(f"standby {_format_hosts(standbys_lacking)} {lacks} {NEXT_KEY}")
     if parts:
         raise ConflictError(
             "; ".join(parts),

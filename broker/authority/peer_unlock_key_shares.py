@@ -34,6 +34,7 @@ from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import AuthorityUnlockFailed, UnlockKeyShareSentToPeer
 from broker.wire.ids import Hex, Host, Service, Text, UnixSeconds
 from broker.wire.node import NodeEndpoint
+from broker.wire.reasons import Reason
 
 LOCAL_HALVES = "unlock.halves"
 SHARES_PER_OWNER_MAX = 4
@@ -195,6 +196,7 @@ def send_key_share_to_its_owner(
         raise errors.NotAMemberError(
             f"the key share was stored for a different member than the current {holder.host}",
             hint="unlock with the passphrase, then add the slot again",
+            reason=Reason.KEY_SHARE_OTHER_MEMBER,
         )
     release_times = _limit_release_rate(authority, stored, caller.now)
     updated = StoredPeerKeyShare(

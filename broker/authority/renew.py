@@ -33,6 +33,7 @@ from broker.wire.codec import convert_error_to_reply
 from broker.wire.events import BundleChanged, CALockStateChanged
 from broker.wire.facts import AuthorityUnlockFailed, MemberEndpointOrKeyChanged
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 
 ACTOR = "broker"
 MIN_EXTENSION_S = 86_400
@@ -217,6 +218,7 @@ def _get_sealed_root_key_or_raise(
             f"cannot {verb} the CA certificate during a rollover",
             hint="check its progress: certmesh ca rollover status; or abort it first: "
             "certmesh ca rollover abort",
+            reason=Reason.ROLLOVER_IN_PROGRESS,
         )
     return sealed
 

@@ -40,6 +40,7 @@ ProblemKind = Literal[
     "name_constraints",
     "invalid",
 ]
+NO_INTERMEDIATE = "the chain has no intermediate certificate"
 
 
 class ChainProblem(msgspec.Struct, frozen=True):
@@ -115,7 +116,7 @@ def _iter_reasons(
         elif intermediates:
             yield "wrong_intermediate", "the intermediate in the chain did not issue it"
         else:
-            yield "missing_intermediate", "the chain has no intermediate certificate"
+            yield "missing_intermediate", NO_INTERMEDIATE
     for certificate in path:
         role = "it" if certificate is leaf else f"its issuer {format_name(certificate.subject)}"
         if moment > certificate.not_valid_after_utc:

@@ -30,6 +30,7 @@ _IGNORED_CHARACTERS = {ord(sign): None for sign in "\u200b\ufeff>"}
 _LEGACY_ENCRYPTION_HEADER = re.compile(
     r"Proc-Type:\s*4,\s*ENCRYPTED\s+DEK-Info:\s*([A-Z0-9-]+),\s*([0-9A-F]+)", re.IGNORECASE
 )
+WEB_PAGE = "a web page or XML"
 _UNSUPPORTED_FORMATS = (
     (b"PK\x03\x04", "a ZIP archive", "extract the archive and specify the file inside it"),
     (b"\x1f\x8b", "a compressed file", "decompress it with gunzip"),
@@ -48,7 +49,7 @@ _UNSUPPORTED_FORMATS = (
         "an SSH key or certificate",
         "specify an X.509 certificate, private key or CSR",
     ),
-    (b"<", "a web page or XML", "download the raw file, logging in first if the site requires it"),
+    (b"<", WEB_PAGE, "download the raw file, logging in first if the site requires it"),
 )
 
 

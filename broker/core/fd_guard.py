@@ -64,11 +64,6 @@ class FDExhaustionGuard:
         """Monitor sockets that become readable when a connection is accepted."""
         return self._monitors
 
-    @property
-    def is_blocking_new_connections(self) -> bool:
-        """Whether new connections are blocked."""
-        return self.is_blocking
-
     def hide_or_restore_socket_files(self, ready: Container[object]) -> None:
         """Hide or restore the socket files according to current descriptor usage."""
         for monitor_socket in self._monitors:

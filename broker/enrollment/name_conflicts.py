@@ -25,6 +25,7 @@ REASON_LENGTH_MAX = 200
 """Maximum length of a revocation reason quoted in an approval note."""
 ADDRESS_RESERVATION_S = 3600
 """How long an offline member is assumed to keep its address. DHCP leases last longer than this."""
+REPLACES_MEMBER = "{host} is an active member: approving replaces it"
 
 
 def check_addresses_unused(
@@ -73,7 +74,7 @@ def find_host_name_conflict(enrollment: EnrollmentState, host: str) -> NameConfl
     member = enrollment.ledger.member_by_host(host)
     if member is not None:
         reject_replacing_key_holder(member)
-        note = f"{host} is an active member: approving replaces it"
+        note = REPLACES_MEMBER.format(host=host)
         return NameConflict(member.member_id, note, member)
     bar = enrollment.ledger.find_revocation_blocking_host_name(host)
     if bar is None:

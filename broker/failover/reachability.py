@@ -191,7 +191,7 @@ def _probe_failure_reason(failover: FailoverState, host: str) -> str:
     ):
         return ""
     address = format_endpoint_host_and_port(endpoint)
-    reason = history.error.removeprefix("no address answered: ").removeprefix(address).strip()
+    reason = history.error.removeprefix(address).strip()
     return f"{UNREACHABLE} at {address}: {reason}"
 
 

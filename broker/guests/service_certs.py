@@ -26,6 +26,7 @@ from broker.wire.guests import (
     IssueServiceCertificate,
 )
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 from broker.wire.renewal import RenewalAnswer
 
 ISSUANCE_QUOTA = RateQuota(8, 600_000)
@@ -91,6 +92,7 @@ def sign_service_csr(
         raise errors.NotFoundError(
             f"service {request.label} has not been granted to {member.host}",
             hint=f"on the CA: certmesh guest grant {request.label} --to {member.host} --name NAME",
+            reason=Reason.SERVICE_NOT_GRANTED,
         )
     held = guests.ledger.get_guest_certificate(request.unless_names_match)
     if held and (held.guest_id, held.state, set(held.names)) == (

@@ -28,6 +28,7 @@ _PAGE_ROWS = 1000
 _HASHED_COLUMNS = 8
 
 _RawRow = tuple[int, int, int, str, str, str, str, bytes, bytes, bytes]
+HASH_MISMATCH = "the row does not match its hash"
 
 
 class RowMetadata(msgspec.Struct, frozen=True):
@@ -176,9 +177,7 @@ def _verify_row_hash_chain(
             )
         previous = row_hash(previous, row[:_HASHED_COLUMNS])
         if previous != row[9]:
-            return ChainVerificationResult(
-                expected - 1, row[8], expected, "the row does not match its hash"
-            )
+            return ChainVerificationResult(expected - 1, row[8], expected, HASH_MISMATCH)
     return ChainVerificationResult(expected, previous, None, "")
 
 

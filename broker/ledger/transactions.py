@@ -15,6 +15,9 @@ from broker.ledger import journal
 from broker.ledger.backend import Backend, Connection, Parameters, ServeReads
 from broker.ledger.incarnation import read_term
 from broker.ledger.rows import JournalHead
+from broker.wire.reasons import Reason
+
+NO_TRANSACTION = "no transaction is open"
 
 
 class Store:
@@ -107,11 +110,12 @@ class Store:
 
     def _require_open_transaction(self) -> None:
         if not self._in_transaction:
-            raise ValueError("no transaction is open")
+            raise ValueError(NO_TRANSACTION)
         if self._failed:
             raise StorageError(
                 f"{self._backend.display_location}: this transaction has already failed and was "
-                "rolled back"
+                "rolled back",
+                reason=Reason.LEDGER_TRANSACTION_FAILED,
             )
 
     @contextmanager

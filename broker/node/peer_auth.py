@@ -23,6 +23,7 @@ from broker.units import UnixSeconds
 from broker.wire.facts import MERGE_REASON_PREFIX, PeerCertificateRejected
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.reasons import Reason
 from broker.wire.roster import AuthenticatedPeer
 
 REJECTION_AUDIT_INTERVAL_MS = 60_000
@@ -313,6 +314,7 @@ def _verify_peer_is_ca_key_holder(
     raise errors.NotAMemberError(
         f"{peer.host} is not a key holder of this mesh",
         hint="only the primary and standbys may send this request",
+        reason=Reason.PEER_NOT_KEY_HOLDER,
     )
 
 

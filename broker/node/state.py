@@ -26,6 +26,7 @@ from broker.wire.base import with_schema_name
 from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult
 from broker.wire.ids import Role, UnixSeconds
 from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.reasons import Reason
 from broker.wire.roster import KeyHolder, TrustBundleContents
 
 UNFINISHED_RECOVERIES_MAX = 8
@@ -240,6 +241,7 @@ class NodeState(Subsystem):
             f"{self.host} is not the primary of {membership.mesh_name}; the primary is "
             f"{primary.host}",
             hint=f"use {primary.host} ({', '.join(primary.addresses)}:{primary.enroll_port})",
+            reason=Reason.PRIMARY_ELSEWHERE,
         )
 
     def _raise_if_no_primary(self, election: Election, mesh: str) -> None:

@@ -35,6 +35,7 @@ from broker.pki.recovery_kit import derive_recovery_private_key, derive_recovery
 from broker.wire.base import Body, RedactedRepr
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.ids import DER, Count, Hex, Host, Sequence, Term, Text, UnixSeconds
+from broker.wire.reasons import Reason
 
 MAGIC = b"certmesh backup\x00"
 VERSION = 1
@@ -133,6 +134,7 @@ def decrypt_backup_content_key(header: BackupHeader, secret: bytes) -> bytes:
         raise BadPassphraseError(
             "this backup was encrypted for a different recovery kit",
             hint=f"use the recovery kit of mesh {header.mesh_name}, sha256 {header.pin[:16]}",
+            reason=Reason.BACKUP_OTHER_KIT,
         )
     try:
         return _make_hpke_suite().decrypt(

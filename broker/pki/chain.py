@@ -21,6 +21,8 @@ STRICT_ERRORS: tuple[type[Exception], ...] = (UserWarning, *PARSE_ERRORS)
 CHECK_ERRORS: tuple[type[Exception], ...] = (InvalidSignature, *PARSE_ERRORS)
 CACHED_BYTES_MAX = 4_096
 """Larger certificates are not cached, so that untrusted clients cannot fill memory."""
+NOT_SIGNED_BY_ROOT = "it was not signed by the root certificate of this mesh"
+NOT_YET_VALID = "it is not valid yet"
 
 
 def encode_public_key_info(key: CertificatePublicKeyTypes) -> bytes:
@@ -95,7 +97,7 @@ def check_issued_by(child: x509.Certificate, parent: x509.Certificate) -> None:
     try:
         child.verify_directly_issued_by(parent)
     except CHECK_ERRORS:
-        raise ValueError("it was not signed by the root certificate of this mesh") from None
+        raise ValueError(NOT_SIGNED_BY_ROOT) from None
 
 
 def get_subject_key_identifier(der: bytes) -> bytes:
@@ -152,7 +154,7 @@ def check_validity_period(certificate: x509.Certificate, now: int) -> None:
     if convert_to_utc_datetime(now) > certificate.not_valid_after_utc:
         raise ValueError("it has expired")
     if convert_to_utc_datetime(now) < certificate.not_valid_before_utc:
-        raise ValueError("it is not valid yet")
+        raise ValueError(NOT_YET_VALID)
 
 
 def get_p256_public_key(certificate: x509.Certificate) -> ec.EllipticCurvePublicKey:

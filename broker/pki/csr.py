@@ -24,6 +24,7 @@ from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.errors import CSRRejectedError
 from broker.pki.chain import STRICT_ERRORS, encode_public_key_info, has_canonical_signature_encoding
 from broker.wire.hostname import SANS_MAX
+from broker.wire.reasons import Reason
 
 REQUEST_BYTES_MAX = 16_384
 RSA_BITS_MIN = 2048
@@ -140,12 +141,17 @@ def _check_signature(request: x509.CertificateSigningRequest, key: LeafKey) -> N
     try:
         algorithm = request.signature_hash_algorithm
         if algorithm is not None and algorithm.name not in SIGNATURE_HASHES:
-            raise CSRRejectedError(f"the CSR is signed with {algorithm.name}, which is too weak")
+            raise CSRRejectedError(
+                f"the CSR is signed with {algorithm.name}, which is too weak",
+                reason=Reason.CSR_WEAK_SIGNATURE,
+            )
         is_valid = _has_valid_signature(request, key)
     except PARSE_ERRORS:
         is_valid = False
     if not is_valid:
-        raise CSRRejectedError("the CSR's signature does not match its public key")
+        raise CSRRejectedError(
+            "the CSR's signature does not match its public key", reason=Reason.CSR_BAD_SIGNATURE
+        )
 
 
 def _has_valid_signature(request: x509.CertificateSigningRequest, key: LeafKey) -> bool:

@@ -33,6 +33,7 @@ from broker.pki.profile import read_issuer_constraints
 from broker.pki.seal import SHARED_SLOT_KINDS, DecryptedCAKeys, PlaintextCAKeyMaterial, SealedKeys
 from broker.wire.base import RedactedRepr
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
+from broker.wire.reasons import Reason
 
 __all__ = [
     "EphemeralTransferKeyPair",
@@ -158,6 +159,7 @@ def decrypt_key_material(
         raise KeyRejectedError(
             "the decrypted key package is not in a format that this release supports",
             hint="use the same release on both nodes",
+            reason=Reason.KEY_PACKAGE_UNSUPPORTED,
         ) from None
 
 

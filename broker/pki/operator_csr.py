@@ -17,6 +17,7 @@ from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.errors import CSRRejectedError
 from broker.pki import csr
 from broker.pki.chain import CHECK_ERRORS, encode_public_key_info
+from broker.wire.reasons import Reason
 
 RSA_BITS_MAX = 16_384
 """OpenSSL's limit."""
@@ -70,7 +71,9 @@ def parse_operator_csr(der: bytes) -> csr.CertificateRequest:
         _verify_signature(fields, key)
     except CHECK_ERRORS:
         raise CSRRejectedError(
-            "the CSR's signature does not match its public key", hint=NEW_KEY_HINT
+            "the CSR's signature does not match its public key",
+            hint=NEW_KEY_HINT,
+            reason=Reason.CSR_BAD_SIGNATURE,
         ) from None
     spki = encode_public_key_info(key)
     return csr.CertificateRequest(

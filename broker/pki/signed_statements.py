@@ -22,6 +22,7 @@ from broker.pki.chain import get_p256_public_key, parse_der_certificate
 from broker.pki.issuer import Issuer
 from broker.wire import signed_statements as wire
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
+from broker.wire.reasons import Reason
 
 BEAT = "beat"
 HEAD = "head"
@@ -148,7 +149,10 @@ def _make_verifier(
         try:
             key.verify(signature, context + body, _ECDSA)
         except InvalidSignature:
-            raise ClaimRejectedError(f"the signed {label} has an invalid signature") from None
+            raise ClaimRejectedError(
+                f"the signed {label} has an invalid signature",
+                reason=Reason.STATEMENT_BAD_SIGNATURE,
+            ) from None
         try:
             statement = decode_untagged_struct(body, statement_type)
         except MeshError as error:

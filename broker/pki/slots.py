@@ -50,6 +50,7 @@ from broker.pki.seal_format import (
 from broker.pki.totp import find_matching_time_step
 from broker.wire.base import RedactedRepr
 from broker.wire.key_slots import KEY_SHARE_BYTES, SlotKind
+from broker.wire.reasons import Reason
 
 __all__ = [
     "PASSPHRASE_LENGTH_MAX",
@@ -114,7 +115,9 @@ def add_passphrase_slot(
         )
     if constant_time.bytes_eq(normalize_passphrase(passphrase), normalize_passphrase(new)):
         raise ConflictError(
-            "the new passphrase is the same as the current one", hint="nothing was changed"
+            "the new passphrase is the same as the current one",
+            hint="nothing was changed",
+            reason=Reason.PASSPHRASE_UNCHANGED,
         )
     opened = unlock_ca_keys_with_passphrase(sealed, passphrase)
     root_key = _try_decrypt_root_key(sealed, passphrase)
@@ -226,7 +229,9 @@ def verify_totp_code(sealed: SealedKeys, slot: KeySlot, secret: bytes, attempt: 
     step = find_matching_time_step(totp_secret, attempt.code, attempt.now, CODE_WINDOW)
     if step is None or step <= attempt.last_step:
         raise BadCredentialError(
-            "the code is wrong or has already been used", hint="wait for the next code"
+            "the code is wrong or has already been used",
+            hint="wait for the next code",
+            reason=Reason.TOTP_REJECTED,
         )
     return step
 

@@ -28,6 +28,7 @@ from broker.wire.base import Ack
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.events import CertificateChanged, DeploymentsChanged, WorkAvailable
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 from broker.wire.ssh_trust import UNCHECKED
 
 THROTTLE_CERTIFICATE_COUNT = 16
@@ -322,6 +323,7 @@ def _issue_or_reuse_certificate(
     raise errors.CSRRejectedError(
         "renewal requires a new key, but this key has already been certified",
         hint="remove the pending key and try again",
+        reason=Reason.CSR_KEY_REUSED,
     )
 
 

@@ -26,6 +26,7 @@ from broker.wire.failover import (
     TriggerRosterSync,
 )
 from broker.wire.ids import Service
+from broker.wire.reasons import CONNECTION_REFUSED, Reason
 from broker.wire.replication import ReportStandbyReady
 from broker.wire.signed_statements import KeyHolderRoleReport
 
@@ -152,7 +153,9 @@ def require_standby_nomination(
     """
     hint = f"on the primary: certmesh standby nominate {member.host}"
     if not member.nominated:
-        raise ConflictError(f"{member.host} was not nominated", hint=hint)
+        raise ConflictError(
+            f"{member.host} was not nominated", hint=hint, reason=Reason.STANDBY_NOT_NOMINATED
+        )
     if is_role_from_merged_journal_entry(replication, member):
         raise ConflictError(f"{member.host} was nominated only by a former primary", hint=hint)
     reject_possibly_impersonated_member(replication.authority, member, now)
@@ -372,7 +375,7 @@ def _make_unreachable_standby_hint(replication: ReplicationState, host: str, rea
     assert membership is not None
     local_endpoint = build_local_endpoint(node, get_mesh_domain(membership))
     endpoint = node.get_other_key_holder_endpoints().get(host, local_endpoint)
-    if "refused" in reason:
+    if CONNECTION_REFUSED in reason:
         listen = (
             "[listen] mesh in its certmesh.toml must include "
             f"{reachability.format_endpoint_host_and_port(endpoint)}"

@@ -21,7 +21,7 @@ from broker.runtime.exit_history import ProcessExit, read_last_exit_of_each_proc
 from broker.runtime.files import FILE_MODE, SHARED_FILE_MODE, is_group_shared_directory
 from broker.settings import shared
 from broker.settings.sections import Settings
-from broker.units import Millis
+from broker.units import Millis, compute_backoff_ms
 
 EXITS_BEFORE_BACKOFF = 5
 """Early exits allowed before backoff starts. On invalid settings, supervisord gives up sooner."""
@@ -146,7 +146,9 @@ def compute_next_start_backoff(
         return ProcessStartRecord(now_ms, previous.ends, exit_status)
     early_exits = previous.ends + 1
     excess_exits = early_exits - EXITS_BEFORE_BACKOFF
-    wait_ms = 0 if excess_exits <= 0 else min(WAIT_MS_MIN << min(excess_exits - 1, 16), WAIT_MS_MAX)
+    wait_ms = (
+        0 if excess_exits <= 0 else compute_backoff_ms(excess_exits - 1, WAIT_MS_MIN, WAIT_MS_MAX)
+    )
     return ProcessStartRecord(now_ms + wait_ms, early_exits, exit_status, delayed=wait_ms > 0)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from broker.errors import LedgerDamagedError, SettingsError
 from broker.text import EncodingError, decode_text
+from broker.wire.reasons import Reason
 
 OWNER_ONLY_MASK = stat.S_IRWXG | stat.S_IRWXO
 """Forbidden mode bits for a file that only its owner may access."""
@@ -106,6 +107,7 @@ def _check_mode_owner_and_size(
         raise LedgerDamagedError(
             f"refusing to read {path}: it is accessible to other users (mode {mode:04o})",
             hint=f"chmod 600 {path}",
+            reason=Reason.FILE_EXPOSED,
         )
     own_uid = os.geteuid()
     if status.st_uid not in (own_uid, ROOT_UID):

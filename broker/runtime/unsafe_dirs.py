@@ -12,6 +12,7 @@ from pathlib import Path
 
 from broker.errors import SettingsError
 from broker.runtime.paths import Paths
+from broker.wire.reasons import Reason
 
 ROOT_UID = 0
 SYMLINKS_MAX = 40
@@ -32,6 +33,7 @@ def reject_path_other_users_could_create(path: Path) -> None:
             raise SettingsError(
                 f"{part} is a {kind} owned by uid {status.st_uid} in a world-writable directory",
                 hint=f"choose another path, or check who created it (ls -ld {part}) and remove it",
+                reason=Reason.FILE_UNSAFE_DIRECTORY,
             )
 
 

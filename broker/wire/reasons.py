@@ -5,11 +5,31 @@ Give an error a reason when a caller treats it differently from other errors of 
 reused. An older node sends none. The reference lists them with their docstrings.
 """
 
+import re
 from enum import StrEnum
 
 
 class Reason(StrEnum):
     """The values of `MeshError.reason`, in alphabetical order."""
+
+    BACKUP_OTHER_KIT = "backup.other_kit"
+    """The backup was encrypted for a different recovery kit."""
+
+    CSR_BAD_SIGNATURE = "csr.bad_signature"
+    """The CSR's signature does not match its public key."""
+    CSR_FOREIGN_NAMES = "csr.foreign_names"
+    """The CSR requests names that do not belong to the host."""
+    CSR_KEY_REUSED = "csr.key_reused"
+    """A renewal needs a new key, and this one has been certified before."""
+    CSR_WEAK_SIGNATURE = "csr.weak_signature"
+    """The CSR is signed with a hash that is too weak."""
+
+    FILE_EXPOSED = "file.exposed"
+    """A file with a secret is accessible to other users."""
+    FILE_OWNER_UNCHANGED = "file.owner_unchanged"
+    """The owner of a file cannot be changed as `[users]` requires."""
+    FILE_UNSAFE_DIRECTORY = "file.unsafe_directory"
+    """Another user owns part of a path in a world-writable directory."""
 
     GUEST_NEEDS_NAME = "guest.needs_name"
     """A new guest's certificate was requested without any name."""
@@ -17,5 +37,75 @@ class Reason(StrEnum):
     HTTP_NO_ROUTE = "http.no_route"
     """The server has no route with this path."""
 
+    KEY_PACKAGE_UNSUPPORTED = "key_package.unsupported"
+    """The CA key was sent in a format that this release does not know."""
+
+    KEY_SHARE_OTHER_MEMBER = "key_share.other_member"
+    """The key share was stored for an earlier member of the same name."""
+
+    LEDGER_LEASE_LOST = "ledger.lease_lost"
+    """Another node holds the leader lease of the shared ledger."""
+    LEDGER_TRANSACTION_FAILED = "ledger.transaction_failed"
+    """The transaction failed earlier and was rolled back."""
+
     LOGIN_LINK_EXPIRED = "login.link_expired"
     """The dashboard login link was already used or is too old."""
+
+    PASSPHRASE_UNCHANGED = "passphrase.unchanged"
+    """The new passphrase is the same as the current one."""
+
+    PEER_BUSY = "peer.busy"
+    """The previous request to the peer has not ended yet."""
+    PEER_CERTIFICATE_REJECTED = "peer.certificate_rejected"
+    """The peer did not accept this node's certificate."""
+    PEER_IDENTITY_MISMATCH = "peer.identity_mismatch"
+    """A peer answered, but its certificate is not that of the expected node."""
+    PEER_NOT_KEY_HOLDER = "peer.not_key_holder"
+    """The request must come from the primary or a standby."""
+
+    PRIMARY_ELSEWHERE = "primary.elsewhere"
+    """Another node is the primary, and the error names it."""
+
+    PROCESS_WRONG_USER = "process.wrong_user"
+    """The process runs as a user that may not register as this service."""
+
+    REMOTE_WORKER_NOT_AUTHORIZED = "remote_worker.not_authorized"
+    """The remote worker's key is not authorized, or was revoked."""
+
+    ROLLOVER_IN_PROGRESS = "rollover.in_progress"
+    """The CA certificate cannot change during a rollover."""
+    ROLLOVER_STANDBY_UNVERIFIED = "rollover.standby_unverified"
+    """The primary cannot verify a standby's identity, so it withholds the next CA key."""
+
+    SERVICE_NOT_GRANTED = "service.not_granted"
+    """The service's names have not been granted to the requesting member."""
+
+    STANDBY_NOT_NOMINATED = "standby.not_nominated"
+    """The member was not nominated as a standby."""
+
+    STATEMENT_BAD_SIGNATURE = "statement.bad_signature"
+    """A signed statement, such as a leader heartbeat, has an invalid signature."""
+
+    TOKEN_NOT_ALLOWED = "token.not_allowed"
+    """Only the user who runs the node may do this, and no API token."""
+
+    TOTP_REJECTED = "totp.rejected"
+    """The code for unlocking the CA key is wrong or was already used."""
+
+
+CONNECTION_REFUSED = "refused the connection"
+"""Part of the protocol: nodes relay a failed probe as text, and the receiver looks for this."""
+
+_RELEASED_WORDING = (
+    ("conflict", r"^\S+ needs a name", Reason.GUEST_NEEDS_NAME),
+    ("not_found", r"\n.*guest grant", Reason.SERVICE_NOT_GRANTED),
+    ("not_primary", r"\nuse \S+ \(", Reason.PRIMARY_ELSEWHERE),
+)
+
+
+def infer_from_released_wording(code: str, detail: str, hint: str) -> str:
+    """Return the reason of an error from a release that sends none, or "" if it is not known."""
+    for released_code, pattern, reason in _RELEASED_WORDING:
+        if code == released_code and re.search(pattern, f"{detail}\n{hint}"):
+            return reason
+    return ""

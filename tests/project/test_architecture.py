@@ -310,3 +310,26 @@ def _get_subsystem_for_expression(value: ast.expr) -> str | None:
     """Return the broker subsystem that an AST expression refers to, judging by its name."""
     name = getattr(value, "attr", getattr(value, "id", None))
     return name if name in SUBSYSTEM_NAMES else None
+
+
+def _iter_imported_names(path: Path) -> Iterator[str]:
+    for node in ast.walk(_parse_module(path)):
+        if isinstance(node, ast.ImportFrom):
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+        elif isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+
+
+def test_tests_import_only_support_and_their_own_suite() -> None:
+    """A suite is a directory such as tests/cli or tests/broker/pki, with its subdirectories."""
+    violations = []
+    for path in TESTS:
+        directory = path.relative_to(ROOT).parent.parts
+        depth = 3 if directory[1:2] in {("broker",), ("workers",), ("system",), ("models",)} else 2
+        own = directory[:depth] if directory[1:] else ("tests", "support")
+        allowed = ("tests.support.", f"{'.'.join(own)}.")
+        for name in _iter_imported_names(path):
+            is_test_module = any(part.startswith("test_") for part in name.split("."))
+            if name.startswith("tests.") and (is_test_module or not name.startswith(allowed)):
+                violations.append(f"{_format_path_relative_to_repo(path)}: {name}")
+    assert violations == []

@@ -22,6 +22,7 @@ from broker.clock import boottime_ms
 from broker.errors import BadCredentialError, ForbiddenError, SettingsError
 from broker.units import Millis
 from broker.wire.dashboard import AuthenticateDashboardCertificate, DashboardGrants
+from broker.wire.reasons import Reason
 from broker.wire.tokens import AuthenticateAPIToken, TokenView
 from workers.console.sessions import Session, SessionStore
 from workers.shared.httpserver.dispatch import RequestCredentials
@@ -86,6 +87,7 @@ def require_scope_for_route(
         raise ForbiddenError(
             "only the user who runs the node may do this; API tokens may not",
             hint="use the certmesh command on this machine",
+            reason=Reason.TOKEN_NOT_ALLOWED,
         )
     if not has_scope(scopes, required):
         raise ForbiddenError(

@@ -5,11 +5,11 @@ import ssl
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import CALockedError, MeshError, PeerUnreachableError
 from broker.wire.node import NodeEndpoint
+from broker.wire.reasons import Reason
 from broker.wire.roster import TrustBundleContents
 from workers.enroll import key_holders
 from workers.shared.certificates.leaf_validation import parse_certificate
 from workers.shared.peers.session import PinnedSession, build_https_urls
-from workers.shared.peers.transport import IDENTITY_MISMATCH
 
 PATH = "/v1/bundle"
 FIRST_FETCH_TIMEOUT_MS = 15_000
@@ -77,7 +77,7 @@ class KeyHolderVerifier:
         return PeerUnreachableError(
             f"{', '.join(dict.fromkeys(names))} responded but is not a CA node, "
             f"so {secret_name} was not "
-            f"sent ({error.detail.removeprefix('no address answered: ')})",
+            f"sent ({error.detail})",
             hint=f"check that {primary_text} is running and reachable from this host, and join "
             "there",
         )
@@ -89,7 +89,7 @@ class KeyHolderVerifier:
         server is not a CA key holder. Otherwise it is empty.
         """
         if (
-            IDENTITY_MISMATCH not in error.detail
+            error.reason != Reason.PEER_IDENTITY_MISMATCH
             or key_holders.find_by_certificate(self._body, self._bundle_server) is not None
         ):
             return []

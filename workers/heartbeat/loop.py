@@ -42,6 +42,7 @@ PRIMARY_PERIOD_MS = 60_000
 
 CA_MISMATCH = "CA fingerprint mismatch"
 SENDING_ROLES = ("member", "standby")
+RESPONDED = "{} of {} key holders responded"
 
 
 class HeartbeatLoop:
@@ -184,7 +185,7 @@ class HeartbeatResponses(msgspec.Struct):
         if not all(answer.valid for answer in self.answers):
             error = CA_MISMATCH
         return IterationResult(
-            error=error, state=f"{succeeded} of {len(self.errors_by_host)} key holders responded"
+            error=error, state=RESPONDED.format(succeeded, len(self.errors_by_host))
         )
 
 

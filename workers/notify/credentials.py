@@ -10,6 +10,7 @@ from workers.shared.peers import external_post
 
 UNKNOWN_ISSUER_CODES = frozenset({2, 18, 19, 20, 21})
 """OpenSSL's X509_V_ERR codes for a chain that leads to no trusted root."""
+NOT_TRUSTED = "server certificate is not trusted"
 
 
 def read_secret(target: NotifyTarget, paths: Paths, bytes_min: int = 1) -> bytes:
@@ -50,7 +51,7 @@ def build_tls_context(target: NotifyTarget, paths: Paths) -> ssl.SSLContext:
 
 def describe_certificate_error(target: NotifyTarget, error: ssl.SSLCertVerificationError) -> str:
     """Say why the server's certificate was rejected, with advice if another CA would help."""
-    detail = f"server certificate is not trusted: {error.verify_message}"
+    detail = f"{NOT_TRUSTED}: {error.verify_message}"
     if error.verify_code not in UNKNOWN_ISSUER_CODES:
         return detail
     if target.trusts_only_ca_file:

@@ -23,6 +23,7 @@ from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import IssueServiceCertificate, RenewServiceBody
 from broker.wire.mesh_api import RenewCertificateBody, ReportInstalledCertificateBody
 from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.reasons import Reason
 from broker.wire.renewal import RenewalAnswer, RenewWithLease
 from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
 from broker.wire.ssh_trust import UNCHECKED
@@ -171,7 +172,7 @@ class LocalRenewalRunner(msgspec.Struct):
         try:
             return self._post_to_peer(primary, path, body, RenewalAnswer).issued
         except NotFoundError as error:
-            if "guest grant" in error.hint:
+            if error.reason == Reason.SERVICE_NOT_GRANTED:
                 raise
             raise NotFoundError(  # the route itself is missing
                 f"the primary {primary.host} runs an older release without service certificates",

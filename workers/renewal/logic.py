@@ -41,6 +41,8 @@ OUTPUT_BYTES_KEPT = 4096
 RUNS_KEPT = 500
 DETAIL_LENGTH_MAX = 1024
 LINE_LENGTH_MAX = 200
+EXITED = "exited with status"
+STILL_SERVES = "still serves serial"
 
 
 class DeploymentRecord(msgspec.Struct, frozen=True):
@@ -222,7 +224,7 @@ def describe_hook_failure(run: HookRun) -> str:
     """Describe a failed hook in one line, including its last line of output."""
     if isinstance(run, FailedStep):
         return replace_unprintable(run.output)
-    reason = "timed out" if run.timed_out else f"exited with status {run.exit}"
+    reason = "timed out" if run.timed_out else f"{EXITED} {run.exit}"
     lines = [line for line in run.output.splitlines() if line.strip()]
     last = f': "{replace_unprintable(lines[-1].strip()[:LINE_LENGTH_MAX])}"' if lines else ""
     return f"hook {run.hook} {reason}{last}"
@@ -249,7 +251,7 @@ def describe_served_certificate_mismatch(probe: ProbeResult) -> str:
     if probe.foreign_identity:
         return f"{target} serves an unrelated certificate{audience}: {probe.foreign_identity}"
     if not probe.problem:
-        return f"{target} still serves serial {serial}{audience}"
+        return f"{target} {STILL_SERVES} {serial}{audience}"
     if probe.served_serial == probe.expected_serial:
         return f"{target} serves the certificate{audience}, but clients reject it: {probe.problem}"
     return (

@@ -12,6 +12,7 @@ from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
 
 LOG_TOPIC = "bundle"
+NO_SOURCE = "the primary's address is not known"
 
 
 class BundleSyncTask:
@@ -31,7 +32,7 @@ class BundleSyncTask:
         """
         candidates = logic.list_sync_source_nodes(node, first)
         if not candidates:
-            raise peer_calls.PeerCallError("primary", "the primary's address is not known")
+            raise peer_calls.PeerCallError("primary", NO_SOURCE)
         self._peers.close_connections_except(candidates)
         first_error = ""
         for source in candidates:
@@ -61,7 +62,7 @@ class BundleSyncTask:
                 partial(_fetch_trust_bundle, source, logic.build_bundle_request_path(node)),
             )
         except peer_calls.PeerCallError as error:
-            if not logic.is_peer_cert_verification_error(error.reason):
+            if not error.is_identity_mismatch:
                 raise
             # The peer's certificate did not verify. The CA may have been rolled over.
             data = self._peers.call(ctx, source, partial(_fetch_last_of_old_ca, source))

@@ -22,7 +22,7 @@ from broker.units import Millis, UnixSeconds
 from broker.wire import enrollment as wire
 from broker.wire.node import NodeEndpoint, NodeView
 from workers.roster_sync import peer_calls
-from workers.roster_sync.logic import list_sync_source_nodes
+from workers.roster_sync.logic import INVALID_RESPONSE, list_sync_source_nodes
 from workers.shared.certificates.crl_assembly import CRLAssembler
 from workers.shared.certificates.pem import encode_certificate_pem, encode_crl_pem
 from workers.shared.loop import IterationResult, WorkerContext
@@ -189,7 +189,7 @@ class CRLSyncTask:
         data = self._peers.call(ctx, source, partial(_fetch_crls, source, self._port))
         if not 0 < len(data) <= wire.CRLS_BYTES_MAX:
             raise peer_calls.PeerCallError(
-                source.host, f"invalid response: unexpected CRL size of {len(data)} bytes"
+                source.host, f"{INVALID_RESPONSE}: unexpected CRL size of {len(data)} bytes"
             )
         answer = _install_crls(ctx, source, data)
         self._peers.log_recovery(LOG_TOPIC, source.host)

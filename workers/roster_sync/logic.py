@@ -20,11 +20,6 @@ PAGE_BYTES_MAX = 786_432
 """The largest journal page that fits in a message to the broker."""
 
 SOURCES_MAX = 8
-IDENTITY_MISMATCH = "answered, but not as the node it should be"
-"""The text that `workers.shared.peers.transport` uses for a certificate that fails verification.
-
-A test checks that the two constants are equal.
-"""
 LONG_POLL_MS = 20_000
 """Long-poll timeout. An up-to-date standby sends one request per this interval."""
 
@@ -53,6 +48,8 @@ NOT_IN_SYNC = "not in sync"
 MEMBER_BACKOFF_MS = 5_000
 _BACKOFF_MS = (1_000, 2_000, 5_000)
 _DECODER: msgspec.msgpack.Decoder[SignedTrustBundle] = msgspec.msgpack.Decoder(SignedTrustBundle)
+FETCH_FAILED = "fetch failed"
+INVALID_RESPONSE = "invalid response"
 
 
 def is_other_node_with_address(source: NodeEndpoint | None, own_host: str) -> bool:
@@ -76,11 +73,6 @@ def list_sync_source_nodes(node: NodeView, first: NodeEndpoint | None) -> tuple[
 def build_bundle_request_path(node: NodeView) -> str:
     """Return the URL path that requests a bundle newer than the installed one."""
     return f"/v1/bundle?after={node.bundle_sequence}&term={node.bundle_term}"
-
-
-def is_peer_cert_verification_error(reason: str) -> bool:
-    """Return whether an error text says that the peer's certificate failed verification."""
-    return IDENTITY_MISMATCH in reason
 
 
 def check_trust_bundle_format(data: bytes) -> None:
@@ -172,8 +164,8 @@ def describe_sync_error(error: Exception) -> str:
         case errors.ForkedError():
             return f"journal diverged: {error.detail}"
         case errors.MalformedMessageError():
-            return f"invalid response: {error.detail}"
+            return f"{INVALID_RESPONSE}: {error.detail}"
         case errors.MeshError():
-            return f"fetch failed: {error.detail}"
+            return f"{FETCH_FAILED}: {error.detail}"
         case _:
             return f"unexpected error: {type(error).__name__}: {error}"

@@ -12,6 +12,7 @@ from broker.runtime.logs import log
 from broker.runtime.paths import Paths
 from broker.wire.base import Reply, Request
 from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.reasons import Reason
 from workers.roster_sync.logic import PEER_DATA_ERRORS, describe_sync_error
 from workers.shared.log_dedup import LogDeduplicator
 from workers.shared.loop import InterruptibleWait, WorkerContext
@@ -28,13 +29,25 @@ LONG_TIMEOUT_MS = 30_000
 
 
 class PeerCallError(Exception):
-    """A peer call failed or returned bad data. `is_unreachable` means there was no response."""
+    """A peer call failed or returned bad data.
 
-    def __init__(self, source: str, reason: str, *, is_unreachable: bool = False) -> None:
+    `is_unreachable` means that there was no response, and `is_identity_mismatch` that the peer's
+    certificate failed verification.
+    """
+
+    def __init__(
+        self,
+        source: str,
+        reason: str,
+        *,
+        is_unreachable: bool = False,
+        is_identity_mismatch: bool = False,
+    ) -> None:
         super().__init__(f"{source}: {reason}")
         self.source = source
         self.reason = reason
         self.is_unreachable = is_unreachable
+        self.is_identity_mismatch = is_identity_mismatch
 
 
 class CallInterruptedError(Exception):
@@ -86,6 +99,8 @@ class PeerCaller:
             source.host,
             describe_sync_error(answer),
             is_unreachable=isinstance(answer, PeerUnreachableError),
+            is_identity_mismatch=isinstance(answer, PeerUnreachableError)
+            and answer.reason == Reason.PEER_IDENTITY_MISMATCH,
         )
 
     def log_failure(self, topic: str, error: PeerCallError) -> None:

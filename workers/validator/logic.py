@@ -20,6 +20,8 @@ PORTS = {"http": 80, "https": 443}
 GRANT_HINT = (
     "an operator can grant the name instead: certmesh guest names GUEST --add NAME, on the CA"
 )
+OUTSIDE_NETWORKS = "is outside the policy's networks"
+LOOPBACK = "is a loopback address"
 
 
 class ChallengeError(Exception):
@@ -56,7 +58,7 @@ def get_address_rejection_reason(address: str, networks: Sequence[str]) -> str:
         return "is not an IP address"
     reasons = (
         (ip.is_unspecified, "is the unspecified address"),
-        (ip.is_loopback, "is a loopback address"),
+        (ip.is_loopback, LOOPBACK),
         (ip.is_link_local, "is link-local"),
         (ip.is_multicast, "is a multicast address"),
         (ip in METADATA_ADDRESSES, "is a cloud metadata address"),
@@ -67,7 +69,7 @@ def get_address_rejection_reason(address: str, networks: Sequence[str]) -> str:
     parsed = (ip_network(network) for network in networks)
     if any(ip.version == network.version and ip in network for network in parsed):
         return ""
-    return "is outside the policy's networks"
+    return OUTSIDE_NETWORKS
 
 
 def filter_allowed_addresses(

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from broker.units import Millis
+from broker.units import Millis, compute_backoff_ms
 from broker.wire.failover import StepDown
 from broker.wire.watchdog import (
     KEY_HOLDER_GROUPS,
@@ -115,7 +115,7 @@ def _schedule_next_restart_attempt(
     retry: FatalRestartSchedule, now_ms: Millis
 ) -> FatalRestartSchedule:
     attempts = retry.attempts + 1
-    wait_ms = min(REPAIR_MS_MIN << min(attempts, 16), REPAIR_MS_MAX)
+    wait_ms = compute_backoff_ms(attempts, REPAIR_MS_MIN, REPAIR_MS_MAX)
     return FatalRestartSchedule(attempts, Millis(now_ms + wait_ms), now_ms)
 
 

@@ -58,6 +58,7 @@ STARTUP_WINDOW_MS = STABLE_AFTER_MS + WAIT_MS_MAX
 
 POLL_TIMEOUT_MS = 250
 MAX_SILENCE_MS = 10_000
+KILLED_UNRESPONSIVE = "killed: unresponsive for"
 
 
 class WatchdogState(msgspec.Struct):
@@ -373,7 +374,7 @@ class Watchdog:
     def _kill_process_group(self, row: logic.ProcessInfo, silent_ms: int) -> None:
         """Kill the whole process group, so that a hung hook does not outlive its worker."""
         log(EventName.WORKER_KILLED, program=row.program, victim=row.pid, silent_ms=silent_ms)
-        self.state.kill_reasons[row.pid] = f"killed: unresponsive for {silent_ms / 1000:.1f} s"
+        self.state.kill_reasons[row.pid] = f"{KILLED_UNRESPONSIVE} {silent_ms / 1000:.1f} s"
         with contextlib.suppress(ProcessLookupError):
             if os.getpgid(row.pid) == row.pid:
                 os.killpg(row.pid, signal.SIGKILL)

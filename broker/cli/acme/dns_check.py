@@ -13,6 +13,7 @@ from broker.wire.acme import ACMEEndpointsView
 
 DNSProblem = tuple[str, str]
 """A problem and a hint for fixing it."""
+MISSING_RECORD = "{name} does not resolve to {host}: ACME clients will fail if it is the primary"
 
 
 def find_ca_dns_problems(endpoint: ACMEEndpointsView) -> Iterator[DNSProblem]:
@@ -49,9 +50,7 @@ def compare_dns_records(
         return
     for host, addresses in holder_addresses.items():
         if addresses and resolved.isdisjoint(addresses):
-            detail = (
-                f"{name} does not resolve to {host}: ACME clients will fail if it is the primary"
-            )
+            detail = MISSING_RECORD.format(name=name, host=host)
             yield (
                 detail,
                 (

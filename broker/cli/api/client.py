@@ -18,7 +18,7 @@ from broker import errors
 from broker.cli.api import exchange
 from broker.cli.terminal.progress import show_progress
 from broker.clock import boottime_ms
-from broker.wire import api
+from broker.wire import api, reasons
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.operator_names import OPERATOR_HEADER, validate_operator_name
 
@@ -210,10 +210,11 @@ def build_error_from_response(status: int, raw: bytes, retry_after: str = "") ->
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return errors.InternalError(f"the admin API returned HTTP {status} without error details")
     hint = problem.hint
+    reason = problem.reason or reasons.infer_from_released_wording(
+        code, problem.detail, problem.hint
+    )
     # The broker's hint gives the primary's address, which helps a worker but not an operator.
-    if problem.primary is not None and (
-        not hint or hint.startswith(f"use {problem.primary.host} ")
-    ):
+    if problem.primary is not None and (not hint or reason == reasons.Reason.PRIMARY_ELSEWHERE):
         hint = f"run this command on {problem.primary.host}, the primary"
     retry_digits = retry_after[:RETRY_DIGITS_MAX]
     wait_ms = int(retry_digits) * 1000 if retry_digits.isdecimal() else 0
@@ -226,7 +227,7 @@ def build_error_from_response(status: int, raw: bytes, retry_after: str = "") ->
         hint=hint,
         retry_after_ms=wait_ms,
         already=problem.already,
-        reason=problem.reason,
+        reason=reason,
     )
     error.leader = problem.primary.host if problem.primary is not None else ""
     return error

@@ -4,10 +4,11 @@ from collections.abc import Iterator
 
 from broker.cli.acme.dns_check import find_ca_dns_problems, format_enable_acme_hint
 from broker.cli.doctor.context import DoctorContext
-from broker.cli.doctor.finding import Finding, abbreviate_list
+from broker.cli.doctor.finding import Finding
 from broker.cli.node.readiness import accepts_tcp_connections, is_mesh_port_reachable
 from broker.errors import MeshError
 from broker.settings.advertised_addresses import join_host_port
+from broker.text import abbreviate_list
 from broker.wire.acme import GetACMEEndpoints
 from broker.wire.node import NodeEndpoint
 

@@ -5,8 +5,9 @@ from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 from broker.cli.doctor.context import DoctorContext
-from broker.cli.doctor.finding import Finding, abbreviate_list
+from broker.cli.doctor.finding import Finding
 from broker.cli.node.crl_url import find_crl_download_problem
+from broker.text import abbreviate_list
 
 NAME = "crl-url"
 ADDRESSES_MAX = 8

@@ -7,8 +7,9 @@ from pathlib import Path
 import msgspec
 
 from broker.cli.doctor.context import DoctorContext
-from broker.cli.doctor.finding import Finding, abbreviate_list
+from broker.cli.doctor.finding import Finding
 from broker.display.formatting import format_size
+from broker.text import abbreviate_list
 
 NAME = "disk"
 LOW_BYTES = 512 * 1024 * 1024

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 
 from broker.cli.doctor.context import DoctorContext
-from broker.cli.doctor.finding import Finding, abbreviate_list
+from broker.cli.doctor.finding import Finding
 from broker.cli.node.options import derive_node_name_from_hostname
 from broker.cli.node.readiness import is_mesh_port_reachable
 from broker.display import standby_text
@@ -11,6 +11,7 @@ from broker.display.formatting import format_count
 from broker.display.rejoin_hint import format_rejoin_hint as comeback
 from broker.errors import MeshError
 from broker.settings.advertised_addresses import join_host_port
+from broker.text import abbreviate_list
 from broker.wire.failover_probes import ListPeers, PeersView
 from broker.wire.node import NodeEndpoint, StatusView
 

@@ -16,6 +16,7 @@ from broker.runtime.files import is_group_shared_directory
 from broker.runtime.paths import Paths
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
 from broker.settings.sections import Settings
+from broker.text import abbreviate_list
 
 NAME = "files"
 KEY_FILE_NAMES = ("key.pem", "privkey.pem", "combined.pem")
@@ -74,13 +75,13 @@ def evaluate_file_permissions(
     if missing:
         remedies = tuple(map(finding.MakeDirectoryFix, missing))
         yield finding.Finding(
-            NAME, "fail", f"missing: {finding.abbreviate_list(missing)}", fix_command, remedies
+            NAME, "fail", f"missing: {abbreviate_list(missing)}", fix_command, remedies
         )
     exposed = [
         file for file in files if file.is_secret and file.mode != file.mode_without_public_access
     ]
     if exposed:
-        listing = finding.abbreviate_list(f"{file.path} ({file.mode:o})" for file in exposed)
+        listing = abbreviate_list(f"{file.path} ({file.mode:o})" for file in exposed)
         chmods = tuple(
             finding.RestrictPermissionsFix(file.path, file.mode_without_public_access)
             for file in exposed
@@ -90,9 +91,7 @@ def evaluate_file_permissions(
     wrong_owner = [file for file in files if owner is not None and file.uid != owner]
     if wrong_owner and owner is not None:
         ownership = f"{_lookup_user_name(wrong_owner[0].uid)}, not {_lookup_user_name(owner)}"
-        detail = (
-            f"{finding.abbreviate_list(file.path for file in wrong_owner)} belongs to {ownership}"
-        )
+        detail = f"{abbreviate_list(file.path for file in wrong_owner)} belongs to {ownership}"
         parent = os.path.commonpath([file.path for file in wrong_owner])
         yield finding.Finding(
             NAME, "fail", detail, f"sudo chown -Rh {_lookup_user_name(owner)} {parent}"

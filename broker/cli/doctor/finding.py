@@ -5,7 +5,6 @@ from pathlib import Path
 import msgspec
 
 from broker.cli.terminal.check_output import State
-from broker.text import abbreviate_list as abbreviate_list  # noqa: PLC0414
 
 
 class RestrictPermissionsFix(msgspec.Struct, frozen=True):

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from broker.cli.doctor.context import DoctorContext
-from broker.cli.doctor.finding import Finding, RestartProgramsFix, abbreviate_list
+from broker.cli.doctor.finding import Finding, RestartProgramsFix
 from broker.cli.node import process_status
 from broker.cli.node.reload_plan import find_programs_with_stale_settings
 from broker.cli.node.supervisor import NOT_RUNNING_STATES, Supervisor
@@ -13,6 +13,7 @@ from broker.cli.node.timer import read_sync_timer_interval_s
 from broker.display.duration import format_age, format_duration
 from broker.display.health import collect_health_problems
 from broker.errors import MeshError
+from broker.text import abbreviate_list
 from broker.wire.node import ListWorkers, WorkersView
 
 NAME = "processes"

@@ -47,6 +47,7 @@ from broker.settings.shared import read_file
 from broker.wire.ids import Service
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
+from broker.wire.reasons import Reason
 
 TRAVERSE_ONLY_MODE = 0o2710
 """The group may traverse the directory but not list it."""
@@ -85,6 +86,7 @@ def apply_file_ownership(paths: Paths, settings: Settings) -> None:
         raise SettingsError(
             f"[users]: cannot change the owner of {error.filename}: {error.strerror}",
             hint="check for a symlink or file in place of a directory, and for a full disk",
+            reason=Reason.FILE_OWNER_UNCHANGED,
         ) from None
     for user in {
         users.get_account_for_program(settings.users, name) for name in (users.BROKER, *Service)

@@ -25,6 +25,7 @@ STARTED_STATES = frozenset({"RUNNING", "STARTING"})
 """supervisord reports STARTING for a full second. A worker that has registered is running."""
 LOOPBACK = "127.0.0.1"
 """Used to reach a listener on all addresses; this works even if IPv6 is disabled."""
+CORE_PROCESSES = "broker and console"
 
 
 class NodeReadiness(msgspec.Struct, frozen=True):
@@ -75,7 +76,7 @@ def _check_readiness_via_api(
         workers = api.call(ListWorkers())
     except MeshError as error:
         cause = "" if error.retryable else f" ({error.code})"  # no response is normal at startup
-        return NodeReadiness(f"broker and console{cause}", len(programs))
+        return NodeReadiness(f"{CORE_PROCESSES}{cause}", len(programs))
     locked = node.ca == "locked"
     if node.role == "member":  # the watchdog is about to stop the key-holder programs
         programs = tuple(program for program in programs if program.group not in KEY_HOLDER_GROUPS)

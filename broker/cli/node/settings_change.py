@@ -4,10 +4,8 @@ The new text is validated before it replaces the file, and the previous text is 
 node does not start with it. Concurrent commands take turns, so neither loses its edit.
 """
 
-import contextlib
-import fcntl
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -25,6 +23,7 @@ from broker.cli.node.supervisor import Supervisor
 from broker.cli.settings_backup import back_up_settings
 from broker.cli.settings_storage import write_settings_file
 from broker.errors import ConflictError, MeshError, SettingsError
+from broker.runtime import locks
 from broker.runtime.paths import resolve_node_paths
 from broker.settings import loading
 from broker.settings.sections import Settings
@@ -76,7 +75,7 @@ def edit_settings(
         MeshError: The new settings are invalid or cannot be applied. The file is unchanged.
     """
     file = ctx.require_settings_file()
-    with lock_settings_file(file):
+    with locks.lock_directory(file.parent):  # not the file, which an edit replaces
         old_text = settings_file.read_settings_text(file)
         new_text = edit(old_text)
         try:
@@ -137,17 +136,6 @@ def _parse_with_shared_settings(text: str, file: Path) -> Settings:
     return loading.parse_layers(
         settings_file.parse_toml(text, str(file)), os.environ, file
     ).settings
-
-
-@contextlib.contextmanager
-def lock_settings_file(file: Path) -> Iterator[None]:
-    """Keep other commands from editing `file`. Locks its directory, since edits replace it."""
-    descriptor = os.open(file.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(descriptor)
 
 
 def _parse_new_settings(text: str, file: Path, *, was_valid: bool) -> Settings:

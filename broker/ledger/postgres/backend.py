@@ -18,6 +18,7 @@ from broker.ledger.postgres.leadership import LeaderLease
 from broker.ledger.postgres.schema import SCHEMA_VERSION, create_or_migrate_schemas
 from broker.ledger.postgres.session import PostgresSession
 from broker.ledger.rows import JournalHead, LeaderLeaseRow
+from broker.wire.reasons import Reason
 
 RECONNECT_DELAY_MS = 1_000
 RECONNECT_BACKOFF_FACTOR = 3
@@ -213,4 +214,5 @@ class PostgresBackend:
             "leader lease",
             hint="to find the primary: certmesh standby list",
             retry_after_ms=1000,
+            reason=Reason.LEDGER_LEASE_LOST,
         )

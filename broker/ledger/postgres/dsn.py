@@ -23,6 +23,7 @@ _ERROR_HINTS = (
     (r"certificate|SSL", "check sslmode and sslrootcert in broker.database"),
 )  # fmt: skip
 """Error message patterns (assuming `lc_messages=C`) and their hints."""
+START_HINT = "start the database or correct broker.database; the node retries automatically"
 
 
 class PostgresTarget(msgspec.Struct, frozen=True):
@@ -56,6 +57,6 @@ def translate_connection_error(error: Exception) -> MeshError:
     message = " ".join(str(error).split())
     hint = next(
         (hint for pattern, hint in _ERROR_HINTS if re.search(pattern, message)),
-        "start the database or correct broker.database; the node retries automatically",
+        START_HINT,
     )
     return StorageError(f"cannot connect to the ledger database: {message}", hint=hint)

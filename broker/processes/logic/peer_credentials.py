@@ -18,6 +18,7 @@ import msgspec
 
 from broker.errors import ForbiddenError
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 
 ROOT_UID = 0
 _FIELDS = 4
@@ -75,5 +76,6 @@ class ServiceUIDAllowlist:
             raise ForbiddenError(
                 f"a process with uid {peer.uid} may not register as {service}",
                 hint=f"run it as uid {self._uids[service]}, as set under [users] in certmesh.toml",
+                reason=Reason.PROCESS_WRONG_USER,
             )
         return peer

@@ -18,6 +18,7 @@ from broker.errors import BusyError, ForbiddenError, MalformedMessageError, Revo
 from broker.wire.base import Request
 from broker.wire.ids import Service
 from broker.wire.liveness import RegisterWorker
+from broker.wire.reasons import Reason
 
 WORKERS_PER_GRANT_MAX = 64
 """Twice what a machine can legitimately run. Stops one grant from filling the worker table."""
@@ -66,6 +67,7 @@ def require_grant_allows_request(
         raise RevokedError(
             "the key of this machine's renewal workers is not authorized or was revoked",
             hint="on the CA: certmesh worker enroll HOST",
+            reason=Reason.REMOTE_WORKER_NOT_AUTHORIZED,
         )
     if isinstance(request, RegisterWorker):
         if request.service is not Service.REMOTE_RENEWAL:

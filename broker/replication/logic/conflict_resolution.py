@@ -30,7 +30,7 @@ from broker.errors import StaleTermError
 from broker.replication.logic import merge
 from broker.replication.logic.merge_entries import build_merge_entry_set
 from broker.wire import facts
-from broker.wire.codec import decode_journal_record, encode_journal_record
+from broker.wire.codec import decode_journal_record
 from broker.wire.replication import UnreplicatedJournalEntry
 from broker.wire.stamp import LogicalTimestamp, StampedFact, get_original_logical_timestamp
 
@@ -97,21 +97,6 @@ def resolve_conflicts(fact_set: merge.MergeEntrySet) -> tuple[ConflictResolution
         if resolution.review_id not in fact_set.conflict_review_ids
     ]
     return (*credentials, *_resolve_duplicate_host_names(fact_set, losers), *reviews)
-
-
-def build_revocation_and_review_entries(
-    resolutions: Sequence[ConflictResolution], stamp: LogicalTimestamp
-) -> merge.MergeEntrySet:
-    """Return the revocation and review entries that apply the resolutions, at time `stamp`."""
-    entries: set[merge.Entry] = {
-        merge.ConflictReviewOpened(stamp, resolution.review_id) for resolution in resolutions
-    }
-    entries.update(
-        merge.RevocationEntry(stamp, resolution.losing_member_id)
-        for resolution in resolutions
-        if resolution.losing_member_id
-    )
-    return merge.MergeEntrySet.from_entries(entries)
 
 
 def _resolve_invite_reuse(fact_set: merge.MergeEntrySet) -> Iterator[ConflictResolution]:
@@ -245,12 +230,6 @@ class UnreplicatedEntry(msgspec.Struct, frozen=True):
             origin, payload = fact.origin, fact.payload
             fact = decode_journal_record(payload)
         return cls(origin, fact, payload)
-
-    @classmethod
-    def from_journal_record(
-        cls, origin: facts.RecordOrigin, fact: facts.AnyFact
-    ) -> "UnreplicatedEntry":
-        return cls(origin, fact, encode_journal_record(fact))
 
 
 def select_renames_for_unreplicated_page(

@@ -161,10 +161,6 @@ class MergeEntrySet:
             entry_set, max(((stamp.term, stamp.sequence) for stamp in stamps), default=(0, 0))
         )
 
-    def with_entries(self, *entries: Entry) -> "MergeEntrySet":
-        """Return a new set that also contains these entries."""
-        return merge_entry_sets(self, MergeEntrySet.from_entries(entries))
-
     @cached_property
     def joins_by_member(self) -> Mapping[str, JoinEntry]:
         """Every enrollment by member id, revoked or not."""
@@ -188,14 +184,6 @@ class MergeEntrySet:
         for entry in sorted(self._entries_of_kind(CertificateEntry), reverse=True):
             by_member.setdefault(entry.member_id, {})[entry.serial] = entry
         return by_member
-
-    @cached_property
-    def current_serial_by_member(self) -> Mapping[str, str]:
-        """The serial of each member's current certificate: newest `not_before`, then serial."""
-        return {
-            member_id: max((entry.not_before, serial) for serial, entry in by_serial.items())[1]
-            for member_id, by_serial in self.certificates.items()
-        }
 
     @cached_property
     def hosts(self) -> Mapping[str, tuple[str, ...]]:
@@ -342,11 +330,6 @@ class MergeEntrySet:
             and write.value == "primary"
         ]
         return min(firsts).member_id if firsts else ""
-
-    def get_member_role(self, member_id: str) -> str:
-        """Return a member's role. A former primary counts as a standby."""
-        written = self.get_last_written_value(make_member_role_register_key(member_id))
-        return "standby" if written == "primary" and member_id != self.primary else written
 
     @cached_property
     def conflict_review_ids(self) -> frozenset[str]:

@@ -34,6 +34,7 @@ from tests.support.workers.tls_server_test_ca import (
     install_live_certificate,
     write_membership_file,
 )
+from workers.acme.logic.problems import BAD_NONCE
 from workers.acme.service import ACMEServer
 from workers.shared.httpserver.limits import HTTPServerLimits
 
@@ -113,7 +114,7 @@ def test_replayed_request_is_rejected_with_bad_nonce(acme_client: ACMEClient) ->
     with pytest.raises(ACMEProblem) as refused:
         acme_client.ask("POST", "new-order", message)
     assert refused.value.kind == "badNonce"
-    assert refused.value.detail == "JWS has an invalid anti-replay nonce"
+    assert refused.value.detail == BAD_NONCE
 
 
 @pytest.mark.long

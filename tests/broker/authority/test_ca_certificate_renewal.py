@@ -26,7 +26,9 @@ from broker.wire.facts import MemberEndpointOrKeyChanged
 from broker.wire.failover import RemoveStandby, StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
+from broker.wire.reasons import Reason
 from broker.wire.roster import SignedTrustBundle
+from tests.support.errors import has_reason
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,
@@ -212,7 +214,7 @@ def test_second_ca_renew_is_no_op(mesh: RolloverMesh) -> None:
 @pytest.mark.long
 def test_ca_renew_is_rejected_during_rollover(mesh: RolloverMesh) -> None:
     mesh.start()
-    with pytest.raises(ConflictError, match="during a rollover"):
+    with pytest.raises(ConflictError, check=has_reason(Reason.ROLLOVER_IN_PROGRESS)):
         renew_issuing_ca_certificate(mesh["atlas"])
 
 

@@ -32,6 +32,8 @@ from broker.pki.seal import (
     unlock_ca_keys_with_passphrase,
 )
 from broker.runtime.files import fsync_directory
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.pki.factories import (
     CREDENTIAL,
     NOW,
@@ -291,7 +293,7 @@ def test_sealed_keys_accessible_to_others_are_rejected_with_chmod_hint(
     _create_test_ca_keys(ca_key_directory)
     path = ca_key_directory / "keys.sealed"
     path.chmod(mode)
-    with pytest.raises(LedgerDamagedError, match="accessible to other users") as refused:
+    with pytest.raises(LedgerDamagedError, check=has_reason(Reason.FILE_EXPOSED)) as refused:
         load_ca_key_directory(ca_key_directory)
     assert refused.value.hint == f"chmod 600 {path}"
     path.chmod(0o600)
@@ -333,7 +335,7 @@ def test_credential_accessible_to_others_is_rejected_with_chmod_hint(tmp_path: P
     path = tmp_path / "ca-unlock"
     write_key_slot_secret(path, CREDENTIAL)
     path.chmod(0o640)
-    with pytest.raises(LedgerDamagedError, match="accessible to other users") as refused:
+    with pytest.raises(LedgerDamagedError, check=has_reason(Reason.FILE_EXPOSED)) as refused:
         read_key_slot_secret(path)
     assert refused.value.hint == f"chmod 600 {path}"
 

@@ -1,7 +1,6 @@
 """A mesh under an external root: devices that trust only that root keep working."""
 
 import subprocess
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -23,17 +22,10 @@ from tests.support.mesh.cross_signing_helpers import (
 )
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.mesh.mesh_params import create_mesh_params
-from tests.support.mesh.rollover_mesh import RolloverMesh
+from tests.support.mesh.rollover_mesh import RolloverMesh, run_mesh_with_standby
 from tests.support.pki.external_roots import ExternalRootFiles, make_external_root
 
-
-@pytest.fixture
-def mesh(home: Path) -> Iterator[RolloverMesh]:
-    """Primary atlas, standby borea, member pi."""
-    with install_fake_clock() as clock:
-        mesh = RolloverMesh.begin(home, clock, "borea", "pi")
-        mesh.nominate_standby("borea")
-        yield mesh
+mesh = pytest.fixture(run_mesh_with_standby, name="mesh")
 
 
 @pytest.fixture

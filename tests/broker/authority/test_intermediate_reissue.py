@@ -21,7 +21,9 @@ from broker.wire.authority import CAInfoView, GetCAInfo
 from broker.wire.fact_levels import GUESTS_LEVEL
 from broker.wire.ids import Service
 from broker.wire.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
+from broker.wire.reasons import Reason
 from broker.wire.rollover import RolloverView, StartRollover
+from tests.support.errors import has_reason
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,
@@ -131,7 +133,7 @@ def test_refused_reissue_changes_nothing(mesh: RolloverMesh) -> None:
         with pytest.raises(PolicyRefusedError):
             reissue_intermediate(atlas, **options)
     mesh.start()
-    with pytest.raises(ConflictError, match="during a rollover"):
+    with pytest.raises(ConflictError, check=has_reason(Reason.ROLLOVER_IN_PROGRESS)):
         reissue_intermediate(atlas, domains=("lan",))
     assert (get_stored_ca(atlas), get_policy(atlas).policy) == before
 

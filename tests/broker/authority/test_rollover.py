@@ -4,15 +4,13 @@ Nodes in this harness connect only if mutual TLS would succeed, so each test als
 loses connectivity.
 """
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 from cryptography import x509
 
 from broker.authority.inactive_ca_keys import (
     load_inactive_ca,
 )
+from broker.authority.logic import NEXT_KEY
 from broker.authority.vault import load_ca_key_directory
 from broker.errors import (
     BadPassphraseError,
@@ -34,8 +32,12 @@ from broker.wire.roster import (
     TrustBundleInstalled,
 )
 from tests.support.mesh.in_process_broker import make_csr
-from tests.support.mesh.in_process_mesh import InProcessNode, install_fake_clock
-from tests.support.mesh.rollover_mesh import RolloverMesh, get_issuing_root_fingerprint
+from tests.support.mesh.in_process_mesh import InProcessNode
+from tests.support.mesh.rollover_mesh import (
+    RolloverMesh,
+    get_issuing_root_fingerprint,
+    run_mesh_with_standby,
+)
 from tests.support.mesh.rollover_steps import (
     get_trusted_root_fingerprints,
     read_active_ca_fingerprint,
@@ -50,13 +52,7 @@ pytestmark = pytest.mark.long
 DAY_S = 86_400
 
 
-@pytest.fixture
-def mesh(home: Path) -> Iterator[RolloverMesh]:
-    """Primary atlas, standby borea, member pi."""
-    with install_fake_clock() as clock:
-        mesh = RolloverMesh.begin(home, clock, "borea", "pi")
-        mesh.nominate_standby("borea")
-        yield mesh
+mesh = pytest.fixture(run_mesh_with_standby, name="mesh")
 
 
 def test_rollover_distributes_trust_then_switches_then_retires_old_ca(
@@ -153,7 +149,7 @@ def test_rollover_finish_is_rejected_while_standby_lacks_new_ca_key(mesh: Rollov
     mesh.start()
     mesh.run(5_000)
     assert mesh.status().standbys_lacking == ("borea",)
-    with pytest.raises(ConflictError, match="standby borea lacks the next key"):
+    with pytest.raises(ConflictError, match=f"borea .* {NEXT_KEY}"):
         mesh.finish()
     mesh.cuts.clear()
     wait_until_rollover_can_finish(mesh)
@@ -259,7 +255,7 @@ def test_standby_promoted_during_trusting_phase_can_finish_rollover(mesh: Rollov
         20_000,
         until=lambda: mesh["borea"].broker.subsystems.node.get_remote_primary_endpoint() is None,
     )
-    with pytest.raises(ConflictError, match="standby atlas lacks the next key"):
+    with pytest.raises(ConflictError, match=f"atlas .* {NEXT_KEY}"):
         mesh.finish()
     mesh.restart_node(mesh["atlas"])
     wait_until_rollover_can_finish(mesh)

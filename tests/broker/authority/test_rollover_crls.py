@@ -1,6 +1,5 @@
 """CRLs during a CA rollover."""
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -23,8 +22,8 @@ from tests.support.mesh.ca_lifetime_helpers import (
     issue_server_certificate,
     reissue_intermediate,
 )
-from tests.support.mesh.in_process_mesh import InProcessNode, install_fake_clock
-from tests.support.mesh.rollover_mesh import RolloverMesh
+from tests.support.mesh.in_process_mesh import InProcessNode
+from tests.support.mesh.rollover_mesh import RolloverMesh, run_mesh_with_standby
 from tests.support.mesh.rollover_steps import (
     fetch_served_trust_material,
     start_rollover,
@@ -38,13 +37,7 @@ from workers.shared.certificates.pem import encode_crl_pem
 CRL_URL = "http://ca.home.arpa:7647"
 
 
-@pytest.fixture
-def mesh(home: Path) -> Iterator[RolloverMesh]:
-    """Primary atlas, standby borea, member pi."""
-    with install_fake_clock() as clock:
-        mesh = RolloverMesh.begin(home, clock, "borea", "pi")
-        mesh.nominate_standby("borea")
-        yield mesh
+mesh = pytest.fixture(run_mesh_with_standby, name="mesh")
 
 
 def test_crls_of_both_cas_and_both_roots_are_served_during_rollover(

@@ -1,6 +1,5 @@
 """CA rollover for clients outside the mesh, such as browsers, that trust only the old root."""
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,16 +10,9 @@ from broker.pki.authority import compute_sha256_fingerprint
 from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_mesh import install_fake_clock
-from tests.support.mesh.rollover_mesh import RolloverMesh
+from tests.support.mesh.rollover_mesh import RolloverMesh, run_mesh_with_standby
 
-
-@pytest.fixture
-def mesh(home: Path) -> Iterator[RolloverMesh]:
-    """Primary atlas, standby borea, member pi."""
-    with install_fake_clock() as clock:
-        mesh = RolloverMesh.begin(home, clock, "borea", "pi")
-        mesh.nominate_standby("borea")
-        yield mesh
+mesh = pytest.fixture(run_mesh_with_standby, name="mesh")
 
 
 def start_rollover(mesh: RolloverMesh) -> None:

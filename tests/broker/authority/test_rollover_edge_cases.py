@@ -1,7 +1,6 @@
 """CA rollover combined with locked keys, crashes, retries and partitions."""
 
 import secrets
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,7 @@ from broker.authority.inactive_ca_keys import (
     store_inactive_ca,
 )
 from broker.authority.trust import list_trusted_issuing_certs
-from broker.authority.vault import StoredCA, load_ca_key_directory
+from broker.authority.vault import StoredCA
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import (
     BadPassphraseError,
@@ -39,9 +38,14 @@ from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView
 from broker.wire.ids import Service
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
 from broker.wire.rollover import AbortRollover, FinishRollover, RolloverView, StartRollover
+from tests.broker.authority.key_distribution import load_node_ca_keys
 from tests.support.mesh.in_process_broker import PASSPHRASE, make_csr
 from tests.support.mesh.in_process_mesh import InProcessNode, install_fake_clock
-from tests.support.mesh.rollover_mesh import RolloverMesh, get_issuing_root_fingerprint
+from tests.support.mesh.rollover_mesh import (
+    RolloverMesh,
+    get_issuing_root_fingerprint,
+    run_mesh_with_standby,
+)
 from tests.support.mesh.rollover_steps import (
     read_active_ca_fingerprint,
     read_inactive_ca_fingerprints,
@@ -54,20 +58,7 @@ from tests.support.pki.factories import make_ca_profile
 pytestmark = pytest.mark.long
 
 
-@pytest.fixture
-def mesh(home: Path) -> Iterator[RolloverMesh]:
-    """Primary atlas, standby borea, member pi."""
-    with install_fake_clock() as clock:
-        mesh = RolloverMesh.begin(home, clock, "borea", "pi")
-        mesh.nominate_standby("borea")
-        yield mesh
-
-
-def load_node_ca_keys(node: InProcessNode) -> StoredCA:
-    """Load the CA key directory from a node's disk."""
-    vault = load_ca_key_directory(node.broker.paths.authority)
-    assert vault is not None
-    return vault
+mesh = pytest.fixture(run_mesh_with_standby, name="mesh")
 
 
 def unlock_issuer_with_passphrase(vault: StoredCA) -> Issuer:

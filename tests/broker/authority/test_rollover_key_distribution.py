@@ -1,8 +1,6 @@
 """In a rollover, standbys get the new CA key, and keys stolen earlier cannot decrypt it."""
 
 import os
-from collections.abc import Iterator
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -24,6 +22,7 @@ from broker.wire.base import Ack
 from broker.wire.facts import TOTPRotated
 from broker.wire.failover import NominateStandby, RemoveStandby
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 from broker.wire.renewal import ForceRenewal
 from broker.wire.replication import (
     EncryptedCAKeyPackage,
@@ -38,6 +37,7 @@ from tests.broker.authority.key_distribution import (
     load_node_ca_keys,
     unlock_with_credential,
 )
+from tests.support.errors import has_reason
 from tests.support.mesh.backup_helpers import (
     RestoreTarget,
     restore_node_from_backup,
@@ -45,13 +45,17 @@ from tests.support.mesh.backup_helpers import (
     take_backup,
 )
 from tests.support.mesh.in_process_broker import PASSPHRASE
-from tests.support.mesh.in_process_mesh import InProcessNode, install_fake_clock
+from tests.support.mesh.in_process_mesh import InProcessNode
 from tests.support.mesh.key_slot_helpers import (
     SECOND_PASSPHRASE,
     make_add_key_slot_request,
     send_key_slot_request,
 )
-from tests.support.mesh.rollover_mesh import RolloverMesh, get_issuing_root_fingerprint
+from tests.support.mesh.rollover_mesh import (
+    RolloverMesh,
+    get_issuing_root_fingerprint,
+    run_mesh_with_standby,
+)
 from tests.support.mesh.rollover_steps import (
     read_active_ca_fingerprint,
     read_inactive_ca_fingerprints,
@@ -64,13 +68,7 @@ from tests.support.mesh.totp import rotate_totp_secret
 pytestmark = pytest.mark.long
 
 
-@pytest.fixture
-def mesh(home: Path) -> Iterator[RolloverMesh]:
-    """Primary atlas, standby borea, member pi."""
-    with install_fake_clock() as clock:
-        mesh = RolloverMesh.begin(home, clock, "borea", "pi")
-        mesh.nominate_standby("borea")
-        yield mesh
+mesh = pytest.fixture(run_mesh_with_standby, name="mesh")
 
 
 def load_all_ca_key_directories(node: InProcessNode) -> list[StoredCA]:
@@ -285,7 +283,7 @@ def test_recovery_kit_resets_passphrase_and_opens_root_key_after_rollover(
 def test_new_ca_key_is_denied_to_members_and_pending_standbys(mesh: RolloverMesh) -> None:
     _, new = start_rollover(mesh)
     ask = FetchCAKey(mesh["pi"].peer, key_transfer.generate_ephemeral_key_pair().public, new)
-    with pytest.raises(ConflictError, match="was not nominated"):
+    with pytest.raises(ConflictError, check=has_reason(Reason.STANDBY_NOT_NOMINATED)):
         mesh["atlas"].ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)
     mesh["atlas"].ask(Service.CONSOLE, NominateStandby("pi", "ann"), Ack)
     with pytest.raises(ConflictError, match="not a standby yet"):

@@ -30,6 +30,7 @@ from broker.wire.facts import (
     RolloverStarted,
 )
 from broker.wire.rollover import RolloverPhase
+from tests.support.ledger import merge_model
 
 NOW = UnixSeconds(1_000_000)
 OLD, NEW, OTHER = "0a" * 32, "0b" * 32, "0c" * 32
@@ -176,7 +177,7 @@ def make_unreplicated_entry(fact: AnyFact, row: int = 7) -> UnreplicatedEntry:
         actor="ann",
         hash=f"{row:064x}",
     )
-    return UnreplicatedEntry.from_journal_record(origin, fact)
+    return merge_model.make_unreplicated(origin, fact)
 
 
 def make_rollover_started_record(pin: str) -> RolloverStarted:

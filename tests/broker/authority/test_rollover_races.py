@@ -1,8 +1,6 @@
 """CA rollover racing with unlocks, slot changes, renames and restarts."""
 
 import secrets
-from collections.abc import Iterator
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -38,8 +36,8 @@ from broker.wire.roster import (
     TrustBundleReply,
 )
 from tests.support.mesh.in_process_broker import PASSPHRASE
-from tests.support.mesh.in_process_mesh import InProcessNode, install_fake_clock
-from tests.support.mesh.rollover_mesh import RolloverMesh
+from tests.support.mesh.in_process_mesh import InProcessNode
+from tests.support.mesh.rollover_mesh import RolloverMesh, run_mesh_with_standby
 from tests.support.mesh.rollover_steps import (
     read_active_ca_fingerprint,
     start_rollover,
@@ -51,13 +49,7 @@ from tests.support.polling import eventually
 SECOND_PASSPHRASE = "a second passphrase of this node"
 
 
-@pytest.fixture
-def mesh(home: Path) -> Iterator[RolloverMesh]:
-    """Primary atlas, standby borea, member pi."""
-    with install_fake_clock() as clock:
-        mesh = RolloverMesh.begin(home, clock, "borea", "pi")
-        mesh.nominate_standby("borea")
-        yield mesh
+mesh = pytest.fixture(run_mesh_with_standby, name="mesh")
 
 
 def wait_for_reply(mesh: RolloverMesh, node: InProcessNode) -> AnyReply:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from broker.authority.logic import NEXT_KEY
 from broker.clock import wall_clock_s
 from broker.errors import BadCredentialError, ConflictError, MeshError, NotAMemberError
 from broker.pki import key_transfer
@@ -30,6 +31,7 @@ from broker.wire.facts import (
 )
 from broker.wire.failover import NominateStandby, RemoveStandby
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
 from broker.wire.replication import (
     EncryptedCAKeyPackage,
@@ -51,6 +53,7 @@ from broker.wire.roster import (
     WhoAmIAnswer,
 )
 from tests.broker.authority.key_distribution import load_node_ca_keys, unlock_with_credential
+from tests.support.errors import has_reason
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,
@@ -261,7 +264,7 @@ def test_member_possibly_impersonated_by_revoked_standby_cannot_become_standby(
     atlas.ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)
     atlas.ask(Service.GATEWAY, ReportStandbyReady(pi), Ack)
     revoke_stolen_standby(mesh)
-    with pytest.raises(ConflictError, match="cannot verify the identity of standby pi"):
+    with pytest.raises(ConflictError, check=has_reason(Reason.ROLLOVER_STANDBY_UNVERIFIED, "pi")):
         mesh.start()
     atlas.ask(Service.CONSOLE, RemoveStandby("pi", "ann"), Ack)
     with pytest.raises(
@@ -284,7 +287,7 @@ def test_standby_added_by_split_brain_merge_gets_no_ca_key_and_blocks_rollover(
     revoke_stolen_standby(mesh)
     report_machine_key(mesh, pi, derive_machine_public_key(attacker.own))
     assert get_roster_machine_key(mesh, "pi") == ""
-    with pytest.raises(ConflictError, match="cannot verify the identity of standby pi"):
+    with pytest.raises(ConflictError, check=has_reason(Reason.ROLLOVER_STANDBY_UNVERIFIED, "pi")):
         mesh.start()
     with pytest.raises(ConflictError, match="no registered machine key"):
         attacker.fetch_ca_key(pi, "")
@@ -360,7 +363,9 @@ def test_standby_running_older_version_blocks_rollover_start(
     mesh.outdated.add("pi")
     mesh.nominate_standby("pi")
     mesh.run(6_000)
-    with pytest.raises(ConflictError, match="cannot verify the identity of standby pi") as error:
+    with pytest.raises(
+        ConflictError, check=has_reason(Reason.ROLLOVER_STANDBY_UNVERIFIED, "pi")
+    ) as error:
         mesh.start()
     assert "certmesh standby remove pi" in error.value.hint
     mesh.outdated.clear()
@@ -379,7 +384,7 @@ def test_standby_without_registered_machine_key_blocks_rollover_finish_with_hint
     mesh.run(8_000)
     assert get_roster_machine_key(mesh, "cedar") == ""
     assert "cannot verify the identity of standby cedar" in mesh.status().detail
-    with pytest.raises(ConflictError, match="standby cedar lacks the next key") as error:
+    with pytest.raises(ConflictError, match=f"cedar .* {NEXT_KEY}") as error:
         mesh.finish()
     assert "certmesh standby nominate cedar" in error.value.hint
     mesh.primary().ask(Service.CONSOLE, RemoveStandby("cedar", "ann"), Ack)

@@ -1,14 +1,13 @@
 """CA rollover with nodes running an older version, which journals the new CA key."""
 
 import os
-from collections.abc import Iterator
-from pathlib import Path
 
 import msgspec
 import pytest
 
 from broker.authority.enrollment_secret import get_totp_enrollment_secret
 from broker.authority.inactive_ca_keys import store_inactive_ca
+from broker.authority.logic import NEXT_KEY
 from broker.authority.vault import StoredCA, load_ca_key_directory
 from broker.clock import wall_clock_s
 from broker.errors import ConflictError
@@ -25,9 +24,8 @@ from tests.broker.authority.key_distribution import (
 )
 from tests.support.mesh.backup_helpers import RestoreTarget, take_backup
 from tests.support.mesh.in_process_broker import PASSPHRASE
-from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.mesh.key_slot_helpers import SECOND_PASSPHRASE
-from tests.support.mesh.rollover_mesh import RolloverMesh
+from tests.support.mesh.rollover_mesh import RolloverMesh, run_mesh_with_standby
 from tests.support.mesh.rollover_steps import (
     read_active_ca_fingerprint,
     read_inactive_ca_fingerprints,
@@ -41,13 +39,7 @@ from tests.support.pki.factories import CHEAP_KDF
 DAY_S = 86_400
 
 
-@pytest.fixture
-def mesh(home: Path) -> Iterator[RolloverMesh]:
-    """Primary atlas, standby borea, member pi."""
-    with install_fake_clock() as clock:
-        mesh = RolloverMesh.begin(home, clock, "borea", "pi")
-        mesh.nominate_standby("borea")
-        yield mesh
+mesh = pytest.fixture(run_mesh_with_standby, name="mesh")
 
 
 def start_legacy_rollover(mesh: RolloverMesh) -> str:
@@ -98,7 +90,7 @@ def test_standby_running_older_version_blocks_rollover_finish_with_upgrade_hint(
     mesh.run(120_000, until=lambda: mesh.status().trusting == 3)
     assert mesh.status().standbys_lacking == ("borea",)
     assert "upgrade it" in mesh.status().detail
-    with pytest.raises(ConflictError, match="standby borea lacks the next key") as error:
+    with pytest.raises(ConflictError, match=f"borea .* {NEXT_KEY}") as error:
         mesh.finish()
     assert error.value.hint.startswith("borea runs a release too old to fetch")
     mesh.outdated.clear()

@@ -37,7 +37,9 @@ from broker.wire.key_slots import (
     ReportKeyShareTransfer,
     StoreKeyShare,
 )
+from broker.wire.reasons import Reason
 from broker.wire.roster import RevocationAnswer, RevokeMember
+from tests.support.errors import has_reason
 from tests.support.mesh.failover_helpers import MakeMesh, stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
@@ -160,9 +162,9 @@ def test_primary_records_in_the_journal_when_it_releases_a_key_share(mesh: InPro
 
 def test_peer_returns_key_share_only_to_node_that_stored_it(mesh: InProcessMesh) -> None:
     slot_id = add_peer_key_slot(mesh, "atlas", "cedar")
-    with pytest.raises(NotAMemberError, match="different member"):
+    with pytest.raises(NotAMemberError, check=has_reason(Reason.KEY_SHARE_OTHER_MEMBER)):
         fetch_key_share_from_peer(mesh, "birch", "cedar", slot_id)
-    with pytest.raises(NotAMemberError, match="not a key holder"):
+    with pytest.raises(NotAMemberError, check=has_reason(Reason.PEER_NOT_KEY_HOLDER)):
         fetch_key_share_from_peer(mesh, "cedar", "birch", slot_id)
     with pytest.raises(NotFoundError):
         fetch_key_share_from_peer(mesh, "atlas", "cedar", "00" * 8)
@@ -179,7 +181,7 @@ def test_key_share_is_bound_to_the_member_id_and_not_the_host_name(mesh: InProce
     cedar.broker.ledger.set_local_value(
         LOCAL_HALVES, encode_untagged_struct(StoredPeerKeyShares((earlier,)))
     )
-    with pytest.raises(NotAMemberError, match="different member"):
+    with pytest.raises(NotAMemberError, check=has_reason(Reason.KEY_SHARE_OTHER_MEMBER)):
         fetch_key_share_from_peer(mesh, "atlas", "cedar", slot_id)
     with pytest.raises(ConflictError, match="belongs to another member"):
         cedar.ask(Service.GATEWAY, StoreKeyShare(mesh["atlas"].peer, slot_id, SHARE), Ack)

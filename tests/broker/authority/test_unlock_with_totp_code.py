@@ -12,6 +12,8 @@ from broker.pki.totp import STEP_S
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.ids import Service
 from broker.wire.key_slots import KeySlotChangeReply, UnlockWithTOTP
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.in_process_mesh import FakeClock, install_fake_clock
 from tests.support.mesh.key_slot_helpers import (
@@ -89,7 +91,7 @@ def test_totp_code_cannot_be_reused_even_after_crash(
     for crash in (False, True):
         broker.crash() if crash else _lock_ca(broker)
         for used in (code, earlier):
-            with pytest.raises(BadCredentialError, match="already been used"):
+            with pytest.raises(BadCredentialError, check=has_reason(Reason.TOTP_REJECTED)):
                 unlock_with_totp_code(broker, used)
     clock.advance(STEP_S * 1000)
     assert unlock_with_totp_code(broker, current_totp_code(secret, clock)) == "unlocked"

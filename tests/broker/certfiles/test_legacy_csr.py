@@ -13,6 +13,8 @@ from broker.pki.csr import parse_csr
 from broker.pki.operator_csr import parse_operator_csr
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.in_process_mesh import InProcessNode
 from tests.support.pki.factories import make_csr_der
@@ -51,7 +53,7 @@ def test_nonstandard_device_firmware_csr_is_accepted_only_from_an_operator(
         assert leaf.public_key() == get_device_key().public_key(), defect
         with pytest.raises(CSRRejectedError):
             parse_csr(csr)
-        with pytest.raises(CSRRejectedError, match="signature does not match"):
+        with pytest.raises(CSRRejectedError, check=has_reason(Reason.CSR_BAD_SIGNATURE)):
             parse_operator_csr(csr[:-1] + bytes([csr[-1] ^ 1]))
 
 
@@ -79,12 +81,12 @@ def test_certificate_issued_for_any_strong_key_type_loads_with_its_private_key(
     (tmp_path / "c.pem").write_text(der_to_pem(sign(atlas, csr).issued.leaf))
     # This fails unless OpenSSL considers the certificate's key equal to the private key.
     ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(tmp_path / "c.pem", tmp_path / "k.pem")
-    with pytest.raises(CSRRejectedError, match="signature does not match"):
+    with pytest.raises(CSRRejectedError, check=has_reason(Reason.CSR_BAD_SIGNATURE)):
         parse_operator_csr(csr[:-2] + bytes([csr[-2] ^ 1]) + csr[-1:])
 
 
 def test_sha1_csr_from_the_network_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(CSRRejectedError, match="sha1, which is too weak"):
+    with pytest.raises(CSRRejectedError, check=has_reason(Reason.CSR_WEAK_SIGNATURE, "sha1")):
         parse_csr(create_csr_with_openssl(tmp_path, f"{P256} -sha1"))
 
 

@@ -16,6 +16,7 @@ from broker.client.channel import WaitingForLedgerError
 from broker.client.sync_client import BrokerClient
 from broker.errors import BadPassphraseError, DeadlineError, ThrottledError
 from broker.ledger.ledger import Ledger
+from broker.ledger.postgres.dsn import START_HINT
 from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
 from broker.wire.enrollment import CreateInvite, EnrollmentView, InviteView, SetTOTPEnrollmentOpen
 from broker.wire.ids import Service
@@ -241,11 +242,9 @@ def test_client_reports_that_broker_is_waiting_for_database(home: Path) -> None:
     broker.paths.settings.write_text(broker.paths.settings.read_text() + unreachable_database)
     with run_broker_process(broker) as process, make_console_broker_client(broker) as console:
         eventually(broker.paths.startup_status_file.exists, within_s=20)
-        with pytest.raises(
-            WaitingForLedgerError, match="cannot connect to the ledger database"
-        ) as caught:
+        with pytest.raises(WaitingForLedgerError, match="connection to server") as caught:
             console.ask(GetNode(), NodeView, timeout_ms=200)
-        assert "start the database" in caught.value.hint
+        assert START_HINT in caught.value.hint
         process.send_signal(signal.SIGTERM)
         assert process.wait(10) == 0
     assert not broker.paths.startup_status_file.exists()

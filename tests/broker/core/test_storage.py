@@ -84,7 +84,7 @@ def test_primary_on_full_disk_fails_health_check_before_any_write_request(
     assert get_node_and_primary_readiness(atlas) == (READY, READY)
     assert get_metric_value(scrape_metrics(atlas.broker), Metric.STORAGE_OK) == 1
     atlas.ask(Service.CONSOLE, INVITE, InviteView)
-    assert not any("not writable" in text for text in status(atlas).warnings)
+    assert "ledger.unwritable" not in {problem.code for problem in status(atlas).problems}
 
 
 def test_full_disk_notification_is_sent_while_disk_is_full(

@@ -1,5 +1,6 @@
 """Unit tests for the demo's HTTPS service, working directory and options."""
 
+import errno
 import json
 import os
 import subprocess
@@ -316,4 +317,4 @@ def test_demo_fails_with_json_report_when_port_is_in_use(
     shown = json.loads(capsys.readouterr().out)
     assert shown["schema"] == "certmesh.demo/1"
     assert shown["failed"] == 1
-    assert "cannot listen on" in shown["steps"][0]["detail"]
+    assert os.strerror(errno.EADDRINUSE) in shown["steps"][0]["detail"]

@@ -35,8 +35,10 @@ from broker.wire.enrollment import (
     SetTOTPEnrollmentOpen,
 )
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 from broker.wire.roster import ReinstateMember, RevocationAnswer, RevokeMember
 from broker.wire.work import ApprovalResult, CompleteWork, LeaseWork, LeaseWorkReply
+from tests.support.errors import has_reason
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,
@@ -232,7 +234,7 @@ def test_csr_with_sans_of_other_host_is_rejected(
 
     (covers fault 44, guarantee P4)
     """
-    with pytest.raises(CSRRejectedError, match="do not belong to this host"):
+    with pytest.raises(CSRRejectedError, check=has_reason(Reason.CSR_FOREIGN_NAMES)):
         send_join_request(
             broker, "nas", make_csr("nas", sans), invite_secret=create_invite(broker, "nas")
         )
@@ -240,7 +242,7 @@ def test_csr_with_sans_of_other_host_is_rejected(
 
 def test_csr_with_common_name_of_other_host_is_rejected(broker: InProcessBroker) -> None:
     """The common name is checked like any SAN (covers fault 44)."""
-    with pytest.raises(CSRRejectedError, match="do not belong to this host"):
+    with pytest.raises(CSRRejectedError, check=has_reason(Reason.CSR_FOREIGN_NAMES)):
         send_join_request(
             broker, "nas", make_csr("atlas"), invite_secret=create_invite(broker, "nas")
         )

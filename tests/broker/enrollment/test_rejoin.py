@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.twofactor.totp import TOTP
 from msgspec.structs import replace
 
 from broker.clock import wall_clock_s
+from broker.enrollment.name_conflicts import REPLACES_MEMBER
 from broker.errors import (
     AlreadyEnrolledError,
     ApprovalDeniedError,
@@ -53,7 +54,7 @@ from tests.support.mesh.in_process_broker import (
     peer_from_certificate,
 )
 
-REPLACES_NOTE = "nas is an active member: approving replaces it"
+REPLACES_NOTE = REPLACES_MEMBER.format(host="nas")
 
 
 @pytest.fixture

@@ -44,6 +44,7 @@ from broker.wire.failover import (
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
 from broker.wire.problems import Problem
+from broker.wire.reasons import Reason
 from broker.wire.roster import (
     GetTrustBundle,
     InstallTrustBundle,
@@ -55,6 +56,7 @@ from broker.wire.roster import (
     WhoAmIAnswer,
 )
 from broker.wire.signed_statements import JournalHeadPosition, SignedStatementGossip
+from tests.support.errors import has_reason
 from tests.support.mesh.backup_helpers import (
     RestoreTarget,
     restore_node_from_backup,
@@ -486,7 +488,7 @@ def test_restore_distinguishes_a_wrong_recovery_kit_from_a_typo(
     other.mkdir()
     foreign = InProcessBroker.create_with_new_mesh(other).creation.recovery
     new = RestoreTarget.create_empty(home / "new", broker.settings)
-    with pytest.raises(BadPassphraseError, match="different recovery kit"):
+    with pytest.raises(BadPassphraseError, check=has_reason(Reason.BACKUP_OTHER_KIT)):
         new.restore(file, foreign)
     kit = broker.creation.recovery
     with pytest.raises(BadPassphraseError, match="contains a typo"):

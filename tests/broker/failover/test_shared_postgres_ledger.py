@@ -194,7 +194,7 @@ def test_database_outage_is_reported_by_health_status_metrics_and_notification(
         view = status(atlas)
         assert view.survives_until == before.survives_until is not None
         assert view.outage == before.outage
-        assert "not writable" in view.warnings[0]
+        assert view.problems[0].code == "ledger.unwritable"
         assert "resumes automatically" in view.warnings[0]
         assert view.enrollment_open == before.enrollment_open
         assert get_metric_value(scrape_metrics(atlas.broker), Metric.STORAGE_OK) == 0

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from broker.certfiles.chain_check import NO_INTERMEDIATE
 from broker.clock import wall_clock_s
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError
 from broker.ledger.superseded_rows import find_superseded_rows
@@ -196,7 +197,7 @@ def test_chain_that_clients_reject_is_reported_until_it_is_fixed(lone: InProcess
     tv.wait(HOUR_MS)
     assert (tv.show().guest.served, tv.list_events()) == ("untrusted", ["served.mismatch"])
     lone["atlas"].restart()
-    assert "no intermediate" in tv.show().probes[0].detail
+    assert NO_INTERMEDIATE in tv.show().probes[0].detail
     assert len(tv.list_warnings()) == 1
     tv.intermediates[tv.serving] = complete
     assert (tv.check(), tv.list_warnings()) == ("served", [])

@@ -18,6 +18,7 @@ from broker.units import UnixSeconds
 from broker.wire import facts
 from broker.wire.codec import encode_journal_record
 from broker.wire.facts import AnyFact, MemberRevoked, MergeConflict, RecordMergedFromFormerPrimary
+from tests.support.ledger import merge_model
 from tests.support.ledger.fact_builders import (
     NOW,
     certificate_issued,
@@ -322,6 +323,6 @@ def test_reviewed_conflict_is_not_listed_again(ledger: Ledger) -> None:
         1, 50, origin.node, origin.incarnation, UnixSeconds(NOW), "ann", "abcd"
     )
     again = plan_merge_of_unreplicated_entries(
-        [UnreplicatedEntry.from_journal_record(elsewhere, facts.EnrollmentClosed())], ledger
+        [merge_model.make_unreplicated(elsewhere, facts.EnrollmentClosed())], ledger
     )
     assert [type(fact) for fact in again] == [RecordMergedFromFormerPrimary]

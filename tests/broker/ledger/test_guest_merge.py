@@ -8,12 +8,12 @@ from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
 from broker.replication.guest_conflicts import resolve_guest_conflicts
 from broker.replication.logic.conflict_resolution import (
-    UnreplicatedEntry,
     plan_merge_of_unreplicated_entries,
 )
 from broker.replication.reviews import describe_merge_conflict_review
 from broker.units import UnixSeconds
 from broker.wire.facts import AnyFact, GuestRevoked, MergeConflict, RecordOrigin
+from tests.support.ledger import merge_model
 from tests.support.ledger.fact_builders import (
     NOW,
     certificate_issued,
@@ -50,7 +50,7 @@ def ledger(home: Path) -> Ledger:
 def merge_former_primary_records(ledger: Ledger, *rows: AnyFact, at: int) -> list[AnyFact]:
     """Merge entries that the former primary wrote at `at`, and return the records written."""
     orphans = [
-        UnreplicatedEntry.from_journal_record(
+        merge_model.make_unreplicated(
             RecordOrigin(1, 12 + index, "boreas", "bb", UnixSeconds(at), "ann", f"{index:04x}"),
             fact,
         )

@@ -1,6 +1,7 @@
 """Any change to the journal is detected on open, and the first bad row is reported."""
 
 import hashlib
+import re
 import sqlite3
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import msgspec
 import pytest
 
 from broker.errors import LedgerDamagedError
+from broker.ledger.journal import HASH_MISMATCH
 from broker.wire.codec import decode_journal_record
 from tests.support.ledger.fact_builders import (
     NOW,
@@ -120,9 +122,7 @@ def test_row_beyond_stored_head_is_detected(home: Path) -> None:
     tamper_with_ledger_file(
         home, "UPDATE head SET sequence = 4, hash = (SELECT hash FROM journal WHERE sequence=4)"
     )
-    assert (
-        "broken at row 5: the journal ends at row 5, but the stored head is row 4"
-    ) in _damage_detail_on_open(home)
+    assert re.search(r"row 5\b.* row 5\b.* row 4\b", _damage_detail_on_open(home))
 
 
 def test_stored_head_with_wrong_hash_is_detected(home: Path) -> None:
@@ -136,7 +136,7 @@ def test_verify_chain_reports_first_bad_row_of_open_ledger(home: Path) -> None:
     write(ledger, *FACTS)
     tamper_with_ledger_file(home, "UPDATE journal SET actor = 'x' WHERE sequence = 2")
     rows, _, first_bad, detail = ledger.verify_chain()
-    assert (rows, first_bad, detail) == (1, 2, "the row does not match its hash")
+    assert (rows, first_bad, detail) == (1, 2, HASH_MISMATCH)
     ledger.close()
 
 

@@ -7,12 +7,12 @@ import pytest
 
 from broker.ledger.ledger import Ledger
 from broker.replication.logic.conflict_resolution import (
-    UnreplicatedEntry,
     plan_merge_of_unreplicated_entries,
 )
 from broker.units import UnixSeconds
 from broker.wire import facts
 from broker.wire.facts import AnyFact
+from tests.support.ledger import merge_model
 from tests.support.ledger.fact_builders import (
     NOW,
     endpoint,
@@ -173,7 +173,7 @@ def members_revoked_by_merging(ledger: Ledger, fact: AnyFact) -> list[str]:
     """Return the IDs of the members that a split-brain merge of this record would revoke."""
     origin = facts.RecordOrigin(1, 90, "boreas", "bb", UnixSeconds(NOW), "ann", "ab" * 32)
     rows = plan_merge_of_unreplicated_entries(
-        (UnreplicatedEntry.from_journal_record(origin, fact),), ledger
+        (merge_model.make_unreplicated(origin, fact),), ledger
     )
     return [row.member_id for row in rows if isinstance(row, facts.MemberRevoked)]
 

@@ -20,9 +20,12 @@ from broker.ledger.journal_pages import estimate_max_replicated_size_bytes
 from broker.ledger.ledger import Ledger
 from broker.ledger.replica import GENESIS
 from broker.ledger.rows import JournalRow
+from broker.ledger.transactions import NO_TRANSACTION
 from broker.wire import facts
 from broker.wire.facts import AnyFact
+from broker.wire.reasons import Reason
 from broker.wire.replication import JournalPosition
+from tests.support.errors import has_reason
 from tests.support.ledger.fact_builders import (
     NOW,
     any_fact,
@@ -158,7 +161,7 @@ def test_truncating_at_the_journal_head_or_an_unknown_position_changes_nothing(
 
 
 def test_truncating_a_diverged_journal_requires_an_open_transaction(ledger_pair: Pair) -> None:
-    with pytest.raises(ValueError, match="no transaction"):
+    with pytest.raises(ValueError, match=NO_TRANSACTION):
         ledger_pair[0].truncate_and_set_aside_rows(GENESIS, NOW)
 
 
@@ -206,7 +209,7 @@ def test_interrupted_truncation_of_a_diverged_journal_fails_its_transaction(
         with pytest.raises(StorageError, match="interrupted"):
             follower.truncate_and_set_aside_rows(follower.get_position_at_sequence(1), NOW)
         sqlite_connection(follower).set_progress_handler(None, 0)
-        with pytest.raises(StorageError, match="already failed"):
+        with pytest.raises(StorageError, check=has_reason(Reason.LEDGER_TRANSACTION_FAILED)):
             follower.commit()
         follower.rollback()
         assert (snapshot_ledger_state(follower), get_sqlite_trigger_names(follower)) == (
@@ -252,7 +255,7 @@ def test_diverged_journal_truncation_rolls_back_if_rebuilding_derived_tables_fai
         patch.setitem(projection.PROJECTORS, facts.MemberJoined, failing_projector)
         with pytest.raises(expected_error):
             follower.truncate_and_set_aside_rows(follower.get_position_at_sequence(2), NOW)
-    with pytest.raises(StorageError, match="already failed"):
+    with pytest.raises(StorageError, check=has_reason(Reason.LEDGER_TRANSACTION_FAILED)):
         follower.commit()
     follower.rollback()
     assert snapshot_ledger_state(follower) == before

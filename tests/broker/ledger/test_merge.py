@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from broker.ledger import projection
 from broker.replication.logic.conflict_resolution import (
     UnreplicatedEntry,
-    build_revocation_and_review_entries,
     resolve_conflicts,
 )
 from broker.replication.logic.merge import MergeEntrySet, merge_entry_sets
@@ -24,6 +23,7 @@ from tests.broker.ledger.partition_model import (
     ops,
     primary_and_standby_models,
 )
+from tests.support.ledger import merge_model
 from tests.support.ledger.fact_builders import make_member_revoked_record, member_joined
 from tests.support.ledger.ledger_helpers import list_revoked
 from tests.support.ledger.replication_helpers import replicate_until_caught_up
@@ -131,7 +131,7 @@ def _assert_certificates_match_model(node: PartitionModelNode, model: MergeEntry
         assert all(row.certificate == b"der of " + row.serial.encode() for row in rows)
         member = ledger.member(member_id)
         assert member is not None
-        assert member.current_serial == model.current_serial_by_member.get(member_id, "")
+        assert member.current_serial == merge_model.get_current_serials(model).get(member_id, "")
         assert [row.serial for row in rows[:1]] == [member.current_serial][: len(rows)]
     gone = {serial for name in model.revoked for serial in model.certificates.get(name, ())}
     assert {serial for serial, _ in list_revoked(ledger, 0, "member")} == gone
@@ -143,7 +143,9 @@ def _assert_roles_match_model(node: PartitionModelNode, model: MergeEntrySet) ->
     assert mesh is not None
     assert mesh.enrollment_open == model.enrollment_open
     holders = {row.member_id: row.role for row in ledger.list_ca_key_holders()}
-    roles = {member_id: model.get_member_role(member_id) for member_id in model.active_member_ids}
+    roles = {
+        member_id: merge_model.get_role(model, member_id) for member_id in model.active_member_ids
+    }
     key_holder_roles = {"primary", "standby"}
     assert holders == {name: role for name, role in roles.items() if role in key_holder_roles}
     nominated = {row.member_id for row in ledger.list_nominated_standbys()}
@@ -166,7 +168,7 @@ def test_split_brain_merge_in_one_page_matches_the_in_memory_model(
             ((get_original_logical_timestamp(each.origin), each.fact) for each in page),
         )
         after = merge_entry_sets(
-            before, build_revocation_and_review_entries(resolve_conflicts(before), LAST)
+            before, merge_model.build_revocation_and_review_entries(resolve_conflicts(before), LAST)
         )
         other.merge_unreplicated_entries(page)
         merged = other.journal()

@@ -30,7 +30,13 @@ from tests.support.ledger.fact_builders import (
     member_joined,
     mesh_created,
 )
-from tests.support.ledger.ledger_helpers import both_backends, list_revoked, open_test_ledger, write
+from tests.support.ledger.ledger_helpers import (
+    both_backends,
+    is_constraint_violation,
+    list_revoked,
+    open_test_ledger,
+    write,
+)
 
 pytestmark = both_backends
 
@@ -95,7 +101,7 @@ def test_merging_a_journal_record_twice_changes_nothing(ledger: Ledger) -> None:
     write_merged_records(ledger, *again, first=80)
     assert (ledger.member_count(), len(ledger.list_member_certificates("a1", 9))) == (3, 1)
     for fact in again:
-        with pytest.raises(ValueError, match="conflicts with the ledger"):
+        with pytest.raises(ValueError, check=is_constraint_violation):
             write(ledger, fact)
         ledger.rollback()
 
@@ -121,7 +127,7 @@ def test_record_about_an_unknown_member_is_accepted_only_in_a_split_brain_merge(
     ledger: Ledger, fact: AnyFact
 ) -> None:
     write_merged_records(ledger, fact, term=0)
-    with pytest.raises(ValueError, match="conflicts with the ledger"):
+    with pytest.raises(ValueError, check=is_constraint_violation):
         write(ledger, fact)
     ledger.rollback()
 
@@ -242,7 +248,7 @@ def test_totp_code_used_on_both_sides_of_a_split_brain_belongs_to_the_earlier_jo
         True,
         True,
     ]
-    with pytest.raises(ValueError, match="conflicts with the ledger"):
+    with pytest.raises(ValueError, check=is_constraint_violation):
         write(ledger, facts.TOTPStepUsed(7, "e4"))
     ledger.rollback()
 

@@ -12,7 +12,9 @@ from broker.ledger.ledger import Ledger
 from broker.units import UnixSeconds
 from broker.wire import facts
 from broker.wire.facts import AnyFact
+from broker.wire.reasons import Reason
 from tests.broker.ledger.conftest import RESET_DATABASE_SQL
+from tests.support.errors import has_reason
 from tests.support.ledger.fact_builders import (
     NOW,
     any_fact,
@@ -91,9 +93,9 @@ def test_postgres_tables_match_sqlite_tables_for_any_journal(
 def test_second_node_cannot_write_or_take_over_while_the_leader_lease_is_held(
     primary_ledger: Ledger, second_node_ledger: Ledger
 ) -> None:
-    with pytest.raises(StorageError, match="another node holds the leader lease"):
+    with pytest.raises(StorageError, check=has_reason(Reason.LEDGER_LEASE_LOST)):
         write(second_node_ledger, certificate_renewed("a1", "02", "01"))
-    with pytest.raises(StorageError, match="another node holds the leader lease"):
+    with pytest.raises(StorageError, check=has_reason(Reason.LEDGER_LEASE_LOST)):
         take_leader_lease(second_node_ledger, 2)
     assert second_node_ledger.head == primary_ledger.head
     write(primary_ledger, certificate_renewed("a1", "02", "01"))
@@ -136,7 +138,7 @@ def test_takeover_is_blocked_between_the_leader_lease_check_and_the_commit(
     with pytest.raises(StorageError, match="lock timeout"):
         take_leader_lease(second_node_ledger, 2)
     primary_ledger.commit()
-    with pytest.raises(StorageError, match="another node holds the leader lease"):
+    with pytest.raises(StorageError, check=has_reason(Reason.LEDGER_LEASE_LOST)):
         take_leader_lease(second_node_ledger, 2)
     assert cluster.run_sql("SELECT host, term FROM certmesh.lease") == "atlas|1"
 

@@ -25,10 +25,13 @@ from broker.ledger.journal_pages import (
 )
 from broker.ledger.replica import GENESIS, sample_sequences_to_find_divergence
 from broker.ledger.rows import JournalRow
+from broker.ledger.transactions import NO_TRANSACTION
 from broker.wire import facts
 from broker.wire.codec import encode_journal_record
 from broker.wire.facts import AnyFact
+from broker.wire.reasons import Reason
 from broker.wire.replication import MARKS_MAX, JournalPosition
+from tests.support.errors import has_reason
 from tests.support.ledger.fact_builders import (
     NOW,
     any_fact,
@@ -221,7 +224,7 @@ def test_replicated_row_that_conflicts_with_journal_fails_the_transaction(
     follower.set_local_value("note", b"of this group")
     with pytest.raises(LedgerDamagedError, match="conflict with earlier rows"):
         follower.append_replicated_rows(conflicting)
-    with pytest.raises(StorageError, match="already failed"):
+    with pytest.raises(StorageError, check=has_reason(Reason.LEDGER_TRANSACTION_FAILED)):
         follower.commit()
     follower.rollback()
     assert (snapshot_ledger_state(follower), follower.get_local_value("note")) == (before, None)
@@ -255,9 +258,9 @@ def test_installing_rows_and_truncating_at_a_fork_require_an_open_transaction(
     ledger_pair: Pair,
 ) -> None:
     primary, follower = ledger_pair
-    with pytest.raises(ValueError, match="no transaction"):
+    with pytest.raises(ValueError, match=NO_TRANSACTION):
         follower.append_replicated_rows(primary.read_rows_after_sequence(0, UNLIMITED_BYTES))
-    with pytest.raises(ValueError, match="no transaction"):
+    with pytest.raises(ValueError, match=NO_TRANSACTION):
         primary.truncate_and_set_aside_rows(GENESIS, NOW)
 
 

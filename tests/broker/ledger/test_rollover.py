@@ -9,7 +9,6 @@ import pytest
 
 from broker.ledger.ledger import Ledger
 from broker.ledger.projection import rebuild_derived_tables
-from broker.replication.logic.conflict_resolution import UnreplicatedEntry
 from broker.units import UnixSeconds
 from broker.wire.codec import encode_journal_record
 from broker.wire.facts import (
@@ -22,6 +21,7 @@ from broker.wire.facts import (
     RolloverOldRootRetired,
     RolloverStarted,
 )
+from tests.support.ledger import merge_model
 from tests.support.ledger.ledger_helpers import both_backends, open_test_ledger, sqlite_connection
 
 pytestmark = both_backends
@@ -67,7 +67,7 @@ def append_merged_records(ledger: Ledger, *facts: AnyFact) -> None:
             actor="ann",
             hash=f"{number:064x}",
         )
-        tag = UnreplicatedEntry.from_journal_record(origin, fact).fact.__struct_config__.tag
+        tag = merge_model.make_unreplicated(origin, fact).fact.__struct_config__.tag
         append_local_records(
             ledger,
             RecordMergedFromFormerPrimary(

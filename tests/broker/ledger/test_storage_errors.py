@@ -16,6 +16,8 @@ from broker.errors import LedgerDamagedError, StorageError
 from broker.ledger import projection
 from broker.ledger.ledger import Ledger
 from broker.units import UnixSeconds
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.ledger.fact_builders import (
     NOW,
     certificate_issued,
@@ -87,11 +89,11 @@ def test_failed_transaction_rejects_writes_until_rolled_back(home: Path) -> None
     with pytest.raises(StorageError):
         _append_until_error(ledger)
     _allow_database_growth(ledger)
-    with pytest.raises(StorageError, match="already failed"):
+    with pytest.raises(StorageError, check=has_reason(Reason.LEDGER_TRANSACTION_FAILED)):
         ledger.append(certificate_renewed("a1", "02", "01"), actor="test", now=NOW)
-    with pytest.raises(StorageError, match="already failed"):
+    with pytest.raises(StorageError, check=has_reason(Reason.LEDGER_TRANSACTION_FAILED)):
         ledger.store_reply(REQUEST, b"reply", NOW)
-    with pytest.raises(StorageError, match="already failed"):
+    with pytest.raises(StorageError, check=has_reason(Reason.LEDGER_TRANSACTION_FAILED)):
         ledger.commit()
     ledger.begin()
     ledger.commit()

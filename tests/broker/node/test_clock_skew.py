@@ -37,6 +37,10 @@ def _generate_totp_code(mesh: InProcessMesh) -> str:
     return totp.generate(wall_clock_s()).decode()
 
 
+def _list_problem_codes(mesh: InProcessMesh) -> list[str]:
+    return [p.code for p in mesh["atlas"].ask(Service.CONSOLE, GetStatus(), StatusView).problems]
+
+
 def _get_status_warnings(mesh: InProcessMesh, host: str = "atlas") -> str:
     return "\n".join(mesh[host].ask(Service.CONSOLE, GetStatus(), StatusView).warnings)
 
@@ -303,7 +307,7 @@ def test_expiring_ca_warns_a_year_ahead_and_caps_leaf_lifetime(
     mesh.clock.jump_s = int(issuer.not_after - wall_clock_s()) - left_s
     mesh["atlas"].restart()
     mesh["atlas"].tick()
-    assert "the CA certificate expires in" in _get_status_warnings(mesh)
+    assert "ca.expiring" in _list_problem_codes(mesh)
     assert "certmesh ca rollover start" in _get_status_warnings(mesh), (
         "the root expires on the same date"
     )
@@ -319,7 +323,7 @@ def test_expired_ca_rejects_csr_with_renewal_hint(make_mesh: MakeMesh) -> None:
     mesh.clock.jump_s = int(issuer.not_after - wall_clock_s()) + 60
     mesh["atlas"].restart()
     mesh["atlas"].tick()
-    assert "has expired, so nothing can be issued" in _get_status_warnings(mesh)
+    assert "ca.expired" in _list_problem_codes(mesh)
     with pytest.raises(CSRRejectedError, match="has expired") as caught:
         _join_with_totp(mesh, "nas")
     assert "certmesh ca renew" in caught.value.hint

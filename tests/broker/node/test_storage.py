@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from broker.errors import ConflictError, SettingsError, StorageError
+from broker.ledger.postgres.dsn import START_HINT
 from broker.node import ledger_factory
 from broker.node.ledger_factory import (
     NODE_ID_FILE,
@@ -33,7 +34,7 @@ def open_ledger_error(home: Path, address: str) -> StorageError:
 def test_unreachable_database_error_names_the_host(home: Path) -> None:
     error = open_ledger_error(home, "postgresql://certmesh@127.0.0.1:1/certmesh")
     assert "127.0.0.1" in error.detail
-    assert "start the database" in error.hint
+    assert START_HINT in error.hint
 
 
 def test_authentication_error_suggests_passfile_and_omits_password(

@@ -16,6 +16,8 @@ from broker.settings.sections import Settings
 from broker.wire.cross_sign_and_migrate import LedgerMigrationParams
 from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.postgres_cluster import PostgresCluster
 
@@ -88,7 +90,7 @@ def test_migration_to_postgresql_and_back_loses_nothing(
     assert dump_and_close_ledger(open_sqlite_ledger(stopped_broker)) == after
     with closing(open_local_ledger(postgres_settings, stopped_broker.paths, node="atlas")) as old:
         old.begin()
-        with pytest.raises(StorageError, match="another node holds the leader lease"):
+        with pytest.raises(StorageError, check=has_reason(Reason.LEDGER_LEASE_LOST)):
             old.set_term(99)
 
 

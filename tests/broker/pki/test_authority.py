@@ -17,6 +17,7 @@ from broker.pki.authority import (
     pem_to_der,
 )
 from broker.pki.chain import (
+    NOT_SIGNED_BY_ROOT,
     check_is_ca,
     check_issued_by,
     check_validity_period,
@@ -160,7 +161,7 @@ def test_pem_to_der_requires_exactly_one_certificate(text: str) -> None:
 
 def test_chain_checks_reject_wrong_issuer_and_time_outside_validity() -> None:
     issuing = parse_der_certificate(authority().issuing)
-    with pytest.raises(ValueError, match="not signed by the root"):
+    with pytest.raises(ValueError, match=NOT_SIGNED_BY_ROOT):
         check_issued_by(issuing, parse_der_certificate(create_test_ca().root))
     with pytest.raises(ValueError, match="expired"):
         check_validity_period(issuing, NOW + 731 * DAY)

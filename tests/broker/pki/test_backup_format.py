@@ -12,6 +12,8 @@ from broker.pki.backup_format import (
     parse_trailer,
 )
 from broker.wire.codec import encode_untagged_struct
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.pki.sample_backup import KEY, SECRET, make_backup_header
 
 
@@ -48,7 +50,7 @@ def test_truncated_backup_is_rejected() -> None:
 def test_content_key_is_bound_to_recovery_secret_and_header() -> None:
     good = make_backup_header()
     assert decrypt_backup_content_key(good, SECRET) == KEY
-    with pytest.raises(BadPassphraseError, match="different recovery kit"):
+    with pytest.raises(BadPassphraseError, check=has_reason(Reason.BACKUP_OTHER_KIT)):
         decrypt_backup_content_key(good, bytes(32))
     changes = {"host": "birch", "term": 2, "sequence": 8, "head_hash": "dd", "mesh_id": "ab"}
     for name, value in changes.items():

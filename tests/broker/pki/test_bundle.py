@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from broker.errors import BundleRejectedError
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.bundle import CONTEXT, sign_bundle, verify_bundle
-from broker.pki.chain import convert_to_utc_datetime
+from broker.pki.chain import NOT_SIGNED_BY_ROOT, NOT_YET_VALID, convert_to_utc_datetime
 from broker.units import UnixSeconds
 from broker.wire.codec import encode_untagged_struct
 from broker.wire.roster import SignedTrustBundle, TrustBundleContents
@@ -62,7 +62,7 @@ def test_bundle_signed_by_pinned_ca_is_accepted() -> None:
 def test_bundle_signed_by_another_ca_is_rejected() -> None:
     """Only the pinned root is trusted, not a chain that the attacker supplies (covers fault 37)."""
     own = make_issuer_for_ca(create_test_ca())
-    assert "not signed by the root" in _verify_and_get_rejection_detail(
+    assert NOT_SIGNED_BY_ROOT in _verify_and_get_rejection_detail(
         sign_bundle(own, _make_trust_bundle_body())
     )
 
@@ -153,7 +153,7 @@ def test_bundle_with_garbage_field_is_rejected(field: str, raw: bytes) -> None:
 def test_bundle_with_expired_or_future_issuing_certificate_is_rejected() -> None:
     signed = sign_bundle(get_shared_ca_issuer(), _make_trust_bundle_body())
     assert "expired" in _verify_and_get_rejection_detail(signed, NOW + 730 * DAY + 1)
-    assert "not valid yet" in _verify_and_get_rejection_detail(signed, NOW - DAY)
+    assert NOT_YET_VALID in _verify_and_get_rejection_detail(signed, NOW - DAY)
     assert _verify_with_shared_ca(signed, NOW + 730 * DAY) == _make_trust_bundle_body()
 
 

@@ -17,6 +17,8 @@ from hypothesis import strategies as st
 
 from broker.errors import CSRRejectedError
 from broker.pki.csr import REQUEST_BYTES_MAX, parse_csr
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.pki.factories import get_cached_member_key, make_csr_der
 
 CPU_BUDGET_S = 0.05
@@ -104,7 +106,8 @@ def test_csr_signed_by_another_key_is_rejected() -> None:
         .public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     )
     mine = foreign.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    assert "signature does not match" in _parse_and_get_rejection_detail(theirs.replace(spki, mine))
+    with pytest.raises(CSRRejectedError, check=has_reason(Reason.CSR_BAD_SIGNATURE)):
+        parse_csr(theirs.replace(spki, mine))
 
 
 @pytest.mark.parametrize(
@@ -122,9 +125,8 @@ def test_tampered_csr_is_rejected_for_every_key_type(
 ) -> None:
     algorithm = None if isinstance(key, ed25519.Ed25519PrivateKey) else hashes.SHA256()
     der = make_csr_der(key, common_name="honest", algorithm=algorithm)
-    assert "signature does not match" in _parse_and_get_rejection_detail(
-        der.replace(b"honest", b"hohest")
-    )
+    with pytest.raises(CSRRejectedError, check=has_reason(Reason.CSR_BAD_SIGNATURE)):
+        parse_csr(der.replace(b"honest", b"hohest"))
 
 
 def test_csr_signature_with_unused_bits_is_rejected() -> None:

@@ -10,6 +10,7 @@ from broker.errors import (
     InternalError,
     LedgerDamagedError,
 )
+from broker.pki.chain import NOT_SIGNED_BY_ROOT
 from broker.pki.csr import CertificateRequest, parse_csr
 from broker.pki.issuer import Issuer
 from broker.pki.profile import read_issuer_constraints
@@ -61,7 +62,7 @@ def test_issuer_open_rejects_key_that_does_not_match_certificate() -> None:
 
 def test_issuer_open_rejects_certificate_from_another_root() -> None:
     ours, theirs = authority(), create_test_ca()
-    with pytest.raises(LedgerDamagedError, match="not signed by the root"):
+    with pytest.raises(LedgerDamagedError, match=NOT_SIGNED_BY_ROOT):
         Issuer.open(root=theirs.root, issuing=ours.issuing, issuing_key=ours.issuing_key)
 
 

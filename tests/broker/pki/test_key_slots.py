@@ -38,6 +38,8 @@ from broker.pki.slots import (
 from broker.pki.totp import STEP_S
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.key_slots import SlotKind
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.mesh.totp import totp_code_for_step
 from tests.support.pki.factories import (
     CHEAP_KDF,
@@ -199,7 +201,7 @@ def test_new_passphrase_of_invalid_length_is_rejected(new: bytes) -> None:
 
 
 def test_adding_same_passphrase_again_is_rejected() -> None:
-    with pytest.raises(ConflictError, match="same as the current"):
+    with pytest.raises(ConflictError, check=has_reason(Reason.PASSPHRASE_UNCHANGED)):
         add_passphrase_slot(
             make_encrypted_ca_keys(), PASSPHRASE, PASSPHRASE, CHEAP_KDF, _make_key_slot_sealer()
         )
@@ -319,7 +321,7 @@ def test_totp_code_is_accepted_within_one_step() -> None:
 def test_totp_code_for_used_or_earlier_step_is_rejected() -> None:
     step = NOW // STEP_S
     for last in (step, step + 1):
-        with pytest.raises(BadCredentialError, match="already been used"):
+        with pytest.raises(BadCredentialError, check=has_reason(Reason.TOTP_REJECTED)):
             _verify_totp_slot_code(totp_code_for_step(SLOT_TOTP_SECRET, step), last_step=last)
 
 

@@ -26,7 +26,7 @@ from rich.pretty import Pretty
 from broker.errors import KeyRejectedError
 from broker.pki import key_transfer
 from broker.pki.authority import compute_sha256_fingerprint
-from broker.pki.chain import convert_to_utc_datetime
+from broker.pki.chain import NOT_SIGNED_BY_ROOT, NOT_YET_VALID, convert_to_utc_datetime
 from broker.pki.issuer import Issuer
 from broker.pki.key_transfer import (
     EphemeralTransferKeyPair,
@@ -39,6 +39,8 @@ from broker.pki.key_transfer import (
 )
 from broker.pki.seal import EncryptedBlob, KeySlot, unlock_ca_keys_with_passphrase
 from broker.wire.codec import encode_untagged_struct
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.pki.factories import (
     DAY,
     MESH_ID,
@@ -273,9 +275,8 @@ def test_issuing_certificate_from_another_root_is_rejected(
     detail = _verify_and_get_rejection_detail(
         replace(material, issuing=other.issuing, issuing_key=other.issuing_key)
     )
-    assert detail.endswith(
-        "issuing certificate is invalid: it was not signed by the root certificate of this mesh"
-    )
+    assert "issuing" in detail.split()
+    assert detail.endswith(NOT_SIGNED_BY_ROOT)
 
 
 def test_root_used_as_issuing_certificate_is_rejected(material: PlaintextCAKeyMaterial) -> None:
@@ -340,7 +341,7 @@ def test_key_material_with_expired_or_future_ca_is_rejected(
     assert "root certificate is invalid: it has expired" in _verify_and_get_rejection_detail(
         material, now=NOW + 3651 * DAY
     )
-    assert "not valid yet" in _verify_and_get_rejection_detail(material, now=NOW - DAY)
+    assert NOT_YET_VALID in _verify_and_get_rejection_detail(material, now=NOW - DAY)
 
 
 def test_key_material_without_slots_or_with_credential_slot_is_rejected(
@@ -374,7 +375,9 @@ def test_undecodable_key_material_is_rejected_without_leaking_content(
 ) -> None:
     wrong = msgspec.msgpack.encode({"mesh_id": "secret-" * 30})
     sealed = _encrypt_raw_bytes(wrong, key)
-    with pytest.raises(KeyRejectedError, match="not in a format") as refused:
+    with pytest.raises(
+        KeyRejectedError, check=has_reason(Reason.KEY_PACKAGE_UNSUPPORTED)
+    ) as refused:
         decrypt_key_material(sealed, key, BINDING)
     assert "secret-" not in "".join(traceback.format_exception(refused.value))
 
@@ -389,7 +392,7 @@ def test_wrapping_key_of_wrong_length_is_rejected(
     material: PlaintextCAKeyMaterial, key: EphemeralTransferKeyPair
 ) -> None:
     short = replace(material, wrapping_key=b"short")
-    with pytest.raises(KeyRejectedError, match="not in a format"):
+    with pytest.raises(KeyRejectedError, check=has_reason(Reason.KEY_PACKAGE_UNSUPPORTED)):
         decrypt_key_material(encrypt_key_material(short, key.public, BINDING), key, BINDING)
 
 

@@ -21,6 +21,7 @@ from broker.pki.chain import convert_to_utc_datetime
 from broker.pki.csr import CertificateRequest, parse_csr
 from broker.pki.profile import LeafProfile
 from broker.wire.hostname import is_dns_name
+from tests.broker.pki.verification import verify_server_certificate
 from tests.support.pki.factories import (
     MEMBER_ID,
     MESH_ID,
@@ -53,18 +54,6 @@ def _sign_and_get_rejection_detail(
         get_shared_ca_issuer().sign_member_certificate(_make_parsed_csr(), leaf)
     assert type(refused.value) is kind
     return refused.value.detail
-
-
-def _verify_server_certificate(der: bytes, name: str, *, root: bytes, issuing: bytes) -> None:
-    store = Store([x509.load_der_x509_certificate(root)])
-    builder = PolicyBuilder().store(store).time(convert_to_utc_datetime(NOW))
-    subject: x509.verification.Subject
-    try:
-        subject = x509.IPAddress(ipaddress.ip_address(name))
-    except ValueError:
-        subject = x509.DNSName(name)
-    verifier = builder.build_server_verifier(subject)
-    verifier.verify(x509.load_der_x509_certificate(der), [x509.load_der_x509_certificate(issuing)])
 
 
 def _verify_client_certificate(der: bytes, *, root: bytes, issuing: bytes) -> None:
@@ -239,7 +228,7 @@ def test_leaf_that_passes_lint_verifies_as_server_and_client(
     )
     _verify_client_certificate(der, root=created.root, issuing=created.issuing)
     for san in sans:
-        _verify_server_certificate(der, san, root=created.root, issuing=created.issuing)
+        verify_server_certificate(der, san, root=created.root, issuing=created.issuing)
 
 
 @pytest.mark.long

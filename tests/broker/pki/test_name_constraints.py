@@ -11,12 +11,13 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
-from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
+from cryptography.x509.verification import VerificationError
 
 from broker.pki.authority import der_to_pem
 from broker.pki.chain import convert_to_utc_datetime
 from broker.pki.csr import CertificateRequest, parse_csr
 from broker.pki.profile import LeafProfile
+from tests.broker.pki.verification import verify_server_certificate
 from tests.support.pki.factories import (
     DAY,
     NOW,
@@ -35,18 +36,6 @@ LONG_HOST = f"{'a' * 40}.{'b' * 40}.home.arpa"
 
 def _make_parsed_csr() -> CertificateRequest:
     return parse_csr(make_csr_der())
-
-
-def _verify_server_certificate(der: bytes, name: str, *, root: bytes, issuing: bytes) -> None:
-    store = Store([x509.load_der_x509_certificate(root)])
-    builder = PolicyBuilder().store(store).time(convert_to_utc_datetime(NOW))
-    subject: x509.verification.Subject
-    try:
-        subject = x509.IPAddress(ipaddress.ip_address(name))
-    except ValueError:
-        subject = x509.DNSName(name)
-    verifier = builder.build_server_verifier(subject)
-    verifier.verify(x509.load_der_x509_certificate(der), [x509.load_der_x509_certificate(issuing)])
 
 
 def _sign_leaf_without_lint(san: str, created_key: bytes, created_cert: bytes) -> bytes:
@@ -87,7 +76,7 @@ def test_cryptography_rejects_leaf_outside_name_constraints(san: str) -> None:
     created = authority()
     der = _sign_leaf_without_lint(san, created.issuing_key, created.issuing)
     with pytest.raises(VerificationError):
-        _verify_server_certificate(der, san, root=created.root, issuing=created.issuing)
+        verify_server_certificate(der, san, root=created.root, issuing=created.issuing)
 
 
 def _run_openssl_verify(

@@ -15,6 +15,8 @@ from broker.pki.seal_format import (
     make_key_slot_binding_label,
 )
 from broker.pki.slots import add_passphrase_slot
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.pki.factories import (
     CHEAP_KDF,
     MESH_ID,
@@ -97,7 +99,7 @@ def test_keys_from_the_first_release_unlock_if_passphrase_omits_bom_or_trailing_
 
 def test_new_passphrase_that_normalizes_to_the_current_one_is_rejected() -> None:
     sealer = CASecretEncryptor(MESH_ID, make_seeded_urandom(b"new"), NOW)
-    with pytest.raises(ConflictError, match="same as the current"):
+    with pytest.raises(ConflictError, check=has_reason(Reason.PASSPHRASE_UNCHANGED)):
         add_passphrase_slot(
             make_encrypted_ca_keys(), PASSPHRASE, PASSPHRASE + b" ", CHEAP_KDF, sealer
         )

@@ -9,6 +9,7 @@ from broker.errors import BundleRejectedError, ClaimRejectedError
 from broker.pki.authority import CreatedAuthority, compute_sha256_fingerprint, create_authority
 from broker.pki.bundle import sign_bundle, verify_bundle
 from broker.pki.chain import (
+    NOT_SIGNED_BY_ROOT,
     get_subject_key_identifier,
     is_newer_certificate,
     was_leaf_issued_by_key_id,
@@ -81,7 +82,7 @@ def test_bundle_from_new_ca_is_rejected_when_its_root_is_not_trusted() -> None:
     signed = sign_bundle(
         make_issuer_for_ca(NEXT), make_trust_bundle_body(NEXT_PIN, roots=(NEXT.root,))
     )
-    assert "was not signed by the root" in verify_and_get_rejection_detail(signed)
+    assert NOT_SIGNED_BY_ROOT in verify_and_get_rejection_detail(signed)
 
 
 def test_root_fingerprint_in_a_bundle_must_match_the_root_of_its_signer() -> None:

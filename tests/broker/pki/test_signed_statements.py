@@ -17,6 +17,7 @@ from broker.pki.signed_statements import (
 )
 from broker.units import UnixSeconds
 from broker.wire.codec import encode_untagged_struct
+from broker.wire.reasons import Reason
 from broker.wire.signed_statements import (
     JournalHeadPosition,
     JournalHeadStatement,
@@ -76,7 +77,7 @@ def _heartbeat_rejection_detail(
 ) -> str:
     with pytest.raises(ClaimRejectedError) as rejected:
         statements.verify_leader_heartbeat(signed)
-    return rejected.value.detail
+    return f"{rejected.value.reason} {rejected.value.detail}".strip()
 
 
 def _journal_head_rejection_detail(statements: StatementVerifier, signed: SignedJournalHead) -> str:
@@ -116,7 +117,7 @@ def test_signed_heartbeat_round_trips(*, host: str, term: int, number: int, left
 
 def test_statement_signed_by_another_ca_is_rejected(statement_verifier: StatementVerifier) -> None:
     forger = make_issuer_for_ca(create_test_ca())
-    assert "invalid signature" in _heartbeat_rejection_detail(
+    assert Reason.STATEMENT_BAD_SIGNATURE in _heartbeat_rejection_detail(
         statement_verifier, sign_leader_heartbeat(forger, BEAT)
     )
     assert "invalid signature" in _journal_head_rejection_detail(
@@ -139,7 +140,9 @@ def test_heartbeat_and_journal_head_signatures_are_not_interchangeable(
         sign_journal_head(get_shared_ca_issuer(), HEAD),
     )
     posing_beat = SignedPrimaryHeartbeat(head.body, head.signature)
-    assert "invalid signature" in _heartbeat_rejection_detail(statement_verifier, posing_beat)
+    assert Reason.STATEMENT_BAD_SIGNATURE in _heartbeat_rejection_detail(
+        statement_verifier, posing_beat
+    )
     posing_head = SignedJournalHead(beat.body, beat.signature)
     assert "invalid signature" in _journal_head_rejection_detail(statement_verifier, posing_head)
 
@@ -150,7 +153,7 @@ def test_heartbeat_signed_with_wrong_context_prefix_is_rejected(
 ) -> None:
     raw = encode_untagged_struct(BEAT)
     signed = SignedPrimaryHeartbeat(raw, get_shared_ca_issuer().sign(context + raw))
-    assert "invalid signature" in _heartbeat_rejection_detail(statement_verifier, signed)
+    assert Reason.STATEMENT_BAD_SIGNATURE in _heartbeat_rejection_detail(statement_verifier, signed)
 
 
 def test_signature_context_prefixes_are_stable(statement_verifier: StatementVerifier) -> None:

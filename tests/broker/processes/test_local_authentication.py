@@ -17,7 +17,9 @@ from broker.wire.liveness import (
     WorkerRegistered,
 )
 from broker.wire.node import GetNode, NodeView
+from broker.wire.reasons import Reason
 from broker.wire.watchdog import OverdueProcessesView, ReportProcesses
+from tests.support.errors import has_reason
 from tests.support.mesh.peer_credentials import (
     GATEWAY_UID,
     SERVICE_UID,
@@ -37,7 +39,9 @@ def test_gateway_user_cannot_register_as_console(credential_harness: PeerCredent
     credential_harness.send(
         make_worker_registration(Service.GATEWAY), WorkerRegistered, uid=GATEWAY_UID, pid=10
     )
-    with pytest.raises(ForbiddenError, match=f"uid {GATEWAY_UID} may not register as console"):
+    with pytest.raises(
+        ForbiddenError, check=has_reason(Reason.PROCESS_WRONG_USER, GATEWAY_UID, "console")
+    ):
         credential_harness.send(
             make_worker_registration(Service.CONSOLE),
             WorkerRegistered,

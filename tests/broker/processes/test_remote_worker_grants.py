@@ -18,6 +18,7 @@ from broker.errors import (
 from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 from broker.wire.remote_workers import (
     AuthorizeRemoteWorker,
     ListRemoteWorkers,
@@ -28,6 +29,7 @@ from broker.wire.remote_workers import (
 from broker.wire.renewal import RenewalAnswer, RenewWithLease
 from broker.wire.roster import MemberView, RenameMember, RevocationAnswer, RevokeMember
 from broker.wire.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply, WorkFailed
+from tests.support.errors import has_reason
 from tests.support.mesh.failover_helpers import (
     MakeMesh,
     get_journal_event_names,
@@ -130,10 +132,10 @@ def test_binding_the_same_worker_key_again_is_idempotent(
 def test_binding_a_worker_key_without_a_grant_is_denied_and_audited_once(
     mesh_with_due_renewals: InProcessMesh,
 ) -> None:
-    with pytest.raises(ForbiddenError, match="cedar are not authorized") as refused:
+    with pytest.raises(ForbiddenError, match="are not authorized") as refused:
         bind_worker_key(mesh_with_due_renewals, "cedar")
     assert "certmesh worker enroll cedar" in refused.value.hint
-    with pytest.raises(RevokedError, match="not authorized"):
+    with pytest.raises(RevokedError, check=has_reason(Reason.REMOTE_WORKER_NOT_AUTHORIZED)):
         register_remote_worker(mesh_with_due_renewals["atlas"].broker)
     for _ in range(3):
         with pytest.raises(ForbiddenError):
@@ -200,7 +202,7 @@ def test_revoked_worker_is_rejected_on_next_request(mesh_with_due_renewals: InPr
         LeaseWork(),
         CompleteWork(lease.lease_id, InstallResult("aa", "served", "")),
     ):
-        with pytest.raises(RevokedError, match="not authorized"):
+        with pytest.raises(RevokedError, check=has_reason(Reason.REMOTE_WORKER_NOT_AUTHORIZED)):
             send_request_as_curve_client(atlas.broker, KEY, request, Ack, route)
     assert atlas.broker.ledger.head == head
     assert [view.state for view in list_remote_worker_grants(atlas)] == ["revoked"]

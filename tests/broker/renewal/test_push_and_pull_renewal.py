@@ -24,6 +24,7 @@ from broker.wire.events import CertificateChanged, WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.liveness import WorkerHeartbeat, WorkerHeartbeatReply
 from broker.wire.node import GetStatus, StatusView
+from broker.wire.reasons import Reason
 from broker.wire.renewal import (
     CertificateInstallReply,
     ForceRenewal,
@@ -60,6 +61,7 @@ from broker.wire.work import (
     WorkFailed,
 )
 from tests.broker.renewal.enrolled_member import enroll_member_by_invite
+from tests.support.errors import has_reason
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,
     make_csr,
@@ -178,7 +180,7 @@ def test_renewal_with_previously_certified_key_is_rejected(broker: InProcessBrok
     old, fresh = make_csr("nas"), make_csr("nas")
     for csr in (old, fresh):
         broker.ask(Service.GATEWAY, RenewCallerCertificate(peer, csr), RenewalAnswer)
-    with pytest.raises(CSRRejectedError, match="requires a new key"):
+    with pytest.raises(CSRRejectedError, check=has_reason(Reason.CSR_KEY_REUSED)):
         broker.ask(Service.GATEWAY, RenewCallerCertificate(peer, old), RenewalAnswer)
 
 

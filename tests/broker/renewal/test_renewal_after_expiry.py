@@ -22,6 +22,7 @@ from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack
 from broker.wire.ids import Service
 from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
+from broker.wire.reasons import Reason
 from broker.wire.renewal import RenewExpiredCertificate, ReportInstalledCertificate
 from broker.wire.roster import (
     LeaveMesh,
@@ -30,6 +31,7 @@ from broker.wire.roster import (
     RevocationAnswer,
     RevokeMember,
 )
+from tests.support.errors import has_reason
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr, peer_from_certificate
 from tests.support.mesh.in_process_mesh import FakeClock, install_fake_clock
 from tests.support.mesh.renewal_after_expiry_helpers import (
@@ -293,7 +295,7 @@ def test_renewal_after_expiry_requesting_names_of_another_host_is_rejected(
     enroll_host(broker, "pi")
     suspend_simulator.sleep(LIFETIME_S + 600)
     csr = make_csr("nas", ("pi.home.internal",), key=enrolled_host.pending_key)
-    with pytest.raises(CSRRejectedError, match="do not belong to this host"):
+    with pytest.raises(CSRRejectedError, check=has_reason(Reason.CSR_FOREIGN_NAMES)):
         renew_expired_certificate(broker, enrolled_host.request(csr))
 
 
@@ -320,7 +322,7 @@ def test_replayed_renewal_request_is_rejected_once_the_certificate_it_got_has_ex
     recorded = enrolled_host.request()
     renew_expired_certificate(broker, recorded)
     suspend_simulator.sleep(LIFETIME_S + 600)
-    with pytest.raises(CSRRejectedError, match="requires a new key"):
+    with pytest.raises(CSRRejectedError, check=has_reason(Reason.CSR_KEY_REUSED)):
         renew_expired_certificate(broker, recorded)
     enrolled_host.pending_key = generate_p256_key()
     assert renew_expired_certificate(broker, enrolled_host.request()).serial

@@ -29,6 +29,7 @@ from broker.renewal.authorization import CLOCK_SKEW_S_MAX, MANDATE_LIFETIME_S
 from broker.units import UnixSeconds
 from broker.wire.base import ErrorReply
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 from broker.wire.renewal import StartCertificateInstall, StartRekey
 from broker.wire.roster import RevocationAnswer, RevokeMember
 from broker.wire.signed_statements import (
@@ -101,7 +102,7 @@ def get_delegation_rejection_detail(
     ):
         with pytest.raises(MeshError) as refused:
             mesh["elm"].ask(Service.GATEWAY, request, ErrorReply)
-        errors.add(f"{refused.value.code}: {refused.value.detail}")
+        errors.add(f"{refused.value.reason or refused.value.code}: {refused.value.detail}")
     (message,) = errors
     assert not mesh["elm"].broker.subsystems.processes.tasks.all()
     return message
@@ -152,7 +153,7 @@ def test_ordinary_member_cannot_renew_another_without_a_renewal_delegation(
 ) -> None:
     assert (
         get_delegation_rejection_detail(mesh_due_for_renewal, None)
-        == "not_a_member: cedar is not a key holder of this mesh"
+        == "peer.not_key_holder: cedar is not a key holder of this mesh"
     )
 
 
@@ -207,7 +208,7 @@ def test_other_signed_statement_is_not_accepted_as_a_renewal_delegation(
         mesh_due_for_renewal["atlas"].broker.subsystems.authority.get_unlocked_issuer_or_raise(),
         named,
     )
-    assert "invalid signature" in get_delegation_rejection_detail(
+    assert Reason.STATEMENT_BAD_SIGNATURE in get_delegation_rejection_detail(
         mesh_due_for_renewal, SignedRenewalAuthorization(name.body, name.signature)
     )
 
@@ -216,7 +217,7 @@ def test_tampered_renewal_delegation_is_rejected(mesh_due_for_renewal: InProcess
     genuine = make_signed_delegation(mesh_due_for_renewal, agent="oak")
     body = genuine.body.replace(b"\xa3oak", b"\xa5cedar")
     assert body != genuine.body
-    assert "invalid signature" in get_delegation_rejection_detail(
+    assert Reason.STATEMENT_BAD_SIGNATURE in get_delegation_rejection_detail(
         mesh_due_for_renewal, SignedRenewalAuthorization(body, genuine.signature)
     )
 

@@ -20,16 +20,10 @@ from broker.replication.logic.merge import (
     merge_entry_sets,
 )
 from broker.wire.stamp import LogicalTimestamp
+from tests.broker.replication.timestamps import make_logical_timestamp
+from tests.support.ledger import merge_model
 
 LAST = LogicalTimestamp(9, 99, "zz", "ff")
-
-
-def make_logical_timestamp(term: int, sequence: int, node: str = "atlas") -> LogicalTimestamp:
-    """Return a logical timestamp for a write by `node`.
-
-    The incarnation, a tie-breaker in the ordering, is derived from the node name.
-    """
-    return LogicalTimestamp(term, sequence, node, f"{ord(node[0]):x}")
 
 
 def records_after_enrollment_closed(*entries: Entry) -> MergeEntrySet:
@@ -171,7 +165,7 @@ def test_only_most_recently_promoted_member_is_primary() -> None:
         ]
     )
     assert value.primary == "a2"
-    assert [value.get_member_role(member) for member in ("a1", "a2", "a3")] == [
+    assert [merge_model.get_role(value, member) for member in ("a1", "a2", "a3")] == [
         "standby",
         "primary",
         "nominated",
@@ -191,7 +185,7 @@ def test_without_promotions_first_member_to_join_as_primary_is_primary() -> None
             ),
         ]
     )
-    assert (value.primary, value.get_member_role("a2")) == ("a1", "standby")
+    assert (value.primary, merge_model.get_role(value, "a2")) == ("a1", "standby")
 
 
 _any_stamp = st.builds(

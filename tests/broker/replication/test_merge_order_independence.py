@@ -30,6 +30,7 @@ from broker.wire.facts import (
 )
 from broker.wire.node import NodeEndpoint
 from broker.wire.stamp import LogicalTimestamp, StampedFact, get_original_logical_timestamp
+from tests.support.ledger import merge_model
 
 pytestmark = pytest.mark.long
 
@@ -137,9 +138,7 @@ def _make_member_joined_record(member_id: str, host: str) -> facts.MemberJoined:
 def _make_unreplicated_entry(stamp: LogicalTimestamp, fact: AnyFact) -> UnreplicatedEntry:
     place = (stamp.term, stamp.sequence, stamp.node, stamp.incarnation)
     row_hash = f"{stamp.term:04x}{stamp.sequence:04x}{stamp.incarnation}"
-    return UnreplicatedEntry.from_journal_record(
-        RecordOrigin(*place, stamp.at, "ann", row_hash), fact
-    )
+    return merge_model.make_unreplicated(RecordOrigin(*place, stamp.at, "ann", row_hash), fact)
 
 
 class PartitionedPrimaries:

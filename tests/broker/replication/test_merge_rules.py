@@ -6,7 +6,6 @@ from hypothesis import strategies as st
 
 from broker.replication.logic.conflict_resolution import (
     ConflictResolution,
-    build_revocation_and_review_entries,
     resolve_conflicts,
 )
 from broker.replication.logic.merge import (
@@ -25,23 +24,17 @@ from broker.replication.logic.merge import (
     merge_entry_sets,
 )
 from broker.wire.stamp import LogicalTimestamp
+from tests.broker.replication.timestamps import make_logical_timestamp
+from tests.support.ledger import merge_model
 
 HYPOTHESIS_SETTINGS = settings(max_examples=100, deadline=None)
 LAST = LogicalTimestamp(9, 99, "zz", "ff")
 
 
-def make_logical_timestamp(term: int, sequence: int, node: str = "atlas") -> LogicalTimestamp:
-    """Return a logical timestamp for a write by `node`.
-
-    The incarnation, a tie-breaker in the ordering, is derived from the node name.
-    """
-    return LogicalTimestamp(term, sequence, node, f"{ord(node[0]):x}")
-
-
 def apply_conflict_resolutions(value: MergeEntrySet) -> MergeEntrySet:
     """Return the set of journal records `value` with its split-brain conflicts resolved."""
     return merge_entry_sets(
-        value, build_revocation_and_review_entries(resolve_conflicts(value), LAST)
+        value, merge_model.build_revocation_and_review_entries(resolve_conflicts(value), LAST)
     )
 
 
@@ -128,10 +121,10 @@ def derive_roster_state(value: MergeEntrySet) -> tuple[object, ...]:
         value.invites,
         value.totp_uses_by_step,
         value.certificates,
-        value.current_serial_by_member,
+        merge_model.get_current_serials(value),
         value.writes_by_register,
         value.primary,
-        [value.get_member_role(member_id) for member_id in sorted(value.joins_by_member)],
+        [merge_model.get_role(value, member_id) for member_id in sorted(value.joins_by_member)],
         resolve_conflicts(value),
     )
 
@@ -265,7 +258,7 @@ def test_current_certificate_has_the_latest_start_time_and_then_the_highest_seri
             CertificateEntry(make_logical_timestamp(2, 5), "a1", "0c", 60),
         ]
     )
-    assert value.current_serial_by_member == {"a1": "0b"}
+    assert merge_model.get_current_serials(value) == {"a1": "0b"}
     assert set(value.certificates["a1"]) == {"0f", "0a", "0b", "0c"}
 
 

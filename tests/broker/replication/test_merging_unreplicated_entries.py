@@ -29,6 +29,7 @@ from broker.wire.ids import Role
 from broker.wire.node import NodeEndpoint
 from broker.wire.replication import ReplicatedJournalEntry, UnreplicatedJournalEntry
 from broker.wire.stamp import LogicalTimestamp, StampedFact, get_original_logical_timestamp
+from tests.support.ledger import merge_model
 
 NOW = UnixSeconds(1_700_000_000)
 
@@ -79,7 +80,7 @@ def make_unreplicated_entry(
     sequence: int, fact: AnyFact, term: int = 1, node: str = "atlas"
 ) -> UnreplicatedEntry:
     """Return a journal entry that another primary wrote and did not replicate."""
-    return UnreplicatedEntry.from_journal_record(
+    return merge_model.make_unreplicated(
         RecordOrigin(term, sequence, node, "aa", NOW, "ann", f"{term:04x}{sequence:04x}"), fact
     )
 
@@ -437,7 +438,7 @@ def test_role_conflict_keeps_last_write_and_is_listed_by_host() -> None:
     )
     assert get_recorded_conflicts(rows) == [("role", "boreas")]
     journal.append(rows)
-    assert build_merge_entry_set(journal.rows).get_member_role("a2") == "primary"
+    assert merge_model.get_role(build_merge_entry_set(journal.rows), "a2") == "primary"
 
 
 def test_split_brain_merge_never_makes_a_member_primary() -> None:
@@ -448,7 +449,7 @@ def test_split_brain_merge_never_makes_a_member_primary() -> None:
         )
     )
     value = build_merge_entry_set(journal.rows)
-    assert (value.primary, value.get_member_role("a2")) == ("a1", "standby")
+    assert (value.primary, merge_model.get_role(value, "a2")) == ("a1", "standby")
 
 
 def test_conflict_recorded_by_other_side_is_not_recorded_again() -> None:

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from broker.ledger.ledger import Ledger
 from broker.replication.logic.conflict_resolution import (
-    UnreplicatedEntry,
     plan_merge_of_unreplicated_entries,
 )
 from broker.units import UnixSeconds
@@ -19,6 +18,7 @@ from broker.wire import facts
 from broker.wire.facts import AnyFact, MergeConflict, RecordOrigin
 from broker.wire.node import NodeEndpoint
 from broker.wire.policy import Policy
+from tests.support.ledger import merge_model
 from tests.support.open_ledgers import close_after_test
 
 NOW = UnixSeconds(1_700_000_000)
@@ -56,7 +56,7 @@ def merge_former_primary_record(
     """Merge a journal record from the former primary and return the resulting conflicts."""
     origin = RecordOrigin(term, 12, "atlas", "aa", NOW, "ann", f"{term:04x}000c")
     rows = plan_merge_of_unreplicated_entries(
-        (UnreplicatedEntry.from_journal_record(origin, fact),), ledger
+        (merge_model.make_unreplicated(origin, fact),), ledger
     )
     commit_journal_records(ledger, *rows)
     return [row for row in rows if isinstance(row, MergeConflict)]

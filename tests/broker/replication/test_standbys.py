@@ -19,6 +19,7 @@ from broker.wire.facts import EnrollmentClosed
 from broker.wire.failover import ListStandbys, NominateStandby, RemoveStandby, StandbyListView
 from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 from broker.wire.replication import (
     EncryptedCAKeyPackage,
     FetchCAKey,
@@ -37,6 +38,7 @@ from broker.wire.roster import (
     WhoAmIAnswer,
 )
 from broker.wire.signed_statements import SignedStatementGossip
+from tests.support.errors import has_reason
 from tests.support.mesh.failover_helpers import (
     get_role_report,
     install_journal_page_on_standby,
@@ -68,12 +70,12 @@ def test_standby_keeps_role_across_sync_and_restart(mesh: InProcessMesh) -> None
 
 def test_only_nominated_member_can_fetch_ca_key(mesh: InProcessMesh) -> None:
     ask = FetchCAKey(mesh["cedar"].peer, bytes(31) + b"\x09")
-    with pytest.raises(ConflictError, match="not nominated"):
+    with pytest.raises(ConflictError, check=has_reason(Reason.STANDBY_NOT_NOMINATED)):
         mesh["atlas"].ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)
 
 
 def test_member_not_nominated_as_standby_cannot_report_itself_ready(mesh: InProcessMesh) -> None:
-    with pytest.raises(ConflictError, match="not nominated"):
+    with pytest.raises(ConflictError, check=has_reason(Reason.STANDBY_NOT_NOMINATED)):
         mesh["atlas"].ask(Service.GATEWAY, ReportStandbyReady(mesh["cedar"].peer), Ack)
     assert [row.host for row in mesh["atlas"].broker.ledger.list_ca_key_holders()] == [
         "atlas",

@@ -15,6 +15,7 @@ from broker.wire.failover import NominateStandby
 from broker.wire.failover_probes import DiscoveredMDNSService
 from broker.wire.ids import ServedState, Service
 from broker.wire.key_slots import FetchKeyShare
+from broker.wire.reasons import Reason
 from broker.wire.renewal import (
     RenewalAnswer,
     RenewCallerCertificate,
@@ -37,6 +38,7 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
+from tests.support.errors import has_reason
 from tests.support.mesh.failover_helpers import MakeMesh, copy_crls, stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr, peer_from_certificate
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
@@ -99,7 +101,7 @@ def test_old_certificate_whose_name_now_belongs_to_a_standby_cannot_read_the_jou
     who = mesh_with_replaced_host["atlas"].ask(Service.GATEWAY, WhoAmI(old), WhoAmIAnswer)
     assert (who.host, who.role) == ("nas-old", "member")
     for asked in (ReadJournal(old, ()), MergeUnreplicatedEntries(old, b"")):
-        with pytest.raises(NotAMemberError, match="not a key holder"):
+        with pytest.raises(NotAMemberError, check=has_reason(Reason.PEER_NOT_KEY_HOLDER)):
             mesh_with_replaced_host["atlas"].ask(Service.GATEWAY, asked, Reply)
 
 
@@ -124,7 +126,7 @@ def test_old_certificate_whose_name_now_belongs_to_the_primary_gets_no_ca_privil
     old = mesh_with_replaced_host["nas-old"].peer
     for host in ("nas", "cedar"):
         for asked in (FetchKeyShare(old, "ab" * 8), StartRekey(old, 9)):
-            with pytest.raises(NotAMemberError, match="not a key holder"):
+            with pytest.raises(NotAMemberError, check=has_reason(Reason.PEER_NOT_KEY_HOLDER)):
                 mesh_with_replaced_host[host].ask(Service.GATEWAY, asked, Reply)
 
 

@@ -14,6 +14,8 @@ from broker.errors import SettingsError
 from broker.runtime.files import ensure_private_directory, write_atomic
 from broker.runtime.logfile import LogFile
 from broker.runtime.unsafe_dirs import reject_path_other_users_could_create
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 
 NOBODY = 65_534
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
@@ -44,7 +46,7 @@ def test_directory_precreated_by_another_user_is_rejected(world_writable_dir: Pa
     """A directory's owner could put sockets and keys into it, whatever its mode."""
     path = world_writable_dir / "run"
     assert run_as_nobody(f"Path({str(path)!r}).mkdir()").returncode == 0
-    with pytest.raises(SettingsError, match=f"{path} is a directory owned by uid {NOBODY}"):
+    with pytest.raises(SettingsError, check=has_reason(Reason.FILE_UNSAFE_DIRECTORY, path, NOBODY)):
         ensure_private_directory(path)
     with pytest.raises(SettingsError, match=str(path)):
         ensure_private_directory(path / "deeper")
@@ -66,7 +68,9 @@ def test_symlink_precreated_by_another_user_is_not_followed(
         == 0
     )
     for path in (world_writable_dir / "run", world_writable_dir / "run" / "deeper"):
-        with pytest.raises(SettingsError, match="link owned by uid 65534"):
+        with pytest.raises(
+            SettingsError, check=has_reason(Reason.FILE_UNSAFE_DIRECTORY, "link", NOBODY)
+        ):
             ensure_private_directory(path)
     assert victim.stat().st_mode & 0o777 == 0o755
     assert list(victim.iterdir()) == []

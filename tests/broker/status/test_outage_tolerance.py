@@ -165,7 +165,7 @@ def test_new_crl_restores_outage_budget(mesh: InProcessMesh) -> None:
 
 def test_member_warns_when_its_own_crl_is_about_to_expire(mesh: InProcessMesh) -> None:
     install_expiring_crl(mesh, "cedar", 2 * DAY_S)
-    assert any("has not been refreshed" in text for text in status(mesh, "cedar").warnings)
+    assert "crl.expiring" in {problem.code for problem in status(mesh, "cedar").problems}
     assert not any("CRL" in text for text in status(mesh, "birch").warnings)
 
 

@@ -145,7 +145,7 @@ def test_rejected_policy_prints_hint_and_exits_7(certmesh: Certmesh) -> None:
     [
         ("leaf_lifetime", "expected KEY=VALUE"),
         ("colour=red", "unknown policy setting"),
-        ("leaf_lifetime=30", "invalid duration"),
+        ("leaf_lifetime=30", '"30"'),
         ("leaf_lifetime=0s", "not between 1s and 366d"),
         ("leaf_lifetime=9999d", "not between 1s and 366d"),
         ("outage_budget=9999d", "maximum of 366d"),

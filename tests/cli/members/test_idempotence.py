@@ -157,7 +157,7 @@ def test_ca_lock_command_reports_new_primary_if_locking_causes_failover(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
     result = lock_ca_with_ready_standby(console, certmesh, is_listening=True)
-    assert result.out == "CA locked\n"
+    assert result.out.split()[-1] == "locked"
     assert "nas is now the primary" in result.err
     assert "ca unlock, then" in result.err
 

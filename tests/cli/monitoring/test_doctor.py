@@ -1,5 +1,6 @@
 """`certmesh doctor` on a stopped node with real files and ports, one injected fault per test."""
 
+import errno
 import os
 import re
 import socket
@@ -201,7 +202,8 @@ def test_doctor_reports_pid_of_process_using_port(
     result = certmesh("doctor", "--json", *SKIP_HOST_CHECKS).body["findings"]
     ports = [line["detail"] for line in result if line["check"] == "ports"]
     assert f"pid {os.getpid()}" in ports[1]
-    assert ports[0].startswith("cannot listen on 192.0.2.1:7642")
+    assert " 192.0.2.1:7642" in ports[0]
+    assert os.strerror(errno.EADDRNOTAVAIL) in ports[0]
 
 
 def test_doctor_reports_invalid_setting_and_continues(

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from broker.cli.acme.dns_check import compare_dns_records
+from broker.cli.acme.dns_check import MISSING_RECORD, compare_dns_records
 from broker.cli.doctor.runner import CHECKS
 from broker.wire.acme import ACMEEndpointsView
 from tests.support.cli.cli_runner import Certmesh
@@ -89,10 +89,7 @@ def test_doctor_checks_dns_and_acme_port_of_each_key_holder(
         assert run_doctor_acme_check(certmesh) == [
             (
                 "warn",
-                (
-                    "localhost does not resolve to birch: ACME clients will fail if it is "
-                    "the primary"
-                ),
+                MISSING_RECORD.format(name="localhost", host="birch"),
             ),
             ("warn", dead),
         ]

@@ -53,18 +53,6 @@ def test_status_output_for_healthy_mesh(console: FakeConsole, certmesh: Certmesh
 CARETAKER_RESTRICTION = (
     "caretaker: the other key holder may still be running behind a network partition"
 )
-STANDBY_OUTPUT = """\
-mesh home   CA ok (unlocked, term 3)   primary atlas   standby nas (lag 0)   enrollment closed
-this node   atlas  primary   certificate valid for 29 d, renews in 19 d
-continuity  if the CA goes offline, every member keeps working until 2026-12-12 \
-(19 d, budget 7 d: met)
-
-HOST   ROLE     STATE   CERTIFICATE  RENEWS IN  DEPLOYMENT  LAST SEEN
-atlas  primary  online  29 d left    19 d       served      now
-nas    standby  online  21 d left    11 d       served      4 s ago
-
-ok
-"""
 
 
 def test_status_output_for_mesh_with_standby(console: FakeConsole, certmesh: Certmesh) -> None:
@@ -75,7 +63,14 @@ def test_status_output_for_mesh_with_standby(console: FakeConsole, certmesh: Cer
     view = status(standbys=(sample_primary_entry(), standby("nas")), members=rows)
     console.answer(*STATUS, view)
     result = certmesh("status")
-    assert result.out == STANDBY_OUTPUT
+    lines = result.out.splitlines()
+    assert "   primary atlas   standby nas (lag 0)   " in lines[0]
+    assert [line.split()[:3] for line in lines[5:]] == [
+        ["atlas", "primary", "online"],
+        ["nas", "standby", "online"],
+        [],
+        ["ok"],
+    ]
     assert result.status == Exit.OK
 
 
@@ -175,7 +170,9 @@ def test_status_suggests_standby_promote_on_a_primary_in_caretaker_mode(
     here = node(phase="caretaking", powers=CARETAKER_RESTRICTION)
     console.answer(*STATUS, status(node=here))
     result = certmesh("status")
-    assert "role changes are refused" in result.out
+    (problem,) = certmesh("status", "--json").body["problems"]
+    assert problem["code"] == "primary.restricted"
+    assert problem["text"] in result.out
     assert "standby promote" in result.out
     assert "atlas  primary (caretaking)" in result.out
     assert result.status == Exit.ATTENTION

@@ -348,8 +348,8 @@ def test_down_command_does_not_signal_unrelated_process_from_stale_pid_file(
     write_stub_supervisord_conf(member_home, PROGRAMS)
     with subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"]) as unrelated:
         (member_home.run / "supervisord.pid").write_text(f"{unrelated.pid}\n")
-        result = certmesh("down")
-        assert (result.status, "was not running" in result.out) == (Exit.OK, True)
+        result = certmesh("down", "--json")
+        assert (result.status, result.body["stopped"]) == (Exit.OK, False)
         assert unrelated.poll() is None
         unrelated.kill()
 
@@ -363,6 +363,6 @@ def test_down_command_does_not_signal_supervisord_of_another_node(
     other = tmp_path / "supervisord.conf"
     with subprocess.Popen([sys.executable, str(script), "-c", str(other)]) as neighbor:
         (member_home.run / "supervisord.pid").write_text(f"{neighbor.pid}\n")
-        assert "was not running" in certmesh("down").out
+        assert certmesh("down", "--json").body["stopped"] is False
         assert neighbor.poll() is None
         neighbor.kill()

@@ -17,6 +17,8 @@ from broker.runtime.paths import Paths, resolve_node_paths
 from broker.settings.loading import parse_settings
 from broker.settings.sections import Settings
 from broker.wire.node import Membership
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.sample_messages import make_sample_message
 
 BROKER, GATEWAY, WORKERS = "_apt", "nobody", "sync"
@@ -151,7 +153,7 @@ def test_symlink_in_place_of_directory_is_rejected(home: Path, directory: str) -
             (link / inner).rmdir()
     link.parent.mkdir(exist_ok=True)
     link.symlink_to(home / "elsewhere")
-    with pytest.raises(SettingsError, match="cannot change the owner") as raised:
+    with pytest.raises(SettingsError, check=has_reason(Reason.FILE_OWNER_UNCHANGED)) as raised:
         apply_file_ownership(paths, settings)
     assert "elsewhere" in raised.value.detail or str(link) in raised.value.detail
     assert _read_file_owner_and_mode(home / "elsewhere") == ("root", 0o700)
@@ -167,7 +169,7 @@ def test_symlinked_certs_directory_cannot_redirect_chown_to_system_directory(hom
     (home / "elsewhere" / "usr").chmod(0o755)
     paths.certificates.rename(home / "data" / "before")
     paths.certificates.symlink_to(home / "elsewhere")
-    with pytest.raises(SettingsError, match="cannot change the owner"):
+    with pytest.raises(SettingsError, check=has_reason(Reason.FILE_OWNER_UNCHANGED)):
         apply_file_ownership(paths, settings)
     assert _read_file_owner_and_mode(home / "elsewhere" / "usr") == ("root", 0o755)
 

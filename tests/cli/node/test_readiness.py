@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from broker.cli.node.readiness import check_readiness
+from broker.cli.node.readiness import CORE_PROCESSES, check_readiness
 from broker.cli.node.supervisor import SupervisedProgram
 from broker.errors import ForbiddenError, MeshError, UnavailableError
 from broker.settings.sections import ListenSettings, Settings
@@ -145,4 +145,4 @@ def test_readiness_message_includes_an_api_error_only_if_it_is_unexpected(
 ) -> None:
     api = SimpleNamespace(call=Mock(side_effect=error))
     readiness = check_readiness(FakeSupervisor(), api, Settings())
-    assert readiness.waiting_for == f"broker and console{suffix}"
+    assert readiness.waiting_for == f"{CORE_PROCESSES}{suffix}"

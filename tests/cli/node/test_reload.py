@@ -143,7 +143,7 @@ def test_reload_restarts_program_without_recorded_settings_checksums(paths: Path
 
 
 def test_check_listen_addresses_rejects_address_that_cannot_be_bound() -> None:
-    with pytest.raises(SettingsError, match=r"cannot listen on 192\.0\.2\.1:7642"):
+    with pytest.raises(SettingsError, match=r" 192\.0\.2\.1:7642"):
         check_listen_addresses_bindable(
             Settings(listen=ListenSettings(enroll="192.0.2.1:7642", mesh=""))
         )

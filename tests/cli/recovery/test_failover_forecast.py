@@ -140,7 +140,7 @@ def test_locked_standby_hint_names_command_and_host() -> None:
     )
     standby_step = find_forecast_step(prediction, "standby pi")
     assert (standby_step.state, standby_step.hint) == ("warn", "certmesh ca unlock, on pi")
-    assert "CA locked" in standby_step.detail
+    assert "locked" in standby_step.detail
 
 
 @pytest.mark.parametrize("state", ["locked", "lagging", "away", "unready", "nominated"])

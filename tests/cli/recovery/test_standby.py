@@ -1,6 +1,7 @@
 """`standby`, `review` and `peers`: output, waiting and confirmation."""
 
 import json
+import re
 import shlex
 
 import pytest
@@ -274,7 +275,7 @@ def test_nominate_wait_timeout_exits_with_waiting_status(
     )
     result = certmesh("standby", "nominate", "nas", "--wait", "100ms")
     assert result.status == Exit.WAITING
-    assert "nas is not ready yet: locked: no credential" in result.out
+    assert re.search(r"^nas .*locked: no credential", result.out, re.MULTILINE)
     body = certmesh("standby", "nominate", "nas", "--wait", "100ms", "--json").body
     assert (body["ready"], body["state"]) == (False, "locked")
 

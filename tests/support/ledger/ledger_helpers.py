@@ -105,3 +105,8 @@ def list_revoked(ledger: Ledger, now: int, kind: str) -> list[tuple[str, int]]:
     return [
         (entry.serial, entry.at) for entry in ledger.list_revocations(now) if entry.kind == kind
     ]
+
+
+def is_constraint_violation(error: BaseException) -> bool:
+    """Return whether the database caused this error by rejecting a row."""
+    return "IntegrityError" in {kind.__name__ for kind in type(error.__cause__).__mro__}

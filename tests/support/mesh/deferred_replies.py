@@ -3,8 +3,8 @@
 import secrets
 from typing import TypeVar
 
+from broker.client.protocol import error_from_fault
 from broker.core.dispatch import OutgoingReply
-from broker.errors import MeshError, map_error_codes_to_classes
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker
@@ -32,11 +32,6 @@ def wait_for_deferred_reply(broker: InProcessBroker, request: Request, kind: typ
 
     eventually(poll_replies, within_s=20)
     if isinstance(replies[0], ErrorReply):
-        raise _exception_from_error_reply(replies[0])
+        raise error_from_fault(replies[0])
     assert isinstance(replies[0], kind), replies[0]
     return replies[0]
-
-
-def _exception_from_error_reply(fault: ErrorReply) -> MeshError:
-    by_code = {code.value: each for code, each in map_error_codes_to_classes().items()}
-    return by_code[fault.code](fault.detail, hint=fault.hint)

@@ -12,10 +12,11 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import NameOID
 
+from broker.client.protocol import error_from_fault
 from broker.core.batch import Batch
 from broker.core.dispatch import Dispatcher, IncomingMessage, OutgoingReply
 from broker.dispatch_hooks import build_dispatcher
-from broker.errors import MeshError, StorageError, map_error_codes_to_classes
+from broker.errors import ErrorCode, MeshError, StorageError
 from broker.ledger.ledger import Ledger
 from broker.node.ledger_factory import open_local_ledger
 from broker.oneshot.create import create_mesh
@@ -208,11 +209,5 @@ def get_issued_certificate(answer: JoinAnswer) -> IssuedCertificateChain:
 
 
 def convert_reply_to_error(fault: ErrorReply) -> MeshError:
-    by_code = {code.value: kind for code, kind in map_error_codes_to_classes().items()}
-    return by_code[fault.code](
-        fault.detail,
-        hint=fault.hint,
-        retry_after_ms=fault.retry_after_ms,
-        already=fault.already,
-        reason=fault.reason,
-    )
+    assert fault.code in set(ErrorCode)
+    return error_from_fault(fault)

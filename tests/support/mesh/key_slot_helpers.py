@@ -4,8 +4,9 @@ import secrets
 from pathlib import Path
 from typing import TypeVar
 
+from broker.client.protocol import error_from_fault
 from broker.core.dispatch import OutgoingReply
-from broker.errors import MeshError, PeerUnreachableError, map_error_codes_to_classes
+from broker.errors import MeshError, PeerUnreachableError
 from broker.wire.authority import CAInfoView, GetCAInfo, KeySlotView
 from broker.wire.base import Ack, ErrorReply, Reply, Request
 from broker.wire.ids import Service
@@ -65,9 +66,7 @@ def unwrap_single_reply(outgoing: list[OutgoingReply], kind: type[R]) -> R:
     """Return the only reply. An error reply is raised as a `MeshError`."""
     (entry,) = outgoing
     if isinstance(entry.reply, ErrorReply):
-        by_code = {code.value: kind for code, kind in map_error_codes_to_classes().items()}
-        fault = entry.reply
-        raise by_code[fault.code](fault.detail, hint=fault.hint)
+        raise error_from_fault(entry.reply)
     assert isinstance(entry.reply, kind), entry.reply
     return entry.reply
 

@@ -4,9 +4,9 @@ import secrets
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
+from broker.client.protocol import error_from_fault
 from broker.core.dispatch import IncomingMessage
 from broker.dispatch_hooks import build_dispatcher
-from broker.errors import ErrorCode, map_error_codes_to_classes
 from broker.processes.logic.peer_credentials import ServiceUIDAllowlist
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import WIRE_VERSION, encode
@@ -41,7 +41,7 @@ class PeerCredentialHarness:
         assert entry is not None
         self.dispatcher.finish(batch, [entry])
         if isinstance(entry.reply, ErrorReply):
-            raise map_error_codes_to_classes()[ErrorCode(entry.reply.code)](entry.reply.detail)
+            raise error_from_fault(entry.reply)
         assert isinstance(entry.reply, kind), entry.reply
         return entry.reply
 

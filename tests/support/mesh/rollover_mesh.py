@@ -1,6 +1,7 @@
 """An in-process mesh for CA rollover tests, with automatic renewal and simulated mutual TLS."""
 
 import secrets
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -8,20 +9,23 @@ from typing_extensions import override
 
 from broker.authority import trust
 from broker.authority.trust import get_root_fingerprints
+from broker.client.protocol import error_from_fault
 from broker.clock import wall_clock_s
 from broker.core.dispatch import OutgoingReply
 from broker.errors import (
     MeshError,
     NotAMemberError,
     PeerUnreachableError,
-    map_error_codes_to_classes,
 )
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.wire.base import Ack, ErrorReply, Reply, Request
-from broker.wire.enrollment import IssuedCertificateChain
+from broker.wire.enrollment import (
+    IssuedCertificateChain,
+)
 from broker.wire.ids import Service
 from broker.wire.messages import AnyReply
 from broker.wire.node import NodeEndpoint
+from broker.wire.reasons import Reason
 from broker.wire.renewal import (
     RenewalAnswer,
     RenewCallerCertificate,
@@ -51,17 +55,20 @@ from broker.wire.work import (
     RunHooksResult,
 )
 from tests.support.mesh.in_process_broker import PASSPHRASE, make_csr, peer_from_certificate
-from tests.support.mesh.in_process_mesh import FakeClock, InProcessMesh, InProcessNode
+from tests.support.mesh.in_process_mesh import (
+    FakeClock,
+    InProcessMesh,
+    InProcessNode,
+    install_fake_clock,
+)
 from tests.support.polling import eventually
-from workers.roster_sync.logic import IDENTITY_MISMATCH
 
 R = TypeVar("R", bound=Reply)
 
 
 def exception_from_error_reply(fault: ErrorReply) -> MeshError:
     """Convert an error reply to the matching `MeshError`."""
-    by_code = {code.value: kind for code, kind in map_error_codes_to_classes().items()}
-    return by_code[fault.code](fault.detail, hint=fault.hint)
+    return error_from_fault(fault)
 
 
 def get_issuing_root_fingerprint(node: InProcessNode) -> str:
@@ -117,7 +124,9 @@ class RolloverMesh(InProcessMesh):
             other = self[target.host]
             pairs = ((node, other), (other, node))
             if not all(self.trusts_issuer_of(one, two) for one, two in pairs):
-                raise PeerUnreachableError(f"{target.host} {IDENTITY_MISMATCH}")
+                raise PeerUnreachableError(
+                    f"{target.host} is not trusted", reason=Reason.PEER_IDENTITY_MISMATCH
+                )
         return super()._send_request_to_peer(node, target, request, kind)
 
     @override
@@ -125,7 +134,7 @@ class RolloverMesh(InProcessMesh):
         try:
             super()._fetch_trust_bundle(node, source)
         except PeerUnreachableError as error:
-            if IDENTITY_MISMATCH not in error.detail or not self.fetch_handover_bundle(
+            if error.reason != Reason.PEER_IDENTITY_MISMATCH or not self.fetch_handover_bundle(
                 node, source.host
             ):
                 raise
@@ -258,3 +267,11 @@ class RolloverMesh(InProcessMesh):
             return False
         request = InstallTrustBundle(answer.bundle, source)
         return node.ask(Service.ROSTER_SYNC, request, TrustBundleInstalled).changed
+
+
+def run_mesh_with_standby(home: Path) -> Iterator[RolloverMesh]:
+    """Primary atlas, standby borea, member pi."""
+    with install_fake_clock() as clock:
+        mesh = RolloverMesh.begin(home, clock, "borea", "pi")
+        mesh.nominate_standby("borea")
+        yield mesh

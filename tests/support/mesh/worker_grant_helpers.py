@@ -6,8 +6,8 @@ from typing import Any, TypeVar, cast
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from broker.client.protocol import error_from_fault
 from broker.core.dispatch import IncomingMessage
-from broker.errors import MeshError, map_error_codes_to_classes
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import WIRE_VERSION, encode
 from broker.wire.ids import Service
@@ -56,7 +56,7 @@ def send_request_as_curve_client(
     assert entry is not None
     broker.events.extend(broker.dispatcher.finish(batch, [entry]))
     if isinstance(entry.reply, ErrorReply):
-        raise _exception_from_error_reply(entry.reply)
+        raise error_from_fault(entry.reply)
     assert isinstance(entry.reply, kind), entry.reply
     return entry.reply
 
@@ -120,13 +120,3 @@ def renewal_with_key_proof(
     statement = build_rekey_proof_statement(membership.mesh_id, leaf, csr)
     proof = CSROwnershipProof(leaf, key.sign(statement, ec.ECDSA(hashes.SHA256())))
     return RenewWithLease(lease.lease_id, csr, proof)
-
-
-def _exception_from_error_reply(fault: ErrorReply) -> MeshError:
-    by_code = {code.value: kind for code, kind in map_error_codes_to_classes().items()}
-    return by_code[fault.code](
-        fault.detail,
-        hint=fault.hint,
-        retry_after_ms=fault.retry_after_ms,
-        already=fault.already,
-    )

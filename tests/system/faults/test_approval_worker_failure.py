@@ -16,6 +16,7 @@ from broker.runtime.exit_codes import Exit
 from tests.support.faults.real_node import SETTINGS, RealNode
 from tests.support.polling import eventually
 from tests.system.faults.crashable_node import CRASH_INJECTOR_DIR, CrashableNode
+from workers.watchdog.loop import KILLED_UNRESPONSIVE
 
 PORT = 32140
 APPROVAL_TTL = 'enrollment.approval_ttl="8s"'
@@ -97,7 +98,7 @@ def test_no_host_is_admitted_while_approval_worker_is_down(
                 within_s=30,
             )
             assert isinstance(row, dict)
-            assert row["last_exit"].startswith("killed: unresponsive for ")
+            assert row["last_exit"].startswith(KILLED_UNRESPONSIVE)
         # Repeating the command picks up the expired request and fails. A further run would create a
         # new one.
         assert open_enrollment_node.attempt_totp_join(host) == (Exit.REFUSED, "approval_expired")

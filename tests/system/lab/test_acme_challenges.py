@@ -17,6 +17,7 @@ from tests.support.lab.host import LabHost
 from tests.support.polling import eventually
 from tests.support.services.third_party_programs import find_program_or_skip_test
 from tests.system.lab.network_layouts import ApplyLayout
+from workers.validator.logic import LOOPBACK
 
 pytestmark = [pytest.mark.mesh, pytest.mark.timeout(420)]
 CA, CLIENT, DNS_SERVER = "192.168.78.1", "192.168.78.2", "192.168.78.3"
@@ -146,7 +147,7 @@ def test_certbot_completes_challenge_and_shows_validation_error(
     assert done.returncode == 0, done.stdout + done.stderr + acme_network.ca.log("validator")
     acme_network.verify_chain(client_home / f"config/live/web.{APPS}/fullchain.pem", f"web.{APPS}")
     done = acme_network.client.execute(*trusting, "-d", f"lost.{APPS}", timeout=120)
-    assert "127.0.1.1 is a loopback address" in done.stdout + done.stderr
+    assert f"127.0.1.1 {LOOPBACK}" in done.stdout + done.stderr
 
 
 @pytest.mark.long

@@ -18,6 +18,7 @@ from tests.support.workers.tls_server_test_ca import (
     install_live_certificate,
     write_membership_file,
 )
+from workers.shared.httpserver.tls import WAITING_FOR_MEMBERSHIP
 
 pytestmark = pytest.mark.long
 
@@ -49,7 +50,7 @@ def test_https_listener_serves_renewed_certificate_and_closes_after_last_logout(
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other_program:
         port = other_program.getsockname()[1]
-        with pytest.raises(UnavailableError, match="waiting for membership"):
+        with pytest.raises(UnavailableError, match=WAITING_FOR_MEMBERSHIP):
             site.create_login_link(https_port=port)
         first = install_certificate(site)
         with pytest.raises(UnavailableError, match="cannot listen"):

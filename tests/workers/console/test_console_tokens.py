@@ -158,7 +158,7 @@ def test_admin_token_cannot_use_local_only_routes(dashboard_harness: DashboardHa
     """A token that could create tokens would outlive its own revocation."""
     for method, path in (("GET", "/v1/tokens"), ("POST", "/v1/tokens"), ("POST", "/v1/ca/unlock")):
         response = dashboard_harness.ask(method, path, TOKEN)
-        assert (response.status_code, "API tokens may not" in response.json()["detail"]) == (
+        assert (response.status_code, response.json()["reason"] == "token.not_allowed") == (
             403,
             True,
         )
@@ -171,7 +171,7 @@ def test_admin_token_cannot_use_routes_that_expose_the_ca_key(
 ) -> None:
     """A leaked token must not be able to make a member a standby, which receives the key."""
     response = dashboard_harness.ask(method, path, TOKEN)
-    assert (response.status_code, "API tokens may not" in response.json()["detail"]) == (403, True)
+    assert (response.status_code, response.json()["reason"] == "token.not_allowed") == (403, True)
 
 
 @pytest.mark.parametrize(

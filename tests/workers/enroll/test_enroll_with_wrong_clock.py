@@ -1,5 +1,6 @@
 """Tests for joining from a host whose clock is wrong, such as one without an RTC."""
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -21,6 +22,7 @@ from workers.shared.peers.session import PinnedSession
 
 HOUR_S = 3600
 YEARS_S = 56 * 365 * 24 * HOUR_S
+BOTH_TIMES = "T[0-9:]+Z.*T[0-9:]+Z"
 
 
 class NotYetValidCA(SmallCA):
@@ -84,7 +86,7 @@ def test_join_with_clock_ahead_accepts_the_invite_and_warns(
     for node, _ in running_ca_with_clock_skew(already_valid_ca, -2 * HOUR_S):
         ends = wall_clock_s() - HOUR_S
         assert join_runner.run(invite=invite(node, already_valid_ca, expires_at=ends)) == Exit.OK
-    assert "this machine's time is" in join_runner.lines[-1]["warning"]
+    assert re.search(BOTH_TIMES, join_runner.lines[-1]["warning"])
 
 
 def test_join_with_clock_past_certificate_expiry_raises_clock_skew(
@@ -94,7 +96,7 @@ def test_join_with_clock_past_certificate_expiry_raises_clock_skew(
         already_valid_ca, csr, host, starts=now() - 3 * DAY, lasts=DAY
     )
     for node, _ in running_ca_with_clock_skew(already_valid_ca, -2 * 24 * HOUR_S - HOUR_S):
-        with pytest.raises(ClockSkewError, match="this machine's time is"):
+        with pytest.raises(ClockSkewError, match=BOTH_TIMES):
             join_runner.run(invite=invite(node, already_valid_ca))
 
 

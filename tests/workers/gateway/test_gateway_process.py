@@ -24,6 +24,7 @@ from tests.support.workers.tls_server_test_ca import (
     install_live_certificate,
     write_membership_file,
 )
+from workers.shared.httpserver.tls import WAITING_FOR_MEMBERSHIP
 
 pytestmark = pytest.mark.long
 
@@ -190,8 +191,7 @@ def test_once_flag_logs_what_is_missing_and_exits(
     process = start_gateway("--once")
     assert process.wait(15) == Exit.OK
     assert (
-        find_log_entries_for_event(paths, "listener.delayed")[0]["reason"]
-        == "waiting for membership"
+        find_log_entries_for_event(paths, "listener.delayed")[0]["reason"] == WAITING_FOR_MEMBERSHIP
     )
 
 

@@ -40,7 +40,7 @@ from tests.support.workers.worker_loop_helpers import (
     open_worker_context,
     start_worker_process,
 )
-from workers.heartbeat.loop import CA_MISMATCH, HeartbeatLoop, compute_request_timeout_ms
+from workers.heartbeat.loop import CA_MISMATCH, RESPONDED, HeartbeatLoop, compute_request_timeout_ms
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.peers.session import PeerSession
 
@@ -274,7 +274,7 @@ def test_unreachable_key_holder_is_logged_once_and_others_get_heartbeats(
 
     outcomes = [heartbeat_loop.run_iteration(worker_context) for _ in range(3)]
 
-    assert {(o.error, o.state) for o in outcomes} == {("", "1 of 2 key holders responded")}
+    assert {(o.error, o.state) for o in outcomes} == {("", RESPONDED.format(1, 2))}
     assert len(fake_primary.requests_for_path("/v1/heartbeat")) == 3
     assert [
         line["host"] for line in get_logged_event_fields(caplog, EventName.HEARTBEAT_FAILED)
@@ -304,7 +304,7 @@ def test_hanging_key_holder_delays_the_iteration_only_until_the_timeout(
         gate.set()
 
     assert took_ms < 2_000
-    assert outcome.state == "1 of 2 key holders responded"
+    assert outcome.state == RESPONDED.format(1, 2)
 
 
 def test_iteration_reports_an_error_if_no_key_holder_replies(
@@ -320,7 +320,7 @@ def test_iteration_reports_an_error_if_no_key_holder_replies(
     outcome = heartbeat_loop.run_iteration(worker_context)
 
     assert outcome.error.startswith("node-x: ")
-    assert outcome.state == "0 of 1 key holders responded"
+    assert outcome.state == RESPONDED.format(0, 1)
     assert outcome.next_in_ms is not None
     assert outcome.next_in_ms <= 10_000
     assert get_logged_event_fields(caplog, EventName.HEARTBEAT_FAILED)

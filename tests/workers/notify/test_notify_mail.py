@@ -16,6 +16,7 @@ from tests.support.workers.notify_helpers import (
 )
 from tests.support.workers.small_ca import SmallCA, certificate_der_to_pem
 from tests.workers.notify.recording_smtp_server import RecordingSMTPServer, make_server_tls_context
+from workers.notify.credentials import NOT_TRUSTED
 from workers.notify.logic import NotificationSendError
 
 ADDRESSES = {"smtp_from": "certmesh@example.org", "smtp_to": ["ops@example.org", "ann@example.org"]}
@@ -92,7 +93,7 @@ def test_no_mail_is_sent_to_a_server_with_an_untrusted_certificate(
         notify = make_notify_settings(
             smtp=f"{kind}://{sink.address}", **ADDRESSES, **ca_file_settings
         )
-        with pytest.raises(NotificationSendError, match="not trusted"):
+        with pytest.raises(NotificationSendError, match=NOT_TRUSTED):
             deliver(notify, paths)
         assert sink.mails == []
 

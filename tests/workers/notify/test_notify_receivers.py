@@ -24,6 +24,7 @@ from tests.support.workers.small_ca import SmallCA
 from tests.support.workers.worker_loop_helpers import write_membership_file
 from tests.workers.notify.recording_smtp_server import RecordingSMTPServer, make_server_tls_context
 from workers.approval.webhook import load_webhook_config
+from workers.notify.credentials import NOT_TRUSTED
 from workers.notify.logic import NotificationSendError
 from workers.notify.responses import check_http_response
 from workers.notify.targets import build_senders
@@ -163,7 +164,7 @@ def test_ca_file_adds_to_the_system_store_for_its_target_only(
         senders = build_senders(notify, paths)
         for name in ("ntfy", "smtp"):
             senders[name].deliver(NOTICE, OpenSockets())
-        with pytest.raises(NotificationSendError, match="not trusted"):
+        with pytest.raises(NotificationSendError, match=NOT_TRUSTED):
             senders["slack"].deliver(NOTICE, OpenSockets())
         with pytest.raises(NotificationSendError, match=r"notify\.ca_file replaces"):
             deliver(make_notify_settings(ca_file="ca.pem", **mail), paths)

@@ -21,6 +21,7 @@ from tests.support.workers.notify_helpers import (
     write_secret_file,
 )
 from tests.support.workers.small_ca import SmallCA, certificate_der_to_pem
+from workers.notify.credentials import NOT_TRUSTED
 from workers.notify.logic import NotificationSendError
 from workers.notify.webhook import describe_request_error
 from workers.shared.peers import external_post
@@ -89,7 +90,7 @@ def test_webhook_sends_nothing_to_an_untrusted_server(paths: Paths, ca: SmallCA)
         notify = make_notify_settings(
             webhook=f"{server.url}/hook", ca_file=write_ca_file(paths, SmallCA())
         )
-        with pytest.raises(NotificationSendError, match="not trusted"):
+        with pytest.raises(NotificationSendError, match=NOT_TRUSTED):
             deliver(notify, paths)
         assert server.requests_for_path("/hook") == []
 

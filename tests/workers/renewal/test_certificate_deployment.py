@@ -17,6 +17,7 @@ from tests.support.workers.small_ca import DAY, DOMAIN, SmallCA
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.hookset import HookSet
+from workers.renewal.logic import EXITED, STILL_SERVES
 from workers.renewal.probe import ServedCertificate, TLSPortProber
 from workers.shared.certificates.store import CertificateStore
 
@@ -142,7 +143,7 @@ def test_failed_pre_hook_aborts_the_installation(
     script.parent.mkdir(parents=True)
     script.write_text("#!/bin/sh\nexit 1\n")
     script.chmod(0o700)
-    with pytest.raises(CSRRejectedError, match="pre/check exited with status 1"):
+    with pytest.raises(CSRRejectedError, match=f"pre/check {EXITED} 1"):
         deploy_new_certificate(deployer, ca)
     assert read_live_certificate_serial(deployer) == first.serial
 
@@ -161,7 +162,7 @@ def test_failed_deploy_hook_rolls_back_and_reruns_hooks_for_the_old_certificate(
     )
     second = deploy_new_certificate(deployer, ca)
     assert second.state == "failed"
-    assert 'hook web exited with status 1: "no key"' in second.detail
+    assert f'hook web {EXITED} 1: "no key"' in second.detail
     assert f"rolled back to serial {first.serial[:16]}; the hook also fails" in second.detail
     assert second.detail.count("no key") == 1
     assert read_live_certificate_serial(deployer) == first.serial
@@ -212,7 +213,7 @@ def test_failed_state_persists_across_restarts_until_a_deployment_succeeds(
     deploy_new_certificate(make_certificate_deployer(paths, settings), ca)
     report = make_certificate_deployer(paths, settings).build_deployment_report()
     assert (report.present, report.state) == (True, "failed")
-    assert "hook web exited with status 1" in report.detail
+    assert f"hook web {EXITED} 1" in report.detail
     (paths.home / "mended").touch()
     deploy_new_certificate(make_certificate_deployer(paths, settings), ca)
     assert make_certificate_deployer(paths, settings).build_deployment_report().state == "installed"
@@ -242,7 +243,7 @@ def test_failed_post_hook_is_reported_without_rollback(
     script.write_text("#!/bin/sh\nexit 5\n")
     script.chmod(0o700)
     result = deploy_new_certificate(deployer, ca)
-    assert (result.state, result.detail) == ("installed", "hook post/mail exited with status 5")
+    assert (result.state, result.detail) == ("installed", f"hook post/mail {EXITED} 5")
     assert read_live_certificate_serial(deployer) == result.serial
 
 
@@ -272,7 +273,7 @@ def test_port_that_keeps_serving_the_old_certificate_causes_a_rollback(
     )
     result = deploy_new_certificate(deployer, ca)
     assert result.state == "failed"
-    assert f"still serves serial {first.serial[:16]}" in result.detail
+    assert f"{STILL_SERVES} {first.serial[:16]}" in result.detail
     assert read_live_certificate_serial(deployer) == first.serial
 
 

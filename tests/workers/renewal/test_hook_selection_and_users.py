@@ -168,7 +168,8 @@ def test_hooks_d_script_runs_as_root_only_if_root_owns_it(paths: Paths, settings
     os.chown(file, pwd.getpwnam("nobody").pw_uid, -1)
     hooks.clear_finished_hook_attempts()
     (run,) = hooks.run("deploy", "renewed", make_hook_env_without_certificate(paths))
-    assert "writable by other users" in run.output
+    assert run.failed
+    assert "chmod go-w" in run.output
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="requires a non-root user")

@@ -21,7 +21,7 @@ from tests.support.workers.small_ca import (
     now,
 )
 from workers.renewal.hook import BlockingHookWaiter
-from workers.renewal.logic import DeploymentOutcome, decide_deployment_outcome
+from workers.renewal.logic import STILL_SERVES, DeploymentOutcome, decide_deployment_outcome
 from workers.renewal.probe import TLSPortProber
 
 APP = f"app.{DOMAIN}"
@@ -132,4 +132,4 @@ def test_every_address_that_answers_must_serve_the_certificate(
         old_file, old_serial = issue(tmp_path)
         second.load(old_file)
         outcome = probe(f"tcp://{APP}:{port}", serial)
-    assert outcome.detail.endswith(f"still serves serial {old_serial[:16]} at 127.0.0.2")
+    assert outcome.detail.endswith(f"{STILL_SERVES} {old_serial[:16]} at 127.0.0.2")

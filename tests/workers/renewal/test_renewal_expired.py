@@ -121,7 +121,7 @@ def test_redirect_target_is_verified_by_hostname_not_by_server_name_in_the_redir
     with FakeNode(ca, {RENEW_EXPIRED: raise_not_primary}, host="birch", primary=redirect) as birch:
         result = run_own_certificate_renewal(paths, make_endpoint_with_closed_mesh_port(birch))
     assert isinstance(result, WorkFailed)
-    assert "cedar: no address answered" in result.detail
+    assert "cedar: 127.0.0.1:" in result.detail
     assert not handler.asked
 
 

@@ -27,6 +27,7 @@ from tests.workers.renewal.renewal_loop_helpers import (
     run_one_renewal_iteration,
     write_membership_file,
 )
+from workers.renewal.logic import EXITED
 from workers.shared.certificates.store import CertificateStore
 
 RENEW_OWN_JOB = RenewOwnCertificate("nas", (f"nas.{DOMAIN}",), via_broker=True, primary=None)
@@ -123,7 +124,7 @@ def test_live_certificate_is_reported_to_the_primary_after_each_attempt(
         (read_live_certificate_serial(certificate_store), "installed"),
     ]
     assert reports[0] == reports[1]
-    assert "hook web exited with status 1" in reports[0].detail
+    assert f"hook web {EXITED} 1" in reports[0].detail
 
 
 def test_forced_renewal_requests_a_new_certificate_if_the_undeployed_one_is_old(
@@ -156,7 +157,7 @@ def test_job_for_a_node_event_runs_its_hooks_and_reports_failures(
         run_one_renewal_iteration(paths)
     assert board.reported_work_results == [
         RunHooksResult(""),
-        RunHooksResult('hook other exited with status 4: "no"'),
+        RunHooksResult(f'hook other {EXITED} 4: "no"'),
     ]
     assert (
         paths.home / "told"

@@ -27,7 +27,6 @@ from tests.support.workers.worker_loop_helpers import (
     open_worker_context,
 )
 from workers.gateway.tls import build_tls_contexts
-from workers.roster_sync import logic
 from workers.roster_sync.loop import RosterSyncLoop
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
@@ -123,14 +122,9 @@ def test_session_trusts_the_new_root_only_if_the_membership_lists_it(
             assert session.call(switched.endpoint(), "GET", WHOAMI[1], None, Ack) == Ack()
         with (
             PeerSession(paths, only_old, timeout_s=2.0) as session,
-            pytest.raises(PeerUnreachableError, match=logic.IDENTITY_MISMATCH),
+            pytest.raises(PeerUnreachableError, match=transport.IDENTITY_MISMATCH),
         ):
             session.call(switched.endpoint(), "GET", WHOAMI[1], None, Ack)
-
-
-def test_identity_mismatch_constant_is_equal_in_logic_and_transport_modules() -> None:
-    """The constant is duplicated so that `logic` need not import the HTTP stack."""
-    assert logic.IDENTITY_MISMATCH == transport.IDENTITY_MISMATCH
 
 
 def test_pinned_context_trusts_only_the_given_roots(old_ca: SmallCA, new_ca: SmallCA) -> None:
@@ -257,4 +251,4 @@ def test_unverifiable_primary_with_no_bundle_from_the_old_ca_is_an_identity_mism
     ):
         outcome = loop.run_iteration(context)
         assert broker.received_requests(InstallTrustBundle) == []
-    assert logic.IDENTITY_MISMATCH in outcome.error
+    assert transport.IDENTITY_MISMATCH in outcome.error

@@ -32,6 +32,7 @@ from tests.support.workers.worker_loop_helpers import (
     open_worker_context,
     start_worker_process,
 )
+from workers.roster_sync.bundle import NO_SOURCE
 from workers.roster_sync.loop import RosterSyncLoop
 from workers.shared.loop import WorkerContext
 
@@ -143,7 +144,7 @@ def test_member_does_not_sync_from_itself(
     outcome = roster_sync_loop.run_iteration(worker_context)
 
     assert fake_primary.received == []
-    assert "address is not known" in outcome.error
+    assert NO_SOURCE in outcome.error
 
 
 def test_bundle_rejected_by_the_broker_fails_the_iteration_and_is_logged_once(
@@ -298,7 +299,7 @@ def test_missing_sync_source_fails_the_iteration_and_is_logged_once(
     stub_broker.answers[GetRosterSyncPlan] = lambda _: make_bundle_fetch_plan(None)
 
     for _ in range(2):
-        assert "address is not known" in roster_sync_loop.run_iteration(worker_context).error
+        assert NO_SOURCE in roster_sync_loop.run_iteration(worker_context).error
     assert len(get_logged_rejection_reasons(caplog)) == 1
 
 

@@ -54,7 +54,10 @@ from tests.support.workers.worker_loop_helpers import (
     open_worker_context,
     start_worker_process,
 )
+from workers.roster_sync.bundle import NO_SOURCE
 from workers.roster_sync.logic import (
+    FETCH_FAILED,
+    INVALID_RESPONSE,
     LONG_POLL_MS,
     PAGE_BYTES_MAX,
     POLL_INTERVAL_MS_MIN,
@@ -206,7 +209,7 @@ def test_standby_does_not_sync_from_itself(
     outcome = roster_sync_loop.run_iteration(worker_context)
 
     assert fake_primary.received == []
-    assert "address is not known" in outcome.error
+    assert NO_SOURCE in outcome.error
     assert outcome.next_in_ms == 1000
 
 
@@ -286,7 +289,7 @@ def test_malformed_bundle_does_not_stop_journal_replication(
     assert stub_broker.received_requests(InstallJournalPage)
     assert outcome.error.startswith("node-a: invalid response")
     assert outcome.state == "in sync with node-a"
-    assert get_logged_rejection_reasons(caplog)[0].startswith("invalid response")
+    assert get_logged_rejection_reasons(caplog)[0].startswith(INVALID_RESPONSE)
 
 
 def test_standby_does_not_fetch_journal_entries_from_another_standby(
@@ -389,7 +392,7 @@ def test_oversized_page_is_not_passed_to_the_broker(
 ) -> None:
     fake_primary.table[EVENTS] = lambda _: bytes(PAGE_BYTES_MAX + 1)
 
-    assert "invalid response" in roster_sync_loop.run_iteration(worker_context).error
+    assert INVALID_RESPONSE in roster_sync_loop.run_iteration(worker_context).error
     assert stub_broker.received_requests(InstallJournalPage) == []
 
 
@@ -647,7 +650,7 @@ def test_unreplicated_entries_stay_queued_if_the_primary_does_not_confirm_the_me
 
     outcome = roster_sync_loop.run_iteration(worker_context)
 
-    assert "fetch failed" in outcome.error
+    assert FETCH_FAILED in outcome.error
     assert stub_broker.received_requests(MarkEntriesMerged) == []
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from broker.certfiles.pem import WEB_PAGE
 from broker.pki.authority import der_to_pem
 from tests.support.pki.factories import authority
 from workers.shared.peers import external_post
@@ -29,6 +30,6 @@ def test_ca_file_can_be_der_pem_or_utf16_pem(tmp_path: Path, form: str) -> None:
 def test_ca_file_without_a_certificate_is_rejected_with_its_detected_type(tmp_path: Path) -> None:
     file = tmp_path / "ca.crt"
     file.write_text("<html>sign in first</html>")
-    with pytest.raises(OSError, match="a web page"):
+    with pytest.raises(OSError, match=WEB_PAGE):
         external_post.build_tls_context(file)
     assert isinstance(external_post.build_tls_context(None), ssl.SSLContext)

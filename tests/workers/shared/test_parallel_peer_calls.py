@@ -13,6 +13,8 @@ from broker.settings.sections import Settings
 from broker.wire.base import Body
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.polling import eventually
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.worker_loop_helpers import (
@@ -159,7 +161,7 @@ def test_repeated_calls_to_a_hanging_peer_use_one_thread(
     )
 
     assert len(set(threading.enumerate()) - before) == 1
-    assert "still pending" in str(answers["dead"])
+    assert has_reason(Reason.PEER_BUSY)(answers["dead"])
 
 
 def test_late_result_is_not_returned_by_the_next_call_all(
@@ -188,7 +190,7 @@ def test_late_result_arriving_during_the_next_call_all_is_discarded(
         {"a": make_peer_call_returning("new"), "b": release_then_sleep}, worker_context, 2000
     )
 
-    assert "still pending" in str(answers["a"])
+    assert has_reason(Reason.PEER_BUSY)(answers["a"])
     assert answers["b"] == "b"
 
 

@@ -26,8 +26,10 @@ from broker.runtime.paths import Paths
 from broker.wire.base import Ack
 from broker.wire.mesh_api import ReportInstalledCertificateBody
 from broker.wire.node import NodeEndpoint
+from broker.wire.reasons import Reason
 from broker.wire.replication import JournalLongPollBody
 from broker.wire.roster import WhoAmIAnswer
+from tests.support.errors import has_reason
 from tests.support.polling import eventually
 from tests.support.workers.fake_node import CannedResponse, FakeNode, RecordedRequest, Table
 from tests.support.workers.small_ca import DOMAIN, SmallCA, certificate_der_to_pem
@@ -223,7 +225,9 @@ def test_rejected_client_certificate_error_lists_likely_causes(
 def test_tls_alert_about_the_client_certificate_raises_not_a_member(alert: str) -> None:
     ask = OutboundRequest("GET", None, 1, {}, uses_client_certificate=True)
     error = requests.exceptions.SSLError(f"[SSL: {alert}] alert (_ssl.c:2580)")
-    with pytest.raises(NotAMemberError, match="expired, revoked or from another mesh") as caught:
+    with pytest.raises(
+        NotAMemberError, check=has_reason(Reason.PEER_CERTIFICATE_REJECTED)
+    ) as caught:
         describe_request_error(error, ask)
     assert "certmesh doctor" in caught.value.hint
 

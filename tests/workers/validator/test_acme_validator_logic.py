@@ -3,6 +3,7 @@
 import pytest
 
 from workers.validator.logic import (
+    OUTSIDE_NETWORKS,
     REDIRECTS_MAX,
     ChallengeError,
     RedirectHop,
@@ -53,10 +54,7 @@ def test_special_purpose_ip_addresses_are_rejected_under_any_policy(
 
 @pytest.mark.parametrize("address", ["8.8.8.8", "2600:7:7::1", "192.0.2.1", "::ffff:8.8.8.8"])
 def test_ip_addresses_outside_the_networks_in_the_policy_are_rejected(address: str) -> None:
-    assert (
-        get_address_rejection_reason(address, PRIVATE_NETWORKS)
-        == "is outside the policy's networks"
-    )
+    assert get_address_rejection_reason(address, PRIVATE_NETWORKS) == OUTSIDE_NETWORKS
     assert get_address_rejection_reason(address, ALL_NETWORKS) == ""
 
 

@@ -13,6 +13,8 @@ from asyncio.sslproto import SSLProtocol
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
+from typing_extensions import override
+
 from broker.client import AsyncLink, AsyncSubscription
 from broker.clock import boottime_ms
 from broker.errors import MeshError, SettingsError
@@ -100,7 +102,8 @@ class LogRateLimitFilter(logging.Filter):
         self._clock = clock
         self._throttle = PerKeyIntervalThrottle(MESSAGE_KINDS_MAX)
 
-    def filter(self, record: logging.LogRecord) -> bool:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to log a record. Records are grouped by their format string."""
         if record.exc_info:
             return True

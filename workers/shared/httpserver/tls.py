@@ -14,6 +14,7 @@ from broker.wire.node import Membership
 from workers.shared.certificates.listener_chain import get_tls_listener_chain_path
 
 MEMBERSHIP_BYTES_MAX = 65_536
+WAITING_FOR_MEMBERSHIP = "waiting for membership"
 
 
 class TLSMaterial(msgspec.Struct, frozen=True):
@@ -48,7 +49,7 @@ def _read_membership(path: Path) -> Membership:
         with path.open("rb") as file:
             return decode_json(file.read(MEMBERSHIP_BYTES_MAX), Membership)
     except FileNotFoundError:
-        raise UnavailableError("waiting for membership") from None
+        raise UnavailableError(WAITING_FOR_MEMBERSHIP) from None
     except (OSError, MalformedMessageError):
         raise UnavailableError("waiting for a readable membership.json") from None
 

@@ -15,6 +15,7 @@ from broker.errors import NoMeshError, PeerUnreachableError
 from broker.runtime.paths import Paths
 from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.reasons import Reason
 from workers.shared.loop import InterruptibleWait, WorkerContext
 from workers.shared.membership import load_membership
 from workers.shared.peers.threaded_calls import ANSWER_BYTES_MAX, AbortableSession, ThreadedCalls
@@ -161,5 +162,7 @@ class ParallelPeerCaller(Generic[K]):
 
 def _make_no_response_error(deadline_ms: int, *, started: bool) -> PeerUnreachableError:
     if not started:
-        return PeerUnreachableError("the previous request is still pending")
+        return PeerUnreachableError(
+            "the previous request is still pending", reason=Reason.PEER_BUSY
+        )
     return PeerUnreachableError(f"no response within {deadline_ms / 1000:g} s")

@@ -17,8 +17,10 @@ from urllib3.util import Timeout
 
 from broker import errors
 from broker.clock import boottime_ms
+from broker.wire import reasons
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.node import NodeEndpoint
+from broker.wire.reasons import Reason
 from workers.shared.peers.abortable_sockets import OpenSockets
 from workers.shared.peers.threaded_calls import ANSWER_BYTES_MAX
 
@@ -53,7 +55,7 @@ _CLIENT_CERT_ALERTS = (
     "BAD_CERTIFICATE",
 )
 _CONNECT_ERRORS = (
-    ("Connection refused", "refused the connection"),
+    ("Connection refused", reasons.CONNECTION_REFUSED),
     ("No route to host", "is unreachable (no route to host)"),
     ("Network is unreachable", "is unreachable (network is unreachable)"),
 )
@@ -227,6 +229,7 @@ def send_to_first_reachable_url(
     """
     deadline_ms = boottime_ms() + int(request.timeout_s * 1000)
     failures: list[str] = []
+    reason = ""
     ordered = sorted(urls, key=lambda url: _get_url_host_and_port(url) != session.last_address)
     for index, url in enumerate(ordered):
         left_s = (deadline_ms - boottime_ms()) / 1000
@@ -237,15 +240,17 @@ def send_to_first_reachable_url(
             connect_s = min(left_s / (len(ordered) - index), CONNECT_S_MAX)
             return _send_request_to_url(session, url, request, connect_s, left_s)
         except requests.RequestException as error:
-            failures.append(
-                f"{_get_url_host_and_port(url)} {describe_request_error(error, request)}"
-            )
+            description = describe_request_error(error, request)
+            failures.append(f"{_get_url_host_and_port(url)} {description}")
+            if description == IDENTITY_MISMATCH:
+                reason = reasons.Reason.PEER_IDENTITY_MISMATCH
         except (HTTPError, ValueError) as error:  # raised by urllib3 for a malformed response
             failures.append(
                 f"{_get_url_host_and_port(url)} sent a malformed response ({type(error).__name__})"
             )
     raise errors.PeerUnreachableError(
-        "no address answered: " + "; ".join(failures) if failures else "no address is known",
+        "; ".join(failures) or "no address is known",
+        reason=reason,
         hint="run `certmesh status` on the other node, and check that its port is reachable",
     )
 
@@ -307,13 +312,16 @@ def parse_error_response(status: int, raw: bytes, retry_after: str = "") -> erro
         return errors.MalformedMessageError(
             f"the peer returned HTTP status {status} without a recognized error code"
         )
+    reason = problem.reason or reasons.infer_from_released_wording(
+        code, problem.detail, problem.hint
+    )
     if code is errors.ErrorCode.NOT_PRIMARY:
         return RedirectToPrimaryError(
-            problem.detail, hint=problem.hint, primary=problem.primary, reason=problem.reason
+            problem.detail, hint=problem.hint, primary=problem.primary, reason=reason
         )
     kind = errors.map_error_codes_to_classes().get(code, errors.InternalError)
     wait_ms = _parse_retry_after(retry_after) * 1000
-    return kind(problem.detail, hint=problem.hint, retry_after_ms=wait_ms, reason=problem.reason)
+    return kind(problem.detail, hint=problem.hint, retry_after_ms=wait_ms, reason=reason)
 
 
 def _parse_retry_after(retry_after: str) -> int:
@@ -336,7 +344,11 @@ def describe_request_error(error: requests.RequestException, request: OutboundRe
             IDENTITY_MISMATCH,
         )
     if request.uses_client_certificate and any(alert in text for alert in _CLIENT_CERT_ALERTS):
-        raise errors.NotAMemberError(CERTIFICATE_REJECTED, hint=CERTIFICATE_REJECTED_HINT) from None
+        raise errors.NotAMemberError(
+            CERTIFICATE_REJECTED,
+            hint=CERTIFICATE_REJECTED_HINT,
+            reason=Reason.PEER_CERTIFICATE_REJECTED,
+        ) from None
     if isinstance(error, requests.ConnectTimeout):
         return "did not respond"
     if isinstance(error, requests.Timeout) or "timed out" in text:

@@ -5,7 +5,6 @@ the node is therefore either still a member or able to finish leaving.
 """
 
 import contextlib
-import fcntl
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +12,8 @@ from pathlib import Path
 import msgspec
 
 from broker.errors import ConflictError, MalformedMessageError, StorageError
-from broker.runtime.files import FILE_MODE, ensure_private_directory, fsync_directory, write_atomic
+from broker.runtime import locks
+from broker.runtime.files import ensure_private_directory, fsync_directory, write_atomic
 from broker.runtime.paths import Paths
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
@@ -145,14 +145,9 @@ def _move_durably(source: Path, target: Path) -> None:
 @contextlib.contextmanager
 def _hold_broker_lock(lock: Path) -> Iterator[None]:
     """Hold the broker's lock so that no broker starts while the state is being moved."""
-    flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
-    descriptor = os.open(lock, flags, FILE_MODE)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    with locks.lock_file(lock, blocking=False) as acquired:
+        if not acquired:
+            raise ConflictError(
+                "a broker is still running on this node", hint="stop it: certmesh down"
+            )
         yield
-    except BlockingIOError:
-        raise ConflictError(
-            "a broker is still running on this node", hint="stop it: certmesh down"
-        ) from None
-    finally:
-        os.close(descriptor)

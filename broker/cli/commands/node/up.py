@@ -10,7 +10,6 @@ from broker.cli import settings_backup
 from broker.cli.commands.monitoring.logs import fork_log_follower
 from broker.cli.context import CLIContext
 from broker.cli.doctor.files import restrict_exposed_secrets
-from broker.cli.doctor.finding import abbreviate_list
 from broker.cli.node import primary_change_messages, supervisord_conf
 from broker.cli.node.build_id import compute_build_id
 from broker.cli.node.file_ownership import apply_file_ownership, check_process_users_match_settings
@@ -36,6 +35,7 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.process_handle import ProcessHandle
 from broker.runtime.restart_backoff import ProcessStartHistory
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
+from broker.text import abbreviate_list
 from broker.wire.watchdog import get_service_names_for_process_groups
 
 START_TIMEOUT_MS = 60_000
