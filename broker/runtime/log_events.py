@@ -1,4 +1,4 @@
-"""Names of all log events, in the form `noun.past_verb`, shared by code, docs and tests.
+"""Names of all log events, in the form `noun.verb` (past tense), shared by code, docs and tests.
 
 Journal facts use the same names. Add new events at the end with a description, never rename one,
 and remove any that is no longer logged.

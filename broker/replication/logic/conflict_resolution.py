@@ -9,7 +9,7 @@ Each page is resolved as a unit, without seeing later pages. Revocations are the
 first, and renames together with their joins, so that no member loses its name to one that was since
 revoked or renamed.
 
-The member that was admitted first wins, by entry time (`LogicalTimestamp.age_key`), on either side
+The member that was admitted first wins, by entry time (`wall_clock_sort_key`), on either side
 of the fork. Credential conflicts are resolved before name conflicts, so a member that loses its
 invite cannot displace another by name. Resolutions depend only on the journal records, so they are
 deterministic, and none remain once the losers are revoked and the reviews are opened.
