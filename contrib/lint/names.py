@@ -29,6 +29,7 @@ WORD = re.compile(r"\w+")
 DOCSTRING_OR_COMMENT = re.compile(r'^ *r?"""(?s:.*?)"""|^ *#.*|  # .*', re.MULTILINE)
 DOTTED_NAME = re.compile(r"@?([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)(?:\(.*\))?")
 PYTHON_STYLE = re.compile(r"[a-z0-9]*(_[a-z0-9]+)+|[A-Z]\w*[a-z][A-Z]\w*|[A-Z]+(_[A-Z]+)+")
+PLACEHOLDER = re.compile(r"/[A-Z]+(?=/|$)")
 PATH = re.compile(r"[\w.*-]+(/[\w.*-]+)*/?")
 
 
@@ -67,7 +68,8 @@ class Tree:
         is_in_repository = "/" in text and text.partition("/")[0] in DIRECTORIES
         if PATH.fullmatch(text) and (is_in_repository or text.endswith(".py")):
             is_generated = text.startswith(self.ignored_directories)
-            return is_generated or bool(fnmatch.filter(self.paths, f"*/{text.rstrip('/')}"))
+            pattern = PLACEHOLDER.sub("/*", text.rstrip("/"))
+            return is_generated or bool(fnmatch.filter(self.paths, f"*/{pattern}"))
         if (dotted := DOTTED_NAME.fullmatch(text)) is None:
             return True
         if (

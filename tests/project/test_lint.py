@@ -32,7 +32,7 @@ def test_no_message_is_pinned_by_more_than_one_test() -> None:
     [
         ('assert "too old" in text', True),
         ('assert text == "the key of pi is too old"', True),
-        ('pytest.raises(ValueError, match="pi is too.*")', True),
+        ('pytest.raises(ValueError, match="pi.*too old")', True),
         ("assert PHRASE in text", True),
         ('assert "certmesh cert renew" in text', False),
         ('assert "old" in text', False),

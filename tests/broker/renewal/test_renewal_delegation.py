@@ -194,7 +194,7 @@ def test_renewal_delegation_signed_by_another_ca_is_rejected(
         make_delegation_statement(mesh_due_for_renewal),
     )
     other.ledger.close()
-    assert "mandate has an invalid signature" in get_delegation_rejection_detail(
+    assert Reason.STATEMENT_BAD_SIGNATURE in get_delegation_rejection_detail(
         mesh_due_for_renewal, forged
     )
 
