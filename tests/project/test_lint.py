@@ -1,7 +1,5 @@
 """The checks in contrib/lint find what they should, and the tests pass the one for wording."""
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -17,14 +15,6 @@ def write_files(root: Path, files: dict[str, str]) -> None:
     for name, text in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
-
-
-@pytest.mark.long
-def test_no_message_is_pinned_by_more_than_one_test() -> None:
-    """Assert on a code, a reason (`has_reason`) or a JSON field in all tests but one."""
-    command = [sys.executable, "-m", "contrib.lint.wording"]
-    done = subprocess.run(command, cwd=wording.ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize(

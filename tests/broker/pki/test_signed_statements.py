@@ -83,7 +83,7 @@ def _heartbeat_rejection_detail(
 def _journal_head_rejection_detail(statements: StatementVerifier, signed: SignedJournalHead) -> str:
     with pytest.raises(ClaimRejectedError) as rejected:
         statements.verify_journal_head(signed)
-    return rejected.value.detail
+    return f"{rejected.value.reason} {rejected.value.detail}".strip()
 
 
 def test_statements_signed_by_issuing_key_are_accepted(
@@ -120,7 +120,7 @@ def test_statement_signed_by_another_ca_is_rejected(statement_verifier: Statemen
     assert Reason.STATEMENT_BAD_SIGNATURE in _heartbeat_rejection_detail(
         statement_verifier, sign_leader_heartbeat(forger, BEAT)
     )
-    assert "invalid signature" in _journal_head_rejection_detail(
+    assert Reason.STATEMENT_BAD_SIGNATURE in _journal_head_rejection_detail(
         statement_verifier, sign_journal_head(forger, HEAD)
     )
 
@@ -144,7 +144,9 @@ def test_heartbeat_and_journal_head_signatures_are_not_interchangeable(
         statement_verifier, posing_beat
     )
     posing_head = SignedJournalHead(beat.body, beat.signature)
-    assert "invalid signature" in _journal_head_rejection_detail(statement_verifier, posing_head)
+    assert Reason.STATEMENT_BAD_SIGNATURE in _journal_head_rejection_detail(
+        statement_verifier, posing_head
+    )
 
 
 @pytest.mark.parametrize("context", [b"", b"certmesh bundle 1\x00", b"certmesh head 1\x00"])
