@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from broker.display import vocabulary
 from broker.display.duration import format_age, format_duration
 from broker.units import UnixSeconds
-from broker.wire.failover import StandbyListEntry, StandbyListView
+from broker.wire.failover import StandbyListEntry, StandbyListView, get_state_code
 from broker.wire.sharing import FailoverGap
 
 UNRESTRICTED_POWERS = frozenset({"", "full"})
@@ -117,12 +117,12 @@ def explain_why_primary_refuses_requests(powers: str, confirm_command: str) -> s
     """
     if powers in UNRESTRICTED_POWERS:
         return ""
-    if powers.startswith("pending"):
+    if get_state_code(powers) == "pending":
         return f"{powers}; it serves no requests until then"
     message = f"{powers}; enrollment, policy changes and role changes are refused"
     return (
         (f"{message}; to confirm it as primary, run {confirm_command}")
-        if powers.startswith("caretaker")
+        if get_state_code(powers) == "caretaker"
         else message
     )
 

@@ -23,6 +23,7 @@ from broker.node.logic.presence import PresenceTable
 from broker.node.logic.revocations import RememberedRevocations, RevocationEvidence
 from broker.units import Millis
 from broker.wire.base import with_schema_name
+from broker.wire.failover import get_state_code
 from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult
 from broker.wire.ids import Role, UnixSeconds
 from broker.wire.node import Membership, NodeEndpoint
@@ -293,7 +294,7 @@ class NodeState(Subsystem):
             raise WithheldError(
                 f"{self.host} cannot make this change right now: {restriction}",
                 hint="confirm that the other node is down: certmesh standby promote"
-                if restriction.startswith("caretaker")
+                if get_state_code(restriction) == "caretaker"
                 else "wait until it can reach the mesh again; renewals and revocations still work",
                 retry_after_ms=5000,
             )

@@ -24,6 +24,7 @@ from broker.wire.failover import (
     StandbyListEntry,
     StandbyListView,
     TriggerRosterSync,
+    get_state_code,
 )
 from broker.wire.ids import Service
 from broker.wire.reasons import CONNECTION_REFUSED, Reason
@@ -393,7 +394,8 @@ def _map_unready_reason_to_state(reason: str) -> str:
     """Map the reason why a standby cannot take over to its state; "" means `ready`."""
     if not reason:
         return "ready"
-    return next((state for state in ("locked", "lagging") if reason.startswith(state)), "unready")
+    code = get_state_code(reason)
+    return code if code in {"locked", "lagging"} else "unready"
 
 
 def _get_lag_entries(

@@ -251,3 +251,13 @@ class CloseMergeConflictReview(APIRequest[Ack], frozen=True, tag="close-review")
 
     review_id: Hex
     operator: Text = ""
+
+
+def get_state_code(description: str) -> str:
+    """Return the code of a node's `powers`, or of the `reason` in a key holder's role report.
+
+    Both have the form `CODE` or `CODE: explanation`, as in `lagging: row 7 of 9`. The codes
+    `caretaker`, `pending`, `lagging` and `locked` are part of the protocol. Only the explanation
+    may be reworded.
+    """
+    return description.partition(":")[0]
