@@ -11,8 +11,6 @@ Reconnection rules:
 3. A connected client that gets no reply within `REPLY_TIMEOUT_MS` opens a new socket.
 """
 
-import ipaddress
-
 import msgspec
 import zmq
 from typing_extensions import override
@@ -24,6 +22,7 @@ from broker.errors import ForbiddenError, UnavailableError
 from broker.runtime import sockets
 from broker.runtime.zmq_curve_keys import CurveKeyPair
 from broker.units import Millis
+from broker.wire.hostname import is_ip_address
 
 AUTH_RETRY_MS = 1_000
 REPLY_TIMEOUT_MS = 10_000
@@ -62,7 +61,7 @@ class RemoteEndpoint(msgspec.Struct, frozen=True):
     @property
     def ip_addresses(self) -> tuple[str, ...]:
         """The entries of `addresses` that are IP addresses."""
-        return tuple(address for address in self.addresses if _is_ip_address(address))
+        return tuple(address for address in self.addresses if is_ip_address(address))
 
     def open_channels(self, context: PlainContext, identity: bytes) -> tuple[Channel, Channel]:
         """Open one channel and return it as both the control and the request channel."""
@@ -195,11 +194,3 @@ class RemoteChannel(Channel):
             if ":" in address
             else f"{address}:{self._endpoint.port}"
         )
-
-
-def _is_ip_address(address: str) -> bool:
-    try:
-        ipaddress.ip_address(address)
-    except ValueError:
-        return False
-    return True

@@ -23,6 +23,7 @@ from broker.ledger.schema import MIGRATIONS
 from broker.ledger.sql_common import replace_nul_characters
 from broker.ledger.sqlite import file
 from broker.ledger.tables import PROJECTION_TABLES, PROJECTIONS
+from broker.runtime.files import fsync_path
 
 PAGE_ROWS = 1000
 LOCAL_TABLES = ("local", "requests", "presence", "archive", "troubles", "notices")
@@ -69,9 +70,9 @@ def copy_ledger_to_sqlite_file(source: Connection, path: Path) -> CopySummary:
             copied = verify_copy(source, target)
             # Leave no WAL file that could be forgotten when the ledger is moved.
             target.execute("PRAGMA journal_mode = DELETE")
-        file.fsync_path(staged)
+        fsync_path(staged)
         staged.rename(path)
-        file.fsync_path(path.parent)
+        fsync_path(path.parent)
     except (sqlite3.Error, OSError) as error:
         _remove_temporary_sqlite_files(staged)
         raise StorageError(f"cannot write {path}: {error}") from error

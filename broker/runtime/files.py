@@ -199,6 +199,15 @@ def write_atomic_keep_group_read(path: Path, content: bytes) -> None:
     write_atomic(path, content, mode)
 
 
+def fsync_path(path: Path) -> None:
+    """Make a file that another library wrote, or a directory, durable."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def fsync_directory(path: Path) -> None:
     """Make the entries of a directory durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

@@ -8,7 +8,7 @@ because they need a zone ID, which differs on each machine.
 import ipaddress
 from collections.abc import Iterable, Sequence
 
-from broker.wire.hostname import is_dns_name, normalize_dns_name
+from broker.wire.hostname import is_dns_name, is_ip_address, normalize_dns_name
 
 WILDCARD_ADDRESSES = frozenset({"0.0.0.0", "::", ""})  # noqa: S104 (compared, not bound)
 WILDCARD_IPV4 = "0.0.0.0"  # noqa: S104 (compared, not bound)
@@ -69,21 +69,13 @@ def choose_for_peer(offered: Sequence[str], source: str) -> tuple[str, ...]:
 
 def filter_ip_literals(addresses: Iterable[str]) -> tuple[str, ...]:
     """Return only the IP address literals, leaving out host names."""
-    return tuple(address for address in addresses if _is_ip_literal(address))
+    return tuple(address for address in addresses if is_ip_address(address))
 
 
 def is_host_or_address(text: str) -> bool:
     """Return whether `text` is an IP address, or a name that a resolver could look up."""
     # Container names may have underscores.
-    return _is_ip_literal(text) or is_dns_name(normalize_dns_name(text.replace("_", "x")))
-
-
-def _is_ip_literal(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
+    return is_ip_address(text) or is_dns_name(normalize_dns_name(text.replace("_", "x")))
 
 
 def is_routable(text: str) -> bool:

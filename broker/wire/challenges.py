@@ -3,10 +3,10 @@
 The ACME server presents challenges, the broker assigns them, and the validator checks them.
 """
 
-from ipaddress import ip_address
 from typing import Literal
 
 from broker.wire.base import Body, with_schema_name
+from broker.wire.hostname import is_ip_address
 from broker.wire.ids import Text, UnixSeconds
 
 ChallengeKind = Literal["http-01", "dns-01", "tls-alpn-01"]
@@ -41,14 +41,6 @@ def get_challenge_types_for_name(name: str) -> tuple[ChallengeKind, ...]:
     """
     if name.startswith(WILDCARD_PREFIX):
         return ("dns-01",)
-    if _is_ip_address(name) or name.lower().endswith(MDNS_SUFFIX):
+    if is_ip_address(name) or name.lower().endswith(MDNS_SUFFIX):
         return ("http-01", "tls-alpn-01")
     return ("http-01", "dns-01", "tls-alpn-01")
-
-
-def _is_ip_address(name: str) -> bool:
-    try:
-        ip_address(name)
-    except ValueError:
-        return False
-    return True

@@ -65,6 +65,15 @@ def is_char_forbidden_in_dns_label(character: str) -> bool:
     )
 
 
+def is_ip_address(text: str) -> bool:
+    """Return whether `text` is an IPv4 or IPv6 address in standard notation."""
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return True
+
+
 def looks_like_ip_address(text: str) -> bool:
     """Return whether programs would parse `text` as an IP address.
 
@@ -73,10 +82,7 @@ def looks_like_ip_address(text: str) -> bool:
     _, dot, last = text.rpartition(".")
     if dot and _NUMBER.fullmatch(last):
         return True
-    try:
-        return ":" in text and bool(ipaddress.ip_address(text))
-    except ValueError:
-        return False
+    return ":" in text and is_ip_address(text)
 
 
 def consists_of_dns_labels(text: str) -> bool:

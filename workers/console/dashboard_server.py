@@ -17,8 +17,7 @@ from broker.runtime.logs import log
 from broker.runtime.throttle import PerKeyIntervalThrottle
 from workers.console.dashboard_auth import DashboardAuthenticator, check_loopback_address
 from workers.console.listen import start_http_server_on_port
-from workers.shared.httpserver.connection import Connection
-from workers.shared.httpserver.dispatch import RequestDispatcher
+from workers.shared.httpserver.dispatch import RequestDispatcher, identify_caller_by_address
 from workers.shared.httpserver.limits import HTTPServerLimits
 from workers.shared.httpserver.routes import BrokerRequester, Caller, RouteTable
 from workers.shared.httpserver.server import LOG_INTERVAL_MS, HTTPServer
@@ -138,8 +137,3 @@ class DashboardServer:
             code=error.code.value,
             count=count,
         )
-
-
-def identify_caller_by_address(connection: Connection) -> Caller:
-    """Identify the caller by address only, until a token or session authenticates it."""
-    return Caller(source=connection.origin.source)

@@ -13,8 +13,11 @@ from broker.units import Millis
 from broker.wire.metrics import GetMetrics, Metric, MetricSample, MetricsView
 from workers.console.dashboard_auth import require_localhost_host_header
 from workers.console.listen import start_http_server_on_port
-from workers.shared.httpserver.connection import Connection
-from workers.shared.httpserver.dispatch import RequestCredentials, RequestDispatcher
+from workers.shared.httpserver.dispatch import (
+    RequestCredentials,
+    RequestDispatcher,
+    identify_caller_by_address,
+)
 from workers.shared.httpserver.health import HealthHandler
 from workers.shared.httpserver.limits import HTTPServerLimits
 from workers.shared.httpserver.listener import parse_host_and_port
@@ -44,7 +47,7 @@ class MetricsServer:
         routes = (*MetricsHandler().routes(), *HealthHandler().routes())
         guard = authorize_if_host_header_is_local if address and _is_loopback(address) else None
         dispatcher = RequestDispatcher(
-            RouteTable(routes), broker, _identify_caller_by_address, limits, guard=guard
+            RouteTable(routes), broker, identify_caller_by_address, limits, guard=guard
         )
         self.server = HTTPServer("metrics", dispatcher.handle_request, limits, meter=broker.meter)
 
@@ -113,10 +116,6 @@ def _render_metrics(view: MetricsView) -> bytes:
     from workers.console.prometheus_collector import render_prometheus_text  # noqa: PLC0415 (imported on the first scrape)
 
     return render_prometheus_text(view)
-
-
-def _identify_caller_by_address(connection: Connection) -> Caller:
-    return Caller(source=connection.origin.source)
 
 
 def _is_loopback(address: str) -> bool:

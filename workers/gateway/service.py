@@ -22,7 +22,7 @@ from workers.gateway.peer_identity import identify_peer
 from workers.gateway.routes import ENROLL_ROUTES, MESH_ROUTES
 from workers.gateway.tls import TLSContexts, build_tls_contexts
 from workers.shared.httpserver.connection import Connection
-from workers.shared.httpserver.dispatch import RequestDispatcher
+from workers.shared.httpserver.dispatch import RequestDispatcher, identify_caller_by_address
 from workers.shared.httpserver.health import HealthHandler
 from workers.shared.httpserver.limits import HTTPServerLimits
 from workers.shared.httpserver.listener import open_tcp_listener, parse_host_and_port
@@ -159,11 +159,6 @@ class Gateway:
                 code=error.code.value,
                 count=count,
             )
-
-
-def identify_caller_by_address(connection: Connection) -> Caller:
-    """Identify a caller on the enrollment port, by address only."""
-    return Caller(source=connection.origin.source)
 
 
 def identify_caller_by_certificate(connection: Connection) -> Caller:

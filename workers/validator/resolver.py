@@ -6,13 +6,13 @@ resolver if there are none.
 
 import socket
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
-from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from broker.settings.sections import Discovery
 from broker.wire.challenges import MDNS_SUFFIX
+from broker.wire.hostname import is_ip_address
 from workers.validator.logic import ChallengeError
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class NameResolver(msgspec.Struct, frozen=True):
 
     def addresses(self, name: str) -> list[str]:
         """Return all addresses of a name, or raise ChallengeError if there are none."""
-        if _is_ip_address(name):
+        if is_ip_address(name):
             return [name]
         if name.endswith(MDNS_SUFFIX):
             return self._resolve_mdns(name)
@@ -125,11 +125,3 @@ def _resolve_with_getaddrinfo(name: str) -> list[str]:
     except (OSError, UnicodeError):
         return []
     return [str(entry[4][0]) for entry in entries]
-
-
-def _is_ip_address(name: str) -> bool:
-    try:
-        ip_address(name)
-    except ValueError:
-        return False
-    return True

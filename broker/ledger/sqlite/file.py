@@ -18,7 +18,7 @@ from broker.ledger.journal import ChainVerificationResult, has_row, verify_hash_
 from broker.ledger.rows import JournalHead
 from broker.ledger.sqlite import pre_upgrade_backup
 from broker.ledger.sqlite.archive import SQLiteJournalArchive
-from broker.runtime.files import create_empty_file
+from broker.runtime.files import create_empty_file, fsync_path
 
 SQLITE_MIN_VERSION = (3, 37, 0)
 """First release with STRICT tables."""
@@ -241,12 +241,3 @@ def _create_atomically(path: Path, staged: Path) -> None:
     fsync_path(staged)
     staged.rename(path)
     fsync_path(path.parent)
-
-
-def fsync_path(path: Path) -> None:
-    """Fsync a file or a directory."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

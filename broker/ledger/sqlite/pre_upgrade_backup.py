@@ -20,7 +20,7 @@ from urllib.parse import quote
 from broker.clock import wall_clock_s
 from broker.errors import StorageError
 from broker.ledger import journal
-from broker.runtime.files import create_empty_file
+from broker.runtime.files import create_empty_file, fsync_path
 
 BACKUPS_MAX = 2
 """Backups to keep per schema version. Older ones hold a prefix of the same journal."""
@@ -48,7 +48,7 @@ def backup_before_upgrade(path: Path, connection: sqlite3.Connection, version: i
     try:
         _write_ledger_backup_file(connection, staged)
         staged.rename(copy)
-        _fsync_path(path.parent)
+        fsync_path(path.parent)
     except (OSError, sqlite3.OperationalError) as error:
         with contextlib.suppress(OSError):
             staged.unlink(missing_ok=True)
@@ -74,20 +74,12 @@ def _write_ledger_backup_file(connection: sqlite3.Connection, staged: Path) -> N
         connection.backup(target)
         # Leave no WAL file that could be forgotten when the backup is moved.
         target.execute("PRAGMA journal_mode = DELETE")
-    _fsync_path(staged)
+    fsync_path(staged)
 
 
 def _connect(path: Path, mode: str) -> sqlite3.Connection:
     uri = f"file:{quote(os.fsencode(path))}?mode={mode}"
     return sqlite3.connect(uri, uri=True, isolation_level=None)
-
-
-def _fsync_path(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _prune_backups(path: Path, version: int, newest: Path) -> None:

@@ -20,6 +20,7 @@ from broker.display.formatting import format_rfc3339
 from broker.units import UnixSeconds
 from broker.wire.acme import CONTACTS_MAX, ACMEAccount, ACMECertificate, ACMEOrder
 from broker.wire.challenges import ACMEAuthorizationState, ProofState, get_challenge_types_for_name
+from broker.wire.hostname import is_ip_address
 from broker.wire.key_authorization import derive_challenge_token
 from workers.acme.logic import problems
 from workers.acme.logic.jws import decode_base64url
@@ -163,7 +164,7 @@ def is_challenge_type_offered(acme_order: ACMEOrder, index: int, kind: str) -> b
 
 def build_identifier_object(name: str) -> dict[str, str]:
     """Return the ACME identifier object for a DNS name or IP address."""
-    return {"type": "ip" if _is_ip_address(name) else "dns", "value": name}
+    return {"type": "ip" if is_ip_address(name) else "dns", "value": name}
 
 
 def parse_identifiers(content: JSONObject) -> tuple[str, ...]:
@@ -177,7 +178,7 @@ def parse_identifiers(content: JSONObject) -> tuple[str, ...]:
         raise problems.make_malformed_error(f"an order must have 1 to {NAMES_MAX} identifiers")
     unique: dict[str, str] = {}
     for value in map(_parse_identifier, identifiers):
-        unique.setdefault(str(ip_address(value)) if _is_ip_address(value) else value.lower(), value)
+        unique.setdefault(str(ip_address(value)) if is_ip_address(value) else value.lower(), value)
     return tuple(unique.values())
 
 
@@ -201,7 +202,7 @@ def _parse_identifier(entry: object) -> str:
             f"{value[:80]} is not in the form that it would have in a certificate",
             hint="use ASCII, valid xn-- labels and no trailing dot",
         )
-    if (kind == "ip") != _is_ip_address(value):
+    if (kind == "ip") != is_ip_address(value):
         hint = f"use the type {'ip' if kind == 'dns' else 'dns'}"
         raise problems.make_malformed_error(
             f"{value[:80]} is not a valid identifier of type {kind}", hint=hint
@@ -259,14 +260,6 @@ def parse_certificate_id(value: object) -> tuple[str, str]:
         )
     issuer, serial = (decode_base64url(part, "the certificate ID") for part in match.groups())
     return issuer.hex(), f"{int.from_bytes(serial):x}"
-
-
-def _is_ip_address(name: str) -> bool:
-    try:
-        ip_address(name)
-    except ValueError:
-        return False
-    return True
 
 
 def parse_timestamp(content: JSONObject, field: str) -> UnixSeconds | None:

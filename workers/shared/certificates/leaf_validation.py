@@ -22,6 +22,7 @@ from broker.certfiles.pem import split_concatenated_der
 from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
 from broker.errors import CSRRejectedError, MalformedMessageError
 from broker.units import UnixSeconds
+from broker.wire.hostname import is_ip_address
 
 SIGNATURE_ERRORS: tuple[type[Exception], ...] = (InvalidSignature, *PARSE_ERRORS)
 
@@ -156,21 +157,13 @@ def to_unix_seconds(moment: datetime) -> UnixSeconds:
 
 
 def _find_host_name_mismatches(leaf: x509.Certificate, host: str) -> list[str]:
-    dns = [name for name in get_sans(leaf) if not _is_ip_address(name)]
+    dns = [name for name in get_sans(leaf) if not is_ip_address(name)]
     common = [
         attribute.value for attribute in leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     ]
     if host in common or any(name == host or name.startswith(f"{host}.") for name in dns):
         return []
     return [f"it was issued for {', '.join(map(str, [*common, *dns])) or 'no name'}"]
-
-
-def _is_ip_address(name: str) -> bool:
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return False
-    return True
 
 
 def _find_validity_period_problems(leaf: x509.Certificate, now: int) -> list[str]:
@@ -212,6 +205,6 @@ def _get_extended_key_usages(leaf: x509.Certificate) -> tuple[x509.ObjectIdentif
 def _make_server_name_from_first_san(leaf: x509.Certificate) -> x509.DNSName | x509.IPAddress:
     """Return a host name or IP address that matches the certificate's first SAN."""
     name = get_sans(leaf)[0]
-    if _is_ip_address(name):
+    if is_ip_address(name):
         return x509.IPAddress(ipaddress.ip_address(name))
     return x509.DNSName(name.replace("*", "any", 1))

@@ -365,3 +365,8 @@ async def send_stream(
         except (TimeoutError, ConnectionError):
             connection.abort()
     return response
+
+
+def identify_caller_by_address(connection: Connection) -> routes.Caller:
+    """Identify a caller by its address only, on a port whose transport authenticates nobody."""
+    return routes.Caller(source=connection.origin.source)
