@@ -11,6 +11,7 @@ from broker.serve import run_broker_until_stopped
 
 ONE_SHOT_COMMANDS = {
     "create": "create:run_create_mesh_command",
+    "options": "options:run_mesh_options_command",
     "verify": "verify:run_verify_ledger_command",
     "rehearse": "drill_failover:run_failover_drill",
     "rehearse-expiry": "drill_expiry:run_expiry_drill",

@@ -55,6 +55,7 @@ from broker.renewal.rate_limit import load_renewal_rate_limit_state
 from broker.renewal.state import RenewalState
 from broker.replication import long_poll
 from broker.replication.state import ReplicationState
+from broker.roster.lifecycle import start_renewal
 from broker.roster.state import RosterState
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
@@ -136,6 +137,7 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
     roster = RosterState(
         *common, core, node, authority, failover, replication, audit, enrollment, renewal
     )
+    authority.start_renewal = partial(start_renewal, roster)
     acme = ACMEState(*common, core, node, authority, enrollment, renewal, guests)
     backups = BackupState(*common, core, node, authority, failover)
     notifications = NotificationState(

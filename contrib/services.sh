@@ -76,7 +76,7 @@ mkdir x-crypto-acme && cp "$checkout/tests/system/services/x_crypto_acme.go" x-c
     CGO_ENABLED=0 go build -mod=mod -o "$place/usr/bin/" ./x-crypto-acme >>build.log 2>&1 ||
     echo "cannot build x-crypto-acme (log: .services/step/build.log)" >&2
 # The systemd tests install these packages in a container, so keep each with what this machine lacks.
-for package in nginx caddy apache2 haproxy mosquitto postfix postgresql cron sudo polkitd; do
+for package in nginx caddy apache2 haproxy mosquitto postfix postgresql cron sudo polkitd openssh-server cloud-init; do
     mkdir -p "$place/debs/$package/partial"
     apt-get install -qq -y --download-only --no-install-recommends -o APT::Sandbox::User="$(id -un)" \
         -o Debug::NoLocking=true -o Dir::Cache::Archives="$place/debs/$package" "$package" >/dev/null ||

@@ -135,6 +135,7 @@ def _journal_row_to_audit_entry(row: JournalRow, *, full: bool) -> AuditLogEntry
 
 LOGGED_FACTS: dict[type[AnyFact], EventName] = {
     facts.InviteCreated: EventName.INVITE_CREATED,
+    facts.ReusableInviteCreated: EventName.INVITE_REUSABLE_CREATED,
     facts.InviteUsed: EventName.INVITE_USED,
     facts.InviteRevoked: EventName.INVITE_REVOKED,
     facts.EnrollmentOpened: EventName.ENROLLMENT_OPENED,

@@ -7,7 +7,7 @@ members the same extra name. A `--below` domain reserves nothing: each name in i
 guest that validated it, for as long as that guest has a certificate for it.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Literal
 
 import msgspec
@@ -15,7 +15,7 @@ import msgspec
 from broker.errors import NameNotAllowedError
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import MeshRow
-from broker.policy.names import MDNS_DOMAIN, make_tls_server_name
+from broker.policy.names import MDNS_DOMAIN, make_host_domain_name, make_tls_server_name
 from broker.policy.rules import WILDCARD_PREFIX
 from broker.wire.mdns_name import INSTANCE_PREFIX, MESH_DIGITS, build_mdns_service_label
 
@@ -49,6 +49,7 @@ def find_overlapping_name_claims(
     yield from _find_reserved_names(ledger, mesh, name)
     wildcard = _get_covering_wildcard(name)
     hosts = {name, name.removesuffix(f".{mesh.domain}"), name.removesuffix(f".{MDNS_DOMAIN}")}
+    hosts.add(name.partition(".")[0])  # under a host domain, even a former one
     # A wildcard needs a scan, but wildcards are rare.
     suffix = name[1:] if name == wildcard else ""
     for member in ledger.list_members_with_name(sorted(hosts), (name, wildcard), suffix):
@@ -56,6 +57,23 @@ def find_overlapping_name_claims(
         if member.host == name:
             claims = [NameClaim("host", member.member_id, member.host, name)]
         yield from (claim for claim in claims if _names_overlap(claim.name, name))
+    yield from _find_guest_names(ledger, name, now)
+
+
+def is_held(
+    ledger: Ledger, mesh: MeshRow, name: str, member_names: Container[str], now: int
+) -> bool:
+    """Return whether anyone holds a plain DNS name, given the SANs of all members."""
+    return (
+        name in member_names
+        or _get_covering_wildcard(name) in member_names
+        or any(_find_reserved_names(ledger, mesh, name))
+        or any(_find_guest_names(ledger, name, now))
+    )
+
+
+def _find_guest_names(ledger: Ledger, name: str, now: int) -> Iterator[NameClaim]:
+    wildcard = _get_covering_wildcard(name)
     for is_granted, guest_id, label, held in ledger.list_possibly_overlapping_guest_names(
         name, wildcard, now
     ):
@@ -86,8 +104,10 @@ def list_member_name_claims(
 ) -> list[NameClaim]:
     """Return a `NameClaim` for each SAN of a member and each name derived from its host name."""
     derived = list_names_derived_from_host(mesh, host)
+    # The name under the host domain is reserved only once the member has it.
+    own = {*derived, make_host_domain_name(host, mesh.policy.host_domain)}
     return [
-        NameClaim("host" if name in derived else "san", member_id, host, name)
+        NameClaim("host" if name in own else "san", member_id, host, name)
         for name in dict.fromkeys((*sans, *derived))
     ]
 

@@ -7,8 +7,10 @@ runs in bounded steps, and the loop handles other requests in between.
 from collections.abc import Callable, Iterator
 
 import msgspec
+from msgspec.structs import replace
 
 from broker import errors
+from broker.authority import host_domain
 from broker.authority.state import AuthorityState
 from broker.certfiles.ca_certificate import CRL_PATH, get_crl_url
 from broker.core.batch import Batch
@@ -186,7 +188,7 @@ def update_from_reissued_ca(policy: Policy, old: bytes, new: bytes) -> Policy:
         policy, *rules.find_names_outside_constraints(permitted, before)
     )
     crl_url = after.crl_url if after.crl_url != before.crl_url else policy.crl_url
-    return msgspec.structs.replace(widened, crl_url=crl_url)
+    return replace(widened, crl_url=crl_url)
 
 
 def journal_policy_change(batch: Batch, old: Policy, new: Policy, operator: str) -> None:
@@ -236,6 +238,7 @@ def set_policy(
     node.require_no_other_primary_possible(caller.now_ms)
     new_policy = rules.apply_policy_patch(mesh.policy, request.patch)
     rules.check_within_constraints(new_policy, get_issuing_ca_constraints(authority))
+    rules.check_host_domain(new_policy, mesh.domain)
     _check_allows_primary_names(authority, mesh, new_policy)
     changed = rules.list_changed_policy_fields(mesh.policy, new_policy)
 
@@ -247,9 +250,15 @@ def set_policy(
                 "the policy was changed by another request in the meantime",
                 hint="certmesh ca policy show",
             )
+        plan = host_domain.Plan()
+        if "host_domain" in changed:
+            new_mesh, old_domain = replace(mesh, policy=new_policy), mesh.policy.host_domain
+            plan = host_domain.plan_change(authority.ledger, new_mesh, old_domain, caller.now)
         if not request.dry_run:
             journal_policy_change(final_batch, mesh.policy, new_policy, request.operator)
-        return _build_policy_view(authority, caller.now, mesh, scan, changed)
+            host_domain.apply_plan(authority, final_batch, plan, request.operator)
+        view = _build_policy_view(authority, caller.now, mesh, scan, changed)
+        return replace(view, warnings=(*view.warnings, *(t[:1024] for t in plan.iter_warnings())))
 
     return scan_for_policy_violations(
         authority,

@@ -154,6 +154,13 @@ def _plan_for_token(ledger: Ledger, token_id: str, _reason: str) -> Reapplicatio
     return Reapplication(facts.TokenRevoked(token_id, token.name), f"API token {token.name}")
 
 
+def _plan_for_invite(ledger: Ledger, invite_id: str, _reason: str) -> Reapplication | None:
+    invite = ledger.get_reusable_invite(invite_id)
+    if invite is None or invite.is_revoked:
+        return None
+    return Reapplication(facts.InviteRevoked(invite_id), f"the invite for {invite.pattern}")
+
+
 def _plan_for_ssh(usage: SSHUsage, ledger: Ledger, item: str, reason: str) -> Reapplication | None:
     fact = ssh_trust.build_missing_revocation(usage, ledger, item, reason)
     if fact is None:
@@ -180,6 +187,7 @@ KINDS: Mapping[str, RevocationKind] = {
     ),
     "key": RevocationKind(Ledger.list_compromised_key_hashes, _plan_reapplying_key_compromise),
     "token": RevocationKind(Ledger.list_revoked_token_ids, _plan_for_token),
+    "invite": RevocationKind(Ledger.list_revoked_invite_ids, _plan_for_invite),
     "ssh-user-label": RevocationKind(ssh_trust.list_revoked_label_ids, _plan_for_ssh_label),
     **{
         f"ssh-{usage}-{what}": RevocationKind(

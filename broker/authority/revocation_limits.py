@@ -51,6 +51,7 @@ _RECOVERY_EVENTS = {
     "account": ("acme.account_ended", "guest.revoked"),
     "key": ("certificate.revoked", "guest.revoked", "member.revoked"),
     "token": ("token.revoked", "dashboard.withdrawn"),
+    "invite": ("invite.revoked",),
 }
 """For each list that only a recovery needs, the journal events that can add to it."""
 NOUNS = {
@@ -67,6 +68,7 @@ NOUNS = {
     "account": "ACME accounts",
     "key": "keys",
     "token": "API tokens",
+    "invite": "reusable invites",
 }
 """By list name, what it revokes."""
 

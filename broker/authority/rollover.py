@@ -36,6 +36,7 @@ from broker.pki.seal_format import make_argon2_cost
 from broker.policy.rules import apply_policy_patch
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.text import truncate
 from broker.units import Millis, UnixSeconds
 from broker.wire import facts, rollover
 from broker.wire.base import ErrorReply
@@ -48,6 +49,7 @@ from broker.wire.policy import PolicyPatch
 LIMITER_KEY = "rollover"
 """Rate limiter key for wrong passphrases."""
 INVITES_MAX = 10_000
+PATTERNS_LENGTH_MAX = 400
 ACTOR = "broker"
 
 
@@ -152,24 +154,24 @@ def finish_rollover(
     invites = tuple(
         row.invite_id for row in rows if row.state == "open" and row.expires_at > caller.now
     )
-    pending = authority.ledger.count_pending_approvals()
+    reusable = authority.ledger.list_reusable_invites_in_force(caller.now)
+    effect = _describe_effect_on_invites_and_joins(
+        len(invites),
+        [invite.pattern for invite in reusable],
+        authority.ledger.count_pending_approvals(),
+        "would be" if request.dry_run else "were",
+    )
     if request.dry_run:
-        return _build_rollover_view(
-            authority,
-            caller.now,
-            _describe_effect_on_invites_and_joins(len(invites), pending, "would be"),
-        )
+        return _build_rollover_view(authority, caller.now, effect)
     # Sign the old CA's final bundle, which nodes that are offline now can still verify later.
     get_or_sign_trust_bundle(authority, batch, caller.now)
-    for invite_id in invites:
+    for invite_id in (*invites, *(invite.invite_id for invite in reusable)):
         batch.append(facts.InviteRevoked(invite_id), request.operator)
     fact = facts.RolloverFinished(pin=row.pin, retired_pin=row.retiring_pin)
     _record_rollover_step(authority, batch, caller, fact, request.operator)
     enrollment_secret.reencrypt(authority, batch, key, request.operator)
     log(EventName.CA_ROLLOVER_FINISHED, pin=row.pin, operator=request.operator)
-    return _build_rollover_view(
-        authority, caller.now, _describe_effect_on_invites_and_joins(len(invites), pending, "were")
-    )
+    return _build_rollover_view(authority, caller.now, effect)
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
@@ -341,12 +343,19 @@ def _record_rollover_step(
     )
 
 
-def _describe_effect_on_invites_and_joins(invites: int, pending: int, verb: str) -> Text:
+def _describe_effect_on_invites_and_joins(
+    invites: int, patterns: list[str], pending: int, verb: str
+) -> Text:
     """Describe how finishing the CA rollover affects unused invites and pending joins."""
     parts = []
     if invites:
         parts.append(
             f"unused invites ({invites}) pin the old root and {verb} revoked: create new ones"
+        )
+    if patterns:
+        parts.append(
+            f"the reusable invites for {truncate(', '.join(patterns), PATTERNS_LENGTH_MAX)} pin "
+            f"the old root and {verb} revoked: put new ones into your templates"
         )
     if pending:
         parts.append(f"{pending} enrollments are awaiting approval and must be restarted afterward")

@@ -14,6 +14,7 @@ from broker.core.caller import Caller
 from broker.core.state import CoreState
 from broker.core.subsystem import Subsystem
 from broker.errors import CALockedError
+from broker.ledger.rows import MemberRow
 from broker.node.state import NodeState
 from broker.pki.issuer import Issuer
 from broker.pki.seal import DecryptedCAKeys
@@ -90,7 +91,7 @@ class KeyShareRequestBackoff(msgspec.Struct):
         self.by_slot[slot_id] = (failures + 1, now_ms + wait_ms)
 
 
-def _noop(_batch: Batch, _now_ms: Millis) -> None:
+def _noop(_batch: Batch, _argument: object) -> None:
     return None
 
 
@@ -161,6 +162,7 @@ class AuthorityState(Subsystem):
         crls_installed: Number of CRLs installed from other nodes.
         expiry_dates: The last known expiry dates of the CA certificates and CRLs.
         before_lock: Called just before the CA is locked, while it can still sign.
+        start_renewal: Starts the renewal of a member whose SANs have changed in this batch.
     """
 
     core: CoreState
@@ -171,6 +173,7 @@ class AuthorityState(Subsystem):
     crls_installed: int = 0
     expiry_dates: ExpiryDates = ExpiryDates()
     before_lock: Callable[[Batch, Millis], None] = _noop
+    start_renewal: Callable[[Batch, MemberRow], None] = _noop
 
     def get_unlocked_issuer_or_raise(self) -> Issuer:
         """Return the unlocked issuer of the active primary.

@@ -29,7 +29,11 @@ ADVANCED: Mapping[str, str] = {
 EXAMPLES: Mapping[str, Sequence[str]] = {
     "": ("init home", "trust page --enable", "invite create web", "hook add --help"),
     "init": ("init home", "init home --domain lan --network 100.64.0.0/10"),
-    "invite create": ("invite create web", "invite create web --name wiki.home.arpa --lifetime 1d"),
+    "invite create": (
+        "invite create web",
+        "invite create web --name wiki.home.arpa --lifetime 1d",
+        "invite create 'web-*' --uses 20 --lifetime 30d --from 192.168.1.0/24",
+    ),
     "join": ("join INVITE",),
     "trust check": (
         "trust check --enable --for caddy --site photos.home.arpa --backend 2283",

@@ -18,7 +18,7 @@ from broker.runtime.exit_codes import Exit
 _COMMANDS_BY_TASK = {
     "Get started": {
         "init": ("node.init:init", "Create a new mesh with this node as its CA."),
-        "invite": ("members.invite:invite", "Create, list and revoke single-use invites."),
+        "invite": ("members.invite:invite", "Create, list and revoke invites."),
         "join": ("node.join:join", "Enroll this host in a mesh with an invite or TOTP code."),
         "trust": ("certificates.trust:trust", "Make browsers and devices trust the CA."),
         "demo": ("demo:demo", "Run a three-node demo mesh on this machine."),

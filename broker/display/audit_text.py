@@ -29,6 +29,7 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "enrollment.opened": "TOTP enrollment was enabled",
         "enrollment.closed": "TOTP enrollment was disabled",
         "invite.created": "{host} was invited",
+        "invite.reusable_created": "up to {uses} hosts named {pattern} were invited",
         "invite.used": "{member} used its invite",
         "invite.revoked": "an invite was revoked",
         "totp.step_used": "an enrollment code was used",
@@ -123,6 +124,11 @@ CROSS_SIGN_REQUESTED_TEMPLATE = "a cross-signature for this CA was requested fro
 SANS_CHANGED_TEMPLATE = "the certificate names of {host} changed: {sans}"
 """For a rename that changed only the SANs."""
 _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str], ...] = (
+    (
+        "invite.created",
+        lambda fields: bool(fields.get("parent")),
+        "{host} presented a reusable invite",
+    ),
     (
         "failover.promoted",
         lambda fields: fields.get("cause") == "silence",

@@ -52,6 +52,7 @@ def format_policy_items(policy: Policy) -> list[tuple[str, str]]:
         ("operator_required", _format_bool(yes=policy.operator_required)),
         ("unattended", _format_bool(yes=policy.unattended)),
         ("crl_url", policy.crl_url or NONE),
+        ("host_domain", policy.host_domain or NONE),
     ]
 
 
@@ -136,4 +137,5 @@ _PARSERS: Mapping[str, tuple[str, Callable[[str], Any]]] = {
     "operator_required": ("operator_required", _parse_bool),
     "unattended": ("unattended", _parse_bool),
     "crl_url": ("crl_url", lambda text: "" if text == NONE else text),
+    "host_domain": ("host_domain", lambda text: "" if text == NONE else text),
 }

@@ -9,7 +9,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.display.wordlist import load_wordlist as wordlist
-from broker.enrollment import logic
+from broker.enrollment import logic, reusable
 from broker.enrollment.credential import JoinCredential, mark_join_credential_used
 from broker.enrollment.state import EnrollmentState
 from broker.errors import ApprovalExpiredError, ConflictError, NotFoundError, ThrottledError
@@ -259,6 +259,7 @@ def queue_join_for_approval(
         mark_join_credential_used(batch, join_approval.credential, csr.key_hash, subject.member_id)
     else:
         _limit_rate_per_invite(enrollment, batch, caller, invite)
+        reusable.record_child(enrollment.ledger, batch, invite)
     batch.append(
         ApprovalRequested(
             approval_id=enrollment.core.random_bytes(8).hex(),

@@ -11,7 +11,10 @@ from broker import errors
 from broker.authority.enrollment_secret import get_totp_enrollment_secret
 from broker.core.batch import Batch
 from broker.core.caller import Caller
+from broker.enrollment import reusable
 from broker.enrollment.state import EnrollmentState
+from broker.ledger.ledger import Ledger
+from broker.ledger.reusable_invites import ReusableInviteRow
 from broker.ledger.rows import InviteRow
 from broker.pki.totp import find_matching_time_step
 from broker.runtime.log_events import EventName
@@ -24,7 +27,8 @@ from broker.wire.facts import InviteUsed, TOTPStepUsed
 class JoinCredential(msgspec.Struct, frozen=True):
     """A verified invite or TOTP code.
 
-    If `used` is set, it is valid only for a retry by the host that first used it.
+    If `used` is set, it is valid only for a retry by the host that first used it. For a reusable
+    invite, `parent` is set, and `bind_to_key` fills in `invite`.
     """
 
     host: str
@@ -32,6 +36,14 @@ class JoinCredential(msgspec.Struct, frozen=True):
     used: bool
     invite: InviteRow | None = None
     step: int = 0
+    parent: ReusableInviteRow | None = None
+
+    def bind_to_key(self, ledger: Ledger, key_hash: str, now: UnixSeconds) -> "JoinCredential":
+        """Return the credential with the single-use invite that a reusable one gives this key."""
+        if self.parent is None:
+            return self
+        child = reusable.derive_child(ledger, self.parent, self.host, key_hash, now)
+        return msgspec.structs.replace(self, invite=child, used=child.state == "used")
 
     @property
     def granted_extra_sans(self) -> tuple[str, ...]:
@@ -98,7 +110,13 @@ def _verify_invite(
 ) -> JoinCredential:
     # A lookup by hash leaks nothing useful through timing: an attacker would have to invert
     # SHA-256.
-    invite = enrollment.ledger.invite(hashlib.sha256(request.invite_secret.encode()).hexdigest())
+    invite_id = hashlib.sha256(request.invite_secret.encode()).hexdigest()
+    if (parent := enrollment.ledger.get_reusable_invite(invite_id)) is not None:
+        reusable.require_admits(parent, request, now)
+        return JoinCredential(request.host, "invite", used=False, parent=parent)
+    invite = enrollment.ledger.invite(invite_id)
+    if invite is not None and invite.parent:
+        invite = None  # anyone can compute the input of its hash
     if invite is None or invite.host != request.host:
         raise errors.BadCredentialError(
             "this invite is not valid for this mesh or this host",

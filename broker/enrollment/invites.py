@@ -7,16 +7,20 @@ stored only in encrypted form.
 
 import hashlib
 
+from msgspec.structs import replace
+
 from broker import errors
 from broker.authority.name_registry import require_member_names_unused
+from broker.authority.revocation import record_revocation
 from broker.authority.state import TOTP_ROTATION_TTL_MS, PendingTOTPRotation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.display.formatting import format_datetime
-from broker.enrollment import name_conflicts
+from broker.display.formatting import format_datetime, short_id
+from broker.enrollment import name_conflicts, reusable
 from broker.enrollment.state import EnrollmentState
-from broker.ledger.rows import InviteRow, MemberRow
+from broker.ledger.reusable_invites import ReusableInviteRow
+from broker.ledger.rows import InviteRow, MemberRow, MeshRow
 from broker.node.peer_auth import get_primary_endpoint
 from broker.pki import totp
 from broker.policy.names import canonicalize_sans, validate_joining_host_name
@@ -28,7 +32,10 @@ from broker.wire import enrollment as wire
 from broker.wire import facts
 from broker.wire.base import Ack
 from broker.wire.ids import Service
+from broker.wire.invite import is_pattern
+from broker.wire.node import NodeEndpoint
 
+LISTED_MAX = 200
 TTL_S_MAX = 366 * 86_400
 """Maximum invite lifetime. It also keeps expiry dates within the range that all readers accept."""
 
@@ -37,9 +44,38 @@ TTL_S_MAX = 366 * 86_400
 def create_invite(
     enrollment: EnrollmentState, batch: Batch, caller: Caller, request: wire.CreateInvite
 ) -> wire.InviteView:
-    """Create a single-use invite for one host name."""
-    mesh = enrollment.node.require_active_primary_role()
+    """Create a single-use invite for one host name, or a reusable one for a pattern."""
+    mesh, ledger = enrollment.node.require_active_primary_role(), enrollment.ledger
     enrollment.node.require_no_other_primary_possible(caller.now_ms)
+    if ledger.invite(request.secret_hash) or ledger.get_reusable_invite(request.secret_hash):
+        raise errors.ConflictError("this invite already exists")
+    ttl_s = min(request.ttl_s or enrollment.settings.enrollment.invite_ttl.s, TTL_S_MAX)
+    if not request.uses and not is_pattern(request.host):
+        return _create_single_use_invite(enrollment, batch, caller, mesh, request, ttl_s)
+    fact = reusable.build_record(enrollment, mesh, request, caller.now, ttl_s)
+    batch.append(fact, request.operator)
+    row = ledger.get_reusable_invite(request.secret_hash)
+    assert row is not None
+    standbys = (holder for holder in ledger.list_ca_key_holders() if holder.role == "standby")
+    return replace(
+        _build_reusable_invite_view(enrollment, row, caller.now),
+        standbys=tuple(holder.endpoint for holder in standbys),
+    )
+
+
+def _create_single_use_invite(
+    enrollment: EnrollmentState,
+    batch: Batch,
+    caller: Caller,
+    mesh: MeshRow,
+    request: wire.CreateInvite,
+    ttl_s: int,
+) -> wire.InviteView:
+    if request.networks or request.approve:
+        raise errors.MalformedMessageError(
+            "only a reusable invite can be limited to networks or require approval",
+            hint=f"certmesh invite create '{request.host[:63]}*' --uses 1",
+        )
     host = validate_joining_host_name(request.host, mesh.domain)
     extra_sans = canonicalize_sans(request.sans)
     require_sans_allowed(
@@ -52,9 +88,6 @@ def create_invite(
     _check_host_name_free_or_rejoinable(
         enrollment.ledger.member_by_host(host), extra_sans, rejoin=request.rejoin
     )
-    if enrollment.ledger.invite(request.secret_hash) is not None:
-        raise errors.ConflictError("this invite already exists")
-    ttl_s = min(request.ttl_s or enrollment.settings.enrollment.invite_ttl.s, TTL_S_MAX)
     fact = facts.InviteCreated(
         invite_id=request.secret_hash,
         host=host,
@@ -72,11 +105,20 @@ def create_invite(
 def list_invites(
     enrollment: EnrollmentState, _batch: Batch, caller: Caller, request: wire.ListInvites
 ) -> wire.InviteListView:
-    """Return the newest invites."""
+    """Return the newest invites. Reusable ones that are in force come first, however old."""
     enrollment.node.require_key_holder_role()
-    rows = enrollment.ledger.invites(min(request.limit, 200))
+    ledger, limit, now = enrollment.ledger, min(request.limit, LISTED_MAX), caller.now
+    in_force = ledger.list_reusable_invites_in_force(now)
+    ended = [row for row in ledger.list_reusable_invites(limit) if row not in in_force]
+    others: list[InviteRow | ReusableInviteRow] = [*ledger.invites(limit), *ended]
+    others.sort(key=lambda row: row.created_at, reverse=True)
     return wire.InviteListView(
-        tuple(_build_invite_view(enrollment, row, caller.now) for row in rows)
+        tuple(
+            _build_invite_view(enrollment, row, now)
+            if isinstance(row, InviteRow)
+            else _build_reusable_invite_view(enrollment, row, now)
+            for row in (*in_force, *others)[:limit]
+        )
     )
 
 
@@ -84,20 +126,84 @@ def list_invites(
 def revoke_invite(
     enrollment: EnrollmentState, batch: Batch, _caller: Caller, request: wire.RevokeInvite
 ) -> Ack:
-    """Revoke an unused invite, given its ID or an unambiguous prefix."""
+    """Revoke a reusable or unused invite, given its ID or an unambiguous prefix."""
     enrollment.node.require_active_primary_role()
-    matches = (
-        enrollment.ledger.find_invites_by_id_prefix(request.invite_id) if request.invite_id else []
-    )
-    if len(matches) != 1:
-        raise errors.NotFoundError("invite not found", hint="certmesh invite list")
-    if matches[0].state != "open":
-        already_revoked = matches[0].state == "revoked"
+    invite = _find_invite(enrollment, request.invite_id)
+    if isinstance(invite, ReusableInviteRow):
+        if invite.is_revoked:
+            raise errors.ConflictError("this invite is already revoked", already=True)
+        _revoke_reusable_invite(enrollment, batch, invite, request.operator)
+        return Ack()
+    if invite.state != "open":
         raise errors.ConflictError(
-            f"this invite is already {matches[0].state}", already=already_revoked
+            f"this invite is already {invite.state}", already=invite.state == "revoked"
         )
-    batch.append(facts.InviteRevoked(matches[0].invite_id), request.operator)
+    batch.append(facts.InviteRevoked(invite.invite_id), request.operator)
     return Ack()
+
+
+@handler(by=Service.CONSOLE, remembered=True, decision=True)
+def revoke_invite_with_members(
+    enrollment: EnrollmentState,
+    batch: Batch,
+    _caller: Caller,
+    request: wire.RevokeInviteWithMembers,
+) -> wire.InviteRevocation:
+    """Revoke a reusable invite and the active members that it enrolled.
+
+    Raises:
+        ConflictError: The invite is single-use, or it enrolled this primary.
+    """
+    enrollment.node.require_active_primary_role()
+    ledger, invite = enrollment.ledger, _find_invite(enrollment, request.invite_id)
+    if isinstance(invite, InviteRow):
+        raise errors.ConflictError(
+            f"the invite for {invite.host} is not reusable",
+            hint=f"certmesh member revoke {invite.host}",
+        )
+    joined = (ledger.member(one) for one, _ in ledger.list_invite_redemptions(invite.invite_id))
+    members = [member for member in joined if member is not None and member.state == "active"]
+    if any(member.host == enrollment.node.host for member in members):
+        raise errors.ConflictError(
+            f"this invite enrolled {enrollment.node.host}, and the primary cannot revoke itself",
+            hint="omit --members, or hand over first: certmesh standby step-down",
+        )
+    if not request.dry_run:
+        if not invite.is_revoked:
+            _revoke_reusable_invite(enrollment, batch, invite, request.operator)
+        reason = request.reason or f"its invite {short_id(invite.invite_id)} was revoked"
+        for member in members:
+            fact = facts.MemberRevoked(member.member_id, member.host, reason)
+            record_revocation(ledger, batch, fact, request.operator)
+    return wire.InviteRevocation(
+        invite_id=invite.invite_id,
+        members=tuple(sorted(member.host for member in members)),
+        key_holders=tuple(m.host for m in members if m.role != "member" or m.nominated),
+        changed=bool(members) or not invite.is_revoked,
+    )
+
+
+def _find_invite(enrollment: EnrollmentState, prefix: str) -> InviteRow | ReusableInviteRow:
+    ledger = enrollment.ledger
+    matches: list[InviteRow | ReusableInviteRow] = [
+        *ledger.find_invites_by_id_prefix(prefix),
+        *ledger.find_reusable_invites(prefix),
+    ]
+    if not prefix or len(matches) != 1:
+        raise errors.NotFoundError("invite not found", hint="certmesh invite list")
+    return matches[0]
+
+
+def _revoke_reusable_invite(
+    enrollment: EnrollmentState, batch: Batch, invite: ReusableInviteRow, operator: str
+) -> None:
+    """Revoke the invite, and deny the joins that wait for approval with it."""
+    record_revocation(enrollment.ledger, batch, facts.InviteRevoked(invite.invite_id), operator)
+    for approval_id in enrollment.ledger.list_pending_approvals_of_invite(invite.invite_id):
+        enrollment.deferred_by.pop(approval_id, None)
+        batch.append(
+            facts.ApprovalDenied(approval_id, operator, "its invite was revoked"), operator
+        )
 
 
 @handler(by=Service.CONSOLE, reads=True)
@@ -151,9 +257,7 @@ def _check_host_name_free_or_rejoinable(
 def _build_invite_view(
     enrollment: EnrollmentState, row: InviteRow, now: UnixSeconds
 ) -> wire.InviteView:
-    mesh, membership = enrollment.node.require_key_holder_role(), enrollment.node.membership
-    assert membership is not None
-    primary = get_primary_endpoint(enrollment.node) or membership.primary
+    mesh = enrollment.node.require_key_holder_role()
     expired = row.state == "open" and row.expires_at <= now
     return wire.InviteView(
         invite_id=row.invite_id,
@@ -163,9 +267,37 @@ def _build_invite_view(
         state="expired" if expired else row.state,
         pin=mesh.pin,
         mesh_id=mesh.mesh_id,
-        primary=primary,
+        primary=_get_primary(enrollment),
         rejoin=row.rejoin,
     )
+
+
+def _build_reusable_invite_view(
+    enrollment: EnrollmentState, row: ReusableInviteRow, now: UnixSeconds
+) -> wire.InviteView:
+    mesh = enrollment.node.require_key_holder_role()
+    used = enrollment.ledger.count_invite_uses(row.invite_id, now)
+    state = "used" if used >= row.uses else "expired" if row.expires_at <= now else "open"
+    return wire.InviteView(
+        invite_id=row.invite_id,
+        host=row.pattern,
+        sans=(),
+        expires_at=row.expires_at,
+        state="revoked" if row.is_revoked else state,
+        pin=mesh.pin,
+        mesh_id=mesh.mesh_id,
+        primary=_get_primary(enrollment),
+        rejoin=row.rejoin,
+        uses=row.uses,
+        used=used,
+        networks=row.networks,
+        approve=row.approve,
+    )
+
+
+def _get_primary(enrollment: EnrollmentState) -> NodeEndpoint:
+    assert enrollment.node.membership is not None
+    return get_primary_endpoint(enrollment.node) or enrollment.node.membership.primary
 
 
 @handler(by=Service.CONSOLE, decision=True)

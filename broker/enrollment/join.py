@@ -5,13 +5,13 @@ import hmac
 from collections.abc import Iterable
 
 from broker import errors
-from broker.authority import issue
+from broker.authority import host_domain, issue
 from broker.authority.name_registry import require_member_names_unused
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.lockout import get_source_lockout_key
-from broker.enrollment import name_conflicts
+from broker.enrollment import name_conflicts, reusable
 from broker.enrollment.approvals import JoinAwaitingApproval, queue_join_for_approval
 from broker.enrollment.credential import (
     JoinCredential,
@@ -20,6 +20,7 @@ from broker.enrollment.credential import (
     verify_join_credential,
 )
 from broker.enrollment.state import EnrollmentState
+from broker.ledger.reusable_invites import CLAIM_GRACE_S
 from broker.ledger.rows import ApprovalRow, MeshRow
 from broker.node import peer_auth
 from broker.pki.csr import CertificateRequest, parse_csr
@@ -27,6 +28,7 @@ from broker.policy import names
 from broker.policy.rules import ADDRESSES_MAX, build_policy_allowed_host_sans, validate_endpoint
 from broker.settings import advertised_addresses
 from broker.text import quote_if_unprintable
+from broker.units import UnixSeconds
 from broker.wire.enrollment import (
     IssuedCertificateChain,
     JoinAnswer,
@@ -39,8 +41,6 @@ from broker.wire.node import NodeEndpoint
 
 POLL_INTERVAL_MS = 1000
 REJECTION_AUDIT_INTERVAL_MS = 10_000
-CLAIM_GRACE_S = 86_400
-"""How long after its expiry an approved request can still be redeemed for a certificate."""
 
 
 @handler(by=Service.GATEWAY, remembered=True)
@@ -107,29 +107,24 @@ def _enroll_host_or_queue_for_approval(
     validate_endpoint(request.addresses, request.mesh_port, request.enroll_port)
     credential = verify_join_credential(enrollment, request, caller.now)
     csr = parse_csr(request.csr)
+    credential = credential.bind_to_key(enrollment.ledger, csr.key_hash, caller.now)
     if (
         earlier_answer := _find_result_for_retried_join(enrollment, mesh, credential, csr)
     ) is not None:
         return earlier_answer
     credential.require_unused()
-    subject = _build_certificate_subject(enrollment, mesh, request, credential)
+    if credential.parent is not None:
+        reusable.require_use_left(enrollment.ledger, credential.parent, caller.now)
+    subject = _build_certificate_subject(enrollment, mesh, request, credential, caller.now)
     _check_names_available(
         enrollment, mesh, caller, host, credential.granted_extra_sans, request.source
     )
     issue.check_csr_names_allowed_for_subject(mesh, csr, subject)
     conflict = name_conflicts.find_host_name_conflict(enrollment, host)
-    if conflict is not None and not name_conflicts.invite_permits_reuse(
-        enrollment, conflict, credential.invite
-    ):
-        join_approval = JoinAwaitingApproval(
-            request, credential, csr, subject, conflict.member_id, conflict.note
-        )
+    if _needs_approval(enrollment, mesh, caller, credential, conflict):
+        replaced = (conflict.member_id, conflict.note) if conflict is not None else ("", "")
+        join_approval = JoinAwaitingApproval(request, credential, csr, subject, *replaced)
         ticket = queue_join_for_approval(enrollment, batch, caller, join_approval)
-        return _build_join_reply(enrollment, mesh, host, ticket=ticket)
-    if credential.invite is None and mesh.approval:
-        ticket = queue_join_for_approval(
-            enrollment, batch, caller, JoinAwaitingApproval(request, credential, csr, subject)
-        )
         return _build_join_reply(enrollment, mesh, host, ticket=ticket)
     endpoint = NodeEndpoint(
         host=request.host,
@@ -142,14 +137,38 @@ def _enroll_host_or_queue_for_approval(
     )
     issued = issue.sign_member_certificate(enrollment.authority, caller, csr, subject)
     name_conflicts.revoke_member_replaced_by_join(enrollment, batch, conflict, host)
+    reusable.record_child(enrollment.ledger, batch, credential.invite)
     mark_join_credential_used(batch, credential, csr.key_hash, subject.member_id)
     _append_member_joined_to_journal(batch, subject, endpoint, credential.method)
     issue.record_first_certificate(batch, csr, subject, issued)
     return _build_join_reply(enrollment, mesh, host, issued=issued, member_id=subject.member_id)
 
 
+def _needs_approval(
+    enrollment: EnrollmentState,
+    mesh: MeshRow,
+    caller: Caller,
+    credential: JoinCredential,
+    conflict: name_conflicts.NameConflict | None,
+) -> bool:
+    """Return whether an operator must decide, because of the credential or of the host name."""
+    parent = credential.parent
+    if parent is None:
+        if conflict is not None:
+            return not name_conflicts.invite_permits_reuse(enrollment, conflict, credential.invite)
+        return credential.invite is None and mesh.approval
+    if parent.approve or conflict is None:
+        return parent.approve
+    member = conflict.active
+    return member is None or not reusable.may_replace(enrollment, parent, member, caller)
+
+
 def _build_certificate_subject(
-    enrollment: EnrollmentState, mesh: MeshRow, request: JoinMeshRequest, credential: JoinCredential
+    enrollment: EnrollmentState,
+    mesh: MeshRow,
+    request: JoinMeshRequest,
+    credential: JoinCredential,
+    now: UnixSeconds,
 ) -> issue.CertificateSubject:
     """Build the certificate subject for a joining host.
 
@@ -162,6 +181,7 @@ def _build_certificate_subject(
     sans = build_policy_allowed_host_sans(
         mesh.policy, request.host, mesh.domain, sources, credential.granted_extra_sans
     )
+    sans = host_domain.add_name_if_free(enrollment.ledger, mesh, request.host, sans, now)
     disallowed = [san for san in request.sans if san not in {request.host, *sans}]
     if disallowed:
         raise errors.NameNotAllowedError(
@@ -215,14 +235,17 @@ def _issue_after_approval(
     conflict = name_conflicts.find_host_name_conflict(enrollment, row.host)
     name_conflicts.require_reuse_approved(conflict, row)
     names.validate_joining_host_name(row.host, mesh.domain)
-    _check_names_available(enrollment, mesh, caller, row.host, row.sans, row.source)
+    # The host domain, or who holds the name under it, may have changed since the request.
+    sans = host_domain.remove_name(row.sans, row.host, mesh.policy.host_domain)
+    _check_names_available(enrollment, mesh, caller, row.host, sans, row.source)
+    sans = host_domain.add_name_if_free(enrollment.ledger, mesh, row.host, sans, caller.now)
     if enrollment.ledger.joined_with_already_spent_totp_code(row.key_hash):
         raise errors.ApprovalDeniedError(
             "the same code was used earlier on the other side of a network partition",
             hint="join again with a new code",
         )
     csr = parse_csr(row.csr)
-    subject = issue.CertificateSubject(enrollment.core.random_bytes(16).hex(), row.host, row.sans)
+    subject = issue.CertificateSubject(enrollment.core.random_bytes(16).hex(), row.host, sans)
     issued = issue.sign_member_certificate(enrollment.authority, caller, csr, subject)
     endpoint = NodeEndpoint(
         host=row.host,
@@ -271,7 +294,8 @@ def _use_invite_after_approval(
     if not row.invite_id:
         return
     invite = enrollment.ledger.invite(row.invite_id)
-    if invite is None or invite.state != "open":
+    parent = enrollment.ledger.get_reusable_invite(invite.parent) if invite else None
+    if invite is None or invite.state != "open" or (parent is not None and parent.is_revoked):
         raise errors.ApprovalDeniedError(
             "the invite was used or revoked while the request was pending",
             hint="ask for a new invite and join again",

@@ -41,7 +41,7 @@ def authorize_member_for_service_certs(
 
     Raises:
         NotFoundError: No active member has this name.
-        ConflictError: The label belongs to another guest, or the service has other names.
+        ConflictError: The label belongs to another guest, or the service has other names or use.
     """
     mesh = guests.node.require_active_primary_role()
     host = request.host or guests.node.host
@@ -64,6 +64,11 @@ def authorize_member_for_service_certs(
         raise errors.ConflictError(
             f"{existing.label} already exists with different names: {', '.join(existing.names)}",
             hint=f"certmesh guest names {existing.label} --add NAME",
+        )
+    elif request.use and request.use != existing.use:
+        raise errors.ConflictError(
+            f"{existing.label} already exists for a different use: {existing.use}",
+            hint=f"certmesh guest revoke {existing.label}, or choose another label",
         )
     elif request.lifetime_s not in {0, existing.lifetime_s}:
         changed = replace(existing, lifetime_s=request.lifetime_s)

@@ -9,12 +9,13 @@ from typing import Any
 
 import msgspec
 
-from broker.ledger import sql_common
+from broker.ledger import reusable_invites, sql_common
 from broker.ledger.backend import Connection
 from broker.ledger.rows import ApprovalRow, InviteRow, MeshRow
 from broker.ledger.ssh import mark_bundle_changed_if_ssh_in_use
 from broker.ledger.transactions import Store
 from broker.wire import facts
+from broker.wire.authority import MeshOptions
 from broker.wire.policy import Policy
 
 
@@ -97,9 +98,7 @@ def _set_enrollment_open(
 
 
 _INSERT_INVITE = """INSERT INTO invites (sequence, invite_id, host, sans, expires_at, created_at,
-    term,
-                 rejoin)
-             VALUES (?, ?, ?, ?, ?, ?, ?, ?)"""
+    term, rejoin, parent) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"""
 
 
 def apply_invite_created(
@@ -110,7 +109,7 @@ def apply_invite_created(
     invite = (fact.invite_id, fact.host, sans, fact.expires_at, ctx.at, ctx.term)
     db.execute(
         sql_common.add_on_conflict_clause_if_merged(_INSERT_INVITE, ctx),
-        (ctx.sequence, *invite, fact.rejoin),
+        (ctx.sequence, *invite, fact.rejoin, fact.parent),
     )
 
 
@@ -135,7 +134,8 @@ def apply_invite_used(
 def apply_invite_revoked(
     db: Connection, fact: facts.InviteRevoked, ctx: sql_common.JournalRowContext
 ) -> None:
-    """Revoke an unused invite. `used_sequence` records the revoking row."""
+    """Revoke a reusable invite, or an unused one. `used_sequence` records the revoking row."""
+    reusable_invites.mark_revoked(db, fact.invite_id, ctx)
     db.execute(
         """UPDATE invites SET state = 'revoked', used_sequence = ?
            WHERE invite_id = ? AND state = 'open'""",
@@ -249,10 +249,11 @@ _SELECT_MESH = """SELECT mesh_id, name, domain, pin, enrollment_open, policy, cr
 
 _SELECT_INVITE = """SELECT invite_id, host, sans, expires_at, state, member_id, key_hash,
     created_at,
-    term, rejoin FROM invites"""
+    term, rejoin, parent FROM invites"""
 
 
-_INVITES_BY_PREFIX = f"{_SELECT_INVITE} WHERE invite_id >= ? AND invite_id < ? LIMIT 2"
+_SELECT_SINGLE_USE = f"{_SELECT_INVITE} WHERE parent = ''"
+_INVITES_BY_PREFIX = f"{_SELECT_SINGLE_USE} AND invite_id >= ? AND invite_id < ? LIMIT 2"
 
 
 _SELECT_APPROVAL = """SELECT approval_id, host, sans, csr, key_hash, ticket_hash, method, source,
@@ -282,6 +283,16 @@ _EXPIRED = """SELECT approval_id FROM approvals INDEXED BY approvals_pending
     WHERE state = 'pending' AND expires_at <= ? ORDER BY expires_at"""
 
 
+def read_mesh_options(db: Connection) -> MeshOptions | None:
+    """Return the current values of what `init` chooses, or None if the ledger has no mesh yet."""
+    row = db.execute(
+        "SELECT policy, enrollment_open, EXISTS (SELECT 1 FROM outside_roots) FROM mesh"
+    ).fetchone()
+    if row is None:
+        return None
+    return MeshOptions(msgspec.json.decode(row[0], type=Policy), bool(row[1]), bool(row[2]))
+
+
 class EnrollmentQueries(Store):
     """Queries for the mesh, invites, approvals and TOTP steps."""
 
@@ -308,11 +319,9 @@ class EnrollmentQueries(Store):
         return None if row is None else _to_invite_row(row)
 
     def invites(self, limit: int) -> list[InviteRow]:
-        """Return the newest invites, newest first."""
-        return [
-            _to_invite_row(row)
-            for row in self._fetch_all(f"{_SELECT_INVITE} ORDER BY sequence DESC LIMIT ?", (limit,))
-        ]
+        """Return the newest invites that were created for one host, newest first."""
+        rows = self._fetch_all(f"{_SELECT_SINGLE_USE} ORDER BY sequence DESC LIMIT ?", (limit,))
+        return [_to_invite_row(row) for row in rows]
 
     def find_invites_by_id_prefix(self, prefix: str) -> list[InviteRow]:
         """Return up to two invites whose ID has this hex prefix, enough to detect ambiguity."""
@@ -370,7 +379,8 @@ class EnrollmentQueries(Store):
 
 
 def _to_invite_row(row: tuple[Any, ...]) -> InviteRow:
-    values = (*row[:2], sql_common.decode_string_list_column(row[2]), *row[3:9], bool(row[9]))
+    sans = sql_common.decode_string_list_column(row[2])
+    values = (*row[:2], sans, *row[3:9], bool(row[9]), row[10])
     return InviteRow(*values)
 
 

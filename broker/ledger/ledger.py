@@ -28,6 +28,7 @@ from broker.ledger.metrics import MetricQueries
 from broker.ledger.notifications import NotificationStore
 from broker.ledger.remote_workers import RemoteWorkerGrantQueries
 from broker.ledger.replica import JournalReplicationStore
+from broker.ledger.reusable_invites import ReusableInviteQueries
 from broker.ledger.revocation_queries import RevocationQueries
 from broker.ledger.rollover import RolloverQueries
 from broker.ledger.rows import JournalHead, JournalRow, LeaderLeaseRow
@@ -66,6 +67,7 @@ class Ledger(
     SharedSettingsQueries,
     NotificationStore,
     JournalReplicationStore,
+    ReusableInviteQueries,
 ):
     """A node's database: the journal, the tables derived from it, and node-local state."""
 

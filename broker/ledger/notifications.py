@@ -40,6 +40,7 @@ _ALERT_EVENT_TAGS = [
         facts.CertificateDeploymentReported,
         facts.FailoverPromoted,
         facts.ACMEAccountBoundToGuest,
+        facts.InviteUsed,
         facts.RecordMergedFromFormerPrimary,
     )
 ]

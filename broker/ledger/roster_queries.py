@@ -297,6 +297,11 @@ class RosterQueries(HostNameHistoryQueries):
             row[0] for row in self._fetch_all("SELECT member_id FROM revocations ORDER BY sequence")
         ]
 
+    def list_active_members(self) -> list[MemberRow]:
+        """Return all active members, sorted by host. Use it only for rare operator requests."""
+        statement = f"SELECT {_MEMBER} FROM members m WHERE m.state = 'active' ORDER BY m.host"
+        return [_to_member_row(row) for row in self._fetch_all(statement)]
+
     def list_active_member_ids_and_hosts(self) -> list[tuple[str, str]]:
         """Return (member_id, host) of all active members, sorted by host.
 

@@ -118,7 +118,7 @@ class InviteRow(msgspec.Struct, frozen=True):
     """An invite.
 
     There is no expired state; callers compare `expires_at`. `term` is the term in which it was
-    created, on either side of a fork.
+    created, on either side of a fork. `parent` is the reusable invite of which this is one use.
     """
 
     invite_id: str
@@ -131,6 +131,7 @@ class InviteRow(msgspec.Struct, frozen=True):
     created_at: UnixSeconds
     term: int = 0
     rejoin: bool = False
+    parent: str = ""
 
 
 class ApprovalRow(msgspec.Struct, frozen=True):

@@ -25,6 +25,7 @@ PROJECTION_TABLES = (
     "members",
     "certificates",
     "invites",
+    "reusable_invites",
     "approvals",
     "totp_steps",
     "totp_losers",
@@ -203,10 +204,26 @@ PROJECTIONS: tuple[str, ...] = (
         term INTEGER NOT NULL,
         used_sequence INTEGER NOT NULL DEFAULT 0,
         used_stamp TEXT NOT NULL DEFAULT '',
-        rejoin INTEGER NOT NULL DEFAULT 0
+        rejoin INTEGER NOT NULL DEFAULT 0,
+        parent TEXT NOT NULL DEFAULT ''
     ) STRICT""",
+    "CREATE INDEX invites_by_parent ON invites (parent) WHERE parent <> ''",
+    "CREATE INDEX invites_by_member ON invites (member_id) WHERE parent <> ''",
     # The few invites that grant extra SANs. Every join is checked against them.
     "CREATE INDEX invites_with_names ON invites (sequence) WHERE sans <> '[]'",
+    # Each use is a row of `invites` whose `parent` is this invite.
+    """CREATE TABLE reusable_invites (
+        sequence INTEGER PRIMARY KEY,
+        invite_id TEXT NOT NULL UNIQUE,
+        pattern TEXT NOT NULL,
+        uses INTEGER NOT NULL,
+        expires_at INTEGER NOT NULL,
+        created_at INTEGER NOT NULL,
+        networks TEXT NOT NULL,
+        approve INTEGER NOT NULL,
+        rejoin INTEGER NOT NULL,
+        revoked_sequence INTEGER NOT NULL DEFAULT 0
+    ) STRICT""",
     """CREATE TABLE approvals (
         sequence INTEGER PRIMARY KEY,
         approval_id TEXT NOT NULL UNIQUE,

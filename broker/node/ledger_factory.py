@@ -22,13 +22,14 @@ import msgspec
 
 from broker.errors import ConflictError, LedgerDamagedError, MalformedMessageError, StorageError
 from broker.ledger import audit
+from broker.ledger.backend import Connection
 from broker.ledger.copying import copy_ledger_to_sqlite_file
 from broker.ledger.journal import verify_hash_chain
 from broker.ledger.ledger import Ledger
 from broker.ledger.postgres.dsn import PostgresTarget
 from broker.ledger.rows import JournalHead
 from broker.ledger.sqlite.copy import copy_ledger
-from broker.ledger.sqlite.file import translate_open_error
+from broker.ledger.sqlite.file import read_snapshot, translate_open_error
 from broker.node.membership import read_from_file_or_ledger
 from broker.runtime.boot_id import boot_id
 from broker.runtime.files import write_atomic
@@ -130,6 +131,20 @@ def audit_local_ledger(settings: Settings, paths: Paths) -> audit.AuditReport:
         ledger.open_read_snapshot() as rows,
     ):
         return audit.verify_journal_hash_chain(rows)
+
+
+@contextmanager
+def read_local_ledger(settings: Settings, paths: Paths) -> Iterator[Connection]:
+    """Yield a read-only snapshot of the ledger. This is safe while the broker runs."""
+    if not settings.broker.database:
+        with read_snapshot(paths.ledger) as rows:
+            yield rows
+        return
+    with (
+        closing(open_local_ledger(settings, paths, node="reader")) as ledger,
+        ledger.open_read_snapshot() as rows,
+    ):
+        yield rows
 
 
 def copy_local_ledger(settings: Settings, paths: Paths, copy: Path) -> int:

@@ -1,4 +1,4 @@
-"""Alerts for new ACME accounts, expiring CA and guest certificates, and merge conflicts.
+"""Alerts for new hosts and ACME accounts, expiring CA and guest certificates, and merge conflicts.
 
 Every new ACME account of a guest raises an alert, because its EAB key is stored in a file that
 others may have read. Accounts that an operator approved explicitly are exempt.
@@ -8,16 +8,22 @@ from functools import partial
 
 from broker.authority import ca_expiry
 from broker.core.batch import Batch
+from broker.display.formatting import short_id
 from broker.guests.expiry import find_overdue_guests
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
 from broker.notifications import outbox
-from broker.notifications.logic.alerts import DETAIL_LENGTH_MAX, Alert, sanitize_line
+from broker.notifications.logic.alerts import (
+    ALERTS_PER_EVENT_MAX,
+    DETAIL_LENGTH_MAX,
+    Alert,
+    sanitize_line,
+)
 from broker.notifications.state import NotificationState
 from broker.replication.reviews import describe_merge_conflict_review
 from broker.ssh.health import find_expiring_user_certificates, format_renewal_command
 from broker.units import UnixSeconds
-from broker.wire.facts import ACMEAccountBoundToGuest
+from broker.wire.facts import ACMEAccountBoundToGuest, InviteUsed
 from broker.wire.facts_failover import RECOVERY_RULES
 from broker.wire.notifications import NoticeEvent
 
@@ -40,6 +46,31 @@ def record_new_acme_account_alert(
     if notifications.ledger.count_alerts(ACCOUNT_EVENT) < ACCOUNT_ALERTS_MAX:
         detail = sanitize_line(f"from {fact.source}: {fact.client}", DETAIL_LENGTH_MAX)
         alert = Alert(ACCOUNT_EVENT, fact.account_id, guest.label, now, detail=detail)
+        batch.run_unreplicated_ledger_write(
+            partial(Ledger.save_alert, alert=AlertRow(*alert.database_column_values))
+        )
+    return True
+
+
+JOIN_EVENT: NoticeEvent = "member.joined"
+
+
+def record_join_alert(
+    notifications: NotificationState, batch: Batch, fact: InviteUsed, now: UnixSeconds
+) -> bool:
+    """Record an alert for a host that joined with a reusable invite; return whether one applies."""
+    ledger = notifications.ledger
+    invite, member = (
+        ledger.find_reusable_invite_of_member(fact.member_id),
+        ledger.member(fact.member_id),
+    )
+    if invite is None or member is None or not outbox.is_event_enabled(notifications, JOIN_EVENT):
+        return False
+    if ledger.count_alerts(JOIN_EVENT) < ALERTS_PER_EVENT_MAX:
+        addresses = ", ".join(member.endpoint.addresses)
+        text = f"invite {short_id(invite.invite_id)} for {invite.pattern}, at {addresses}"
+        detail = sanitize_line(text, DETAIL_LENGTH_MAX)
+        alert = Alert(JOIN_EVENT, fact.invite_id, member.host, now, detail=detail)
         batch.run_unreplicated_ledger_write(
             partial(Ledger.save_alert, alert=AlertRow(*alert.database_column_values))
         )

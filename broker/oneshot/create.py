@@ -42,6 +42,7 @@ from broker.pki.totp import build_otpauth_uri, format_totp_key
 from broker.policy import ca_outage_budget, renewal_schedule, rules
 from broker.policy.names import (
     check_mesh_name_is_dns_label,
+    make_host_domain_name,
     make_mesh_internal_domain,
     validate_joining_host_name,
 )
@@ -196,12 +197,17 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         ),
         permitted_names=request.policy.names,
         permitted_networks=request.policy.networks,
+        host_domain=request.policy.host_domain,
     )
 
 
 def _build_initial_policy(request: CreateMeshParams) -> Policy:
-    policy = rules.add_domains_and_networks(request.policy, request.domains, request.networks)
-    return replace(policy, crl_url=normalize_crl_url(request.crl_url))
+    host_domain = request.host_domain and rules.normalize_host_domain(request.host_domain)
+    domains = (*request.domains, host_domain) if host_domain else request.domains
+    policy = rules.add_domains_and_networks(request.policy, domains, request.networks)
+    policy = replace(policy, crl_url=normalize_crl_url(request.crl_url), host_domain=host_domain)
+    rules.check_host_domain(policy, make_mesh_internal_domain(request.name))
+    return policy
 
 
 def _build_external_root_journal_records(
@@ -245,8 +251,12 @@ def _build_first_node_sans(
     settings: Settings, policy: Policy, endpoint: NodeEndpoint, domain: str
 ) -> tuple[str, ...]:
     """Return the first node's SANs, checking up front that the CA can issue its own certificate."""
+    extra = (
+        *filter(None, [make_host_domain_name(endpoint.host, policy.host_domain)]),
+        *settings.node.sans,
+    )
     sans = rules.build_policy_allowed_host_sans(
-        policy, endpoint.host, domain, endpoint.addresses, settings.node.sans
+        policy, endpoint.host, domain, endpoint.addresses, extra
     )
     # Wildcards can only be granted by an operator's invite; a host cannot claim one for itself.
     # There is no CA to reissue yet, and `init` takes the same options.

@@ -92,6 +92,11 @@ def make_tls_server_name(host: str, domain: str) -> str:
     return host if "." in host else f"{host}.{domain}"
 
 
+def make_host_domain_name(host: str, host_domain: str) -> str:
+    """Return a host's name under the host domain, or "" if there is none or it has a domain."""
+    return f"{host}.{host_domain}" if host_domain and "." not in host else ""
+
+
 def build_host_san_list(
     host: str, domain: str, addresses: Iterable[str], extra: Iterable[str] = ()
 ) -> tuple[str, ...]:

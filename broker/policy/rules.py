@@ -266,7 +266,31 @@ def apply_policy_patch(policy: Policy, patch: PolicyPatch) -> Policy:
         changes["networks"] = _canonicalize_networks(changes["networks"])
     if "crl_url" in changes:
         changes["crl_url"] = normalize_crl_url(changes["crl_url"])
+    if changes.get("host_domain"):
+        changes["host_domain"] = normalize_host_domain(changes["host_domain"])
     return replace(policy, **changes)
+
+
+def normalize_host_domain(text: str) -> str:
+    """Return the domain without a leading `*.` or dot, or raise `PolicyRefusedError`."""
+    return _canonicalize_domain_patterns([text])[0].removeprefix(WILDCARD_PREFIX)
+
+
+def check_host_domain(policy: Policy, mesh_domain: str) -> None:
+    """Raise `PolicyRefusedError` unless the policy allows the names under its host domain."""
+    domain = policy.host_domain
+    if domain in {mesh_domain, MDNS_DOMAIN}:
+        raise PolicyRefusedError(
+            f"{domain} cannot be the host domain, because hosts have a name under it anyway",
+            hint="use the domain that your router or DNS server gives to hosts, such as lan",
+        )
+    allowed = (name.removeprefix(WILDCARD_PREFIX) for name in policy.names)
+    if domain and not _is_within_permitted_domains(domain, allowed):
+        raise PolicyRefusedError(
+            f"the host domain {domain} is not among the policy's names",
+            hint=f"to permit it: certmesh ca reissue --domain {domain}; to have no host domain: "
+            "certmesh ca policy set host_domain=-",
+        )
 
 
 def add_domains_and_networks(

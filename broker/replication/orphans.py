@@ -5,6 +5,7 @@ After a split brain, they are submitted to the new primary.
 
 from collections.abc import Sequence
 
+from broker.authority import host_domain
 from broker.core.batch import Batch
 from broker.errors import MalformedMessageError, UnknownKindError
 from broker.ledger.journal_pages import convert_row_to_replicated_entry
@@ -17,7 +18,7 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
 from broker.wire.events import BundleChanged
-from broker.wire.facts import AnyFact, MergeConflict
+from broker.wire.facts import AnyFact, MemberJoined, MergeConflict, PolicyChanged
 from broker.wire.replication import UnreplicatedEntryBatch, UnreplicatedJournalEntry
 
 ACTOR = "failover"
@@ -143,7 +144,22 @@ def merge_entries(
     merged = [orphan.fact for orphan in orphans]
     withdrawals.reapply_after_merge(ledger, batch, mesh, merged, actor)
     resolve_guest_conflicts(ledger, batch, mesh, merged, actor)
+    _add_missing_host_domain_names(replication, batch, merged, actor)
     return batch.facts[start:]
+
+
+def _add_missing_host_domain_names(
+    replication: ReplicationState, batch: Batch, merged: Sequence[AnyFact], actor: str
+) -> None:
+    """Give the host domain to members that joined on the side of a partition that lacked it."""
+    mesh = replication.ledger.mesh()
+    joined = {fact.member_id for fact in merged if isinstance(fact, MemberJoined)}
+    is_new = any(isinstance(f, PolicyChanged) and "host_domain" in f.changed for f in merged)
+    if mesh is None or not mesh.policy.host_domain or not (joined or is_new):
+        return
+    changes = host_domain.plan_change(replication.ledger, mesh, "", batch.now).changes
+    plan = host_domain.Plan(tuple(c for c in changes if is_new or c[0].member_id in joined))
+    host_domain.apply_plan(replication.authority, batch, plan, actor)
 
 
 def _make_rollover_conflict_reviews(

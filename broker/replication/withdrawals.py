@@ -17,6 +17,7 @@ from broker.core.batch import Batch
 from broker.ledger import dashboard_grants
 from broker.ledger.inventory import InventoryRow
 from broker.ledger.ledger import Ledger
+from broker.ledger.reusable_invites import ReusableInviteRow
 from broker.ledger.rows import GuestRow, MeshRow
 from broker.ledger.split_brain_merge_queries import HistoryRecord
 from broker.replication.guest_conflicts import open_merge_conflict_review
@@ -115,6 +116,51 @@ def reapply_after_merge(
             case _:
                 pass
     revocation.revoke_certificates_of_compromised_keys(ledger, batch, actor)
+    for invite in dict.fromkeys(_iter_affected_reusable_invites(ledger, merged)):
+        _open_reviews_for_reusable_invite(history, batch, invite, actor)
+
+
+def _iter_affected_reusable_invites(
+    ledger: Ledger, merged: Sequence[facts.AnyFact]
+) -> Iterator[ReusableInviteRow]:
+    for fact in merged:
+        if isinstance(fact, facts.MemberJoined):
+            invite = ledger.find_reusable_invite_of_member(fact.member_id)
+        elif isinstance(fact, facts.InviteRevoked):
+            invite = ledger.get_reusable_invite(fact.invite_id)
+        else:
+            continue
+        if invite is not None:
+            yield invite
+
+
+def _open_reviews_for_reusable_invite(
+    history: _History, batch: Batch, invite: ReusableInviteRow, actor: str
+) -> None:
+    """Report joins beyond the use limit, and joins that the revoking primary had not seen.
+
+    The hosts stay members, because each side admitted them in good faith.
+    """
+    ledger = history.ledger
+    redemptions = ledger.list_invite_redemptions(invite.invite_id)
+    if len(redemptions) > invite.uses:
+        first_extra = ledger.get_history_record(redemptions[invite.uses][1])
+        sides = (
+            _make_conflict_side(first_extra, invite.pattern),
+            _make_conflict_side(first_extra, str(invite.uses)),
+        )
+        open_merge_conflict_review(ledger, batch, "overused", invite.invite_id, sides, (), actor)
+    if not invite.is_revoked:
+        return
+    revoked = ledger.get_history_record(invite.revoked_sequence)
+    for member_id, sequence in redemptions:
+        member, use = ledger.member(member_id), ledger.get_history_record(sequence)
+        if member is not None and member.state == "active" and not history.had_seen(revoked, use):
+            joined = facts.ConflictSide(use.stamp.node, use.stamp.at, member_id, member.host)
+            sides = (joined, _make_conflict_side(revoked, "the revocation"))
+            open_merge_conflict_review(
+                ledger, batch, "withdrawn", invite.invite_id, sides, (member_id,), actor
+            )
 
 
 def _iter_affected_guest_ids(ledger: Ledger, merged: Sequence[facts.AnyFact]) -> Iterator[str]:

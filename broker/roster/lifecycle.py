@@ -17,6 +17,7 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from broker import errors
+from broker.authority import host_domain
 from broker.authority.name_registry import require_member_names_unused
 from broker.authority.revocation import record_revocation
 from broker.clock import boottime_ms
@@ -36,6 +37,7 @@ from broker.pki.signed_statements import sign_host_name_statement
 from broker.policy.names import (
     MDNS_DOMAIN,
     canonicalize_sans,
+    make_host_domain_name,
     make_tls_server_name,
     validate_host_name_syntax,
     validate_joining_host_name,
@@ -276,6 +278,8 @@ def rename_member(
     require_member_names_unused(
         roster.ledger, mesh, new, fact.sans, now=caller.now, before=member.host
     )
+    sans = host_domain.add_name_if_free(roster.ledger, mesh, new, fact.sans, caller.now)
+    fact = replace(fact, sans=sans)
     if not request.dry_run:
         batch.append(fact, request.operator)
     return _build_member_view(roster, caller, replace(member, host=new, sans=fact.sans))
@@ -304,7 +308,7 @@ def change_member_sans(
     if not request.dry_run:
         fact = MemberRenamed(member.member_id, member.host, member.host, sans, member.endpoint)
         batch.append(fact, request.operator)
-        _start_renewal(roster, batch, member)
+        start_renewal(roster, batch, member)
     return _build_member_view(roster, caller, replace(member, sans=sans))
 
 
@@ -328,11 +332,11 @@ def request_member_renewal(
     if found[1].renew_at <= caller.now:
         raise errors.ConflictError(f"the renewal of {member.host} is already due", already=True)
     batch.append(RenewalRequested(member.member_id, member.current_serial), request.operator)
-    _start_renewal(roster, batch, member)
+    start_renewal(roster, batch, member)
     return _build_member_view(roster, caller, member)
 
 
-def _start_renewal(roster: RosterState, batch: Batch, member: MemberRow) -> None:
+def start_renewal(roster: RosterState, batch: Batch, member: MemberRow) -> None:
     """Wake the renewal workers for a member that the journal has just made due."""
     batch.after_commit.append(
         lambda: roster.renewal.rate_limiter.make_next_renewal_ca_initiated(member.member_id)
@@ -403,6 +407,7 @@ def _build_rename_record(mesh: MeshRow, member: MemberRow, new: str) -> MemberRe
     derived = {
         make_tls_server_name(member.host, mesh.domain),
         f"{member.host}.{MDNS_DOMAIN}",
+        make_host_domain_name(member.host, mesh.policy.host_domain),
         member.host,
     }
     # Older releases allowed an IP address as a host name. Keep it if the member still uses it.

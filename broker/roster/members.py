@@ -177,8 +177,11 @@ def get_member(
     member = _get_member_by_host_or_raise(roster, request.host)
     certificates = roster.ledger.list_member_certificates(member.member_id, 50)
     current = next((c for c in certificates if c.serial == member.current_serial), None)
+    invite = roster.ledger.find_reusable_invite_of_member(member.member_id)
     return wire.MemberView(
         member=build_member_summary(roster, member, current, caller.now),
+        invite_id=invite.invite_id if invite else "",
+        invite_pattern=invite.pattern if invite else "",
         certificates=tuple(
             wire.MemberCertificateEntry(
                 serial=row.serial,

@@ -50,6 +50,8 @@ class EventName(StrEnum):
     """The mesh policy (names, networks, lifetimes) changed."""
     INVITE_CREATED = "invite.created"
     """An invite was created."""
+    INVITE_REUSABLE_CREATED = "invite.reusable_created"
+    """A reusable invite was created."""
     INVITE_USED = "invite.used"
     """A host joined with an invite."""
     INVITE_REVOKED = "invite.revoked"

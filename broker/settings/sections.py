@@ -243,6 +243,7 @@ NotificationEvent = Literal[
     "revocation.recovered",
     "ssh.failing",
     "ssh.expiring",
+    "member.joined",
 ]
 NOTIFICATION_EVENTS: tuple[NotificationEvent, ...] = get_args(NotificationEvent)
 NOTIFY_TIMEOUT_MS = range(100, 40_001)

@@ -18,6 +18,7 @@ from broker.display.duration import format_duration_floor
 from broker.display.formatting import format_rfc3339
 from broker.display.rejoin_hint import format_rejoin_hint
 from broker.election.phases import Phase
+from broker.enrollment import reusable
 from broker.errors import StorageError
 from broker.failover import post_restore
 from broker.failover.clone_detection import iter_cloned_key_holder_warnings
@@ -119,6 +120,7 @@ def collect_warnings(
             warnings.extend(_collect_member_warnings(member, caller))
         warnings.extend(_collect_expired_hosts(status, caller))
         warnings.extend(_collect_guest_expiry_warnings(status, caller))
+        warnings.extend(reusable.iter_warnings(status.ledger, caller.now))
         warnings.extend(
             islice(iter_probe_warnings(status.ledger, caller.now), PROBLEMS_PER_KIND_MAX)
         )

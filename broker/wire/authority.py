@@ -36,6 +36,7 @@ class CreateMeshParams(RedactedRepr, Body, frozen=True):
     crl_url: str = ""
     critical_constraints: bool = False
     constrain_root: bool = False
+    host_domain: str = ""
 
 
 class CreateMeshResult(RedactedRepr, Body, frozen=True):
@@ -55,6 +56,18 @@ class CreateMeshResult(RedactedRepr, Body, frozen=True):
     warnings: tuple[Text, ...] = ()
     permitted_names: tuple[Text, ...] = ()
     permitted_networks: tuple[Text, ...] = ()
+    host_domain: Text = ""
+
+
+class MeshOptions(Body, frozen=True):
+    """JSON output of `python -m broker options`: what a repeated `init` compares its options with.
+
+    `has_external_root` is also true while the cross-signature is pending.
+    """
+
+    policy: Policy
+    enrollment_open: bool
+    has_external_root: bool
 
 
 @with_schema_name("SlotView")

@@ -10,23 +10,33 @@ from msgspec import Meta
 
 from broker.wire.base import Body, Message, RedactedRepr, with_schema_name
 from broker.wire.ids import Count, Hex, Host, Sequence, ServedState, Term, Text, UnixSeconds
+from broker.wire.policy import Patterns
 from broker.wire.tokens import Scopes
 
 
 @with_schema_name("InviteBody")
 class CreateInviteBody(Body, frozen=True):
-    """Body of POST /v1/invites. A `ttl_s` of 0 uses the setting `enrollment.invite_ttl`."""
+    """Body of POST /v1/invites. A `ttl_s` of 0 uses the setting `enrollment.invite_ttl`.
+
+    With `uses`, which needs the `admin` scope, the invite is reusable and `host` is a pattern such
+    as `web-*`. Hosts must then join from one of `networks`, if any are given. `approve` queues each
+    join for approval; if it is null, the mesh's profile decides.
+    """
 
     host: Host
     sans: tuple[Text, ...] = ()
     ttl_s: Annotated[int, Meta(ge=0, le=31_536_000)] = 0
     rejoin: bool = False
+    uses: Count = 0
+    networks: Patterns = ()
+    approve: bool | None = None
 
 
 class InviteCreated(RedactedRepr, Message, frozen=True, tag="invite-created"):
     """A new invite, whose secret is shown only this once.
 
-    `invite` is the `cm1:` string, and `places` lists the addresses that it contains.
+    `invite` is the `cm1:` string, and `places` lists the primary's addresses in it. `uses` is 0
+    unless the invite is reusable.
     """
 
     invite: Annotated[str, Meta(max_length=4096)]
@@ -38,6 +48,9 @@ class InviteCreated(RedactedRepr, Message, frozen=True, tag="invite-created"):
     pin: Hex
     mesh_id: Hex
     places: tuple[Text, ...] = ()
+    uses: Count = 0
+    networks: Patterns = ()
+    approve: bool = False
 
 
 class CertificateView(Message, frozen=True, tag="certificate-view"):

@@ -8,10 +8,15 @@ from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Ack, Body, RedactedRepr, Reply, Request, with_schema_name
 from broker.wire.ids import DER, Count, Hex, Host, Port, Term, Text, TOTPCode, UnixSeconds
 from broker.wire.node import NodeEndpoint
+from broker.wire.policy import Patterns
 
 
 class CreateInvite(Request, frozen=True, tag="create-invite"):
-    """Register an invite. The caller generates the secret and sends only its SHA-256 hash."""
+    """Register an invite. The caller generates the secret and sends only its SHA-256 hash.
+
+    With `uses`, the invite is reusable and `host` is a pattern such as `web-*`. `networks` and
+    `approve` apply only then. If `approve` is null, the mesh's profile decides.
+    """
 
     secret_hash: Hex
     host: Host
@@ -19,12 +24,16 @@ class CreateInvite(Request, frozen=True, tag="create-invite"):
     ttl_s: Count
     operator: Text
     rejoin: bool = False
+    uses: Count = 0
+    networks: Patterns = ()
+    approve: bool | None = None
 
 
 class InviteView(Reply, frozen=True, tag="invite-view"):
     """One invite. `state` is `open`, `used`, `expired` or `revoked`.
 
-    The invite string contains `primary` and `pin` as well as the secret.
+    The invite string contains `primary`, `standbys` and `pin` as well as the secret. `uses` is 0
+    unless the invite is reusable. `used` then counts the hosts that joined or wait for approval.
     """
 
     invite_id: Hex
@@ -36,6 +45,11 @@ class InviteView(Reply, frozen=True, tag="invite-view"):
     mesh_id: Hex = ""
     primary: NodeEndpoint | None = None
     rejoin: bool = False
+    uses: Count = 0
+    used: Count = 0
+    networks: Patterns = ()
+    approve: bool = False
+    standbys: tuple[NodeEndpoint, ...] = ()
 
 
 class ListInvites(Request, frozen=True, tag="list-invites"):
@@ -52,12 +66,39 @@ class InviteListView(Reply, frozen=True, tag="invites-view"):
 
 
 @endpoint(
-    "DELETE /v1/invites/{id}", "Revoke an unused invite.", scope="invite", path={"id": "invite_id"}
+    "DELETE /v1/invites/{id}",
+    "Revoke a reusable or unused invite.",
+    scope="invite",
+    path={"id": "invite_id"},
 )
 class RevokeInvite(APIRequest[Ack], frozen=True, tag="revoke-invite"):
-    """Revoke an unused invite."""
+    """Revoke a reusable or unused invite."""
 
     invite_id: Hex
+    operator: Text = ""
+
+
+class InviteRevocation(Reply, frozen=True, tag="invite-revocation"):
+    """The members that are revoked with a reusable invite. `key_holders` also have the CA key."""
+
+    invite_id: Hex
+    members: tuple[Host, ...]
+    key_holders: tuple[Host, ...]
+    changed: bool
+
+
+@endpoint(
+    "POST /v1/invites/{id}/revoke-members",
+    "Revoke a reusable invite and the members that it enrolled.",
+    scope="admin",
+    path={"id": "invite_id"},
+)
+class RevokeInviteWithMembers(APIRequest[InviteRevocation], frozen=True, tag="revoke-invited"):
+    """Revoke a reusable invite and the active members that it enrolled."""
+
+    invite_id: Hex
+    reason: Text = ""
+    dry_run: bool = False
     operator: Text = ""
 
 

@@ -45,8 +45,9 @@ _RELEASED_TAGS = {
 _TAG_LEVELS = {tag: level for level, tags in _RELEASED_TAGS.items() for tag in tags.split()}
 
 FIELD_LEVELS: dict[str, dict[str, int]] = {
-    "mesh.created": {"crl_url": SSH_LEVEL},
-    "policy.changed": {"crl_url": SSH_LEVEL},
+    "mesh.created": {"crl_url": SSH_LEVEL, "host_domain": CURRENT_LEVEL},
+    "policy.changed": {"crl_url": SSH_LEVEL, "host_domain": CURRENT_LEVEL},
+    "invite.created": {"parent": CURRENT_LEVEL},
     "guest.probes_changed": {"has_new_schemes": CURRENT_LEVEL},
 }
 """By tag, the fields added to a released record that a standby must not ignore, with their levels.

@@ -47,6 +47,7 @@ from broker.wire.facts_enrollment import (
     JoinRefused,
     PeerCertificateRejected,
     PolicyChanged,
+    ReusableInviteCreated,
     TokenRevoked,
     TOTPRotated,
     TOTPStepUsed,
@@ -162,6 +163,7 @@ __all__ = [
     "RemoteWorkerKeyRegistered",
     "RenewalFailed",
     "RenewalRequested",
+    "ReusableInviteCreated",
     "RevokedHostNameUnblocked",
     "RolloverAborted",
     "RolloverFinished",
@@ -207,6 +209,10 @@ class MeshCreated(JournalRecord, frozen=True, tag="mesh.created"):
     @property
     def crl_url(self) -> str:
         return self.policy.crl_url if self.policy is not None else ""
+
+    @property
+    def host_domain(self) -> str:
+        return self.policy.host_domain if self.policy is not None else ""
 
 
 RESTORE_METHOD = "restore"
@@ -343,6 +349,7 @@ AnyFact = (
     | InviteCreated
     | InviteUsed
     | InviteRevoked
+    | ReusableInviteCreated
     | TOTPStepUsed
     | JoinRefused
     | ApprovalRequested

@@ -14,12 +14,31 @@ class EnrollmentClosed(JournalRecord, frozen=True, tag="enrollment.closed"):
 
 
 class InviteCreated(JournalRecord, frozen=True, tag="invite.created"):
-    """A single-use invite for one host was created. `invite_id` is the SHA-256 of its secret."""
+    """A single-use invite for one host was created. `invite_id` is the SHA-256 of its secret.
+
+    If `parent` is set, the invite stands for one use of that reusable invite, and has no secret.
+    """
 
     invite_id: ids.Hex
     host: ids.Host
     sans: tuple[ids.Text, ...]
     expires_at: ids.UnixSeconds
+    rejoin: bool = False
+    parent: ids.Hex = ""
+
+
+class ReusableInviteCreated(JournalRecord, frozen=True, tag="invite.reusable_created"):
+    """An invite was created for up to `uses` hosts whose names match `pattern`.
+
+    `invite_id` is the SHA-256 of its secret. Without `networks`, hosts may join from any address.
+    """
+
+    invite_id: ids.Hex
+    pattern: ids.Host
+    uses: ids.Count
+    expires_at: ids.UnixSeconds
+    networks: tuple[ids.Text, ...] = ()
+    approve: bool = False
     rejoin: bool = False
 
 
@@ -67,6 +86,10 @@ class PolicyChanged(JournalRecord, frozen=True, tag="policy.changed"):
     @property
     def crl_url(self) -> str:
         return self.policy.crl_url
+
+    @property
+    def host_domain(self) -> str:
+        return self.policy.host_domain
 
 
 class JoinRefused(JournalRecord, frozen=True, tag="join.refused"):

@@ -16,6 +16,7 @@ from broker.text import INVISIBLE_CHARS
 from broker.wire.mesh_api import InviteTicket
 
 PREFIX = "cm1:"
+USES_MAX = 1_000
 TEXT_LENGTH_MAX = 4096
 PASTED_LENGTH_MAX = 65_536
 """Maximum length of the pasted text, such as a whole email, that is searched for an invite."""
@@ -29,6 +30,21 @@ _DASH_REPLACEMENTS = str.maketrans(
 _PREFIX_PATTERN = re.compile(r"\bcm1:", re.IGNORECASE)
 _FRAGMENT_PATTERN = re.compile(r"[^A-Za-z0-9_-]*([A-Za-z0-9_-]*)[^A-Za-z0-9_-]*")
 """A fragment of an invite, surrounded by email quoting, shell quotes or punctuation."""
+
+
+def is_pattern(host: str) -> bool:
+    """Return whether an invite's host is a pattern such as `web-*`, which makes it reusable."""
+    return host.endswith("*")
+
+
+def is_for_host(invited: str, host: str) -> bool:
+    """Return whether an invite for the name or pattern `invited` admits `host`.
+
+    A pattern matches only short names, so that a host cannot claim a name in another domain.
+    """
+    if not is_pattern(invited):
+        return host == invited
+    return host.startswith(invited[:-1]) and "." not in host
 
 
 def encode_invite(ticket: InviteTicket) -> str:

@@ -145,8 +145,20 @@ class ProblemDocument(Body, frozen=True):
     reason: ids.Text = ""
 
 
+class InviteEndpoint(Body, frozen=True):
+    """Where a joining host reaches a standby."""
+
+    addresses: tuple[ids.Text, ...]
+    enroll_port: ids.Port
+    server_name: ids.Host
+
+
 class InviteTicket(RedactedRepr, Body, frozen=True):
-    """The contents of an invite string, which is `cm1:` followed by this JSON in base64url."""
+    """The contents of an invite string, which is `cm1:` followed by this JSON in base64url.
+
+    In a reusable invite, `host` is a pattern such as `web-*`. That is no valid host name, so a
+    release without reusable invites refuses it before it sends the secret.
+    """
 
     addresses: tuple[ids.Text, ...]
     enroll_port: ids.Port
@@ -157,6 +169,7 @@ class InviteTicket(RedactedRepr, Body, frozen=True):
     mesh: ids.Text = ""
     sans: tuple[ids.Text, ...] = ()
     server_name: ids.Host = "ca"
+    standbys: tuple[InviteEndpoint, ...] = ()
 
 
 REPLY_JSON = msgspec.json.Encoder()

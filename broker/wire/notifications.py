@@ -29,6 +29,7 @@ NoticeEvent = Literal[
     "revocation.recovered",
     "ssh.failing",
     "ssh.expiring",
+    "member.joined",
     "notify.test",
 ]
 """The events that `[notify] on` selects from. `notify.test` is always sent."""

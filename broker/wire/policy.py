@@ -71,7 +71,8 @@ class Policy(Body, frozen=True):
     may still renew with its old key. `approval` requires approval for TOTP joins.
     `operator_required` rejects decisions without an operator name. `unattended` allows key slots
     that unlock the CA automatically. If `crl_url` is set, new certificates have the CRL
-    distribution point `crl_url/crl/KEYID.crl`.
+    distribution point `crl_url/crl/KEYID.crl`. If `host_domain` is set, members also get the name
+    `HOST.host_domain`.
     """
 
     profile: Profile = "my-team"
@@ -86,6 +87,7 @@ class Policy(Body, frozen=True):
     operator_required: bool = True
     unattended: bool = True
     crl_url: Text = ""
+    host_domain: Text = ""
 
 
 class PolicyPatch(Body, frozen=True):
@@ -103,6 +105,7 @@ class PolicyPatch(Body, frozen=True):
     operator_required: bool | None = None
     unattended: bool | None = None
     crl_url: Text | None = None
+    host_domain: Text | None = None
 
 
 @with_schema_name("OutsideLine")

@@ -93,6 +93,11 @@ class ProblemCode(StrEnum):
     GUEST_NOT_DEPLOYED = "guest.not_deployed"
     """A guest's probe target serves the wrong certificate."""
 
+    INVITE_EXPIRING = "invite.expiring"
+    """A reusable invite expires soon."""
+    INVITE_SPENT = "invite.spent"
+    """A reusable invite has no uses left."""
+
     LEDGER_UNWRITABLE = "ledger.unwritable"
     """The ledger cannot be written."""
 

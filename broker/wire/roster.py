@@ -72,10 +72,12 @@ class MemberCertificateEntry(Body, frozen=True):
 
 
 class MemberView(Reply, frozen=True, tag="member-view"):
-    """One member with its certificates, newest first."""
+    """One member with its certificates, newest first, and the reusable invite that enrolled it."""
 
     member: MemberListEntry
     certificates: tuple[MemberCertificateEntry, ...]
+    invite_id: ids.Hex = ""
+    invite_pattern: ids.Text = ""
 
 
 @endpoint(

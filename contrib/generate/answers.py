@@ -74,6 +74,7 @@ STORE = msgspec.defstruct(
 )
 SETTING = msgspec.defstruct("Setting", [("value", Any), ("origin", str)])
 DRY = {"dry_run": bool}
+CHANGED = {"changed": bool}
 SETTINGS_CHANGE = {"file": str, "settings": dict[str, Any], "changed": bool, "applied": bool} | DRY
 AUTHORITY: Shape = (authority.CAInfoView, {})
 STEPS = {"verdict": Literal["pass", "warn", "fail"], "steps": list[console_api.DrillCheckResult]}
@@ -143,10 +144,10 @@ ANSWERS: dict[str, Shape] = {
         | {"wire": int},
     ),
     "completion": (None, {"shell": str, "script": str}),
-    "up": (None, {"started": bool, "programs": int, "ca_locked": bool, "took_s": float}),
+    "up": (None, {"started": bool, "programs": int, "ca_locked": bool, "took_s": float} | CHANGED),
     "sync": (None, {"ran": bool, "reached": bool, "updated": list[str], "attention": list[str]}),
     "service-crontab": (None, {"line": str}),
-    "down": (None, {"stopped": bool, "took_s": float}),
+    "down": (None, {"stopped": bool, "took_s": float} | CHANGED),
     "config-show": (None, {"file": str, "settings": dict[str, SETTING]}),  # type: ignore[valid-type]  # created by defstruct
     "restart": (None, {"restarted": list[str], "ca_locked": bool, "took_s": float}),
     "log-line": (
@@ -170,49 +171,55 @@ ANSWERS: dict[str, Shape] = {
     "config-schema": (None, {"json_schema": dict[str, Any]}),
     "member-list": (roster.MembersView, {}),
     "member-show": (roster.MemberView, {}),
-    "member-revoke": (roster.RevocationAnswer, DRY),
-    "member-reinstate": (None, {"host": str, "state": str}),
-    "invite-create": (console_api.InviteCreated, {}),
+    "member-revoke": (roster.RevocationAnswer, DRY | CHANGED),
+    "member-reinstate": (None, {"host": str, "state": str} | CHANGED),
+    "invite-create": (console_api.InviteCreated, CHANGED),
     "invite-list": (enrollment.InviteListView, {}),
-    "invite-revoke": (None, {"invite_id": str, "state": str}),
-    "enrollment": (enrollment.EnrollmentView, {}),
+    "invite-revoke": (
+        None,
+        {"invite_id": str, "state": str, "members": list[str], "changed": bool},
+    ),
+    "enrollment": (enrollment.EnrollmentView, CHANGED),
     "approval-list": (approval.ApprovalListView, {}),
     "approval-show": (approval.ApprovalView, {}),
-    "approval-approve": (approval.ApprovalView, {}),
-    "approval-deny": (approval.ApprovalView, {}),
+    "approval-approve": (approval.ApprovalView, CHANGED),
+    "approval-deny": (approval.ApprovalView, CHANGED),
     "ca-show": (authority.CAInfoView, {"host": str, "role": str, "primary": str}),
-    "ca-unlock": AUTHORITY,
-    "ca-lock": AUTHORITY,
+    "ca-unlock": (authority.CAInfoView, CHANGED),
+    "ca-lock": (authority.CAInfoView, CHANGED),
     "ca-renew": AUTHORITY,
     "ca-request": (None, {"file": str, "next": list[str]}),
     "ca-install": (authority.CAInfoView, {}),
-    "ca-reissue": (authority.CAInfoView, {"reissued": bool}),
+    "ca-reissue": (authority.CAInfoView, {"reissued": bool} | CHANGED),
     "ca-slot-list": (None, {"state": str, "slots": list[authority.KeySlotView]}),
-    "ca-slot-add": (slot.KeySlotChangeReply, {}),
-    "ca-slot-remove": (slot.KeySlotChangeReply, {}),
+    "ca-slot-add": (slot.KeySlotChangeReply, CHANGED),
+    "ca-slot-remove": (slot.KeySlotChangeReply, CHANGED),
     "ca-policy-show": (policy.PolicyView, {}),
     "ca-policy-set": (policy.PolicyView, DRY),
-    "ca-rollover": (rollover.RolloverView, {}),
+    "ca-rollover": (rollover.RolloverView, CHANGED),
     "ca-export": (None, {"pem": str, "file": str, "crl_number": int}),
-    "ca-destroy": (backup.DestroyResult, {}),
+    "ca-destroy": (backup.DestroyResult, CHANGED),
     "ledger-migrate": (cross_sign_and_migrate.LedgerMigrationResult, {}),
     "guest-sign": GUEST_CERTIFICATE,
     "guest-make": GUEST_CERTIFICATE,
     "guest-invite": (acme.GuestEABCredentials, {"directory": str}),
     "guest-list": (None, {"guests": list[guests.GuestListEntry]}),
     "guest-show": GUEST,
-    "guest-names": GUEST,
-    "guest-grant": GUEST,
-    "guest-probe": GUEST,
+    "guest-names": (guests.GuestView, CHANGED),
+    "guest-grant": (guests.GuestView, CHANGED),
+    "guest-probe": (guests.GuestView, CHANGED),
     "guest-revoke": (
         None,
-        dict.fromkeys(("guest", "serial", "account", "state"), str) | {"checks": CheckReach | None},
+        dict.fromkeys(("guest", "serial", "account", "state"), str)
+        | {"checks": CheckReach | None}
+        | CHANGED,
     ),
     "cert-add": (
         None,
-        {"service": str, "not_after": UnixSeconds, "files": str, "served": str, "setup": str},
+        {"service": str, "not_after": UnixSeconds, "files": str, "served": str, "setup": str}
+        | CHANGED,
     ),
-    "cert-remove": (None, {"service": str, "state": str}),
+    "cert-remove": (None, {"service": str, "state": str} | CHANGED),
     "cert-list": (None, {"services": list[SERVICE_CERTIFICATE]}),  # type: ignore[valid-type]  # created by defstruct
     "cert-list-all": (None, {"certificates": list[inventory.CertificateListEntry]}),
     "cert-revoke": (
@@ -237,18 +244,19 @@ ANSWERS: dict[str, Shape] = {
         {"host_key": str, "allow": dict[str, list[str]]}
         | dict.fromkeys(("files", "host_ca", "user_ca", "consequences", "warnings"), list[str])
         | {"endpoints": list[dict[str, str | int]]}
-        | DRY,
+        | DRY
+        | CHANGED,
     ),
     "ssh-disable": (None, {"changed": bool}),
     "ssh-sign": (ssh.SSHUserCertificate, {"file": str}),
     "ssh-list": (ssh.SSHCertificatesView, {}),
-    "ssh-revoke": (ssh.SSHRevocationAnswer, {}),
-    "ssh-revoke-ca": (ssh.SSHCARevocationAnswer, {"dry_run": bool}),
+    "ssh-revoke": (ssh.SSHRevocationAnswer, CHANGED),
+    "ssh-revoke-ca": (ssh.SSHCARevocationAnswer, {"dry_run": bool} | CHANGED),
     "ssh-export": (None, {"what": str, "base64": str}),
     "hook-list": (console_api.HooksView, {}),
-    "hook-add": (None, {"name": str} | DRY),
+    "hook-add": (None, {"name": str} | DRY | CHANGED),
     "hook-allow": (None, {"name": str, "verb": str, "units": list[str]}),
-    "hook-remove": (None, {"name": str} | DRY),
+    "hook-remove": (None, {"name": str} | DRY | CHANGED),
     "hook-test": (console_api.HookTestResult, {}),
     "hook-log": (console_api.HookRunsView, {}),
     "notify-list": (notice.NotificationsView, {}),
@@ -279,8 +287,8 @@ ANSWERS: dict[str, Shape] = {
         },
     ),
     "trust-status": (None, TRUST),
-    "trust-install": (None, TRUST | DRY),
-    "trust-uninstall": (None, TRUST | DRY),
+    "trust-install": (None, TRUST | DRY | CHANGED),
+    "trust-uninstall": (None, TRUST | DRY | CHANGED),
     "audit-show": (audit.AuditView, {}),
     "audit-export": (None, {"file": str, "rows": int, "last": int}),
     "backup-create": (backup.BackupView, {}),
@@ -290,17 +298,18 @@ ANSWERS: dict[str, Shape] = {
     "dashboard-grant": (dashboard.GrantResult, {}),
     "dashboard-withdraw": (dashboard.WithdrawResult, {}),
     "dashboard-list": (dashboard.ListResult, {}),
-    "token-create": (token.TokenCreated, {}),
+    "token-create": (token.TokenCreated, CHANGED),
     "token-list": (token.TokensView, {}),
-    "token-revoke": (None, {"name": str, "state": str}),
+    "token-revoke": (None, {"name": str, "state": str} | CHANGED),
     "open": (console_api.DashboardLoginLink, {}),
     "event": (audit.AuditLogEntry, {}),
     "reload": (
         None,
         {"restarted": list[RESTARTED], "taken_over": list[str], "took_s": float, "ca_locked": bool}  # type: ignore[valid-type]  # created by defstruct
-        | DRY,
+        | DRY
+        | CHANGED,
     ),
-    "leave": (None, {"host": str, "mesh": str, "told": bool, "aside": str}),
+    "leave": (None, {"host": str, "mesh": str, "told": bool, "aside": str} | CHANGED),
     "init": (
         authority.CreateMeshResult,
         dict.fromkeys(
@@ -311,13 +320,14 @@ ANSWERS: dict[str, Shape] = {
             "profile": make_optional_field_type(str),
             "home": str,
             "next": list[str],
+            "changed": bool,
             "passphrase": make_optional_field_type(str),
         },
     ),
-    "join": (None, {"state": str} | dict.fromkeys(JOINED, make_optional_field_type(Any))),
+    "join": (None, {"state": str} | CHANGED | dict.fromkeys(JOINED, make_optional_field_type(Any))),
     "member-reach": (roster.RevocationAnswer, {"complete": bool}),
-    "member-names": (None, {"host": str, "names": list[str]} | DRY),
-    "member-rename": (None, {"before": str, "host": str, "names": list[str]} | DRY),
+    "member-names": (None, {"host": str, "names": list[str]} | DRY | CHANGED),
+    "member-rename": (None, {"before": str, "host": str, "names": list[str]} | DRY | CHANGED),
     "enrollment-rotate-totp": (
         None,
         {
@@ -346,9 +356,10 @@ ANSWERS: dict[str, Shape] = {
             "state": make_optional_field_type(str),
             "ready": make_optional_field_type(bool),
         }
-        | {"reason": make_optional_field_type(str), "hint": make_optional_field_type(str)},
+        | {"reason": make_optional_field_type(str), "hint": make_optional_field_type(str)}
+        | CHANGED,
     ),
-    "standby-remove": (None, {"host": str}),
+    "standby-remove": (None, {"host": str} | CHANGED),
     "standby-sync": (None, {"detail": str}),
     "standby-promote": (
         standby.PromotionAnswer,
@@ -357,11 +368,13 @@ ANSWERS: dict[str, Shape] = {
             "primary": make_optional_field_type(bool),
             "took_s": make_optional_field_type(float),
             "withheld": make_optional_field_type(str),
-        },
+        }
+        | CHANGED,
     ),
     "standby-step-down": (
         standby.StepDownAnswer,
-        {"took_over": make_optional_field_type(bool), "took_s": make_optional_field_type(float)},
+        {"took_over": make_optional_field_type(bool), "took_s": make_optional_field_type(float)}
+        | CHANGED,
     ),
     "audit-verify": (
         None,
@@ -378,8 +391,8 @@ ANSWERS: dict[str, Shape] = {
     ),
     "backup-verify": RESTORED,
     "backup-restore": RESTORED,
-    "service-install": (None, SERVICE),
-    "service-uninstall": (None, SERVICE),
+    "service-install": (None, SERVICE | CHANGED),
+    "service-uninstall": (None, SERVICE | CHANGED),
     "service-status": (
         None,
         {"installed": bool}
@@ -389,7 +402,7 @@ ANSWERS: dict[str, Shape] = {
     ),
     "worker-enroll": (remote_workers.RemoteWorkerView, DRY | {"listen": str}),
     "worker-list": (remote_workers.RemoteWorkersView, {}),
-    "worker-revoke": (remote_workers.RemoteWorkerView, DRY),
+    "worker-revoke": (remote_workers.RemoteWorkerView, DRY | CHANGED),
 }
 
 

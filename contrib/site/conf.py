@@ -28,6 +28,7 @@ CONTENTS = {
         *(
             "install",
             "hosts",
+            "fleet",
             "services",
             "recipes",
             "renewal",

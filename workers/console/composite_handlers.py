@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Iterator
 from pathlib import Path
 
-from broker.errors import NotFoundError
+from broker.errors import ForbiddenError, NotFoundError
 from broker.runtime.paths import Paths
 from broker.settings.hooks import (
     HOOK_FILE_TIMEOUT_MS,
@@ -55,6 +55,11 @@ class LocalNodeAPIHandler:
         secret_bytes = self._secrets.generate(request.request_id, secrets.token_bytes(SECRET_BYTES))
         secret = base64.urlsafe_b64encode(secret_bytes).decode().rstrip("=")
         body = request.get_typed_body(wire.CreateInviteBody)
+        if body.uses and request.caller.lacks_admin_scope:
+            raise ForbiddenError(
+                "creating a reusable invite requires the admin scope",
+                hint="create a single-use invite for each host instead",
+            )
         ttl_s = self._settings.enrollment.invite_ttl.s
         broker_request = logic.build_invite_request(body, secret, request.caller.operator, ttl_s)
         view = await broker.ask(

@@ -3,6 +3,8 @@
 import hashlib
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from broker.errors import ForbiddenError, MalformedMessageError, UnavailableError
 from broker.settings.advertised_addresses import join_host_port
 from broker.settings.sections import HookSettings
@@ -11,10 +13,11 @@ from broker.wire import console_api
 from broker.wire.enrollment import CreateInvite, InviteView
 from broker.wire.invite import encode_invite
 from broker.wire.json_files import decode_json
-from broker.wire.mesh_api import InviteTicket
-from broker.wire.node import StatusView
+from broker.wire.mesh_api import InviteEndpoint, InviteTicket
+from broker.wire.node import NodeEndpoint, StatusView
 
 ROOT_UID = 0
+QR_LENGTH_MAX = 2_000
 RUN_LINE_BYTES_MAX = 65_536
 
 
@@ -43,6 +46,9 @@ def build_invite_request(
         ttl_s=body.ttl_s or default_ttl_s,
         operator=operator,
         rejoin=body.rejoin,
+        uses=body.uses,
+        networks=body.networks,
+        approve=body.approve,
     )
 
 
@@ -73,7 +79,7 @@ def build_invite_with_secret(view: InviteView, secret: str) -> console_api.Invit
         server_name=view.primary.server_name,
     )
     return console_api.InviteCreated(
-        invite=encode_invite(ticket),
+        invite=encode_invite(_add_standbys(ticket, view.standbys)),
         invite_id=view.invite_id,
         host=view.host,
         sans=view.sans,
@@ -82,7 +88,20 @@ def build_invite_with_secret(view: InviteView, secret: str) -> console_api.Invit
         pin=view.pin,
         mesh_id=view.mesh_id,
         places=tuple(join_host_port(address, ticket.enroll_port) for address in ticket.addresses),
+        uses=view.uses,
+        networks=view.networks,
+        approve=view.approve,
     )
+
+
+def _add_standbys(ticket: InviteTicket, standbys: Iterable[NodeEndpoint]) -> InviteTicket:
+    """Add the standbys to a ticket, as far as it still fits into a QR code."""
+    for standby in standbys:
+        added = InviteEndpoint(standby.addresses, standby.enroll_port, standby.server_name)
+        longer = replace(ticket, standbys=(*ticket.standbys, added))
+        if len(encode_invite(longer)) <= QR_LENGTH_MAX:
+            ticket = longer
+    return ticket
 
 
 def build_certificate_view(

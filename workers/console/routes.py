@@ -74,7 +74,7 @@ def build_local_node_routes(handler: LocalNodeAPIHandler) -> tuple[Route, ...]:
         Route(
             method="POST",
             path="/v1/invites",
-            summary="Create a single-use invite. Its secret is returned only once.",
+            summary="Create an invite. Its secret is returned only once.",
             body=console_api.CreateInviteBody,
             reply=console_api.InviteCreated,
             serve=handler.create_invite,

@@ -70,9 +70,11 @@ class CAClient(msgspec.Struct):
         verifier = self.verifier = KeyHolderVerifier(
             self.root, self._list_candidate_urls(BUNDLE_PATH), self.target.server_name
         )
-        if self.target.server_name is not None:
+        if self.target.server_name is not None and not self.target.pattern:
             return answer
         self.primary = verifier.get_verified_primary_endpoint(answer.primary)
+        if self.target.pattern:
+            return answer
         if answer.open or self.primary is None:
             return answer
         try:

@@ -67,6 +67,8 @@ class JoinAttempt:
         self._wait = wait
         self._tickets = TicketFile(paths)
         self._clock_warning = ""
+        self._deadline_ms = 0
+        self._emitted: list[dict[str, Any]] = []
 
     def run(self, request: logic.EnrollRequest) -> int:
         """Run the join and return the exit status. Raise MeshError if it fails."""
@@ -81,8 +83,54 @@ class JoinAttempt:
             request.host or self._settings.node.name or get_short_host_name()
         )
         target = logic.build_join_target(request, host)
-        ca = _connect_to_ca(target)
-        self._emit({"kind": "fingerprint", "pin": compute_sha256_fingerprint(ca.root)})
+        self._deadline_ms = boottime_ms() + int(request.wait_s * 1000)
+        while True:
+            try:
+                return self._try_each_key_holder(target, request)
+            except errors.MeshError as error:
+                # A template joins only once, so it must outlast a failover or a slow network.
+                if not target.pattern or not logic.is_transient_error(error):
+                    raise
+                if boottime_ms() < self._deadline_ms:
+                    self._emit_once({"kind": "retrying", "detail": error.detail})
+                if self._pause(max(logic.RETRY_MS, error.retry_after_ms)):
+                    raise
+
+    def _pause(self, duration_ms: int) -> bool:
+        """Wait before the next request. Return True if the time is up or the process must stop."""
+        left_ms = self._deadline_ms - boottime_ms()
+        return left_ms <= 0 or self._wait(min(left_ms, duration_ms))
+
+    def _emit_once(self, message: dict[str, Any]) -> None:
+        """Emit a progress message, unless an earlier attempt did."""
+        if message not in self._emitted:
+            self._emitted.append(message)
+            self._emit(message)
+
+    def _try_each_key_holder(self, target: logic.JoinTarget, request: logic.EnrollRequest) -> int:
+        """Join through the first node in the invite that leads to the primary."""
+        failures: list[errors.MeshError] = []
+        for candidate in target.list_candidates():
+            try:
+                return self._join_through(_connect_to_ca(candidate), request)
+            except errors.PinMismatchError as error:  # another mesh may have the address now
+                failures.append(error)
+            except errors.MeshError as error:
+                if not logic.is_transient_error(error):
+                    raise
+                failures.append(error)
+        # The answer of one of this mesh's nodes says more than the silence of another.
+        raise min(
+            failures,
+            key=lambda error: (
+                isinstance(error, errors.PinMismatchError),
+                isinstance(error, errors.PeerUnreachableError),
+            ),
+        )
+
+    def _join_through(self, ca: CAClient, request: logic.EnrollRequest) -> int:
+        target, host = ca.target, ca.target.host
+        self._emit_once({"kind": "fingerprint", "pin": compute_sha256_fingerprint(ca.root)})
         if request.probe:
             return Exit.OK
         self._clock_warning = logic.check_clock_skew_and_invite_expiry(
@@ -102,7 +150,7 @@ class JoinAttempt:
                 hint="open it on the CA (certmesh enrollment open), or ask for an invite: "
                 f"certmesh invite create {target.host}",
             )
-        return self._request_and_install_certificate(ca, ticket, request.wait_s)
+        return self._request_and_install_certificate(ca, ticket)
 
     def _report_ca_root_fingerprint(self, request: logic.EnrollRequest) -> int:
         address, port = logic.parse_ca_url(request.url)
@@ -116,7 +164,7 @@ class JoinAttempt:
         return Exit.OK
 
     def _request_and_install_certificate(
-        self, ca: CAClient, ticket: logic.SavedJoinState | None, wait_s: float
+        self, ca: CAClient, ticket: logic.SavedJoinState | None
     ) -> int:
         ensure_private_directory(self._paths.data)
         store = CertificateStore(
@@ -140,7 +188,7 @@ class JoinAttempt:
             ticket = msgspec.structs.replace(ticket, ticket_id=answer.ticket_id)
             self._tickets.save(ticket)
             self._emit_pending_approval_message(ticket, csr, answer)
-            answer = self._wait_for_approval(ca, ticket, answer, wait_s)
+            answer = self._wait_for_approval(ca, ticket, answer)
         if answer.issued is None:
             self._emit({"kind": "waiting", "host": ticket.host, "ticket_id": ticket.ticket_id})
             return Exit.WAITING
@@ -165,20 +213,17 @@ class JoinAttempt:
             raise
 
     def _wait_for_approval(
-        self, ca: CAClient, ticket: logic.SavedJoinState, answer: JoinAnswer, wait_s: float
+        self, ca: CAClient, ticket: logic.SavedJoinState, answer: JoinAnswer
     ) -> JoinAnswer:
-        """Poll until the certificate is issued, `wait_s` passes, or the process is stopped."""
-        deadline_ms = boottime_ms() + int(wait_s * 1000)
+        """Poll until the certificate is issued, the time is up, or the process is stopped."""
         while answer.issued is None:
-            left_ms = deadline_ms - boottime_ms()
-            if left_ms <= 0 or self._wait(
-                min(left_ms, logic.clamp_poll_interval_ms(answer.retry_after_ms))
-            ):
+            if self._pause(logic.clamp_poll_interval_ms(answer.retry_after_ms)):
                 break
             try:
                 answer = self._poll_join_status(ca, ticket)
             except errors.MeshError as error:
-                if not logic.is_transient_error(error):
+                # With a reusable invite, `run` looks for the new primary and resumes there.
+                if ca.target.pattern or not logic.is_transient_error(error):
                     raise
         return answer
 
@@ -196,7 +241,7 @@ class JoinAttempt:
         spki = get_spki_der(x509.load_der_x509_csr(csr))
         phrase = derive_verification_words(spki, ticket.pin, ticket.nonce, load_wordlist())
         message = {"kind": "pending", "host": ticket.host, "ticket_id": ticket.ticket_id}
-        self._emit(
+        self._emit_once(
             {
                 **message,
                 "words": phrase,

@@ -9,14 +9,15 @@ from typing import Literal
 from urllib.parse import urlsplit
 
 import msgspec
+from msgspec.structs import replace
 
 from broker import errors
 from broker.display.formatting import format_rfc3339
 from broker.runtime.exit_codes import Exit
 from broker.units import UnixSeconds
 from broker.wire.enrollment import JoinAnswer
-from broker.wire.invite import decode_invite
-from broker.wire.mesh_api import InviteTicket, JoinBody
+from broker.wire.invite import decode_invite, is_for_host, is_pattern
+from broker.wire.mesh_api import InviteEndpoint, InviteTicket, JoinBody
 from broker.wire.node import Membership, NodeEndpoint
 
 ENROLL_PORT = 7642
@@ -27,6 +28,8 @@ UNKNOWN_SERVER = "ca"
 POLL_MS_MIN = 200
 POLL_MS_MAX = 10_000
 DEFAULT_POLL_MS = 1000
+RETRY_MS = 3000
+"""The pause before another attempt to reach the CA with a reusable invite."""
 
 MAX_CLOCK_BEHIND_S = 60
 """Certificates are backdated by this much.
@@ -61,9 +64,14 @@ REJECTION_CODES = frozenset(
 """Errors for which retrying the same request cannot succeed."""
 
 TRANSIENT_CODES = frozenset(
-    {errors.ErrorCode.CA_LOCKED, errors.ErrorCode.NOT_PRIMARY, errors.ErrorCode.STORAGE}
+    {
+        errors.ErrorCode.CA_LOCKED,
+        errors.ErrorCode.NOT_PRIMARY,
+        errors.ErrorCode.STORAGE,
+        errors.ErrorCode.WITHHELD,
+    }
 )
-"""Errors that do not end the wait for approval, in addition to all retryable errors."""
+"""Errors that do not end a wait, in addition to all retryable errors."""
 
 
 class EnrollRequest(msgspec.Struct, frozen=True):
@@ -117,6 +125,8 @@ class JoinTarget(msgspec.Struct, frozen=True):
         method: The type of credential.
         secret: The credential. May be empty when resuming a pending join.
         until: When the invite expires.
+        pattern: The names that a reusable invite admits. Such an invite survives a failover.
+        standbys: Where else to ask if the CA does not answer at `addresses`.
     """
 
     addresses: tuple[str, ...]
@@ -128,6 +138,18 @@ class JoinTarget(msgspec.Struct, frozen=True):
     method: Method
     secret: str
     until: UnixSeconds | None = None
+    pattern: str = ""
+    standbys: tuple[InviteEndpoint, ...] = ()
+
+    def list_candidates(self) -> list["JoinTarget"]:
+        """Return this target, followed by one for each standby."""
+        others = (
+            replace(
+                self, addresses=one.addresses, port=one.enroll_port, server_name=one.server_name
+            )
+            for one in self.standbys
+        )
+        return [self, *others]
 
     @property
     def invite_secret_hash(self) -> str:
@@ -183,9 +205,10 @@ def check_clock_skew_and_invite_expiry(
     if local_time <= now - MAX_CLOCK_BEHIND_S or local_time > not_after:
         raise errors.ClockSkewError(f"{clocks}; nothing was sent", hint=CLOCK_HINT)
     if target.until is not None and now >= target.until:
+        arguments = f"'{target.pattern}' --uses N" if target.pattern else target.host
         raise errors.InviteExpiredError(
-            f"this invite for {target.host} expired {now - target.until} s ago",
-            hint=f"create a new one on the CA: certmesh invite create {target.host}",
+            f"this invite for {target.pattern or target.host} expired {now - target.until} s ago",
+            hint=f"create a new one on the CA: certmesh invite create {arguments}",
         )
     return f"{clocks}; one of the clocks is wrong" if local_time - now >= MAX_CLOCK_AHEAD_S else ""
 
@@ -193,11 +216,11 @@ def check_clock_skew_and_invite_expiry(
 def _build_join_target_from_invite(
     ticket: InviteTicket, request: EnrollRequest, host: str
 ) -> JoinTarget:
-    if ticket.host != host:
+    if not is_for_host(ticket.host, host):
         raise errors.NameNotAllowedError(
             f"this invite is for {ticket.host}, but this host is {host}; it was not sent",
-            hint=f"use --node-name {ticket.host}, or create a new invite: certmesh "
-            f"invite create {host}",
+            hint=f"use --node-name {ticket.host.replace('*', 'NAME')}, or create a new invite: "
+            f"certmesh invite create {host}",
         )
     name = None if ticket.server_name in {"", UNKNOWN_SERVER} else ticket.server_name
     sans = request.sans or ticket.sans
@@ -211,6 +234,8 @@ def _build_join_target_from_invite(
         method="invite",
         secret=ticket.secret,
         until=ticket.expires_at,
+        pattern=ticket.host if is_pattern(ticket.host) else "",
+        standbys=ticket.standbys,
     )
 
 
@@ -266,7 +291,7 @@ def clamp_poll_interval_ms(retry_after_ms: int) -> int:
 
 
 def is_transient_error(error: errors.MeshError) -> bool:
-    """Return whether to keep waiting for approval after `error`."""
+    """Return whether to keep waiting after `error`."""
     return error.retryable or error.code in TRANSIENT_CODES
 
 

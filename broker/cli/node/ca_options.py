@@ -31,13 +31,14 @@ network_option = click.option(
 
 
 class CAOptions(msgspec.Struct, frozen=True):
-    """The options of `init` that end up in the CA certificates."""
+    """The options of `init` that decide what the CA signs."""
 
     domains: tuple[str, ...]
     networks: tuple[str, ...]
     crl_url: str
     critical_constraints: bool
     constrain_root: bool
+    host_domain: str = ""
 
 
 def prompt_for_domains(ctx: CLIContext, defaults: tuple[str, ...]) -> tuple[str, ...]:
@@ -46,6 +47,15 @@ def prompt_for_domains(ctx: CLIContext, defaults: tuple[str, ...]) -> tuple[str,
         ctx.screen.print_note(f"The CA may sign names under {', '.join(defaults)}.")
     answer = ask_text(ctx, "Other domains, such as lan or home.example.com", NO_DOMAIN)
     return tuple(word for word in answer.replace(",", " ").split() if word.lower() != NO_DOMAIN)
+
+
+def prompt_for_host_domain(ctx: CLIContext, domains: tuple[str, ...]) -> str:
+    """Ask for the domain under which every host gets a name. Return "" if there is no terminal."""
+    if not ctx.is_interactive or ctx.yes:
+        return ""
+    question = "Domain that your network gives to hosts, as in nas.lan"
+    answer = ask_text(ctx, question, domains[0] if domains else NO_DOMAIN).strip()
+    return "" if answer.lower() == NO_DOMAIN else answer
 
 
 def require_existing_ca_matches(directory: Path, options: CAOptions) -> None:
@@ -76,9 +86,10 @@ def require_existing_ca_matches(directory: Path, options: CAOptions) -> None:
             hint="to replace the root: certmesh ca rollover start --constrain-root",
         )
     permitted = ca_certificate.list_permitted_subtrees(issuing)
+    domains = (*options.domains, *filter(None, [options.host_domain.lstrip("*.")]))
     missing = [
         f"{option} {shlex.quote(value)}"
-        for option, values in (("--domain", options.domains), ("--network", options.networks))
+        for option, values in (("--domain", domains), ("--network", options.networks))
         for value in values
         if not any(_is_within(value, subtree) for subtree in permitted)
     ]

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import read_leaf_summary
-from broker.cli.node.home import SettingValues, convert_tuple_to_toml_list
+from broker.cli.node.home import NODE_NAME_KEY, SettingValues, convert_tuple_to_toml_list
 from broker.cli.node.settings_file import parse_toml, read_settings_text
 from broker.clock import wall_clock_s
-from broker.errors import MeshError
+from broker.errors import MeshError, MeshExistsError
 from broker.wire.json_files import decode_json
 from broker.wire.mesh_api import InviteTicket
 from broker.wire.node import GetNode, Membership
@@ -23,10 +23,13 @@ def find_membership_from_earlier_init(
     ctx: CLIContext, name: str, requested: SettingValues
 ) -> Membership | None:
     """Return the membership if this node holds the CA of mesh `name` (any mesh if empty)."""
-    membership = _load_membership_if_settings_match(ctx, requested)
+    membership = _load_membership(ctx)
     if membership is None or not ctx.paths.authority.exists():
         return None
-    return membership if name.strip().lower() in ("", membership.mesh_name) else None
+    if name.strip().lower() not in ("", membership.mesh_name):
+        return None
+    _require_settings_match(ctx, membership, requested)
+    return membership
 
 
 def find_membership_from_earlier_join(
@@ -40,16 +43,20 @@ def find_membership_from_earlier_join(
         pin: The CA fingerprint. If it is empty and there is no invite, any mesh matches.
         requested: The settings from command-line options.
     """
-    membership = _load_membership_if_settings_match(ctx, requested)
+    membership = _load_membership(ctx)
     if membership is None or not _is_own_certificate_still_valid(ctx, membership):
         return None
     if ticket is None:
-        return membership if pin in ("", membership.pin) else None
-    is_same = (ticket.mesh or membership.mesh_id, ticket.host) == (
-        membership.mesh_id,
-        membership.host,
-    )
-    return membership if is_same or was_joined_with_invite(membership, ticket) else None
+        is_same = pin in ("", membership.pin)
+    else:
+        is_same = was_joined_with_invite(membership, ticket) or (
+            (ticket.mesh or membership.mesh_id, ticket.host)
+            == (membership.mesh_id, membership.host)
+        )
+    if not is_same:
+        return None
+    _require_settings_match(ctx, membership, requested)
+    return membership
 
 
 def was_joined_with_invite(membership: Membership, ticket: InviteTicket) -> bool:
@@ -62,26 +69,37 @@ def is_blank_invite(args: Sequence[str]) -> bool:
     return bool(args) and not "".join(args).strip()
 
 
-def _load_membership_if_settings_match(
-    ctx: CLIContext, requested: SettingValues
-) -> Membership | None:
-    """Return this node's membership if it has one and its settings match `requested`.
-
-    Unreadable files yield None; the code that runs next reports the error.
-    """
-    file = ctx.settings_file
-    if not file.exists():
-        return None
+def _load_membership(ctx: CLIContext) -> Membership | None:
+    """Return this node's membership, or None. The code that runs next reports unreadable files."""
     try:
-        raw = parse_toml(read_settings_text(file), str(file))
-        membership = decode_json(ctx.paths.membership.read_bytes(), Membership)
+        return decode_json(ctx.paths.membership.read_bytes(), Membership)
     except (OSError, MeshError):
         return None
-    settings_match = all(
-        raw.get(section, {}).get(key) == convert_tuple_to_toml_list(value)
+
+
+def _require_settings_match(
+    ctx: CLIContext, membership: Membership, requested: SettingValues
+) -> None:
+    """Raise `MeshExistsError` if the options ask for settings that the node does not have."""
+    raw = parse_toml(read_settings_text(ctx.settings_file), str(ctx.settings_file))
+    differing = {
+        (section, key): value
         for (section, key), value in requested.items()
+        if raw.get(section, {}).get(key) != convert_tuple_to_toml_list(value)
+    }
+    if not differing:
+        return
+    names = [".".join(name) for name in differing]
+    hint = "to change a setting: " + ctx.format_command(f"config set {names[0]} VALUE")
+    if NODE_NAME_KEY in differing:
+        hint = (
+            f"on the primary: certmesh member rename {membership.host} {differing[NODE_NAME_KEY]}"
+        )
+    raise MeshExistsError(
+        f"the node in {ctx.home} already belongs to a mesh, with another {', '.join(names)}; "
+        "nothing was changed",
+        hint=hint,
     )
-    return membership if settings_match else None
 
 
 def _is_own_certificate_still_valid(ctx: CLIContext, membership: Membership) -> bool:

@@ -46,6 +46,7 @@ ONE_SHOT_EVENTS: tuple[NoticeEvent, ...] = (
     "merge.review",
     "revocation.recovered",
     "guest.registered",
+    "member.joined",
     "redundancy.restored",
 )
 """Events that are deleted once notified, because they have no resolution."""

@@ -177,6 +177,14 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             impact="The user cannot log in with it from then on.",
             hint="{detail}",
         ),
+        "member.joined": AlertText(
+            severity="info",
+            summary="{host} joined with a reusable invite",
+            many="{count} hosts joined with reusable invites",
+            impact="Anyone who can read the invite can enroll a host with a matching name.",
+            hint="if you do not know it: certmesh member show {host}, then certmesh invite revoke "
+            "ID and certmesh member revoke {host}",
+        ),
         "guest.registered": AlertText(
             severity="info",
             summary="a new ACME client registered with the EAB key of guest {host}",

@@ -112,6 +112,19 @@ def _describe_revoked_invite(
     return summary, (f"if it should not be a member: certmesh member revoke {kept.host}",)
 
 
+def _describe_overused_invite(
+    subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
+) -> ConflictText:
+    summary = (
+        f"the invite for {kept.value} was used on both sides of the partition, and enrolled more "
+        f"hosts than its limit of {lost.value}; all were kept"
+    )
+    return summary, (
+        "check for unfamiliar hosts: certmesh member list",
+        f"to revoke all its hosts: certmesh invite revoke {short_id(subject)} --members",
+    )
+
+
 def _build_reenrollment_instructions(
     name: str, lost: MergeConflictSideView, condition: str
 ) -> tuple[str, ...]:
@@ -267,6 +280,7 @@ _DESCRIBERS: dict[
     "restored": _describe_restored_host,
     "invite": _make_credential_describer("the same invite"),
     "withdrawn": _describe_revoked_invite,
+    "overused": _describe_overused_invite,
     "totp": _make_credential_describer("the same TOTP code"),
     "policy": _describe_policy_conflict,
     "enrollment": _describe_enrollment_conflict,

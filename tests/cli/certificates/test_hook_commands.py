@@ -70,7 +70,12 @@ def test_hook_add_and_remove_dry_run_validate_but_change_nothing(
     gone = certmesh("hook", "remove", "old", "--dry-run")
     assert (gone.status, gone.out) == (Exit.OK, "would remove hook old\n")
     body = certmesh("hook", "remove", "old", "--dry-run", "--json").body
-    assert body == {"schema": "certmesh.hook-remove/1", "name": "old", "dry_run": True}
+    assert body == {
+        "schema": "certmesh.hook-remove/1",
+        "name": "old",
+        "changed": True,
+        "dry_run": True,
+    }
     assert paths.settings.read_bytes() == before
 
 

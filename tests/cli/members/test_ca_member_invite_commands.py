@@ -336,7 +336,12 @@ def test_enrollment_open_and_close_send_new_state(
 ) -> None:
     certmesh("enrollment", "close" if is_open else "open")
     result = certmesh(*line.split(), "--json")
-    assert result.body == {"schema": "certmesh.enrollment/1", "open": is_open, "approval": False}
+    assert result.body == {
+        "schema": "certmesh.enrollment/1",
+        "open": is_open,
+        "approval": False,
+        "changed": True,
+    }
     assert certmesh("enrollment", "show", "--json").body["open"] is is_open
 
 

@@ -1,6 +1,9 @@
 """The options of `certmesh init` that decide what the CA may sign."""
 
+import re
+import sqlite3
 import tomllib
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -59,14 +62,46 @@ def test_init_applies_constrain_root_critical_constraints_and_crl_url_options(
 
 def test_interactive_init_prompts_for_permitted_domains(home: Path) -> None:
     words = ("--home", str(home), "init", "home", *LOCAL)
-    status, shown = run_cli_on_pseudo_terminal(words, b"just-me\nlan, fritz.box\n")
+    status, shown = run_cli_on_pseudo_terminal(words, b"just-me\nlan, fritz.box\n\n\n")
     assert status == Exit.OK, shown
     assert {"lan", "fritz.box"} < {*list_permitted_subtrees(load_ca_certificates(home)[1])}
+    assert b"HOST.lan, HOST.home.internal" in shown
+
+
+def test_host_domain_is_permitted_and_given_to_the_first_node(
+    home: Path, certmesh: Certmesh
+) -> None:
+    body = certmesh("--json", "init", "home", "--host-domain", "LAN", *LOCAL).body
+    assert (body["host_domain"], body["changed"]) == ("lan", True)
+    assert "lan" in list_permitted_subtrees(load_ca_certificates(home)[1])
+    with closing(sqlite3.connect(home / "ledger.db")) as ledger:
+        assert '"atlas.lan"' in ledger.execute("SELECT sans FROM members").fetchone()[0]
+
+
+def test_repeated_init_succeeds_only_if_the_mesh_is_as_requested(certmesh: Certmesh) -> None:
+    first = ("init", "home", "--profile", "just-me", "--host-domain", "lan", *LOCAL)
+    assert certmesh(*first).status == Exit.OK
+    for same in (first, ("init", "--no-approval"), ("init", "--profile", "solo")):
+        assert certmesh("--json", *same).body["changed"] is False
+    for options, advice in {
+        ("--profile", "org"): "ca policy set profile=my-organization; .* enrollment close$",
+        ("--profile", "team", "--attended"): "set profile=my-team unattended=no$",
+        ("--approval",): "ca policy set approval=yes$",
+        ("--closed",): "enrollment close$",
+        ("--host-domain", "home.arpa"): "ca policy set host_domain=home.arpa$",
+        ("--host-domain", "corp"): "ca reissue --domain corp$",
+        ("--request", "ca.csr"): "ca request ca.csr$",
+        ("--setting", "log.level=debug"): "config set log.level",
+    }.items():
+        result = certmesh("--json", "init", "home", *options)
+        assert result.status == Exit.CONFLICT, options
+        assert re.search(advice, result.body["hint"]), result.body
 
 
 @pytest.mark.parametrize(
     ("option", "value", "expected"),
     [
+        ("--host-domain", "local", "cannot be the host domain"),
         ("--domain", "my_lan", "'_'"),
         ("--network", "100.64.0.1/10", "use 100.64.0.0/10"),
         ("--setting", 'node.sans=["web.lan"]', "repeat init with --domain lan"),

@@ -264,6 +264,24 @@ def test_join_uses_host_name_from_invite(
     assert (home / "supervisord.conf").exists()
 
 
+def set_hostname(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setattr(os, "uname", lambda: os.uname_result(("Linux", name, "", "", "")))
+
+
+def test_reusable_invite_joins_under_the_machines_name_if_it_matches(
+    fake_enrollment_program: FakeEnrollmentProgram,
+    certmesh: Certmesh,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    set_hostname(monkeypatch, "db-1")
+    assert certmesh("--json", "join", invite("web-*")).body["code"] == "name_not_allowed"
+    assert not fake_enrollment_program.inputs
+    set_hostname(monkeypatch, "Web-1.lan")
+    fake_enrollment_program.set_output(make_joined_message(host="web-1"))
+    assert certmesh("--json", "join", invite("web-*")).body["changed"] is True
+    assert [given["host"] for given in fake_enrollment_program.inputs] == ["web-1"]
+
+
 def test_join_reads_invite_from_stdin(
     fake_enrollment_program: FakeEnrollmentProgram, certmesh: Certmesh
 ) -> None:

@@ -136,7 +136,7 @@ def test_init_with_just_me_profile_still_configures_the_approval_queue(
 @pytest.mark.long
 def test_init_profile_prompt_describes_each_profile(home: Path) -> None:
     args = ("--home", str(home), "init", "home", "--node-name", "atlas", "--listen", "127.0.0.1")
-    status, shown = run_cli_on_pseudo_terminal(args, b"just-me\n\n")
+    status, shown = run_cli_on_pseudo_terminal(args, b"just-me\n\n\n")
     assert status == Exit.OK, shown
     assert b"Choose a profile" in shown
     assert b"no approval is required" in shown

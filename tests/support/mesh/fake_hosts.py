@@ -36,19 +36,16 @@ CommandResult = subprocess.CompletedProcess[str]
 
 @dataclass(frozen=True)
 class FakeHosts:
-    """Simulated hosts under `directory`. The `tools` directories are added to PATH."""
+    """Simulated hosts under `directory`."""
 
     directory: Path
-    tools: tuple[Path, ...] = ()
 
     def run(self, *argv: str, stdin: str = "") -> CommandResult:
         """Run a command on the management machine."""
-        directories = (self.directory / "bin", *self.tools)
         own = {
-            "PATH": os.pathsep.join((*map(str, directories), os.environ["PATH"])),
+            "PATH": os.pathsep.join((str(self.directory / "bin"), os.environ["PATH"])),
             "CERTMESH_OPERATOR": "ann",
             "HOME": str(self.directory),
-            "ANSIBLE_HOME": str(self.directory / "ansible"),
             "LC_ALL": "C.UTF-8",
         }
         return subprocess.run(
@@ -68,13 +65,12 @@ class FakeHosts:
 
 
 @contextmanager
-def create_fake_hosts(hosts: Sequence[str], port: int, *tools: Path) -> Iterator[FakeHosts]:
+def create_fake_hosts(hosts: Sequence[str], port: int) -> Iterator[FakeHosts]:
     """Create simulated hosts with one loopback address each, and stop their nodes on exit.
 
     Args:
         hosts: The host names.
         port: The enrollment port. The mesh port is `port + 1`.
-        tools: Directories to add to PATH.
     """
     directory = Path(tempfile.mkdtemp(prefix="cm-hosts-", dir="/tmp"))
     settings = " ".join(f"--setting {shlex.quote(setting)}" for setting in SETTINGS)
@@ -91,7 +87,7 @@ def create_fake_hosts(hosts: Sequence[str], port: int, *tools: Path) -> Iterator
     for name, text in scripts.items():
         (directory / "bin" / name).write_text(text)
         (directory / "bin" / name).chmod(0o755)
-    machines = FakeHosts(directory, tools)
+    machines = FakeHosts(directory)
     try:
         yield machines
     finally:

@@ -239,6 +239,9 @@ def invite(request: CreateInvite) -> InviteView:
         mesh_id=MESH_ID,
         primary=endpoint(),
         rejoin=request.rejoin,
+        uses=request.uses,
+        networks=request.networks,
+        approve=bool(request.approve),
     )
 
 

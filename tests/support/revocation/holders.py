@@ -19,7 +19,7 @@ from broker.clock import wall_clock_s
 from broker.errors import NotFoundError
 from broker.wire import acme, guests, ssh
 from broker.wire.base import Ack
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
+from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer, RevokeInvite
 from broker.wire.ids import Service
 from broker.wire.inventory import CertificateRevocation, RevokeCertificate
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
@@ -155,6 +155,29 @@ def _renew_member(node: InProcessNode, holder: Holder, key: Key) -> Certificate:
 def _revoke_member(node: InProcessNode, holder: Holder) -> Withdrawal:
     node.ask(Service.CONSOLE, RevokeMember(holder.label, "stolen", "ann"), RevocationAnswer)
     return Withdrawal("member", _always, _always)
+
+
+# Reusable invites, whose "certificates" are those of the hosts that they enroll
+
+
+def _create_reusable_invite(node: InProcessNode, holder: Holder) -> None:
+    digest = hashlib.sha256(holder.label.encode()).hexdigest()
+    request = CreateInvite(digest, f"{holder.label}-*", (), 86_400, "ann", uses=100)
+    node.ask(Service.CONSOLE, request, InviteView)
+    holder.credential = digest
+
+
+def _join_from_template(node: InProcessNode, holder: Holder, key: Key) -> Certificate:
+    host = f"{holder.label}-{len(holder.certificates)}"
+    request = make_join_request(host, make_csr(host, key=key), invite_secret=holder.label)
+    return _describe(
+        get_issued_certificate(node.ask(Service.GATEWAY, request, JoinAnswer)).leaf, key
+    )
+
+
+def _revoke_invite(node: InProcessNode, holder: Holder) -> Withdrawal:
+    node.ask(Service.CONSOLE, RevokeInvite(holder.credential, "ann"), Ack)
+    return Withdrawal("invite", lambda _certificate: False, _always)
 
 
 # Guests of every kind
@@ -345,6 +368,9 @@ def _make_ssh_kind(
 _OF_GUESTS = (_revoke_guest, _remove_name, _revoke_serial, _revoke_key)
 KINDS: Mapping[str, HolderKind] = {
     "member": HolderKind(_join, _renew_member, (_revoke_member,), can_add_names=False),
+    "invite": HolderKind(
+        _create_reusable_invite, _join_from_template, (_revoke_invite,), can_add_names=False
+    ),
     "guest": HolderKind(_create_guest, _sign_csr, _OF_GUESTS),
     "acme": HolderKind(_invite_client, _order, (*_OF_GUESTS, _deactivate_account)),
     "service": HolderKind(_grant_service, _renew_service, _OF_GUESTS, has_owner=True),

@@ -29,6 +29,7 @@ from broker.wire.enrollment import (
     JoinMeshRequest,
     PollPendingJoinRequest,
     RevokeInvite,
+    RevokeInviteWithMembers,
     SetTOTPEnrollmentOpen,
     StartTOTPRotation,
     TOTPRotationView,
@@ -129,6 +130,7 @@ def create_mesh_for_retry_cases(directory: Path) -> PreparedMesh:
 
     for request in (
         CreateInvite(OPEN_INVITE, "open", (), 3600, OPERATOR),
+        CreateInvite("ef" * 32, "web-*", (), 3600, OPERATOR, uses=2),
         CreateInvite(hashlib.sha256(b"door").hexdigest(), "door", (), 3600, OPERATOR),
         RevokeMember("ash", "lost", OPERATOR),
         NominateStandby("fir", OPERATOR),
@@ -265,6 +267,9 @@ CASES: dict[type[Request], RetryCase] = {
         lambda _: CreateInvite("cd" * 32, "new", (), 3600, OPERATOR)
     ),
     RevokeInvite: _make_console_retry_case(lambda _: RevokeInvite(OPEN_INVITE, OPERATOR)),
+    RevokeInviteWithMembers: _make_console_retry_case(
+        lambda _: RevokeInviteWithMembers("ef" * 32, operator=OPERATOR)
+    ),
     SetTOTPEnrollmentOpen: _make_console_retry_case(
         lambda _: SetTOTPEnrollmentOpen(open=False, operator=OPERATOR)
     ),

@@ -1,10 +1,7 @@
-"""Run the shell loop and Ansible playbook in docs/hosts.md, and check that they are idempotent."""
+"""Run the shell loop in docs/hosts.md, and check that it and other commands are idempotent."""
 
 import json
-import os
 import re
-import shutil
-import sys
 from collections.abc import Iterator
 
 import pytest
@@ -13,9 +10,8 @@ from broker.runtime.exit_codes import Exit
 from tests.support.mesh.fake_hosts import ROOT, FakeHosts, create_fake_hosts
 
 PAGE = ROOT / "docs" / "hosts.md"
-ANSIBLE_BIN = ROOT / ".services" / "ansible" / "bin"
-LOOP_HOSTS, PLAYBOOK_HOSTS = ("nas", "pi"), ("atlas", "web")
-"""The hosts that the shell loop enrolls, and the playbook's inventory."""
+LOOP_HOSTS = ("nas", "pi")
+"""The hosts that the shell loop enrolls."""
 
 IDEMPOTENT_COMMANDS = """
 atlas: certmesh member rename pi oak
@@ -41,8 +37,8 @@ pytestmark = [pytest.mark.long, pytest.mark.mesh, pytest.mark.timeout(400)]
 
 @pytest.fixture(scope="module")
 def unenrolled_hosts() -> Iterator[FakeHosts]:
-    """Provide four machines that are not yet in a mesh."""
-    with create_fake_hosts(("atlas", "nas", "pi", "web"), 18_642, ANSIBLE_BIN) as hosts:
+    """Provide three machines that are not yet in a mesh."""
+    with create_fake_hosts(("atlas", "nas", "pi"), 18_642) as hosts:
         (hosts.directory / "secret").write_text("six words that nobody has to remember")
         yield hosts
 
@@ -75,28 +71,6 @@ def test_shell_loop_second_run_succeeds_without_changes(unenrolled_hosts: FakeHo
     assert (on_member.returncode, error["primary"]) == (Exit.CONFLICT, "atlas")
 
 
-def test_ansible_playbook_second_run_reports_no_changes(unenrolled_hosts: FakeHosts) -> None:
-    if not shutil.which("ansible-playbook", path=f"{ANSIBLE_BIN}:{os.environ['PATH']}"):
-        pytest.skip("ansible-playbook is not on this machine (make services fetches it)")
-    lines = [f"{host} ansible_python_interpreter={sys.executable}" for host in PLAYBOOK_HOSTS]
-    settings = {
-        "play.yml": read_marked_code_block("play"),
-        "hosts": "\n".join(["[mesh]", *lines, ""]),
-        "ansible.cfg": "[defaults]\ninventory=hosts\n"
-        f"remote_tmp={unenrolled_hosts.directory / 'tmp'}\n"
-        "[ssh_connection]\n"
-        f"ssh_executable={unenrolled_hosts.directory / 'bin' / 'ssh'}\npipelining=true\n",
-    }
-    for name, text in settings.items():
-        (unenrolled_hosts.directory / name).write_text(text)
-    for changes in (True, False):
-        result = unenrolled_hosts.run("ansible-playbook", "play.yml")
-        assert result.returncode == 0, result.stdout + result.stderr
-        recap = re.findall(r"changed=(\d+) .*failed=0", result.stdout)
-        assert len(recap) == len(PLAYBOOK_HOSTS), result.stdout
-        assert (set(recap) != {"0"}) is changes, result.stdout
-
-
 def test_stopping_the_primary_prints_which_standby_will_take_over(
     unenrolled_hosts: FakeHosts,
 ) -> None:
@@ -111,7 +85,9 @@ def test_state_changing_commands_succeed_when_repeated(unenrolled_hosts: FakeHos
         host, _, line = entry.partition(": ")
         command, dashes, rest = line.partition(" -- ")
         for attempt in ("first", "second"):
-            result = unenrolled_hosts.run_on(host, f"{command} --yes{dashes}{rest}")
+            result = unenrolled_hosts.run_on(host, f"{command} --yes --json{dashes}{rest}")
             if result.returncode != Exit.OK:
                 failed.append(f"{attempt} {entry}: {result.returncode} {result.stderr}")
+            elif attempt == "second" and json.loads(result.stdout).get("changed"):
+                failed.append(f"{attempt} {entry}: {result.stdout}")
     assert not failed, "\n".join(failed)

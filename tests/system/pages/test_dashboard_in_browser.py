@@ -470,6 +470,20 @@ def test_new_invite_is_shown_with_join_command_and_qr_code(page: Page) -> None:
 
 
 @pytest.mark.long
+def test_reusable_invite_is_created_with_its_limits(page: Page) -> None:
+    page.get_by_role("link", name="Invite a host").click()
+    page.get_by_text("Invite many hosts").click()
+    page.get_by_label("Host names").fill("web-*")
+    page.get_by_label("Number of hosts").fill("20")
+    page.get_by_label("Only from these networks").fill("192.168.1.0/24")
+    page.get_by_role("button", name="Create reusable invite").click()
+    expect(page.locator("main")).to_contain_text("Up to 20 hosts")
+    page.get_by_role("link", name="Done").click()
+    expect(page.locator("#invites")).to_contain_text("0 of 20")
+    expect(page.locator("#invites")).to_contain_text("from 192.168.1.0/24")
+
+
+@pytest.mark.long
 def test_pages_fit_phone_screen_width(browser: Browser, dashboard_server: RunningDashboard) -> None:
     dashboard_server.serve_sample_mesh(SampleMesh())
     dashboard_server.mesh.get_request_handlers()[CreateInvite](

@@ -154,6 +154,17 @@ def test_token_can_use_only_the_routes_of_its_scope(dashboard_harness: Dashboard
     )
 
 
+def test_invite_scope_cannot_create_a_reusable_invite(dashboard_harness: DashboardHarness) -> None:
+    response = requests.post(
+        f"{dashboard_harness.url}/v1/invites",
+        json={"host": "web-*", "uses": 5},
+        headers={"Authorization": f"Bearer {TOKENS_BY_SCOPE['invite']}"},
+        timeout=10,
+    )
+    assert (response.status_code, "admin scope" in response.json()["detail"]) == (403, True)
+    assert not dashboard_harness.broker.received_requests(CreateInvite)
+
+
 def test_admin_token_cannot_use_local_only_routes(dashboard_harness: DashboardHarness) -> None:
     """A token that could create tokens would outlive its own revocation."""
     for method, path in (("GET", "/v1/tokens"), ("POST", "/v1/tokens"), ("POST", "/v1/ca/unlock")):

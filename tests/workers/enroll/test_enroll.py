@@ -33,9 +33,11 @@ from broker.errors import (
     NotPrimaryError,
     PeerUnreachableError,
     PinMismatchError,
+    WithheldError,
 )
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
+from broker.wire.mesh_api import InviteEndpoint
 from broker.wire.node import Membership
 from broker.wire.verification_words import derive_verification_words
 from tests.support.polling import eventually
@@ -618,3 +620,34 @@ def test_sigint_while_awaiting_approval_exits_with_waiting_status_and_join_can_r
     get_fake_enrollment_ca(fake_primary).approval_pending = False
     assert read_json_output(start_enroll_process(paths, order))[-1]["kind"] == "joined"
     assert len(fake_primary.requests_for_path("/v1/join")) == 1
+
+
+def test_reusable_invite_is_not_sent_by_a_host_outside_its_pattern(
+    join_runner: JoinRunner, fake_primary: FakeNode, ca: SmallCA
+) -> None:
+    with pytest.raises(NameNotAllowedError):
+        join_runner.run(invite=invite(fake_primary, ca, host="web-*"))
+    assert not fake_primary.received
+
+
+def test_reusable_invite_tries_the_standbys_and_outwaits_a_caretaker(
+    join_runner: JoinRunner, fake_primary: FakeNode, ca: SmallCA
+) -> None:
+    def refuse(_request: RecordedRequest) -> None:
+        raise WithheldError("another primary may exist")
+
+    def recover() -> bool:
+        fake_primary.table["POST", "/v1/join"] = accept
+        return False
+
+    accept, fake_primary.table["POST", "/v1/join"] = fake_primary.table["POST", "/v1/join"], refuse
+    standby = InviteEndpoint(("127.0.0.1",), fake_primary.port, f"atlas.{DOMAIN}")
+    with socket.socket() as former_primary:  # bound but not listening, so it refuses connections
+        former_primary.bind(("127.0.0.1", 0))
+        port = former_primary.getsockname()[1]
+        text = invite(fake_primary, ca, host="n*", enroll_port=port, standbys=(standby,))
+        with pytest.raises(WithheldError):
+            join_runner.again().run(invite=text)
+        join_runner.on_wait = recover
+        assert join_runner.run(invite=text, wait_s=600) == Exit.OK
+    assert [line["kind"] for line in join_runner.lines] == ["fingerprint", "retrying", "joined"]

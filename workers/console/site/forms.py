@@ -13,7 +13,7 @@ from broker.wire.api import get_endpoint
 from broker.wire.approval import DecideApproval
 from broker.wire.base import Body
 from broker.wire.console_api import RunHookTestBody
-from broker.wire.enrollment import RevokeInvite, SetTOTPEnrollmentOpen
+from broker.wire.enrollment import RevokeInvite, RevokeInviteWithMembers, SetTOTPEnrollmentOpen
 from broker.wire.failover import CloseMergeConflictReview
 from broker.wire.guests import RevokeGuest
 from broker.wire.inventory import RevokeCertificate
@@ -86,6 +86,7 @@ FORMS = (
     (get_endpoint(CloseMergeConflictReview), "/reviews/{id}/close", "/continuity"),
     (get_endpoint(SetTOTPEnrollmentOpen), "/settings/enrollment", "/settings"),
     (get_endpoint(RevokeInvite), "/invites/{id}/revoke", "/invites"),
+    (get_endpoint(RevokeInviteWithMembers), "/invites/{id}/revoke-members", "/invites"),
     (
         get_endpoint(RevokeCertificate),
         "/certificates/{serial}/revoke",

@@ -45,6 +45,9 @@ POLICY_FIELDS = (
     PolicyField("names", "Names", "one per line, such as *.home.arpa"),
     PolicyField("networks", "Networks", "one per line, such as 192.168.0.0/16; - for none"),
     PolicyField("wildcards", "Allow wildcard names", "", YES_NO),
+    PolicyField(
+        "host_domain", "Host domain", "lan gives each member a name like nas.lan; - for none"
+    ),
     PolicyField("leaf_lifetime", "Certificate lifetime", "such as 30d"),
     PolicyField("renew_at", "Renew after this fraction of the lifetime", "such as 0.667"),
     PolicyField("outage_budget", "Outage budget (minimum remaining validity)", "such as 7d"),

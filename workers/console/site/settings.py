@@ -2,6 +2,7 @@
 
 import msgspec
 
+from broker.display.invite_text import describe_invite
 from broker.wire.console_api import CreateInviteBody, InviteCreated
 from broker.wire.enrollment import InviteListView, ListInvites
 from broker.wire.policy import SCAN_TIMEOUT_MS, GetPolicy, PolicyView
@@ -36,7 +37,8 @@ SETTINGS = DashboardPageSpec(
 async def _build_invites_page_context(
     _request: routes.HTTPRequest, broker: routes.BrokerRequester
 ) -> Content:
-    return {"invites": (await broker.ask(ListInvites(limit=INVITES_SHOWN), InviteListView)).invites}
+    view = await broker.ask(ListInvites(limit=INVITES_SHOWN), InviteListView)
+    return {"invites": view.invites, "describe": describe_invite}
 
 
 INVITES = DashboardPageSpec(

@@ -2,6 +2,7 @@
 
 import click
 
+from broker.cli.api.client import APIClient
 from broker.cli.commands.authority.cross_sign import install, request
 from broker.cli.commands.authority.destroy import destroy
 from broker.cli.commands.authority.export import export
@@ -130,7 +131,7 @@ def unlock(
     )
     api = ctx.create_api_client(UNLOCK_TIMEOUT_MS)
     other_primary = primary_change_messages.fetch_primary_name_if_standby(api)
-    _print_ca_state(ctx, "ca-unlock", api.call(UnlockAuthority(secret.encode())))
+    _change_ca_state(ctx, api, "ca-unlock", UnlockAuthority(secret.encode()))
     primary_change_messages.print_other_node_is_primary_note(ctx, other_primary)
 
 
@@ -139,7 +140,7 @@ def _unlock_with_totp_code(ctx: CLIContext, code_file: str | None) -> None:
     code = read_totp_code(ctx, code_file, "Authenticator code", "--code-file")
     api = ctx.create_api_client(UNLOCK_TIMEOUT_MS)
     other_primary = primary_change_messages.fetch_primary_name_if_standby(api)
-    _print_ca_state(ctx, "ca-unlock", api.call(UnlockWithTOTP(code)))
+    _change_ca_state(ctx, api, "ca-unlock", UnlockWithTOTP(code))
     primary_change_messages.print_other_node_is_primary_note(ctx, other_primary)
 
 
@@ -182,13 +183,20 @@ def lock(ctx: CLIContext) -> None:
     """
     api = ctx.create_api_client()
     successor = primary_change_messages.find_ready_standby(api)
-    _print_ca_state(ctx, "ca-lock", api.call(LockAuthority()))
+    _change_ca_state(ctx, api, "ca-lock", LockAuthority())
     if successor and not ctx.json:
         primary_change_messages.wait_for_takeover_and_print_result(ctx, api, successor)
 
 
-def _print_ca_state(ctx: CLIContext, command: str, view: CAInfoView) -> None:
+def _change_ca_state(
+    ctx: CLIContext,
+    api: APIClient,
+    command: str,
+    request: LockAuthority | UnlockAuthority | UnlockWithTOTP,
+) -> None:
+    before = api.call(GetCAInfo()).state if ctx.json else None
+    view = api.call(request)
     if ctx.json:
-        ctx.screen.print_json(command, to_json_value(view))
+        ctx.screen.print_json(command, to_json_value(view) | {"changed": view.state != before})
     else:
         ctx.screen.line(f"CA {view.state}")

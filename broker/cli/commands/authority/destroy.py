@@ -34,7 +34,7 @@ def destroy(ctx: CLIContext, *, mesh: str) -> int:
     --yes.
     """
     if (result := _find_previous_result(ctx.paths, mesh)) is not None:
-        _print_destroy_result(ctx, result)
+        _print_destroy_result(ctx, result, changed=False)
         return Exit.OK
     guard.require_disabled(ctx)
     mesh = confirm_mesh_name(ctx, mesh, load_own_membership(ctx).mesh_name)
@@ -47,7 +47,7 @@ def destroy(ctx: CLIContext, *, mesh: str) -> int:
         if was_running:  # nothing was changed, so restart the node
             start_node(ctx)
         raise
-    _print_destroy_result(ctx, result)
+    _print_destroy_result(ctx, result, changed=True)
     return Exit.OK
 
 
@@ -92,9 +92,9 @@ def _run_destroy_subprocess(ctx: CLIContext, params: DestroyParams) -> DestroyRe
         raise subprocesses.build_helper_crash_error("broker", process.status, paths) from None
 
 
-def _print_destroy_result(ctx: CLIContext, result: DestroyResult) -> None:
+def _print_destroy_result(ctx: CLIContext, result: DestroyResult, *, changed: bool) -> None:
     if ctx.json:
-        ctx.screen.print_json("ca-destroy", to_json_value(result))
+        ctx.screen.print_json("ca-destroy", to_json_value(result) | {"changed": changed})
         return
     ctx.screen.line(f"destroyed mesh {result.mesh_name}")
     ctx.screen.line(f"archived {result.rows} audit log entries in {result.kept}")

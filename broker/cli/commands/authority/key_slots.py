@@ -111,7 +111,7 @@ def add(
     added = ctx.unless_done(lambda: api.call(request))
     answer = added or _find_existing_key_slot(api.call(GetCAInfo()), kind, peer)
     if ctx.json:
-        ctx.screen.print_json("ca-slot-add", to_json_value(answer))
+        ctx.screen.print_json("ca-slot-add", to_json_value(answer) | {"changed": added is not None})
         return
     if added is None:
         ctx.screen.line(f"slot {answer.slot_id}: {_describe_unlock_method(kind, peer)}")
@@ -139,7 +139,7 @@ def remove(ctx: CLIContext, *, slot_id: str, passphrase_file: str | None) -> int
     request = RemoveKeySlot(resolved_id, _read_current_passphrase(ctx, passphrase_file).encode())
     answer = ctx.create_api_client(CHANGE_TIMEOUT_MS).call(request)
     if ctx.json:
-        ctx.screen.print_json("ca-slot-remove", to_json_value(answer))
+        ctx.screen.print_json("ca-slot-remove", to_json_value(answer) | {"changed": True})
     else:
         ctx.screen.line(f"removed slot {resolved_id}")
         _print_key_slot_note(ctx, answer)
@@ -150,7 +150,9 @@ def _report_no_key_slot_to_remove(ctx: CLIContext, kind: str) -> int:
     """Report that no key slot of this kind exists, which counts as already removed."""
     ctx.screen.print_note(f"there is no {kind} slot; nothing was changed")
     if ctx.json:
-        ctx.screen.print_json("ca-slot-remove", to_json_value(KeySlotChangeReply("", kind)))
+        ctx.screen.print_json(
+            "ca-slot-remove", to_json_value(KeySlotChangeReply("", kind)) | {"changed": False}
+        )
     return Exit.OK
 
 

@@ -67,7 +67,9 @@ def reissue(
     view = api.call(request)
     is_reissued = view.issuing_pem != before.issuing_pem
     if ctx.json:
-        ctx.screen.print_json("ca-reissue", to_json_value(view) | {"reissued": is_reissued})
+        ctx.screen.print_json(
+            "ca-reissue", to_json_value(view) | {"reissued": is_reissued, "changed": is_reissued}
+        )
         return Exit.OK
     ctx.screen.line(
         "reissued the intermediate CA certificate; the root is unchanged"

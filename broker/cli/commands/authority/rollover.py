@@ -91,9 +91,9 @@ def start(
     )
     # A pending CA may lack what the options ask for, so "already started" is an error.
     if names or networks or constrain_root is not None:
-        return _print_rollover_status(ctx, api.call(request))
+        return _print_rollover_status(ctx, api.call(request), changed=True)
     started = ctx.unless_done(lambda: api.call(request))
-    return _print_rollover_status(ctx, started or api.call(GetRollover()))
+    return _print_rollover_status(ctx, started or api.call(GetRollover()), changed=bool(started))
 
 
 @rollover.command()
@@ -143,7 +143,7 @@ def finish(ctx: CLIContext, *, dry_run: bool, force: bool) -> int:
         )
     api = ctx.create_api_client(STEP_TIMEOUT_MS)
     result = ctx.unless_done(lambda: api.call(FinishRollover(dry_run=dry_run, force=force)))
-    _print_rollover_status(ctx, result or api.call(GetRollover()))
+    _print_rollover_status(ctx, result or api.call(GetRollover()), changed=bool(result))
     if result is None:
         return Exit.OK
     automatic_advice = "the CA nodes are creating new backups; copy one to a safe place"
@@ -172,12 +172,12 @@ def abort(ctx: CLIContext) -> int:
     ctx.confirm("Cancel the rollover and destroy the new CA's keys?")
     api = ctx.create_api_client(STEP_TIMEOUT_MS)
     result = ctx.unless_done(lambda: api.call(AbortRollover()))
-    return _print_rollover_status(ctx, result or api.call(GetRollover()))
+    return _print_rollover_status(ctx, result or api.call(GetRollover()), changed=bool(result))
 
 
-def _print_rollover_status(ctx: CLIContext, view: RolloverView) -> int:
+def _print_rollover_status(ctx: CLIContext, view: RolloverView, *, changed: bool = False) -> int:
     if ctx.json:
-        ctx.screen.print_json("ca-rollover", to_json_value(view))
+        ctx.screen.print_json("ca-rollover", to_json_value(view) | {"changed": changed})
     else:
         ctx.screen.print_label_value_pairs(_build_rollover_summary_rows(view))
     return Exit.OK

@@ -156,8 +156,9 @@ def add(
     outcome = "added" if previous is None else "updated"
     outcome = outcome if change.changed else "already exists with the same settings"
     message = f"hook {name} {outcome}; to test it: {ctx.format_command(f'hook test {name}')}"
+    message = f"would add hook {name}" if dry_run else message
     _print_hook_change_result(
-        ctx, "hook-add", name, f"would add hook {name}" if dry_run else message, dry_run=dry_run
+        ctx, "hook-add", name, message, changed=change.changed, dry_run=dry_run
     )
 
 
@@ -226,7 +227,7 @@ def remove(ctx: CLIContext, *, name: str, dry_run: bool) -> int:
     existing = next((entry for entry in ctx.settings.hook if entry.name == name), None)
     if existing is None:
         message = f"certmesh.toml has no hook {name}; nothing was changed"
-        _print_hook_change_result(ctx, "hook-remove", name, message, dry_run=dry_run)
+        _print_hook_change_result(ctx, "hook-remove", name, message, changed=False, dry_run=dry_run)
         return Exit.OK
     if not dry_run and ctx.is_interactive:
         ctx.confirm(f"Remove hook {name}?")
@@ -246,7 +247,7 @@ def remove(ctx: CLIContext, *, name: str, dry_run: bool) -> int:
             f"{ctx.format_command('config unset renewal.probe')}"
         )
     message = f"would remove hook {name}" if dry_run else f"hook {name} removed"
-    _print_hook_change_result(ctx, "hook-remove", name, message, dry_run=dry_run)
+    _print_hook_change_result(ctx, "hook-remove", name, message, changed=True, dry_run=dry_run)
     return Exit.OK
 
 
@@ -310,10 +311,10 @@ def _needs_polkit_rule(settings: Settings, hook: HookSettings) -> bool:
 
 
 def _print_hook_change_result(
-    ctx: CLIContext, schema: str, name: str, line: str, *, dry_run: bool
+    ctx: CLIContext, schema: str, name: str, line: str, *, changed: bool, dry_run: bool
 ) -> None:
     if ctx.json:
-        ctx.screen.print_json(schema, {"name": name, "dry_run": dry_run})
+        ctx.screen.print_json(schema, {"name": name, "changed": changed, "dry_run": dry_run})
     else:
         ctx.screen.line(line)
 

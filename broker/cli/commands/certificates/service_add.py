@@ -134,7 +134,8 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
     if ctx.json:
         payload = {"service": config.label, "not_after": format_rfc3339(leaf.not_after)}
         payload |= {"files": report.place, "served": report.state, "setup": setup}
-        ctx.screen.print_json("cert-add", payload)
+        changed = leaf != before or not previous or _drop_request(previous) != _drop_request(config)
+        ctx.screen.print_json("cert-add", payload | {"changed": changed})
     else:
         _print_result(ctx, service, config, status, leaf, is_new=leaf != before)
     _warn_about_copies(ctx, config, previous)
@@ -181,6 +182,11 @@ def _normalize_name(name: str) -> str:
         return str(ip_address(name))
     except ValueError:
         return normalize_dns_name(name)
+
+
+def _drop_request(config: ServiceCertificateConfig) -> ServiceCertificateConfig:
+    """Return the lasting part of a configuration. The rest depends on who was the primary."""
+    return replace(config, request_id="", names=(), renew=False)
 
 
 def _try_grant_names(api: APIClient, config: ServiceCertificateConfig) -> bool:

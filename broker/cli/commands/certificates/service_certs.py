@@ -263,7 +263,9 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool) -> int:
     service.config_file.unlink(missing_ok=True)
     shutil.rmtree(service.path, ignore_errors=True)
     if ctx.json:
-        ctx.screen.print_json("cert-remove", {"service": label, "state": "removed"})
+        ctx.screen.print_json(
+            "cert-remove", {"service": label, "state": "removed", "changed": existed}
+        )
     elif not existed:
         ctx.screen.print_note(f"this host has no certificate for {label}; nothing was changed")
     else:

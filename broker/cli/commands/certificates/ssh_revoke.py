@@ -67,7 +67,7 @@ def revoke(
     send(dry_run=False)
     answer = replace(_wait_for_hosts(lambda: send(dry_run=True), wait), already=plan.already)
     if ctx.json:
-        ctx.screen.print_json("ssh-revoke", to_json_value(answer))
+        ctx.screen.print_json("ssh-revoke", to_json_value(answer) | {"changed": not plan.already})
     else:
         _print_revocation(ctx, answer, label, host=host)
     return _get_exit_status(answer)
@@ -178,7 +178,9 @@ def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wai
         enforced = _wait_for_hosts(lambda: send(dry_run=True).revocation, wait)
         answer = replace(answer, revocation=replace(enforced, already=already))
     if ctx.json:
-        ctx.screen.print_json("ssh-revoke-ca", to_json_value(answer) | {"dry_run": dry_run})
+        ctx.screen.print_json(
+            "ssh-revoke-ca", to_json_value(answer) | {"changed": not already, "dry_run": dry_run}
+        )
     else:
         verb = "already revoked" if already else "would revoke" if dry_run else "revoked"
         for fingerprint in answer.revocation.fingerprints:

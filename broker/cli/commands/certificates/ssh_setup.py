@@ -75,12 +75,13 @@ def enable(ctx: CLIContext, *, allow: tuple[str, ...], host_key: str, dry_run: b
     request = plan.Request(ctx.home, load_own_membership(ctx).mesh_id, mapping, host_key)
     with as_root(ctx):
         planned = plan.make(request, previous, view)
+        changed = not ctx.settings.ssh.enabled or _changes_setup(planned, previous)
     _confirm(ctx, planned, dry_run=dry_run)
     report = None
     if not dry_run:
         planned = replace(planned, setup=install(ctx, planned))
         report = wait_for_report(planned.setup)
-    _print_ssh_enable_result(ctx, planned, dry_run=dry_run)
+    _print_ssh_enable_result(ctx, planned, changed=changed, dry_run=dry_run)
     for warning in (*planned.warnings, planned.client_problem, report and report.detail):
         if warning:
             ctx.screen.warn(warning)
@@ -112,7 +113,21 @@ def _list_consequences(planned: plan.Plan) -> list[str]:
     return [*planned.consequences, *unloaded]
 
 
-def _print_ssh_enable_result(ctx: CLIContext, planned: plan.Plan, *, dry_run: bool) -> None:
+def _changes_setup(planned: plan.Plan, previous: SSHSetup | None) -> bool:
+    """Return whether a plan changes who has access, a trusted CA or a configuration file."""
+    setup = planned.setup
+    if previous is None or not previous.is_complete:
+        return True
+    files = config.render_ssh_config_files(setup, planned.known_hosts_files)
+    return (setup.allow, setup.anchors) != (previous.allow, previous.anchors) or any(
+        text != (path.read_text(errors="replace") if path.exists() else None)
+        for path, text in files.items()
+    )
+
+
+def _print_ssh_enable_result(
+    ctx: CLIContext, planned: plan.Plan, *, changed: bool, dry_run: bool
+) -> None:
     setup = planned.setup
     files = [
         str(path)
@@ -132,7 +147,7 @@ def _print_ssh_enable_result(ctx: CLIContext, planned: plan.Plan, *, dry_run: bo
             "consequences": _list_consequences(planned),
             "warnings": [*planned.warnings, *filter(None, [planned.client_problem])],
         }
-        ctx.screen.print_json("ssh-enable", fields | keys | findings)
+        ctx.screen.print_json("ssh-enable", fields | keys | findings | {"changed": changed})
         return
     if dry_run:
         for file in files:

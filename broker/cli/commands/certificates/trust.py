@@ -172,7 +172,9 @@ def _run_trust_store_operation(
     pairs = [(anchor, store) for anchor in anchors for store in stores]
     findings = [(anchor, store.get_anchor_install_status(anchor)) for anchor, store in pairs]
     pending = [finding for _, finding in findings if finding.state not in operation.done]
-    if not dry_run and any(finding.state != "unavailable" for finding in pending):
+    before = [finding.state for _, finding in findings]
+    has_work = any(finding.state != "unavailable" for finding in pending)
+    if has_work and not dry_run:
         for anchor in anchors:
             ctx.screen.print_note(f"mesh {anchor.mesh}  root sha256 {group_digits(anchor.pin)}")
         ctx.confirm(question)
@@ -181,6 +183,7 @@ def _run_trust_store_operation(
         answer = {
             **_build_mesh_identity_json(anchors),
             "dry_run": dry_run,
+            "changed": has_work if dry_run else before != [each.state for _, each in findings],
             "stores": _build_store_states_json(findings),
         }
         ctx.screen.print_json(f"trust-{operation.verb}", answer)

@@ -8,7 +8,7 @@ import click
 from msgspec.structs import replace
 
 from broker.certfiles.output_file import OutputFormat
-from broker.cli.api.client import quote_path_segment
+from broker.cli.api.client import APIClient, quote_path_segment
 from broker.cli.commands.guests import checking_nodes
 from broker.cli.commands.guests.invite import invite
 from broker.cli.commands.guests.output import (
@@ -363,9 +363,18 @@ def show(ctx: CLIContext, *, label: str) -> None:
     _print_guest(ctx, ctx.create_api_client().call(GetGuest(label)), "guest-show")
 
 
-def _print_guest(ctx: CLIContext, view: GuestView, command: str) -> None:
+def _find_grant(api: APIClient, label: str) -> tuple[str, int] | None:
+    """Return a guest's ID and lifetime, which is all that a repeated grant can change."""
+    try:
+        entry = api.call(GetGuest(label)).guest
+    except NotFoundError:
+        return None
+    return entry.guest_id, entry.lifetime_s
+
+
+def _print_guest(ctx: CLIContext, view: GuestView, command: str, **fields: bool) -> None:
     if ctx.json:
-        ctx.screen.print_json(command, to_json_value(view))
+        ctx.screen.print_json(command, to_json_value(view) | fields)
         return
     entry, now = view.guest, wall_clock_s()
     state = entry.state if not entry.reason else f"{entry.state}: {entry.reason}"
@@ -443,7 +452,7 @@ def names(
         )
     api = ctx.create_api_client()
     changed = ctx.unless_done(lambda: api.call(ChangeGuestNames(label, add, remove, below=domains)))
-    _print_guest(ctx, changed or api.call(GetGuest(label)), "guest-names")
+    _print_guest(ctx, changed or api.call(GetGuest(label)), "guest-names", changed=bool(changed))
     if add and changed and not ctx.json:
         ctx.screen.print_note("the new names will be included in the next certificate")
     return Exit.OK
@@ -475,11 +484,12 @@ def grant(
 
     Without --to, this grants additional names or domains to a GUEST that uses an ACME client.
     """
+    api = ctx.create_api_client()
     if host is None:
         if use or lifetime or not (names or domains):
             raise click.UsageError("specify --to HOST, or use only --name NAME and --below DOMAIN")
-        view = ctx.create_api_client().call(ChangeGuestNames(label, names, below=domains))
-        _print_guest(ctx, view, "guest-grant")
+        view = ctx.unless_done(lambda: api.call(ChangeGuestNames(label, names, below=domains)))
+        _print_guest(ctx, view or api.call(GetGuest(label)), "guest-grant", changed=bool(view))
         return
     if domains:
         raise click.UsageError(
@@ -488,7 +498,10 @@ def grant(
     request = AuthorizeServiceCertificate(
         label, names, use, host, lifetime_s=lifetime.s if lifetime else 0
     )
-    _print_guest(ctx, ctx.create_api_client().call(request), "guest-grant")
+    before = _find_grant(api, label) if ctx.json else None
+    view = api.call(request)
+    changed = before != (view.guest.guest_id, view.guest.lifetime_s)
+    _print_guest(ctx, view, "guest-grant", changed=changed)
     if not ctx.json:
         # A repeated `cert add` replaces the options, so without any it would end the deployment.
         ctx.screen.print_note(f"if {host} has this service, run there: certmesh cert renew {label}")
@@ -538,7 +551,9 @@ def revoke(
         payload = {"guest": label, "serial": request.serial, "account": request.account}
         reach = checking_nodes.wait_for_new_crl(ctx)
         checks = {"checks": None if reach is None else to_json_value(reach)}
-        ctx.screen.print_json("guest-revoke", payload | {"state": "revoked"} | checks)
+        ctx.screen.print_json(
+            "guest-revoke", payload | {"state": "revoked", "changed": result is not None} | checks
+        )
         return Exit.OK
     if result is not None:
         ctx.screen.line(f"revoked {target}")

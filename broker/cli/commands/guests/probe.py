@@ -47,8 +47,11 @@ def probe(ctx: CLIContext, *, label: str, add: tuple[str, ...], remove: tuple[st
     4 if none answers.
     """
     api = ctx.create_api_client()
+    changed = False
     if add or remove:
-        api.call(ChangeGuestProbes(label, add, remove))
+        before = api.call(GetGuest(label)).probes if ctx.json else ()
+        after = api.call(ChangeGuestProbes(label, add, remove)).probes
+        changed = {each.target for each in before} != {each.target for each in after}
     view = (
         api.call(GetGuest(label)) if remove and not add else _run_guest_probes_and_wait(ctx, label)
     )
@@ -58,7 +61,7 @@ def probe(ctx: CLIContext, *, label: str, add: tuple[str, ...], remove: tuple[st
             hint=_format_add_command(ctx, label, view.guest.names),
         )
     if ctx.json:
-        ctx.screen.print_json("guest-probe", to_json_value(view))
+        ctx.screen.print_json("guest-probe", to_json_value(view) | {"changed": changed})
     elif view.probes:
         print_guest_probe_results(ctx, view.probes)
     else:

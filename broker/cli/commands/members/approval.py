@@ -152,7 +152,10 @@ def _approve_or_deny_join_request(
     method, approve = request.method, verdict == "approve"
     view = api.call(DecideApproval(request.approval_id, approve, reason=reason, method=method))
     if ctx.json:
-        ctx.screen.print_json(f"approval-{verdict}", to_json_value(view))
+        ctx.screen.print_json(
+            f"approval-{verdict}",
+            to_json_value(view) | {"changed": view.approval.state != request.state},
+        )
     else:
         ctx.screen.line(f"{view.approval.host}: {view.approval.state}")
         if view.approval.method == "acme" and view.approval.state == "approved":

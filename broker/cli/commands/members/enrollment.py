@@ -131,14 +131,17 @@ def _confirm_totp_secret(api: APIClient, code: str) -> EnrollmentView:
 
 
 def _open_or_close_enrollment(ctx: CLIContext, *, is_open: bool) -> None:
-    _print_enrollment_status(ctx, ctx.create_api_client().call(SetTOTPEnrollmentOpen(is_open)))
+    api = ctx.create_api_client()
+    changed = ctx.json and api.call(GetEnrollmentStatus()).open != is_open
+    _print_enrollment_status(ctx, api.call(SetTOTPEnrollmentOpen(is_open)), changed=changed)
 
 
 def _print_enrollment_status(
-    ctx: CLIContext, view: EnrollmentView, *, schema: str = "enrollment"
+    ctx: CLIContext, view: EnrollmentView, *, schema: str = "enrollment", changed: bool = False
 ) -> None:
     if ctx.json:
-        ctx.screen.print_json(schema, to_json_value(view))
+        fields = {"changed": changed} if schema == "enrollment" else {}
+        ctx.screen.print_json(schema, to_json_value(view) | fields)
         return
     if schema != "enrollment":
         ctx.screen.line("the new TOTP key is active; codes from the old key are no longer accepted")

@@ -1,4 +1,4 @@
-"""`certmesh invite`: manage single-use invites, each bound to one host name."""
+"""`certmesh invite`: manage invites, for one host name or for all that match a pattern."""
 
 import sys
 from collections.abc import Iterable, Iterator
@@ -10,17 +10,25 @@ from broker.cli.context import CLIContext
 from broker.cli.node.options import warn_about_bridge_network
 from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.options import DURATION, CommandGroup, pass_session
-from broker.cli.terminal.arguments import HOST, resolve_id_from_prefix_or_host
+from broker.cli.terminal.arguments import HOST, matches_id_or_host, resolve_id_from_prefix_or_host
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import draw_qr
 from broker.clock import wall_clock_s
 from broker.display.duration import Duration, format_due_in
-from broker.display.formatting import format_rfc3339, short_id
+from broker.display.formatting import format_count, format_rfc3339, short_id
+from broker.display.invite_text import describe_invite
 from broker.host.addresses import LOOPBACK, is_local_address
 from broker.settings.advertised_addresses import split_host_and_port
 from broker.wire.console_api import CreateInviteBody, InviteCreated
-from broker.wire.enrollment import InviteListView, RevokeInvite
+from broker.wire.enrollment import (
+    InviteListView,
+    InviteRevocation,
+    RevokeInvite,
+    RevokeInviteWithMembers,
+)
+from broker.wire.invite import USES_MAX, is_pattern
 from broker.wire.node import GetNode
+from broker.wire.policy import PATTERNS_MAX
 
 ID_LENGTH = 64
 """Length of a full invite ID, which is longer than any host name without a dot.
@@ -31,7 +39,7 @@ A full ID skips the lookup in the list of recent invites, so even very old invit
 
 @click.group(cls=CommandGroup)
 def invite() -> None:
-    """Create, list and revoke single-use invites."""
+    """Create, list and revoke invites."""
 
 
 @invite.command()
@@ -54,52 +62,98 @@ def invite() -> None:
 @click.option(
     "--rejoin",
     is_flag=True,
-    help="Re-enroll HOST if it is already a member, such as after disk loss.",
+    help="Re-enroll HOST if it is already a member, such as after disk loss. With --uses, only a "
+    "host that this invite enrolled and that is offline.",
+)
+@click.option(
+    "--uses",
+    type=click.IntRange(1, USES_MAX),
+    metavar="N",
+    help="Make a reusable invite for up to N hosts. HOST is then a pattern such as 'web-*'.",
+)
+@click.option(
+    "--from",
+    "networks",
+    multiple=True,
+    metavar="CIDR",
+    help="With --uses: accept hosts only from this network. Repeatable.",
+)
+@click.option(
+    "--approve/--no-approve",
+    default=None,
+    help="With --uses: whether each join needs approval (default: only in my-organization).",
 )
 @click.option("--qr", is_flag=True, help="Also print the invite as a QR code on stderr.")
 @pass_session
-def create(
+def create(  # noqa: PLR0913 (one parameter per option)
     ctx: CLIContext,
     *,
     host: str,
     ttl: Duration | None,
     san: tuple[str, ...],
     rejoin: bool,
+    uses: int | None,
+    networks: tuple[str, ...],
+    approve: bool | None,
     qr: bool,
 ) -> None:
     """Create an invite for HOST. The invite is shown only once.
 
     If HOST is already a member, no invite is printed. Running `join ''` on that host then confirms
     its membership.
+
+    With --uses, the invite enrolls any host whose name matches the pattern HOST, and stays valid
+    after a failover. Put it into a VM template or cloud-init user data.
     """
     if ttl is not None and not ttl.s:
         raise click.BadParameter("must be greater than zero", param_hint="--lifetime")
-    params = CreateInviteBody(host=host, sans=san, ttl_s=ttl.s if ttl else 0, rejoin=rejoin)
+    if is_pattern(host) != bool(uses):
+        raise click.UsageError(
+            "a reusable invite needs both a quoted pattern and a limit, as in 'web-*' --uses 20"
+        )
+    if not uses and (networks or approve is not None):
+        raise click.UsageError("--from and --approve require --uses")
+    if len(networks) > PATTERNS_MAX:
+        raise click.UsageError(f"--from can be given at most {PATTERNS_MAX} times")
+    params = CreateInviteBody(host, san, ttl.s if ttl else 0, rejoin, uses or 0, networks, approve)
     api = ctx.create_api_client()
     created = ctx.unless_done(lambda: api.post("/v1/invites", InviteCreated, params))
     if created is None:
         if ctx.json:
             ctx.screen.print_json(
-                "invite-create", to_json_value(_build_empty_invite_for_member(api, params))
+                "invite-create",
+                to_json_value(_build_empty_invite_for_member(api, params)) | {"changed": False},
             )
         return
     if ctx.json:
-        ctx.screen.print_json("invite-create", to_json_value(created))
+        ctx.screen.print_json("invite-create", to_json_value(created) | {"changed": True})
         return
     ctx.screen.line(created.invite)
     if qr:
         draw_qr(created.invite, sys.stderr)
-    ctx.screen.print_note(
-        f"single-use invite for {created.host}, valid until {format_rfc3339(created.expires_at)}"
-    )
-    if rejoin:
-        ctx.screen.print_note(
-            "the host that uses this invite replaces the existing member with that name"
-        )
-    ctx.screen.print_note("on the new host, run:  sudo certmesh join 'INVITE'")
+    for note in _describe_new_invite(created, rejoin=rejoin):
+        ctx.screen.print_note(note)
     for warning in iter_reachability_warnings(created.places):
         ctx.screen.print_note(warning)
     warn_about_bridge_network(ctx)
+
+
+def _describe_new_invite(created: InviteCreated, *, rejoin: bool) -> Iterator[str]:
+    until = format_rfc3339(created.expires_at)
+    if not created.uses:
+        yield f"single-use invite for {created.host}, valid until {until}"
+        if rejoin:
+            yield "the host that uses this invite replaces the existing member with that name"
+        yield "on the new host, run:  sudo certmesh join 'INVITE'"
+        return
+    source = f" from {', '.join(created.networks)}" if created.networks else ""
+    hosts = format_count(created.uses, "host")
+    yield f"reusable invite for up to {hosts} named {created.host}{source}, valid until {until}"
+    if created.approve:
+        yield "each host waits for your approval:  certmesh approval list"
+    else:
+        yield "keep it secret: anyone who can read it can enroll a host"
+    yield "on each new host, run:  sudo certmesh join --wait 30m 'INVITE'"
 
 
 def _build_empty_invite_for_member(api: APIClient, params: CreateInviteBody) -> InviteCreated:
@@ -145,15 +199,15 @@ def list_(ctx: CLIContext) -> None:
         return
     now = wall_clock_s()
     ctx.screen.print_table(
-        ("ID", "HOST", "STATE", "EXPIRES IN", "EXTRA NAMES", "REPLACES"),
+        ("ID", "HOST", "STATE", "USED", "EXPIRES IN", "DETAILS"),
         [
             (
                 short_id(entry.invite_id),
                 entry.host,
                 entry.state,
+                f"{entry.used} of {entry.uses}" if entry.uses else "-",
                 format_due_in(entry.expires_at, now) if entry.state == "open" else "-",
-                ", ".join(entry.sans) or "-",
-                "existing member" if entry.rejoin else "-",
+                describe_invite(entry) or "-",
             )
             for entry in view.invites
         ],
@@ -162,27 +216,56 @@ def list_(ctx: CLIContext) -> None:
 
 @invite.command()
 @click.argument("invite_id", metavar="ID")
+@click.option(
+    "--members", is_flag=True, help="Also revoke the hosts that a reusable invite enrolled."
+)
 @pass_session
-def revoke(ctx: CLIContext, *, invite_id: str) -> None:
-    """Revoke an unused invite. ID can be an invite ID, a prefix of one, or a host name."""
+def revoke(ctx: CLIContext, *, invite_id: str, members: bool) -> None:
+    """Revoke a reusable or unused invite.
+
+    ID can be an invite ID, a prefix of one, a host name or a pattern.
+    """
     api = ctx.create_api_client()
-    resolved_id = invite_id
-    if len(invite_id) != ID_LENGTH or "." in invite_id:
-        invites = api.get("/v1/invites", InviteListView).invites
-        open_invites = [(entry.invite_id, entry.host) for entry in invites if entry.state == "open"]
-        revoked_invites = [
-            (entry.invite_id, entry.host) for entry in invites if entry.state == "revoked"
-        ]
-        # If no open invite matches, use the newest revoked one, so that a repeat succeeds.
-        revoked_id = next((pair[0] for pair in revoked_invites if invite_id in pair), "")
-        already_revoked = revoked_id and not any(invite_id in pair for pair in open_invites)
-        resolved_id = (
-            revoked_id
-            if already_revoked
-            else resolve_id_from_prefix_or_host(invite_id, open_invites, "open invite")
-        )
-    ctx.unless_done(lambda: api.call(RevokeInvite(resolved_id)))
-    if ctx.json:
-        ctx.screen.print_json("invite-revoke", {"invite_id": resolved_id, "state": "revoked"})
+    resolved_id = _resolve_id(api, invite_id)
+    hosts: tuple[str, ...] = ()
+    if members:
+        result = _revoke_with_members(ctx, api, resolved_id)
+        hosts, changed = result.members, result.changed
     else:
-        ctx.screen.line(f"invite {short_id(resolved_id)} revoked")
+        changed = ctx.unless_done(lambda: api.call(RevokeInvite(resolved_id))) is not None
+    if ctx.json:
+        payload = {"invite_id": resolved_id, "state": "revoked", "members": hosts}
+        ctx.screen.print_json("invite-revoke", payload | {"changed": changed})
+        return
+    ctx.screen.line(f"invite {short_id(resolved_id)} revoked")
+    if members:
+        ctx.screen.line(f"revoked members: {', '.join(hosts) or 'none were left'}")
+
+
+def _resolve_id(api: APIClient, query: str) -> str:
+    """Return the ID of the invite in force that matches, or else of the newest revoked one."""
+    if len(query) == ID_LENGTH and "." not in query:
+        return query
+    invites = api.get("/v1/invites", InviteListView).invites
+    matches = [one for one in invites if matches_id_or_host(query, one.invite_id, one.host)]
+    revoked = [one for one in matches if one.state == "revoked"]
+    now = wall_clock_s()
+    reusable = [one for one in matches if one.uses and one.state != "revoked"]
+    in_force = [
+        one for one in matches if one.state == "open" or (one in reusable and one.expires_at > now)
+    ]
+    candidates = [(one.invite_id, one.host) for one in in_force or reusable or revoked[:1]]
+    return resolve_id_from_prefix_or_host(query, candidates, "open invite")
+
+
+def _revoke_with_members(ctx: CLIContext, api: APIClient, invite_id: str) -> InviteRevocation:
+    if hosts := api.call(RevokeInviteWithMembers(invite_id, dry_run=True)).members:
+        question = f"Permanently revoke the invite and its members {', '.join(hosts)}?"
+        ctx.confirm(question, "nothing was revoked")
+    result = api.call(RevokeInviteWithMembers(invite_id))
+    if result.key_holders:
+        ctx.screen.warn(
+            f"{', '.join(result.key_holders)} may have a copy of the CA key; if it is not in safe "
+            f"hands, replace the CA: {ctx.format_command('ca rollover start')}"
+        )
+    return result

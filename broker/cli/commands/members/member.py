@@ -12,7 +12,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import wall_clock_s
 from broker.display.duration import Duration, format_time_left
-from broker.display.formatting import format_count, format_rfc3339
+from broker.display.formatting import format_count, format_rfc3339, short_id
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
 from broker.text import abbreviate_list
@@ -100,7 +100,9 @@ def show(ctx: CLIContext, *, host: str) -> None:
         ctx.screen.print_json("member-show", to_json_value(view))
         return
     now = wall_clock_s()
-    ctx.screen.print_label_value_pairs(table.build_member_detail_rows(view.member, now))
+    invite = f"{short_id(view.invite_id)} for {view.invite_pattern}"
+    rows = table.build_member_detail_rows(view.member, now)
+    ctx.screen.print_label_value_pairs([*rows, ("invite", invite)] if view.invite_id else rows)
     ctx.screen.line()
     ctx.screen.print_table(
         ("SERIAL", "STATE", "UNTIL", "LEFT"),
@@ -138,7 +140,10 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
         answer = _wait_for_revocation_to_propagate(ctx, answer, wait)
     status = Exit.WAITING if wait is not None and answer.lacking and not dry_run else Exit.OK
     if ctx.json:
-        ctx.screen.print_json("member-revoke", to_json_value(answer) | {"dry_run": dry_run})
+        ctx.screen.print_json(
+            "member-revoke",
+            to_json_value(answer) | {"changed": revoked is not None, "dry_run": dry_run},
+        )
         return status
     count_text = f"{len(answer.serials)} certificate{'s' if len(answer.serials) != 1 else ''}"
     verb = "revoked" if revoked is None or not dry_run else "would be revoked"
@@ -186,9 +191,11 @@ def reinstate(ctx: CLIContext, *, host: str) -> int:
     """
     ctx.confirm(f"Allow {host} to join again as a new member?")
     api = ctx.create_api_client()
-    ctx.unless_done(lambda: api.call(ReinstateMember(host)))
+    result = ctx.unless_done(lambda: api.call(ReinstateMember(host)))
     if ctx.json:
-        ctx.screen.print_json("member-reinstate", {"host": host, "state": "free"})
+        ctx.screen.print_json(
+            "member-reinstate", {"host": host, "state": "free", "changed": result is not None}
+        )
     else:
         ctx.screen.line(f"the name {host} is available again; its old certificates stay revoked")
     return Exit.OK
@@ -206,11 +213,11 @@ def rename(ctx: CLIContext, *, host: str, new_host: str, dry_run: bool) -> int:
         ctx.confirm(question)
     api = ctx.create_api_client()
     view = ctx.unless_done(lambda: api.call(RenameMember(host, new_host, dry_run=dry_run)))
-    if view is None:
-        view = api.call(GetMember(new_host))
+    changed = view is not None
+    view = view or api.call(GetMember(new_host))
     if ctx.json:
         payload = {"before": host, "host": view.member.host, "names": list(view.member.sans)}
-        ctx.screen.print_json("member-rename", payload | {"dry_run": dry_run})
+        ctx.screen.print_json("member-rename", payload | {"changed": changed, "dry_run": dry_run})
         return Exit.OK
     verb = "would be" if dry_run else "is now"
     ctx.screen.line(f"{host} {verb} {view.member.host}: {', '.join(view.member.sans)}")
@@ -249,11 +256,12 @@ def names(
         view = ctx.unless_done(
             lambda: api.call(ChangeMemberSANs(host, add, remove, dry_run=dry_run))
         )
+    changed = view is not None
     view = view or api.call(GetMember(host))
     sans = view.member.sans
     if ctx.json:
         answer = {"host": view.member.host, "names": list(sans), "dry_run": dry_run}
-        ctx.screen.print_json("member-names", answer)
+        ctx.screen.print_json("member-names", answer | {"changed": changed})
     else:
         ctx.screen.line(f"{view.member.host}: {', '.join(sans)}")
 

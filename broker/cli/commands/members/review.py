@@ -25,7 +25,7 @@ from broker.wire.facts_failover import RECOVERY_RULES
 REVIEWS_ROUTE = "/v1/reviews"
 MARGIN = "  "
 COLUMNS_MIN = 40
-INVITE_KINDS = frozenset({"invite", "withdrawn"})
+INVITE_KINDS = frozenset({"invite", "withdrawn", "overused"})
 """Review kinds whose subject is an invite ID."""
 
 

@@ -11,6 +11,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
 from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_rfc3339, short_id
+from broker.errors import ConflictError
 from broker.runtime.exit_codes import Exit
 from broker.wire.ids import Scope
 from broker.wire.tokens import CreateAPITokenBody, ListTokens, RevokeToken, TokenCreated
@@ -54,10 +55,10 @@ def create(ctx: CLIContext, *, name: str, scopes: tuple[Scope, ...], ttl: Durati
     )
     created = ctx.unless_done(lambda: api.post("/v1/tokens", TokenCreated, params))
     if created is None:
-        _print_existing_token(ctx, api, name)
+        _print_existing_token(ctx, api, name, params.ttl_s)
         return
     if ctx.json:
-        ctx.screen.print_json("token-create", to_json_value(created))
+        ctx.screen.print_json("token-create", to_json_value(created) | {"changed": True})
         return
     ctx.screen.line(created.token)
     ctx.screen.print_note(
@@ -69,15 +70,20 @@ def create(ctx: CLIContext, *, name: str, scopes: tuple[Scope, ...], ttl: Durati
     )
 
 
-def _print_existing_token(ctx: CLIContext, api: APIClient, name: str) -> None:
+def _print_existing_token(ctx: CLIContext, api: APIClient, name: str, ttl_s: int) -> None:
     """Report an existing token. Its secret cannot be shown again."""
     tokens = api.call(ListTokens()).tokens
     existing = next(entry for entry in tokens if entry.name == name and entry.state == "active")
+    if ttl_s not in {0, existing.expires_at - existing.created_at}:
+        raise ConflictError(
+            f"the token {name} has a different lifetime",
+            hint=f"{ctx.format_command(f'token revoke {name}')}, or choose another name",
+        )
     if ctx.json:
         payload = TokenCreated(
             "", existing.token_id, existing.name, existing.scopes, existing.expires_at
         )
-        ctx.screen.print_json("token-create", to_json_value(payload))
+        ctx.screen.print_json("token-create", to_json_value(payload) | {"changed": False})
         return
     advice = f"{ctx.format_command(f'token revoke {name}')}, then create it again"
     ctx.screen.print_note(f"a token is shown only when it is created; if you lost it, run {advice}")
@@ -117,9 +123,11 @@ def revoke(ctx: CLIContext, *, name: str) -> int:
         f"Revoke {name}? Programs that use this token will stop working.", "nothing was revoked"
     )
     api = ctx.create_api_client()
-    ctx.unless_done(lambda: api.call(RevokeToken(name)))
+    result = ctx.unless_done(lambda: api.call(RevokeToken(name)))
     if ctx.json:
-        ctx.screen.print_json("token-revoke", {"name": name, "state": "revoked"})
+        ctx.screen.print_json(
+            "token-revoke", {"name": name, "state": "revoked", "changed": result is not None}
+        )
     else:
         ctx.screen.line(f"token {name} revoked")
     return Exit.OK

@@ -74,11 +74,14 @@ def revoke(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
     view = ctx.unless_done(
         lambda: api.call(remote_workers.RevokeRemoteWorker(host, dry_run=dry_run))
     )
+    changed = view is not None
     if view is None:
         workers = api.call(remote_workers.ListRemoteWorkers()).workers
         view = next(entry for entry in workers if entry.host == host)
     if ctx.json:
-        ctx.screen.print_json("worker-revoke", to_json_value(view) | {"dry_run": dry_run})
+        ctx.screen.print_json(
+            "worker-revoke", to_json_value(view) | {"changed": changed, "dry_run": dry_run}
+        )
         return Exit.OK
     verb = "would be" if dry_run else "is"
     ctx.screen.line(f"the worker key of {view.host} {verb} revoked")

@@ -17,6 +17,7 @@ from broker.cli.node.ca_options import (
     domain_option,
     network_option,
     prompt_for_domains,
+    prompt_for_host_domain,
     require_existing_ca_matches,
 )
 from broker.cli.node.external_root import (
@@ -49,9 +50,10 @@ from broker.cli.user_files import check_new_file_can_be_created
 from broker.clock import wall_clock_s
 from broker.display.formatting import group_digits
 from broker.display.wordlist import generate_passphrase
-from broker.errors import MeshError
+from broker.errors import MeshError, MeshExistsError
 from broker.runtime.exit_codes import Exit
-from broker.wire.authority import CreateMeshParams, CreateMeshResult
+from broker.wire.authority import CreateMeshParams, CreateMeshResult, MeshOptions
+from broker.wire.base import Body
 from broker.wire.node import Membership
 from broker.wire.profiles import PROFILE_ALIASES, PROFILES, ProfileDefaults
 
@@ -62,6 +64,12 @@ NODE_NAME_VARIABLE = "CERTMESH_NODE_NAME"
 @click.command(cls=CommandWithGlobalOptions)
 @click.argument("name", required=False, type=HOST)
 @domain_option
+@click.option(
+    "--host-domain",
+    default="",
+    metavar="DOMAIN",
+    help="Give every member the name HOST.DOMAIN, such as nas.lan. Implies --domain.",
+)
 @network_option
 @click.option(
     "--profile",
@@ -140,11 +148,12 @@ NODE_NAME_VARIABLE = "CERTMESH_NODE_NAME"
 def init(ctx: CLIContext, /, **options: Any) -> int:
     """Create a new mesh with this node as its CA.
 
-    On a terminal, prompts for NAME, other domains and the profile if they are not given; all have
+    On a terminal, prompts for NAME, the profile and the domains if they are not given; all have
     defaults. The passphrase, TOTP key and recovery secret are shown only once. A failed attempt is
     rolled back.
 
-    Exit status: 0 created or already exists, 3 created but the recovery kit could not be written.
+    Exit status: 0 created or already exists, 3 created but the recovery kit could not be written,
+    9 exists but differs from the options.
     """
     reject_accidental_user_node(ctx, "init NAME")
     node = _apply_node_name_from_environment(ctx, pop_node_options(options))
@@ -155,6 +164,11 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         )
     ) is not None:
         require_existing_ca_matches(ctx.paths.authority, ca_options)
+        _require_existing_policy_matches(ctx, options)
+        if options["kit"]:
+            ctx.screen.warn(
+                "no recovery kit was written: its secret exists only during the first init"
+            )
         _report_mesh_already_exists(ctx, membership)
         return Exit.OK
     check_not_enrolled(ctx.home)
@@ -177,9 +191,12 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     )
     try:
         # Someone who passes the name and the profile expects no questions.
-        if not ca_options.domains and not (options["name"] and options["profile"]):
-            domains = prompt_for_domains(ctx, home.settings.policy.names)
-            ca_options = msgspec.structs.replace(ca_options, domains=domains)
+        if not (options["name"] and options["profile"]) and not ca_options.host_domain:
+            domains = ca_options.domains or prompt_for_domains(ctx, home.settings.policy.names)
+            host_domain = prompt_for_host_domain(ctx, domains)
+            ca_options = msgspec.structs.replace(
+                ca_options, domains=domains, host_domain=host_domain
+            )
         created = _create_mesh(home, name, ca_passphrase, profile, external_root, ca_options)
         sign = (
             write_cross_sign_csr(home.paths, csr_path, ca_passphrase, options["root"])
@@ -206,6 +223,21 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     return status
 
 
+def _require_existing_policy_matches(ctx: CLIContext, options: dict[str, Any]) -> None:
+    """Reject a repeated `init` whose profile, host domain or external root the mesh lacks."""
+    names = ("profile", *profiles.PROFILE_FIELDS, "host_domain", "root", "request")
+    if all(options[name] in {None, ""} for name in names):
+        return
+    mesh = run_broker_subcommand(
+        ctx.paths, "options", Body(), MeshOptions, progress_text="reading the policy"
+    )
+    if commands := profiles.list_commands_to_match(mesh, options):
+        raise MeshExistsError(
+            "the mesh already exists, and differs from these options; nothing was changed",
+            hint="to apply them: " + "; ".join(map(ctx.format_command, commands)),
+        )
+
+
 def _apply_node_name_from_environment(ctx: CLIContext, node: NodeOptions) -> NodeOptions:
     """Use the name from the environment, which overrides the settings file at every start."""
     name = os.environ.get(NODE_NAME_VARIABLE, "").lower()
@@ -230,7 +262,7 @@ def _report_mesh_already_exists(ctx: CLIContext, membership: Membership) -> None
         )
         next_steps = [ctx.format_command("up"), ctx.format_command("status")]
         payload = to_json_value(existing) | {"home": str(ctx.home), "next": next_steps}
-        ctx.screen.print_json("init", payload)
+        ctx.screen.print_json("init", payload | {"changed": False})
         return
     ctx.screen.line(
         f'mesh "{membership.mesh_name}" already exists; '
@@ -324,7 +356,7 @@ def _print_new_mesh(
             | asdict(profile)
             | {"name": created.name, "profile": profile.name}
         )
-        payload |= {"home": str(ctx.home), "next": next_steps}
+        payload |= {"home": str(ctx.home), "next": next_steps, "changed": True}
         # Print the passphrase only if it was generated, never one that the user supplied.
         ctx.screen.print_json("init", payload | ({"passphrase": words} if words else {}))
         return
@@ -382,7 +414,10 @@ def _build_permitted_name_rows(
         if is_root_constrained
         else f"to permit more: {ctx.format_command('ca reissue --domain DOMAIN')}"
     )
+    names = ", ".join(f"HOST.{one}" for one in (created.host_domain, created.domain) if one)
+    command = ctx.format_command("ca policy set host_domain=DOMAIN")
     return [
+        ("host names", names if created.host_domain else f"{names}; to add a domain: {command}"),
         ("may sign", ", ".join(created.permitted_names)),
         ("", ", ".join(created.permitted_networks) or "no IP addresses"),
         ("", remark),

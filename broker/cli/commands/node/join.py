@@ -20,8 +20,14 @@ from broker.cli.context import CLIContext
 from broker.cli.node import idempotency, subprocesses
 from broker.cli.node.certificates import read_leaf_summary
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
-from broker.cli.node.home import NodeHome, check_not_enrolled, prepare_node_home_directory
+from broker.cli.node.home import (
+    NODE_NAME_KEY,
+    NodeHome,
+    check_not_enrolled,
+    prepare_node_home_directory,
+)
 from broker.cli.node.options import (
+    NodeOptions,
     add_node_options,
     build_default_node_settings,
     derive_node_name_from_hostname,
@@ -38,7 +44,13 @@ from broker.host.addresses import detect_addresses
 from broker.runtime.exit_codes import Exit
 from broker.settings.advertised_addresses import filter_ip_literals
 from broker.text import EncodingError, iter_numbered_decoded_lines, remove_whitespace
-from broker.wire.invite import PASTED_LENGTH_MAX, decode_invite, encode_invite
+from broker.wire.invite import (
+    PASTED_LENGTH_MAX,
+    decode_invite,
+    encode_invite,
+    is_for_host,
+    is_pattern,
+)
 from broker.wire.mesh_api import InviteTicket
 from broker.wire.node import Membership
 
@@ -77,7 +89,11 @@ def reject_totp_code_on_command_line(
     "--totp-file", metavar="PATH", help="Read the TOTP code from a file (default: prompt)."
 )
 @click.option("--pin", default="", metavar="HEX", help="SHA-256 fingerprint of the CA.")
-@click.option("--wait", type=DURATION, help="How long to wait for approval.")
+@click.option(
+    "--wait",
+    type=DURATION,
+    help="How long to wait for approval and, with a reusable invite, for the CA to answer.",
+)
 @click.option(
     "--dry-run", is_flag=True, help="Check the CA and the invite without sending any secret."
 )
@@ -89,19 +105,23 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
 
     INVITE is the `cm1:...` line printed by `certmesh invite create`, or - to read it from stdin.
     Without an invite, use --url and a TOTP code. If this host is already a member of that mesh, the
-    command succeeds without changes.
+    command succeeds without changes. With a reusable invite, the host joins under its own host name
+    or --node-name.
 
     Exits with status 8 if approval is still pending; run the same command again to resume.
     """
     reject_accidental_user_node(ctx, "join INVITE")
+    node = pop_node_options(options)
     options["invite"] = _read_piped_invite(ctx, options["invite"])
-    if (membership := _find_existing_membership(ctx, options)) is not None:
+    if (membership := _find_existing_membership(ctx, node, options)) is not None:
         return _report_join_result(ctx, _build_already_joined_result(membership))
     is_member = options["again"] and ctx.paths.membership.exists()
     if not is_member:
         check_not_enrolled(ctx.home)
-    node = pop_node_options(options)
     params, host = _build_join_params(ctx, options)
+    if is_pattern(host):
+        host = _choose_name_for_pattern(node, host)
+        node = msgspec.structs.replace(node, node_name=host)
     settings = node.requested_settings()
     if not host and not ctx.settings_file.exists():
         reject_container_id_as_node_name(settings)
@@ -144,7 +164,60 @@ def _read_piped_invite(ctx: CLIContext, invite_args: tuple[str, ...]) -> tuple[s
     return (sys.stdin.read(PASTED_LENGTH_MAX),)
 
 
-def _find_existing_membership(ctx: CLIContext, options: Mapping[str, Any]) -> Membership | None:
+def _get_own_name(node: NodeOptions) -> str:
+    """Return the name under which this machine uses a reusable invite.
+
+    The settings file does not count, because it may have been copied from a template.
+    """
+    return (
+        os.environ.get("CERTMESH_NODE_NAME", "").lower()
+        or node.requested_settings().get(NODE_NAME_KEY)
+        or derive_node_name_from_hostname()
+    )
+
+
+def _choose_name_for_pattern(node: NodeOptions, pattern: str) -> str:
+    """Return this machine's name, after checking that the reusable invite admits it."""
+    reject_container_id_as_node_name(node.requested_settings())
+    host = _get_own_name(node)
+    if not is_for_host(pattern, host):
+        raise errors.NameNotAllowedError(
+            f"the invite is for hosts named {pattern}, but this host is {host}; nothing was sent",
+            hint=f"change the host name, or add --node-name {pattern.replace('*', 'NAME')}",
+        )
+    return host
+
+
+def _find_membership_for_reusable_invite(
+    ctx: CLIContext, node: NodeOptions, ticket: InviteTicket, *, again: bool
+) -> Membership | None:
+    """Return the membership if it is this machine's own, and not that of a disk's original.
+
+    Raises:
+        MeshExistsError: The node belongs to the mesh under another name, and `again` is not set.
+    """
+    if not ctx.settings_file.exists() or not ctx.paths.membership.exists():
+        return None
+    current, name = load_own_membership(ctx), _get_own_name(node)
+    if current.mesh_id != ticket.mesh:
+        return None
+    if name in {current.host, ctx.settings.node.name}:  # they differ after `member rename`
+        settings = node.requested_settings()
+        settings.pop(NODE_NAME_KEY, None)
+        return idempotency.find_membership_from_earlier_join(ctx, None, "", settings)
+    if again:
+        return None
+    raise errors.MeshExistsError(
+        f"this host is {name}, but the node in {ctx.home} joined as {current.host}, as on a disk "
+        "that was cloned after joining; nothing was changed",
+        hint=f"to discard that key and join as {name}, add --again --yes; if this machine is "
+        f"{current.host}, add --node-name {current.host}",
+    )
+
+
+def _find_existing_membership(
+    ctx: CLIContext, node: NodeOptions, options: Mapping[str, Any]
+) -> Membership | None:
     """Return the current membership if this join is already complete or unnecessary.
 
     Raises:
@@ -158,11 +231,18 @@ def _find_existing_membership(ctx: CLIContext, options: Mapping[str, Any]) -> Me
         if idempotency.is_blank_invite(invite_args) or not invite_args
         else decode_invite(" ".join(invite_args))
     )
-    settings = pop_node_options(dict(options)).requested_settings()
+    if ticket is not None:
+        _require_pin_matches_invite(pin, ticket)
+        if is_pattern(ticket.host):
+            return _find_membership_for_reusable_invite(ctx, node, ticket, again=options["again"])
+    leaves_first = options["again"] and ticket is not None
     membership = idempotency.find_membership_from_earlier_join(
-        ctx, ticket, normalize_ca_fingerprint(pin), settings
+        ctx,
+        ticket,
+        normalize_ca_fingerprint(pin),
+        {} if leaves_first else node.requested_settings(),
     )
-    if not options["again"] or ticket is None:
+    if not leaves_first or ticket is None:
         return membership
     # Honor --again, unless the invite is the used one: the host would leave and fail to rejoin.
     current = load_own_membership(ctx) if ctx.paths.membership.exists() else None
@@ -222,12 +302,16 @@ def _build_join_params(ctx: CLIContext, options: Mapping[str, Any]) -> tuple[dic
             )
         return {"url": options["url"], "pin": normalize_ca_fingerprint(options["pin"])}, ""
     ticket = _read_invite(options["invite"])
-    if options["pin"] and normalize_ca_fingerprint(options["pin"]) != ticket.pin:
+    _require_pin_matches_invite(options["pin"], ticket)
+    return {"invite": encode_invite(ticket)}, ticket.host
+
+
+def _require_pin_matches_invite(pin: str, ticket: InviteTicket) -> None:
+    if pin and normalize_ca_fingerprint(pin) != ticket.pin:
         raise errors.PinMismatchError(
             "--pin does not match the CA fingerprint in the invite; nothing was sent",
             hint="check the fingerprint on the CA: certmesh ca show",
         )
-    return {"invite": encode_invite(ticket)}, ticket.host
 
 
 def _read_invite(invite_args: tuple[str, ...]) -> InviteTicket:
@@ -326,6 +410,8 @@ def _run_enroll_subprocess(
         last = {**last, **message} if message.get("kind") == "waiting" else message
         if message.get("kind") == "fingerprint" and message.get("pin") != confirmed_pin:
             ctx.screen.print_note(f"CA  sha256 {group_digits(str(message.get('pin', '')))}")
+        if message.get("kind") == "retrying":
+            ctx.screen.print_note(f"{message.get('detail')}; trying again")
         if message.get("kind") == "pending":
             words = "  ".join(map(str, message.get("words", ())))
             ctx.screen.print_note(f"waiting for approval; verification phrase:  {words}")
@@ -347,7 +433,7 @@ def _report_join_result(ctx: CLIContext, outcome: EnrollMessage) -> int:
     if isinstance(fields.get("retry_after_ms"), int):
         fields["retry_after_s"] = fields.pop("retry_after_ms") / 1000
     if ctx.json:
-        ctx.screen.print_json("join", {"state": kind} | fields)
+        ctx.screen.print_json("join", {"state": kind, "changed": "serial" in outcome} | fields)
     elif kind == "joined" and "serial" not in outcome:
         ctx.screen.line(f"{outcome.get('host')} is already a member of {outcome.get('mesh')}")
     elif kind == "joined":

@@ -41,7 +41,7 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
     key must give it up first, unless the node has already been removed from the mesh.
     """
     if (previous := leave_cleanup.find_completed_leave(ctx.paths)) is not None:
-        _print_leave_result(ctx, *previous)
+        _print_leave_result(ctx, *previous, changed=False)
         return Exit.OK
     membership = _read_membership(ctx)
     marker = leave_cleanup.read_leave_marker(ctx.paths)
@@ -203,10 +203,14 @@ def _print_leave_result(
     membership: Membership,
     marker: leave_cleanup.LeaveInProgressMarker,
     archive_dir: str,
+    *,
+    changed: bool = True,
 ) -> None:
     if ctx.json:
         names = {"host": membership.host, "mesh": membership.mesh_name}
-        ctx.screen.print_json("leave", {**names, "told": marker.told, "aside": archive_dir})
+        ctx.screen.print_json(
+            "leave", {**names, "told": marker.told, "aside": archive_dir, "changed": changed}
+        )
         return
     ctx.screen.line(f"{membership.host} left {membership.mesh_name}")
     ctx.screen.line(f"deleted its private key; the remaining state is archived in {archive_dir}")

@@ -4,9 +4,16 @@ Each setting can be overridden with an option to init, or later with `certmesh c
 `certmesh enrollment open|close` and `certmesh ca slot`.
 """
 
+import shlex
 from collections.abc import Mapping
+from typing import Any
 
+from msgspec.structs import replace
+
+from broker.display.policy_text import format_policy_items
 from broker.settings.sections import PolicySettings
+from broker.wire.authority import MeshOptions
+from broker.wire.hostname import normalize_dns_name
 from broker.wire.policy import Policy, Profile
 from broker.wire.profiles import PROFILE_ALIASES, PROFILES, ProfileDefaults
 
@@ -59,3 +66,38 @@ def build_initial_policy(profile: ProfileDefaults, settings: PolicySettings) -> 
         operator_required=profile.operator_required,
         unattended=profile.unattended,
     )
+
+
+def list_commands_to_match(mesh: MeshOptions, options: Mapping[str, Any]) -> list[str]:
+    """Return the commands that would make an existing mesh what the options of `init` ask for.
+
+    An option that was not given asks for nothing, but a profile asks for all four of its settings.
+    """
+    wanted = {field: options[field] for field in PROFILE_FIELDS if options[field] is not None}
+    if options["profile"]:
+        profile = apply_profile_overrides(get_profile(options["profile"]), options)
+        wanted = {"profile": profile.name} | {f: getattr(profile, f) for f in PROFILE_FIELDS}
+    is_open = wanted.pop("enrollment_open", mesh.enrollment_open)
+    current = mesh.policy
+    if wanted.get("profile", current.profile) != current.profile:
+        # Setting the profile resets the other fields, so only the overrides need to follow it.
+        defaults = PROFILES[wanted["profile"]]
+        differing = {f: v for f, v in wanted.items() if v != getattr(defaults, f, None)}
+    else:
+        differing = {f: v for f, v in wanted.items() if v != getattr(current, f)}
+    host_domain = normalize_dns_name(options["host_domain"].strip()).lstrip("*.")
+    if host_domain not in {"", current.host_domain}:
+        differing["host_domain"] = host_domain
+    items = format_policy_items(replace(current, **differing))
+    changes = shlex.join(f"{key}={value}" for key, value in items if key in differing)
+    commands = [f"ca policy set {changes}"] if changes else []
+    if is_open != mesh.enrollment_open:
+        commands.append(f"enrollment {'open' if is_open else 'close'}")
+    if (options["root"] or options["request"]) and not mesh.has_external_root:
+        root, key = (shlex.quote(options[name]) for name in ("root", "root_key"))
+        commands.append(
+            f"ca request {shlex.quote(options['request'])}"
+            if options["request"]
+            else f"ca install --root {root} --root-key {key}"
+        )
+    return commands

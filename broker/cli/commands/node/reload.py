@@ -55,6 +55,7 @@ def _print_reload_result(ctx: CLIContext, result: reload.ReloadResult, took_s: f
             "taken_over": result.reconfigured,
             "took_s": round(took_s, 3),
             "ca_locked": result.locks_ca,
+            "changed": bool(result.stale or result.reconfigured),
             "dry_run": result.dry_run,
         }
         ctx.screen.print_json("reload", fields)

@@ -251,6 +251,7 @@ def _print_systemd_unit_change_steps(
             "unit": unit.name,
             "home": str(unit.home),
             "steps": descriptions,
+            "changed": bool(descriptions),
             "dry_run": dry_run,
         }
         ctx.screen.print_json(f"service-{verb}", fields)

@@ -2,6 +2,7 @@
 
 import os
 import select
+from collections.abc import Sequence
 from typing import NoReturn
 
 import click
@@ -102,16 +103,17 @@ def up(
     running = supervisor.list_programs() is not None and not _stop_node_if_version_differs(
         ctx, supervisor
     )
-    if running:
-        _sync_processes_with_settings(ctx, supervisor)
-    else:
+    changed = not running or _sync_processes_with_settings(ctx, supervisor)
+    if not running:
         _start_supervisor(ctx, supervisor)
     try:
         readiness = _wait_for_readiness(ctx, supervisor) if wait else NodeReadiness("")
     except MeshError as error:
         # A failed start always exits with status 1, whatever the underlying error.
         raise InternalError(error.detail, hint=error.hint) from None
-    _print_node_started(ctx, readiness, running=running, took_s=(boottime_ms() - started_ms) / 1000)
+    _print_node_started(
+        ctx, readiness, running=running, changed=changed, took_s=(boottime_ms() - started_ms) / 1000
+    )
     return Exit.OK
 
 
@@ -153,8 +155,9 @@ def _stop_node_if_version_differs(ctx: CLIContext, supervisor: Supervisor) -> bo
     return stop_node(ctx)
 
 
-def _sync_processes_with_settings(ctx: CLIContext, supervisor: Supervisor) -> None:
-    """Start and stop processes of a running node to match its settings."""
+def _sync_processes_with_settings(ctx: CLIContext, supervisor: Supervisor) -> bool:
+    """Start and stop processes of a running node to match its settings. Return whether any were."""
+    changed: Sequence[str] = ()
     if supervisord_conf.is_supervisord_conf_generated(ctx.paths):
         check_process_users_match_settings(supervisor, ctx.settings, ctx.format_command("down"))
         update_broker_settings(ctx)
@@ -164,6 +167,7 @@ def _sync_processes_with_settings(ctx: CLIContext, supervisor: Supervisor) -> No
                 f"started or stopped to match certmesh.toml: {', '.join(changed)}"
             )
     supervisor.restart_failed_programs()
+    return bool(changed)
 
 
 def _wait_for_readiness(ctx: CLIContext, supervisor: Supervisor) -> NodeReadiness:
@@ -199,13 +203,14 @@ def _build_startup_timeout_error(
 
 
 def _print_node_started(
-    ctx: CLIContext, readiness: NodeReadiness, *, running: bool, took_s: float
+    ctx: CLIContext, readiness: NodeReadiness, *, running: bool, changed: bool, took_s: float
 ) -> None:
     if ctx.json:
         ctx.screen.print_json(
             "up",
             {
                 "started": not running,
+                "changed": changed,
                 "programs": readiness.programs,
                 "ca_locked": readiness.locked,
                 "took_s": round(took_s, 3),
@@ -237,7 +242,9 @@ def down(ctx: CLIContext) -> int:
     stopped = stop_node(ctx)
     if ctx.json:
         took_s = (boottime_ms() - started_ms) / 1000
-        ctx.screen.print_json("down", {"stopped": stopped, "took_s": round(took_s, 3)})
+        ctx.screen.print_json(
+            "down", {"stopped": stopped, "changed": stopped, "took_s": round(took_s, 3)}
+        )
     elif not stopped:
         ctx.screen.line(f"the node in {ctx.home} was not running")
     else:

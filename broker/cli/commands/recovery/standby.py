@@ -98,18 +98,22 @@ def nominate(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
     HOST receives the CA key so that it can take over. Run this on the primary.
     """
     api, started_ms = ctx.create_api_client(), boottime_ms()
+    # The CA accepts a repeated nomination until the member has fetched the key.
+    was_listed = ctx.json and any(line.host == host for line in api.call(ListStandbys()).lines)
     nominated = ctx.unless_done(lambda: api.call(NominateStandby(host)))
+    changed = {"changed": nominated is not None and not was_listed}
     if not ctx.node_option:
         _note_what_standby_needs(ctx, host)
     if wait is None:
         nominated_text = f"{host} is nominated and will fetch the CA key automatically"
         message = nominated_text if nominated is not None else f"{host} is a standby"
-        _print_message_or_json(ctx, "standby-nominate", message)
+        _print_message_or_json(ctx, "standby-nominate", message, {"detail": message} | changed)
         return Exit.OK
     watch = _StandbyNominationWatcher(ctx, api, host)
     ready = poll_until_result_or_timeout(watch.poll, wait.ms)
     took_s = (boottime_ms() - started_ms) / 1000
     payload = {"host": host, "state": watch.state, "ready": ready is not None, "took_s": took_s}
+    payload |= changed
     if ready is None:
         message = f"{host} is not ready yet: {watch.reason}"
         _print_message_or_json(
@@ -177,7 +181,12 @@ def remove(ctx: CLIContext, *, host: str) -> int:
     api = ctx.create_api_client()
     removed = ctx.unless_done(lambda: api.call(RemoveStandby(host)))
     negation = "no longer" if removed is not None else "not"
-    _print_message_or_json(ctx, "standby-remove", f"{host} is {negation} a standby", {"host": host})
+    _print_message_or_json(
+        ctx,
+        "standby-remove",
+        f"{host} is {negation} a standby",
+        {"host": host, "changed": removed is not None},
+    )
     if removed is not None:
         ctx.screen.print_note("if it received the CA key, it may still have a copy")
     return Exit.OK
@@ -212,6 +221,7 @@ def promote(ctx: CLIContext, *, force: bool, dry_run: bool, wait: Duration) -> i
     if answer is None:
         this_node = api.call(GetNode())
         payload = {"outcome": "confirmed", "term": this_node.term, "detail": "", "dry_run": dry_run}
+        payload["changed"] = False
         _print_message_or_json(
             ctx, "standby-promote", f"{this_node.host} is primary, term {this_node.term}", payload
         )
@@ -221,7 +231,7 @@ def promote(ctx: CLIContext, *, force: bool, dry_run: bool, wait: Duration) -> i
             ctx,
             "standby-promote",
             _describe_promotion(answer),
-            to_json_value(answer) | {"dry_run": dry_run},
+            to_json_value(answer) | {"changed": True, "dry_run": dry_run},
         )
         return Exit.OK
     if answer.outcome == "asked":
@@ -229,6 +239,7 @@ def promote(ctx: CLIContext, *, force: bool, dry_run: bool, wait: Duration) -> i
     node = poll_until_result_or_timeout(lambda: _get_node_status_if_primary(api), wait.ms)
     took_s = (boottime_ms() - started_ms) / 1000
     payload = to_json_value(answer) | {
+        "changed": True,
         "dry_run": False,
         "primary": node is not None,
         "took_s": took_s,
@@ -299,12 +310,13 @@ def step_down(ctx: CLIContext, *, successor: str, wait: Duration) -> int:
             "successor": successor,
             "term": api.call(GetNode()).term,
             "took_over": True,
+            "changed": False,
         }
         _print_message_or_json(
             ctx, "standby-step-down", f"{successor} is already the primary", payload
         )
         return Exit.OK
-    payload = to_json_value(answer)
+    payload = to_json_value(answer) | {"changed": True}
     if not wait or not answer.successor:
         _print_message_or_json(
             ctx,

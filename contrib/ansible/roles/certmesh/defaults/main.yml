@@ -1,0 +1,45 @@
+# The variables of the role. docs/fleet.md has an example.
+
+# The inventory hosts that hold the CA key. One of them is the primary, whichever that is at the moment, and the others
+# are standbys. Required, unless every host joins with certmesh_invite and has no services or extra names.
+certmesh_ca_hosts: []
+
+# The path of the Debian package on the control node. If it is empty, certmesh must already be installed.
+certmesh_package: ""
+
+# The host's name in the mesh, and further names for its certificate. Names that you remove here are kept.
+certmesh_node_name: "{{ inventory_hostname_short | lower }}"
+certmesh_names: []
+
+# The name that the audit log records for the role's decisions.
+certmesh_operator: ansible
+
+# A reusable invite. If it is empty, the role creates a single-use invite for each new host.
+certmesh_invite: ""
+
+# Whether a host without a node may replace the member that has its name, as after a reinstallation.
+certmesh_rejoin: false
+
+# If this is set and no host belongs to a mesh, the first of certmesh_ca_hosts creates one. Its passphrase, TOTP key
+# and recovery secret go into this file on the control node. The role creates no mesh while that file exists.
+certmesh_secrets_file: ""
+certmesh_mesh_name: home
+certmesh_init_options: []  # such as [--profile, just-me, --host-domain, lan]
+
+# Settings for `certmesh config set`, such as {log.level: debug}.
+certmesh_settings: {}
+
+# Commands to run after the host's certificate is renewed. `options` are those of `certmesh hook add`.
+#   - {name: web, command: [systemctl, reload, nginx], options: [--probe, "443"]}
+certmesh_hooks: []
+
+# Services with their own certificate. A name must be unique in the mesh. `options` are those of `certmesh cert add`.
+#   - {name: wiki, names: [wiki.lan], options: [--for, nginx]}
+certmesh_services: []
+
+# Whether to install an SSH host certificate, and the roles that may log in to each account, such as {root: [ops]}.
+certmesh_ssh: false
+certmesh_ssh_allow: {}
+
+# How long a node may take to start, to join, or to become a standby.
+certmesh_timeout: 3m

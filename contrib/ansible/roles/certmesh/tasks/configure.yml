@@ -1,0 +1,71 @@
+- name: Apply the settings
+  ansible.builtin.command:
+    argv: "{{ certmesh_cli + ['config', 'set', item.key, item.value if item.value is string else item.value | to_json] }}"
+  loop: "{{ certmesh_settings | dict2items }}"
+  loop_control:
+    label: "{{ item.key }}"
+  register: certmesh_result
+  changed_when: &changed certmesh_result.rc in [0, certmesh_attention] and (certmesh_result.stdout | from_json).changed
+
+- name: Add names to the host's certificate
+  ansible.builtin.command:
+    argv: "{{ certmesh_cli + ['member', 'names', certmesh_node_name] + ['--add'] | product(certmesh_names) | flatten }}"
+  delegate_to: "{{ certmesh_primary }}"
+  when: certmesh_names | length > 0
+  register: certmesh_result
+  changed_when: *changed
+
+- name: Make the CA hosts standbys
+  ansible.builtin.command:
+    argv: "{{ certmesh_cli + ['standby', 'nominate', certmesh_node_name, '--wait', certmesh_timeout] }}"
+  delegate_to: "{{ certmesh_primary }}"
+  when: inventory_hostname in certmesh_ca_hosts and inventory_hostname != certmesh_primary
+  register: certmesh_result
+  changed_when: *changed
+
+- name: Add the hooks
+  ansible.builtin.command:
+    argv: "{{ certmesh_cli + ['hook', 'add', item.name, '--replace'] + item.options | default([]) + ['--'] + item.command }}"
+  loop: "{{ certmesh_hooks }}"
+  loop_control:
+    label: "{{ item.name }}"
+  register: certmesh_result
+  changed_when: *changed
+
+- name: Grant the services their names
+  ansible.builtin.command:
+    argv: "{{ certmesh_cli + ['guest', 'grant', item.name, '--to', certmesh_node_name] + ['--name'] | product(item.names) | flatten }}"
+  delegate_to: "{{ certmesh_primary }}"
+  loop: "{{ certmesh_services }}"
+  loop_control:
+    label: "{{ item.name }}"
+  register: certmesh_result
+  changed_when: *changed
+
+- name: Deploy the services' certificates
+  ansible.builtin.command:
+    argv: "{{ certmesh_cli + ['cert', 'add', item.name] + ['--name'] | product(item.names) | flatten + item.options | default([]) }}"
+  loop: "{{ certmesh_services }}"
+  loop_control:
+    label: "{{ item.name }}"
+  register: certmesh_result
+  # A service that a later role configures does not serve its certificate yet.
+  failed_when: certmesh_result.rc not in [0, certmesh_attention]
+  changed_when: *changed
+
+# The first run restarts the node, and the other hosts need the primary to sign, so the primary goes first.
+- name: Enable SSH certificates on the primary
+  ansible.builtin.command: &ssh
+    argv: >-
+      {{ certmesh_cli + ['ssh', 'enable'] + ['--allow'] | product(
+           certmesh_ssh_allow.keys() | zip(certmesh_ssh_allow.values() | map('join', ',')) | map('join', '=') | list or ['none']
+         ) | flatten }}
+  when: certmesh_ssh | bool and inventory_hostname == certmesh_primary | default('')
+  register: certmesh_result
+  changed_when: *changed
+
+- name: Enable SSH certificates on the other hosts
+  ansible.builtin.command: *ssh
+  when: certmesh_ssh | bool and inventory_hostname != certmesh_primary | default('')
+  register: certmesh_result
+  changed_when: *changed

@@ -1,0 +1,24 @@
+- name: Install the package
+  ansible.builtin.import_tasks: install.yml
+  when: certmesh_package | length > 0
+
+- name: Configure the node
+  when: not ansible_check_mode  # each step depends on the result of the one before
+  block:
+    - name: Start the node if it belongs to a mesh
+      ansible.builtin.command:
+        argv: "{{ certmesh_cli + ['up', '--timeout', certmesh_timeout] }}"
+      register: certmesh_up
+      failed_when: certmesh_up.rc not in [0, certmesh_no_mesh]
+      changed_when: certmesh_up.rc == 0 and (certmesh_up.stdout | from_json).changed
+
+    - name: Find the primary
+      ansible.builtin.include_tasks: primary.yml
+      when: certmesh_ca_hosts | length > 0
+
+    - name: Enroll the host
+      ansible.builtin.include_tasks: enroll.yml
+      when: certmesh_up.rc == certmesh_no_mesh and inventory_hostname != certmesh_primary | default('')
+
+    - name: Configure names, standbys, services and SSH
+      ansible.builtin.import_tasks: configure.yml
