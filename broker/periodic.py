@@ -25,7 +25,7 @@ from broker.node.addresses import refresh_advertised_addresses
 from broker.node.clock import check_and_log_clock_skew
 from broker.node.membership import read_membership, repair_membership_file
 from broker.node.presence import RESAVE_INTERVAL_MS, save_changed_member_presence
-from broker.notifications import outbox
+from broker.notifications import locked_ca, outbox
 from broker.notifications.guest_probes import raise_guest_probe_alerts
 from broker.notifications.monitor import scan_for_alerts
 from broker.notifications.storage_alert import update_storage_alert
@@ -187,6 +187,7 @@ class PeriodicTasks:
         self._run_alert_scan(batch, now)
         refresh_ca_outage_tolerance_cache(subsystems.status, now_ms, now)
         prune_departed_members(subsystems.roster, batch, now)
+        locked_ca.update_alert(subsystems.notifications, batch, now_ms, now)
         outbox.queue_new_alerts(subsystems.notifications, batch, now_ms, now)
         self._load_or_repair_membership_file(batch, now_ms)
 

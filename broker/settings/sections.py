@@ -230,6 +230,7 @@ NotificationEvent = Literal[
     "member.doubled",
     "standby.unreachable",
     "failover.promoted",
+    "failover.blocked",
     "approval.pending",
     "storage.failed",
     "storage.recovered",
@@ -325,11 +326,12 @@ class NotifySettings(validation.SettingsSection, frozen=True):
     def recipients_checksum(self) -> str:
         """A checksum of the notification targets and events, or "" if there are no targets.
 
-        Two hosts have the same checksum if they send the same events to the same recipients. The
-        redundancy events and unused chat services are left out, so that it matches that of a
-        release without them.
+        Two hosts have the same checksum if they send the same events to the same recipients. Newer
+        events that members do not send and unused chat services are left out, so that it matches
+        that of a release without them.
         """
-        events = sorted(event for event in self.on if not event.startswith("redundancy."))
+        later = ("redundancy.", "failover.blocked", "member.joined")
+        events = sorted(event for event in self.on if not event.startswith(later))
         chats = filter(None, (self.slack, self.discord, self.teams, self.gotify))
         recipients = (self.webhook, self.ntfy, self.smtp, sorted(self.smtp_to), events, *chats)
         return (

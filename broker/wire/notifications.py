@@ -16,6 +16,7 @@ NoticeEvent = Literal[
     "member.doubled",
     "standby.unreachable",
     "failover.promoted",
+    "failover.blocked",
     "approval.pending",
     "storage.failed",
     "storage.recovered",

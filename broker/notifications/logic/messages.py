@@ -101,6 +101,13 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             many="redundancy was restored {count} times",
             impact="The CA is redundant again. No action is needed.",
         ),
+        "failover.blocked": AlertText(
+            severity="error",
+            summary="the mesh has no primary, and {host} cannot take over because it is locked",
+            many="the mesh had no primary {count} times because the CA key was locked",
+            impact="Nothing is issued, renewed or revoked. Existing certificates stay valid.",
+            hint="on {host}: certmesh ca unlock",
+        ),
         "failover.promoted": AlertText(
             severity="warning",
             summary="{host} is now the primary",

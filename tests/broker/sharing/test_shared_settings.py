@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 
 from broker.errors import ConflictError, ForbiddenError, SettingsError
+from broker.policy.renewal_schedule import Backoff
+from broker.renewal.rate_limit import OWN_CERTIFICATE_KEY
 from broker.settings.loading import load_settings
 from broker.settings.sections import Settings
 from broker.wire.base import Ack
@@ -123,7 +125,9 @@ def test_standby_that_takes_over_sends_the_alert(mesh: InProcessMesh) -> None:
     )
 
 
-def test_locked_standby_receives_a_new_target(mesh: InProcessMesh) -> None:
+def test_locked_standby_receives_a_new_target_and_says_that_it_cannot_take_over(
+    mesh: InProcessMesh,
+) -> None:
     borea = mesh["borea"]
     mesh.run(2_000)
     borea.restart(borea.broker.paths.ca_unlock_secret_file.unlink)
@@ -131,6 +135,27 @@ def test_locked_standby_receives_a_new_target(mesh: InProcessMesh) -> None:
     share(mesh["atlas"], WEBHOOK)
     mesh.run(3_000)
     assert (get_settings(borea).notify.webhook, get_secrets(borea)) == (URL, [SECRET])
+    mesh.run(15_000)
+    assert list_notified_events(borea) == []
+    for outages in (1, 2):
+        mesh["atlas"].down = True
+        mesh.run(20_000)
+        assert list_notified_events(borea) == [("failover.blocked", "borea")] * outages
+        mesh["atlas"].down = False
+        mesh.run(10_000)
+
+
+def test_new_primary_retries_its_own_failed_renewal_at_once(mesh: InProcessMesh) -> None:
+    renewal = mesh["borea"].broker.subsystems.renewal
+    renewal.own_failure, renewal.backoff[OWN_CERTIFICATE_KEY] = "no answer", Backoff()
+    mesh["borea"].tick()
+    assert OWN_CERTIFICATE_KEY in renewal.backoff
+    mesh["atlas"].down = True
+    for _ in range(30):  # without the workers, whose renewal would also clear the backoff
+        mesh.clock.advance(1_000)
+        InProcessMesh.step_all_nodes(mesh)
+    assert mesh.is_active_primary(mesh["borea"])
+    assert OWN_CERTIFICATE_KEY not in renewal.backoff
 
 
 def test_own_target_wins_and_never_gets_the_shared_secret(mesh: InProcessMesh) -> None:
