@@ -18,7 +18,7 @@ ADD = ("notify", "add", "webhook", URL, "--no-test", "--json")
 @pytest.fixture(autouse=True)
 def _ports_open_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """No workers run here, so do not wait for their ports."""
-    for module in ("guests.acme", "certificates.trust_page"):
+    for module in ("guests.acme", "certificates.trust_page", "monitoring.dashboard"):
         monkeypatch.setattr(f"broker.cli.commands.{module}.accepts_tcp_connections", bool)
 
 
@@ -84,6 +84,16 @@ def test_config_share_moves_own_settings_to_the_mesh(
     assert certmesh("config", "share", "--json").body["changed"] is False
     assert certmesh("config", "unshare", "trust-page", "--json").body["changed"] is True
     assert get_origin(certmesh, "listen.http") == ("", "default")
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_dashboard_is_shared_unless_local(certmesh: Certmesh) -> None:
+    certmesh("dashboard", "enable", "--local")
+    assert get_origin(certmesh, "listen.dashboard_https") == ("[::]:7648", "certmesh.toml")
+    certmesh("dashboard", "enable")
+    assert get_origin(certmesh, "listen.dashboard_https") == ("[::]:7648", "mesh")
+    certmesh("dashboard", "disable", "--local")
+    assert get_origin(certmesh, "listen.dashboard_https") == ("", "certmesh.toml")
 
 
 def test_backup_schedule(real_broker: InProcessBroker, certmesh: Certmesh) -> None:

@@ -38,7 +38,7 @@ kind_argument = click.argument("kind", type=click.Choice(tuple(OPTION_KEYS)))
     "--secret-file",
     metavar="FILE",
     help="Read the token, password or webhook signing secret from FILE (- for stdin). "
-    "certmesh keeps a private copy.",
+    "A private copy is kept.",
 )
 @click.option("--from", "sender", metavar="ADDRESS", help="Sender of the email.")
 @click.option("--to", "recipients", multiple=True, metavar="ADDRESS", help="Recipient. Repeatable.")
@@ -47,7 +47,7 @@ kind_argument = click.argument("kind", type=click.Choice(tuple(OPTION_KEYS)))
     "--ca-file",
     metavar="FILE",
     help="Trust these CA certificates for this target, besides the system's and the mesh's. "
-    "certmesh keeps a copy.",
+    "A copy is kept.",
 )
 @click.option(
     "--allow-http", is_flag=True, help="Allow http:// on the LAN. Alerts and tokens go unencrypted."
