@@ -33,6 +33,8 @@ from broker.guests import download as guest_downloads
 from broker.guests import handlers as guest_requests
 from broker.guests import probes as guest_probes
 from broker.inventory import handlers as inventory_requests
+from broker.login import blocks, people, sign_in
+from broker.login import config as login_config
 from broker.notifications import outbox
 from broker.processes import leases, registry, remote
 from broker.renewal import expired
@@ -93,6 +95,10 @@ HANDLERS = collect_declared_handlers(
     ssh_hosts,
     ssh_revocation,
     ssh_users,
+    login_config,
+    sign_in,
+    blocks,
+    people,
     guest_downloads,
     dashboard_access,
     bundle,

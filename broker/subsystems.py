@@ -138,7 +138,7 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
         *common, core, node, authority, failover, replication, audit, enrollment, renewal
     )
     authority.start_renewal = partial(start_renewal, roster)
-    acme = ACMEState(*common, core, node, authority, enrollment, renewal, guests)
+    acme = ACMEState(*common, core, node, authority, enrollment, renewal, guests, roster)
     backups = BackupState(*common, core, node, authority, failover)
     notifications = NotificationState(
         *common, core, node, processes, failover, renewal, replication

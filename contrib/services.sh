@@ -1,6 +1,6 @@
 #!/bin/sh
 # Downloads the programs that the tests run (nginx, HAProxy, Caddy, Mosquitto, pgbouncer, avahi, Ansible,
-# ACME clients, other CAs, TLS libraries, OpenSSH, pkilint and promtool) into ./.services from this machine's package sources. Traefik comes
+# ACME clients, other CAs, TLS libraries, OpenSSH, oidc-provider, pkilint and promtool) into ./.services from this machine's package sources. Traefik comes
 # from conda-forge if micromamba is installed, and step-ca is built if Go is.
 # Nothing is installed system-wide. A program that is unavailable is reported, and its tests are skipped.
 set -eu
@@ -62,6 +62,14 @@ export MAMBA_ROOT_PREFIX="$place/mamba"
 { micromamba create -y -p "$place/conda" -c conda-forge traefik &&
     mv "$place/conda/bin/traefik" "$place/usr/bin/"; } >/dev/null 2>&1 || echo "cannot fetch traefik" >&2
 rm -rf "$place/conda" "$MAMBA_ROOT_PREFIX"
+# The sign-in tests run an OpenID Connect provider on Node.js, from conda-forge if this machine has none.
+mkdir "$place/oidc"
+if ! command -v npm >/dev/null && micromamba create -y -p "$place/oidc/node" -c conda-forge nodejs=20 >/dev/null 2>&1; then
+    ln -s "$place/oidc/node/bin/node" "$place/usr/bin/node"
+fi
+PATH="$PATH:$place/oidc/node/bin" npm install --prefix "$place/oidc" --silent --no-audit --no-fund --ignore-scripts \
+    oidc-provider@8.8.1 || echo "cannot fetch oidc-provider" >&2
+rm -rf "$MAMBA_ROOT_PREFIX"
 # Build both in one module, so that their shared dependencies are compiled once.
 mkdir "$place/step"
 cd "$place/step"

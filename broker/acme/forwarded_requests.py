@@ -1,6 +1,6 @@
 """Handle ACME requests that a standby forwards to the primary.
 
-The standby has already verified the JWS signature. The primary trusts that verification only from
+The standby has already verified the JWS signature or ID token. The primary trusts that only from
 nodes that hold the CA key, since they could sign certificates themselves anyway.
 """
 
@@ -11,9 +11,11 @@ from broker.acme.state import ACMEState
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import collect_declared_handlers, handler
+from broker.login.sign_in import sign_in
 from broker.node import peer_auth
 from broker.wire.acme import ACMEReply, HandleRelayedACMERequest, RelayedACMEReply
 from broker.wire.ids import Service
+from broker.wire.login import SignIn
 
 _RELAYED = collect_declared_handlers(accounts, orders, challenges, revocation_and_ari)
 
@@ -25,5 +27,7 @@ def handle_acme_request_from_standby(
     """Handle an ACME request that a standby CA node forwarded to this node."""
     peer_auth.authorize_key_holder(acme.node, batch, caller, request.peer)
     acme.node.require_active_primary_role()
+    if isinstance(request.question, SignIn):
+        return RelayedACMEReply(sign_in(acme.roster, batch, caller, request.question))
     answer = _RELAYED[type(request.question)].answer(acme, batch, caller, request.question)
     return RelayedACMEReply(cast("ACMEReply", answer))

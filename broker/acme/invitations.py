@@ -74,7 +74,7 @@ def create_guest_eab_credentials(
     )
 
 
-@handler(by=Service.CONSOLE)
+@handler(by=frozenset({Service.CONSOLE, Service.GATEWAY}))
 def get_acme_endpoint(
     acme: ACMEState, _batch: Batch, _caller: Caller, _request: GetACMEEndpoints
 ) -> ACMEEndpointsView:

@@ -12,6 +12,7 @@ from broker.guests.state import GuestState
 from broker.ledger.rows import ACMEAccountRow
 from broker.node.state import NodeState
 from broker.renewal.state import RenewalState
+from broker.roster.state import RosterState
 from broker.units import Millis
 from broker.wire.work import ChallengeValidationResult, ValidateChallenge
 
@@ -42,6 +43,7 @@ class ACMEState(Subsystem):
     enrollment: EnrollmentState
     renewal: RenewalState
     guests: GuestState
+    roster: RosterState
     unapproved_accounts: OrderedDict[str, ACMEAccountRow] = msgspec.field(
         default_factory=OrderedDict
     )

@@ -8,8 +8,9 @@ an outdated standby gets in the way of as few revocations as possible.
 """
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
-from broker.authority.revocation_limits import require_room
+from broker.authority.revocation_limits import RevocationListFullError, require_room
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.errors import ConflictError, CSRRejectedError
 from broker.ledger import inventory
@@ -18,7 +19,14 @@ from broker.node.state import NodeState
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
 from broker.units import UnixSeconds
 from broker.wire.events import BundleChanged
-from broker.wire.facts import AnyFact, CertificateRevoked, GuestRevoked, MemberRevoked, SSHRevoked
+from broker.wire.facts import (
+    AnyFact,
+    CertificateRevoked,
+    GuestRevoked,
+    MemberRevoked,
+    PersonBlocked,
+    SSHRevoked,
+)
 from broker.wire.facts_revocation import KEY_COMPROMISE_REASON, is_key_compromise
 from broker.wire.ssh_formats import format_fingerprint
 from broker.wire.ssh_trust import RevokedSSHSerial, SSHUsage
@@ -46,6 +54,8 @@ def record_revocation(
     batch.append(fact, actor)
     if isinstance(fact, MemberRevoked) and fact.cause == "revoked" and actor != RECOVERY_ACTOR:
         _revoke_ssh_host_keys(ledger, batch, fact, actor)
+    if isinstance(fact, PersonBlocked):
+        revoke_certificates_of_blocked_people(ledger, batch, actor)
     if is_key_compromise(getattr(fact, "reason", "")):
         revoke_certificates_of_compromised_keys(ledger, batch, actor)
     batch.publish(BundleChanged(ledger.get_last_bundle_change_sequence()))
@@ -73,7 +83,7 @@ def build_certificate_record(ledger: Ledger, row: inventory.InventoryRow, reason
     """
     if row.kind in inventory.GUEST_KINDS:
         return GuestRevoked(row.holder_id, row.holder, reason, row.serial)
-    if row.kind in inventory.SSH_KINDS:
+    if row.kind in {*inventory.SSH_KINDS, "ssh-login"}:
         usage: SSHUsage = "host" if row.kind == "ssh-host" else "user"
         if is_key_compromise(reason):
             _require_own_host_key(ledger, row)
@@ -174,6 +184,28 @@ def revoke_certificates_of_compromised_keys(ledger: Ledger, batch: Batch, actor:
     )
     rows = ledger.list_certificates(selection, inventory.NO_LIMIT)
     revoke_certificates_best_effort(ledger, batch, rows, SAME_KEY_REASON, actor)
+
+
+def revoke_certificates_of_blocked_people(ledger: Ledger, batch: Batch, actor: str) -> None:
+    """Revoke each unexpired certificate of a blocked person by its serial.
+
+    A block's range already covers most SSH certificates. They are listed as well while there is
+    room, because a host of an earlier release knows no ranges.
+    """
+    for row in ledger.list_unlisted_certificates_of_blocked(batch.now):
+        reason = f"{row.label} was blocked"
+        fact: AnyFact = (
+            CertificateRevoked(row.serial, row.not_after, reason, row.key_hash, row.label)
+            if row.kind == "login"
+            else SSHRevoked(
+                "user", row.label, reason, (), (RevokedSSHSerial(row.serial, row.not_after),)
+            )
+        )
+        with suppress(RevocationListFullError):
+            if row.revoked_at is not None:
+                require_room(ledger, fact, batch.now)
+            batch.append(fact, actor, any_level=True)
+            batch.publish(BundleChanged(ledger.get_last_bundle_change_sequence()))
 
 
 def format_revocation_reason(reason: str, *, compromised: bool) -> str:

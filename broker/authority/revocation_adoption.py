@@ -178,7 +178,11 @@ def _revoke_serials_and_holders(
             unknown[serial] = expiry
         elif row.revoked_at is not None or (row.kind == "member" and row.holder == node.host):
             continue
-        elif serial in bare and not _holder_has_other_valid_certificate(ledger, row, serials, now):
+        elif (
+            serial in bare
+            and row.kind != "login"
+            and not _holder_has_other_valid_certificate(ledger, row, serials, now)
+        ):
             with suppress(StandbyTooOldError):
                 revoke_certificate_holder(node, batch, row, reason, revocation_kinds.ACTOR)
                 descriptions.append(f"{row.kind} {row.holder}")

@@ -178,6 +178,13 @@ def _plan_for_ssh_label(ledger: Ledger, identifier: str, reason: str) -> Reappli
     return Reapplication(fact, f"SSH user {fact.label}")
 
 
+def _plan_for_person(ledger: Ledger, identifier: str, reason: str) -> Reapplication | None:
+    parsed = ssh_trust.parse_block_id(identifier)
+    if parsed is None or parsed[2] in (b.last_serial for b in ledger.list_login_blocks(parsed[0])):
+        return None
+    return Reapplication(facts.PersonBlocked(*parsed, reason), f"the sign-in of {parsed[0]}")
+
+
 KINDS: Mapping[str, RevocationKind] = {
     MEMBER_KIND: RevocationKind(Ledger.list_revoked_member_ids, _plan_for_member),
     "guest": RevocationKind(Ledger.list_revoked_guest_ids, _plan_for_guest),
@@ -188,6 +195,7 @@ KINDS: Mapping[str, RevocationKind] = {
     "key": RevocationKind(Ledger.list_compromised_key_hashes, _plan_reapplying_key_compromise),
     "token": RevocationKind(Ledger.list_revoked_token_ids, _plan_for_token),
     "invite": RevocationKind(Ledger.list_revoked_invite_ids, _plan_for_invite),
+    "person": RevocationKind(ssh_trust.list_block_ids, _plan_for_person),
     "ssh-user-label": RevocationKind(ssh_trust.list_revoked_label_ids, _plan_for_ssh_label),
     **{
         f"ssh-{usage}-{what}": RevocationKind(

@@ -48,6 +48,7 @@ _RECOVERY_EVENTS = {
     revocations.MEMBER_KIND: ("member.revoked",),
     "guest": ("guest.revoked",),
     "name": ("guest.changed",),
+    "person": ("login.blocked",),
     "account": ("acme.account_ended", "guest.revoked"),
     "key": ("certificate.revoked", "guest.revoked", "member.revoked"),
     "token": ("token.revoked", "dashboard.withdrawn"),
@@ -68,6 +69,7 @@ NOUNS = {
     "account": "ACME accounts",
     "key": "keys",
     "token": "API tokens",
+    "person": "sign-ins of people",
     "invite": "reusable invites",
 }
 """By list name, what it revokes."""

@@ -2,7 +2,8 @@
 
 Revocations travel in `other_revocations`, so nodes keep those that a later bundle drops and prove
 them to the primary. Their forms are `ssh-USAGE-key:HASH`, `ssh-USAGE-cert:SERIAL@EXPIRY` and
-`ssh-user-label:LABEL:LAST_SERIAL`. Each revoked member's key ID is on the host KRL as well.
+`ssh-user-label:LABEL:LAST_SERIAL`. Each revoked member's key ID is on the host KRL as well,
+and the serial range of each `person:LABEL:PERSON_ID:LAST_SERIAL` on the user KRL.
 """
 
 import re
@@ -24,6 +25,7 @@ from broker.wire.ssh_trust import RevokedSSHSerial, SSHAnchors, SSHRevocations, 
 _KEY = re.compile(r"[0-9a-f]{64}")
 _CERTIFICATE = re.compile(r"([0-9a-f]{16})@([0-9]{1,12})")
 _LABEL = re.compile(rf"({NAME_PATTERN}):([89a-f][0-9a-f]{{15}})")
+_BLOCK = re.compile(rf"({NAME_PATTERN}):([0-9a-f]{{32}}|):([89a-f][0-9a-f]{{15}})")
 
 
 def build_bundle_anchors(node: NodeState) -> SSHAnchors | None:
@@ -72,6 +74,17 @@ def parse_label_id(identifier: str) -> tuple[str, str] | None:
     return None if match is None else (match[1], match[2])
 
 
+def list_block_ids(ledger: Ledger, limit: int) -> list[str]:
+    """Return `label:person_id:last_serial` for the newest `limit` blocks, even lifted ones."""
+    rows = ledger.list_newest_login_blocks(limit)
+    return [f"{row.label}:{row.person_id}:{row.last_serial}" for row in rows]
+
+
+def parse_block_id(identifier: str) -> tuple[str, str, str] | None:
+    match = _BLOCK.fullmatch(identifier)
+    return None if match is None else (match[1], match[2], match[3])
+
+
 def list_revoked_certificate_ids(usage: SSHUsage, ledger: Ledger, limit: int) -> list[str]:
     """Return `serial@expiry` for the `limit` revoked SSH certificates that expire last."""
     serials = sorted(ledger.list_ssh_revocations(usage, 0).serials, key=lambda s: -s.not_after)
@@ -103,10 +116,11 @@ def get_keys_and_revocations(node: NodeState, bundle: TrustBundleContents | None
         key_ids=tuple(map(ssh_identities.make_host_key_id, sorted(members))),
     )
     labels = dict(sorted(filter(None, map(parse_label_id, list_ids("ssh-user-label:")))))
+    blocks = [block[2] for block in filter(None, map(parse_block_id, list_ids("person:")))]
     users = replace(
         _parse_ssh_revocation_ids(list_ids("ssh-user-")),
         key_ids=tuple(labels),
-        ranges=tuple(map(ssh_identities.get_revoked_range, labels.values())),
+        ranges=tuple(map(ssh_identities.get_revoked_range, (*labels.values(), *blocks))),
     )
     return SSHTrust(bundle.ssh if bundle and bundle.ssh else SSHAnchors(), hosts, users)
 

@@ -31,6 +31,7 @@ _COMMANDS_BY_TASK = {
         "hook": ("certificates.hook:hook", "Manage deploy hooks, which run after a renewal."),
         "guest": ("guests.guest:guest", "Manage certificates for devices and ACME clients."),
         "ssh": ("certificates.ssh:ssh", "Manage SSH certificates for hosts and users."),
+        "login": ("certificates.login:login", "Let people sign in for short-lived certificates."),
         "acme": ("guests.acme:acme", "Enable, disable or inspect the ACME endpoint."),
     },
     "Run this node": {

@@ -135,6 +135,12 @@ def revoke_certificate(
             "an API token or a dashboard session cannot revoke SSH access",
             hint=f"certmesh ssh revoke {row.holder}",
         )
+    if row.kind == "ssh-login" and request.by_token_or_session and is_key_compromise(reason):
+        # Anyone who signs in can present another person's public key.
+        raise ForbiddenError(
+            "an API token or a dashboard session cannot revoke an SSH key",
+            hint=f"certmesh login block {row.holder}",
+        )
     same_key: list[InventoryRow] = []
     if is_key_compromise(reason) and not ledger.is_key_compromised(row.key_hash):
         same_key = _list_other_certificates_of_key(ledger, row, caller.now)

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from broker.ledger import login
 from broker.ledger.sql_common import decode_string_list_column
 from broker.ledger.ssh import CERTIFICATES_WITH_REVOCATIONS, REVOCATION_REASON, REVOKED_AT
 from broker.ledger.transactions import Store
@@ -19,6 +20,7 @@ EXPIRED_RETENTION_S = 30 * 86_400
 NO_LIMIT = 2**62
 GUEST_KINDS = ("guest", "service")
 SSH_KINDS = ("ssh-host", "ssh-user")
+LOGIN_KINDS = ("login", "ssh-login")
 
 _COLUMNS = """serial, kind, holder_id, holder, key_hash, names, not_before, not_after, way,
     is_current, revoked_at, reason"""
@@ -44,12 +46,19 @@ SOURCES: dict[tuple[str, ...], str] = {
             {REVOKED_AT} AS revoked_at, {REVOCATION_REASON} AS reason,
             c.sequence
         FROM {CERTIFICATES_WITH_REVOCATIONS}""",  # noqa: S608 (constant SQL)
+    LOGIN_KINDS: f"""SELECT c.serial, c.kind, 'login:' || c.person_id AS holder_id,
+            c.label AS holder, c.key_hash,
+            CASE WHEN c.kind = 'ssh-login' THEN c.roles ELSE '[]' END AS names, c.not_before,
+            c.not_after, 'login' AS way, 1 AS is_current, {login.REVOKED_AT} AS revoked_at,
+            {login.REVOCATION_REASON} AS reason, c.sequence
+        FROM {login.CERTIFICATES_WITH_REVOCATIONS}""",  # noqa: S608 (constant SQL)
     ("unknown",): """SELECT r.serial, 'unknown' AS kind, '' AS holder_id, r.holder, r.key_hash,
             r.names, 0 AS not_before, r.not_after, '' AS way, 0 AS is_current, r.revoked_at,
             r.reason, r.sequence
         FROM revoked_serials r
         WHERE NOT EXISTS (SELECT 1 FROM certificates c WHERE c.serial = r.serial)
-            AND NOT EXISTS (SELECT 1 FROM guest_certificates c WHERE c.serial = r.serial)""",
+            AND NOT EXISTS (SELECT 1 FROM guest_certificates c WHERE c.serial = r.serial)
+            AND NOT EXISTS (SELECT 1 FROM login_certificates c WHERE c.serial = r.serial)""",
 }
 """By the holder kinds that it yields, a query with `_COLUMNS` and the journal `sequence`."""
 

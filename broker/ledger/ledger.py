@@ -24,6 +24,7 @@ from broker.ledger.external_root import ExternalRootQueries
 from broker.ledger.guest_probes import GuestProbeQueries
 from broker.ledger.guest_queries import GuestQueries
 from broker.ledger.journal import ChainVerificationResult, RowMetadata
+from broker.ledger.login import LoginQueries
 from broker.ledger.metrics import MetricQueries
 from broker.ledger.notifications import NotificationStore
 from broker.ledger.remote_workers import RemoteWorkerGrantQueries
@@ -60,6 +61,7 @@ class Ledger(
     GuestQueries,
     GuestProbeQueries,
     SSHQueries,
+    LoginQueries,
     ACMEQueries,
     RevocationQueries,
     RolloverQueries,

@@ -72,10 +72,7 @@ class _MemberCertificateHistory(msgspec.Struct):
 
     def record_ssh_certificate(self, sequence: int, fact: facts.SSHHostCertified) -> list[int]:
         """Process an SSH host certificate and return the rows of those that expired before it."""
-        expired = [old.sequence for old in self.ssh_rows if old.not_after < fact.not_before]
-        self.ssh_rows = [old for old in self.ssh_rows if old.not_after >= fact.not_before]
-        self.ssh_rows.append(_RemovalCandidate(sequence, fact.not_after))
-        return expired
+        return _replace_expired(self.ssh_rows, sequence, fact)
 
     def record_deployment_report(
         self, sequence: int, at: int, fact: facts.CertificateDeploymentReported
@@ -104,6 +101,16 @@ class _MemberCertificateHistory(msgspec.Struct):
         return sorted(outdated)
 
 
+def _replace_expired(
+    rows: list[_RemovalCandidate], sequence: int, fact: facts.SSHHostCertified | facts.LoginUsed
+) -> list[int]:
+    """Add a certificate to its holder's `rows`; remove and return those that expired before it."""
+    expired = [old.sequence for old in rows if old.not_after < fact.not_before]
+    rows[:] = [old for old in rows if old.not_after >= fact.not_before]
+    rows.append(_RemovalCandidate(sequence, fact.not_after))
+    return expired
+
+
 def find_superseded_rows(lines: Iterable[ScannedRow]) -> list[int]:
     """Return the sequence numbers of journal entries that no derived table depends on.
 
@@ -114,11 +121,14 @@ def find_superseded_rows(lines: Iterable[ScannedRow]) -> list[int]:
     members: dict[str, _MemberCertificateHistory] = {}
     outdated: list[int] = []
     observations: dict[tuple[str, str], int] = {}
+    logins: dict[str, list[_RemovalCandidate]] = {}
     for sequence, at, payload in lines:
         fact = decode_journal_record(payload)
         if isinstance(fact, AUDIT_ONLY_FACTS):
             outdated.append(sequence)
             continue
+        if isinstance(fact, facts.LoginUsed):
+            outdated += _replace_expired(logins.setdefault(fact.label, []), sequence, fact)
         if isinstance(fact, facts.GuestCertificateObserved):
             if earlier := observations.get((fact.guest_id, fact.target)):
                 outdated.append(earlier)

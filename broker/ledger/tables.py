@@ -45,6 +45,10 @@ PROJECTION_TABLES = (
     "ssh_revocations",
     "ssh_label_revocations",
     "ssh_host_keys",
+    "login_config",
+    "people",
+    "login_certificates",
+    "login_blocks",
     "guests",
     "guest_revocations",
     "guest_names",
@@ -406,6 +410,48 @@ PROJECTIONS: tuple[str, ...] = (
         PRIMARY KEY (member_id, key_hash)
     ) STRICT, WITHOUT ROWID""",
     "CREATE INDEX ssh_host_keys_by_key ON ssh_host_keys (key_hash)",
+    # `config` is JSON, and `null` once sign-in is disabled.
+    """CREATE TABLE login_config (
+        id INTEGER PRIMARY KEY CHECK (id = 1),
+        config TEXT NOT NULL,
+        at INTEGER NOT NULL,
+        stamp TEXT NOT NULL
+    ) STRICT""",
+    """CREATE TABLE people (
+        person_id TEXT PRIMARY KEY,
+        label TEXT NOT NULL,
+        stamp TEXT NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX people_by_label ON people (label)",
+    """CREATE TABLE login_certificates (
+        sequence INTEGER PRIMARY KEY,
+        serial TEXT NOT NULL,
+        kind TEXT NOT NULL,
+        person_id TEXT NOT NULL,
+        label TEXT NOT NULL,
+        email TEXT NOT NULL,
+        token_hash TEXT NOT NULL,
+        key_hash TEXT NOT NULL,
+        roles TEXT NOT NULL,
+        at INTEGER NOT NULL,
+        not_before INTEGER NOT NULL,
+        not_after INTEGER NOT NULL,
+        pin TEXT NOT NULL
+    ) STRICT""",
+    "CREATE INDEX login_certificates_of ON login_certificates (label)",
+    "CREATE INDEX login_certificates_by_serial ON login_certificates (serial)",
+    "CREATE INDEX login_certificates_by_token ON login_certificates (token_hash)",
+    """CREATE TABLE login_blocks (
+        label TEXT NOT NULL,
+        last_serial TEXT NOT NULL,
+        person_id TEXT NOT NULL,
+        sequence INTEGER NOT NULL,
+        term INTEGER NOT NULL,
+        at INTEGER NOT NULL,
+        reason TEXT NOT NULL,
+        lifted INTEGER NOT NULL,
+        PRIMARY KEY (label, last_serial)
+    ) STRICT, WITHOUT ROWID""",
     """CREATE TABLE guests (
         guest_id TEXT PRIMARY KEY,
         sequence INTEGER NOT NULL,

@@ -9,6 +9,9 @@ everything signed until then, even by a primary whose journal was lost.
 
     bit 63: set    bits 62-36: hash of the label    bits 35-4: Unix time    bits 3-0: random
 
+A person who signs in has the key ID `login:LABEL`, and always such serials, with a hash of that key
+ID. A block revokes only the range, so it does not affect an SSH label of the same name.
+
 Random serials have bit 63 clear, so they sort before all of these.
 """
 
@@ -25,6 +28,10 @@ _TIME_MAX = (1 << (_POSITION_BITS - _RANDOM_BITS)) - (1 << 20)
 
 def make_host_key_id(member_id: str) -> str:
     return f"member:{member_id}"
+
+
+def make_login_key_id(label: str) -> str:
+    return f"login:{label}"
 
 
 def make_readmitted_key_id(label: str) -> str:

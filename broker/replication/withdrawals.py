@@ -116,6 +116,7 @@ def reapply_after_merge(
             case _:
                 pass
     revocation.revoke_certificates_of_compromised_keys(ledger, batch, actor)
+    revocation.revoke_certificates_of_blocked_people(ledger, batch, actor)
     for invite in dict.fromkeys(_iter_affected_reusable_invites(ledger, merged)):
         _open_reviews_for_reusable_invite(history, batch, invite, actor)
 

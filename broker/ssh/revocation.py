@@ -28,13 +28,13 @@ from broker.wire.ssh_trust import SSHUsage
 FINGERPRINTS_MAX = 200
 
 
-@handler(by=Service.CONSOLE, remembered=True, decision=True)
 def revoke_ssh_user(
     roster: RosterState, batch: Batch, caller: Caller, request: wire.RevokeSSHUser
 ) -> wire.SSHRevocationAnswer:
     """Revoke a label and its known keys, or one key, and report which hosts enforce that.
 
     If only the label or only its keys can be revoked, that is done and the answer says so.
+    `broker.login.blocks` has the request's handler.
 
     Raises:
         NotFoundError: The ledger does not know the label.
@@ -70,7 +70,7 @@ def revoke_ssh_user(
     hosts = (
         enforcement.Enforcement()
         if request.host_key
-        else _check_hosts(roster, caller, is_pending=is_pending)
+        else check_hosts(roster, caller, is_pending=is_pending)
     )
     listed = {*_list_enforced_keys(ledger, usage)}
     listed.update(
@@ -188,9 +188,10 @@ def _is_already_enforced(
     return bool(keys) and set(keys) <= set(_list_enforced_keys(ledger, usage))
 
 
-def _check_hosts(
+def check_hosts(
     roster: RosterState, caller: Caller, *, is_pending: bool
 ) -> enforcement.Enforcement:
+    """Report which hosts have every revocation so far, or also one that is yet to be written."""
     version = (roster.ledger.term, roster.ledger.get_last_bundle_change_sequence() + is_pending)
     return enforcement.summarize(roster.node, version, caller.now)
 
@@ -245,7 +246,7 @@ def revoke_ssh_ca(
     revocation = wire.SSHRevocationAnswer(
         tuple(format_fingerprint(key) for _, _, key in targets),
         not new,
-        *_check_hosts(roster, caller, is_pending=request.dry_run and bool(new)),
+        *check_hosts(roster, caller, is_pending=request.dry_run and bool(new)),
     )
     stranded = _list_hosts_trusting_only(roster, {pin for _, pin, _ in targets})
     return wire.SSHCARevocationAnswer(revocation, tuple(sorted(holders)[:HOSTS_MAX]), stranded)

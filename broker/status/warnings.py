@@ -25,6 +25,7 @@ from broker.failover.clone_detection import iter_cloned_key_holder_warnings
 from broker.guests.expiry import find_overdue_guests
 from broker.guests.served import iter_probe_warnings
 from broker.ledger.rows import CertificateRow, MemberRow
+from broker.login.config import iter_login_warnings
 from broker.node import clone_detection, peer_auth
 from broker.node.clock import make_clock_skew_warning
 from broker.node.presence import compute_heartbeat_timeout_s
@@ -125,6 +126,7 @@ def collect_warnings(
             islice(iter_probe_warnings(status.ledger, caller.now), PROBLEMS_PER_KIND_MAX)
         )
     warnings.extend(iter_ssh_warnings(status.node, caller.now))
+    warnings.extend(iter_login_warnings(status.node))
     warnings.extend(iter_limit_warnings(status.node, caller.now))
     if outage is not None:
         warnings.extend(_collect_outage_tolerance(outage, warnings))

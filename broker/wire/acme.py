@@ -12,6 +12,7 @@ from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Ack, Body, RedactedRepr, Reply, Request, with_schema_name
 from broker.wire.challenges import ACMEAuthorizationState, ChallengeKind
 from broker.wire.ids import DER, Count, Hex, Host, Port, Text, UnixSeconds
+from broker.wire.login import SignedIn, SignIn
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import AuthenticatedPeer
 
@@ -263,10 +264,13 @@ ACMERequest = (
     | GetACMECertificate
     | RevokeACMECertificate
     | GetRenewalWindow
+    | SignIn
 )
 """The requests that an ACME server may send to its own broker or relay to the primary."""
 
-ACMEReply = ACMEAccount | ACMEOrderView | ACMEOrderList | ACMECertificate | RenewalWindow | Ack
+ACMEReply = (
+    ACMEAccount | ACMEOrderView | ACMEOrderList | ACMECertificate | RenewalWindow | Ack | SignedIn
+)
 
 
 class ACMERelayBody(Body, frozen=True):

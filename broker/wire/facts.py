@@ -73,6 +73,14 @@ from broker.wire.facts_guests import (
     GuestProbesChanged,
     GuestRevoked,
 )
+from broker.wire.facts_login import (
+    LoginConfigured,
+    LoginDisabled,
+    LoginUsed,
+    PersonBlocked,
+    PersonRegistered,
+    PersonUnblocked,
+)
 from broker.wire.facts_revocation import CertificateRevoked
 from broker.wire.facts_settings import SettingsShared
 from broker.wire.facts_ssh import (
@@ -141,6 +149,9 @@ __all__ = [
     "JournalHeadMismatchDetected",
     "KeySlotAdded",
     "KeySlotRemoved",
+    "LoginConfigured",
+    "LoginDisabled",
+    "LoginUsed",
     "MemberEndpointOrKeyChanged",
     "MemberJoined",
     "MemberRenamed",
@@ -153,6 +164,9 @@ __all__ = [
     "NameValidationFailed",
     "OrderPlaced",
     "PeerCertificateRejected",
+    "PersonBlocked",
+    "PersonRegistered",
+    "PersonUnblocked",
     "PolicyChanged",
     "PrimarySteppedDown",
     "ProvisionalPrimaryConfirmed",
@@ -406,6 +420,12 @@ AnyFact = (
     | SSHAuthorityRetired
     | SSHHostKeysProven
     | SSHLabelRevoked
+    | LoginConfigured
+    | LoginDisabled
+    | LoginUsed
+    | PersonBlocked
+    | PersonRegistered
+    | PersonUnblocked
     | GuestCreated
     | GuestNamesChanged
     | GuestRevoked

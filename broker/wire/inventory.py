@@ -21,9 +21,10 @@ def get_renewal_method(way: str) -> str:
 class CertificateListEntry(Body, frozen=True):
     """One certificate of this CA.
 
-    `kind` is that of its holder: `member`, `guest`, `service`, `ssh-host`, `ssh-user`, or `unknown`
-    if the ledger has no record of its issuance. `method` is how it is renewed: `node`, `acme` or
-    `manual`. `state` is `active`, `superseded`, `revoked` or `expired`. For an active SSH host
+    `kind` is that of its holder: `member`, `guest`, `service`, `ssh-host`, `ssh-user`, `login`,
+    `ssh-login`, or `unknown` if the ledger has no record of its issuance. `method` is how it is
+    renewed: `node`, `acme`, `login` or `manual`.
+    `state` is `active`, `superseded`, `revoked` or `expired`. For an active SSH host
     certificate, `served` is what its host reports about sshd: `served`, `stale` or `unverified`.
     `deployed` says whether a member or service uses this certificate, and is null if its host has
     not reported that.

@@ -22,6 +22,7 @@ from broker.wire import (
     inventory,
     key_slots,
     liveness,
+    login,
     metrics,
     node,
     notifications,
@@ -47,6 +48,7 @@ _MODULES = (
     *(acme, approval, audit, authority, backup, base, enrollment, failover, failover_probes),
     *(guests, inventory, liveness, metrics, node, notifications, policy, remote_workers, renewal),
     *(dashboard, deployments, ocsp, revocation_checks, revocation_reports, sharing),
+    login,
     *(replication, rollover, roster, key_slots, ssh, tokens, watchdog, work),
 )
 """Every module that defines requests or replies. Messages defined elsewhere cannot be decoded."""

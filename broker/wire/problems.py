@@ -101,6 +101,9 @@ class ProblemCode(StrEnum):
     LEDGER_UNWRITABLE = "ledger.unwritable"
     """The ledger cannot be written."""
 
+    LOGIN_RESTORED = "login.restored"
+    """The sign-in rules date from before a restore or a rollback, and are not confirmed."""
+
     MEMBER_CLONED = "member.cloned"
     """Two machines run as one member."""
     MEMBER_EXPIRED = "member.expired"

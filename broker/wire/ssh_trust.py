@@ -89,6 +89,15 @@ class SSHHostKeyProof(Body, frozen=True):
 HOST_KEYS_MAX = 8
 SSHHostKeyProofs = Annotated[tuple[SSHHostKeyProof, ...], Meta(max_length=HOST_KEYS_MAX)]
 
+ALLOW_MAX = 64
+
+
+class AllowedRole(Body, frozen=True):
+    """A role that may log in to an account."""
+
+    account: Annotated[str, Meta(max_length=64)]
+    role: Annotated[str, Meta(max_length=64)]
+
 
 class SSHHostReport(Body, frozen=True):
     """The state of a member on which SSH is enabled.
@@ -99,7 +108,8 @@ class SSHHostReport(Body, frozen=True):
 
     If `accepts_users` is set, `uses_user_ca` and `uses_user_krl` say whether sshd trusts our user
     CA and checks our user KRL. `uses_user_krl` is `yes` only if that holds for every connection,
-    so a revocation is enforced only where it is `yes`. `detail` explains a `no`.
+    so a revocation is enforced only where it is `yes`. `detail` explains a `no`. `allow` is null
+    from an older node, or if there are too many.
     `hint` repeats the advice at the end of `detail` if the state is `failed`.
     """
 
@@ -113,6 +123,7 @@ class SSHHostReport(Body, frozen=True):
     krl_sequence: ids.Sequence = 0
     uses_user_ca: SSHDirectiveState = "unknown"
     uses_user_krl: SSHDirectiveState = "unknown"
+    allow: Annotated[tuple[AllowedRole, ...], Meta(max_length=ALLOW_MAX)] | None = None
     hint: ids.Text = ""
 
 

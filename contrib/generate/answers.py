@@ -16,6 +16,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from broker.certfiles.describe import Description
+from broker.cli.commands.certificates.login import LoginEnabled, LoginSetup
 from broker.cli.commands.certificates.trust_check import TrustCheckResult
 from broker.cli.commands.guests.checking_nodes import CheckReach
 from broker.cli.commands.monitoring import dashboard
@@ -33,6 +34,7 @@ from broker.wire import (
     enrollment,
     guests,
     inventory,
+    login,
     node,
     policy,
     remote_workers,
@@ -293,6 +295,12 @@ ANSWERS: dict[str, Shape] = {
     "audit-export": (None, {"file": str, "rows": int, "last": int}),
     "backup-create": (backup.BackupView, {}),
     "backup-list": (backup.BackupListView, {}),
+    "login-enable": (LoginEnabled, {}),
+    "login-disable": (login.LoginChanged, {}),
+    "login-show": (LoginSetup, {}),
+    "login-list": (login.PeopleView, {}),
+    "login-block": (login.PersonBlockAnswer, {}),
+    "login-unblock": (login.PersonUnblockAnswer, {}),
     "dashboard-enable": (dashboard.ListenerResult, {}),
     "dashboard-disable": (dashboard.ListenerResult, {}),
     "dashboard-grant": (dashboard.GrantResult, {}),

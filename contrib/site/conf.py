@@ -36,6 +36,7 @@ CONTENTS = {
             "guests",
             "proxies",
             "ocsp",
+            "login",
             "acme",
             "ssh",
             "failover",

@@ -21,6 +21,7 @@ from workers.console.composite_handlers import LocalNodeAPIHandler
 from workers.console.dashboard_server import DashboardServer
 from workers.console.journal_event_stream import EventStreamHandler
 from workers.console.logic import require_node_user_or_root
+from workers.console.login import build_login_routes
 from workers.console.login_link import LoginLinkHandler, OpenDashboard
 from workers.console.metrics import MetricsServer
 from workers.console.routes import BROKER_ROUTES, build_local_node_routes
@@ -159,7 +160,7 @@ def build_admin_api_routes(
     secret_source = IdempotentSecretGenerator(secrets.token_bytes(32))
     login_links = LoginLinkHandler(open_dashboard)
     routes = BROKER_ROUTES + TokenHandler(secret_source).routes() + login_links.routes()
-    routes += EventStreamHandler(paths).routes()
+    routes += EventStreamHandler(paths).routes() + build_login_routes(paths)
     local = build_local_node_routes(LocalNodeAPIHandler(settings, paths, secret_source))
     by_path = sorted(routes + local, key=lambda route: (route.path, route.method))
     return append_openapi_document_route((*by_path, *HealthHandler().routes()))

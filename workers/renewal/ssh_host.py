@@ -19,7 +19,7 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import compute_backoff_ms
 from broker.wire.ssh import SSHHostCertificate, SSHHostKeyBody, SSHTrustView
-from broker.wire.ssh_trust import UNCHECKED, SSHAnchors, SSHHostReport
+from broker.wire.ssh_trust import ALLOW_MAX, UNCHECKED, AllowedRole, SSHAnchors, SSHHostReport
 from workers.renewal import pipeline
 from workers.renewal.logic import DETAIL_LENGTH_MAX
 from workers.renewal.probe_policy import ProbePolicy
@@ -125,7 +125,15 @@ class SSHHostMaintainer:
         self.report = report
         if setup is not None:
             trusts = tuple(authority.pin for authority in setup.anchors.authorities)
-            self.report = replace(report, trusts=trusts, accepts_users=_accepts_users(setup))
+            pairs = tuple(
+                AllowedRole(name, role) for name, roles in setup.allow.items() for role in roles
+            )
+            self.report = replace(
+                report,
+                trusts=trusts,
+                accepts_users=_accepts_users(setup),
+                allow=pairs if 0 < len(pairs) <= ALLOW_MAX else None,
+            )
             with contextlib.suppress(OSError):
                 openssh.save_ssh_status(SSHStatus(setup.run_id, self.report))
 

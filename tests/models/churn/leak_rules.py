@@ -43,6 +43,7 @@ HISTORY_TABLES = frozenset(
         *("acme_accounts", "acme_orders", "acme_proofs", "outside_roots"),
         *("revoked_serials", "compromised_keys", "holder_changes"),
         *("guest_name_changes", "guest_probe_lists", "guest_probes"),
+        *("login_config", "people", "login_certificates", "login_blocks"),
         *("ssh_authorities", "ssh_certificates", "ssh_revocations"),
         *("ssh_label_revocations", "ssh_host_keys", "shared_settings"),
     }

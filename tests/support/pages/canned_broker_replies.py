@@ -54,6 +54,7 @@ from broker.wire.inventory import (
     ListCertificates,
     RevokeCertificate,
 )
+from broker.wire.login import ListPeople, PeopleView
 from broker.wire.metrics import GetMetrics
 from broker.wire.node import GetStatus, ListWorkers, MemberListEntry, StatusView
 from broker.wire.notifications import ListNotifications, NotificationsView, SendTestNotification
@@ -200,6 +201,7 @@ class SampleMesh:
             GetMember: self._get_member,
             GetRevocationPropagation: lambda request: self._make_revocation_reply(request.host),
             ListGuests: lambda _request: GuestsView(GUESTS, len(GUESTS)),
+            ListPeople: lambda _request: PeopleView(None, (), ()),
             GetGuest: lambda _request: self.guest_view,
             ListCertificates: self._list_certificates,
             ListDeployments: self._list_deployments,

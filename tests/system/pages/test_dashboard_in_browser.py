@@ -53,6 +53,7 @@ PAGES = {
     "/issue?way=csr": "Issue a certificate",
     "/issue?way=acme": "Issue a certificate",
     "/trust": "Trust this CA",
+    "/people": "Sign-in is off",
     "/guests": "2 guests; next expiry",
     "/processes": "heartbeat is slow to respond",
     "/approvals": "is waiting to join",

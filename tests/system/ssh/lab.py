@@ -164,8 +164,8 @@ def make_key(path: Path) -> None:
 
 
 @contextmanager
-def open_ssh_lab(suite: str) -> Iterator[SSHLab]:
-    """Start the mesh with the OpenSSH of a Debian release, and enable SSH on every host."""
+def open_ssh_lab(suite: str, joining: tuple[str, ...] = ("birch", "cedar")) -> Iterator[SSHLab]:
+    """Start the mesh with the OpenSSH of a Debian release, and enable SSH on every member."""
     programs = (DOWNLOAD_DIR / "openssh" / suite / "usr").resolve()
     if reason := lab_skip_reason():
         pytest.skip(reason)
@@ -174,7 +174,7 @@ def open_ssh_lab(suite: str) -> Iterator[SSHLab]:
     with pytest.MonkeyPatch.context() as patch, Lab.open() as lab:
         path = (programs / "sbin", programs / "bin", Path(sys.executable).parent)
         patch.setenv("PATH", os.pathsep.join((*map(str, path), os.environ["PATH"])))
-        atlas, birch, cedar = lab.hosts
+        atlas, birch, _cedar = lab.hosts
         keys = atlas.home.with_name("keys")
         keys.parent.chmod(0o755)
         keys.mkdir(mode=0o700)
@@ -190,10 +190,11 @@ def open_ssh_lab(suite: str) -> Iterator[SSHLab]:
             host.certmesh("join", "-", *_list_node_options(host), text=f"{ticket}\n")
             host.start_node()
 
-        lab.run_on_hosts_concurrently(join_and_start, (birch.name, cedar.name))
+        lab.run_on_hosts_concurrently(join_and_start, joining)
         atlas.certmesh("standby", "nominate", birch.name, "--wait", f"{READY_S:.0f}s")
         mesh = SSHLab(lab, keys, created["passphrase"])
-        mesh.enable_everywhere(*ALLOW)
+        members = (atlas.name, *joining)
+        lab.run_on_hosts_concurrently(lambda host: host.certmesh("ssh", "enable", *ALLOW), members)
         yield mesh
 
 

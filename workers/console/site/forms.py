@@ -17,6 +17,7 @@ from broker.wire.enrollment import RevokeInvite, RevokeInviteWithMembers, SetTOT
 from broker.wire.failover import CloseMergeConflictReview
 from broker.wire.guests import RevokeGuest
 from broker.wire.inventory import RevokeCertificate
+from broker.wire.login import BlockPerson, UnblockPerson
 from broker.wire.notifications import SendTestNotification
 from broker.wire.renewal import ForceRenewal
 from broker.wire.roster import RequestMemberRenewal, RevokeMember
@@ -80,6 +81,8 @@ FORMS = (
     (get_endpoint(RevokeMember), "/members/{host}/revoke", "/members/{host}"),
     (get_endpoint(RequestMemberRenewal), "/members/{host}/renew", "/members/{host}"),
     (get_endpoint(SendTestNotification, target=""), "/alerts/test", "/alerts"),
+    (get_endpoint(BlockPerson), "/people/{name}/block", "/people"),
+    (get_endpoint(UnblockPerson), "/people/{name}/unblock", "/people"),
     (get_endpoint(RevokeGuest), "/guests/{name}/revoke", "/guests/{name}"),
     (get_endpoint(RestartProcess), "/processes/{name}/restart", "/processes/{name}"),
     (get_endpoint(ForceRenewal), "/certificate/renew", "/"),

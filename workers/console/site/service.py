@@ -30,6 +30,7 @@ from workers.console.site.hooks import build_hooks_page_spec
 from workers.console.site.issue import ISSUE, ISSUED
 from workers.console.site.mesh import build_overview_page_spec
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
+from workers.console.site.people import PEOPLE
 from workers.console.site.policy import POLICY, build_apply_policy_route
 from workers.console.site.process_history import ProcessLivenessHistory
 from workers.console.site.settings import INVITES, SETTINGS, build_create_invite_route
@@ -83,6 +84,7 @@ class DashboardSite:
             certificates.CERTIFICATES,
             DEPLOYMENTS,
             GUESTS,
+            PEOPLE,
             SSH,
             APPROVALS,
             ALERTS,

@@ -117,7 +117,7 @@ def _build_timeline_bar(
         width=round(scale.at(certificate.not_after) - left, 2),
         renewal=scale.at(member.renew_at) if member and member.renew_at else None,
         ends=certificate.state == "active"
-        and certificate.kind != "ssh-user"
+        and certificate.kind not in {"ssh-user", "login", "ssh-login"}
         and until < scale.now + outage_s,
     )
 

@@ -44,6 +44,7 @@ class TrustPageInputs(msgspec.Struct, frozen=True):
         other_roots: The roots that the node trusts besides `trust.root`, during a rollover.
         chain_pem: The node's own `fullchain.pem`; empty if it has none.
         enroll: `listen.enroll`, which serves the test link.
+        laptop_commands: The commands that set up sign-in; empty while that is off.
     """
 
     trust: CACertificatesAndCRLsReply
@@ -52,6 +53,7 @@ class TrustPageInputs(msgspec.Struct, frozen=True):
     chain_pem: bytes
     url: str
     enroll: str
+    laptop_commands: tuple[str, ...] = ()
 
 
 class DownloadableRootCertificate(msgspec.Struct, frozen=True):
@@ -119,6 +121,7 @@ class TrustPageContent:
             qr_code=qr_code.svg_data_uri(border=3, light="#fff", omitsize=True),
             test_url=test_url,
             platform=platform,
+            laptop_commands=self.source.laptop_commands,
         )
 
     def _build_root_downloads(self) -> dict[str, HTTPResponse]:

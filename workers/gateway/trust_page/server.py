@@ -4,16 +4,20 @@ However many requests arrive, the broker is asked at most once per `REFRESH_MS`,
 """
 
 import asyncio
+import contextlib
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from broker.clock import boottime_ms
+from broker.display import login_text
 from broker.errors import MeshError, NotFoundError, UnavailableError
 from broker.host.trust_page import get_trust_page_url
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
+from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.base import Ack, Body
+from broker.wire.login import GetLogin, LoginView
 from workers.gateway.logic import NOT_MODIFIED
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.httpserver.dispatch import IdentifyCaller, RequestDispatcher
@@ -146,9 +150,19 @@ class TrustPage:
             chain_pem=chain,
             url=get_trust_page_url(self._settings),
             enroll=self._settings.listen.enroll,
+            laptop_commands=await _fetch_laptop_commands(broker),
         )
         if self._content is None or self._content.source != source:
             self._content = TrustPageContent(source)
+
+
+async def _fetch_laptop_commands(broker: BrokerRequester) -> tuple[str, ...]:
+    """Return the commands that set up sign-in. Only a key holder knows them."""
+    with contextlib.suppress(MeshError):
+        if (login := await broker.ask(GetLogin(), LoginView)).config is not None:
+            endpoints = await broker.ask(GetACMEEndpoints(), ACMEEndpointsView)
+            return login_text.list_laptop_commands(endpoints, login.pin)
+    return ()
 
 
 def build_trust_page_server(

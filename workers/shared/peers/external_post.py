@@ -1,4 +1,4 @@
-"""Sends a POST to an external web server, such as a ticket system, chat or push service.
+"""Sends a request to an external web server, such as a chat service or an identity provider.
 
 Invariants: the server's certificate is verified for the URL's host name against the configured CAs.
 Plain HTTP is allowed only to loopback. Proxy and CA settings in the environment are ignored.
@@ -125,10 +125,29 @@ def post_to_external_server(
         requests.RequestException: The server is unreachable or the request timed out.
         MalformedMessageError: The response is too large or is compressed.
     """
+    return _send(session, "POST", url, body, headers, timeout_s)
+
+
+def get_from_external_server(
+    session: requests.Session, url: str, timeout_s: float
+) -> ExternalResponse:
+    """Like `post_to_external_server`, but with GET."""
+    return _send(session, "GET", url, None, {}, timeout_s)
+
+
+def _send(
+    session: requests.Session,
+    method: str,
+    url: str,
+    body: bytes | None,
+    headers: Mapping[str, str],
+    timeout_s: float,
+) -> ExternalResponse:
     # Its warning about a malformed response header quotes the URL, whose path may be a secret.
     logging.getLogger("urllib3.connection").setLevel(logging.ERROR)
     request_headers = {"Accept-Encoding": "identity", "User-Agent": "certmesh", **headers}
-    with session.post(
+    with session.request(
+        method,
         url,
         data=body,
         headers=request_headers,

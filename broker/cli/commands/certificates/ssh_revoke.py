@@ -18,8 +18,8 @@ from broker.display.formatting import format_date
 from broker.runtime.exit_codes import Exit
 from broker.wire import ssh as wire
 
-_REASON_OPTION = click.option("--reason", default="", help="Reason to record in the audit log.")
-_WAIT_OPTION = click.option(
+REASON_OPTION = click.option("--reason", default="", help="Reason to record in the audit log.")
+WAIT_OPTION = click.option(
     "--wait", type=DURATION, default="15s", help="Wait for the hosts (default: 15s)."
 )
 
@@ -31,8 +31,8 @@ _WAIT_OPTION = click.option(
 )
 @click.option("--host", is_flag=True, help="The key is a host key, which clients must refuse.")
 @click.option("--force", is_flag=True, help="Revoke LABEL even if the CA has no record of it.")
-@_REASON_OPTION
-@_WAIT_OPTION
+@REASON_OPTION
+@WAIT_OPTION
 @pass_session
 def revoke(
     ctx: CLIContext, *, label: str, key: str, host: bool, force: bool, reason: str, wait: Duration
@@ -65,12 +65,12 @@ def revoke(
         ctx.confirm(_format_question(plan, label, host=host), "nothing was revoked")
     # Repeating a label's revocation extends it to certificates that the CA may have lost since.
     send(dry_run=False)
-    answer = replace(_wait_for_hosts(lambda: send(dry_run=True), wait), already=plan.already)
+    answer = replace(wait_for_hosts(lambda: send(dry_run=True), wait), already=plan.already)
     if ctx.json:
         ctx.screen.print_json("ssh-revoke", to_json_value(answer) | {"changed": not plan.already})
     else:
         _print_revocation(ctx, answer, label, host=host)
-    return _get_exit_status(answer)
+    return get_exit_status(answer)
 
 
 def _format_question(plan: wire.SSHRevocationAnswer, label: str, *, host: bool) -> str:
@@ -79,19 +79,22 @@ def _format_question(plan: wire.SSHRevocationAnswer, label: str, *, host: bool) 
         return f"Permanently revoke {keys}? Members will refuse every host that uses this key."
     if not label:
         return f"Permanently revoke {keys}, even where authorized_keys lists it?"
+    if plan.blocked:
+        also = f", and {keys} even in authorized_keys" if keys else ""
+        return f"Block the sign-in of {plan.blocked}, and revoke their certificates{also}?"
     if not keys:
         return f"The CA has no record of {label}. Revoke any certificate with that label?"
     return f"Permanently revoke the certificates of {label}, and {keys} even in authorized_keys?"
 
 
-def _wait_for_hosts(
+def wait_for_hosts(
     check: Callable[[], wire.SSHRevocationAnswer], wait: Duration
 ) -> wire.SSHRevocationAnswer:
     poll_until_result_or_timeout(lambda: not check().lacking or None, wait.ms)
     return check()
 
 
-def _get_exit_status(answer: wire.SSHRevocationAnswer) -> int:
+def get_exit_status(answer: wire.SSHRevocationAnswer) -> int:
     if answer.lacking or answer.ignoring:
         return Exit.WAITING
     return Exit.OK if answer.covers_keys else Exit.ATTENTION
@@ -101,6 +104,9 @@ def _print_revocation(
     ctx: CLIContext, answer: wire.SSHRevocationAnswer, label: str, *, host: bool
 ) -> None:
     screen, verb = ctx.screen, "already revoked" if answer.already else "revoked"
+    if answer.blocked:
+        undo = ctx.format_command(f"login unblock {answer.blocked}")
+        screen.line(f"blocked {answer.blocked} from signing in, until: {undo}")
     if answer.covers_label:
         screen.line(f"{verb} every certificate signed for {label} so far")
     for fingerprint in answer.fingerprints if answer.covers_keys else ():
@@ -115,7 +121,7 @@ def _print_revocation(
         screen.print_note("members with SSH enabled refuse this key once they have the revocation")
         return
     if answer.covers_keys or answer.covers_label:
-        _print_enforcement(ctx, answer)
+        print_enforcement(ctx, answer)
     if answer.covers_keys and answer.fingerprints:
         screen.print_note("enforcing hosts also refuse these keys in authorized_keys")
     screen.print_note("open sessions are not ended")
@@ -127,7 +133,7 @@ def _print_revocation(
         )
 
 
-def _print_enforcement(ctx: CLIContext, answer: wire.SSHRevocationAnswer) -> None:
+def print_enforcement(ctx: CLIContext, answer: wire.SSHRevocationAnswer) -> None:
     others = {
         "not yet": answer.lacking,
         "not enforced (sshd does not check the list; run certmesh doctor there)": answer.ignoring,
@@ -148,8 +154,8 @@ def _print_enforcement(ctx: CLIContext, answer: wire.SSHRevocationAnswer) -> Non
     help="Also revoke the user CA in use. No certificate can log in until the CA is replaced.",
 )
 @click.option("--dry-run", is_flag=True, help="Show who would lose access.")
-@_REASON_OPTION
-@_WAIT_OPTION
+@REASON_OPTION
+@WAIT_OPTION
 @pass_session
 def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wait: Duration) -> int:
     """Permanently end the access of every SSH CA that a rollover has replaced.
@@ -175,7 +181,7 @@ def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wai
         if not already:
             ctx.confirm("Permanently revoke the SSH CA keys?", "nothing was revoked")
         send(dry_run=False)
-        enforced = _wait_for_hosts(lambda: send(dry_run=True).revocation, wait)
+        enforced = wait_for_hosts(lambda: send(dry_run=True).revocation, wait)
         answer = replace(answer, revocation=replace(enforced, already=already))
     if ctx.json:
         ctx.screen.print_json(
@@ -186,6 +192,6 @@ def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wai
         for fingerprint in answer.revocation.fingerprints:
             ctx.screen.line(f"{verb} the SSH CA key {fingerprint}")
         if not dry_run:
-            _print_enforcement(ctx, answer.revocation)
+            print_enforcement(ctx, answer.revocation)
             ctx.screen.print_note("open sessions are not ended")
-    return Exit.OK if dry_run else _get_exit_status(answer.revocation)
+    return Exit.OK if dry_run else get_exit_status(answer.revocation)

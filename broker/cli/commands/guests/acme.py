@@ -46,18 +46,11 @@ def enable(ctx: CLIContext, *, port: int | None, mode: str | None, local: bool) 
     ctx.require_settings_file()
     if Supervisor(ctx.paths).list_programs() is not None:
         _fetch_acme_endpoints(ctx)  # fails on a node without the CA key
-    listen = ctx.settings.listen
-    host, _ = split_host_and_port(listen.acme or listen.enroll or listen.mesh)
-    port = port or split_host_and_port(listen.acme)[1] or DEFAULT_ACME_PORT
-    address = join_host_port(host or "::", port)
+    address = _choose_address(ctx, port)
     values = {"listen.acme": address} | ({"acme.mode": mode} if mode else {})
     change = shared_settings.change(ctx, "acme", values, local=local)
     is_running = change.is_running
-    is_serving = is_running and bool(
-        poll_until_result_or_timeout(
-            lambda: accepts_tcp_connections(address) or None, OPEN_TIMEOUT_MS
-        )
-    )
+    is_serving = is_running and _wait_until_open(ctx, address)
     if ctx.json:
         result = {"listen": address, "changed": change.changed, "serving": is_serving}
         ctx.screen.print_json("acme-enable", result | {"holders": change.holders})
@@ -65,10 +58,33 @@ def enable(ctx: CLIContext, *, port: int | None, mode: str | None, local: bool) 
         _print_acme_enable_result(ctx, _fetch_acme_endpoints(ctx), change)
     elif not is_running:
         ctx.screen.line(f"ACME is enabled on {address}")
-    if is_running and not is_serving:
-        ctx.screen.warn(f"nothing is listening on {address}; see {ctx.format_command('logs acme')}")
-        return Exit.ATTENTION
-    return Exit.OK
+    return Exit.ATTENTION if is_running and not is_serving else Exit.OK
+
+
+def ensure_listening(ctx: CLIContext) -> bool:
+    """Enable the endpoint on every key holder, and return whether it is open on this node."""
+    address = _choose_address(ctx, None)
+    change = shared_settings.change(ctx, "acme", {"listen.acme": address}, local=False)
+    if change.changed:
+        port = split_host_and_port(address)[1]
+        ctx.screen.print_note(f"enabled ACME {change.scope}; open TCP port {port} in any firewall")
+    return _wait_until_open(ctx, address)
+
+
+def _choose_address(ctx: CLIContext, port: int | None) -> str:
+    listen = ctx.settings.listen
+    host, _ = split_host_and_port(listen.acme or listen.enroll or listen.mesh)
+    port = port or split_host_and_port(listen.acme)[1] or DEFAULT_ACME_PORT
+    return join_host_port(host or "::", port)
+
+
+def _wait_until_open(ctx: CLIContext, address: str) -> bool:
+    if poll_until_result_or_timeout(
+        lambda: accepts_tcp_connections(address) or None, OPEN_TIMEOUT_MS
+    ):
+        return True
+    ctx.screen.warn(f"nothing is listening on {address}; see {ctx.format_command('logs acme')}")
+    return False
 
 
 def _print_acme_enable_result(
@@ -86,7 +102,7 @@ def _print_acme_enable_result(
 def disable(ctx: CLIContext, *, local: bool) -> None:
     """Stop serving ACME on every key holder.
 
-    Accounts and certificates stay valid, but clients cannot renew.
+    Accounts and certificates stay valid, but clients cannot renew and people cannot sign in.
     """
     change = shared_settings.change(ctx, "acme", {"listen.acme": None}, local=local)
     if ctx.json:

@@ -1,0 +1,1 @@
+"""Sign-in for people: the configuration, certificates in exchange for ID tokens, and blocks."""

@@ -1,0 +1,142 @@
+"""Operator requests to block and unblock people, and to revoke an SSH label along with them."""
+
+from msgspec.structs import replace
+
+from broker.authority.revocation import record_revocation
+from broker.core.batch import Batch
+from broker.core.caller import Caller
+from broker.core.handler import handler
+from broker.errors import ConflictError, ForbiddenError, NotFoundError, WithheldError
+from broker.ledger.ledger import Ledger
+from broker.ledger.login import BlockRow
+from broker.login import logic, sign_in
+from broker.roster.state import RosterState
+from broker.ssh import authority, revocation
+from broker.wire import login as wire
+from broker.wire.events import WorkAvailable
+from broker.wire.facts_login import PersonBlocked, PersonUnblocked
+from broker.wire.ids import Service
+from broker.wire.ssh import RevokeSSHUser, SSHRevocationAnswer
+
+LAST_IN_SECOND = 0xFF
+"""As the random part of a serial, this covers every certificate of the current second."""
+
+
+@handler(by=Service.CONSOLE, decision=True)
+def block_person(
+    roster: RosterState, batch: Batch, caller: Caller, request: wire.BlockPerson
+) -> wire.PersonBlockAnswer:
+    """Revoke a person's certificates and refuse further sign-ins.
+
+    Raises:
+        NotFoundError: Nobody has signed in with this label or email address.
+    """
+    roster.node.require_active_primary_role()
+    ledger = roster.ledger
+    label = _find_label(ledger, request.label) or _accept_unknown_label(request)
+    blocks = list_open_blocks(ledger, label)
+    valid = sum(row.is_valid(caller.now) for row in ledger.list_login_certificates(label))
+    if not request.dry_run and not _is_known_to_hold(roster, caller, blocks):
+        serial = sign_in.choose_ssh_serial(ledger, label, caller.now, LAST_IN_SECOND)
+        fact = PersonBlocked(label, _get_person_id(ledger, label), serial, request.reason)
+        authority.publish_ssh_ca_keys_in_bundle(roster, batch)
+        record_revocation(ledger, batch, fact, request.operator)
+        batch.publish(WorkAvailable(Service.RENEWAL))
+    hosts = revocation.check_hosts(roster, caller, is_pending=request.dry_run and not blocks)
+    return wire.PersonBlockAnswer(
+        label,
+        changed=not blocks,
+        revoked=valid,
+        hosts=SSHRevocationAnswer((), bool(blocks), *hosts),
+        has_ssh_keys=any(r.is_valid(caller.now) for r in ledger.list_ssh_user_certificates(label)),
+    )
+
+
+def _is_known_to_hold(roster: RosterState, caller: Caller, blocks: list[BlockRow]) -> bool:
+    """Return whether no other primary can have lifted these blocks, or signed a later serial."""
+    try:
+        roster.node.require_no_other_primary_possible(caller.now_ms)
+    except WithheldError:
+        return False
+    return any(block.term == roster.ledger.term for block in blocks)
+
+
+def _accept_unknown_label(request: wire.BlockPerson) -> str:
+    label = _normalize(request.label)
+    if request.force and logic.is_person_label(label):
+        return label
+    hint = "see certmesh login list"
+    if logic.is_person_label(label):
+        hint += f"; to block this name anyway: certmesh login block {label} --force"
+    raise NotFoundError(f"the CA has no record of a sign-in by {label[:80]!r}", hint=hint)
+
+
+@handler(by=Service.CONSOLE, decision=True)
+def unblock_person(
+    roster: RosterState, batch: Batch, caller: Caller, request: wire.UnblockPerson
+) -> wire.PersonUnblockAnswer:
+    """Let a person sign in again. Their earlier certificates stay revoked."""
+    roster.node.require_active_primary_role()
+    ledger = roster.ledger
+    if not (label := _find_label(ledger, request.label)):
+        raise NotFoundError(f"{request.label[:80]!r} is not blocked", hint="certmesh login list")
+    if request.new_account and request.by_token_or_session:
+        raise ForbiddenError(
+            "an API token or a dashboard session cannot give a label to another account",
+            hint=f"certmesh login unblock {label} --new-account",
+        )
+    released = tuple(ledger.list_person_ids(label)) if request.new_account else ()
+    if blocks := tuple(block.last_serial for block in list_open_blocks(ledger, label)):
+        roster.node.require_no_other_primary_possible(caller.now_ms)
+        batch.append(PersonUnblocked(label, blocks, released), request.operator)
+    elif released:
+        raise ConflictError(
+            f"{label} is not blocked, so the old account may still have certificates",
+            hint=f"first run: certmesh login block {label}",
+        )
+    return wire.PersonUnblockAnswer(label, changed=bool(blocks))
+
+
+@handler(by=Service.CONSOLE, remembered=True, decision=True)
+def revoke_ssh_user(
+    roster: RosterState, batch: Batch, caller: Caller, request: RevokeSSHUser
+) -> SSHRevocationAnswer:
+    """Revoke an SSH label or key. A label's owner is blocked too, or they would sign in again."""
+    roster.node.require_active_primary_role()
+    ledger, name = roster.ledger, request.label
+    is_known = bool(_find_label(ledger, name))
+    may_sign_in = ledger.get_login_config() is not None and logic.is_person_label(name)
+    if request.key_hash or request.host_key or not (is_known or may_sign_in):
+        return revocation.revoke_ssh_user(roster, batch, caller, request)
+    has_keys = not is_known or bool(ledger.list_ssh_user_certificates(name)) or request.force
+    keys = revocation.revoke_ssh_user(roster, batch, caller, request) if has_keys else None
+    block = wire.BlockPerson(
+        name, request.reason, force=True, dry_run=request.dry_run, operator=request.operator
+    )
+    blocked = block_person(roster, batch, caller, block)
+    if keys is None:
+        return replace(blocked.hosts, covers_label=True, blocked=blocked.label)
+    return replace(keys, already=keys.already and not blocked.changed, blocked=blocked.label)
+
+
+def list_open_blocks(ledger: Ledger, label: str) -> list[BlockRow]:
+    blocks = ledger.list_login_blocks(label, _get_person_id(ledger, label))
+    return [block for block in blocks if not block.lifted]
+
+
+def _get_person_id(ledger: Ledger, label: str) -> str:
+    return next(iter(ledger.list_person_ids(label)), "")
+
+
+def _find_label(ledger: Ledger, name: str) -> str:
+    """Return the label of the person with this label or email address, or ""."""
+    name = _normalize(name)
+    if ledger.list_person_ids(name) or list_open_blocks(ledger, name):
+        return name
+    return ledger.find_person_label_by_email(name) or (
+        name if ledger.list_login_blocks(name) else ""
+    )
+
+
+def _normalize(name: str) -> str:
+    return logic.normalize_email(name) if "@" in name else name

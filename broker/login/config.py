@@ -1,0 +1,99 @@
+"""Enable, disable and read the mesh's sign-in configuration."""
+
+import re
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from broker.authority.bundle import get_or_sign_trust_bundle
+from broker.core.batch import Batch
+from broker.core.caller import Caller
+from broker.core.handler import handler
+from broker.errors import MalformedMessageError
+from broker.login import logic
+from broker.node import standby_levels
+from broker.node.state import NodeState
+from broker.roster.state import RosterState
+from broker.ssh import authority
+from broker.wire import login as wire
+from broker.wire.facts_login import LoginConfigured, LoginDisabled
+from broker.wire.ids import Service
+from broker.wire.problems import Problem, ProblemCode
+from broker.wire.ssh import NAME_PATTERN, ROLES_MAX
+from broker.wire.ssh_trust import SSHAnchors
+
+
+@handler(by=Service.CONSOLE, decision=True)
+def enable_login(
+    roster: RosterState, batch: Batch, caller: Caller, request: wire.EnableLogin
+) -> wire.LoginChanged:
+    """Store the configuration. Repeating one that a restore brought back confirms it.
+
+    Raises:
+        StandbyTooOldError: A standby could not replicate sign-ins.
+        WithheldError: Another primary may exist.
+    """
+    node, ledger = roster.node, roster.ledger
+    node.require_active_primary_role()
+    config = _normalize(request.config)
+    if config == ledger.get_login_config() and not ledger.is_login_config_restored():
+        return wire.LoginChanged(changed=False, config=config)
+    node.require_no_other_primary_possible(caller.now_ms)
+    standby_levels.require_support(node, "sign-in for people")
+    authority.publish_ssh_ca_keys_in_bundle(roster, batch)
+    batch.append(LoginConfigured(config), request.operator)
+    return wire.LoginChanged(changed=True, config=config)
+
+
+def _normalize(config: wire.LoginConfig) -> wire.LoginConfig:
+    if not 1 <= len({rule.role for rule in (*config.groups, *config.users)}) <= ROLES_MAX:
+        raise MalformedMessageError(
+            f"sign-in needs rules for at least one and at most {ROLES_MAX} roles",
+            hint="use --role GROUP=ROLE or --user EMAIL=ROLE",
+        )
+    if not wire.LIFETIME_S_MIN <= config.lifetime_s <= wire.LIFETIME_S_MAX:
+        raise MalformedMessageError("the lifetime must be between 10 minutes and 7 days")
+    for rule in (*config.groups, *config.users):
+        if not re.fullmatch(NAME_PATTERN, rule.role):
+            raise MalformedMessageError(
+                f"{rule.role!r} is not a valid role",
+                hint="use up to 64 letters, digits and _ . @ -",
+            )
+    for rule in config.users:
+        if "@" not in rule.name:
+            raise MalformedMessageError(
+                f"{rule.name!r} is not an email address", hint="use --user EMAIL=ROLE"
+            )
+    users = {wire.RoleRule(logic.normalize_email(rule.name), rule.role) for rule in config.users}
+    return replace(config, groups=tuple(sorted({*config.groups})), users=tuple(sorted(users)))
+
+
+@handler(by=Service.CONSOLE, decision=True)
+def disable_login(
+    roster: RosterState, batch: Batch, _caller: Caller, request: wire.DisableLogin
+) -> wire.LoginChanged:
+    roster.node.require_active_primary_role()
+    if changed := roster.ledger.get_login_config() is not None:
+        batch.append(LoginDisabled(), request.operator, any_level=True)
+    return wire.LoginChanged(changed)
+
+
+@handler(by=frozenset({Service.ACME, Service.CONSOLE, Service.GATEWAY}))
+def get_login(
+    roster: RosterState, batch: Batch, caller: Caller, _request: wire.GetLogin
+) -> wire.LoginView:
+    mesh = roster.node.require_key_holder_role()
+    if (config := roster.ledger.get_login_config()) is None:
+        return wire.LoginView()
+    _, bundle = get_or_sign_trust_bundle(roster.authority, batch, caller.now)
+    return wire.LoginView(config, mesh.pin, bundle.ssh if bundle and bundle.ssh else SSHAnchors())
+
+
+def iter_login_warnings(node: NodeState) -> Iterator[Problem]:
+    """Yield the warnings for `certmesh status`."""
+    if node.role == "primary" and node.ledger.is_login_config_restored():
+        yield Problem(
+            ProblemCode.LOGIN_RESTORED,
+            "a restore or rollback may have brought back old sign-in rules; check them with "
+            "certmesh login list, then confirm or correct them: certmesh login enable",
+        )

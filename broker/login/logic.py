@@ -1,0 +1,81 @@
+"""Decide who a verified ID token names, whether it is fresh, and which roles it earns. No I/O."""
+
+import hashlib
+import re
+
+from broker.display.duration import format_duration_floor
+from broker.errors import ForbiddenError
+from broker.wire.login import LoginConfig, VerifiedClaims
+from broker.wire.ssh import NAME_PATTERN
+
+TOKEN_AGE_S_MAX = 300
+TOKEN_AHEAD_S_MAX = 60
+SUBJECT_PREFIX = "sub_"
+GROUPS_SHOWN = 8
+
+
+def require_fresh_token(claims: VerifiedClaims, now: int) -> None:
+    """Refuse a token from long ago or from the future (OpenID Connect Core 3.1.3.7, step 10)."""
+    age_s = now - claims.issued_at
+    if not -TOKEN_AHEAD_S_MAX <= age_s <= TOKEN_AGE_S_MAX:
+        when = f"{format_duration_floor(abs(age_s))} {'ago' if age_s > 0 else 'in the future'}"
+        raise ForbiddenError(
+            f"by the CA's clock, the ID token was issued {when}",
+            hint="sign in again; if that fails too, correct the clock of the CA or the provider",
+        )
+
+
+def make_person_id(claims: VerifiedClaims) -> str:
+    """Identify an account. Only the issuer and subject are stable (OpenID Connect Core 5.7)."""
+    return hashlib.sha256(f"{claims.issuer}\0{claims.subject}".encode()).hexdigest()[:32]
+
+
+def normalize_email(email: str) -> str:
+    """Lowercase only ASCII letters, so that no other character can turn into one."""
+    return re.sub(r"[A-Z]", lambda letter: letter[0].lower(), email)
+
+
+def get_verified_email(claims: VerifiedClaims) -> str:
+    return normalize_email(claims.email) if claims.email_verified and "@" in claims.email else ""
+
+
+def choose_label(claims: VerifiedClaims) -> str:
+    """Return the label for a first sign-in: the verified email address, or else the subject."""
+    candidates = (get_verified_email(claims), SUBJECT_PREFIX + claims.subject)
+    return next(filter(is_person_label, candidates), SUBJECT_PREFIX + make_person_id(claims))
+
+
+def is_person_label(label: str) -> bool:
+    """Return whether a person could have this label.
+
+    It becomes a certificate's common name. No member or guest can have the same one, because their
+    names contain neither `@` nor `_`.
+    """
+    has_form = ("@" in label) != label.startswith(SUBJECT_PREFIX)
+    return has_form and re.fullmatch(NAME_PATTERN, label) is not None
+
+
+def map_roles(config: LoginConfig, claims: VerifiedClaims) -> tuple[str, ...]:
+    """Return the person's roles, or raise `ForbiddenError` with the reason why there are none."""
+    email = get_verified_email(claims)
+    roles = {rule.role for rule in config.groups if rule.name in (claims.groups or ())}
+    roles |= {rule.role for rule in config.users if rule.name == email}
+    if roles:
+        return tuple(sorted(roles))
+    causes = []
+    if config.groups and claims.groups is None:
+        causes.append(f"the ID token has no {config.groups_claim!r} claim")
+    elif config.groups:
+        groups = ", ".join(repr(group[:60]) for group in (claims.groups or ())[:GROUPS_SHOWN])
+        causes.append(f"no rule matches your groups ({groups or 'none'})")
+    if config.users and not claims.email:
+        causes.append("the ID token has no 'email' claim")
+    elif config.users and not email:
+        causes.append("the provider has not verified your address ('email_verified' is not true)")
+    elif config.users:
+        causes.append("no rule matches your email address")
+    raise ForbiddenError(
+        f"{(claims.email or claims.subject)[:80]!r} has no role: {', and '.join(causes)}",
+        hint="an administrator must correct the provider's claims or group memberships, or add a "
+        "rule with certmesh login enable",
+    )

@@ -1,0 +1,78 @@
+"""Who can log in where: people and their roles, and the hosts that report accepting those."""
+
+from broker.authority.ssh_rollover import get_member_ssh_status_report
+from broker.core.batch import Batch
+from broker.core.caller import Caller
+from broker.core.handler import handler
+from broker.ledger.inventory import CertificateFilter
+from broker.ledger.ledger import Ledger
+from broker.login import blocks
+from broker.node.state import NodeState
+from broker.roster.members import HOSTS_MAX
+from broker.roster.state import RosterState
+from broker.wire import login as wire
+from broker.wire.ids import Service
+
+PAGE_MAX = 100
+HOST_NAMES_MAX = 1_000
+"""Shared by all roles, so that the reply fits in one message."""
+
+
+@handler(by=Service.CONSOLE, reads=True)
+def list_people(
+    roster: RosterState, _batch: Batch, caller: Caller, request: wire.ListPeople
+) -> wire.PeopleView:
+    """Return a page of people. The last one also has the keys that `ssh sign` certified."""
+    mesh, ledger = roster.node.require_key_holder_role(), roster.ledger
+    labels = ledger.list_person_labels(request.after, PAGE_MAX)
+    people = [_describe(ledger, label, caller.now) for label in labels]
+    if is_last := len(labels) < PAGE_MAX:
+        keys = CertificateFilter(kinds=("ssh-user",), state="active", valid_at=caller.now)
+        people += (
+            wire.Person(row.holder, "key", row.names, valid_until=row.not_after)
+            for row in ledger.list_certificates(keys, HOSTS_MAX)
+        )
+    return wire.PeopleView(
+        ledger.get_login_config(),
+        tuple(people),
+        *_collect_access(roster.node, mesh.pin),
+        next_after="" if is_last else labels[-1],
+    )
+
+
+def _describe(ledger: Ledger, label: str, now: int) -> wire.Person:
+    rows, blocked = ledger.list_login_certificates(label), blocks.list_open_blocks(ledger, label)
+    valid_until = max((row.not_after for row in rows if row.is_valid(now)), default=None)
+    return wire.Person(
+        label,
+        "blocked" if blocked else "signed-in" if valid_until else "signed-out",
+        roles=rows[-1].roles if rows else (),
+        email=rows[-1].email if rows else "",
+        signed_in_at=rows[-1].at if rows else None,
+        valid_until=valid_until,
+        reason=blocked[-1].reason if blocked else "",
+    )
+
+
+def _collect_access(
+    node: NodeState, pin: str
+) -> tuple[tuple[wire.RoleAccess, ...], tuple[str, ...]]:
+    """Return where each role from the CA `pin` can log in, and the hosts that do not say."""
+    hosts: dict[tuple[str, str], list[str]] = {}
+    unreported = []
+    for member_id, host in node.ledger.list_active_member_ids_and_hosts():
+        report = get_member_ssh_status_report(node, member_id)
+        if report is None or not report.accepts_users:
+            continue
+        if report.uses_user_ca == "no" or pin not in report.trusts:
+            continue
+        if report.allow is None:
+            unreported.append(host)
+        for allowed in report.allow or ():
+            hosts.setdefault((allowed.role, allowed.account), []).append(host)
+    limit = max(1, HOST_NAMES_MAX // max(1, len(hosts)))
+    access = tuple(
+        wire.RoleAccess(role, account, tuple(sorted(names)[:limit]), len(names))
+        for (role, account), names in sorted(hosts.items())[:HOST_NAMES_MAX]
+    )
+    return access, tuple(sorted(unreported)[:HOSTS_MAX])

@@ -1,0 +1,112 @@
+"""`certmesh login`, against the real console and broker, and a provider that the test controls."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from broker.cli.commands.guests import acme
+from broker.runtime.exit_codes import Exit
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.login.helpers import ALICE, enable, list_people, sign_in
+from tests.support.login.servers import FakeProvider, serve_fake_provider
+from tests.support.mesh.in_process_broker import InProcessBroker
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def provider(
+    real_broker: InProcessBroker, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[FakeProvider]:
+    monkeypatch.setattr(acme, "ensure_listening", lambda _ctx: True)  # no worker runs here
+    with serve_fake_provider(real_broker, home) as fake:
+        yield fake
+
+
+def build_enable(issuer: str) -> tuple[str, ...]:
+    return (
+        "login",
+        "enable",
+        "--issuer",
+        issuer,
+        "--client-id",
+        "certmesh",
+        "--role",
+        "ops=admins",
+    )
+
+
+def test_enable_keeps_omitted_options_and_is_idempotent(
+    certmesh: Certmesh, real_broker: InProcessBroker, provider: FakeProvider
+) -> None:
+    first = certmesh(*build_enable(provider.issuer))
+    assert f"--fingerprint {real_broker.ledger.mesh().pin} --install" in first.out
+    assert list_people(real_broker).config.scopes == ("openid", "email", "groups")
+    assert certmesh("login", "enable", "--json").body["changed"] is False
+
+    del provider.metadata["device_authorization_endpoint"]
+    rules = ("--role", "none", "--user", "Bob@example.org=ci,web", "--groups-claim", "teams")
+    result = certmesh(
+        "login", "enable", *rules, "--scope", "email", "--lifetime", "1h", "--json"
+    ).body
+    assert (result["changed"], len(result["warnings"])) == (True, 1)
+    assert certmesh("login", "show", "--json").body["config"] == {
+        "issuer": provider.issuer,
+        "client_id": "certmesh",
+        "groups": [],
+        "users": [{"name": "bob@example.org", "role": role} for role in ("ci", "web")],
+        "scopes": ["openid", "email"],
+        "groups_claim": "teams",
+        "lifetime_s": 3_600,
+    }
+    assert [certmesh("login", "disable", "--json").body["changed"] for _ in "12"] == [True, False]
+    assert "disabled" in certmesh("login", "show").out
+
+
+def test_enable_saves_nothing_unless_the_provider_passes_the_test(
+    certmesh: Certmesh, real_broker: InProcessBroker, provider: FakeProvider
+) -> None:
+    issuer, working = provider.issuer, dict(provider.documents)
+    discovery = "/.well-known/openid-configuration"
+    for url, documents, cause in (
+        (issuer.replace("https", "http"), {}, "needs HTTPS"),
+        ("https://[", {}, "needs HTTPS"),
+        (issuer.replace("127.0.0.1", "localhost"), {}, "TLS handshake"),
+        (f"{issuer}/", {}, f"calls itself '{issuer}'"),
+        (f"{issuer}/realm", {}, "HTTP status 404"),
+        (issuer, {discovery: ["html"]}, "unusable"),
+        (issuer, {discovery: provider.metadata | {"jwks_uri": "http://127.0.0.1/"}}, "needs HTTPS"),
+        (issuer, {"/keys": {"keys": [{"kty": "oct"}]}}, "no public signing key"),
+        (issuer, {"/auth": (400, {})}, "register a public client"),
+        (issuer, {"/auth": (302, {"Location": "/?error=invalid_scope"})}, "invalid_scope"),
+    ):
+        provider.documents = working | documents
+        result = certmesh(*build_enable(url))
+        assert (result.status != Exit.OK, cause in result.err) == (True, True), result.err
+    assert list_people(real_broker).config is None
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_enable_rejects_bad_options(certmesh: Certmesh) -> None:
+    for options in ((), ("--role", "ops"), ("--user", "a@b=r*"), ("--lifetime", "1m")):
+        assert certmesh("login", "enable", *options).status == Exit.USAGE
+
+
+def test_block_list_and_unblock(certmesh: Certmesh, real_broker: InProcessBroker) -> None:
+    enable(real_broker)
+    sign_in(real_broker)
+    assert certmesh("login", "list").out.splitlines()[1].split()[:2] == [ALICE, "signed-in"]
+    assert "--force" in certmesh("login", "block", "bob@example.org", "--yes").err
+    assert certmesh("login", "block", "bob@example.org", "--force", "--yes").status == Exit.OK
+    options = ("--reason", "left", "--wait", "1s", "--yes", "--json")
+    blocks = [certmesh("login", "block", ALICE, *options).body for _ in "12"]
+    assert [(one["changed"], one["revoked"]) for one in blocks] == [(True, 1), (False, 0)]
+    people = certmesh("login", "list", "--json").body["people"]
+    assert [(one["state"], one["reason"]) for one in people] == [
+        ("blocked", "left"),
+        ("blocked", ""),
+    ]
+    assert certmesh("login", "unblock", ALICE, "--new-account", "--json").body["changed"]
+    sign_in(real_broker, subject="successor")
+    assert f"blocked {ALICE}" in certmesh("ssh", "revoke", ALICE, "--yes").out

@@ -1,0 +1,49 @@
+"""API routes that enable sign-in and list people."""
+
+from broker.errors import ConflictError, PeerUnreachableError
+from broker.runtime.paths import Paths
+from broker.wire import login as wire
+from workers.shared.httpserver import routes
+
+
+def build_login_routes(paths: Paths) -> tuple[routes.Route, ...]:
+    async def enable(
+        request: routes.HTTPRequest, broker: routes.BrokerRequester
+    ) -> routes.HTTPResponse:
+        from workers.shared.oidc import Provider  # noqa: PLC0415 (requests takes memory)
+
+        wanted = request.get_typed_body(wire.LoginConfig)
+        try:
+            config, warnings = await Provider(paths, wanted.issuer).ask(lambda p: p.test(wanted))
+        except PeerUnreachableError as error:  # to the CLI, that would mean another node
+            raise ConflictError(error.detail, hint=error.hint) from None
+        change = routes.validate_request(wire.EnableLogin(config, request.caller.operator))
+        answer = await broker.ask(change, wire.LoginChanged)
+        return routes.make_json_response(
+            wire.LoginChanged(answer.changed, answer.config, tuple(warnings))
+        )
+
+    return (
+        routes.Route(
+            method="PUT",
+            path="/v1/login/config",
+            summary="Test an OpenID Connect provider, then enable sign-in with it.",
+            body=wire.LoginConfig,
+            serve=enable,
+            reply=wire.LoginChanged,
+            scope="uid",
+        ),
+        routes.Route(
+            method="GET",
+            path="/v1/people",
+            summary="List people with their roles, and the hosts that accept each role.",
+            build_request=lambda request: wire.ListPeople(request.query.get("after", "")),
+            reply=wire.PeopleView,
+            scope="read",
+            query=(
+                routes.StrQueryParameter(
+                    name="after", summary="`next_after` of the previous page."
+                ),
+            ),
+        ),
+    )

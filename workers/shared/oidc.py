@@ -1,0 +1,202 @@
+"""Read an OpenID Connect provider's metadata and keys, and test a client's registration there.
+
+Every call runs in a thread and has a deadline. Only HTTPS is used, verified against the system's
+trust store and the mesh's roots, and redirects are not followed.
+"""
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Callable
+from email.utils import parsedate_to_datetime
+from typing import Any, TypeVar
+from urllib.parse import parse_qs, urlencode, urlsplit
+
+import msgspec
+import requests
+from msgspec.structs import replace
+
+from broker.clock import wall_clock_s
+from broker.display.duration import format_duration_floor
+from broker.errors import ConflictError, MalformedMessageError, PeerUnreachableError
+from broker.runtime.paths import Paths
+from broker.wire.login import REDIRECT_URI, LoginConfig
+from workers.shared.peers import external_post
+from workers.shared.peers.abortable_sockets import OpenSockets
+from workers.shared.peers.threaded_calls import ThreadedCalls
+
+TIMEOUT_S = 10.0
+DISCOVERY_PATH = "/.well-known/openid-configuration"
+ALGORITHMS = (
+    *(f"{family}{bits}" for family in ("RS", "PS", "ES") for bits in (256, 384, 512)),
+    *("EdDSA", "Ed25519"),
+)
+"""Only asymmetric ones. A MAC's key would be the client secret, and a public client has none."""
+KEYS_MAX = 32
+CLOCK_WARNING_S = 60
+OK, BAD_REQUEST = 200, 400
+_CLIENT_ERRORS = frozenset({"invalid_client", "invalid_scope", "unauthorized_client"})
+_ISSUER_HINT = "check the issuer URL, and that the CA's machine can reach it"
+
+T = TypeVar("T")
+
+
+class _Metadata(msgspec.Struct, frozen=True):
+    """The fields that are used of OpenID Connect Discovery 1.0, section 3."""
+
+    issuer: str
+    jwks_uri: str
+    authorization_endpoint: str
+    token_endpoint: str
+    device_authorization_endpoint: str | None = None
+    scopes_supported: list[str] | None = None
+
+
+class _KeySet(msgspec.Struct, frozen=True):
+    keys: list[dict[str, Any]]
+
+
+class Provider:
+    """Blocking requests to one provider. Use `ask` from an event loop."""
+
+    def __init__(self, paths: Paths, issuer: str) -> None:
+        self._paths, self._issuer = paths, issuer
+        self._sockets = OpenSockets()
+        self._date = ""
+
+    async def ask(self, call: Callable[["Provider"], T]) -> T:
+        """Run `call` in a thread.
+
+        Raises:
+            PeerUnreachableError: The provider did not answer in time, or its answer is unusable.
+        """
+        loop, finished = asyncio.get_running_loop(), asyncio.Event()
+        with contextlib.closing(ThreadedCalls[None, T]()) as calls:
+            loop.add_reader(calls.wakeup.fileno(), finished.set)
+            try:
+                calls.start(None, self._sockets, lambda: call(self))
+                await asyncio.wait_for(finished.wait(), TIMEOUT_S)
+            except TimeoutError:
+                raise self._make_error(f"did not answer within {TIMEOUT_S:.0f} seconds") from None
+            finally:
+                loop.remove_reader(calls.wakeup.fileno())
+            result = calls.collect_finished()[None]
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    def fetch_keys(self) -> list[dict[str, Any]]:
+        """Return the provider's public signing keys, as JWKs."""
+        return self._fetch_keys(self._discover())
+
+    def test(self, config: LoginConfig) -> tuple[LoginConfig, list[str]]:
+        """Test the provider without signing in. Return the config with its scopes, and warnings.
+
+        Raises:
+            ConflictError: The provider refuses the client, its redirect URI or a scope.
+        """
+        metadata = self._discover()
+        self._fetch_keys(metadata)
+        offered = (s for s in ("profile", "groups") if s in (metadata.scopes_supported or ()))
+        scopes = config.scopes or ("email", *offered)
+        config = replace(config, scopes=tuple(dict.fromkeys(("openid", *scopes))))
+        self._start_authorization(metadata, config)
+        warnings = []
+        if not metadata.device_authorization_endpoint:
+            warnings.append("the provider has no device flow, so `step` cannot use --console")
+        with contextlib.suppress(ValueError, OverflowError):
+            skew_s = abs(int(parsedate_to_datetime(self._date).timestamp()) - wall_clock_s())
+            if skew_s > CLOCK_WARNING_S:
+                warnings.append(
+                    f"the provider's clock differs from this machine's by "
+                    f"{format_duration_floor(skew_s)}, so its tokens may be refused"
+                )
+        return config, warnings
+
+    def _discover(self) -> _Metadata:
+        metadata = self._get_json(self._issuer.rstrip("/") + DISCOVERY_PATH, _Metadata)
+        if metadata.issuer != self._issuer:  # OpenID Connect Discovery 1.0, section 4.3
+            raise self._make_error(
+                f"calls itself {metadata.issuer[:256]!r}", "use exactly that URL as --issuer"
+            )
+        self._require_https(metadata.token_endpoint)
+        return metadata
+
+    def _fetch_keys(self, metadata: _Metadata) -> list[dict[str, Any]]:
+        keys = [
+            key
+            for key in self._get_json(metadata.jwks_uri, _KeySet).keys
+            if key.get("kty") in ("RSA", "EC", "OKP") and key.get("use", "sig") == "sig"
+        ]
+        if not keys:
+            raise self._make_error(
+                "publishes no public signing key", "have it sign ID tokens with RS256 or ES256"
+            )
+        return keys[:KEYS_MAX]
+
+    def _start_authorization(self, metadata: _Metadata, config: LoginConfig) -> None:
+        """Send the request with which a sign-in begins, and see whether it is refused."""
+        query = {
+            "response_type": "code",
+            "client_id": config.client_id,
+            "redirect_uri": REDIRECT_URI,
+            "scope": " ".join(config.scopes),
+            "code_challenge_method": "S256",
+            **{name: secrets.token_urlsafe(32) for name in ("code_challenge", "state", "nonce")},
+        }
+        url = metadata.authorization_endpoint
+        try:
+            answer = self._get(f"{url}{'&' if '?' in url else '?'}{urlencode(query)}")
+        except MalformedMessageError:
+            return  # a large login page
+        returned = parse_qs(answer.headers.get("location", "").partition("?")[2])
+        errors = _CLIENT_ERRORS.intersection(returned.get("error", ()))
+        if errors or answer.status == BAD_REQUEST:
+            raise ConflictError(
+                f"the provider refuses a sign-in for the client {config.client_id!r} with the "
+                f"scopes {query['scope'][:256]!r}: {min(errors, default='HTTP status 400')}",
+                hint=f"register a public client with the redirect URI {REDIRECT_URI} there, or "
+                "correct --client-id or --scope",
+            )
+
+    def _get_json(self, url: str, kind: type[T]) -> T:
+        try:
+            answer = self._get(url)
+            if answer.status != OK:
+                raise self._make_error(f"answered {url[:300]} with HTTP status {answer.status}")
+            return msgspec.json.decode(answer.body, type=kind)
+        except (MalformedMessageError, ValueError, RecursionError, msgspec.MsgspecError) as error:
+            raise self._make_error(f"sent an unusable {url[:300]}: {error}") from None
+
+    def _get(self, url: str) -> external_post.ExternalResponse:
+        self._require_https(url)
+        try:
+            context = external_post.build_default_trust_tls_context(self._paths)
+            with external_post.open_session(context, url, self._sockets) as session:
+                answer = external_post.get_from_external_server(session, url, TIMEOUT_S)
+        except requests.exceptions.SSLError as error:
+            raise self._make_error(
+                f"failed the TLS handshake: {_find_cause(error)}",
+                "give it a certificate from this mesh, or from a CA that the CA's machine trusts",
+            ) from None
+        except (requests.RequestException, OSError, ValueError) as error:
+            raise self._make_error(f"is unreachable from the CA: {_find_cause(error)}") from None
+        self._date = answer.headers.get("date", "")
+        return answer
+
+    def _require_https(self, url: str) -> None:
+        with contextlib.suppress(ValueError):
+            if (parts := urlsplit(url)).scheme == "https" and parts.hostname:
+                return
+        raise self._make_error(f"needs HTTPS, but has the URL {url[:300]!r}", "use an https:// URL")
+
+    def _make_error(self, problem: str, hint: str = _ISSUER_HINT) -> PeerUnreachableError:
+        return PeerUnreachableError(f"the provider {self._issuer} {problem}"[:1024], hint=hint)
+
+
+def _find_cause(error: BaseException) -> str:
+    """Return the system's own message, which requests and urllib3 wrap several times."""
+    while inner := error.__cause__ or error.__context__:
+        error = inner
+    text = getattr(error, "verify_message", None) or getattr(error, "strerror", None) or error
+    return str(text)[:200]
