@@ -14,6 +14,7 @@ from broker.core.handler import RequestHandler
 from broker.node.standby_levels import require_replicable
 from broker.processes.caller_authorization import authorize_request, identify_caller
 from broker.processes.logic.peer_credentials import ServiceUIDAllowlist
+from broker.replication import forwarding
 from broker.replication.long_poll import send_new_entries_to_long_polls
 from broker.runtime import last_tick
 from broker.status.logic.counts import iter_counters_for_journal_record, iter_counters_for_request
@@ -38,7 +39,9 @@ def build_dispatcher(
     def admit_request(
         batch: Batch, caller: Caller, request: Request, handler: RequestHandler
     ) -> Request:
-        return authorize_request(processes, batch, caller, request, handler, service_users)
+        request = authorize_request(processes, batch, caller, request, handler, service_users)
+        forwarding.reject_if_applied(subsystems.replication, caller, handler)
+        return request
 
     def on_version_mismatch(identity: bytes) -> None:
         processes.workers.record_version_mismatch(identity, boottime_ms())
@@ -58,7 +61,7 @@ def build_dispatcher(
                 last_tick.record(subsystems.core.paths.broker_runtime_dir, boottime_ms())
         send_new_entries_to_long_polls(subsystems.replication, wall_clock_s())
 
-    return Dispatcher(
+    dispatcher = Dispatcher(
         subsystems.core,
         DispatchHooks(
             handlers=handlers.bind_to_subsystems(subsystems),
@@ -76,3 +79,5 @@ def build_dispatcher(
             on_commit=on_commit,
         ),
     )
+    subsystems.replication.dispatch = dispatcher.handle
+    return dispatcher

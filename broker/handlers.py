@@ -39,7 +39,7 @@ from broker.notifications import outbox
 from broker.processes import leases, registry, remote
 from broker.renewal import expired
 from broker.renewal import handlers as renewal_requests
-from broker.replication import journal, key_transfer, reviews, standbys
+from broker.replication import forwarding, journal, key_transfer, reviews, standbys
 from broker.roster import (
     bundle,
     deployments,
@@ -76,6 +76,7 @@ HANDLERS = collect_declared_handlers(
     unlock,
     promotion,
     probes,
+    forwarding,
     journal,
     key_transfer,
     reviews,

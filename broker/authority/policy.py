@@ -135,7 +135,10 @@ def _continue_violation_scan(
         if not scan.scan_next_page_of_members(authority.ledger):
             _schedule_next_violation_scan_page(authority, caller, scan, on_done)
             return
+        facts_before = len(batch.facts)
         reply = on_done(batch, scan)
+        if len(batch.facts) > facts_before:
+            batch.record_forwarding(caller)
     except errors.StorageError as failure:
         core.resolve_deferred_reply(caller.request_id, convert_error_to_reply(failure))
         raise

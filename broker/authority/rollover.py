@@ -53,7 +53,7 @@ PATTERNS_LENGTH_MAX = 400
 ACTOR = "broker"
 
 
-@handler(by=Service.CONSOLE)
+@handler(by=Service.CONSOLE, forward=True)
 def get_rollover_status(
     authority: AuthorityState, _batch: Batch, caller: Caller, _request: rollover.GetRollover
 ) -> rollover.RolloverView:

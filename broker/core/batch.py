@@ -11,11 +11,12 @@ from functools import partial
 
 from typing_extensions import override
 
+from broker.core.caller import Caller
 from broker.errors import ConflictError, NotPrimaryError, StorageError
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import JournalRow
 from broker.units import UnixSeconds
-from broker.wire.facts import AnyFact
+from broker.wire.facts import AnyFact, RequestForwarded
 from broker.wire.messages import AnyEvent
 from broker.wire.replication import JournalPosition
 from broker.wire.roster import TrustBundleContents
@@ -85,6 +86,18 @@ class Batch:
         if self._on_row_committed is not None:
             self.after_commit.append(partial(self._on_row_committed, fact, row))
         return row
+
+    def record_forwarding(self, caller: Caller, code: str = "") -> None:
+        """If a standby forwarded this caller's request, journal that. Call it after the change.
+
+        `code` is the error code if the request was rejected.
+        """
+        if (origin := caller.forwarded) is not None:
+            action = str(origin.request.__struct_config__.tag)
+            fact = RequestForwarded(
+                origin.host, origin.primary, action, caller.request_id.hex(), code
+            )
+            self.append(fact, origin.operator or origin.host, any_level=True)
 
     def store_reply(self, request_id: bytes, reply: bytes) -> None:
         """Store a reply in this transaction, so that a retried request gets the same reply."""

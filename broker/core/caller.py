@@ -6,7 +6,17 @@ import zmq
 
 from broker.core.logic.remote_grant import RemoteWorkerGrant
 from broker.units import Millis, UnixSeconds
+from broker.wire.base import Request
 from broker.wire.ids import Service
+
+
+class ForwardedFrom(NamedTuple):
+    """The standby that forwarded a request, and what the audit log records about the request."""
+
+    host: str
+    primary: str
+    request: type[Request]
+    operator: str
 
 
 class Caller(NamedTuple):
@@ -23,6 +33,7 @@ class Caller(NamedTuple):
         key: For a remote caller, the CURVE public key that its connection authenticated with.
         grant: The grant that is currently bound to `key`.
         address: For a local caller, the peer credentials reported by the Linux kernel.
+        forwarded: Set if a standby forwarded the request from its own console.
     """
 
     identity: bytes
@@ -36,6 +47,7 @@ class Caller(NamedTuple):
     key: str = ""
     grant: RemoteWorkerGrant | None = None
     address: str = ""
+    forwarded: ForwardedFrom | None = None
 
 
 class DeferredReply:

@@ -25,6 +25,7 @@ from broker.wire import codec as wire
 from broker.wire.base import ErrorReply, Request
 from broker.wire.events import RosterChanged
 from broker.wire.facts import AnyFact
+from broker.wire.forwarding import ForwardedReply
 from broker.wire.messages import AnyEvent, AnyReply, ReplyEnvelope
 
 REQUEST_ID_BYTES = 16
@@ -133,26 +134,30 @@ class Dispatcher:
             caller = self._hooks.identify(incoming, request_id, 0)
             return OutgoingReply(caller, wire.convert_error_to_reply(error), wrote=False)
         caller = self._hooks.identify(incoming, call.request_id, call.ttl_ms)
-        bound = self._hooks.handlers.get(type(call.request), FALLBACK_HANDLER)
+        return self.handle(batch, caller, call.request)
+
+    def handle(self, batch: Batch, caller: Caller, request: Request) -> OutgoingReply | None:
+        """Authorize and handle a decoded request. Return None if the reply is deferred."""
+        bound = self._hooks.handlers.get(type(request), FALLBACK_HANDLER)
         writes_before, facts_before = batch.writes, len(batch.facts)
         try:
-            reply = self._call_handler(batch, caller, call.request, bound)
+            reply = self._call_handler(batch, caller, request, bound)
         except errors.StorageError:
             raise
         except errors.MeshError as error:
             # Do not audit errors of a remote caller without a grant: its identity is unverified.
             if len(batch.facts) == facts_before and (caller.grant is not None or not caller.key):
-                self._hooks.on_error(batch, caller, call.request, error)
+                self._hooks.on_error(batch, caller, request, error)
             reply = wire.convert_error_to_reply(error)
         if isinstance(reply, DeferredReply):
-            self._hooks.on_handled(call.request, None)
+            self._hooks.on_handled(request, None)
             return None
-        self._hooks.on_handled(call.request, reply)
+        self._hooks.on_handled(request, reply)
         if _should_store_reply_for_retries(
             bound.handler, reply, wrote=batch.writes > writes_before
         ):
             batch.store_reply(
-                call.request_id, wire.encode(ReplyEnvelope(call.request_id, reply))[1]
+                caller.request_id, wire.encode(ReplyEnvelope(caller.request_id, reply))[1]
             )
         # Once the transaction is open, any reply may depend on rows that are not durable yet.
         return OutgoingReply(caller, reply, wrote=batch.writes > 0)
@@ -249,9 +254,18 @@ class Dispatcher:
 
     def _collect_deferred_replies(self, outgoing: list[OutgoingReply]) -> None:
         outgoing.extend(
-            OutgoingReply(caller, reply, wrote=True) for caller, reply in self.core.resolved
+            OutgoingReply(caller, self._wrap_if_forwarded(caller, reply), wrote=True)
+            for caller, reply in self.core.resolved
         )
         self.core.resolved.clear()
+
+    def _wrap_if_forwarded(self, caller: Caller, reply: AnyReply) -> AnyReply:
+        if caller.forwarded is None:
+            return reply
+        envelope = wire.encode(ReplyEnvelope(caller.request_id, reply))[1]
+        is_storable = self._hooks.handlers[caller.forwarded.request].handler.remembered
+        is_storable = is_storable and not isinstance(reply, ErrorReply)
+        return ForwardedReply(envelope, self.core.ledger.head.sequence, is_storable)
 
     def _call_handler(
         self, batch: Batch, caller: Caller, request: Request, bound: BoundHandler

@@ -33,6 +33,8 @@ class RequestHandler(NamedTuple):
             name if the policy requires operators.
         reads: The handler never writes or defers, so it can run while an earlier batch is
             committing.
+        forward: Whether a standby may forward the request to the primary. By default, it may
+            forward the console's decisions, except for those that carry a passphrase.
     """
 
     request: type[Request]
@@ -43,11 +45,19 @@ class RequestHandler(NamedTuple):
     always: bool = False
     decision: bool = False
     reads: bool = False
+    forward: bool | None = None
 
     @property
     def allowed_services(self) -> frozenset[Service]:
         """The services that may send the request."""
         return self.by if isinstance(self.by, frozenset) else frozenset({self.by})
+
+    @property
+    def is_forwardable(self) -> bool:
+        if self.forward is not None:
+            return self.forward
+        has_passphrase = "passphrase" in self.request.__struct_fields__
+        return self.decision and Service.CONSOLE in self.allowed_services and not has_passphrase
 
 
 _DECLARED: list[RequestHandler] = []
@@ -60,6 +70,7 @@ def handler(
     always: bool = False,
     decision: bool = False,
     reads: bool = False,
+    forward: bool | None = None,
 ) -> Callable[[F], F]:
     """Declare a function as the handler of a request. See `RequestHandler` for the arguments.
 
@@ -71,9 +82,8 @@ def handler(
         state, _, _, request = (p.annotation for p in signature(function).parameters.values())
         if issubclass(request, api.APIRequest):
             _check_reply_type(function, request)
-        _DECLARED.append(
-            RequestHandler(request, state, function, by, remembered, always, decision, reads)
-        )
+        flags = (remembered, always, decision, reads, forward)
+        _DECLARED.append(RequestHandler(request, state, function, by, *flags))
         return function
 
     return register_handler
@@ -85,6 +95,10 @@ def _check_reply_type(function: Callable[..., object], request: type[Request]) -
         raise TypeError(
             f"{function.__name__} returns {returned}, but {request.__name__} declares {declared}"
         )
+
+
+def find_declared_handler(request: type[Request]) -> RequestHandler | None:
+    return next((entry for entry in _DECLARED if entry.request is request), None)
 
 
 def collect_declared_handlers(*modules: ModuleType) -> dict[type[Request], RequestHandler]:

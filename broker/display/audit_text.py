@@ -59,6 +59,7 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "failover.promoted": "{host} became primary: {cause}",
         "failover.confirmed": "{host} was confirmed as primary",
         "failover.demoted": "{host} stepped down for {successor}: {cause}",
+        "request.forwarded": "the standby {host} forwarded {action} to {primary}",
         "merge.adopted": "an entry from a former primary was merged: {event}",
         "merge.conflict": "a merge conflict about {subject} was resolved and needs review",
         "merge.reviewed": "a merge conflict was reviewed",

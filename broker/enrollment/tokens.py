@@ -124,7 +124,7 @@ def authenticate_api_token(
         return _build_token_view(row, caller.now)
     error = errors.BadCredentialError(
         f"this token {_explain_why_token_is_invalid(row)}",
-        hint="create one on the primary: certmesh token create NAME",
+        hint="create one: certmesh token create NAME",
     )
     _audit_rejected_token(enrollment, batch, caller, request.source)
     try:

@@ -15,7 +15,7 @@ from broker.wire.failover import PromoteNode, PromotionAnswer, StepDown, StepDow
 from broker.wire.ids import Service
 
 
-@handler(by=Service.CONSOLE, remembered=True, decision=True)
+@handler(by=Service.CONSOLE, remembered=True, decision=True, forward=False)
 def promote_this_node(
     failover: FailoverState, batch: Batch, caller: Caller, request: PromoteNode
 ) -> PromotionAnswer:
@@ -66,7 +66,7 @@ def promote_this_node(
     )
 
 
-@handler(by=frozenset({Service.CONSOLE, Service.WATCHDOG}), remembered=True)
+@handler(by=frozenset({Service.CONSOLE, Service.WATCHDOG}), remembered=True, forward=False)
 def step_down(
     failover: FailoverState, batch: Batch, caller: Caller, request: StepDown
 ) -> StepDownAnswer:

@@ -54,7 +54,7 @@ def list_guests(
     )
 
 
-@handler(by=Service.CONSOLE, reads=True)
+@handler(by=Service.CONSOLE, reads=True, forward=True)
 def get_guest(
     guests: GuestState, _batch: Batch, caller: Caller, request: wire.GetGuest
 ) -> wire.GuestView:

@@ -91,7 +91,7 @@ def change_guest_probes(
     return get_guest(guests, batch, caller, GetGuest(guest.label))
 
 
-@handler(by=Service.CONSOLE)
+@handler(by=Service.CONSOLE, forward=True)
 def start_guest_probe_checks(
     guests: GuestState, batch: Batch, caller: Caller, request: CheckGuestProbes
 ) -> GuestView:

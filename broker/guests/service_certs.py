@@ -44,7 +44,7 @@ def authorize_member_for_service_certs(
         ConflictError: The label belongs to another guest, or the service has other names or use.
     """
     mesh = guests.node.require_active_primary_role()
-    host = request.host or guests.node.host
+    host = request.host or (caller.forwarded.host if caller.forwarded else guests.node.host)
     member = guests.ledger.member_by_host(host)
     if member is None:
         raise errors.NotFoundError(f"no active member {host!r}", hint="certmesh member list")

@@ -82,6 +82,17 @@ def apply_merge_conflict_reviewed(
     db.execute("UPDATE reviews SET open = 0 WHERE review_id = ?", (fact.review_id,))
 
 
+def apply_request_forwarded(
+    db: Connection, fact: facts.RequestForwarded, ctx: JournalRowContext
+) -> None:
+    """Remember the ID of a forwarded request that was applied."""
+    if not fact.code:
+        db.execute(
+            "INSERT INTO forwarded_requests VALUES (?, ?) ON CONFLICT (request_id) DO NOTHING",
+            (fact.request_id, ctx.sequence),
+        )
+
+
 def _is_latest_promotion(db: Connection, ctx: JournalRowContext) -> bool:
     (last,) = db.execute("SELECT max(stamp) FROM promotions").fetchone()
     return last is None or last <= ctx.stamp.sort_key

@@ -177,6 +177,7 @@ PROJECTORS: dict[type, Projector] = {
     facts.RecordMergedFromFormerPrimary: _apply_record_from_former_primary,
     facts.MergeConflict: failover.apply_merge_conflict_detected,
     facts.MergeConflictReviewed: failover.apply_merge_conflict_reviewed,
+    facts.RequestForwarded: failover.apply_request_forwarded,
     facts.PolicyChanged: enrollment.apply_policy_changed,
     facts.TOTPRotated: enrollment.apply_totp_rotated,
     facts.RevokedHostNameUnblocked: roster_projection.apply_revoked_host_name_unblocked,

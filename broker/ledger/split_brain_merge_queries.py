@@ -86,6 +86,11 @@ class MergeQueries(JournalQueries):
         """Return the journal records that could conflict with `fact`, in no particular order."""
         return list(self._iter_possibly_conflicting_records(fact))
 
+    def was_forwarded_request_applied(self, request_id: bytes) -> bool:
+        """Return whether any primary has applied a forwarded request with this ID."""
+        statement = "SELECT 1 FROM forwarded_requests WHERE request_id = ?"
+        return self._fetch_one(statement, (request_id.hex(),)) is not None
+
     def has_review(self, review_id: str) -> bool:
         """Return whether a split-brain conflict review with this ID exists, open or closed."""
         return self._fetch_one(_REVIEW_EXISTS, (review_id,)) is not None

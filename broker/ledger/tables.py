@@ -31,6 +31,7 @@ PROJECTION_TABLES = (
     "totp_losers",
     "promotions",
     "adopted",
+    "forwarded_requests",
     "reviews",
     "rollovers",
     "outside_roots",
@@ -283,6 +284,10 @@ PROJECTIONS: tuple[str, ...] = (
     ) STRICT, WITHOUT ROWID""",
     """CREATE TABLE adopted (
         origin_hash TEXT PRIMARY KEY,
+        sequence INTEGER NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE forwarded_requests (
+        request_id TEXT PRIMARY KEY,
         sequence INTEGER NOT NULL
     ) STRICT, WITHOUT ROWID""",
     """CREATE TABLE reviews (

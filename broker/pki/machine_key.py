@@ -4,7 +4,8 @@ A certificate is not enough, because an attacker with a stolen CA key can issue 
 ID. The public key is recorded in the roster, and the private key never leaves the machine.
 
 A proof covers the content of the request, so a replay is harmless: it yields the same key package,
-encrypted to the same one-time key, or submits the same journal entries again.
+encrypted to the same one-time key, submits the same journal entries again, or repeats a forwarded
+request under its original ID.
 """
 
 from typing import Literal
@@ -12,7 +13,7 @@ from typing import Literal
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-Purpose = Literal["accept", "adopt"]
+Purpose = Literal["accept", "adopt", "forward"]
 LABEL = b"certmesh key holder 1\x00"
 PUBLIC_KEY_HEX_DIGITS = 64
 LENGTH_BYTES = 4

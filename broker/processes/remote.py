@@ -189,7 +189,7 @@ def revoke_remote_worker_host(
     return _build_remote_worker_view(processes, grants[0], over=True)
 
 
-@handler(by=Service.CONSOLE)
+@handler(by=Service.CONSOLE, forward=True)
 def list_remote_workers(
     processes: ProcessRegistry, _batch: Batch, _caller: Caller, _request: wire.ListRemoteWorkers
 ) -> wire.RemoteWorkersView:

@@ -6,12 +6,16 @@ from collections.abc import Callable
 import msgspec
 
 from broker.authority.state import AuthorityState
+from broker.core.batch import Batch
+from broker.core.caller import Caller
+from broker.core.dispatch import OutgoingReply
 from broker.core.state import CoreState
 from broker.core.subsystem import Subsystem
 from broker.failover.state import FailoverState
 from broker.node.state import NodeState
 from broker.pki.key_transfer import EphemeralTransferKeyPair
 from broker.units import Millis
+from broker.wire.base import Request
 from broker.wire.replication import Locator, UnreplicatedJournalEntry
 from broker.wire.sharing import FailoverGap
 
@@ -35,6 +39,7 @@ class ReplicationState(Subsystem):
         behind: How many rows this node lags the primary, according to the last page.
         rejecting_since_ms: Since when every page from the primary has failed to install.
         find_gaps: Callback that returns what would be lost if a standby took over.
+        dispatch: Handles a request that a standby forwarded.
     """
 
     core: CoreState
@@ -48,3 +53,4 @@ class ReplicationState(Subsystem):
     behind: int | None = None
     rejecting_since_ms: int | None = None
     find_gaps: Callable[[str, Millis], tuple[FailoverGap, ...]] = lambda _host, _now_ms: ()
+    dispatch: Callable[[Batch, Caller, Request], OutgoingReply | None] | None = None

@@ -312,7 +312,7 @@ def change_member_sans(
     return _build_member_view(roster, caller, replace(member, sans=sans))
 
 
-@handler(by=Service.CONSOLE, remembered=True)
+@handler(by=Service.CONSOLE, remembered=True, forward=True)
 def request_member_renewal(
     roster: RosterState, batch: Batch, caller: Caller, request: wire.RequestMemberRenewal
 ) -> wire.MemberView:

@@ -195,7 +195,7 @@ def get_member(
     )
 
 
-@handler(by=Service.CONSOLE)
+@handler(by=Service.CONSOLE, forward=True)
 def get_revocation_status(
     roster: RosterState, _batch: Batch, caller: Caller, request: wire.GetRevocationPropagation
 ) -> wire.RevocationAnswer:

@@ -50,7 +50,7 @@ def get_crl_number_in_use(roster: RosterState, now_ms: Millis) -> int | None:
     return number if now_ms - reported_ms < REPORT_TTL_MS else None
 
 
-@handler(by=Service.CONSOLE)
+@handler(by=Service.CONSOLE, forward=True)
 def list_checking_nodes(
     roster: RosterState, batch: Batch, caller: Caller, _request: wire.ListCheckingNodes
 ) -> wire.CheckingNodesView:

@@ -22,7 +22,7 @@ from broker.wire.ids import Service
 UNCHANGED_HINT = "correct the value and try again; nothing was changed"
 
 
-@handler(by=Service.CONSOLE)
+@handler(by=Service.CONSOLE, forward=True)
 def share_settings(
     sharing: SharingState, batch: Batch, caller: Caller, request: wire.ShareSettings
 ) -> wire.SettingsStored:

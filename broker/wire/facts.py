@@ -61,6 +61,7 @@ from broker.wire.facts_failover import (
     ProvisionalPrimaryConfirmed,
     RecordMergedFromFormerPrimary,
     RecordOrigin,
+    RequestForwarded,
     StandbyNominated,
     StandbyReady,
     StandbyRemoved,
@@ -177,6 +178,7 @@ __all__ = [
     "RemoteWorkerKeyRegistered",
     "RenewalFailed",
     "RenewalRequested",
+    "RequestForwarded",
     "ReusableInviteCreated",
     "RevokedHostNameUnblocked",
     "RolloverAborted",
@@ -389,6 +391,7 @@ AnyFact = (
     | RecordMergedFromFormerPrimary
     | MergeConflict
     | MergeConflictReviewed
+    | RequestForwarded
     | RevokedHostNameUnblocked
     | MemberRenamed
     | PolicyChanged

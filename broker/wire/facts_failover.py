@@ -133,3 +133,17 @@ class MergeConflictReviewed(JournalRecord, frozen=True, tag="merge.reviewed"):
     """An operator reviewed a conflict that a split-brain merge resolved automatically."""
 
     review_id: ids.Hex
+
+
+class RequestForwarded(JournalRecord, frozen=True, tag="request.forwarded"):
+    """The preceding change, or its rejection, was requested on the standby `host`.
+
+    `primary` handled it. `action` is the request's kind. `code` is the error code if the
+    request was rejected.
+    """
+
+    host: ids.Host
+    primary: ids.Host
+    action: ids.Text
+    request_id: ids.Hex
+    code: ids.Text = ""

@@ -18,6 +18,7 @@ from broker.wire import (
     events,
     failover,
     failover_probes,
+    forwarding,
     guests,
     inventory,
     key_slots,
@@ -49,6 +50,7 @@ _MODULES = (
     *(guests, inventory, liveness, metrics, node, notifications, policy, remote_workers, renewal),
     *(dashboard, deployments, ocsp, revocation_checks, revocation_reports, sharing),
     login,
+    forwarding,
     *(replication, rollover, roster, key_slots, ssh, tokens, watchdog, work),
 )
 """Every module that defines requests or replies. Messages defined elsewhere cannot be decoded."""

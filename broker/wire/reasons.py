@@ -72,6 +72,9 @@ class Reason(StrEnum):
     REMOTE_WORKER_NOT_AUTHORIZED = "remote_worker.not_authorized"
     """The remote worker's key is not authorized, or was revoked."""
 
+    REQUEST_ALREADY_APPLIED = "request.already_applied"
+    """An earlier primary applied this forwarded request, and its response is not available."""
+
     ROLLOVER_IN_PROGRESS = "rollover.in_progress"
     """The CA certificate cannot change during a rollover."""
     ROLLOVER_STANDBY_UNVERIFIED = "rollover.standby_unverified"

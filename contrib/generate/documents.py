@@ -6,6 +6,7 @@ Run `python -m contrib.generate.documents` to update them.
 import os
 import subprocess
 import sys
+import textwrap
 from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
@@ -16,6 +17,7 @@ from broker.cli.cached_help import GENERATED_DIR, WIDTHS
 from broker.display import vocabulary
 from broker.election.inputs import ElectionTiming, LastPrimaryContact
 from broker.election.phases import ROLES, TRANSITIONS, Phase, TransitionReason
+from broker.handlers import HANDLERS
 from broker.settings.sections import FailoverSettings
 from broker.units import Millis
 from broker.wire.facts import AnyFact
@@ -63,6 +65,7 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
         "routes-mesh": lambda: reference.render_api_route_table("openapi-mesh.json"),
         "requests": _render_requests_table,
         "rights-sockets": _render_permissions_table,
+        "rights-forwarded": _render_forwardable_requests,
         "events": lambda: reference.render_wire_message_table(get_args(AnyEvent), "Event"),
         "facts": lambda: reference.render_wire_message_table(get_args(AnyFact), "Fact"),
         "errors": reference.errors,
@@ -126,6 +129,13 @@ def _render_permissions_table() -> str:
     columns = ("Request", *(service.value for service in services), "machine")
     return render_markdown_table(
         columns, (_build_permissions_table_row(kind, services) for kind in get_args(AnyRequest))
+    )
+
+
+def _render_forwardable_requests() -> str:
+    kinds = (kind for kind, declared in HANDLERS.items() if declared.is_forwardable)
+    return textwrap.fill(
+        ", ".join(sorted(f"`{tag(kind)}`" for kind in kinds)), 120, break_on_hyphens=False
     )
 
 

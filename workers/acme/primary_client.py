@@ -10,12 +10,13 @@ from typing import TypeVar
 
 from broker import errors
 from broker.clock import boottime_ms
-from broker.wire.acme import ACMERequest
+from broker.wire.acme import ACMERelayBody, ACMERequest, RelayedACMEReply
 from broker.wire.base import Reply
 from broker.wire.node import GetNode, NodeView
-from workers.acme.relay import PrimaryRelay
 from workers.shared.httpserver.routes import BrokerRequester, validate_request
+from workers.shared.peers.primary_relay import PrimaryRelay
 
+RELAY_PATH = "/v1/acme/relay"
 HOLD_MS = 25_000
 """How long a request is held. lego and Caddy time out after 30 s, certbot after 45 s."""
 REQUEST_TIMEOUT_MS = 5_000
@@ -81,7 +82,8 @@ class PrimaryClient:
                 ) from None
             if primary is None or primary.host == node.host:
                 raise
-        reply = await self._relay.request(primary, request)
+        body = ACMERelayBody(request)
+        reply = (await self._relay.call(primary, RELAY_PATH, body, RelayedACMEReply)).answer
         if not isinstance(reply, reply_type):
             raise errors.InternalError("the primary sent an unexpected reply")
         return reply

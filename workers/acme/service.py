@@ -26,7 +26,6 @@ from workers.acme.logic.problems import build_acme_problem_response
 from workers.acme.logic.urls import BASE, BaseURL, build_base_url_from_host_header
 from workers.acme.orders import PEM_CHAIN, OrderHandler
 from workers.acme.primary_client import PrimaryClient
-from workers.acme.relay import PrimaryRelay
 from workers.shared.certificates.listener_chain import get_tls_listener_chain_path
 from workers.shared.httpserver import routes, tls
 from workers.shared.httpserver.connection import Connection, make_response_with_default_headers
@@ -36,6 +35,7 @@ from workers.shared.httpserver.limits import HTTPServerLimits
 from workers.shared.httpserver.listener import open_tcp_listener, parse_host_and_port
 from workers.shared.httpserver.problem import PROBLEM_TYPE, HTTPError
 from workers.shared.httpserver.server import HTTPServer
+from workers.shared.peers.primary_relay import PrimaryRelay
 
 NO_CONTENT = 204
 NONCE_BYTES = 16

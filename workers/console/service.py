@@ -19,6 +19,7 @@ from broker.settings.sections import Settings
 from broker.wire.console_api import OpenDashboardSessionBody
 from workers.console.composite_handlers import LocalNodeAPIHandler
 from workers.console.dashboard_server import DashboardServer
+from workers.console.forwarding import ForwardingClient
 from workers.console.journal_event_stream import EventStreamHandler
 from workers.console.logic import require_node_user_or_root
 from workers.console.login import build_login_routes
@@ -66,12 +67,12 @@ class ConsoleService:
         self._limits = limits
         self._inode = 0
         self._settings = settings
-        self._broker = broker
+        self._broker = ForwardingClient(broker, paths)
         self._sessions = SessionStore()
         self._https: HTTPSDashboard | None = None
         table = RouteTable(build_admin_api_routes(settings, paths, self._open_dashboard))
         self._api = table
-        local = RequestDispatcher(table, broker, identify_unix_socket_caller, limits)
+        local = RequestDispatcher(table, self._broker, identify_unix_socket_caller, limits)
         self.server = HTTPServer(
             "local", local.handle_request, limits, origin_of, meter=broker.meter
         )
@@ -122,6 +123,7 @@ class ConsoleService:
         remove_socket_file_if_same_inode(self._paths.api_socket, self._inode)
         servers = (self.server, self._dashboard, self._https, self.metrics.server)
         await asyncio.gather(*(server.close() for server in servers if server is not None))
+        self._broker.close()
 
     def _create_dashboard_server(
         self, address: str, sessions: SessionStore, name: str

@@ -1,15 +1,23 @@
-"""Mutual TLS routes between CA key holders: replication, key transfers and ACME relay."""
+"""Mutual TLS routes between CA key holders: replication, key transfers and relayed requests."""
 
-from broker.wire import key_slots
+from broker.wire import forwarding, key_slots
 from broker.wire import replication as wire
 from broker.wire.acme import ACMERelayBody, HandleRelayedACMERequest, RelayedACMEReply
 from broker.wire.base import Ack
 from broker.wire.revocation_reports import ReportRevocations, RevocationProof, RevocationsAdopted
 from workers.gateway.logic import OCTET_STREAM, build_journal_page_response
-from workers.shared.httpserver.routes import HTTPRequest, Route
+from workers.shared.httpserver.routes import (
+    BrokerRequester,
+    HTTPRequest,
+    HTTPResponse,
+    Route,
+    make_json_response,
+)
 
 SIGNING_TIMEOUT_MS = 10_000
 MERGE_TIMEOUT_MS = 30_000
+FORWARD_TIMEOUT_MS = 30_000
+FORWARD_BODY_BYTES = forwarding.ENVELOPE_BYTES_MAX * 4 // 3 + 1024
 GOSSIP_BODY_BYTES = 32_768
 """Fits eight signed heartbeats and a signed journal head.
 
@@ -61,6 +69,17 @@ def _build_relayed_acme_request(request: HTTPRequest) -> HandleRelayedACMEReques
     return HandleRelayedACMERequest(
         peer=request.peer, question=request.get_typed_body(ACMERelayBody).question
     )
+
+
+async def _handle_forwarded(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+    body = request.get_typed_body(forwarding.ForwardBody)
+    reply = await broker.ask(
+        forwarding.HandleForwardedRequest(request.peer, body.envelope, body.proof),
+        forwarding.ForwardedReply,
+        timeout_ms=FORWARD_TIMEOUT_MS,
+        request_id=body.request_id,
+    )
+    return make_json_response(reply)
 
 
 REPLICA_ROUTES = (
@@ -139,5 +158,14 @@ REPLICA_ROUTES = (
         build_request=_build_relayed_acme_request,
         reply=RelayedACMEReply,
         timeout_ms=SIGNING_TIMEOUT_MS,
+    ),
+    Route(
+        method="POST",
+        path=forwarding.FORWARD_PATH,
+        summary="Forward an admin API request from a standby to the primary.",
+        body=forwarding.ForwardBody,
+        body_bytes=FORWARD_BODY_BYTES,
+        serve=_handle_forwarded,
+        reply=forwarding.ForwardedReply,
     ),
 )

@@ -163,7 +163,7 @@ def restart_old_primary(ctx: DemoContext) -> str:
         log=old_primary.get_log_path("broker"),
     )
     took_s = (boottime_ms() - started_ms) / 1000
-    result = old_primary.run("invite", "create", "node-d")
+    result = old_primary.run("standby", "step-down", "--yes")
     fail_step_unless(
         result.code == "not_primary",
         f"{old_primary.name} still acts as primary: {result.error_summary}",

@@ -1,7 +1,7 @@
 """A standby's ACME server relays requests to the primary, or waits until one is elected."""
 
 import asyncio
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace
@@ -91,12 +91,12 @@ class FakeRelay:
         self.answer = answer
         self.to: list[str] = []
 
-    async def request(self, primary: NodeEndpoint, _question: object) -> object:
+    async def call(self, primary: NodeEndpoint, *_arguments: object) -> object:
         """Return or raise the answer."""
         self.to.append(primary.host)
         if isinstance(self.answer, MeshError):
             raise self.answer
-        return self.answer
+        return RelayedACMEReply(cast("Any", self.answer))
 
 
 def send_order_via_primary_client(

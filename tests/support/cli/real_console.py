@@ -28,11 +28,17 @@ STOP_TIMEOUT_S = 30
 
 
 class InProcessRequester:
-    """The console's broker client. It waits for replies that depend on background jobs."""
+    """A worker's broker client. It waits for replies that depend on background jobs."""
 
-    def __init__(self, broker: InProcessBroker, before_request: Callable[[], object]) -> None:
+    def __init__(
+        self,
+        broker: InProcessBroker,
+        before_request: Callable[[], object] = lambda: None,
+        service: Service = Service.CONSOLE,
+    ) -> None:
         self._broker = broker
         self._before_request = before_request
+        self._service = service
         self._identity = b""
         self.meter = MetricsRecorder()
 
@@ -55,7 +61,7 @@ class InProcessRequester:
     def _send(self, request: Request, request_id: bytes) -> Reply:
         broker = self._broker
         if broker.subsystems.processes.workers.get_worker_service(self._identity) is None:
-            self._identity = broker.register_worker(Service.CONSOLE, "real-console")
+            self._identity = broker.register_worker(self._service, f"real-{self._service}")
         calls = [(self._identity, request, request_id)]
         for _ in range(JOB_POLLS_MAX):
             for entry in broker.dispatch_request_batch(calls, self._finish_jobs):

@@ -49,6 +49,8 @@ def test_ca_key_programs_start_on_standby_nomination_and_stop_on_standby_removal
     atlas, birch = primary_and_member
     eventually(lambda: runs_only_member_programs(birch), within_s=30)
     eventually(birch.is_status_ok, within_s=30)
+    assert "spawned: 'approval'" not in birch.log("supervisord")
+    assert "spawned: 'approval'" in atlas.log("supervisord")
     assert runs_key_holder_programs(atlas)
 
     atlas.certmesh("standby", "nominate", "birch", "--wait", "60s")

@@ -225,6 +225,11 @@ def _make_request_body(mesh: Mesh, identity: ClientIdentity, row: str) -> Any:
             "half": _encode_base64(secrets.token_bytes(32)),
         },
         "POST /v1/unlock/ask": lambda: {"slot_id": slot},
+        "POST /v1/admin/forward": lambda: {
+            "request_id": _encode_base64(secrets.token_bytes(16)),
+            "envelope": "",
+            "proof": "",
+        },
         "POST /v1/acme/relay": lambda: {
             "question": {"kind": "get-renewal-window", "issuer": "beef", "serial": "beef"}
         },

@@ -105,7 +105,7 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
     Example:  sudo certmesh cert add web --name web.home.arpa --for nginx
 
     Without --for, name the directory, owner, unit and port with --to, --user, --reload and --probe,
-    or give a COMMAND that makes the service load the files. Except on the primary, new names wait
+    or give a COMMAND that makes the service load the files. On a plain member, new names wait
     for an operator's approval. Repeat the command to replace its options.
 
     Exits with status 3 if the files are in place but the service does not use them yet.
@@ -190,7 +190,7 @@ def _drop_request(config: ServiceCertificateConfig) -> ServiceCertificateConfig:
 
 
 def _try_grant_names(api: APIClient, config: ServiceCertificateConfig) -> bool:
-    """Grant names to a service of this host. Return False if this node is not the primary."""
+    """Grant names to a service of this host. Return False if the primary did not get them."""
     try:
         api.call(AuthorizeServiceCertificate(config.label, config.names, config.use))
     except NotPrimaryError:

@@ -27,7 +27,7 @@ def worker() -> None:
 def enroll(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
     """Authorize HOST to run renewal workers for this CA.
 
-    Run this on the primary. HOST must be a member with `[pool] remote_renewal` set. Its workers
+    HOST must be a member with `[pool] remote_renewal` set. Its workers
     generate a key, and the authorization is bound to that key. Any earlier authorization of HOST is
     revoked.
     """

@@ -95,7 +95,7 @@ def _print_standbys(ctx: CLIContext, view: StandbyListView, warnings: list[str])
 def nominate(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
     """Add HOST as a standby.
 
-    HOST receives the CA key so that it can take over. Run this on the primary.
+    HOST receives the CA key so that it can take over.
     """
     api, started_ms = ctx.create_api_client(), boottime_ms()
     # The CA accepts a repeated nomination until the member has fetched the key.

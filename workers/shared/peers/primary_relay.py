@@ -1,4 +1,4 @@
-"""Relay ACME requests from a standby to the primary over the mesh port.
+"""Relay requests from a standby to the primary over the mesh port.
 
 Each request is a blocking call in a separate thread. Sessions are reused.
 """
@@ -6,11 +6,13 @@ Each request is a blocking call in a separate thread. Sessions are reused.
 import asyncio
 import itertools
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
 
 from broker.errors import MeshError, NotPrimaryError, UnavailableError
 from broker.runtime.paths import Paths
-from broker.wire.acme import ACMERelayBody, ACMEReply, ACMERequest, RelayedACMEReply
+from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
 from workers.shared.membership import load_membership
 from workers.shared.peers.session_factory import make_peer_session_factory
@@ -19,14 +21,15 @@ from workers.shared.peers.threaded_calls import ThreadedCalls
 if TYPE_CHECKING:
     from workers.shared.peers.session import PeerSession
 
-RELAY_PATH = "/v1/acme/relay"
 CALL_TIMEOUT_S = 10.0
 IDLE_SESSIONS_MAX = 4
 CONCURRENT_CALLS_MAX = 32
 
+A = TypeVar("A", bound=msgspec.Struct)
+
 
 class PrimaryRelay:
-    """Forwards ACME requests to the primary and tracks those in flight."""
+    """Sends requests to the primary and tracks those in flight."""
 
     def __init__(self, paths: Paths) -> None:
         self._paths = paths
@@ -34,14 +37,21 @@ class PrimaryRelay:
         self._membership: Membership | None = None
         self._idle: list[PeerSession] = []
         self._numbers = itertools.count()
-        self._calls: ThreadedCalls[int, RelayedACMEReply] = ThreadedCalls()
-        self._waiting: dict[int, tuple[PeerSession, asyncio.Future[RelayedACMEReply]]] = {}
+        self._calls: ThreadedCalls[int, msgspec.Struct] = ThreadedCalls()
+        self._waiting: dict[int, tuple[PeerSession, asyncio.Future[Any]]] = {}
         asyncio.get_running_loop().add_reader(
             self._calls.wakeup.fileno(), self._complete_finished_relay_requests
         )
 
-    async def request(self, primary: NodeEndpoint, request: ACMERequest) -> ACMEReply:
-        """Forward a request and return the primary's reply.
+    async def call(
+        self,
+        primary: NodeEndpoint,
+        path: str,
+        body: Body | None,
+        kind: type[A],
+        timeout_s: float = CALL_TIMEOUT_S,
+    ) -> A:
+        """POST `body`, or GET without one, and return the primary's reply.
 
         Raises:
             MeshError: The primary rejected the request or is unreachable.
@@ -49,15 +59,15 @@ class PrimaryRelay:
         if len(self._waiting) >= CONCURRENT_CALLS_MAX:
             raise UnavailableError("too many requests are waiting for the primary")
         session, call_id = self._acquire_session(), next(self._numbers)
-        future: asyncio.Future[RelayedACMEReply] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[A] = asyncio.get_running_loop().create_future()
         self._waiting[call_id] = (session, future)
-        body = ACMERelayBody(request)
+        method = "GET" if body is None else "POST"
         self._calls.start(
             call_id,
             session,
-            partial(session.call, primary, "POST", RELAY_PATH, body, RelayedACMEReply),
+            partial(session.call, primary, method, path, body, kind, timeout_s=timeout_s),
         )
-        return (await future).answer
+        return await future
 
     def close(self) -> None:
         """Cancel the requests in flight and close all sessions."""

@@ -1,0 +1,420 @@
+"""A standby's console forwards requests to the primary, which applies each at most once.
+
+The brokers, the console's client and the gateway's route are real. Only HTTPS is simulated.
+"""
+
+import asyncio
+import inspect
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, TypeVar
+
+import msgspec
+import pytest
+
+from broker import errors
+from broker.authority import machine_key, policy
+from broker.client.protocol import unwrap_reply
+from broker.clock import boottime_ms
+from broker.handlers import HANDLERS
+from broker.wire import codec, guests
+from broker.wire import forwarding as wire
+from broker.wire.base import Ack, Body, Reply, Request
+from broker.wire.enrollment import CreateInvite, InviteListView, InviteView, ListInvites
+from broker.wire.fact_levels import SSH_LEVEL
+from broker.wire.facts import RequestForwarded
+from broker.wire.failover import PromoteNode, RemoveStandby, StepDown, StepDownAnswer
+from broker.wire.ids import Service
+from broker.wire.messages import RequestEnvelope
+from broker.wire.node import NodeEndpoint
+from broker.wire.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
+from broker.wire.reasons import Reason
+from broker.wire.rollover import GetRollover, RolloverView, StartRollover
+from broker.wire.roster import GetRevocationPropagation, RevocationAnswer, RevokeMember
+from broker.wire.tokens import CreateToken, RevokeToken, TokenView
+from tests.support.cli.real_console import InProcessRequester
+from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
+from tests.support.mesh.in_process_broker import make_csr
+from tests.support.mesh.in_process_mesh import InProcessMesh, install_fake_clock
+from tests.support.sample_messages import make_sample_message
+from workers.console import forwarding
+from workers.gateway.replication import REPLICA_ROUTES
+from workers.shared.httpserver.routes import Caller, HTTPRequest
+
+R = TypeVar("R", bound=Reply)
+KEY = b"k" * 16
+INVITE = CreateInvite("ab" * 32, "pi", (), 3600, "ann")
+ROUTE = next(route for route in REPLICA_ROUTES if route.path == wire.FORWARD_PATH)
+FORWARDABLE = [kind for kind, declared in HANDLERS.items() if declared.is_forwardable]
+
+
+class SimulatedRelay:
+    """Delivers a node's calls to the primary's gateway route.
+
+    `before` and `after` are called once, around the next forwarded request, and may raise.
+    """
+
+    def __init__(self, mesh: InProcessMesh, host: str) -> None:
+        self._mesh, self._host = mesh, host
+        self.before: Callable[[], None] | None = None
+        self.after: Callable[[], None] | None = None
+        self.posts = 0
+
+    async def call(
+        self, primary: NodeEndpoint, _path: str, body: Body | None, kind: Any, _timeout_s: float
+    ) -> Any:
+        if not self._mesh.can_reach(self._host, primary.host):
+            raise errors.PeerUnreachableError("no address answered")
+        if body is None:
+            return kind()
+        self.posts += 1
+        before, after, self.before, self.after = self.before, self.after, None, None
+        if before is not None:
+            before()
+        assert ROUTE.serve is not None
+        response = await ROUTE.serve(
+            HTTPRequest(Caller("", self._mesh[self._host].peer), body=body),
+            InProcessRequester(self._mesh[primary.host].broker, service=Service.GATEWAY),
+        )
+        if after is not None:
+            after()
+        return msgspec.json.decode(response.body, type=kind)
+
+
+class Console:
+    """The forwarding client of one node's console."""
+
+    def __init__(self, mesh: InProcessMesh, host: str) -> None:
+        broker = mesh[host].broker
+        self.relay = SimulatedRelay(mesh, host)
+        self._client = forwarding.ForwardingClient(InProcessRequester(broker), broker.paths)
+        self._client._relay = self.relay  # type: ignore[assignment]  # it has the one method used
+
+    def ask(self, request: Request, kind: type[R], request_id: bytes | None = None) -> R:
+        return asyncio.run(self._client.ask(request, kind, request_id=request_id))
+
+
+@pytest.fixture
+def mesh(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcessMesh]:
+    """The primary atlas, the standby birch and the member cedar. They run while a client waits."""
+    with install_fake_clock() as clock:
+        opened = InProcessMesh.open(home, clock, "birch", "cedar")
+        opened.nominate_standby("birch")
+        opened.run(1_000)
+
+        async def run_mesh(_seconds: float) -> None:
+            opened.run(opened.step_ms)
+
+        monkeypatch.setattr(forwarding, "asyncio", SimpleNamespace(sleep=run_mesh))
+        yield opened
+
+
+def list_rows(mesh: InProcessMesh, host: str, event: str) -> list[Any]:
+    rows = mesh[host].broker.ledger.read_rows_after_sequence(0, 1 << 24)
+    return [row for row in rows if row.event == event]
+
+
+def list_forwarded(mesh: InProcessMesh, host: str = "atlas") -> list[tuple[str, str, str, str]]:
+    """Return the actor, the standby, the action and the error code of each forwarded request."""
+    entries = []
+    for row in list_rows(mesh, host, "request.forwarded"):
+        fact = codec.decode_journal_record(row.payload)
+        assert isinstance(fact, RequestForwarded)
+        entries.append((row.actor, fact.host, fact.action, fact.code))
+    return entries
+
+
+def make_certificate_request(operator: str = "ann", **fields: Any) -> guests.IssueGuestCertificate:
+    csr = make_csr("badge")
+    return guests.IssueGuestCertificate("badge", csr, (), "client", 3600, "csr", operator, **fields)
+
+
+def hand_over(mesh: InProcessMesh, successor: str) -> None:
+    mesh.run(1_000)
+    mesh.primary().ask(Service.CONSOLE, StepDown("ann", successor), StepDownAnswer)
+    mesh.run(10_000, until=lambda: mesh.is_active_primary(mesh[successor]))
+    mesh.run(2_000)
+
+
+def lose_response() -> None:
+    raise errors.PeerUnreachableError("closed the connection without responding")
+
+
+def encode_envelope(request: Request) -> bytes:
+    return codec.encode(RequestEnvelope(KEY, 5_000, request))[1]
+
+
+def send_to_primary(mesh: InProcessMesh, host: str, envelope: bytes, signer: str = "") -> Reply:
+    """Send a request as `host`, without asking its own broker whether it may."""
+    authority = mesh[signer or host].broker.subsystems.authority
+    proof = machine_key.sign_with_machine_key(authority, "forward", KEY, envelope)
+    request = wire.HandleForwardedRequest(mesh[host].peer, envelope, proof)
+    gateway = InProcessRequester(mesh.primary().broker, service=Service.GATEWAY)
+    answer = asyncio.run(gateway.ask(request, wire.ForwardedReply, request_id=KEY))
+    return codec.decode_reply_envelope([codec.VERSION_FRAME, answer.envelope]).reply
+
+
+def test_change_on_a_standby_is_applied_by_the_primary_and_visible_at_once(
+    mesh: InProcessMesh,
+) -> None:
+    console = Console(mesh, "birch")
+    assert console.ask(INVITE, InviteView).primary.host == "atlas"
+    assert "pi" in {view.host for view in console.ask(ListInvites(), InviteListView).invites}
+    assert console.relay.posts == 1
+    created = list_rows(mesh, "birch", "invite.created")[-1]
+    assert (created.actor, created.node) == ("ann", "atlas")
+    assert list_forwarded(mesh, "birch") == [("ann", "birch", "create-invite", "")]
+
+
+@pytest.mark.long
+def test_primary_applies_own_guests_only_and_audits_the_rejection_with_both_nodes(
+    mesh: InProcessMesh,
+) -> None:
+    own = make_certificate_request("token:ci", own_guests_only=True)
+    Console(mesh, "atlas").ask(own, guests.GuestCertificateIssued)
+    console = Console(mesh, "birch")
+    console.ask(own, guests.GuestCertificateIssued)
+    with pytest.raises(errors.ForbiddenError):
+        console.ask(
+            make_certificate_request("token:other", own_guests_only=True),
+            guests.GuestCertificateIssued,
+        )
+    assert list_forwarded(mesh) == [
+        ("token:ci", "birch", "certify-guest", ""),
+        ("token:other", "birch", "certify-guest", "forbidden"),
+    ]
+
+
+@pytest.mark.long
+def test_primary_requires_the_operator_name_that_its_own_policy_requires(
+    mesh: InProcessMesh,
+) -> None:
+    required = SetPolicy(PolicyPatch(operator_required=True), "ann")
+    mesh["atlas"].ask(Service.CONSOLE, required, PolicyView)  # birch has not replicated it yet
+    with pytest.raises(errors.ForbiddenError):
+        Console(mesh, "birch").ask(
+            msgspec.structs.replace(INVITE, operator="unnamed (as root)"), InviteView
+        )
+    assert mesh["atlas"].broker.ledger.invite(INVITE.secret_hash) is None
+
+
+@pytest.mark.long
+def test_reads_and_dry_runs_are_forwarded_without_an_audit_row(mesh: InProcessMesh) -> None:
+    console = Console(mesh, "birch")
+    console.ask(RevokeMember("cedar", "lost", "ann", dry_run=True), RevocationAnswer)
+    assert list_forwarded(mesh) == []
+    console.ask(RevokeMember("cedar", "lost", "ann"), RevocationAnswer)
+    assert console.ask(GetRevocationPropagation("cedar"), RevocationAnswer).standbys_durable == 1
+    with pytest.raises(errors.ConflictError) as repeated:
+        console.ask(RevokeMember("cedar", "lost", "ann"), RevocationAnswer)
+    assert repeated.value.already
+    assert len(list_forwarded(mesh)) == 1
+
+
+@pytest.mark.long
+def test_read_of_the_primarys_memory_falls_back_to_the_standby(mesh: InProcessMesh) -> None:
+    console = Console(mesh, "birch")
+    for _ in range(2):
+        assert console.ask(GetRollover(), RolloverView).phase == "none"
+        assert console.relay.posts == 1
+        mesh["atlas"].down = True
+
+
+@pytest.mark.long
+def test_deferred_change_is_answered_and_recorded(
+    mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(policy, "INLINE_STEPS_MAX", 0)
+    console = Console(mesh, "birch")
+    console.ask(SetPolicy(PolicyPatch(operator_required=True), "ann"), PolicyView)
+    assert console.ask(GetPolicy(), PolicyView).policy.operator_required
+    assert list_forwarded(mesh) == [("ann", "birch", "set-policy", "")]
+
+
+@pytest.mark.long
+def test_service_names_are_granted_to_the_standby_that_asked(mesh: InProcessMesh) -> None:
+    request = guests.AuthorizeServiceCertificate("web", ("web.home.arpa",), "server", "", "ann")
+    assert Console(mesh, "birch").ask(request, guests.GuestView).guest.owner == "birch"
+
+
+@pytest.mark.long
+def test_lost_response_is_fetched_again_without_a_second_change(mesh: InProcessMesh) -> None:
+    console = Console(mesh, "birch")
+    console.relay.after = lose_response
+    console.ask(make_certificate_request(), guests.GuestCertificateIssued)
+    assert (console.relay.posts, len(list_rows(mesh, "atlas", "guest.certified"))) == (2, 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("successor", ["birch", "cedar"])
+def test_response_lost_in_a_handover_does_not_apply_the_change_twice(
+    mesh: InProcessMesh, successor: str
+) -> None:
+    def hand_over_and_lose_response() -> None:
+        hand_over(mesh, successor)
+        lose_response()
+
+    mesh.nominate_standby("cedar")
+    mesh.run(1_000)
+    console = Console(mesh, "birch")
+    console.relay.after = hand_over_and_lose_response
+    with pytest.raises(errors.ConflictError) as conflict:
+        console.ask(make_certificate_request(), guests.GuestCertificateIssued)
+    assert conflict.value.reason == Reason.REQUEST_ALREADY_APPLIED
+    assert len(list_rows(mesh, successor, "guest.certified")) == 1
+
+
+@pytest.mark.long
+def test_request_that_arrives_during_a_handover_is_applied_by_the_successor(
+    mesh: InProcessMesh,
+) -> None:
+    console = Console(mesh, "birch")
+    console.relay.before = lambda: hand_over(mesh, "birch")
+    assert console.ask(INVITE, InviteView).primary.host == "birch"
+
+
+@pytest.mark.long
+def test_retry_with_an_idempotency_key_gets_the_first_reply_after_a_handover(
+    mesh: InProcessMesh,
+) -> None:
+    console, request = Console(mesh, "birch"), make_certificate_request()
+    first = console.ask(request, guests.GuestCertificateIssued, KEY)
+    hand_over(mesh, "birch")
+    for host in ("birch", "atlas"):
+        assert Console(mesh, host).ask(request, guests.GuestCertificateIssued, KEY) == first
+    assert len(list_rows(mesh, "birch", "guest.certified")) == 1
+
+
+@pytest.mark.long
+def test_primary_that_dies_before_it_responds_yields_a_timeout_not_a_refusal(
+    mesh: InProcessMesh,
+) -> None:
+    """The CLI repeats a refused request under a new ID."""
+
+    def die() -> None:
+        mesh["atlas"].down = True
+        lose_response()
+
+    console = Console(mesh, "birch")
+    console.relay.after = die
+    with pytest.raises(errors.DeadlineError):
+        console.ask(INVITE, InviteView)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("obstacle", ["unreachable", "old primary", "old standby", "member"])
+def test_request_that_cannot_be_forwarded_is_refused_and_names_the_primary(
+    mesh: InProcessMesh, obstacle: str
+) -> None:
+    def reject_unknown_path() -> None:
+        raise errors.NotFoundError("no such path")
+
+    console = Console(mesh, "cedar" if obstacle == "member" else "birch")
+    if obstacle == "unreachable":
+        mesh.partition("atlas", "birch")
+    elif obstacle == "old primary":
+        console.relay.before = reject_unknown_path
+    elif obstacle == "old standby":
+        mesh.levels["cedar"] = SSH_LEVEL
+        mesh.nominate_standby("cedar")
+    with pytest.raises(errors.NotPrimaryError) as refusal:
+        console.ask(INVITE, InviteView)
+    assert refusal.value.hint.startswith("use atlas ")
+    assert not refusal.value.retry_after_ms
+    assert mesh["atlas"].broker.ledger.invite(INVITE.secret_hash) is None
+
+
+@pytest.mark.long
+def test_standby_that_cannot_replicate_a_token_revocation_forwards_no_change(
+    mesh: InProcessMesh,
+) -> None:
+    mesh["atlas"].ask(
+        Service.CONSOLE, CreateToken("cd" * 32, "ci", ("admin",), 0, "ann"), TokenView
+    )
+    mesh.run(1_000)
+    mesh["atlas"].ask(Service.CONSOLE, RevokeToken("ci", "ann"), Ack)
+    with pytest.raises(errors.NotPrimaryError):
+        send_to_primary(mesh, "birch", encode_envelope(INVITE))
+    Console(mesh, "birch").ask(INVITE, InviteView)  # the client waits until birch has caught up
+
+
+@pytest.mark.long
+def test_caretaker_limits_apply_to_forwarded_requests(mesh: InProcessMesh) -> None:
+    mesh["atlas"].ask(Service.CONSOLE, RevokeMember("cedar", "gone", "ann"), RevocationAnswer)
+    mesh["cedar"].down = True
+    mesh.run(1_000)
+    stop_primary_and_await_failover(mesh)
+    assert mesh["birch"].phase == "caretaking"
+    node = mesh["birch"].broker.subsystems.node
+    assert node.followers is not None
+    node.followers.record_progress("atlas", node.ledger.head.sequence, boottime_ms())
+    reply = send_to_primary(mesh, "atlas", encode_envelope(INVITE))
+    with pytest.raises(errors.WithheldError):
+        unwrap_reply(reply, InviteView)
+
+
+@pytest.mark.long
+def test_only_a_current_standby_with_its_machine_key_may_forward(mesh: InProcessMesh) -> None:
+    envelope = encode_envelope(INVITE)
+    with pytest.raises(errors.NotAMemberError):
+        send_to_primary(mesh, "cedar", envelope)
+    with pytest.raises(errors.BadCredentialError):  # a certificate made with a stolen CA key
+        send_to_primary(mesh, "birch", envelope, signer="atlas")
+    mesh["atlas"].ask(Service.CONSOLE, RemoveStandby("birch", "ann"), Ack)
+    with pytest.raises(errors.NotAMemberError):
+        send_to_primary(mesh, "birch", envelope)
+    mesh["atlas"].ask(Service.CONSOLE, RevokeMember("birch", "stolen", "ann"), RevocationAnswer)
+    with pytest.raises(errors.RevokedError):
+        send_to_primary(mesh, "birch", envelope)
+    assert mesh["atlas"].broker.ledger.invite(INVITE.secret_hash) is None
+
+
+@pytest.mark.long
+def test_primary_rejects_every_request_that_is_not_on_its_list(mesh: InProcessMesh) -> None:
+    for kind in HANDLERS.keys() - FORWARDABLE:
+        envelope = encode_envelope(make_sample_message(kind))
+        with pytest.raises(errors.ForbiddenError):
+            send_to_primary(mesh, "birch", envelope)
+
+
+@pytest.mark.long
+def test_primary_rejects_a_request_with_a_field_that_it_would_ignore(mesh: InProcessMesh) -> None:
+    newer = msgspec.msgpack.decode(encode_envelope(INVITE))
+    newer["request"]["only_from"] = "10.0.0.0/8"
+    with pytest.raises(errors.ForbiddenError):
+        send_to_primary(mesh, "birch", msgspec.msgpack.encode(newer))
+
+
+@pytest.mark.long
+def test_passphrase_never_leaves_the_standby(mesh: InProcessMesh) -> None:
+    console = Console(mesh, "birch")
+    with pytest.raises(errors.NotPrimaryError):
+        console.ask(StartRollover(b"correct horse", "ann"), RolloverView)
+    assert console.relay.posts == 0
+
+
+def test_requests_about_the_node_itself_are_not_forwardable() -> None:
+    assert {PromoteNode, StepDown}.isdisjoint(FORWARDABLE)
+    assert [k for k in FORWARDABLE if {"passphrase", "path"} & {*k.__struct_fields__}] == []
+    assert {*forwarding.PRIMARY_READS} <= {*FORWARDABLE}
+
+
+def test_every_console_request_that_needs_the_primary_says_whether_it_is_forwarded() -> None:
+    """Pass `decision=True` or `forward=...` to `@handler`."""
+    undecided = [
+        kind.__name__
+        for kind, declared in HANDLERS.items()
+        if Service.CONSOLE in declared.allowed_services
+        and declared.forward is None
+        and not declared.decision
+        and "require_active_primary_role" in inspect.getsource(declared.answer)
+    ]
+    assert undecided == []
+
+
+@pytest.mark.parametrize("kind", FORWARDABLE)
+def test_forwardable_request_is_encoded_the_same_after_decoding(kind: type[Request]) -> None:
+    envelope = encode_envelope(make_sample_message(kind))
+    decoded = codec.decode_request_envelope([codec.VERSION_FRAME, envelope])
+    assert codec.encode(decoded)[1] == envelope

@@ -1,0 +1,200 @@
+"""Forward to the primary the requests that a standby's broker cannot answer.
+
+A request keeps one ID through all attempts and on every node, so it is applied at most once. The
+caller gets `not_primary` only if the request certainly had no effect, because the CLI then sends it
+again under a new ID. If the request may have arrived and its reply did not, the error is `timeout`.
+"""
+
+import asyncio
+import contextlib
+from typing import TypeVar
+
+from broker import errors
+from broker.client import protocol
+from broker.clock import boottime_ms
+from broker.runtime.metrics import MetricsRecorder
+from broker.runtime.paths import Paths
+from broker.wire import codec
+from broker.wire import forwarding as wire
+from broker.wire.base import Ack, Body, Reply, Request
+from broker.wire.guests import GetGuest
+from broker.wire.messages import RequestEnvelope
+from broker.wire.node import GetNode, NodeEndpoint, NodeView
+from broker.wire.remote_workers import ListRemoteWorkers
+from broker.wire.rollover import GetRollover
+from workers.shared.httpserver.routes import BrokerRequester
+from workers.shared.peers.primary_relay import PrimaryRelay
+
+CONTACT_TIMEOUT_S = 2.0
+RETRY_DELAY_S = 0.1
+REPLICATION_WAIT_MS = 2_000
+REPLICATION_POLL_S = 0.01
+
+PRIMARY_READS = (GetGuest, GetRollover, ListRemoteWorkers)
+"""Reads whose reply includes state that is only in the primary's memory.
+
+A standby answers them itself if it cannot reach the primary.
+"""
+
+_REFUSALS = (
+    errors.BadCredentialError,
+    errors.BusyError,
+    errors.ForbiddenError,
+    errors.NotAMemberError,
+    errors.NotFoundError,  # an older release does not have the route
+    errors.NotPrimaryError,
+    errors.RevokedError,
+    errors.ThrottledError,
+    errors.UnknownKindError,
+    errors.UnsupportedVersionError,
+)
+"""The errors with which the primary rejects a forwarded request before it handles it."""
+
+R = TypeVar("R", bound=Reply)
+
+
+class _NotForwardedError(Exception):
+    """An attempt to forward a request had no effect.
+
+    `reason` completes the sentence "cannot forward the request:", and is empty if there is nowhere
+    to forward it. `is_transient` is true during a handover and while this node catches up.
+    """
+
+    def __init__(self, reason: str = "", *, is_transient: bool = False) -> None:
+        self.reason, self.is_transient = reason, is_transient
+
+
+class _OutcomeUnknownError(Exception):
+    """The request was sent to the primary, and no reply came. The argument describes why."""
+
+
+class ForwardingClient:
+    """A `BrokerRequester` that asks the primary whenever this node is a standby and cannot answer.
+
+    A reply is returned once this node has replicated the change, so the caller's next read sees it.
+    """
+
+    def __init__(self, broker: BrokerRequester, paths: Paths) -> None:
+        self._broker = broker
+        self._paths = paths
+        self._relay: PrimaryRelay | None = None
+
+    @property
+    def meter(self) -> MetricsRecorder:
+        return self._broker.meter
+
+    def close(self) -> None:
+        if self._relay is not None:
+            self._relay.close()
+            self._relay = None
+
+    async def ask(
+        self,
+        request: Request,
+        kind: type[R],
+        *,
+        timeout_ms: int = protocol.REQUEST_TIMEOUT_MS,
+        request_id: bytes | None = None,
+    ) -> R:
+        """Return the reply of this node's broker or of the primary.
+
+        Raises:
+            NotPrimaryError: The request could not be forwarded, and had no effect.
+            DeadlineError: The primary may have applied the request.
+            MeshError: The request was rejected.
+        """
+        call = RequestEnvelope(request_id or protocol.new_request_id(), timeout_ms, request)
+        if isinstance(request, PRIMARY_READS):
+            with contextlib.suppress(_NotForwardedError, _OutcomeUnknownError):
+                return await self._forward(call, kind, keep_reply=False)
+        deadline_ms, unknown = boottime_ms() + timeout_ms, ""
+        while True:
+            try:
+                return await self._broker.ask(
+                    request, kind, timeout_ms=timeout_ms, request_id=call.request_id
+                )
+            except errors.NotPrimaryError as error:
+                refusal = error
+            try:
+                return await self._forward(call, kind, keep_reply=request_id is not None)
+            except _OutcomeUnknownError as failure:
+                unknown = str(failure)
+            except _NotForwardedError as failure:
+                if not unknown and (not failure.is_transient or boottime_ms() >= deadline_ms):
+                    raise _add_reason(refusal, failure.reason) from None
+            if unknown and boottime_ms() >= deadline_ms:
+                raise errors.DeadlineError(
+                    unknown,
+                    hint="the outcome is unknown; before you try again, see: certmesh audit show",
+                )
+            await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _forward(self, call: RequestEnvelope, kind: type[R], *, keep_reply: bool) -> R:
+        """Make one attempt. A `MeshError` is the primary's answer to the request itself."""
+        envelope = codec.encode(call)[1]
+        if len(envelope) > wire.ENVELOPE_BYTES_MAX:
+            raise _NotForwardedError("it is too large")
+        try:
+            plan = await self._broker.ask(wire.PlanForward(envelope), wire.ForwardPlan)
+        except errors.MeshError as error:
+            raise _NotForwardedError(error.detail) from None
+        if plan.primary is None:
+            raise _NotForwardedError
+        body = wire.ForwardBody(call.request_id, envelope, plan.proof)
+        answer = await self._send(plan.primary, body, call.ttl_ms)
+        reply = codec.decode_reply_envelope([codec.VERSION_FRAME, answer.envelope]).reply
+        with contextlib.suppress(errors.MeshError):  # the reply is valid whatever happens here
+            await self._wait_until_replicated(answer.sequence)
+            if keep_reply and answer.is_storable:
+                await self._broker.ask(wire.StoreForwardedReply(answer.envelope), Ack)
+        try:
+            return protocol.unwrap_reply(reply, kind)
+        except errors.NotPrimaryError as error:
+            raise _NotForwardedError(error.detail, is_transient=True) from None
+
+    async def _send(
+        self, primary: NodeEndpoint, body: wire.ForwardBody, timeout_ms: int
+    ) -> wire.ForwardedReply:
+        if self._relay is None:
+            self._relay = PrimaryRelay(self._paths)
+        try:
+            # A failed POST may have arrived. This GET shows first whether the primary is down.
+            await self._relay.call(primary, "/v1/whoami", None, Body, CONTACT_TIMEOUT_S)
+        except errors.MeshError as error:
+            raise _NotForwardedError(error.detail) from None
+        try:
+            return await self._relay.call(
+                primary, wire.FORWARD_PATH, body, wire.ForwardedReply, timeout_ms / 1000
+            )
+        except errors.NotFoundError:
+            raise _NotForwardedError(f"{primary.host} runs an older certmesh release") from None
+        except _REFUSALS as error:
+            is_transient = isinstance(error, errors.NotPrimaryError | errors.BusyError)
+            raise _NotForwardedError(error.detail, is_transient=is_transient) from None
+        except errors.StorageError:
+            raise
+        except errors.MeshError as error:
+            raise _OutcomeUnknownError(
+                f"the request was forwarded to {primary.host}, which did not confirm it: "
+                f"{error.detail}"
+            ) from None
+
+    async def _wait_until_replicated(self, sequence: int) -> None:
+        """Wait until this node's journal reaches `sequence`, unless it is no longer a standby."""
+        deadline_ms = boottime_ms() + REPLICATION_WAIT_MS
+        while boottime_ms() < deadline_ms:
+            node = await self._broker.ask(GetNode(), NodeView, timeout_ms=REPLICATION_WAIT_MS)
+            if node.sequence >= sequence or node.role != "standby":
+                return
+            await asyncio.sleep(REPLICATION_POLL_S)
+
+
+def _add_reason(refusal: errors.NotPrimaryError, reason: str) -> errors.NotPrimaryError:
+    if not reason:
+        return refusal
+    return errors.NotPrimaryError(
+        f"{refusal.detail}, but the request cannot be forwarded: {reason}",
+        hint=refusal.hint,
+        retry_after_ms=refusal.retry_after_ms,
+        reason=refusal.reason,
+    )
