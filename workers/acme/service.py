@@ -3,6 +3,7 @@
 import secrets
 import ssl
 from collections.abc import Awaitable, Callable
+from functools import cached_property
 
 import msgspec
 from aiohttp import web
@@ -39,6 +40,11 @@ from workers.shared.peers.primary_relay import PrimaryRelay
 
 NO_CONTENT = 204
 NONCE_BYTES = 16
+STEP_PATHS = frozenset(
+    {"health", "provisioners", "root", "sign", "ssh", "version"}
+    | {"federation", "rekey", "renew", "revoke", "roots"}
+)
+"""The first path segments that the `step` CLI requests. It gets an error for the second set."""
 
 SignedHandler = Callable[[routes.HTTPRequest, VerifiedJWS], Awaitable[routes.HTTPResponse]]
 
@@ -69,7 +75,7 @@ class ACMEServer:
         self._names: frozenset[str] = frozenset()
         self._nonces = NonceStore(lambda: secrets.token_urlsafe(NONCE_BYTES))
         self._relay = PrimaryRelay(paths)
-        primary = PrimaryClient(broker, self._relay)
+        primary = self._primary = PrimaryClient(broker, self._relay)
         self._verifier = JWSVerifier(primary, self._nonces)
         table = routes.RouteTable(self._build_routes(primary) + HealthHandler().routes())
         self._dispatcher = RequestDispatcher(
@@ -129,12 +135,30 @@ class ACMEServer:
         )
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Handle a request. Every response, even an error, gets a nonce and a directory link."""
+        """Handle a request. Every ACME response, even an error, gets a nonce and a link."""
+        if request.rel_url.raw_path[1:].partition("/")[0] in STEP_PATHS:
+            return await self._step_dispatcher.handle_request(request)
         response = await self._dispatcher.handle_request(request)
         base_url = self._list_base_urls(request.headers.get("Host", ""))[0]
         response.headers["Replay-Nonce"] = self._nonces.issue(boottime_ms())
         response.headers.add("Link", f'<{base_url.url("directory")}>;rel="index"')
         return response
+
+    @cached_property
+    def _step_dispatcher(self) -> RequestDispatcher:
+        """Serves sign-ins. With its own limit on requests, a slow provider cannot hold up ACME."""
+        from workers.acme.login import step_api  # noqa: PLC0415 (joserfc and requests take memory)
+
+        api = step_api.StepAPI(
+            self._paths, self._primary, lambda: self._material.root_pem if self._material else ""
+        )
+        return RequestDispatcher(
+            routes.RouteTable(api.routes()),
+            self._broker,
+            identify_caller_by_address,
+            self._limits,
+            render_error=step_api.render_error,
+        )
 
     def _list_base_urls(self, host: str) -> tuple[BaseURL, ...]:
         """Return the URLs by which a client may address this server, the advertised one first."""
