@@ -17,6 +17,7 @@ from tests.support.cli.sample_views import membership
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.pki import factories
 from tests.support.revocation.clients import issue
+from tests.support.services import proxies
 
 CHECK = ("trust", "check")
 
@@ -41,6 +42,13 @@ def test_configuration_has_the_address_backend_and_holders(certmesh: Certmesh) -
     assert "warning" not in done.err
     assert certmesh(*CHECK).status == Exit.ATTENTION
     assert "warning" in certmesh(*CHECK, "--enable", "--listen", "192.0.2.1:7649").err
+
+
+@pytest.mark.usefixtures("member_home")
+def test_another_program_on_the_port_is_not_taken_for_the_check(certmesh: Certmesh) -> None:
+    with proxies.running_backend() as port:
+        assert not certmesh(*CHECK, "--enable", "--listen", str(port), "--json").body["serving"]
+        assert certmesh(*CHECK).status == Exit.ATTENTION
 
 
 @pytest.mark.parametrize(

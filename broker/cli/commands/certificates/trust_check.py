@@ -1,13 +1,14 @@
 """`certmesh trust check`: control the revocation check, and print a proxy's configuration."""
 
+import http.client
 import re
 import sys
+from contextlib import closing
 
 import click
 import msgspec
 
 from broker.cli.context import CLIContext
-from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.node.settings_change import change_settings, print_settings_change_notes
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
@@ -18,11 +19,12 @@ from broker.runtime.exit_codes import Exit
 from broker.settings import advertised_addresses, probe_target
 from broker.settings.validation import is_loopback
 from broker.wire.hostname import is_dns_name
-from broker.wire.revocation_checks import MEMBER_PREFIX
+from broker.wire.revocation_checks import MEMBER_PREFIX, VERDICT_HEADER
 
 DEFAULT_ADDRESS = "127.0.0.1:7649"
 EXAMPLE_SITE, EXAMPLE_BACKEND = "app.home.arpa", "127.0.0.1:8080"
 OPEN_TIMEOUT_MS = 10_000
+ANSWER_TIMEOUT_S = 5.0
 PERMITTED_LENGTH_MAX = 4_000
 """The list is part of a request line, which the check limits to 8 KiB."""
 _HOLDER = re.compile(rf"(?:{MEMBER_PREFIX})?[A-Za-z0-9_][A-Za-z0-9._@+-]*")
@@ -98,7 +100,7 @@ def check(
     address = ctx.settings.listen.check
     is_serving = bool(address) and bool(
         poll_until_result_or_timeout(
-            lambda: accepts_tcp_connections(address) or None, OPEN_TIMEOUT_MS if is_starting else 0
+            lambda: _is_answering(address) or None, OPEN_TIMEOUT_MS if is_starting else 0
         )
     )
     configuration = ""
@@ -125,7 +127,9 @@ def check(
     _print_warnings(ctx, result, enable=enable)
     # Enabling the check of a stopped node has succeeded; a note says when it takes effect.
     if address and not is_serving and (is_starting or not enable):
-        ctx.screen.warn(f"nothing is listening on {address}; see {ctx.format_command('doctor')}")
+        ctx.screen.warn(
+            f"the check is not working on {address}; see {ctx.format_command('doctor')}"
+        )
         return Exit.ATTENTION
     return Exit.OK
 
@@ -178,6 +182,21 @@ def _parse_address(text: str, option: str) -> str:
 def _get_address_for_proxy(address: str) -> str:
     host, port = advertised_addresses.split_host_and_port(address)
     return f"127.0.0.1:{port}" if host in advertised_addresses.WILDCARD_ADDRESSES else address
+
+
+def _is_answering(address: str) -> bool:
+    """Return whether the check has a CRL and refuses a request without a certificate.
+
+    An open port is no proof: another program there would admit every client by answering 200.
+    """
+    endpoint = _get_address_for_proxy(address)
+    try:
+        with closing(http.client.HTTPConnection(endpoint, timeout=ANSWER_TIMEOUT_S)) as connection:
+            connection.request("GET", "/check")
+            with connection.getresponse() as response:
+                return response.getheader(VERDICT_HEADER) == "invalid"
+    except (OSError, http.client.HTTPException):
+        return False
 
 
 def _print_next_steps(
