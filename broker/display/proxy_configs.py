@@ -2,6 +2,9 @@
 
 Each one requires a client certificate in the TLS handshake, overwrites the header that carries it
 and `Remote-User`, and passes the reason for a refusal on to the client, where `doctor` reads it.
+
+nginx is told to pass WebSockets and large uploads, as the others do by default. It passes no other
+upgrade, because requests inside an h2c tunnel would not be checked.
 """
 
 from collections.abc import Sequence
@@ -70,9 +73,21 @@ server {
     auth_request_set $$certmesh_user $$upstream_http_remote_user;
     auth_request_set $$certmesh_verdict $$upstream_http_certmesh_check;
     error_page 403 @certmesh_refused;
+    client_max_body_size 0;
+    set $$certmesh_connection close;
+    set $$certmesh_upgrade "";
+    if ($$http_upgrade ~* ^websocket$$) {
+        set $$certmesh_connection upgrade;
+        set $$certmesh_upgrade websocket;
+    }
     location / {
         proxy_pass http://$backend;
+        proxy_http_version 1.1;
+        proxy_set_header Connection $$certmesh_connection;
+        proxy_set_header Upgrade $$certmesh_upgrade;
         proxy_set_header Host $$http_host;
+        proxy_set_header X-Forwarded-For $$remote_addr;
+        proxy_set_header X-Forwarded-Proto https;
         proxy_set_header Remote-User $$certmesh_user;
     }
     location = /.certmesh-check {

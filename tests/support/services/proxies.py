@@ -20,12 +20,16 @@ SITE_DIRECTORY = "/etc/ssl/certmesh/photos"
 
 
 class _EchoUser(BaseHTTPRequestHandler):
-    """Responds with every header that an application could take for `Remote-User`."""
+    """Responds with every header that an application could take for `Remote-User`.
+
+    It answers a request for a WebSocket with 202, to show that the request arrived as one.
+    """
 
     def do_GET(self) -> None:
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
         names = ("remote-user", "remote_user")
         body = ",".join(v for k, v in self.headers.items() if k.lower() in names).encode()
-        self.send_response(200)
+        self.send_response(202 if self.headers["Upgrade"] == "websocket" else 200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body if self.command == "GET" else b"")
@@ -40,7 +44,7 @@ class _EchoUser(BaseHTTPRequestHandler):
 def running_backend() -> Iterator[int]:
     """Run the application and yield its port."""
     with ThreadingHTTPServer(("127.0.0.1", 0), _EchoUser) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         try:
             yield server.server_address[1]
         finally:
@@ -91,9 +95,11 @@ class Browser(contextlib.AbstractContextManager):
     def __exit__(self, *_details: object) -> None:
         self._connection.close()
 
-    def get(self, path: str = "/", headers: Mapping[str, str] | None = None) -> str | int:
-        """Return the user that the application saw, or the status of a refusal."""
-        self._connection.request("GET", path, headers=headers or {})
+    def get(
+        self, path: str = "/", headers: Mapping[str, str] | None = None, upload: bytes | None = None
+    ) -> str | int:
+        """Return the user that the application saw, or any status other than 200."""
+        self._connection.request("POST" if upload else "GET", path, upload, headers or {})
         response = self._connection.getresponse()
         body = response.read()
         return body.decode() if response.status == 200 else response.status
