@@ -274,3 +274,9 @@ def test_invite_and_role_work_after_a_failover(fleet: Fleet) -> None:
     fleet.boot_clone("web-3")  # its join waits for birch to take over
     assert fleet.ask("birch", "member", "show", "web-3")["invite_pattern"] == "web-*"
     assert fleet.apply_role("birch") == {"birch": 0}
+    assert fleet.hosts["atlas"].boot()
+    fleet.plug_in("atlas")
+    assert fleet.ask("atlas", "up", "--timeout", "3m")["programs"]
+    fleet.ask("atlas", "status", "--wait", "standby", "--timeout", "3m")
+    assert fleet.apply_role(*CA_HOSTS) == {"atlas": 0, "birch": 0}
+    assert fleet.ask("birch", "status")["node"]["role"] == "primary"
