@@ -102,7 +102,8 @@ def test_present_and_future_standbys_apply_them_and_members_do_not(mesh: InProce
     settings = get_settings(mesh["cedar"])
     assert (settings.listen.acme, settings.acme.mode) == ("127.0.0.3:7646", "open")
     assert (settings.notify.webhook, get_secrets(mesh["cedar"])) == (URL, [SECRET])
-    assert find_gaps(mesh) == {}
+    assert "ca.home.internal" in find_gaps(mesh)["acme"].reason  # until its next renewal
+    mesh.run(120_000, until=lambda: find_gaps(mesh) == {})
     # The ledger, and with it the audit log and every backup, has only the ciphertext.
     for host in mesh.nodes:
         assert list_files_with_secrets(mesh[host]) == {"shared-settings", "shared-settings.json"}
@@ -170,7 +171,7 @@ def test_own_target_wins_and_never_gets_the_shared_secret(mesh: InProcessMesh) -
         "webhook": "on borea: certmesh config unset notify.webhook",
     }
     set_own_settings(mesh["borea"], "")
-    assert find_gaps(mesh) == {}
+    mesh.run(120_000, until=lambda: find_gaps(mesh) == {})
 
 
 def test_primarys_own_settings_open_no_port_elsewhere(mesh: InProcessMesh) -> None:
