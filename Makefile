@@ -148,7 +148,7 @@ networks: $(DEV) ## run the tutorial in each of several network layouts (needs r
 
 .PHONY: ssh
 ssh: $(DEV) ## test SSH certificates on the OpenSSH of Debian 12 and 13 (needs root and make services)
-	@OPENSSH_SUITES="bookworm trixie" $(BIN)/pytest -q tests/broker/ssh
+	@OPENSSH_SUITES="bookworm trixie" $(BIN)/pytest -q tests/system/ssh tests/broker/ssh
 
 .PHONY: sim
 sim: $(DEV) ## simulate meshes under SEEDS fault schedules (SIM=--mutants: remove each rule in turn)
