@@ -227,6 +227,13 @@ def _prepare_renewal_with_lease(_stage: PreparedMesh, ask: Ask) -> Request:
     return RenewWithLease(lease_id, make_csr(host))
 
 
+def _prepare_renewal_request(stage: PreparedMesh, ask: Ask) -> Request:
+    """Every member of the mesh is due, so first give one a certificate that is not."""
+    ask(Service.CONSOLE, SetPolicy(PolicyPatch(renew_at=0.5), OPERATOR))
+    ask(Service.GATEWAY, RenewCallerCertificate(stage.peer("oak"), make_csr("oak")))
+    return RequestMemberRenewal("oak", OPERATOR)
+
+
 def _prepare_work_completion(_stage: PreparedMesh, ask: Ask) -> Request:
     """Obtain a work lease for a member's renewal, and return the request that reports failure."""
     lease_id, _host = _lease_member_renewal(ask)
@@ -284,7 +291,7 @@ CASES: dict[type[Request], RetryCase] = {
     ChangeMemberSANs: _make_console_retry_case(
         lambda _: ChangeMemberSANs("oak", ("wiki.home.internal",), (), OPERATOR)
     ),
-    RequestMemberRenewal: _make_console_retry_case(lambda _: RequestMemberRenewal("oak", OPERATOR)),
+    RequestMemberRenewal: RetryCase(Service.CONSOLE, _prepare_renewal_request),
     NominateStandby: _make_console_retry_case(lambda _: NominateStandby("oak", OPERATOR)),
     RemoveStandby: _make_console_retry_case(lambda _: RemoveStandby("fir", OPERATOR)),
     CreateToken: _make_console_retry_case(
