@@ -33,7 +33,8 @@ from broker.wire.notifications import SendTestNotification
 from broker.wire.operator_names import format_operator
 from broker.wire.policy import Policy, PolicyPatch, PolicyView, Profile, SetPolicy
 from broker.wire.renewal import ForceRenewal, StartHookTest
-from broker.wire.roster import RevocationAnswer, RevokeMember
+from broker.wire.roster import RequestMemberRenewal, RevocationAnswer, RevokeMember
+from broker.wire.sharing import ShareSettings
 from broker.wire.watchdog import RestartProcess
 from broker.wire.work import ApprovalResult, CompleteWork, LeaseWork, LeaseWorkReply
 from tests.support.mesh.in_process_broker import (
@@ -57,6 +58,8 @@ MAINTENANCE_REQUESTS = frozenset(
         RecordDrillResult,
         RestartProcess,
         StartHookTest,
+        RequestMemberRenewal,
+        ShareSettings,
     }
 )
 """Requests that name an operator but do not change membership or trust.

@@ -29,7 +29,7 @@ from tests.support.ledger.old_schema_versions import (
 
 PRESERVED_TABLES = ("journal", "head", "local", "requests", "presence")
 KILLS = 25
-SCHEMA_DIGEST = "3230a049408f5e5e"
+SCHEMA_DIGEST = "b1adfdb69aee4c32"
 """The SHA-256 prefix of the current version's schema statements."""
 
 

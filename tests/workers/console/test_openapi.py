@@ -135,6 +135,8 @@ NON_IDEMPOTENT_ROUTES = {
     ("POST", "/v1/enrollment/totp/rotate"),
     ("POST", "/v1/dashboard/open"),
     ("POST", "/v1/hooks/test"),
+    ("POST", "/v1/settings/shared"),
+    ("POST", "/v1/settings/reload"),
 }
 
 
