@@ -100,7 +100,6 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
 GUESSED_COMMANDS: Mapping[str, str] = {
     "start": "use certmesh up",
     "stop": "use certmesh down",
-    "login": "use certmesh open",
     "issue": "use certmesh cert add for a local service, or certmesh guest make for a device",
     "sign": "use certmesh guest sign",
     "renew": "use certmesh cert renew",

@@ -38,7 +38,7 @@ def _fuzz_check_request(data: bytes) -> None:
 
 def _make_check_requests() -> tuple[bytes, ...]:
     return tuple(
-        f"/check/{proxy}/a,member:b\n{encode_header(proxy, _make_leaf(), b'issuer')}".encode()
+        f"/check/{proxy}/a,member:web\n{encode_header(proxy, _make_leaf(), b'issuer')}".encode()
         for proxy in PROXIES
     )
 
