@@ -127,7 +127,8 @@ def test_nomination_restarts_a_program_that_was_stopped_but_not_yet_removed(path
     def report(state: str, *, keyless: bool) -> ProcessInfo:
         row = ProcessInfo("acme", "acme", 7 if state == "RUNNING" else 0, state, 0)
         supervisor.list_processes.return_value = watchdog.state.rows = (row,)
-        watchdog._add_or_remove_ca_only_programs(OverdueProcessesView((), keyless=keyless))
+        view = OverdueProcessesView((), keyless=keyless, needed=() if keyless else ("acme",))
+        watchdog._add_or_remove_ca_only_programs(view)
         return row
 
     supervisor.stop.assert_called_once_with(report("RUNNING", keyless=True))
