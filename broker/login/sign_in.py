@@ -43,14 +43,16 @@ def sign_in(
     """Certify a person's key. A retry with the same token and key gets the same certificate.
 
     Raises:
-        ConflictError: Sign-in is off, or uses another provider than the token.
+        ConflictError: Sign-in is off.
         ForbiddenError: The token is stale or used, or the person is blocked or has no role.
         WithheldError: This is a first sign-in, and another primary may exist.
     """
     mesh, ledger, claims = roster.node.require_active_primary_role(), roster.ledger, request.claims
     config = ledger.get_login_config()
-    if config is None or (config.issuer, config.client_id) != (claims.issuer, claims.client_id):
-        raise ConflictError("sign-in was just disabled or reconfigured", hint="sign in again")
+    if config is None:
+        raise ConflictError("sign-in is disabled", hint="ask the CA's operator to enable it")
+    if (config.issuer, config.client_id) != (claims.issuer, claims.client_id):
+        raise ForbiddenError("sign-in was just reconfigured", hint="sign in again")
     logic.require_fresh_token(claims, caller.now)
     person_id, email = logic.make_person_id(claims), logic.get_verified_email(claims)
     known_label = ledger.get_person_label(person_id)
