@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from broker.errors import ConflictError, ForbiddenError, MalformedMessageError
+from broker.errors import ConflictError, ForbiddenError
 from broker.policy.renewal_schedule import Backoff
 from broker.renewal.rate_limit import OWN_CERTIFICATE_KEY
 from broker.settings.loading import load_settings
@@ -227,7 +227,7 @@ def test_listener_counts_only_if_its_process_reports_the_port(
 def test_invalid_change_stores_nothing(tmp_path: Path, change: FeatureChange) -> None:
     broker = InProcessBroker.create_with_new_mesh(tmp_path)
     request = ShareSettings((FeatureChange("backup", {"backup.keep": 3}), change), "ann")
-    with pytest.raises(MalformedMessageError):
+    with pytest.raises(ConflictError):
         broker.ask(Service.CONSOLE, request, SettingsStored)
     assert broker.ledger.list_shared_settings() == []
 

@@ -265,7 +265,10 @@ def _collect_node_secrets(paths: Paths) -> Iterator[TrackedSecret]:
                 f"leaf key {number} of {host}", get_ec_private_scalar(key), (f"{host}:certs",)
             )
     for file in sorted(paths.ca_unlock_secret_file.parent.iterdir()):
-        yield TrackedSecret(f"{file.name} of {host}", file.read_bytes(), (f"{host}:credentials",))
+        # Every key holder has the same key for the shared settings.
+        place = f"*:credentials/{file.name}" if file.name == "shared-settings" else ""
+        allowed = (place or f"{host}:credentials",)
+        yield TrackedSecret(f"{file.name} of {host}", file.read_bytes(), allowed)
     for file in sorted(get_curve_key_directory(paths).glob("*.key")):
         inner = str(get_curve_key_directory(paths).relative_to(paths.home))
         yield TrackedSecret(
@@ -275,7 +278,7 @@ def _collect_node_secrets(paths: Paths) -> Iterator[TrackedSecret]:
 
 def _limit_allowed_files_to_home(secret: TrackedSecret, home: Path) -> TrackedSecret:
     """Return a copy of `secret` that lists only its allowed files within `home`."""
-    own = tuple(f.partition(":")[2] for f in secret.files if f.startswith(f"{home.name}:"))
+    own = tuple(f.partition(":")[2] for f in secret.files if f.startswith((f"{home.name}:", "*:")))
     return TrackedSecret(secret.name, secret.data, own, secret.channels)
 
 
