@@ -31,12 +31,15 @@ class Subreaper:
     def __init__(self) -> None:
         self._survivors: set[int] = set()
         self._existing_children: frozenset[int] = frozenset()
+        self._existing_descendants: frozenset[int] = frozenset()
 
     @contextlib.contextmanager
     def adopt_orphaned_processes(self) -> Iterator[None]:
         """Act as a child subreaper for the duration of the context."""
         self._survivors = {pid for pid in self._survivors if not _try_reap_child_process(pid)}
         self._existing_children = frozenset(_iter_child_pids())
+        # An earlier hook's daemon may lose its parent, and be adopted, while this hook runs.
+        self._existing_descendants = frozenset(_iter_descendant_pids())
         prctl = ctypes.CDLL(None).prctl
         prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         try:
@@ -57,7 +60,7 @@ class Subreaper:
         while boottime_ms() < deadline_ms:
             remaining = {
                 pid
-                for pid in self._find_new_child_pids() - {hook_pid}
+                for pid in self._find_new_child_pids() - self._existing_descendants - {hook_pid}
                 if not _try_reap_child_process(pid)
             }
             if not remaining:
@@ -71,10 +74,19 @@ class Subreaper:
         return set(_iter_child_pids()) - self._existing_children
 
 
-def _iter_child_pids() -> Iterator[int]:
-    for task in Path("/proc/self/task").iterdir():
-        with contextlib.suppress(OSError):
-            yield from map(int, (task / "children").read_text().split())
+def _iter_child_pids(parent: int | str = "self") -> Iterator[int]:
+    with contextlib.suppress(OSError):
+        for task in Path(f"/proc/{parent}/task").iterdir():
+            with contextlib.suppress(OSError):
+                yield from map(int, (task / "children").read_text().split())
+
+
+def _iter_descendant_pids() -> Iterator[int]:
+    pending = list(_iter_child_pids())
+    while pending:
+        pid = pending.pop()
+        yield pid
+        pending.extend(_iter_child_pids(pid))
 
 
 def _try_reap_child_process(pid: int) -> bool:

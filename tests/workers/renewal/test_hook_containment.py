@@ -1,5 +1,6 @@
 """Tests that a hook cannot outlive its timeout, block the worker or gain privileges."""
 
+import contextlib
 import os
 import pwd
 import signal
@@ -28,8 +29,11 @@ import os, sys, time
 if os.fork():
     os._exit(0)
 os.setsid()
+parent = os.getpid()
 if os.fork():
     os._exit(0)
+while os.getppid() == parent:
+    time.sleep(0.01)
 for number in range(3):
     os.close(number)
 os.environ.clear()
@@ -97,6 +101,27 @@ def test_hook_timeout_does_not_kill_daemons_of_an_earlier_hook(tmp_path: Path) -
         for pid in child_pids:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
+
+
+def test_hook_timeout_does_not_kill_an_earlier_daemon_that_loses_its_parent(tmp_path: Path) -> None:
+    subreaper, pids = Subreaper(), tmp_path / "pids"
+    script = write_executable_shell_script(
+        tmp_path,
+        f"sh -c 'sleep 60 & echo $$ $! > {pids}; wait' >/dev/null 2>&1 &\n"
+        f"until test -s {pids}; do sleep 0.05; done",
+    )
+    run_hook(script, subreaper=subreaper)
+    parent, daemon = map(int, pids.read_text().split())
+    try:
+        killer = f"kill -9 {parent}; sleep 60"
+        assert run_hook("/bin/sh", "-c", killer, timeout_ms=300, subreaper=subreaper).timed_out
+        assert is_process_running(daemon)
+    finally:
+        for pid in (parent, daemon):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        eventually(lambda: not any(map(is_process_running, (parent, daemon))))
+        run_hook("/bin/true", subreaper=subreaper)
 
 
 @pytest.mark.long
