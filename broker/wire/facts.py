@@ -2,206 +2,31 @@
 
 The roster is built by applying these in order. A record never contains a secret. Add fields last
 with a default, and never change the meaning of a tag.
+
+This module is the namespace of all records. `AnyFact` includes each one that it defines or imports.
 """
 
+# ruff: noqa: F403 (a list of the records would have to repeat every name)
+
+from functools import reduce
+from operator import or_
+from typing import TYPE_CHECKING
+
 from broker.wire.base import JournalRecord
-from broker.wire.facts_acme import (
-    AccountContactChanged,
-    AccountDeactivated,
-    AccountKeyChanged,
-    ACMEAccountBoundToGuest,
-    NameValidated,
-    NameValidationFailed,
-    OrderPlaced,
-)
-from broker.wire.facts_authority import (
-    ActionRefused,
-    AuthorityLocked,
-    AuthorityUnlocked,
-    AuthorityUnlockFailed,
-    BackupCreated,
-    BackupRestored,
-    JournalHeadMismatchDetected,
-    KeySlotAdded,
-    KeySlotRemoved,
-    MeshDestroyed,
-    RolloverAborted,
-    RolloverFinished,
-    RolloverOldRootRetired,
-    RolloverStarted,
-    RootCrossSigned,
-    UnlockKeyShareSentToPeer,
-)
-from broker.wire.facts_dashboard import DashboardAccessGranted, DashboardAccessWithdrawn
-from broker.wire.facts_enrollment import (
-    APITokenCreated,
-    ApprovalDenied,
-    ApprovalExpired,
-    ApprovalGranted,
-    ApprovalRequested,
-    EnrollmentClosed,
-    EnrollmentOpened,
-    InviteCreated,
-    InviteRevoked,
-    InviteUsed,
-    JoinRefused,
-    PeerCertificateRejected,
-    PolicyChanged,
-    ReusableInviteCreated,
-    TokenRevoked,
-    TOTPRotated,
-    TOTPStepUsed,
-)
-from broker.wire.facts_failover import (
-    ConflictSide,
-    FailoverPromoted,
-    MergeConflict,
-    MergeConflictReviewed,
-    PrimarySteppedDown,
-    ProvisionalPrimaryConfirmed,
-    RecordMergedFromFormerPrimary,
-    RecordOrigin,
-    RequestForwarded,
-    StandbyNominated,
-    StandbyReady,
-    StandbyRemoved,
-)
-from broker.wire.facts_guests import (
-    GuestCertificateIssued,
-    GuestCertificateObserved,
-    GuestCreated,
-    GuestNamesChanged,
-    GuestProbesChanged,
-    GuestRevoked,
-)
-from broker.wire.facts_login import (
-    LoginConfigured,
-    LoginDisabled,
-    LoginUsed,
-    PersonBlocked,
-    PersonRegistered,
-    PersonUnblocked,
-)
-from broker.wire.facts_revocation import CertificateRevoked
-from broker.wire.facts_settings import SettingsShared
-from broker.wire.facts_ssh import (
-    SSHAuthorityPublished,
-    SSHAuthorityRetired,
-    SSHHostCertified,
-    SSHHostKeysProven,
-    SSHLabelRevoked,
-    SSHRevoked,
-    SSHUserCertified,
-)
-from broker.wire.facts_workers import (
-    RemoteWorkerGrantRevoked,
-    RemoteWorkerHostAuthorized,
-    RemoteWorkerKeyRegistered,
-)
-from broker.wire.ids import (
-    DER,
-    Hex,
-    Host,
-    Role,
-    ServedState,
-    Text,
-    UnixSeconds,
-)
+from broker.wire.facts_acme import *
+from broker.wire.facts_authority import *
+from broker.wire.facts_dashboard import *
+from broker.wire.facts_enrollment import *
+from broker.wire.facts_failover import *
+from broker.wire.facts_guests import *
+from broker.wire.facts_login import *
+from broker.wire.facts_revocation import *
+from broker.wire.facts_settings import *
+from broker.wire.facts_ssh import *
+from broker.wire.facts_workers import *
+from broker.wire.ids import DER, Hex, Host, Role, ServedState, Text, UnixSeconds
 from broker.wire.node import NodeEndpoint
 from broker.wire.policy import Policy
-
-__all__ = [
-    "ACMEAccountBoundToGuest",
-    "APITokenCreated",
-    "AccountContactChanged",
-    "AccountDeactivated",
-    "AccountKeyChanged",
-    "ActionRefused",
-    "AnyFact",
-    "ApprovalDenied",
-    "ApprovalExpired",
-    "ApprovalGranted",
-    "ApprovalRequested",
-    "AuthorityLocked",
-    "AuthorityUnlockFailed",
-    "AuthorityUnlocked",
-    "BackupCreated",
-    "BackupRestored",
-    "CertificateDeploymentReported",
-    "CertificateIssued",
-    "CertificateRenewed",
-    "CertificateRevoked",
-    "ConflictSide",
-    "DashboardAccessGranted",
-    "DashboardAccessWithdrawn",
-    "EnrollmentClosed",
-    "EnrollmentOpened",
-    "FailoverPromoted",
-    "GuestCertificateIssued",
-    "GuestCertificateObserved",
-    "GuestCreated",
-    "GuestNamesChanged",
-    "GuestProbesChanged",
-    "GuestRevoked",
-    "InviteCreated",
-    "InviteRevoked",
-    "InviteUsed",
-    "JoinRefused",
-    "JournalHeadMismatchDetected",
-    "KeySlotAdded",
-    "KeySlotRemoved",
-    "LoginConfigured",
-    "LoginDisabled",
-    "LoginUsed",
-    "MemberEndpointOrKeyChanged",
-    "MemberJoined",
-    "MemberRenamed",
-    "MemberRevoked",
-    "MergeConflict",
-    "MergeConflictReviewed",
-    "MeshCreated",
-    "MeshDestroyed",
-    "NameValidated",
-    "NameValidationFailed",
-    "OrderPlaced",
-    "PeerCertificateRejected",
-    "PersonBlocked",
-    "PersonRegistered",
-    "PersonUnblocked",
-    "PolicyChanged",
-    "PrimarySteppedDown",
-    "ProvisionalPrimaryConfirmed",
-    "RecordMergedFromFormerPrimary",
-    "RecordOrigin",
-    "RemoteWorkerGrantRevoked",
-    "RemoteWorkerHostAuthorized",
-    "RemoteWorkerKeyRegistered",
-    "RenewalFailed",
-    "RenewalRequested",
-    "RequestForwarded",
-    "ReusableInviteCreated",
-    "RevokedHostNameUnblocked",
-    "RolloverAborted",
-    "RolloverFinished",
-    "RolloverOldRootRetired",
-    "RolloverStarted",
-    "RootCrossSigned",
-    "SSHAuthorityPublished",
-    "SSHAuthorityRetired",
-    "SSHHostCertified",
-    "SSHHostKeysProven",
-    "SSHLabelRevoked",
-    "SSHRevoked",
-    "SSHUserCertified",
-    "SettingsShared",
-    "StandbyNominated",
-    "StandbyReady",
-    "StandbyRemoved",
-    "TOTPRotated",
-    "TOTPStepUsed",
-    "TokenRevoked",
-    "UnlockKeyShareSentToPeer",
-]
 
 
 class MeshCreated(JournalRecord, frozen=True, tag="mesh.created"):
@@ -355,92 +180,15 @@ class MemberRenamed(JournalRecord, frozen=True, tag="member.renamed"):
     endpoint: NodeEndpoint
 
 
-AnyFact = (
-    MeshCreated
-    | AuthorityUnlocked
-    | AuthorityUnlockFailed
-    | AuthorityLocked
-    | EnrollmentOpened
-    | EnrollmentClosed
-    | InviteCreated
-    | InviteUsed
-    | InviteRevoked
-    | ReusableInviteCreated
-    | TOTPStepUsed
-    | JoinRefused
-    | ApprovalRequested
-    | ApprovalGranted
-    | ApprovalDenied
-    | ApprovalExpired
-    | MemberJoined
-    | MemberEndpointOrKeyChanged
-    | CertificateIssued
-    | CertificateRenewed
-    | CertificateDeploymentReported
-    | RenewalRequested
-    | RenewalFailed
-    | MemberRevoked
-    | CertificateRevoked
-    | PeerCertificateRejected
-    | StandbyNominated
-    | StandbyReady
-    | StandbyRemoved
-    | FailoverPromoted
-    | ProvisionalPrimaryConfirmed
-    | PrimarySteppedDown
-    | RecordMergedFromFormerPrimary
-    | MergeConflict
-    | MergeConflictReviewed
-    | RequestForwarded
-    | RevokedHostNameUnblocked
-    | MemberRenamed
-    | PolicyChanged
-    | TOTPRotated
-    | KeySlotAdded
-    | KeySlotRemoved
-    | UnlockKeyShareSentToPeer
-    | APITokenCreated
-    | TokenRevoked
-    | DashboardAccessGranted
-    | DashboardAccessWithdrawn
-    | BackupCreated
-    | BackupRestored
-    | RolloverStarted
-    | RolloverFinished
-    | RolloverAborted
-    | RolloverOldRootRetired
-    | RootCrossSigned
-    | MeshDestroyed
-    | JournalHeadMismatchDetected
-    | ActionRefused
-    | RemoteWorkerHostAuthorized
-    | RemoteWorkerKeyRegistered
-    | RemoteWorkerGrantRevoked
-    | SSHAuthorityPublished
-    | SSHHostCertified
-    | SSHUserCertified
-    | SSHRevoked
-    | SSHAuthorityRetired
-    | SSHHostKeysProven
-    | SSHLabelRevoked
-    | LoginConfigured
-    | LoginDisabled
-    | LoginUsed
-    | PersonBlocked
-    | PersonRegistered
-    | PersonUnblocked
-    | GuestCreated
-    | GuestNamesChanged
-    | GuestRevoked
-    | GuestCertificateIssued
-    | GuestProbesChanged
-    | GuestCertificateObserved
-    | ACMEAccountBoundToGuest
-    | AccountKeyChanged
-    | AccountContactChanged
-    | AccountDeactivated
-    | OrderPlaced
-    | NameValidated
-    | NameValidationFailed
-    | SettingsShared
-)
+if TYPE_CHECKING:
+    # msgspec needs the tagged union to decode. The base class is enough for type checking.
+    AnyFact = JournalRecord
+else:
+    AnyFact = reduce(
+        or_,
+        [
+            value
+            for value in globals().values()
+            if isinstance(value, type) and JournalRecord in value.__mro__[1:]
+        ],
+    )
