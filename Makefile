@@ -96,11 +96,12 @@ test-heap: ## run the process fault tests on Python 3.13, where all of heap shar
 	.venv-$(HEAP_PYTHON)/bin/pytest -q --dist loadfile --no-loadscope-reorder -n 3 $(HEAP_TESTS)
 
 .PHONY: lint
-lint: $(DEV) ## check formatting, lint rules, types and import contracts
+lint: $(DEV) ## check formatting, lint rules, types, import contracts and names in the docs
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python -m contrib.lint.names
 
 .PHONY: check
 check: lint quick ## run lint and `make quick`

@@ -78,7 +78,7 @@ class Ledger(
         self._node = node
         self._incarnation = self.incarnation
         self._mesh_head_cache = ("", "")
-        """The head after a run of `PER_CERTIFICATE_FACTS`, and `mesh_state_hash` before it."""
+        """The head after a run of `PER_CERTIFICATE_FACTS`, and `mesh_state_cache_key` before it."""
 
     @property
     def mesh_state_cache_key(self) -> str:

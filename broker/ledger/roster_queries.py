@@ -222,7 +222,7 @@ class RosterQueries(HostNameHistoryQueries):
     def get_role_assignment_sequence(self, member_id: str) -> tuple[int, bool]:
         """Return (sequence, is_merged) for the journal entry that set a member's role.
 
-        `is_merged` is true if the entry came from a split-brain merge. Returns (0, True) if there
+        The flag is true if the entry came from a split-brain merge. Returns (0, True) if there
         is no such entry.
         """
         row = self._fetch_one(_ROLE_ASSIGNMENT, (member_id,))

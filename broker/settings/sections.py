@@ -259,9 +259,9 @@ class NotifySettings(validation.SettingsSection, frozen=True):
     `smtps://host:port`, or `smtp+plain://host:port` for a relay on this machine. `slack`, `discord`
     and `teams` are webhook URLs of those services, and `gotify` is the URL of a Gotify server.
 
-    A target's own `_ca_file` adds to the system's and the mesh's CAs, and its `_allow_http` permits
-    http:// on the LAN. `allow_http` applies to all targets. `ca_file` is for targets without a CA
-    file of their own; for `webhook`, `ntfy` and `smtp`, it replaces all other CAs.
+    A target's own `*_ca_file` adds to the system's and the mesh's CAs, and its `*_allow_http`
+    permits http:// on the LAN. `allow_http` applies to all targets. `ca_file` is for targets with
+    no CA file of their own; for `webhook`, `ntfy` and `smtp`, it replaces all other CAs.
     """
 
     webhook: str = ""

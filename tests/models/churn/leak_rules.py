@@ -23,7 +23,7 @@ CAPS = {
     r"\.mesh_view\.bundle\.(serial_expiries|other_revocations)$": 8_000,
     r"\.mesh_view\.revocations\.(omitted|departed)$": 20_000,  # `REMEMBERED_MAX`
     r"\.failover\.bundle_queries(\[\].*)?$": 4 * 10_000,  # `member_queries.QUERIES_MAX`
-    r"\.contacts\._last_contact_ms$": 100_000,  # `leader_beats.CONTACTS_MAX`
+    r"\.contacts\._last_contact_ms$": 100_000,  # `leader_heartbeats.CONTACTS_MAX`
     r"\.witnesses\.": 4_096,
     r"\.core\.meter\.": 12 * 500,  # `runtime.metrics.SERIES_MAX`, each with its buckets
     r"\._log_dedup\._last_reason$": 256,  # `workers.shared.log_dedup.KEYS_MAX`
