@@ -27,9 +27,9 @@ def worker() -> None:
 def enroll(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
     """Authorize HOST to run renewal workers for this CA.
 
-    HOST must be a member with `[pool] remote_renewal` set. Its workers
-    generate a key, and the authorization is bound to that key. Any earlier authorization of HOST is
-    revoked.
+    HOST must be a member. Afterward, set `pool.remote_renewal` on HOST and run `certmesh up` there.
+    Its workers then generate a key, and the authorization is bound to that key. Any earlier
+    authorization of HOST is revoked.
     """
     question = f"Allow the workers on {host} to renew certificates for this CA?"
     if not dry_run:
