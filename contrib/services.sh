@@ -1,7 +1,8 @@
 #!/bin/sh
 # Downloads the programs that the tests run (nginx, HAProxy, Caddy, Mosquitto, pgbouncer, avahi, Ansible,
-# ACME clients, other CAs, TLS libraries, OpenSSH, oidc-provider, pkilint and promtool) into ./.services from this machine's package sources. Traefik comes
-# from conda-forge if micromamba is installed, and step-ca is built if Go is.
+# ACME clients, other CAs, TLS libraries, OpenSSH, oidc-provider, SoftHSM, swtpm, pkilint and promtool) into
+# ./.services from this machine's package sources. Traefik comes from conda-forge if micromamba is installed,
+# and step-ca is built if Go is.
 # Nothing is installed system-wide. A program that is unavailable is reported, and its tests are skipped.
 set -eu
 cd "$(dirname "$0")/.."
@@ -35,6 +36,8 @@ for package in nginx haproxy caddy prometheus easy-rsa mkcert lego dehydrated bs
     mosquitto libmosquitto1 libcjson1 libdlt2 libwrap0 \
     avahi-daemon libavahi-core7 libavahi-common3 libdaemon0 \
     gnutls-bin libmbedtls-dev libnss3-tools \
+    softhsm2 libsofthsm2 opensc opensc-pkcs11 libengine-pkcs11-openssl swtpm swtpm-libs libtpms0 \
+    libtss2-esys-3.0.2-0 libtss2-mu0 libtss2-mu-4.0.1-0 libtss2-rc0 libtss2-sys1 libtss2-tcti-device0 \
     bindfs fusefat dosfstools libfuse2 libfuse3-4 faketime libfaketime; do
     # Debian 13 renamed some libraries for its move to a 64-bit time_t.
     apt-get download -qq "$package" 2>/dev/null || apt-get download -qq "${package}t64" 2>/dev/null ||

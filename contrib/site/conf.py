@@ -41,7 +41,7 @@ CONTENTS = {
             "ssh",
             "failover",
         ),
-        *("recovery", "monitoring", "dashboard", "moving", "postgresql", "containers"),
+        *("recovery", "monitoring", "dashboard", "moving", "hardware", "postgresql", "containers"),
     ),
     "Evaluate": ("security", "reliability", "performance"),
     "Reference": (

@@ -196,6 +196,7 @@ def _build_slot_setup_instructions(ctx: CLIContext, answer: KeySlotChangeReply) 
                 f"  shred -u {secret}",
                 "then add this line to the unit's [Service] section and restart it:",
                 f"  LoadCredentialEncrypted=certmesh-ca:{credstore}/certmesh-ca",
+                "to require a TPM, add --with-key=host+tpm2 to the systemd-creds command",
             ]
         case "credential":
             return [f"the key file is {answer.secret_path}; it is not included in backups"]
