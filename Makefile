@@ -128,6 +128,17 @@ debian: ## run `make test` and the demo in a minimal Debian SUITE (needs root an
 deb: $(DEV) ## build a Debian package in ./dist for this machine's /usr/bin/python3
 	@$(BIN)/python -m contrib.debian.build dist
 
+.PHONY: dist
+dist: $(DEV) ## build the wheel, the source archive and the Debian package in ./dist, with SHA256SUMS
+	@rm -f dist/certmesh_* dist/SHA256SUMS
+	@$(BIN)/python -m hatchling build --directory dist
+	@$(BIN)/python -m contrib.debian.build dist
+	@cd dist && sha256sum certmesh_* > SHA256SUMS
+
+.PHONY: dist-check
+dist-check: dist ## install each file in ./dist and a git URL, and run the demo with each (needs root)
+	$(SERIAL) tests/system/packaging/dist_check.py
+
 .PHONY: image
 image: ## build the container image certmesh:local with Docker, Podman or Buildah
 	@tool=$$(command -v docker || command -v podman || command -v buildah) || \

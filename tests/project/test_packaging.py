@@ -4,8 +4,10 @@ import ast
 import configparser
 import os
 import re
+import shutil
 import subprocess
 import sys
+import tarfile
 import tomllib
 import zipfile
 from importlib.metadata import packages_distributions
@@ -13,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from broker.cli.commands.version import read_commit
 from tests.support.packaging.wheel import ROOT, build_wheel_offline
 
 TRACKED_TEXT = ("*.py", "*.toml", "*.conf", "*.md", "*.sh", "*.lock", "*.json", "*.yml", "*.yaml")
@@ -53,6 +56,47 @@ def test_wheel_declares_console_script_and_license(wheel: Path) -> None:
         licences = [name for name in archive.namelist() if name.endswith("LICENSE")]
     assert points["console_scripts"]["certmesh"] == "broker.cli.__main__:main"
     assert licences
+
+
+@pytest.mark.long
+@pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
+def test_source_archive_passes_on_its_commit_and_leaves_out_a_node(tmp_path: Path) -> None:
+    tree = tmp_path / "tree"
+    copied = ("pyproject.toml", "README.md", "LICENSE", "supervisord.conf", "contrib/build_hook.py")
+    for name in (*copied, "broker/__init__.py", "workers/__init__.py"):
+        (tree / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(ROOT / name, tree / name)
+    git = ("git", "-C", str(tree), "-c", "user.name=test", "-c", "user.email=test@example.invalid")
+    for command in ("init -q", "add .", "commit -q --no-gpg-sign -m first"):
+        subprocess.run((*git, *command.split()), check=True)
+    commit = subprocess.check_output((*git, "rev-parse", "HEAD"), text=True)[:12]
+    (tree / ".node").mkdir()
+    (tree / ".node/key.pem").write_text("secret")
+
+    def build(target: str, source: Path) -> Path:
+        command = (
+            sys.executable,
+            "-m",
+            "hatchling",
+            "build",
+            "-t",
+            target,
+            "-d",
+            tmp_path / target,
+        )
+        subprocess.run(command, cwd=source, check=True)
+        return next((tmp_path / target).iterdir())
+
+    def read_commit_of_wheel(source: Path) -> str:
+        shutil.unpack_archive(build("wheel", source), tmp_path / "installed", "zip")
+        return read_commit(tmp_path / "installed")
+
+    with tarfile.open(build("sdist", tree)) as archive:
+        assert not [name for name in archive.getnames() if ".node" in name]
+        subprocess.run(("tar", "-xf", archive.name, "-C", tmp_path), check=True)
+    assert read_commit_of_wheel(next(tmp_path.glob("certmesh_lan-*"))) == commit
+    (tree / "README.md").write_text("changed")
+    assert read_commit_of_wheel(tree) == f"{commit}-dirty"
 
 
 def test_distribution_name_is_certmesh_lan() -> None:

@@ -31,7 +31,7 @@ def version(ctx: CLIContext) -> None:
 def collect_versions() -> dict[str, str | int]:
     return {
         "version": get_installed_version(),
-        "commit": read_git_commit(Path(broker.__file__).parents[1]),
+        "commit": read_commit(Path(broker.__file__).parents[1]),
         "python": platform.python_version(),
         "openssl": ssl.OPENSSL_VERSION,
         "libzmq": zmq.zmq_version(),
@@ -40,10 +40,13 @@ def collect_versions() -> dict[str, str | int]:
     }
 
 
-def read_git_commit(checkout: Path) -> str:
-    """Return the abbreviated Git commit of a checkout, or `UNKNOWN` for an installed wheel."""
+def read_commit(root: Path) -> str:
+    """Return the commit that contrib/build_hook.py recorded, else the checkout's, or `UNKNOWN`."""
+    recorded = root / "broker/runtime/COMMIT"
     try:
-        return _resolve_git_head(checkout / ".git")
+        if recorded.exists():
+            return recorded.read_text(encoding="ascii").strip()
+        return _resolve_git_head(root / ".git")
     except (OSError, UnicodeDecodeError):
         return UNKNOWN
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from broker.cli.commands.version import read_commit
 from broker.runtime.exit_codes import Exit
 from tests.support.packaging.wheel import ROOT, build_wheel_offline
 
@@ -78,7 +79,8 @@ def test_up_command_restarts_a_node_after_its_wheel_is_upgraded(
     python = installed_wheel.program.with_name("python")
     result = subprocess.run((python, "-c", script), cwd="/", capture_output=True, check=True)
     assert str(ROOT) not in result.stdout.decode()
-    assert installed_wheel.run_certmesh_json("version")["commit"] == "unknown"
+    commit = str(installed_wheel.run_certmesh_json("version")["commit"])
+    assert commit.removesuffix("-dirty") == read_commit(ROOT).removesuffix("-dirty")
     ports = ("--listen", "127.0.0.1", "--enroll-port", str(PORT), "--mesh-port", str(PORT + 1))
     installed_wheel.run_certmesh_json("init", "home", "--node-name", "atlas", *ports)
     assert installed_wheel.run_certmesh_json("up", "--timeout", "3m")["started"]
