@@ -9,7 +9,7 @@ from broker.clock import boottime_ms
 
 T = TypeVar("T")
 POLL_S = 0.01
-POLL_S_MAX = 0.1
+POLL_S_MAX = 0.5
 """The longest poll interval. Expensive probes back off so as not to starve the code under test."""
 
 
