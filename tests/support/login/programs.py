@@ -130,5 +130,5 @@ def open_laptop(home: Path, start: Start = start_here, **environment: str) -> It
     home.mkdir()
     laptop = Laptop(home, start, environment)
     with start(find_program_or_skip_test("ssh-agent"), "-D", "-a", str(home / "agent")):
-        eventually((home / "agent").exists)
+        eventually((home / "agent").exists, within_s=TIMEOUT_S)
         yield laptop

@@ -1,0 +1,71 @@
+"""Sign-in on a mesh of two real nodes. Cedar runs no node: it is the laptop and the provider."""
+
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from broker.wire.login import PeopleView, RoleAccess
+from tests.support.lab.mesh import READY_S
+from tests.support.login.helpers import ALICE
+from tests.support.login.programs import Laptop, open_laptop, run_provider
+from tests.support.mesh.in_process_broker import make_csr
+from tests.support.polling import eventually
+from tests.system.ssh.lab import SSHLab, open_ssh_lab
+
+pytestmark = [pytest.mark.mesh, pytest.mark.timeout(600)]
+
+PROVIDER = "cedar.lab.internal"
+SUITE = "bookworm"
+"""The unpacked ssh-agent of a newer release would need a newer C library than Debian 12 has."""
+
+
+def certify_provider(net: SSHLab) -> None:
+    key, keys = ec.generate_private_key(ec.SECP256R1()), net.keys
+    pem = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    (keys / "provider.key").write_bytes(pem)
+    (keys / "provider.csr").write_bytes(make_csr(PROVIDER, (PROVIDER,), key))
+    files = (str(keys / "provider.csr"), "-o", str(keys / "provider.crt"))
+    net["atlas"].certmesh("guest", "sign", "provider", *files, "--name", PROVIDER)
+
+
+def wait_until_ca_answers(laptop: Laptop, *options: str) -> None:
+    eventually(lambda: not laptop.try_step("ca", "health", *options).returncode, within_s=READY_S)
+
+
+def test_person_signs_in_through_either_node_and_after_the_primary_loses_power() -> None:
+    with open_ssh_lab(SUITE, joining=("birch",)) as net:
+        atlas, birch, cedar = net.lab.hosts
+        certify_provider(net)
+        with (
+            run_provider(f"https://{PROVIDER}:8443", net.keys, cedar.background),
+            open_laptop(net.keys / "laptop", cedar.background) as laptop,
+        ):
+            options = ("--issuer", f"https://{PROVIDER}:8443", "--client-id", "certmesh")
+            enabled = atlas.certmesh("login", "enable", *options, "--role", "ops=admins")
+            records = (
+                f"echo {host.address} ca.lab.internal >>/etc/hosts" for host in (atlas, birch)
+            )
+            net.sh("cedar", "; ".join(records))
+            laptop.set_up(enabled["setup"]["laptop_commands"])
+            assert laptop.ssh("root@atlas").returncode == 0
+            everywhere = RoleAccess("admins", "root", ("atlas", "birch"), 2)
+            eventually(lambda: everywhere in birch.ask("/v1/people", PeopleView).access, READY_S)
+
+            standby = ("--ca-url", "https://birch.lab.internal:7646")
+            wait_until_ca_answers(laptop, *standby)
+            laptop.sign_in(*standby)
+            replicated = atlas.node().sequence
+            eventually(lambda: birch.node().sequence >= replicated, READY_S)
+
+            atlas.power_off()
+            eventually(lambda: birch.node().role == "primary", within_s=READY_S)
+            wait_until_ca_answers(laptop)  # until ARP gives up, step times out on atlas's address
+            laptop.sign_in()
+            assert laptop.ssh("root@birch").returncode == 0
+            assert birch.ask("/v1/people", PeopleView).unreported == ("atlas",)
+
+            assert birch.certmesh("login", "block", ALICE, "--yes")["hosts"]["enforced_by"] == 1
+            assert "Permission denied" in laptop.ssh("root@birch").stdout
+            assert "is blocked" in laptop.read_refusal("ssh", "login", "--force", *standby)
