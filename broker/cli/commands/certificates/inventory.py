@@ -83,7 +83,8 @@ def _print_certificates(
         if with_reasons and entry.revoked_at is not None:
             details = (format_rfc3339(entry.revoked_at)[:10], entry.reason or "-")
         # Only an upper bound is known for a certificate that was revoked by serial number alone.
-        expiry = format_due_in(entry.not_after, now) if entry.names else "-"
+        is_expiry_known = entry.names or entry.kind != "unknown"
+        expiry = format_due_in(entry.not_after, now) if is_expiry_known else "-"
         names = ", ".join(entry.names) or "-"
         rows.append((entry.holder or "-", entry.kind, expiry, *details, entry.serial, names))
     ctx.screen.print_table(("HOLDER", "KIND", "EXPIRES IN", *header, "SERIAL", "NAMES"), rows)
