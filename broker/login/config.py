@@ -40,6 +40,8 @@ def enable_login(
         return wire.LoginChanged(changed=False, config=config)
     node.require_no_other_primary_possible(caller.now_ms)
     standby_levels.require_support(node, "sign-in for people")
+    if request.check_only:
+        return wire.LoginChanged(changed=True, config=config)
     authority.publish_ssh_ca_keys_in_bundle(roster, batch)
     batch.append(LoginConfigured(config), request.operator)
     return wire.LoginChanged(changed=True, config=config)

@@ -12,13 +12,14 @@ from broker.roster.members import HOSTS_MAX
 from broker.roster.state import RosterState
 from broker.wire import login as wire
 from broker.wire.ids import Service
+from broker.wire.ssh_trust import UNCHECKED
 
 PAGE_MAX = 100
 HOST_NAMES_MAX = 1_000
 """Shared by all roles, so that the reply fits in one message."""
 
 
-@handler(by=Service.CONSOLE, reads=True)
+@handler(by=Service.CONSOLE, reads=True, forward=True)
 def list_people(
     roster: RosterState, _batch: Batch, caller: Caller, request: wire.ListPeople
 ) -> wire.PeopleView:
@@ -35,7 +36,7 @@ def list_people(
     return wire.PeopleView(
         ledger.get_login_config(),
         tuple(people),
-        *_collect_access(roster.node, mesh.pin),
+        *_collect_access(roster.node, mesh.pin, caller.now),
         next_after="" if is_last else labels[-1],
     )
 
@@ -55,13 +56,16 @@ def _describe(ledger: Ledger, label: str, now: int) -> wire.Person:
 
 
 def _collect_access(
-    node: NodeState, pin: str
+    node: NodeState, pin: str, now: int
 ) -> tuple[tuple[wire.RoleAccess, ...], tuple[str, ...]]:
     """Return where each role from the CA `pin` can log in, and the hosts that do not say."""
     hosts: dict[tuple[str, str], list[str]] = {}
     unreported = []
     for member_id, host in node.ledger.list_active_member_ids_and_hosts():
         report = get_member_ssh_status_report(node, member_id)
+        if report == UNCHECKED or (report is None and _has_yet_to_report(node, member_id, now)):
+            unreported.append(host)
+            continue
         if report is None or not report.accepts_users:
             continue
         if report.uses_user_ca == "no" or pin not in report.trusts:
@@ -76,3 +80,11 @@ def _collect_access(
         for (role, account), names in sorted(hosts.items())[:HOST_NAMES_MAX]
     )
     return access, tuple(sorted(unreported)[:HOSTS_MAX])
+
+
+def _has_yet_to_report(node: NodeState, member_id: str, now: int) -> bool:
+    """Return whether an SSH host has not been heard from, as after a failover or a restore."""
+    is_own = node.membership is not None and member_id == node.membership.member_id
+    if is_own or node.presence.get(member_id) is not None:
+        return False
+    return any(row.is_valid(now) for row in node.ledger.list_ssh_certificates_of_holder(member_id))

@@ -89,7 +89,7 @@ def choose_key_id_and_serial(roster: RosterState, label: str, now: int) -> tuple
     return ssh_identities.make_readmitted_key_id(label), serial
 
 
-@handler(by=Service.CONSOLE, reads=True)
+@handler(by=Service.CONSOLE, reads=True, forward=True)
 def list_ssh_certificates(
     roster: RosterState, _batch: Batch, caller: Caller, request: wire.ListSSHCertificates
 ) -> wire.SSHCertificatesView:

@@ -45,10 +45,15 @@ class LoginConfig(Body, frozen=True):
 
 
 class EnableLogin(Request, frozen=True, tag="enable-login"):
-    """Enable sign-in or replace its configuration. The console has tested the provider."""
+    """Enable sign-in or replace its configuration. The console has tested the provider.
+
+    Before that test, it sends the request with `check_only`, which changes nothing. Unlike a dry
+    run, that needs the operator's name.
+    """
 
     config: LoginConfig
     operator: ids.Text = ""
+    check_only: bool = False
 
 
 @endpoint("DELETE /v1/login", "Disable sign-in. Issued certificates stay valid.", scope="uid")
@@ -144,7 +149,7 @@ class RoleAccess(Body, frozen=True):
 class PeopleView(Reply, frozen=True, tag="people-view"):
     """A page of people, and where each role can log in, by the hosts' latest reports.
 
-    `unreported` are hosts that accept certificates but do not say for which roles.
+    `unreported` are hosts that may accept certificates but have not said for which roles.
     """
 
     config: LoginConfig | None

@@ -7,8 +7,11 @@ import pytest
 
 from broker.cli.commands.guests import acme
 from broker.runtime.exit_codes import Exit
+from broker.wire import operator_names
+from broker.wire.ids import Service
+from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
 from tests.support.cli.cli_runner import Certmesh
-from tests.support.login.helpers import ALICE, enable, list_people, sign_in
+from tests.support.login.helpers import ALICE, enable, list_people, sign_in, sign_in_for_tls
 from tests.support.login.servers import FakeProvider, serve_fake_provider
 from tests.support.mesh.in_process_broker import InProcessBroker
 
@@ -85,6 +88,29 @@ def test_enable_saves_nothing_unless_the_provider_passes_the_test(
         result = certmesh(*build_enable(url))
         assert (result.status != Exit.OK, cause in result.err) == (True, True), result.err
     assert list_people(real_broker).config is None
+
+
+def test_enable_does_not_contact_the_provider_for_an_unnamed_operator(
+    certmesh: Certmesh,
+    real_broker: InProcessBroker,
+    provider: FakeProvider,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    required = SetPolicy(PolicyPatch(operator_required=True), "ann")
+    real_broker.ask(Service.CONSOLE, required, PolicyView)
+    monkeypatch.setattr(operator_names, "is_identified_person", lambda _operator: False)
+    result = certmesh(*build_enable(provider.issuer))
+    assert ("--operator" in result.err, provider.requests) == (True, [])
+
+
+def test_cert_list_shows_when_a_client_certificate_expires(
+    certmesh: Certmesh, real_broker: InProcessBroker
+) -> None:
+    enable(real_broker)
+    sign_in_for_tls(real_broker)
+    lines = certmesh("cert", "list", "--all").out.splitlines()
+    (row,) = (line.split() for line in lines if ALICE in line)
+    assert (row[1], row[3]) == ("login", "h")
 
 
 @pytest.mark.usefixtures("real_broker")

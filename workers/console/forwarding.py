@@ -18,10 +18,12 @@ from broker.wire import codec
 from broker.wire import forwarding as wire
 from broker.wire.base import Ack, Body, Reply, Request
 from broker.wire.guests import GetGuest
+from broker.wire.login import ListPeople
 from broker.wire.messages import RequestEnvelope
 from broker.wire.node import GetNode, NodeEndpoint, NodeView
 from broker.wire.remote_workers import ListRemoteWorkers
 from broker.wire.rollover import GetRollover
+from broker.wire.ssh import ListSSHCertificates
 from workers.shared.httpserver.routes import BrokerRequester
 from workers.shared.peers.primary_relay import PrimaryRelay
 
@@ -30,7 +32,7 @@ RETRY_DELAY_S = 0.1
 REPLICATION_WAIT_MS = 2_000
 REPLICATION_POLL_S = 0.01
 
-PRIMARY_READS = (GetGuest, GetRollover, ListRemoteWorkers)
+PRIMARY_READS = (GetGuest, GetRollover, ListPeople, ListRemoteWorkers, ListSSHCertificates)
 """Reads whose reply includes state that is only in the primary's memory.
 
 A standby answers them itself if it cannot reach the primary.

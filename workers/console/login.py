@@ -10,14 +10,17 @@ def build_login_routes(paths: Paths) -> tuple[routes.Route, ...]:
     async def enable(
         request: routes.HTTPRequest, broker: routes.BrokerRequester
     ) -> routes.HTTPResponse:
+        wanted, operator = request.get_typed_body(wire.LoginConfig), request.caller.operator
+        check = routes.validate_request(wire.EnableLogin(wanted, operator, check_only=True))
+        await broker.ask(check, wire.LoginChanged)
+
         from workers.shared.oidc import Provider  # noqa: PLC0415 (requests takes memory)
 
-        wanted = request.get_typed_body(wire.LoginConfig)
         try:
             config, warnings = await Provider(paths, wanted.issuer).ask(lambda p: p.test(wanted))
         except PeerUnreachableError as error:  # to the CLI, that would mean another node
             raise ConflictError(error.detail, hint=error.hint) from None
-        change = routes.validate_request(wire.EnableLogin(config, request.caller.operator))
+        change = routes.validate_request(wire.EnableLogin(config, operator))
         answer = await broker.ask(change, wire.LoginChanged)
         return routes.make_json_response(
             wire.LoginChanged(answer.changed, answer.config, tuple(warnings))

@@ -13,7 +13,7 @@ from broker.wire import login as wire
 from broker.wire.guests import GuestsView, ListGuests
 from broker.wire.ids import Service
 from broker.wire.inventory import CertificateRevocation, RevokeCertificate
-from broker.wire.ssh_trust import AllowedRole, SSHHostReport
+from broker.wire.ssh_trust import UNCHECKED, AllowedRole, SSHHostReport
 from tests.support.login.helpers import (
     ALICE,
     BOB,
@@ -205,6 +205,10 @@ def test_list_shows_only_access_that_hosts_report(atlas: InProcessNode) -> None:
         report_ssh(atlas, replace(report, **changes))
         view = list_people(atlas)
         assert (view.access, view.unreported) == (access, unreported)
+    report_ssh(atlas, None)
+    assert list_people(atlas).unreported == ()
+    report_ssh(atlas, UNCHECKED)
+    assert list_people(atlas).unreported == ("atlas",)
     assert [(one.label, one.state, one.roles) for one in view.people] == [
         (ALICE, "signed-in", ("admins",)),
         ("rescue", "key", ("admins",)),

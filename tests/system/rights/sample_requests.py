@@ -26,7 +26,11 @@ BODIES: dict[str, Any] = {
     "POST /v1/invites": {"host": "guest"},
     "POST /v1/dashboard/grants/{name}": {},
     "POST /v1/backups": {},
-    "PUT /v1/login/config": {"issuer": "not a URL", "client_id": "x"},
+    "PUT /v1/login/config": {
+        "issuer": "not a URL",
+        "client_id": "x",
+        "groups": [{"name": "ops", "role": "admins"}],
+    },
     "POST /people/{name}/block": {"reason": "left"},
     "POST /v1/people/{name}/block": {},
     "POST /people/{name}/unblock": {},

@@ -26,17 +26,21 @@ from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.facts import RequestForwarded
 from broker.wire.failover import PromoteNode, RemoveStandby, StepDown, StepDownAnswer
 from broker.wire.ids import Service
+from broker.wire.login import ListPeople, PeopleView
 from broker.wire.messages import RequestEnvelope
 from broker.wire.node import NodeEndpoint
 from broker.wire.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
 from broker.wire.reasons import Reason
 from broker.wire.rollover import GetRollover, RolloverView, StartRollover
 from broker.wire.roster import GetRevocationPropagation, RevocationAnswer, RevokeMember
+from broker.wire.ssh import ListSSHCertificates, SSHCertificatesView
+from broker.wire.ssh_trust import AllowedRole, SSHHostReport
 from broker.wire.tokens import CreateToken, RevokeToken, TokenView
 from tests.support.cli.real_console import InProcessRequester
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh, install_fake_clock
+from tests.support.mesh.ssh_helpers import certify_host, make_ssh_public_key, report_ssh
 from tests.support.sample_messages import make_sample_message
 from workers.console import forwarding
 from workers.gateway.replication import REPLICA_ROUTES
@@ -219,6 +223,23 @@ def test_read_of_the_primarys_memory_falls_back_to_the_standby(mesh: InProcessMe
         assert console.ask(GetRollover(), RolloverView).phase == "none"
         assert console.relay.posts == 1
         mesh["atlas"].down = True
+
+
+@pytest.mark.long
+def test_standby_shows_the_ssh_reports_that_only_the_primary_has(mesh: InProcessMesh) -> None:
+    atlas, console = mesh["atlas"], Console(mesh, "birch")
+    certify_host(mesh, "atlas", make_ssh_public_key())
+    mesh.run(1_000)
+    pins, allow = (atlas.broker.ledger.mesh().pin,), (AllowedRole("root", "admins"),)
+    report = SSHHostReport("served", trusts=pins, accepts_users=True, allow=allow)
+    report_ssh(atlas, report)
+    (entry,) = console.ask(ListSSHCertificates(), SSHCertificatesView).certificates
+    assert entry.report == report
+    view = console.ask(ListPeople(), PeopleView)
+    assert ([one.hosts for one in view.access], view.unreported) == ([("atlas",)], ())
+    atlas.down = True
+    view = console.ask(ListPeople(), PeopleView)
+    assert (view.access, view.unreported) == ((), ("atlas",))
 
 
 @pytest.mark.long

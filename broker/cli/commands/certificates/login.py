@@ -223,7 +223,7 @@ def list_(ctx: CLIContext) -> None:
         ctx.screen.print_table(("GROUP OR USER", "ROLE", "CAN LOG IN AS"), rows)
     if view.unreported:
         ctx.screen.warn(
-            f"these hosts accept certificates but do not report for which roles: "
+            f"these hosts may accept certificates, but have not reported for which roles: "
             f"{', '.join(view.unreported)}"
         )
     elif not view.access:
