@@ -10,7 +10,7 @@
 - name: Add names to the host's certificate
   ansible.builtin.command:
     argv: "{{ certmesh_cli + ['member', 'names', certmesh_node_name] + ['--add'] | product(certmesh_names) | flatten }}"
-  delegate_to: "{{ certmesh_primary }}"
+  delegate_to: "{{ certmesh_delegate }}"
   when: certmesh_names | length > 0
   register: certmesh_result
   changed_when: *changed
@@ -18,7 +18,7 @@
 - name: Make the CA hosts standbys
   ansible.builtin.command:
     argv: "{{ certmesh_cli + ['standby', 'nominate', certmesh_node_name, '--wait', certmesh_timeout] }}"
-  delegate_to: "{{ certmesh_primary }}"
+  delegate_to: "{{ certmesh_delegate }}"
   when: inventory_hostname in certmesh_ca_hosts and inventory_hostname != certmesh_primary
   register: certmesh_result
   changed_when: *changed
@@ -35,7 +35,7 @@
 - name: Grant the services their names
   ansible.builtin.command:
     argv: "{{ certmesh_cli + ['guest', 'grant', item.name, '--to', certmesh_node_name] + ['--name'] | product(item.names) | flatten }}"
-  delegate_to: "{{ certmesh_primary }}"
+  delegate_to: "{{ certmesh_delegate }}"
   loop: "{{ certmesh_services }}"
   loop_control:
     label: "{{ item.name }}"

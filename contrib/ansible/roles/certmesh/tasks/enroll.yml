@@ -6,7 +6,7 @@
     - name: Ask the primary for an invite
       ansible.builtin.command:
         argv: "{{ certmesh_cli + ['invite', 'create', certmesh_node_name] + (['--rejoin'] if certmesh_rejoin | bool else []) }}"
-      delegate_to: "{{ certmesh_primary }}"
+      delegate_to: "{{ certmesh_delegate }}"
       register: certmesh_created
       failed_when: false
       changed_when: certmesh_created.rc == 0 and (certmesh_created.stdout | from_json).changed

@@ -12,6 +12,21 @@
       failed_when: certmesh_up.rc not in [0, certmesh_no_mesh]
       changed_when: certmesh_up.rc == 0 and (certmesh_up.stdout | from_json).changed
 
+    - name: Read the node's status
+      ansible.builtin.command:
+        argv: "{{ certmesh_cli + ['status', '--limit', '1'] }}"
+      when: certmesh_up.rc == 0
+      register: certmesh_own
+      failed_when: false
+      changed_when: false
+
+    - name: Report that the mesh has removed the host
+      ansible.builtin.fail:
+        msg: "{{ (certmesh_own.stdout | from_json).node.put_out }}. `certmesh status` on the host says how to rejoin."
+      when:
+        - certmesh_own.rc | default(0) == certmesh_attention
+        - (certmesh_own.stdout | from_json).node.put_out | default('') | length > 0
+
     - name: Find the primary
       ansible.builtin.include_tasks: primary.yml
       when: certmesh_ca_hosts | length > 0
