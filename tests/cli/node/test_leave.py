@@ -187,6 +187,24 @@ def test_join_with_already_used_invite_keeps_membership(
     assert member_node_paths.membership.exists()
 
 
+@pytest.mark.long
+def test_stopped_node_joins_again_with_another_reusable_invite(
+    member_node_paths: Paths, certmesh: Certmesh
+) -> None:
+    own = msgspec.json.decode(member_node_paths.membership.read_bytes(), type=Membership)
+    used = replace(own, invite_id=hashlib.sha256(b"old").hexdigest())
+    member_node_paths.membership.write_bytes(msgspec.json.encode(used))
+
+    def join(secret: str, *options: str) -> dict[str, object]:
+        ticket = InviteTicket(("127.0.0.1",), 9, own.pin, "*", UnixSeconds(1), secret, own.mesh_id)
+        words = ("join", encode_invite(ticket), "--node-name", "nas", *options)
+        return certmesh("--json", "--yes", *words).body
+
+    assert join("new")["changed"] is False
+    assert join("old", "--again")["changed"] is False
+    assert join("new", "--again")["code"] == "invite_expired"  # so it did try the invite
+
+
 @pytest.mark.parametrize(
     ("result", "advice"),
     [

@@ -202,6 +202,8 @@ def _find_membership_for_reusable_invite(
     if current.mesh_id != ticket.mesh:
         return None
     if name in {current.host, ctx.settings.node.name}:  # they differ after `member rename`
+        if again and not idempotency.was_joined_with_invite(current, ticket):
+            return None  # a node that is not running cannot tell whether it was revoked
         settings = node.requested_settings()
         settings.pop(NODE_NAME_KEY, None)
         return idempotency.find_membership_from_earlier_join(ctx, None, "", settings)
