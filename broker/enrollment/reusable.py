@@ -37,8 +37,6 @@ IN_FORCE_MAX = 100
 """Limit on the invites that are neither revoked nor expired. Every status examines them."""
 DAY_S = 86_400
 EXPIRY_WARNING_S = 7 * DAY_S
-FIRST_START_S = 600
-"""How long a member that has joined may take to send its first heartbeat."""
 RESERVED_HOSTS = frozenset({SHARED_CA_LABEL, "localhost"})
 """Names that only a single-use invite can give to a host."""
 
@@ -129,7 +127,10 @@ def require_use_left(ledger: Ledger, invite: ReusableInviteRow, now: UnixSeconds
 
 
 def _format_renewal_hint(invite: ReusableInviteRow) -> str:
-    return f"create a new one: certmesh invite create '{invite.pattern}' --uses {invite.uses}"
+    return (
+        f"on the primary, create a new one: certmesh invite create '{invite.pattern}' --uses "
+        f"{invite.uses}; add --lifetime, and the options that certmesh invite list shows"
+    )
 
 
 def derive_child(
@@ -164,13 +165,14 @@ def may_replace(
 def _is_known_offline(enrollment: EnrollmentState, member: MemberRow, now: UnixSeconds) -> bool:
     """Return whether the member has been silent for too long while this broker was listening."""
     node = enrollment.node
+    presence = node.presence.get(member.member_id)
+    if presence is None:
+        return False  # it may be a timer member that has not run since this node became a standby
     timeout_s = node.presence.get_timeout_s(
         member.member_id, compute_possibly_online_timeout_s(node)
     )
-    presence = node.presence.get(member.member_id)
-    seen_at = member.joined_at + FIRST_START_S if presence is None else presence.seen_at
     listening_s = (boottime_ms() - node.core.started_ms) // 1000
-    return min(now - seen_at, listening_s) > timeout_s
+    return min(now - presence.seen_at, listening_s) > timeout_s
 
 
 def iter_warnings(ledger: Ledger, now: UnixSeconds) -> Iterator[Problem]:

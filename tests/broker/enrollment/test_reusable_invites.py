@@ -9,7 +9,6 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker import errors
-from broker.enrollment.reusable import FIRST_START_S
 from broker.wire.approval import ApprovalView, DecideApproval
 from broker.wire.base import Ack
 from broker.wire.enrollment import (
@@ -219,29 +218,44 @@ def test_revoked_and_online_names_need_approval(atlas: InProcessNode, *, rejoin:
             assert (answer.issued, bool(answer.ticket_id)) == (None, True)
 
 
+def start_host(mesh: InProcessMesh, number: int, secret: str = SECRET) -> InProcessNode:
+    """Enroll `web-NUMBER` as a node that sends heartbeats."""
+    host, address = f"web-{number}", f"127.0.0.{number}"
+    answer = join(mesh["atlas"], host, invite_secret=secret, source=address, addresses=(address,))
+    node = mesh._create_joined_node(host, number, answer)
+    mesh.send_heartbeats(node)
+    return node
+
+
 def test_rejoin_replaces_only_offline_members_of_the_same_invite(mesh: InProcessMesh) -> None:
     atlas = mesh["atlas"]
     create(atlas, uses=9, rejoin=True)
     create(atlas, secret="without rejoin")
-    old = join(atlas, "web-1")
-    assert join(atlas, "web-2", invite_secret="without rejoin").issued
-    online = join(atlas, "web-3", source="127.0.0.3", addresses=("127.0.0.3",))
-    mesh._create_joined_node("web-3", 3, online)
-    mesh.clock.advance(2 * FIRST_START_S * 1000)
+    assert join(atlas, "web-1").issued  # never seen, as a timer member is by a new standby
+    start_host(mesh, 2, "without rejoin").down = True
+    start_host(mesh, 3)
+    start_host(mesh, 4).down = True
+    old = atlas.broker.ledger.member_by_host("web-4")
+    mesh.clock.advance(1_200_000)
     mesh.run(3_000)
+    assert not join(atlas, "web-1").issued
     assert not join(atlas, "web-2").issued
     assert not join(atlas, "web-2", invite_secret="without rejoin", source="127.0.0.8").issued
     assert not join(atlas, "web-3").issued
-    assert join(atlas, "web-1").issued
+    assert join(atlas, "web-4").issued
     assert atlas.broker.ledger.member(old.member_id).state == "revoked"
 
 
 def test_rejoin_replaces_nobody_just_after_the_primary_was_off(mesh: InProcessMesh) -> None:
     create(mesh["atlas"], rejoin=True)
-    assert join(mesh["atlas"], "web-1").issued
+    node = start_host(mesh, 2)
+    node.down = True
+    mesh["atlas"].run_periodic_tasks_with_rollback()
     mesh["atlas"].restart(lambda: mesh.clock.advance(DAY_S * 1000))
     mesh.run(5_000, until=lambda: mesh.is_active_primary(mesh["atlas"]))
-    assert not join(mesh["atlas"], "web-1").issued
+    member = mesh["atlas"].broker.ledger.member_by_host("web-2")
+    assert member.member_id in mesh["atlas"].broker.ledger.load_last_heartbeats()
+    assert not join(mesh["atlas"], "web-2").issued
 
 
 def test_revoking_with_members_revokes_exactly_its_hosts(mesh: InProcessMesh) -> None:
