@@ -256,7 +256,10 @@ def _build_revocation_report(
         and caller.now <= restored_at + mesh.policy.leaf_lifetime_s
     )
     ssh_keys, unproven_ssh_keys = _list_ssh_host_keys(roster, member)
+    invite = roster.ledger.find_reusable_invite_of_member(member.member_id)
+    is_open = invite is not None and not invite.is_revoked and invite.expires_at > caller.now
     return wire.RevocationAnswer(
+        open_invite_id=invite.invite_id if invite and is_open else "",
         ssh_keys=ssh_keys,
         unproven_ssh_keys=unproven_ssh_keys,
         restored_at=restored_at if may_lack_serials else None,

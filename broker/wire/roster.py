@@ -102,7 +102,8 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
     it yet, and `away` lists offline nodes, up to 200 each. `restored_at` is set if the CA was
     restored or rolled back so recently that `serials` may be incomplete. `ssh_keys` are the
     fingerprints of the SSH host keys that are revoked with the member. `unproven_ssh_keys` are not
-    revoked, because the member never proved that they are its own.
+    revoked, because the member never proved that they are its own. `open_invite_id` is the reusable
+    invite that enrolled the member, if it is neither revoked nor expired.
     """
 
     host: ids.Host
@@ -118,6 +119,7 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
     restored_at: ids.UnixSeconds | None = None
     ssh_keys: tuple[ids.Text, ...] = ()
     unproven_ssh_keys: tuple[ids.Text, ...] = ()
+    open_invite_id: ids.Hex = ""
 
 
 @endpoint(

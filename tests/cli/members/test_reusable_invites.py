@@ -2,6 +2,7 @@
 
 import pytest
 
+from broker.display.formatting import short_id
 from broker.runtime.exit_codes import Exit
 from broker.wire.enrollment import JoinAnswer
 from broker.wire.ids import Service
@@ -26,6 +27,20 @@ def test_invite_is_created_listed_and_revoked_with_its_hosts(
     for members in (["web-1"], []):
         body = certmesh(*revoke, "--yes").body
         assert (body["members"], body["changed"]) == (members, bool(members))
+
+
+def test_revoking_a_member_names_its_invite_until_that_is_revoked(
+    certmesh: Certmesh, real_broker: InProcessBroker
+) -> None:
+    ann = ("--operator", "ann", "--yes")
+    created = certmesh(*ann, "--json", "invite", "create", "web-*", "--uses", "2").body
+    secret = decode_invite(created["invite"]).secret
+    request = make_join_request("web-1", make_csr("web-1"), invite_secret=secret)
+    assert real_broker.ask(Service.GATEWAY, request, JoinAnswer).issued
+    advice = f"invite revoke {short_id(created['invite_id'])}"
+    assert advice in certmesh(*ann, "member", "revoke", "web-1").err
+    assert certmesh(*ann, *advice.split()).status == Exit.OK
+    assert not certmesh(*ann, "--json", "member", "revoke", "web-1").body["open_invite_id"]
 
 
 def test_approval_can_be_required(certmesh: Certmesh, real_broker: InProcessBroker) -> None:

@@ -158,6 +158,12 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
             f"an SSH host key is not revoked, because {answer.host} never proved that it is its "
             f"own; if no other host uses it: {command}"
         )
+    if answer.open_invite_id:
+        command = ctx.format_command(f"invite revoke {short_id(answer.open_invite_id)}")
+        ctx.screen.warn(
+            f"the reusable invite that enrolled {answer.host} is still valid, and may be on its "
+            f"disk; if the disk is not in safe hands: {command}"
+        )
     if answer.restored_at is not None:
         ctx.screen.print_note(
             f"the CA was restored or rolled back on {format_rfc3339(answer.restored_at)[:10]}; a "
