@@ -69,3 +69,13 @@ def test_overview_lists_only_manual_renewals_earliest_first(site: PermanentDashb
     assert section.count('class="warn"') == 1
     assert "admins" in fetch(site, alice, "GET /ssh")[1]
     assert fetch(site, alice, "GET /alerts")[0] == 200
+
+
+def test_revoked_hosts_page_names_its_reusable_invite(site: PermanentDashboard) -> None:
+    invite = CreateInvite(hash_token("shared"), "web-*", (), 3_600, "ann", uses=2)
+    site.broker.ask(Service.CONSOLE, invite, InviteView)
+    join = make_join_request("web-1", make_csr("web-1"), invite_secret="shared")
+    site.broker.ask(Service.GATEWAY, join, JoinAnswer)
+    alice = site.grant("alice", "admin")
+    assert fetch(site, alice, "POST /members/web-1/revoke")[0] == 303
+    assert "revoke the invite for web-*" in fetch(site, alice, "GET /members/web-1")[1]
