@@ -1,6 +1,5 @@
 """Who can log in where: people and their roles, and the hosts that report accepting those."""
 
-from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -10,6 +9,7 @@ from broker.login import blocks
 from broker.node.state import NodeState
 from broker.roster.members import HOSTS_MAX
 from broker.roster.state import RosterState
+from broker.ssh import users
 from broker.wire import login as wire
 from broker.wire.ids import Service
 from broker.wire.ssh_trust import UNCHECKED
@@ -62,8 +62,8 @@ def _collect_access(
     hosts: dict[tuple[str, str], list[str]] = {}
     unreported = []
     for member_id, host in node.ledger.list_active_member_ids_and_hosts():
-        report = get_member_ssh_status_report(node, member_id)
-        if report == UNCHECKED or (report is None and _has_yet_to_report(node, member_id, now)):
+        report = users.get_host_report(node, member_id, now)
+        if report == UNCHECKED:
             unreported.append(host)
             continue
         if report is None or not report.accepts_users:
@@ -80,11 +80,3 @@ def _collect_access(
         for (role, account), names in sorted(hosts.items())[:HOST_NAMES_MAX]
     )
     return access, tuple(sorted(unreported)[:HOSTS_MAX])
-
-
-def _has_yet_to_report(node: NodeState, member_id: str, now: int) -> bool:
-    """Return whether an SSH host has not been heard from, as after a failover or a restore."""
-    is_own = node.membership is not None and member_id == node.membership.member_id
-    if is_own or node.presence.get(member_id) is not None:
-        return False
-    return any(row.is_valid(now) for row in node.ledger.list_ssh_certificates_of_holder(member_id))

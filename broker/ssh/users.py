@@ -10,6 +10,7 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError, NameNotAllowedError
 from broker.ledger.ssh import SSHCertificateRow
+from broker.node.state import NodeState
 from broker.pki import ssh_identities
 from broker.pki.ssh import SSHProfile, sign_ssh_certificate
 from broker.policy.renewal_schedule import BACKDATE_S
@@ -20,7 +21,7 @@ from broker.wire import ssh as wire
 from broker.wire.facts_ssh import SSHRevoked, SSHUserCertified
 from broker.wire.ids import Service
 from broker.wire.ssh_formats import format_fingerprint
-from broker.wire.ssh_trust import RevokedSSHSerial
+from broker.wire.ssh_trust import UNCHECKED, RevokedSSHSerial, SSHHostReport
 
 PAGE_MAX = 40
 """A host certificate can have 16 KB of names, and a reply must stay below 1 MiB."""
@@ -111,5 +112,19 @@ def _build_ssh_certificate_entry(
         principals=row.principals,
         not_after=row.not_after,
         state="revoked" if row.is_revoked else "active" if row.is_valid(caller.now) else "expired",
-        report=None if row.is_revoked else get_member_ssh_status_report(roster.node, row.holder_id),
+        report=None
+        if row.is_revoked or row.usage != "host"
+        else get_host_report(roster.node, row.holder_id, caller.now),
     )
+
+
+def get_host_report(node: NodeState, member_id: str, now: int) -> SSHHostReport | None:
+    """Return a member's SSH report, or None if SSH is disabled there.
+
+    It is `UNCHECKED` for a certified host that has not been heard from, as after a failover.
+    """
+    is_own = node.membership is not None and member_id == node.membership.member_id
+    if is_own or node.presence.get(member_id) is not None:
+        return get_member_ssh_status_report(node, member_id)
+    certificates = node.ledger.list_ssh_certificates_of_holder(member_id)
+    return UNCHECKED if any(row.is_valid(now) for row in certificates) else None

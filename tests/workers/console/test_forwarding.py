@@ -240,6 +240,8 @@ def test_standby_shows_the_ssh_reports_that_only_the_primary_has(mesh: InProcess
     atlas.down = True
     view = console.ask(ListPeople(), PeopleView)
     assert (view.access, view.unreported) == ((), ("atlas",))
+    (entry,) = console.ask(ListSSHCertificates(), SSHCertificatesView).certificates
+    assert entry.report.state == "unknown"
 
 
 @pytest.mark.long
