@@ -44,13 +44,12 @@ _REFUSALS = (
     errors.ForbiddenError,
     errors.NotAMemberError,
     errors.NotFoundError,  # an older release does not have the route
-    errors.NotPrimaryError,
     errors.RevokedError,
     errors.ThrottledError,
     errors.UnknownKindError,
     errors.UnsupportedVersionError,
 )
-"""The errors with which the primary rejects a forwarded request before it handles it."""
+"""Besides `not_primary`, the errors with which the primary declines to handle a request."""
 
 R = TypeVar("R", bound=Reply)
 
@@ -60,10 +59,13 @@ class _NotForwardedError(Exception):
 
     `reason` completes the sentence "cannot forward the request:", and is empty if there is nowhere
     to forward it. `is_transient` is true during a handover and while this node catches up.
+    `retry_after_ms` is how long the other node expects an election to take.
     """
 
-    def __init__(self, reason: str = "", *, is_transient: bool = False) -> None:
-        self.reason, self.is_transient = reason, is_transient
+    def __init__(
+        self, reason: str = "", *, is_transient: bool = False, retry_after_ms: int = 0
+    ) -> None:
+        self.reason, self.is_transient, self.retry_after_ms = reason, is_transient, retry_after_ms
 
 
 class _OutcomeUnknownError(Exception):
@@ -123,7 +125,7 @@ class ForwardingClient:
                 unknown = str(failure)
             except _NotForwardedError as failure:
                 if not unknown and (not failure.is_transient or boottime_ms() >= deadline_ms):
-                    raise _add_reason(refusal, failure.reason) from None
+                    raise _add_reason(refusal, failure) from None
             if unknown and boottime_ms() >= deadline_ms:
                 raise errors.DeadlineError(
                     unknown,
@@ -152,7 +154,9 @@ class ForwardingClient:
         try:
             return protocol.unwrap_reply(reply, kind)
         except errors.NotPrimaryError as error:
-            raise _NotForwardedError(error.detail, is_transient=True) from None
+            raise _NotForwardedError(
+                error.detail, is_transient=True, retry_after_ms=error.retry_after_ms
+            ) from None
 
     async def _send(
         self, primary: NodeEndpoint, body: wire.ForwardBody, timeout_ms: int
@@ -170,10 +174,15 @@ class ForwardingClient:
             )
         except errors.NotFoundError:
             raise _NotForwardedError(f"{primary.host} runs an older certmesh release") from None
+        except errors.NotPrimaryError as error:
+            raise _NotForwardedError(
+                error.detail, is_transient=True, retry_after_ms=error.retry_after_ms
+            ) from None
         except _REFUSALS as error:
-            is_transient = isinstance(error, errors.NotPrimaryError | errors.BusyError)
+            is_transient = isinstance(error, errors.BusyError)
             raise _NotForwardedError(error.detail, is_transient=is_transient) from None
-        except errors.StorageError:
+        except errors.StorageError as error:
+            error.detail = f"on the primary, {primary.host}: {error.detail}"
             raise
         except errors.MeshError as error:
             raise _OutcomeUnknownError(
@@ -191,12 +200,14 @@ class ForwardingClient:
             await asyncio.sleep(REPLICATION_POLL_S)
 
 
-def _add_reason(refusal: errors.NotPrimaryError, reason: str) -> errors.NotPrimaryError:
-    if not reason:
+def _add_reason(
+    refusal: errors.NotPrimaryError, failure: _NotForwardedError
+) -> errors.NotPrimaryError:
+    if not failure.reason:
         return refusal
     return errors.NotPrimaryError(
-        f"{refusal.detail}, but the request cannot be forwarded: {reason}",
+        f"{refusal.detail}, but the request cannot be forwarded: {failure.reason}",
         hint=refusal.hint,
-        retry_after_ms=refusal.retry_after_ms,
+        retry_after_ms=max(refusal.retry_after_ms, failure.retry_after_ms),
         reason=refusal.reason,
     )

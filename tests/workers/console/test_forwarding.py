@@ -349,6 +349,33 @@ def test_request_that_cannot_be_forwarded_is_refused_and_names_the_primary(
 
 
 @pytest.mark.long
+def test_refusal_passes_on_how_long_the_election_takes(mesh: InProcessMesh) -> None:
+    """The CLI waits only if the error has a delay. A restarted primary knows it first."""
+    console = Console(mesh, "birch")
+
+    def refuse() -> None:
+        console.relay.before = refuse
+        raise errors.NotPrimaryError("no primary yet", retry_after_ms=20_000)
+
+    console.relay.before = refuse
+    with pytest.raises(errors.NotPrimaryError) as refusal:
+        console.ask(INVITE, InviteView)
+    assert refusal.value.retry_after_ms == 20_000
+
+
+@pytest.mark.long
+def test_storage_error_of_the_primary_names_it(mesh: InProcessMesh) -> None:
+    def fail() -> None:
+        raise errors.StorageError("the disk is full")
+
+    console = Console(mesh, "birch")
+    console.relay.before = fail
+    with pytest.raises(errors.StorageError) as failure:
+        console.ask(INVITE, InviteView)
+    assert "atlas" in failure.value.detail
+
+
+@pytest.mark.long
 def test_standby_that_cannot_replicate_a_token_revocation_forwards_no_change(
     mesh: InProcessMesh,
 ) -> None:
