@@ -13,6 +13,7 @@ from broker.pki.chain import parse_der_certificate
 from broker.pki.external_constraints import ExternalChain
 from broker.pki.external_root import has_path_length_constraint
 from broker.units import UnixSeconds
+from broker.wire.problems import Problem, ProblemCode
 
 MIN_CAPPED_LIFETIME_S = 30 * 86_400
 """Leaf certificates are shortened to expire with the cross-signature, but never below this."""
@@ -53,14 +54,17 @@ def get_signer_and_expiry(authority: AuthorityState, pin: str) -> tuple[str, Uni
 
 def list_chain_compatibility_warnings(
     authority: AuthorityState, mesh: MeshRow, vault: StoredCA
-) -> tuple[str, ...]:
+) -> tuple[Problem, ...]:
     """Return a warning for each kind of client that will reject the mesh's certificates."""
     warnings = []
     root, issuing = parse_der_certificate(vault.root), parse_der_certificate(vault.issuing)
     if has_critical_name_constraints(root) and not has_critical_name_constraints(issuing):
         warnings.append(
-            "the root's name constraints are still critical, so Mbed TLS cannot load it; to "
-            "replace it: certmesh ca rollover start"
+            Problem(
+                ProblemCode.CA_CONSTRAINTS_CRITICAL,
+                "the root's name constraints are still critical, so Mbed TLS cannot load it; to "
+                "replace it: certmesh ca rollover start",
+            )
         )
     if chain := find_last_expiring_external_chain(authority):
         allowed = (*mesh.policy.names, *mesh.policy.networks)
@@ -71,7 +75,7 @@ def list_chain_compatibility_warnings(
 
 def list_external_name_constraint_warnings(
     authority: AuthorityState, names: Iterable[str]
-) -> tuple[str, ...]:
+) -> tuple[Problem, ...]:
     """Return a warning if an external root's name constraints exclude one of these names."""
     chain = find_last_expiring_external_chain(authority)
     if chain is None:

@@ -15,8 +15,10 @@ from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import MemberRow, MeshRow
 from broker.policy.names import is_permitted_san, make_host_domain_name
+from broker.text import abbreviate_list
 from broker.wire.facts import MemberRenamed
 from broker.wire.hostname import SANS_MAX
+from broker.wire.problems import Problem, ProblemCode
 
 SKIPPED_SHOWN = 5
 
@@ -27,13 +29,13 @@ class Plan(msgspec.Struct, frozen=True):
     changes: tuple[tuple[MemberRow, tuple[str, ...]], ...] = ()
     skipped: tuple[str, ...] = ()
 
-    def iter_warnings(self) -> Iterator[str]:
+    def iter_warnings(self) -> Iterator[Problem]:
         if self.skipped:
-            more = len(self.skipped) - SKIPPED_SHOWN
-            names = ", ".join(self.skipped[:SKIPPED_SHOWN]) + f" and {more} more" * (more > 0)
-            yield (
+            names = abbreviate_list(self.skipped, SKIPPED_SHOWN)
+            yield Problem(
+                ProblemCode.POLICY_NAMES_SKIPPED,
                 f"not added, because another holder has the name or the certificate is full: "
-                f"{names}; to add one later: certmesh member names HOST --add NAME"
+                f"{names}; to add one later: certmesh member names HOST --add NAME",
             )
 
 

@@ -4,7 +4,7 @@ A mesh of 100,000 members cannot be checked in one iteration of the event loop. 
 runs in bounded steps, and the loop handles other requests in between.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 from msgspec.structs import replace
@@ -24,12 +24,14 @@ from broker.pki.profile import read_issuer_constraints
 from broker.policy import renewal_schedule, rules
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.text import TEXT_LENGTH_MAX
 from broker.units import UnixSeconds
 from broker.wire.codec import convert_error_to_reply
 from broker.wire.facts import PolicyChanged
 from broker.wire.ids import Service
 from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
 from broker.wire.policy import GetPolicy, Policy, PolicyView, PolicyViolationEntry, SetPolicy
+from broker.wire.problems import Problem, ProblemCode, list_texts
 from broker.wire.profiles import PROFILES
 
 MEMBERS_PER_STEP = 200
@@ -261,7 +263,7 @@ def set_policy(
             journal_policy_change(final_batch, mesh.policy, new_policy, request.operator)
             host_domain.apply_plan(authority, final_batch, plan, request.operator)
         view = _build_policy_view(authority, caller.now, mesh, scan, changed)
-        return replace(view, warnings=(*view.warnings, *(t[:1024] for t in plan.iter_warnings())))
+        return _with_warnings(view, (*view.problems, *plan.iter_warnings()))
 
     return scan_for_policy_violations(
         authority,
@@ -307,11 +309,11 @@ def _build_policy_view(
     )
     warnings = (
         *rules.list_risky_policy_warnings(scan.policy, bounds, now),
-        *([attempts] if attempts else []),
+        *([Problem(ProblemCode.POLICY_FEW_ATTEMPTS, attempts)] if attempts else []),
         *_node_warnings(authority, mesh, scan.policy),
         *build_crl_url_change_warning(authority, mesh.policy, scan.policy, now),
     )
-    return PolicyView(
+    view = PolicyView(
         policy=scan.policy,
         permitted_names=format_permitted_domains(bounds),
         permitted_networks=bounds.networks,
@@ -319,50 +321,63 @@ def _build_policy_view(
         changed=changed,
         outside=scan.violations,
         outside_total=scan.total,
-        warnings=tuple(text[:1024] for text in warnings),
     )
+    return _with_warnings(view, warnings)
+
+
+def _with_warnings(view: PolicyView, warnings: Iterable[Problem]) -> PolicyView:
+    problems = tuple(replace(each, text=each.text[:TEXT_LENGTH_MAX]) for each in warnings)
+    return replace(view, warnings=list_texts(problems), problems=problems)
 
 
 def build_crl_url_change_warning(
     authority: AuthorityState, old: Policy, new: Policy, now: UnixSeconds
-) -> tuple[str, ...]:
+) -> tuple[Problem, ...]:
     """If the CRL URL changes, return a warning that says how long the old one is needed."""
     if old.crl_url in {"", new.crl_url}:
         return ()
     prefix = f"{old.crl_url}{CRL_PATH}".encode()
     until = authority.ledger.find_last_expiry_of_certs_containing_bytes(prefix, now)
     text = f"keep serving {old.crl_url}: certificates that name it are valid until "
-    return (text + format_date(until),) if until else ()
+    return (Problem(ProblemCode.CRL_OLD_URL_NEEDED, text + format_date(until)),) if until else ()
 
 
-def _node_warnings(authority: AuthorityState, mesh: MeshRow, policy: Policy) -> Iterator[str]:
+def _node_warnings(authority: AuthorityState, mesh: MeshRow, policy: Policy) -> Iterator[Problem]:
     """Yield a warning for each mismatch between the policy and this node's configuration."""
     vault = authority.keys.vault
     if vault is not None and not policy.unattended:
         slots = [slot for slot in vault.sealed.slots if slot.kind in UNATTENDED_SLOT_KINDS]
         for slot in slots:
-            yield (
+            yield Problem(
+                ProblemCode.POLICY_UNATTENDED_SLOT,
                 f"{authority.node.host} still unlocks the CA unattended with a {slot.kind} slot: "
-                f"certmesh ca slot remove {slot.slot_id}"
+                f"certmesh ca slot remove {slot.slot_id}",
             )
     if policy.approval and authority.settings.approval.decider == "deny":
-        yield (
+        yield Problem(
+            ProblemCode.POLICY_APPROVAL_DENIED,
             f"TOTP enrollments require approval, but {authority.node.host} denies them all: set "
-            '[approval] decider = "queue" in its settings and restart it'
+            '[approval] decider = "queue" in its settings and restart it',
         )
     if policy.approval != mesh.approval and not policy.approval and mesh.enrollment_open:
-        yield "enrollment is open and requires no approval: a TOTP code alone enrolls a host"
+        yield Problem(
+            ProblemCode.POLICY_NO_APPROVAL,
+            "enrollment is open and requires no approval: a TOTP code alone enrolls a host",
+        )
     profile = PROFILES[policy.profile]
     if policy.profile != mesh.policy.profile and profile.enrollment_open != mesh.enrollment_open:
         verb = "open" if profile.enrollment_open else "close"
         default_state = "open" if profile.enrollment_open else "closed"
-        yield (
+        yield Problem(
+            ProblemCode.POLICY_ENROLLMENT_DIFFERS,
             f"profile {policy.profile} expects enrollment to be {default_state}: "
-            f"certmesh enrollment {verb}"
+            f"certmesh enrollment {verb}",
         )
     for holder in authority.ledger.list_ca_key_holders():
         if rules.find_disallowed_sans(policy, mesh.domain, holder.sans):
-            yield (
+            yield Problem(
+                ProblemCode.POLICY_HOLDER_EXCLUDED,
                 f"{holder.host} holds the CA key but could not renew its certificate under this "
-                "policy"
+                "policy",
+                holder.host,
             )

@@ -48,7 +48,7 @@ from broker.wire.events import CALockStateChanged, WorkAvailable
 from broker.wire.facts import AuthorityLocked, AuthorityUnlocked, AuthorityUnlockFailed
 from broker.wire.ids import Count, Service, Text
 from broker.wire.key_slots import UNATTENDED_SLOT_KINDS, SlotKind, UnlockWithTOTP
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Problem, ProblemCode, list_texts
 
 
 def load_unlocked_keys(
@@ -255,6 +255,7 @@ def build_ca_info_view(authority: AuthorityState) -> CAInfoView:
     outside_root, outside_until = cross_certificate_status.get_signer_and_expiry(
         authority, mesh.pin
     )
+    problems = cross_certificate_status.list_chain_compatibility_warnings(authority, mesh, vault)
     return CAInfoView(
         state=authority.keys.state,
         mesh_name=mesh.name,
@@ -281,7 +282,8 @@ def build_ca_info_view(authority: AuthorityState) -> CAInfoView:
         outside_until=outside_until,
         critical_constraints=has_critical_name_constraints(parse_der_certificate(vault.issuing)),
         crl_url=bounds.crl_url,
-        warnings=cross_certificate_status.list_chain_compatibility_warnings(authority, mesh, vault),
+        warnings=list_texts(problems),
+        problems=problems,
         root_constraints=list_permitted_subtrees(parse_der_certificate(vault.root)),
     )
 

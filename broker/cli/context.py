@@ -2,11 +2,12 @@
 
 import os
 import sys
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -52,6 +53,8 @@ class CLIContext:
     tolerates_invalid_settings: bool = False
     settings_error: SettingsError | None = None
     """Set once the command has gone on despite an error in the settings file."""
+    _problems: list[dict[str, str]] = field(default_factory=list)
+    _held_json: list[tuple[str, Mapping[str, Any]]] = field(default_factory=list)
 
     @property
     def operator(self) -> str:
@@ -63,7 +66,7 @@ class CLIContext:
     @property
     def screen(self) -> Screen:
         """The output writer, configured by `--json`, `--quiet` and `--color`."""
-        return Screen(json=self.json, quiet=self.quiet, color=self.color)
+        return Screen(self.json, self.quiet, self.color, self._problems, self._held_json)
 
     @property
     def is_interactive(self) -> bool:
@@ -114,6 +117,7 @@ class CLIContext:
         """
         from broker.cli.settings_backup import load_valid_part_of_settings  # noqa: PLC0415 (help needs no msgspec)
         from broker.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
+        from broker.wire.problems import ProblemCode  # noqa: PLC0415 (help needs no msgspec)
 
         settings = load_valid_part_of_settings(self.settings_file)
         if not resolve_node_paths(self.settings_file, settings).membership.exists():
@@ -121,7 +125,8 @@ class CLIContext:
         if self.settings_error is None:
             self.settings_error = error
             self.screen.warn(
-                f"{error.detail}; the node cannot start or restart like this: {error.hint}"
+                ProblemCode.SETTINGS_INVALID,
+                f"{error.detail}; the node cannot start or restart like this: {error.hint}",
             )
         return settings
 

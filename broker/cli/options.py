@@ -195,7 +195,10 @@ class CommandWithGlobalOptions(click.Command):
                 if self._as_owner
                 else nullcontext()
             ):
-                return super().invoke(ctx)
+                try:
+                    return super().invoke(ctx)
+                finally:
+                    cli.screen.print_held_json()
         except MeshError as error:
             return print_error_and_get_exit_status(ctx.command_path, error, as_json=cli.json)
 

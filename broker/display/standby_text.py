@@ -1,11 +1,12 @@
 """Format the state of the primary and the standbys for display. No I/O."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from broker.display import vocabulary
 from broker.display.duration import format_age, format_duration
 from broker.units import UnixSeconds
 from broker.wire.failover import StandbyListEntry, StandbyListView, get_state_code
+from broker.wire.problems import Problem, ProblemCode
 from broker.wire.sharing import FailoverGap
 
 UNRESTRICTED_POWERS = frozenset({"", "full"})
@@ -163,22 +164,25 @@ def get_silence_warning_threshold_ms(tick_ms: int) -> int:
 
 def collect_failover_warnings(
     view: StandbyListView, tick_ms: int, confirm_command: str
-) -> tuple[str, ...]:
-    """Return the warnings about failover readiness, most severe first."""
-    warnings = []
+) -> Iterator[Problem]:
+    """Yield the warnings about failover readiness, most severe first."""
     if view.silent_ms >= get_silence_warning_threshold_ms(tick_ms):
-        warnings.append(
-            f"primary {view.primary or '?'} has been silent for "
-            f"{format_duration(view.silent_ms / SECOND_MS)}"
-        )
+        silence = format_duration(view.silent_ms / SECOND_MS)
+        text = f"primary {view.primary or '?'} has been silent for {silence}"
+        yield Problem(ProblemCode.PRIMARY_SILENT, text)
     if view.withheld:
-        warnings.append(f"{view.host} is blocked from taking over: {view.withheld}")
-    restrictions = describe_primary_restrictions(view, confirm_command)
-    warnings += [restrictions] if restrictions else []
-    warnings += map(format_unready, list_unready_standbys(view.lines))
-    warnings += filter(None, map(describe_cut_off_members, view.lines))
-    warnings += (text for holder in view.lines for text in list_gap_warnings(holder))
-    return tuple(warnings)
+        text = f"{view.host} is blocked from taking over: {view.withheld}"
+        yield Problem(ProblemCode.STANDBY_BLOCKED, text)
+    if text := describe_primary_restrictions(view, confirm_command):
+        yield Problem(ProblemCode.PRIMARY_RESTRICTED, text)
+    for holder in list_unready_standbys(view.lines):
+        yield Problem(ProblemCode.STANDBY_NOT_READY, format_unready(holder), holder.host)
+    for holder in view.lines:
+        if text := describe_cut_off_members(holder):
+            yield Problem(ProblemCode.STANDBY_MISSED_BY_MEMBERS, text, holder.host)
+    for holder in view.lines:
+        for text in list_gap_warnings(holder):
+            yield Problem(ProblemCode.STANDBY_INCOMPLETE, text, holder.host)
 
 
 def list_higher_ranked_offline(

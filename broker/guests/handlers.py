@@ -30,6 +30,7 @@ from broker.wire.facts import AccountDeactivated, GuestRevoked
 from broker.wire.facts_revocation import is_key_compromise
 from broker.wire.ids import Service
 from broker.wire.inventory import get_renewal_method
+from broker.wire.problems import list_texts
 
 PAGE_MAX = 500
 CERTIFICATES_MAX = 50
@@ -135,6 +136,11 @@ def sign_guest_csr(
         csr, guest.names, request.way, operator=request.operator, is_new_guest=existing is None
     )
     issued = issue_guest_certificate(guests, batch, caller, guest, order)
+    problems = (
+        list_external_name_constraint_warnings(guests.authority, guest.names)
+        if guest.use == "server"
+        else ()
+    )
     return wire.GuestCertificateIssued(
         build_guest_list_entry(guests, guest, caller.now),
         issued,
@@ -142,9 +148,8 @@ def sign_guest_csr(
         ignored=csr.fields.list_ignored_csr_fields(guest.names)
         if csr.fields and request.way == "csr"
         else (),
-        warnings=list_external_name_constraint_warnings(guests.authority, guest.names)
-        if guest.use == "server"
-        else (),
+        warnings=list_texts(problems),
+        problems=problems,
     )
 
 

@@ -54,6 +54,7 @@ from broker.wire.authority import CreateMeshParams, CreateMeshResult
 from broker.wire.facts import MemberJoined, MeshCreated, RootCrossSigned
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.policy import Policy, normalize_crl_url
+from broker.wire.problems import Problem, ProblemCode, list_texts
 
 PASSPHRASE_LENGTH_MIN = 12
 TOTP_SECRET_BYTES = 20
@@ -136,9 +137,9 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         external_chain, request.outside_key, authority
     )
     cross_warnings = [
-        text
+        problem
         for fact in cross_facts
-        for text in _check_external_chain(fact, authority, request, now, paths)
+        for problem in _check_external_chain(fact, authority, request, now, paths)
     ]
     totp, recovery = os.urandom(TOTP_SECRET_BYTES), os.urandom(recovery_kit.RECOVERY_BYTES)
     _write_ca_key_directory(settings, paths, authority, mesh_id, totp, request, recovery)
@@ -179,6 +180,13 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
             primary=endpoint,
         ),
     )
+    problems = (
+        *_collect_policy_warnings(settings, request),
+        *external_root.list_tls_client_compatibility_warnings(
+            names, signs=bool(request.outside_key)
+        ),
+        *cross_warnings,
+    )
     return CreateMeshResult(
         mesh_id=mesh_id,
         name=request.name,
@@ -188,13 +196,8 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         totp_uri=build_otpauth_uri(totp, f"{request.name} {format_datetime(wall_clock_s())}"),
         totp_key=format_totp_key(totp),
         recovery=recovery_kit.format_recovery_secret(recovery),
-        warnings=(
-            *_collect_policy_warnings(settings, request),
-            *external_root.list_tls_client_compatibility_warnings(
-                names, signs=bool(request.outside_key)
-            ),
-            *cross_warnings,
-        ),
+        warnings=list_texts(problems),
+        problems=problems,
         permitted_names=request.policy.names,
         permitted_networks=request.policy.networks,
         host_domain=request.policy.host_domain,
@@ -228,7 +231,7 @@ def _build_external_root_journal_records(
 
 def _check_external_chain(
     fact: RootCrossSigned, ca: CreatedAuthority, request: CreateMeshParams, now: int, paths: Paths
-) -> Iterator[str]:
+) -> Iterator[Problem]:
     """Reject a chain that no client would accept, and return warnings about partial failures."""
     issuer = Issuer.open(root=ca.root, issuing=ca.issuing, issuing_key=ca.issuing_key)
     policy, domain = request.policy, make_mesh_internal_domain(request.name)
@@ -237,14 +240,15 @@ def _check_external_chain(
     return chain.iter_warnings((*policy.names, *policy.networks), domain, ca.issuing)
 
 
-def _collect_policy_warnings(settings: Settings, request: CreateMeshParams) -> tuple[str, ...]:
+def _collect_policy_warnings(settings: Settings, request: CreateMeshParams) -> tuple[Problem, ...]:
     """Return warnings about a valid policy that the operator should see before any host joins."""
     every_ms = settings.renewal.attempt_every.ms
-    warnings = (
-        ca_outage_budget.suggest_settings(request.policy),
-        renewal_schedule.suggest_fix_for_few_attempts(request.policy, every_ms),
-    )
-    return tuple(text for text in warnings if text)
+    attempts = renewal_schedule.suggest_fix_for_few_attempts(request.policy, every_ms)
+    advice = {
+        ProblemCode.OUTAGE_AT_RISK: ca_outage_budget.suggest_settings(request.policy),
+        ProblemCode.POLICY_FEW_ATTEMPTS: attempts,
+    }
+    return tuple(Problem(code, text) for code, text in advice.items() if text)
 
 
 def _build_first_node_sans(

@@ -17,6 +17,7 @@ from broker.pki.chain import compute_key_identifier, encode_public_key_info, par
 from broker.pki.profile import Network
 from broker.text import TEXT_LENGTH_MAX
 from broker.wire.hostname import is_dns_name
+from broker.wire.problems import Problem, ProblemCode
 
 NAMES_LISTED_MAX = 8
 SUBJECT_LENGTH_MAX = 200
@@ -77,7 +78,7 @@ class ExternalChain:
 
     def describe_name_constraint_violations(
         self, names: Iterable[str], certificates: str
-    ) -> tuple[str, ...]:
+    ) -> tuple[Problem, ...]:
         """Return a warning if this chain's name constraints exclude any of `names`.
 
         `certificates` is the warning's phrase for the certificates that clients will reject.
@@ -91,9 +92,11 @@ class ExternalChain:
             f"devices that trust only {self.name} will reject {certificates}, because its name "
             f"constraints do not cover {listed}{more} (docs/moving.md)"
         )
-        return (text[:TEXT_LENGTH_MAX],)
+        return (Problem(ProblemCode.CROSS_SIGNATURE_NAMES_EXCLUDED, text[:TEXT_LENGTH_MAX]),)
 
-    def iter_warnings(self, allowed: Iterable[str], domain: str, issuing: bytes) -> Iterator[str]:
+    def iter_warnings(
+        self, allowed: Iterable[str], domain: str, issuing: bytes
+    ) -> Iterator[Problem]:
         """Yield a warning for each kind of client that will reject this chain.
 
         Args:
@@ -105,9 +108,10 @@ class ExternalChain:
         affected = "some certificates" + ", including every member's own" * affects_members
         yield from self.describe_name_constraint_violations(allowed, affected)
         if len(self._served) > 1:
-            yield (
+            yield Problem(
+                ProblemCode.CROSS_SIGNATURE_ROOT_NEEDED,
                 "GnuTLS clients that trust only this mesh's own root reject the cross-signed "
-                f"chain: keep {self.name} on them, or serve the short chain (docs/moving.md)"
+                f"chain: keep {self.name} on them, or serve the short chain (docs/moving.md)",
             )
         current = parse_der_certificate(issuing)
         if any(
@@ -115,10 +119,11 @@ class ExternalChain:
             and get_name_constraints(cert) != get_name_constraints(current)
             for cert in self._shortcuts
         ):
-            yield (
+            yield Problem(
+                ProblemCode.CROSS_SIGNATURE_OLD_CONSTRAINTS,
                 f"the cross-certificate from {self.name} still has the previous name constraints, "
                 "which Go and Mbed TLS clients read: certmesh ca install --root FILE "
-                "--root-key FILE"
+                "--root-key FILE",
             )
 
 

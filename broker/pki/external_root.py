@@ -27,6 +27,7 @@ from broker.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certific
 from broker.errors import FileRejectedError
 from broker.pki.chain import STRICT_ERRORS, convert_to_utc_datetime
 from broker.pki.csr import RSA_BITS_MIN
+from broker.wire.problems import Problem, ProblemCode
 
 MESH_CA_DEPTH = 2
 """Number of CAs between an external root and a leaf: the mesh's root and its issuing CA."""
@@ -106,7 +107,7 @@ def get_ca_subjects_for_path_length(chain: Iterable[bytes]) -> RequiredCASubject
 
 def list_tls_client_compatibility_warnings(
     names: RequiredCASubjectNames, *, signs: bool = True
-) -> tuple[str, ...]:
+) -> tuple[Problem, ...]:
     """Return warnings about TLS clients that will reject the cross-signed chain.
 
     `signs` is whether the external root's private key is available. Without that key, certmesh
@@ -118,7 +119,8 @@ def list_tls_client_compatibility_warnings(
     effect = f"{libraries} clients will reject the cross-signed chain"
     if names.issuing is not None:
         effect += ", and Java clients will reject the mesh's own root"
-    return (f"the old root's path length constraint is too small: {effect} (docs/moving.md)",)
+    text = f"the old root's path length constraint is too small: {effect} (docs/moving.md)"
+    return (Problem(ProblemCode.CROSS_SIGNATURE_PATH_LENGTH, text),)
 
 
 def compute_remaining_path_length(chain: Sequence[x509.Certificate]) -> int | None:

@@ -32,6 +32,7 @@ from broker.units import UnixSeconds
 from broker.wire import hostname
 from broker.wire.approval import WITHIN_POLICY_NOTE
 from broker.wire.policy import PATTERNS_MAX, Policy, PolicyPatch, normalize_crl_url
+from broker.wire.problems import Problem, ProblemCode
 from broker.wire.profiles import PROFILES
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -350,35 +351,47 @@ def check_within_constraints(policy: Policy, bounds: IssuerPolicyLimits) -> None
 
 def list_risky_policy_warnings(
     policy: Policy, bounds: IssuerPolicyLimits, now: UnixSeconds
-) -> tuple[str, ...]:
+) -> tuple[Problem, ...]:
     """Return warnings for the operator about a policy that is valid but risky."""
     warnings = []
     names, networks = find_names_outside_constraints(policy, bounds)
     if names or networks:
         warnings.append(
-            f"the issuing certificate does not permit {_format_names(names + networks)}, which "
-            "the policy allows: certmesh ca reissue"
+            Problem(
+                ProblemCode.POLICY_NAMES_NOT_PERMITTED,
+                f"the issuing certificate does not permit {_format_names(names + networks)}, which "
+                "the policy allows: certmesh ca reissue",
+            )
         )
     if policy.crl_url != bounds.crl_url:
         warnings.append(
-            "the issuing certificate does not have this crl_url, which matters to clients that "
-            "check the whole chain, such as Java: certmesh ca reissue"
+            Problem(
+                ProblemCode.POLICY_CRL_URL_MISSING,
+                "the issuing certificate does not have this crl_url, which matters to clients that "
+                "check the whole chain, such as Java: certmesh ca reissue",
+            )
         )
     if advice := ca_outage_budget.suggest_settings(policy):
-        warnings.append(advice)
+        warnings.append(Problem(ProblemCode.OUTAGE_AT_RISK, advice))
     if now + policy.leaf_lifetime_s > bounds.not_after:
         left_s = max(0, bounds.not_after - now)
         warnings.append(
-            f"the issuing certificate expires in {format_duration_floor(left_s)}, so new "
-            "certificates get less than leaf_lifetime "
-            f"({format_duration_floor(policy.leaf_lifetime_s)}): certmesh ca renew"
+            Problem(
+                ProblemCode.CA_EXPIRING,
+                f"the issuing certificate expires in {format_duration_floor(left_s)}, so new "
+                "certificates get less than leaf_lifetime "
+                f"({format_duration_floor(policy.leaf_lifetime_s)}): certmesh ca renew",
+            )
         )
     if policy.expired_grace_s > policy.leaf_lifetime_s:
         warnings.append(
-            "expired_grace lets the key on a lost disk renew for "
-            f"{format_duration_floor(policy.expired_grace_s)} after its certificate expires, "
-            "which is longer than the certificate's lifetime: revoke hosts that are gone "
-            "(certmesh member revoke)"
+            Problem(
+                ProblemCode.POLICY_LONG_GRACE,
+                "expired_grace lets the key on a lost disk renew for "
+                f"{format_duration_floor(policy.expired_grace_s)} after its certificate expires, "
+                "which is longer than the certificate's lifetime: revoke hosts that are gone "
+                "(certmesh member revoke)",
+            )
         )
     return tuple(warnings)
 

@@ -21,6 +21,7 @@ from broker.status.unreadable_ledger_status import build_status_without_ledger
 from broker.units import Millis, UnixSeconds
 from broker.wire import node as wire
 from broker.wire.ids import Service
+from broker.wire.problems import list_texts
 from broker.wire.watchdog import SupervisedProcessEntry
 
 STATUS_MEMBERS_MAX = 500
@@ -129,7 +130,7 @@ def _build_status_view(
         approvals_pending=pending,
         members=members,
         member_count=count,
-        warnings=tuple(problem.text for problem in problems),
+        warnings=list_texts(problems),
         survives_until=survives_until,
         own=own,
         now=caller.now,

@@ -12,6 +12,7 @@ from broker.status.ca_outage_tolerance import build_outage_tolerance_view
 from broker.status.state import CachedOutageTolerance, StatusState
 from broker.units import Millis, UnixSeconds
 from broker.wire.node import NodeView, StatusView
+from broker.wire.problems import list_texts
 
 REFRESH_INTERVAL_MS = 10_000
 
@@ -46,7 +47,7 @@ def build_status_without_ledger(
         approvals_pending=0,
         members=(own,) if own is not None else (),
         member_count=cached.members if cached is not None else 1,
-        warnings=tuple(problem.text for problem in problems),
+        warnings=list_texts(problems),
         survives_until=outage.survives_until if outage is not None else survives_until,
         own=own,
         now=caller.now,

@@ -8,6 +8,7 @@ from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, RedactedRepr, Reply, with_schema_name
 from broker.wire.ids import DER, PEM, CAState, Hex, Host, Term, Text, UnixSeconds
 from broker.wire.policy import Patterns, Policy
+from broker.wire.problems import Problem
 
 UNLOCK_TIMEOUT_MS = 30_000
 PassphraseText = Annotated[str, Meta(min_length=1, max_length=1024)]
@@ -57,6 +58,7 @@ class CreateMeshResult(RedactedRepr, Body, frozen=True):
     permitted_names: tuple[Text, ...] = ()
     permitted_networks: tuple[Text, ...] = ()
     host_domain: Text = ""
+    problems: tuple[Problem, ...] = ()
 
 
 class MeshOptions(Body, frozen=True):
@@ -114,6 +116,7 @@ class CAInfoView(Reply, frozen=True, tag="authority-view"):
     crl_url: Text = ""
     root_constraints: tuple[Text, ...] = ()
     warnings: tuple[Text, ...] = ()
+    problems: tuple[Problem, ...] = ()
 
 
 @endpoint("GET /v1/ca", "Get the CA's certificates and lock state on this node.", scope="read")

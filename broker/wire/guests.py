@@ -7,6 +7,7 @@ from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.ids import DER, Count, Hex, Host, Text, UnixSeconds
+from broker.wire.problems import Problem
 from broker.wire.roster import AuthenticatedPeer
 
 GuestUse = Literal["server", "client"]
@@ -190,6 +191,7 @@ class GuestCertificateIssued(Reply, frozen=True, tag="guest-issued"):
     is_new: bool
     ignored: tuple[Text, ...] = ()
     warnings: tuple[Text, ...] = ()
+    problems: tuple[Problem, ...] = ()
 
 
 class GetGuestCertificateChain(Request, frozen=True, tag="get-guest-chain"):

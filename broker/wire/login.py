@@ -7,6 +7,7 @@ from msgspec import Meta
 from broker.wire import ids, ssh
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request
+from broker.wire.problems import Problem
 from broker.wire.ssh_trust import SSHAnchors
 
 LISTEN_ADDRESS = "127.0.0.1:10000"
@@ -69,6 +70,7 @@ class LoginChanged(Reply, frozen=True, tag="login-changed"):
     changed: bool
     config: LoginConfig | None = None
     warnings: tuple[ids.Text, ...] = ()
+    problems: tuple[Problem, ...] = ()
 
 
 @endpoint("GET /v1/login", "Get the sign-in configuration.", scope="read")

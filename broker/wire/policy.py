@@ -15,6 +15,7 @@ from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, with_schema_name
 from broker.wire.hostname import is_dns_name
 from broker.wire.ids import Count, Hex, Host, Term, Text
+from broker.wire.problems import Problem
 
 SCAN_TIMEOUT_MS = 30_000
 """Checking 100,000 members takes seconds, since the scan yields to other requests."""
@@ -159,3 +160,4 @@ class PolicyView(Reply, frozen=True, tag="policy-view"):
     outside: tuple[PolicyViolationEntry, ...] = ()
     outside_total: Count = 0
     warnings: tuple[Text, ...] = ()
+    problems: tuple[Problem, ...] = ()

@@ -1,9 +1,10 @@
-"""Status warnings and their stable codes.
+"""Warnings and their stable codes.
 
 Code and scripts branch on a problem's `code`, never on its text. Each condition has its own code,
 and a released code is never renamed or reused. The reference lists them with their docstrings.
 """
 
+from collections.abc import Iterable, Sequence
 from enum import StrEnum
 
 from broker.wire import ids
@@ -25,7 +26,14 @@ class Problem(Body, frozen=True):
 
 
 class ProblemCode(StrEnum):
-    """The conditions that `certmesh status` warns about, in alphabetical order."""
+    """The conditions that `certmesh status` or another command warns of, in alphabetical order."""
+
+    ACME_DISABLED = "acme.disabled"
+    """ACME is disabled on this node."""
+    ACME_DNS = "acme.dns"
+    """The CA's name does not resolve to every key holder, or resolves to another host."""
+    ACME_NAME_MISSING = "acme.name_missing"
+    """This node's certificate lacks the name that ACME clients use."""
 
     APPROVAL_PENDING = "approval.pending"
     """Requests are waiting for an operator's approval."""
@@ -34,6 +42,8 @@ class ProblemCode(StrEnum):
 
     BACKUP_FAILED = "backup.failed"
     """The last scheduled backup failed."""
+    BACKUP_FOREIGN_ADDRESS = "backup.foreign_address"
+    """The backup has a listen address that this machine does not have."""
     BACKUP_LACKS_ACTIVE_CA = "backup.lacks_active_ca"
     """No backup of this node contains the active CA."""
     BACKUP_OVERDUE = "backup.overdue"
@@ -48,12 +58,16 @@ class ProblemCode(StrEnum):
     BUNDLE_TOO_LARGE = "bundle.too_large"
     """The trust bundle is nearly too large for members to return it after a restore."""
 
+    CA_CONSTRAINTS_CRITICAL = "ca.constraints_critical"
+    """Mbed TLS cannot load the root, whose name constraints are critical."""
     CA_CREDENTIAL_UNUSABLE = "ca.credential_unusable"
     """The credential file cannot unlock the CA key after a restart."""
     CA_EXPIRED = "ca.expired"
     """The CA certificate has expired."""
     CA_EXPIRING = "ca.expiring"
     """The CA certificate expires soon."""
+    CA_KEY_EXPOSED = "ca.key_exposed"
+    """A revoked host may have a copy of the CA key."""
     CA_LOCKED = "ca.locked"
     """The CA key is locked."""
     CA_ROLLOVER_UNFINISHED = "ca.rollover_unfinished"
@@ -74,17 +88,55 @@ class ProblemCode(StrEnum):
     CERTIFICATE_UNUSABLE = "certificate.unusable"
     """This node has no intact certificate."""
 
+    CHECK_DISABLED = "check.disabled"
+    """A proxy that still uses the revocation check now refuses every request."""
+    CHECK_EXPOSED = "check.exposed"
+    """The revocation check uses plain HTTP on an address other than loopback."""
+    CHECK_OUTDATED = "check.outdated"
+    """A node that runs the revocation check lacks the new CRL, or is offline."""
+
     CLOCK_SKEWED = "clock.skewed"
     """This machine's clock may be wrong."""
+
+    COMMAND_UNDO_FAILED = "command.undo_failed"
+    """A command failed, and could not undo one of its steps."""
+
     CRL_EXPIRING = "crl.expiring"
     """This node's CRL expires soon or has expired."""
+    CRL_OLD_URL_NEEDED = "crl.old_url_needed"
+    """Unexpired certificates still name the previous CRL URL."""
+    CRL_URL_UNUSABLE = "crl.url_unusable"
+    """The CRL URL does not serve this mesh's CRL."""
 
+    CROSS_SIGNATURE_CLIENT_AUTH = "cross_signature.client_auth"
+    """Services that trust the external root accept members as clients."""
     CROSS_SIGNATURE_EXPIRED = "cross_signature.expired"
     """The cross-signature by an external root has expired."""
     CROSS_SIGNATURE_EXPIRING = "cross_signature.expiring"
     """The cross-signature by an external root expires soon."""
+    CROSS_SIGNATURE_NAMES_EXCLUDED = "cross_signature.names_excluded"
+    """The external root's name constraints exclude some names."""
+    CROSS_SIGNATURE_OLD_CONSTRAINTS = "cross_signature.old_constraints"
+    """The cross-certificate has the previous name constraints."""
+    CROSS_SIGNATURE_PATH_LENGTH = "cross_signature.path_length"
+    """The external root's path length constraint is too small."""
     CROSS_SIGNATURE_PENDING = "cross_signature.pending"
     """An external root has not cross-signed the CA yet."""
+    CROSS_SIGNATURE_REPLACED = "cross_signature.replaced"
+    """The cross-signature replaces that of another external root."""
+    CROSS_SIGNATURE_ROOT_NEEDED = "cross_signature.root_needed"
+    """GnuTLS clients need the external root to accept the long chain."""
+
+    DASHBOARD_DISABLED = "dashboard.disabled"
+    """The dashboard is not enabled."""
+
+    DOCTOR_FIX_FAILED = "doctor.fix_failed"
+    """A fix that `doctor --fix` attempted failed."""
+
+    FILE_EXPOSED = "file.exposed"
+    """A file with a secret is or was accessible to other users."""
+    FILE_MALFORMED = "file.malformed"
+    """Programs that use OpenSSL cannot read all of a file."""
 
     GUEST_EXPIRED = "guest.expired"
     """A guest's certificate has expired."""
@@ -92,17 +144,53 @@ class ProblemCode(StrEnum):
     """A guest's certificate expires soon."""
     GUEST_NOT_DEPLOYED = "guest.not_deployed"
     """A guest's probe target serves the wrong certificate."""
+    GUEST_PASSWORD_NOT_ASCII = "guest.password_not_ascii"
+    """Java cannot open the PKCS #12 file with this password."""
+    GUEST_PROBE_FAILED = "guest.probe_failed"
+    """The probe targets of a guest could not be added."""
+
+    HOOK_CANNOT_RUN = "hook.cannot_run"
+    """A hook's program, user or permissions keep it from running."""
+    HOOK_FAILED = "hook.failed"
+    """The last run of a hook failed."""
+    HOOK_IDLE = "hook.idle"
+    """A file in `hooks.d` is never run."""
+    HOOK_NOT_SANDBOXED = "hook.not_sandboxed"
+    """A hook was tested outside the sandbox in which the node runs it."""
+    HOOK_PROBE_CLOSED = "hook.probe_closed"
+    """Nothing listens on a port that a hook is to probe."""
+
+    INIT_KIT_NOT_WRITTEN = "init.kit_not_written"
+    """No recovery kit was written."""
 
     INVITE_EXPIRING = "invite.expiring"
     """A reusable invite expires soon."""
+    INVITE_FILE_UNREADABLE = "invite.file_unreadable"
+    """The invite file of a container cannot be read."""
     INVITE_SPENT = "invite.spent"
     """A reusable invite has no uses left."""
 
+    LEDGER_FAILOVER_POSSIBLE = "ledger.failover_possible"
+    """A standby may take over while the ledger is being migrated."""
     LEDGER_UNWRITABLE = "ledger.unwritable"
     """The ledger cannot be written."""
 
+    LISTENER_DOWN = "listener.down"
+    """Nothing answers on a port that is enabled."""
+
+    LOG_UNREADABLE = "log.unreadable"
+    """The logs cannot be followed."""
+
+    LOGIN_CLOCK_SKEWED = "login.clock_skewed"
+    """The identity provider's clock differs from this machine's."""
+    LOGIN_KEY_REMAINS = "login.key_remains"
+    """A blocked person also has a key from `ssh sign`, which still works."""
+    LOGIN_NO_DEVICE_FLOW = "login.no_device_flow"
+    """The identity provider has no device flow."""
     LOGIN_RESTORED = "login.restored"
     """The sign-in rules date from before a restore or a rollback, and are not confirmed."""
+    LOGIN_ROLES_UNREPORTED = "login.roles_unreported"
+    """Some hosts accept certificates but do not report for which roles."""
 
     MEMBER_CLONED = "member.cloned"
     """Two machines run as one member."""
@@ -119,15 +207,57 @@ class ProblemCode(StrEnum):
     MEMBER_UNKNOWN = "member.unknown"
     """A host has a certificate from this CA but is not in the roster."""
 
+    NODE_BRIDGE_NETWORK = "node.bridge_network"
+    """The container's addresses are unreachable from other hosts."""
     NODE_CLONED = "node.cloned"
     """This node is a copy of another running machine."""
+    NODE_LEAVE_UNREPORTED = "node.leave_unreported"
+    """The CA was not told that this node has left."""
     NODE_REMOVED = "node.removed"
     """This node was removed from the mesh."""
+
+    NOTIFY_NO_EVENTS = "notify.no_events"
+    """No kind of alert is selected, so only tests are sent."""
+    NOTIFY_NOT_SHARED = "notify.not_shared"
+    """Only this node has the notification target, because the CA is locked."""
+    NOTIFY_SUSPICIOUS_TARGET = "notify.suspicious_target"
+    """The URL does not look like one of this kind of target."""
+    NOTIFY_TEST_FAILED = "notify.test_failed"
+    """The test notification was not delivered."""
+
+    OPERATOR_UNNAMED = "operator.unnamed"
+    """No operator name is set, so changes will be refused."""
 
     OUTAGE_AT_RISK = "outage.at_risk"
     """The policy does not guarantee the outage budget."""
     OUTAGE_BUDGET_NOT_MET = "outage.budget_not_met"
     """Some members would not survive a CA outage as long as the budget."""
+
+    POLICY_APPROVAL_DENIED = "policy.approval_denied"
+    """The policy requires approval, but this node denies every request."""
+    POLICY_CRL_URL_MISSING = "policy.crl_url_missing"
+    """The intermediate certificate lacks the policy's CRL URL."""
+    POLICY_ENROLLMENT_DIFFERS = "policy.enrollment_differs"
+    """Enrollment is open or closed, contrary to the new profile."""
+    POLICY_FEW_ATTEMPTS = "policy.few_attempts"
+    """The policy leaves time for only a few renewal attempts."""
+    POLICY_HOLDER_EXCLUDED = "policy.holder_excluded"
+    """A key holder could not renew its certificate under the policy."""
+    POLICY_LONG_GRACE = "policy.long_grace"
+    """The grace period is longer than a certificate's lifetime."""
+    POLICY_NAMES_NOT_PERMITTED = "policy.names_not_permitted"
+    """The intermediate certificate excludes names that the policy allows."""
+    POLICY_NAMES_SKIPPED = "policy.names_skipped"
+    """Some members did not get their name in the new host domain."""
+    POLICY_NO_APPROVAL = "policy.no_approval"
+    """A TOTP code alone enrolls a host."""
+    POLICY_UNATTENDED_SLOT = "policy.unattended_slot"
+    """This node unlocks the CA unattended, which the policy forbids."""
+
+    POLKIT_RULE_FAILED = "polkit.rule_failed"
+    """The polkit rule for a reload could not be written."""
+    POLKIT_RULE_REMAINS = "polkit.rule_remains"
+    """The polkit rule of a removed hook may still exist."""
 
     PRIMARY_RESTRICTED = "primary.restricted"
     """The primary refuses some or all changes."""
@@ -140,6 +270,12 @@ class ProblemCode(StrEnum):
     """A process is not running."""
     PROCESS_ERROR = "process.error"
     """A worker reported an error in its last run."""
+    PROCESS_NOT_CONFIGURED = "process.not_configured"
+    """A custom `supervisord.conf` lacks a process that the settings require."""
+    PROCESS_RESTARTING = "process.restarting"
+    """The processes have not finished restarting with the new settings."""
+    PROCESS_RESUMED = "process.resumed"
+    """supervisord was suspended and has been resumed."""
     PROCESS_UNRESPONSIVE = "process.unresponsive"
     """A worker has missed its heartbeats."""
     PROCESS_VERSION_MISMATCH = "process.version_mismatch"
@@ -165,6 +301,14 @@ class ProblemCode(StrEnum):
     """A service uses an expired certificate."""
     SERVICE_FAILED = "service.failed"
     """The deployment of a service certificate failed."""
+    SERVICE_FILES_ABANDONED = "service.files_abandoned"
+    """Copies of a service certificate are no longer renewed."""
+    SERVICE_FILES_UNREADABLE = "service.files_unreadable"
+    """The service cannot read its certificate files."""
+    SERVICE_KEY_SHARED = "service.key_shared"
+    """The service's key is readable by the node's own group."""
+    SERVICE_PROBLEM = "service.problem"
+    """A service certificate is not issued, installed or served as it should be."""
     SERVICE_STALE = "service.stale"
     """A service does not serve its new certificate."""
     SERVICE_WAITING = "service.waiting"
@@ -172,18 +316,50 @@ class ProblemCode(StrEnum):
 
     SETTINGS_INVALID = "settings.invalid"
     """`certmesh.toml` is invalid."""
+    SETTINGS_OVERRIDDEN = "settings.overridden"
+    """An environment variable or a key holder's own file overrides a setting."""
+    SETTINGS_RESTART_NEEDED = "settings.restart_needed"
+    """A setting takes effect only after a restart."""
+    SETTINGS_RESTORED = "settings.restored"
+    """`certmesh.toml` was empty and has been restored."""
 
+    SSH_ACCESS_CHANGES = "ssh.access_changes"
+    """`ssh enable` changes who can log in, or which hosts and CAs are trusted."""
+    SSH_CA_IN_USE = "ssh.ca_in_use"
+    """Certificates in use were signed by the SSH CA that is being revoked."""
+    SSH_CLIENT_ALGORITHMS = "ssh.client_algorithms"
+    """The SSH client's settings exclude the mesh's host certificates."""
     SSH_HOST_SETUP = "ssh.host_setup"
     """The SSH setup of a host needs attention."""
+    SSH_HOSTS_STRANDED = "ssh.hosts_stranded"
+    """Some hosts trust only the SSH CA that is being revoked."""
+    SSH_KEYS_NOT_REVOKED = "ssh.keys_not_revoked"
+    """The revocation list has no room for the keys."""
+    SSH_LABEL_NOT_REVOKED = "ssh.label_not_revoked"
+    """Only the known keys of a label were revoked."""
+    SSH_LOGIN_BLOCKED = "ssh.login_blocked"
+    """An sshd setting keeps users with a certificate from logging in."""
+    SSH_OTHER_SSHD = "ssh.other_sshd"
+    """Another sshd is neither reloaded nor checked."""
+    SSH_RELOAD_DENIED = "ssh.reload_denied"
+    """The node's user cannot reload sshd."""
+    SSH_SSHD_UNCHECKED = "ssh.sshd_unchecked"
+    """sshd could not be checked or reloaded while SSH was being disabled."""
+    SSH_UNMAINTAINED = "ssh.unmaintained"
+    """OpenSSH trusts the mesh's CA, but nothing updates its revocation lists."""
     SSH_USER_EXPIRING = "ssh.user_expiring"
     """An SSH user certificate expires soon."""
 
+    STANDBY_BLOCKED = "standby.blocked"
+    """This standby may not take over now."""
     STANDBY_CLONED = "standby.cloned"
     """Two machines run as one key holder."""
     STANDBY_INCOMPLETE = "standby.incomplete"
     """A standby could not provide something that the primary provides."""
     STANDBY_LAGGING = "standby.lagging"
     """This standby is too far behind the primary."""
+    STANDBY_MISSED_BY_MEMBERS = "standby.missed_by_members"
+    """Some members cannot reach a standby."""
     STANDBY_NOT_READY = "standby.not_ready"
     """A standby cannot take over now."""
     STANDBY_SILENT = "standby.silent"
@@ -193,3 +369,21 @@ class ProblemCode(StrEnum):
     """There are more warnings than the status lists."""
     STATUS_UNCLASSIFIED = "status.unclassified"
     """The warning comes from a broker of an older release, which sends no code."""
+
+    SYNC_INTERVAL_TOO_LONG = "sync.interval_too_long"
+    """This host's certificate expires before the next run."""
+    SYNC_UNREACHABLE = "sync.unreachable"
+    """No key holder answered."""
+
+    TOTP_REJECTED = "totp.rejected"
+    """The code was wrong, and the command asks again."""
+
+
+def list_texts(problems: Iterable[Problem]) -> tuple[str, ...]:
+    """Return the value of a message's `warnings` field, which is older than `problems`."""
+    return tuple(problem.text for problem in problems)
+
+
+def list_received(problems: Sequence[Problem], warnings: Iterable[str]) -> Sequence[Problem]:
+    """Return a message's `problems`, or its `warnings` if the sender is too old to send codes."""
+    return problems or [Problem(ProblemCode.STATUS_UNCLASSIFIED, text) for text in warnings]

@@ -2,6 +2,8 @@
 
 import msgspec
 
+from broker.wire.problems import Problem
+
 INTERVAL_VARIABLE = "TIMER_INTERVAL_S"
 """The environment variable that tells the heartbeat worker the time until the next run."""
 RUN_VARIABLE = "TIMER_RUN_HOME"
@@ -23,4 +25,4 @@ class SyncResult(msgspec.Struct, frozen=True):
     """Result of a run. `reached` says whether a CA key holder answered."""
 
     reached: bool
-    attention: tuple[str, ...] = ()
+    attention: tuple[Problem, ...] = ()

@@ -3,6 +3,7 @@
 from broker.errors import ConflictError, PeerUnreachableError
 from broker.runtime.paths import Paths
 from broker.wire import login as wire
+from broker.wire.problems import list_texts
 from workers.shared.httpserver import routes
 
 
@@ -23,7 +24,7 @@ def build_login_routes(paths: Paths) -> tuple[routes.Route, ...]:
         change = routes.validate_request(wire.EnableLogin(config, operator))
         answer = await broker.ask(change, wire.LoginChanged)
         return routes.make_json_response(
-            wire.LoginChanged(answer.changed, answer.config, tuple(warnings))
+            wire.LoginChanged(answer.changed, answer.config, list_texts(warnings), tuple(warnings))
         )
 
     return (

@@ -21,6 +21,7 @@ from broker.display.duration import format_duration_floor
 from broker.errors import ConflictError, MalformedMessageError, PeerUnreachableError
 from broker.runtime.paths import Paths
 from broker.wire.login import REDIRECT_URI, LoginConfig
+from broker.wire.problems import Problem, ProblemCode
 from workers.shared.peers import external_post
 from workers.shared.peers.abortable_sockets import OpenSockets
 from workers.shared.peers.threaded_calls import ThreadedCalls
@@ -89,7 +90,7 @@ class Provider:
         """Return the provider's public signing keys, as JWKs."""
         return self._fetch_keys(self._discover())
 
-    def test(self, config: LoginConfig) -> tuple[LoginConfig, list[str]]:
+    def test(self, config: LoginConfig) -> tuple[LoginConfig, list[Problem]]:
         """Test the provider without signing in. Return the config with its scopes, and warnings.
 
         Raises:
@@ -103,13 +104,21 @@ class Provider:
         self._start_authorization(metadata, config)
         warnings = []
         if not metadata.device_authorization_endpoint:
-            warnings.append("the provider has no device flow, so `step` cannot use --console")
+            warnings.append(
+                Problem(
+                    ProblemCode.LOGIN_NO_DEVICE_FLOW,
+                    "the provider has no device flow, so `step` cannot use --console",
+                )
+            )
         with contextlib.suppress(ValueError, OverflowError):
             skew_s = abs(int(parsedate_to_datetime(self._date).timestamp()) - wall_clock_s())
             if skew_s > CLOCK_WARNING_S:
                 warnings.append(
-                    f"the provider's clock differs from this machine's by "
-                    f"{format_duration_floor(skew_s)}, so its tokens may be refused"
+                    Problem(
+                        ProblemCode.LOGIN_CLOCK_SKEWED,
+                        f"the provider's clock differs from this machine's by "
+                        f"{format_duration_floor(skew_s)}, so its tokens may be refused",
+                    )
                 )
         return config, warnings
 

@@ -5,6 +5,7 @@ from urllib.parse import urlsplit
 from broker.cli.context import CLIContext
 from broker.wire.enrollment import CRLS_BYTES_MAX, CACertificatesAndCRLsReply
 from broker.wire.policy import normalize_crl_url
+from broker.wire.problems import ProblemCode
 
 FETCH_TIMEOUT_S = 5
 
@@ -21,8 +22,9 @@ def confirm_crl_url_works(ctx: CLIContext, crl_url: str) -> None:
     if not problem:
         return
     ctx.screen.warn(
+        ProblemCode.CRL_URL_UNUSABLE,
         f"{problem}; clients that check revocation would reject new certificates. To serve the "
-        f"CRL from a node, run there: {ctx.format_command('trust page --enable')}"
+        f"CRL from a node, run there: {ctx.format_command('trust page --enable')}",
     )
     ctx.confirm("Put this URL into certificates anyway?")
 

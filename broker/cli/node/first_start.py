@@ -16,6 +16,7 @@ from broker.clock import boottime_ms
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.signals import StopSignal
+from broker.wire.problems import ProblemCode
 
 INVITE_FILE_VARIABLE = "CERTMESH_INVITE_FILE"
 POLL_INTERVAL_MS = 250
@@ -68,6 +69,9 @@ def _try_join_and_check_if_retryable(ctx: CLIContext, invite_file: Path) -> bool
             command = [sys.executable, "-P", "-m", "broker.cli", "--home", str(ctx.home)]
             done = subprocess.run([*command, "join", "-"], stdin=invite, check=False)  # noqa: S603 (our own interpreter)
     except OSError as error:
-        ctx.screen.warn(f"cannot read {INVITE_FILE_VARIABLE} {invite_file}: {error.strerror}")
+        ctx.screen.warn(
+            ProblemCode.INVITE_FILE_UNREADABLE,
+            f"cannot read {INVITE_FILE_VARIABLE} {invite_file}: {error.strerror}",
+        )
         return True
     return done.returncode in {Exit.UNREACHABLE, Exit.LOCKED, Exit.WAITING, Exit.CONFLICT}

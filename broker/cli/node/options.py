@@ -14,6 +14,7 @@ from broker.cli.node.home import SettingValues, parse_setting_options
 from broker.cli.terminal.arguments import HOST
 from broker.host import container
 from broker.settings.advertised_addresses import WILDCARD_ADDRESSES, join_host_port
+from broker.wire.problems import ProblemCode
 
 ENROLL_PORT = 7642
 MESH_PORT = 7643
@@ -134,7 +135,10 @@ def reject_container_id_as_node_name(settings: SettingValues) -> None:
 def warn_about_bridge_network(ctx: CLIContext) -> None:
     """Warn if this node would advertise the private address of its container."""
     if not ctx.node_option and container.is_on_bridge_network() and not ctx.settings.node.addresses:
-        ctx.screen.warn(f"{container.BRIDGE_NETWORK_WARNING}; {container.BRIDGE_NETWORK_HINT}")
+        ctx.screen.warn(
+            ProblemCode.NODE_BRIDGE_NETWORK,
+            f"{container.BRIDGE_NETWORK_WARNING}; {container.BRIDGE_NETWORK_HINT}",
+        )
 
 
 def derive_node_name_from_hostname() -> str:

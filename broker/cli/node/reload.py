@@ -17,6 +17,7 @@ from broker.units import Millis
 from broker.wire.authority import GetCAInfo
 from broker.wire.ids import Service
 from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
+from broker.wire.problems import ProblemCode
 from broker.wire.sharing import ReloadSettings
 from broker.wire.watchdog import get_service_names_for_process_groups
 
@@ -104,7 +105,10 @@ def apply_reload(ctx: CLIContext, supervisor: Supervisor, plan: ReloadResult) ->
         if program.group in changed_groups and program.service in OPTIONAL_SERVICES:
             restarter.wait_until_program_has_new_pid(msgspec.structs.replace(program, pid=0))
     if has_share_memory_changed(ctx, supervisor):
-        ctx.screen.warn(f"pool.share_memory takes effect after: {ctx.format_command('restart')}")
+        ctx.screen.warn(
+            ProblemCode.SETTINGS_RESTART_NEEDED,
+            f"pool.share_memory takes effect after: {ctx.format_command('restart')}",
+        )
     return ReloadResult(
         remaining, get_service_names_for_process_groups(changed_groups), locks_ca=plan.locks_ca
     )

@@ -27,6 +27,7 @@ from broker.runtime import locks
 from broker.runtime.paths import resolve_node_paths
 from broker.settings import loading
 from broker.settings.sections import Settings
+from broker.wire.problems import ProblemCode
 
 
 class SettingsChange(msgspec.Struct, frozen=True):
@@ -47,7 +48,10 @@ def change_settings(
     """Set each `section.key` to its value, or remove it if that is None. See `edit_settings`."""
     for name in values:
         if (variable := f"CERTMESH_{name.replace('.', '_').upper()}") in os.environ:
-            ctx.screen.warn(f"the environment variable {variable} overrides {name}")
+            ctx.screen.warn(
+                ProblemCode.SETTINGS_OVERRIDDEN,
+                f"the environment variable {variable} overrides {name}",
+            )
     return edit_settings(ctx, lambda text: set_toml_values(text, values), dry_run=dry_run)
 
 
@@ -122,7 +126,10 @@ def print_settings_change_notes(ctx: CLIContext, change: SettingsChange) -> None
             )
     elif change.reload.locks_ca:
         state = "would be locked" if change.reload.dry_run else "is now locked"
-        ctx.screen.warn(f"the CA {state}; to issue certificates: {ctx.format_command('ca unlock')}")
+        ctx.screen.warn(
+            ProblemCode.CA_LOCKED,
+            f"the CA {state}; to issue certificates: {ctx.format_command('ca unlock')}",
+        )
 
 
 def parse_settings_text(text: str, file: Path) -> Settings:

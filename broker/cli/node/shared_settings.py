@@ -19,6 +19,7 @@ from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.errors import DeadlineError, MeshError, NotFoundError, SettingsError
 from broker.settings import loading, shared
 from broker.settings.advertised_addresses import split_host_and_port
+from broker.wire.problems import ProblemCode
 from broker.wire.sharing import (
     FeatureChange,
     GetSharedSettings,
@@ -163,7 +164,10 @@ def share(
     view = poll_until_result_or_timeout(lambda: api.call(ReloadSettings()), timeout_ms)
     assert view is not None
     if poll_until_result_or_timeout(fetch_settled_view, timeout_ms) is None:
-        ctx.screen.warn(f"this node's processes are still restarting: {ctx.format_command('ps')}")
+        ctx.screen.warn(
+            ProblemCode.PROCESS_RESTARTING,
+            f"this node's processes are still restarting: {ctx.format_command('ps')}",
+        )
     ctx.invalidate_settings()
     _warn_about_overrides(ctx, view, (each.feature for each in changes))
     return Outcome(bool(stored.changed) or has_file_changed, is_running=True, holders=view.holders)
@@ -173,7 +177,10 @@ def _edit_own_settings(ctx: CLIContext, values: Mapping[str, object]) -> bool:
     """Edit certmesh.toml without restarting anything, and return whether it changed."""
     for name in values:
         if (variable := f"CERTMESH_{name.replace('.', '_').upper()}") in os.environ:
-            ctx.screen.warn(f"the environment variable {variable} overrides {name}")
+            ctx.screen.warn(
+                ProblemCode.SETTINGS_OVERRIDDEN,
+                f"the environment variable {variable} overrides {name}",
+            )
     text = settings_file.read_settings_text(ctx.settings_file)
     if settings_change.set_toml_values(text, values) == text:
         return False
@@ -190,5 +197,7 @@ def _warn_about_overrides(ctx: CLIContext, view: SharedSettingsView, names: Iter
         key = shared.FEATURES[name].keys[0]
         for host in view.overrides.get(name, ()):
             ctx.screen.warn(
-                f"{host} keeps its own {key}; for it to follow the mesh, repeat this command there"
+                ProblemCode.SETTINGS_OVERRIDDEN,
+                f"{host} keeps its own {key}; for it to follow the mesh, repeat this command there",
+                host,
             )

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from broker.errors import MeshError
+from broker.wire.problems import ProblemCode
 
 
 def _no_op() -> None:
@@ -19,10 +20,12 @@ class UndoableStep(msgspec.Struct, frozen=True):
     undo: Callable[[], object] = _no_op
 
 
-def apply_steps_or_roll_back(steps: Sequence[UndoableStep], warn: Callable[[str], None]) -> None:
+def apply_steps_or_roll_back(
+    steps: Sequence[UndoableStep], warn: Callable[[str, str], None]
+) -> None:
     """Run the steps in order. On an error or interrupt, undo the started ones in reverse.
 
-    `warn` is called with a message for each step that cannot be undone.
+    `warn` is called with a code and a message for each step that cannot be undone.
     """
     started: list[UndoableStep] = []
     try:
@@ -34,5 +37,7 @@ def apply_steps_or_roll_back(steps: Sequence[UndoableStep], warn: Callable[[str]
             try:
                 step.undo()
             except (MeshError, OSError) as error:
-                warn(f"could not undo: {step.description} ({error})")
+                warn(
+                    ProblemCode.COMMAND_UNDO_FAILED, f"could not undo: {step.description} ({error})"
+                )
         raise

@@ -6,6 +6,7 @@ from typing import Any
 from broker.cli.context import CLIContext
 from broker.errors import ConflictError
 from broker.host import openssh
+from broker.wire.problems import ProblemCode
 
 
 def require_disabled(ctx: CLIContext) -> None:
@@ -34,6 +35,7 @@ def warn_if_unmaintained(ctx: CLIContext) -> None:
     """Warn if the settings have lost `ssh.enabled`, as after restoring an older backup."""
     if not ctx.settings.ssh.enabled and openssh.load_ssh_setup_for_node(ctx.home) is not None:
         ctx.screen.warn(
+            ProblemCode.SSH_UNMAINTAINED,
             "OpenSSH trusts the mesh's CA, but ssh.enabled is off and nothing updates its "
-            f"revocation lists; run sudo {ctx.format_command('ssh enable')}, or ssh disable"
+            f"revocation lists; run sudo {ctx.format_command('ssh enable')}, or ssh disable",
         )

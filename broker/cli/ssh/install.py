@@ -35,6 +35,7 @@ from broker.host import openssh, openssh_config, sshd, sshd_usage
 from broker.host.openssh import SSHSetup
 from broker.runtime.files import fsync_directory
 from broker.wire.node import GetNode
+from broker.wire.problems import ProblemCode
 from broker.wire.ssh import GetSSHTrust, SSHTrustView
 from broker.wire.ssh_trust import SSHAnchors, SSHHostReport
 
@@ -250,8 +251,9 @@ def _allow_node_user_to_reload_sshd(ctx: CLIContext, daemon: sshd.Daemon) -> Non
             polkit.install_polkit_rule_for_hook(ctx.home, POLKIT_RULE, grant)
             return
     ctx.screen.warn(
+        ProblemCode.SSH_RELOAD_DENIED,
         f"{user} cannot reload sshd, which OpenSSH 9.8 and later need after each renewal; install "
-        "systemd and polkitd and run this command again, or reload sshd daily from cron"
+        "systemd and polkitd and run this command again, or reload sshd daily from cron",
     )
 
 
@@ -269,7 +271,9 @@ def uninstall(ctx: CLIContext) -> bool:
             try:
                 server.reload_and_verify(found)
             except MeshError as error:
-                ctx.screen.warn(f"{error.detail}; check sshd before you log out")
+                ctx.screen.warn(
+                    ProblemCode.SSH_SSHD_UNCHECKED, f"{error.detail}; check sshd before you log out"
+                )
         principals = openssh.PRINCIPALS_DIR.glob("*")
         anchors = (*principals, openssh.KNOWN_HOSTS, openssh.SETUP_FILE)
         live = (openssh.HOST_CERTIFICATE, openssh.HOST_KRL, openssh.STATUS_FILE, openssh.LOCK_FILE)
@@ -301,6 +305,9 @@ def _inspect_sshd_before_removal(
         for file in list_unloaded_files(found, setup):
             raise ConflictError(f"sshd has not loaded the changes in {file} yet")
     except MeshError as error:
-        ctx.screen.warn(f"{error.detail}; review sshd's configuration and reload it yourself")
+        ctx.screen.warn(
+            ProblemCode.SSH_SSHD_UNCHECKED,
+            f"{error.detail}; review sshd's configuration and reload it yourself",
+        )
         return None
     return found

@@ -12,6 +12,7 @@ from broker.errors import ConflictError, NotFoundError
 from broker.host import openssh, sshd, sshd_usage
 from broker.host.openssh import SSHSetup
 from broker.wire import ssh_formats
+from broker.wire.problems import Problem, ProblemCode
 from broker.wire.ssh import SSHTrustView
 from broker.wire.ssh_trust import SSHAuthority
 
@@ -43,7 +44,7 @@ class Plan(msgspec.Struct, frozen=True):
     known_hosts_files: list[str]
     consequences: list[str]
     unloaded: list[Path]
-    warnings: list[str]
+    warnings: list[Problem]
     client_problem: str
 
 
@@ -68,14 +69,20 @@ def make(request: Request, previous: SSHSetup | None, view: SSHTrustView) -> Pla
     files = config.render_ssh_config_files(setup, known_hosts_files)
     client_options = config.predict_client_options(files[openssh.CLIENT_DROP_IN] or "")
     client.require_drop_in(client_options)
-    unloaded, warnings = list[Path](), list[str]()
+    unloaded, warnings = list[Path](), list[Problem]()
     if found is not None:
         _check_server(found, setup, view)
         server.require_drop_in(found.daemon, setup, files[openssh.SERVER_DROP_IN] or "")
         unloaded = list_unloaded_files(found, previous)
-        warnings += server.iter_login_obstacles(found, setup)
         warnings += (
-            f"another sshd (PID {other.pid}) is neither reloaded nor checked"
+            Problem(ProblemCode.SSH_LOGIN_BLOCKED, text)
+            for text in server.iter_login_obstacles(found, setup)
+        )
+        warnings += (
+            Problem(
+                ProblemCode.SSH_OTHER_SSHD,
+                f"another sshd (PID {other.pid}) is neither reloaded nor checked",
+            )
             for other in sshd.iter_processes()
             if other.pid != found.daemon.pid and other.arguments != found.daemon.arguments
         )

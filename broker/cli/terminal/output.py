@@ -9,7 +9,7 @@ import os
 import shutil
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, TextIO
 
 import click
@@ -20,6 +20,8 @@ from broker.display.formatting import escape_for_terminal
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.text import Text
+
+    from broker.wire.problems import Problem
 
 ColorMode = Literal["auto", "always", "never"]
 
@@ -58,13 +60,30 @@ class Screen:
     json: bool
     quiet: bool
     color: ColorMode
+    problems: list[dict[str, str]] = field(default_factory=list)
+    """The warnings that the next JSON result will list."""
+    held: list[tuple[str, Mapping[str, Any]]] = field(default_factory=list)
+    """The JSON results to print when the command ends."""
 
     def print_json(self, command: str, payload: Mapping[str, Any]) -> None:
-        """Print a command's result as one JSON object.
+        """Print a command's result as one JSON object, with the warnings so far in `problems`.
 
         The output is ASCII, so C1 controls and bidirectional overrides in names stay escaped.
         """
+        listed = payload.get("problems", ())
+        codes = {problem["code"] for problem in listed}
+        if added := [problem for problem in self.problems if problem["code"] not in codes]:
+            payload = {**payload, "problems": [*listed, *added]}
+        self.problems.clear()
         sys.stdout.write(json.dumps({"schema": f"certmesh.{command}/1", **payload}) + "\n")
+
+    def print_json_at_end(self, command: str, payload: Mapping[str, Any]) -> None:
+        """Print the result when the command ends, so that it includes the warnings that follow."""
+        self.held.append((command, payload))
+
+    def print_held_json(self) -> None:
+        while self.held:
+            self.print_json(*self.held.pop(0))
 
     def line(self, text: str = "") -> None:
         """Print one line to stdout, escaping control characters."""
@@ -86,9 +105,21 @@ class Screen:
             sys.stderr.write(escape_for_terminal(text) + "\n")
             sys.stderr.flush()
 
-    def warn(self, text: str) -> None:
-        """Print a warning to stderr, even with `--quiet`."""
+    def warn(self, code: str, text: str, subject: str = "") -> None:
+        """Print a warning to stderr, even with `--quiet`. `code` is a `ProblemCode`."""
+        self.problems.append({"code": code, "text": text, "subject": subject})
         sys.stderr.write(f"warning: {escape_for_terminal(text)}\n")
+
+    def report(self, code: str, text: str, subject: str = "") -> None:
+        """Warn about something in the result. With `--json`, only the result has the warning."""
+        if self.json:
+            self.problems.append({"code": code, "text": text, "subject": subject})
+        else:
+            self.warn(code, text, subject)
+
+    def report_all(self, problems: "Iterable[Problem]") -> None:
+        for problem in problems:
+            self.report(problem.code, problem.text, problem.subject)
 
     def print_label_value_pairs(self, rows: Iterable[tuple[str, str]]) -> None:
         """Print labels and values in two aligned columns."""

@@ -188,7 +188,8 @@ def test_reissue_warns_until_the_intermediates_own_cross_certificate_is_replaced
         for issuing in (ca.issuing, reissued)
     )
     (warning,) = ExternalChain(stale, root).iter_warnings(["*.lan"], "home.lan", reissued)
-    assert "certmesh ca install" in warning
+    assert "certmesh ca install" in warning.text
+    assert warning.code == "cross_signature.old_constraints"
     assert not list(ExternalChain(fresh, root).iter_warnings(["*.lan"], "home.lan", reissued))
     assert b"http://" not in fresh
 

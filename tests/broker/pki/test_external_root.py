@@ -66,7 +66,8 @@ def test_limited_root_path_length_warns_about_incompatible_clients(
     tmp_path: Path, kind: str, who: str
 ) -> None:
     warnings = " ".join(
-        list_tls_client_compatibility_warnings(
+        problem.text
+        for problem in list_tls_client_compatibility_warnings(
             get_ca_subjects_for_path_length((make_external_root(tmp_path, kind).certificate,))
         )
     )

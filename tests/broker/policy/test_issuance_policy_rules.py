@@ -20,6 +20,7 @@ from broker.policy.rules import (
 )
 from broker.units import UnixSeconds
 from broker.wire.policy import Policy, PolicyPatch
+from broker.wire.problems import Problem
 from broker.wire.profiles import PROFILES
 
 DAY_S = 86_400
@@ -220,7 +221,7 @@ def test_policy_within_ca_name_constraints_is_allowed() -> None:
 def test_policy_warns_if_certificates_would_expire_during_the_tolerated_ca_outage() -> None:
     policy = replace(POLICY, leaf_lifetime_s=10 * DAY_S, renew_at=0.667)
     assert list_risky_policy_warnings(policy, BOUNDS, NOW) == (
-        ca_outage_budget.suggest_settings(policy),
+        Problem("outage.at_risk", ca_outage_budget.suggest_settings(policy)),
     )
     assert list_risky_policy_warnings(POLICY, BOUNDS, NOW) == ()
 
@@ -229,7 +230,7 @@ def test_leaf_expiry_is_capped_at_issuing_ca_expiry() -> None:
     assert compute_leaf_not_after(POLICY, NOW, BOUNDS.not_after) == NOW + 30 * DAY_S
     assert compute_leaf_not_after(POLICY, NOW, NOW + 60) == NOW + 60
     warnings = list_risky_policy_warnings(POLICY, rebound(BOUNDS, not_after=NOW + 5 * DAY_S), NOW)
-    assert any("certmesh ca renew" in text for text in warnings)
+    assert any("certmesh ca renew" in problem.text for problem in warnings)
 
 
 def test_expired_issuing_ca_raises_csr_rejected_error() -> None:
@@ -244,8 +245,9 @@ def test_grace_period_longer_than_certificate_lifetime_produces_warning() -> Non
     usual = replace(POLICY, expired_grace_s=POLICY.leaf_lifetime_s)
     assert not list_risky_policy_warnings(usual, BOUNDS, NOW)
     long = replace(POLICY, expired_grace_s=POLICY.leaf_lifetime_s + 1)
-    (warnings,) = list_risky_policy_warnings(long, BOUNDS, NOW)
-    assert "lost disk renew for 30d" in warnings
+    (warning,) = list_risky_policy_warnings(long, BOUNDS, NOW)
+    assert "lost disk renew for 30d" in warning.text
+    assert warning.code == "policy.long_grace"
 
 
 @pytest.mark.parametrize(

@@ -32,10 +32,12 @@ from broker.runtime.main import FOREGROUND, MANAGED, ONCE, run_process
 from broker.runtime.parent_death import die_with_parent
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
+from broker.text import TEXT_LENGTH_MAX
 from broker.wire import timer
 from broker.wire.base import Request
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
+from broker.wire.problems import Problem, ProblemCode
 from broker.wire.roster import GetHeartbeatPlan, HeartbeatPlan
 from broker.wire.signed_statements import SignedStatementGossip
 from workers.shared.supervisord.child import run_in_process
@@ -124,17 +126,23 @@ class TimerMemberRun:
             if not (wait_for_ca and is_withheld and has_time) or number == PASSES_MAX - 1:
                 break
             select.poll().poll(RETRY_DELAY_MS)
-        errors = [sync_error, renewal_error]
+        errors = {ROSTER_SYNC: sync_error, RENEWAL: renewal_error}
         if self._settings.notify.recipients_checksum:
-            errors.append(self._run_once(NOTIFY))
-        return timer.SyncResult(reached, tuple(filter(None, errors if reached else [unreachable])))
+            errors[NOTIFY] = self._run_once(NOTIFY)
+        code = ProblemCode.PROCESS_ERROR if reached else ProblemCode.SYNC_UNREACHABLE
+        problems = (
+            Problem(code, text[:TEXT_LENGTH_MAX], worker)
+            for worker, text in (errors if reached else {"": unreachable}).items()
+            if text
+        )
+        return timer.SyncResult(reached, tuple(problems))
 
     def add_status_warnings(self, result: timer.SyncResult) -> timer.SyncResult:
         """Add the warnings of `certmesh status`."""
         status = self._ask_broker(Service.CONSOLE, GetStatus(limit=1), StatusView)
         if status.node.put_out:  # the CA answered, with a refusal
-            return timer.SyncResult(reached=True, attention=status.warnings)
-        return timer.SyncResult(result.reached, (*result.attention, *status.warnings))
+            return timer.SyncResult(reached=True, attention=status.problems)
+        return timer.SyncResult(result.reached, (*result.attention, *status.problems))
 
     def start_serving(self) -> None:
         """Start the admin API and the workers that its requests need, and wait for the API."""

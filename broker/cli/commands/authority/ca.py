@@ -26,6 +26,7 @@ from broker.wire.authority import (
 )
 from broker.wire.key_slots import UnlockWithTOTP
 from broker.wire.node import GetNode, NodeView
+from broker.wire.problems import list_received
 
 UNLOCK_TIMEOUT_MS = 60_000
 """Argon2id usually takes under a second, but several seconds on a small board under load."""
@@ -55,11 +56,10 @@ def show(ctx: CLIContext, *, pem: bool) -> None:
     node = api.call(GetNode())
     if ctx.json:
         node_fields = {"host": node.host, "role": node.role, "primary": _get_primary_host(node)}
-        ctx.screen.print_json("ca-show", to_json_value(view) | node_fields)
+        ctx.screen.print_json_at_end("ca-show", to_json_value(view) | node_fields)
     else:
         ctx.screen.print_label_value_pairs(_build_ca_summary_rows(view, node))
-        for text in view.warnings:
-            ctx.screen.warn(text)
+    ctx.screen.report_all(list_received(view.problems, view.warnings))
 
 
 def _get_primary_host(node: NodeView) -> str:

@@ -18,6 +18,7 @@ from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdi
 from broker.display.formatting import format_date
 from broker.wire.authority import GetCAInfo, InstallCrossCertificate
 from broker.wire.cross_sign_and_migrate import CrossSignParams, CrossSignResult
+from broker.wire.problems import ProblemCode, list_received
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -114,17 +115,19 @@ def install(
     view = api.call(request)
     if before.outside_until is not None and before.outside_root != view.outside_root:
         ctx.screen.warn(
+            ProblemCode.CROSS_SIGNATURE_REPLACED,
             f'this replaces the cross-signature by "{before.outside_root}": devices that trust '
-            "only that root will reject newly issued certificates"
+            "only that root will reject newly issued certificates",
         )
     if cross_cert_allows_client_auth(request.signed, view.root_pem):
         ctx.screen.warn(
+            ProblemCode.CROSS_SIGNATURE_CLIENT_AUTH,
             f'services that accept any client certificate from "{view.outside_root}", such as '
             "OpenVPN, now accept all members; to prevent this, sign with extendedKeyUsage = "
-            "serverAuth (docs/moving.md)"
+            "serverAuth (docs/moving.md)",
         )
-    for text in view.warnings:
-        ctx.screen.warn(text)
+    for problem in list_received(view.problems, view.warnings):
+        ctx.screen.warn(problem.code, problem.text, problem.subject)
     if ctx.json:
         ctx.screen.print_json("ca-install", to_json_value(view))
         return

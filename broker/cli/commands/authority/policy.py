@@ -9,6 +9,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.display.policy_text import format_policy_items, parse_policy_patch
 from broker.runtime.exit_codes import Exit
 from broker.wire.policy import GetPolicy, PolicyView, SetPolicy
+from broker.wire.problems import list_received
 
 POLICY_CHECK_TIMEOUT_MS = 35_000
 """The node checks a large roster in steps. This exceeds the node's own timeout for that."""
@@ -106,8 +107,7 @@ def _print_violations(ctx: CLIContext, view: PolicyView, verb: str) -> None:
     if view.outside_total > len(view.outside):
         more = view.outside_total - len(view.outside)
         ctx.screen.line(f"out of policy: and {more} more")
-    for warning in view.warnings:
-        ctx.screen.warn(warning)
+    ctx.screen.report_all(list_received(view.problems, view.warnings))
 
 
 def _format_member_count(count: int) -> str:

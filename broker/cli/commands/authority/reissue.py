@@ -10,6 +10,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
 from broker.runtime.exit_codes import Exit
 from broker.wire.authority import CAInfoView, GetCAInfo, ReissueIssuingCertificate
+from broker.wire.problems import ProblemCode, list_received
 
 TIMEOUT_MS = 60_000
 
@@ -67,21 +68,23 @@ def reissue(
     view = api.call(request)
     is_reissued = view.issuing_pem != before.issuing_pem
     if ctx.json:
-        ctx.screen.print_json(
+        ctx.screen.print_json_at_end(
             "ca-reissue", to_json_value(view) | {"reissued": is_reissued, "changed": is_reissued}
         )
-        return Exit.OK
-    ctx.screen.line(
-        "reissued the intermediate CA certificate; the root is unchanged"
-        if is_reissued
-        else "the intermediate CA certificate needed no change"
-    )
-    ctx.screen.print_label_value_pairs(build_ca_name_constraint_rows(view))
-    for text in view.warnings:
-        ctx.screen.warn(text)
+    else:
+        ctx.screen.line(
+            "reissued the intermediate CA certificate; the root is unchanged"
+            if is_reissued
+            else "the intermediate CA certificate needed no change"
+        )
+        ctx.screen.print_label_value_pairs(build_ca_name_constraint_rows(view))
+    ctx.screen.report_all(list_received(view.problems, view.warnings))
     if before.crl_url not in {"", view.crl_url}:
-        ctx.screen.warn(f"keep serving {before.crl_url} until the existing certificates expire")
-    if is_reissued:
+        ctx.screen.report(
+            ProblemCode.CRL_OLD_URL_NEEDED,
+            f"keep serving {before.crl_url} until the existing certificates expire",
+        )
+    if is_reissued and not ctx.json:
         ctx.screen.print_note(
             "members and their services get the new chain automatically, and other guests with "
             "their next certificate; replace any copy of `ca export --bundle`"

@@ -24,6 +24,7 @@ from broker.deploy.service import ServiceCertificateConfig, read_config
 from broker.errors import ConflictError, ForbiddenError, NotFoundError, StorageError
 from broker.host.service_files import SERVICES_DIR, UNCHANGED_ID, resolve_owner_to_uid_and_gid
 from broker.runtime.unsafe_dirs import read_file_in_untrusted_directory
+from broker.wire.problems import ProblemCode
 
 
 def plan(
@@ -217,8 +218,10 @@ def release_all(ctx: CLIContext) -> None:
     for file in sorted(directory.glob("*.json")):
         if (config := read_config(directory, file.stem)) and config.place:
             ctx.screen.warn(
+                ProblemCode.SERVICE_FILES_ABANDONED,
                 f"the files of {config.label} in {config.place}, including its key, are no longer "
-                "renewed; take them out of the service's configuration, and delete them"
+                "renewed; take them out of the service's configuration, and delete them",
+                config.label,
             )
     with run_as_root_if_started_as_root() as is_root:
         if is_root and (helper := root_helper.find(ctx.home)):

@@ -31,6 +31,7 @@ from broker.settings.hooks import RELOAD_EVENTS, HookEvent
 from broker.settings.hooks import get_default_hook_events as usual_events
 from broker.settings.sections import HookSettings, Settings
 from broker.wire.console_api import HookRun, HookRunsView, HooksView, HookTestResult
+from broker.wire.problems import ProblemCode
 
 RENEWAL_MODULE = "workers.renewal"
 EXIT_UNKNOWN_HOOK = 2
@@ -47,24 +48,26 @@ def list_(ctx: CLIContext) -> None:
     """List the hooks in certmesh.toml and hooks.d/."""
     view = ctx.create_api_client().get("/v1/hooks", HooksView)
     if ctx.json:
-        ctx.screen.print_json("hook-list", to_json_value(view))
-        return
-    ctx.screen.print_table(
-        ("NAME", "EVENTS", "TIMEOUT", "USER", "SOURCE", "COMMAND"),
-        [
-            (
-                entry.name,
-                ", ".join(entry.event),
-                format_duration_exact(entry.timeout_ms) if entry.timeout_ms else "-",
-                entry.user or "-",
-                entry.source,
-                " ".join(entry.command),
-            )
-            for entry in view.hooks
-        ],
-    )
+        ctx.screen.print_json_at_end("hook-list", to_json_value(view))
+    else:
+        ctx.screen.print_table(
+            ("NAME", "EVENTS", "TIMEOUT", "USER", "SOURCE", "COMMAND"),
+            [
+                (
+                    entry.name,
+                    ", ".join(entry.event),
+                    format_duration_exact(entry.timeout_ms) if entry.timeout_ms else "-",
+                    entry.user or "-",
+                    entry.source,
+                    " ".join(entry.command),
+                )
+                for entry in view.hooks
+            ],
+        )
     for idle_hook in view.idle:
-        ctx.screen.warn(f"{idle_hook.name} never runs: {idle_hook.why}")
+        ctx.screen.report(
+            ProblemCode.HOOK_IDLE, f"{idle_hook.name} never runs: {idle_hook.why}", idle_hook.name
+        )
 
 
 @hook.command()
@@ -150,7 +153,7 @@ def add(
                 polkit.install_polkit_rule_for_hook(ctx.home, name, grant).description
             )
     except MeshError as error:  # the hook is already saved, so only warn
-        ctx.screen.warn(f"{error.detail}: {error.hint}")
+        ctx.screen.warn(ProblemCode.POLKIT_RULE_FAILED, f"{error.detail}: {error.hint}", name)
     if not dry_run:
         _warn_if_hook_cannot_run(ctx, _get_hook(ctx, name))
     outcome = "added" if previous is None else "updated"
@@ -173,7 +176,11 @@ def _differs_only_in_root_user(ctx: CLIContext, entry: Mapping[str, object]) -> 
 def _warn_if_hook_cannot_run(ctx: CLIContext, hook: HookSettings) -> None:
     unit, is_timer = find_installed_systemd_unit(ctx.home), ctx.paths.timer.exists()
     if problem := hook_problems.find_problem(ctx, ctx.settings, hook, unit, is_timer=is_timer):
-        ctx.screen.warn(f"the hook cannot run: {problem.reason}: {problem.hint}")
+        ctx.screen.warn(
+            ProblemCode.HOOK_CANNOT_RUN,
+            f"the hook cannot run: {problem.reason}: {problem.hint}",
+            hook.name,
+        )
 
 
 def _save_in_settings(text: str, entry: Mapping[str, object], *, replace: bool) -> str:
@@ -206,8 +213,9 @@ def _warn_about_closed_probe_ports(ctx: CLIContext, probes: tuple[str, ...]) -> 
     for probe in probes:
         if not accepts_tcp_connections(endpoint := probe.partition("://")[2]):
             ctx.screen.warn(
+                ProblemCode.HOOK_PROBE_CLOSED,
                 f"nothing is listening on {endpoint} yet; renewals cannot be verified until the "
-                "service runs"
+                "service runs",
             )
 
 
@@ -215,7 +223,11 @@ def _remove_polkit_rule(ctx: CLIContext, hook: HookSettings) -> None:
     is_removed = polkit.remove_polkit_rule_for_hook(ctx.home, hook.name)
     if not is_removed and _needs_polkit_rule(ctx.settings, hook):
         rule = polkit.get_rule_file_path(ctx.home, hook.name)
-        ctx.screen.warn(f"the hook may still have a polkit rule; to remove it: sudo rm -f {rule}")
+        ctx.screen.warn(
+            ProblemCode.POLKIT_RULE_REMAINS,
+            f"the hook may still have a polkit rule; to remove it: sudo rm -f {rule}",
+            hook.name,
+        )
 
 
 @hook.command()
@@ -363,7 +375,10 @@ def _build_sandbox_prefix(ctx: CLIContext, unit: SystemdUnit | None) -> list[str
     with run_as_root_if_started_as_root() as is_root:
         if is_root:
             return sandbox.build_command_prefix(unit)
-    ctx.screen.warn(f"without sudo, this test does not run in the sandbox of {unit.name}")
+    ctx.screen.warn(
+        ProblemCode.HOOK_NOT_SANDBOXED,
+        f"without sudo, this test does not run in the sandbox of {unit.name}",
+    )
     return []
 
 

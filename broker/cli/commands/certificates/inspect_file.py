@@ -13,6 +13,7 @@ from broker.display.duration import format_time_left
 from broker.display.formatting import format_rfc3339, group_digits
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
+from broker.wire.problems import ProblemCode
 
 if TYPE_CHECKING:
     from broker.certfiles.describe import Description
@@ -80,7 +81,10 @@ def _describe(ctx: CLIContext, source: str, password_file: str, now: int) -> "li
         keep_damaged=True,
     )
     if fault := objections.find_in_pem_layout(content):
-        ctx.screen.warn(f"programs that use OpenSSL cannot read all of {name}: {fault}")
+        ctx.screen.warn(
+            ProblemCode.FILE_MALFORMED,
+            f"programs that use OpenSSL cannot read all of {name}: {fault}",
+        )
     return items
 
 

@@ -21,6 +21,7 @@ from broker.runtime.exit_codes import Exit
 from broker.wire import login as wire
 from broker.wire.acme import GetACMEEndpoints
 from broker.wire.base import Body
+from broker.wire.problems import ProblemCode, list_received
 from broker.wire.ssh import NAME_PATTERN
 
 ENABLE_EXAMPLE = "login enable --issuer URL --client-id ID --role GROUP=ROLE"
@@ -112,7 +113,7 @@ def enable(
     setup = _fetch_setup(ctx)
     if ctx.json:
         result = LoginEnabled(answer.changed, is_serving, setup, answer.warnings)
-        ctx.screen.print_json("login-enable", to_json_value(result))
+        ctx.screen.print_json_at_end("login-enable", to_json_value(result))
     else:
         ctx.screen.line(f"sign-in is {'enabled' if answer.changed else 'unchanged'}")
         _print_setup(ctx, setup)
@@ -120,8 +121,8 @@ def enable(
             "keep one key for emergencies, because nobody can sign in while the provider is down: "
             + ctx.format_command("ssh sign LABEL KEY.pub --role ROLE")
         )
-    for warning in answer.warnings:
-        ctx.screen.warn(warning)
+    for problem in list_received(answer.problems, answer.warnings):
+        ctx.screen.warn(problem.code, problem.text, problem.subject)
     return Exit.OK if is_serving else Exit.ATTENTION
 
 
@@ -207,26 +208,27 @@ def list_(ctx: CLIContext) -> None:
         page = api.get(f"/v1/people?after={quote(view.next_after)}", wire.PeopleView)
         view = replace(page, people=view.people + page.people)
     if ctx.json:
-        ctx.screen.print_json("login-list", to_json_value(view))
-        return
-    if view.people:
-        headings = ("PERSON", "STATE", "LAST SIGN-IN", "ROLES", "CAN LOG IN AS")
-        ctx.screen.print_table(headings, (_format_person(one, view) for one in view.people))
+        ctx.screen.print_json_at_end("login-list", to_json_value(view))
     else:
-        ctx.screen.line("nobody has signed in yet")
-    if view.config is None:
-        ctx.screen.print_note(f"sign-in is disabled: {ctx.format_command(ENABLE_EXAMPLE)}")
-    else:
-        ctx.screen.line()
-        rules = (*view.config.groups, *view.config.users)
-        rows = ((rule.name, rule.role, _format_access((rule.role,), view)) for rule in rules)
-        ctx.screen.print_table(("GROUP OR USER", "ROLE", "CAN LOG IN AS"), rows)
+        if view.people:
+            headings = ("PERSON", "STATE", "LAST SIGN-IN", "ROLES", "CAN LOG IN AS")
+            ctx.screen.print_table(headings, (_format_person(one, view) for one in view.people))
+        else:
+            ctx.screen.line("nobody has signed in yet")
+        if view.config is None:
+            ctx.screen.print_note(f"sign-in is disabled: {ctx.format_command(ENABLE_EXAMPLE)}")
+        else:
+            ctx.screen.line()
+            rules = (*view.config.groups, *view.config.users)
+            rows = ((rule.name, rule.role, _format_access((rule.role,), view)) for rule in rules)
+            ctx.screen.print_table(("GROUP OR USER", "ROLE", "CAN LOG IN AS"), rows)
     if view.unreported:
-        ctx.screen.warn(
+        ctx.screen.report(
+            ProblemCode.LOGIN_ROLES_UNREPORTED,
             f"these hosts may accept certificates, but have not reported for which roles: "
-            f"{', '.join(view.unreported)}"
+            f"{', '.join(view.unreported)}",
         )
-    elif not view.access:
+    elif not view.access and not ctx.json:
         command = ctx.format_command("ssh enable --allow ACCOUNT=ROLE")
         ctx.screen.print_note(f"no host reports accepting a role; on each host: sudo {command}")
 
@@ -260,7 +262,7 @@ def block(ctx: CLIContext, *, person: str, force: bool, reason: str, wait: Durat
     answer = api.call(request)
     answer = replace(answer, hosts=ssh_revoke.wait_for_hosts(lambda: api.call(check).hosts, wait))
     if ctx.json:
-        ctx.screen.print_json("login-block", to_json_value(answer))
+        ctx.screen.print_json_at_end("login-block", to_json_value(answer))
     else:
         revoked = format_count(answer.revoked, "certificate")
         ctx.screen.line(
@@ -274,7 +276,9 @@ def block(ctx: CLIContext, *, person: str, force: bool, reason: str, wait: Durat
     if answer.has_ssh_keys:
         command = ctx.format_command(f"ssh revoke {answer.label}")
         ctx.screen.warn(
-            f"{answer.label} also has a key from ssh sign, which still works: {command}"
+            ProblemCode.LOGIN_KEY_REMAINS,
+            f"{answer.label} also has a key from ssh sign, which still works: {command}",
+            answer.label,
         )
     return ssh_revoke.get_exit_status(answer.hosts)
 

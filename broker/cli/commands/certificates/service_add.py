@@ -28,6 +28,7 @@ from broker.wire.guests import (
     KeyType,
 )
 from broker.wire.hostname import normalize_dns_name
+from broker.wire.problems import ProblemCode
 
 WAIT_MS_MAX = 300_000
 _UNIT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.@\\-]{0,254}")
@@ -135,12 +136,12 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
         payload = {"service": config.label, "not_after": format_rfc3339(leaf.not_after)}
         payload |= {"files": report.place, "served": report.state, "setup": setup}
         changed = leaf != before or not previous or _drop_request(previous) != _drop_request(config)
-        ctx.screen.print_json("cert-add", payload | {"changed": changed})
+        ctx.screen.print_json_at_end("cert-add", payload | {"changed": changed})
     else:
         _print_result(ctx, service, config, status, leaf, is_new=leaf != before)
     _warn_about_copies(ctx, config, previous)
     if access_problem := destination.find_access_problem(config):
-        ctx.screen.warn(access_problem)
+        ctx.screen.warn(ProblemCode.SERVICE_FILES_UNREADABLE, access_problem, config.label)
     if setup and report.detail and not ctx.json:
         ctx.screen.print_note(
             f"{preset} does not serve it yet. Paste these lines, then check: "
@@ -148,7 +149,7 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
         )
         ctx.screen.print_multiline(setup)
     elif report.detail:
-        ctx.screen.warn(report.detail)
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, report.detail, config.label)
     return Exit.ATTENTION if report.detail or access_problem else Exit.OK
 
 
@@ -211,7 +212,10 @@ def _update_polkit_rule(
             applied = polkit.install_polkit_rule_for_hook(ctx.home, config.label, grant)
             ctx.screen.print_note(applied.description)
     except MeshError as error:
-        ctx.screen.warn(f"{error.detail}; sudo certmesh cert add --reload UNIT needs no rule")
+        ctx.screen.warn(
+            ProblemCode.POLKIT_RULE_FAILED,
+            f"{error.detail}; sudo certmesh cert add --reload UNIT needs no rule",
+        )
 
 
 def _require_deployed(
@@ -292,14 +296,22 @@ def _warn_about_copies(
     ctx: CLIContext, config: ServiceCertificateConfig, previous: ServiceCertificateConfig | None
 ) -> None:
     if previous is not None and previous.place not in {"", config.place}:
-        ctx.screen.warn(f"the copies in {previous.place}, including the key, are no longer renewed")
+        ctx.screen.warn(
+            ProblemCode.SERVICE_FILES_ABANDONED,
+            f"the copies in {previous.place}, including the key, are no longer renewed",
+            config.label,
+        )
     elif previous is not None and previous.pkcs12 and not config.pkcs12:
         ctx.screen.warn(
+            ProblemCode.SERVICE_FILES_ABANDONED,
             f"{config.place}/{KEYSTORE} is no longer renewed; if the service reads it, repeat this "
-            "command with --pkcs12"
+            "command with --pkcs12",
+            config.label,
         )
     if config.helper and config.group_readable and not config.owner:
         ctx.screen.warn(
+            ProblemCode.SERVICE_KEY_SHARED,
             "the key is readable by the node's own group, which other services may share; to "
-            "give it to this service alone, use --user USER or --user :GROUP"
+            "give it to this service alone, use --user USER or --user :GROUP",
+            config.label,
         )

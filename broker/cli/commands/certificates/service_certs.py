@@ -27,6 +27,7 @@ from broker.runtime.files import ensure_private_directory, write_atomic_keep_gro
 from broker.wire.console_api import CertificateView
 from broker.wire.deployments import judge_report
 from broker.wire.hostname import is_dns_name
+from broker.wire.problems import ProblemCode
 
 REQUEST_TIMEOUT_MS = 30_000
 """The node looks at its service certificates every few seconds."""
@@ -167,7 +168,9 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
     if ctx.json:
         payload = {"host": service.host, "service": label, "dry_run": dry_run}
         payload |= {"before": before.serial, "after": after.serial}
-        ctx.screen.print_json("cert-renew", payload | {"renewed": after.serial != before.serial})
+        ctx.screen.print_json_at_end(
+            "cert-renew", payload | {"renewed": after.serial != before.serial}
+        )
     elif dry_run:
         ctx.screen.line(f"would renew {label} ({short_serial(before.serial)})")
     elif wait:
@@ -176,7 +179,7 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
     else:
         ctx.screen.line(f"requested renewal of {label}")
     if after is not before and after.detail:
-        ctx.screen.warn(after.detail)
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, after.detail, label)
         return Exit.ATTENTION
     return Exit.OK
 
@@ -186,7 +189,7 @@ def print_service_certificates(ctx: CLIContext) -> int:
     services = ServiceFiles.open(ctx, ctx.create_api_client())
     rows = [_build_row(replace(services, label=label)) for label in services.list_labels()]
     if ctx.json:
-        ctx.screen.print_json("cert-list", {"services": rows})
+        ctx.screen.print_json_at_end("cert-list", {"services": rows})
     elif not rows:
         ctx.screen.print_note("no service certificates; to add one: certmesh cert add SERVICE")
     else:
@@ -203,9 +206,11 @@ def print_service_certificates(ctx: CLIContext) -> int:
                 for r in rows
             ],
         )
-        for row in rows:
-            if row["trouble"]:
-                ctx.screen.warn(f"{row['service']}: {row['trouble']}")
+    for row in rows:
+        if row["trouble"]:
+            ctx.screen.report(
+                ProblemCode.SERVICE_PROBLEM, f"{row['service']}: {row['trouble']}", row["service"]
+            )
     return Exit.ATTENTION if any(row["trouble"] for row in rows) else Exit.OK
 
 

@@ -27,6 +27,7 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.files import write_atomic
 from broker.wire import ssh as wire
 from broker.wire import ssh_formats
+from broker.wire.problems import ProblemCode
 
 
 @click.group(
@@ -95,15 +96,19 @@ def list_(ctx: CLIContext) -> int:
             break
     entries.sort(key=lambda entry: (entry.usage, entry.label))
     if ctx.json:
-        ctx.screen.print_json("ssh-list", to_json_value(wire.SSHCertificatesView(tuple(entries))))
+        ctx.screen.print_json_at_end(
+            "ssh-list", to_json_value(wire.SSHCertificatesView(tuple(entries)))
+        )
     elif not entries:
         ctx.screen.print_note("no SSH certificates; start with: sudo certmesh ssh enable")
     else:
         headings = ("TYPE", "NAME", "STATE", "EXPIRES IN", "NAMES OR ROLES", "KEY")
         ctx.screen.print_table(headings, map(_format_row, omit_replaced_revocations(entries)))
-        for entry in entries:
-            if entry.report is not None and entry.report.detail:
-                ctx.screen.warn(f"{entry.label}: {entry.report.detail}")
+    for entry in entries:
+        if entry.report is not None and entry.report.detail:
+            ctx.screen.report(
+                ProblemCode.SSH_HOST_SETUP, f"{entry.label}: {entry.report.detail}", entry.label
+            )
     return Exit.OK
 
 

@@ -17,6 +17,7 @@ from broker.display.duration import Duration
 from broker.display.formatting import format_date
 from broker.runtime.exit_codes import Exit
 from broker.wire import ssh as wire
+from broker.wire.problems import ProblemCode
 
 REASON_OPTION = click.option("--reason", default="", help="Reason to record in the audit log.")
 WAIT_OPTION = click.option(
@@ -67,6 +68,7 @@ def revoke(
     send(dry_run=False)
     answer = replace(wait_for_hosts(lambda: send(dry_run=True), wait), already=plan.already)
     if ctx.json:
+        _report_omissions(ctx, answer, label)
         ctx.screen.print_json("ssh-revoke", to_json_value(answer) | {"changed": not plan.already})
     else:
         _print_revocation(ctx, answer, label, host=host)
@@ -100,6 +102,23 @@ def get_exit_status(answer: wire.SSHRevocationAnswer) -> int:
     return Exit.OK if answer.covers_keys else Exit.ATTENTION
 
 
+def _report_omissions(ctx: CLIContext, answer: wire.SSHRevocationAnswer, label: str) -> None:
+    if not answer.covers_keys:
+        keys = ", ".join(answer.fingerprints)
+        ctx.screen.report(
+            ProblemCode.SSH_KEYS_NOT_REVOKED,
+            f"the revocation list lacks {keys}: {answer.obstacle or 'it is full'}",
+            label,
+        )
+    elif label and not answer.covers_label:
+        why = answer.obstacle or "the list of labels is full"
+        ctx.screen.report(
+            ProblemCode.SSH_LABEL_NOT_REVOKED,
+            f"only the keys that the CA has a record of are revoked: {why}",
+            label,
+        )
+
+
 def _print_revocation(
     ctx: CLIContext, answer: wire.SSHRevocationAnswer, label: str, *, host: bool
 ) -> None:
@@ -111,12 +130,7 @@ def _print_revocation(
         screen.line(f"{verb} every certificate signed for {label} so far")
     for fingerprint in answer.fingerprints if answer.covers_keys else ():
         screen.line(f"{verb} {fingerprint}{f' of {label}' if label else ''}")
-    if not answer.covers_keys:
-        keys = ", ".join(answer.fingerprints)
-        screen.warn(f"the revocation list lacks {keys}: {answer.obstacle or 'it is full'}")
-    elif label and not answer.covers_label:
-        why = answer.obstacle or "the list of labels is full"
-        screen.warn(f"only the keys that the CA has a record of are revoked: {why}")
+    _report_omissions(ctx, answer, label)
     if host:
         screen.print_note("members with SSH enabled refuse this key once they have the revocation")
         return
@@ -171,11 +185,15 @@ def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wai
     answer = send(dry_run=True)
     already = answer.revocation.already
     if answer.holders:
-        ctx.screen.warn(f"the newest certificates of {', '.join(answer.holders)} will be refused")
+        ctx.screen.warn(
+            ProblemCode.SSH_CA_IN_USE,
+            f"the newest certificates of {', '.join(answer.holders)} will be refused",
+        )
     if answer.stranded:
         ctx.screen.warn(
+            ProblemCode.SSH_HOSTS_STRANDED,
             f"no certificate can log in to {', '.join(answer.stranded)} until root runs certmesh "
-            "ssh enable there to trust a new CA; make sure that you have another way in"
+            "ssh enable there to trust a new CA; make sure that you have another way in",
         )
     if not dry_run:
         if not already:

@@ -18,6 +18,7 @@ from broker.host import openssh, sshd
 from broker.host.openssh import SSHSetup
 from broker.runtime.exit_codes import Exit
 from broker.wire import ssh as wire
+from broker.wire.problems import ProblemCode, list_texts
 
 
 def _parse_allowed_roles_by_account(values: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
@@ -82,9 +83,12 @@ def enable(ctx: CLIContext, *, allow: tuple[str, ...], host_key: str, dry_run: b
         planned = replace(planned, setup=install(ctx, planned))
         report = wait_for_report(planned.setup)
     _print_ssh_enable_result(ctx, planned, changed=changed, dry_run=dry_run)
-    for warning in (*planned.warnings, planned.client_problem, report and report.detail):
-        if warning:
-            ctx.screen.warn(warning)
+    for problem in planned.warnings:
+        ctx.screen.warn(problem.code, problem.text)
+    if planned.client_problem:
+        ctx.screen.warn(ProblemCode.SSH_CLIENT_ALGORITHMS, planned.client_problem)
+    if report and report.detail:
+        ctx.screen.warn(ProblemCode.SSH_HOST_SETUP, report.detail)
     return Exit.OK
 
 
@@ -99,7 +103,7 @@ def _confirm(ctx: CLIContext, planned: plan.Plan, *, dry_run: bool) -> None:
     """Say who is affected, and ask. A script needs --yes only to apply other people's changes."""
     consequences = _list_consequences(planned)
     for consequence in consequences:
-        ctx.screen.warn(consequence)
+        ctx.screen.warn(ProblemCode.SSH_ACCESS_CHANGES, consequence)
     must_ask = planned.unloaded or (consequences and ctx.is_interactive)
     if must_ask and not dry_run:
         ctx.confirm("Continue?")
@@ -145,9 +149,9 @@ def _print_ssh_enable_result(
         findings = {
             "endpoints": [endpoint._asdict() for endpoint in endpoints],
             "consequences": _list_consequences(planned),
-            "warnings": [*planned.warnings, *filter(None, [planned.client_problem])],
+            "warnings": [*list_texts(planned.warnings), *filter(None, [planned.client_problem])],
         }
-        ctx.screen.print_json("ssh-enable", fields | keys | findings | {"changed": changed})
+        ctx.screen.print_json_at_end("ssh-enable", fields | keys | findings | {"changed": changed})
         return
     if dry_run:
         for file in files:

@@ -19,6 +19,7 @@ from broker.runtime.exit_codes import Exit
 from broker.settings import advertised_addresses, probe_target
 from broker.settings.validation import is_loopback
 from broker.wire.hostname import is_dns_name
+from broker.wire.problems import ProblemCode
 from broker.wire.revocation_checks import MEMBER_PREFIX, VERDICT_HEADER
 
 DEFAULT_ADDRESS = "127.0.0.1:7649"
@@ -116,7 +117,7 @@ def check(
     sites = ctx.settings.check.sites
     result = TrustCheckResult(address, is_serving, sites, changed, configuration)
     if ctx.json:
-        ctx.screen.print_json("trust-check", to_json_value(result))
+        ctx.screen.print_json_at_end("trust-check", to_json_value(result))
     elif proxy:
         sys.stdout.write(configuration)
         _print_next_steps(ctx, proxy, target, is_restricted=bool(permitted))
@@ -128,7 +129,8 @@ def check(
     # Enabling the check of a stopped node has succeeded; a note says when it takes effect.
     if address and not is_serving and (is_starting or not enable):
         ctx.screen.warn(
-            f"the check is not working on {address}; see {ctx.format_command('doctor')}"
+            ProblemCode.LISTENER_DOWN,
+            f"the check is not working on {address}; see {ctx.format_command('doctor')}",
         )
         return Exit.ATTENTION
     return Exit.OK
@@ -221,9 +223,13 @@ def _print_warnings(ctx: CLIContext, result: TrustCheckResult, *, enable: bool |
         command = ctx.format_command("trust check --enable")
         ctx.screen.print_note(f"the check is off; to turn it on: {command}")
     elif not result.address and result.changed:
-        ctx.screen.warn("a proxy that still asks this node now refuses every request")
+        ctx.screen.warn(
+            ProblemCode.CHECK_DISABLED,
+            "a proxy that still asks this node now refuses every request",
+        )
     elif enable and not is_loopback(advertised_addresses.split_host_and_port(result.address)[0]):
         ctx.screen.warn(
+            ProblemCode.CHECK_EXPOSED,
             f"{result.address} is not a loopback address, and the check uses plain HTTP; anyone "
-            "who can intercept the proxy's connection to it can admit any client"
+            "who can intercept the proxy's connection to it can admit any client",
         )

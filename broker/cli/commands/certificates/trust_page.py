@@ -18,6 +18,7 @@ from broker.errors import ConflictError
 from broker.host.trust_page import DEFAULT_TRUST_PAGE_PORT, get_trust_page_url
 from broker.runtime.exit_codes import Exit
 from broker.settings.advertised_addresses import join_host_port, split_host_and_port
+from broker.wire.problems import ProblemCode
 
 OPEN_TIMEOUT_MS = 5_000
 
@@ -66,7 +67,7 @@ def page(
     if ctx.json:
         result = {"url": url, "serving": is_serving, "pin": root.sha256, "sha1": root.sha1}
         result |= {"other_pins": [other.sha256 for other in others], "changed": change.changed}
-        ctx.screen.print_json("trust-page", result | {"holders": change.holders})
+        ctx.screen.print_json_at_end("trust-page", result | {"holders": change.holders})
     else:
         rows = [("trust page", url or "off")]
         if url and ctx.settings.ocsp.enabled and change.holders:
@@ -88,7 +89,10 @@ def page(
             ctx.screen.print_note(f"to turn it on: {ctx.format_command('trust page --enable')}")
     # Enabling the page of a stopped node has succeeded; the note above says when it takes effect.
     if url and not is_serving and (is_starting or not (enable or port)):
-        ctx.screen.warn(f"nothing is listening on {listen}; see {ctx.format_command('doctor')}")
+        ctx.screen.warn(
+            ProblemCode.LISTENER_DOWN,
+            f"nothing is listening on {listen}; see {ctx.format_command('doctor')}",
+        )
         return Exit.ATTENTION
     return Exit.OK
 

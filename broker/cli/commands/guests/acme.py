@@ -14,6 +14,7 @@ from broker.display.acme_address import DEFAULT_ACME_PORT, get_ca_address, iter_
 from broker.runtime.exit_codes import Exit
 from broker.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
+from broker.wire.problems import ProblemCode
 
 OPEN_TIMEOUT_MS = 10_000
 
@@ -83,7 +84,10 @@ def _wait_until_open(ctx: CLIContext, address: str) -> bool:
         lambda: accepts_tcp_connections(address) or None, OPEN_TIMEOUT_MS
     ):
         return True
-    ctx.screen.warn(f"nothing is listening on {address}; see {ctx.format_command('logs acme')}")
+    ctx.screen.warn(
+        ProblemCode.LISTENER_DOWN,
+        f"nothing is listening on {address}; see {ctx.format_command('logs acme')}",
+    )
     return False
 
 
@@ -126,25 +130,28 @@ def show(ctx: CLIContext) -> None:
             "directory": address.directory_url,
             "records": dict(iter_dns_config_snippets(address)) if address.name else {},
         }
-        ctx.screen.print_json("acme-show", payload)
-        return
-    _print_endpoint_summary(ctx, endpoint)
-    if address.name:
-        ctx.screen.line()
-        ctx.screen.line(f"{address.name} must resolve to every CA node. Add these DNS records:")
-        for server_type, lines in iter_dns_config_snippets(address):
+        ctx.screen.print_json_at_end("acme-show", payload)
+    else:
+        _print_endpoint_summary(ctx, endpoint)
+        if address.name:
             ctx.screen.line()
-            ctx.screen.line(f"# {server_type}")
-            ctx.screen.print_multiline("\n".join(lines))
+            ctx.screen.line(f"{address.name} must resolve to every CA node. Add these DNS records:")
+            for server_type, lines in iter_dns_config_snippets(address):
+                ctx.screen.line()
+                ctx.screen.line(f"# {server_type}")
+                ctx.screen.print_multiline("\n".join(lines))
     if not endpoint.port:
-        ctx.screen.warn(f"to enable ACME: {ctx.format_command('acme enable')}")
-    elif not endpoint.named and not endpoint.url:
-        ctx.screen.warn(
-            f"this node's certificate does not include {address.name or 'the name of the CA'}: "
-            f"{ctx.format_command('cert renew')}"
+        ctx.screen.report(
+            ProblemCode.ACME_DISABLED, f"to enable ACME: {ctx.format_command('acme enable')}"
         )
-    for detail, remedy in find_ca_dns_problems(endpoint):
-        ctx.screen.warn(f"{detail}: {remedy}")
+    elif not endpoint.named and not endpoint.url:
+        ctx.screen.report(
+            ProblemCode.ACME_NAME_MISSING,
+            f"this node's certificate does not include {address.name or 'the name of the CA'}: "
+            f"{ctx.format_command('cert renew')}",
+        )
+    for detail, remedy in () if ctx.json else find_ca_dns_problems(endpoint):
+        ctx.screen.warn(ProblemCode.ACME_DNS, f"{detail}: {remedy}")
 
 
 def _fetch_acme_endpoints(ctx: CLIContext) -> ACMEEndpointsView:

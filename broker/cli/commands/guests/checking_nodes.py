@@ -7,6 +7,7 @@ import msgspec
 from broker.cli.context import CLIContext
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.errors import MeshError
+from broker.wire.problems import ProblemCode
 from broker.wire.revocation_checks import ListCheckingNodes
 
 WAIT_MS = 20_000
@@ -55,6 +56,8 @@ def print_reach(ctx: CLIContext, reach: CheckReach | None) -> None:
     ):
         for host in hosts:
             ctx.screen.warn(
+                ProblemCode.CHECK_OUTDATED,
                 f"{host} {state}, so its proxy may still admit the certificate; run there: "
-                "certmesh doctor"
+                "certmesh doctor",
+                host,
             )

@@ -51,6 +51,7 @@ from broker.wire.guests import (
     KeyType,
     RevokeGuest,
 )
+from broker.wire.problems import Problem, ProblemCode, list_received, list_texts
 from broker.wire.reasons import Reason
 
 OUTPUT_FORMATS: tuple[OutputFormat, ...] = get_args(OutputFormat)
@@ -239,7 +240,9 @@ def make(  # noqa: PLR0913 (one parameter per option)
         else certificate_formats.build_output_files(form, issued, key),
     )
     if not password.isascii():
-        result = replace(result, warnings=(*result.warnings, JAVA_PASSWORD_WARNING))
+        java = Problem(ProblemCode.GUEST_PASSWORD_NOT_ASCII, JAVA_PASSWORD_WARNING)
+        problems = (*list_received(result.problems, result.warnings), java)
+        result = replace(result, warnings=list_texts(problems), problems=problems)
     generated_password = password if form == "p12" and not password_file else ""
     if ctx.json:
         _print_issued_certificate_json(
@@ -271,6 +274,7 @@ def _print_issued_certificate_json(
     }
     notes = {"ignored": result.ignored, "warnings": result.warnings}
     payload |= {field: list(texts) for field, texts in notes.items() if texts}
+    ctx.screen.report_all(list_received(result.problems, result.warnings))
     ctx.screen.print_json(command, payload | ({"password": password} if password else {}))
 
 
@@ -282,8 +286,7 @@ def _print_issued_certificate(
         f"issued a certificate for {result.guest.label} ({names}), valid until "
         f"{format_rfc3339(result.issued.not_after)}"
     )
-    for text in result.warnings:
-        ctx.screen.warn(text)
+    ctx.screen.report_all(list_received(result.problems, result.warnings))
     requested_s = lifetime.s if lifetime else result.guest.lifetime_s
     missing_s = requested_s - (result.issued.not_after - result.issued.not_before)
     if missing_s > LIFETIME_SHORTFALL_NOTICE_S:

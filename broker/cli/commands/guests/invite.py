@@ -22,6 +22,7 @@ from broker.display import acme_client_configs
 from broker.display.acme_address import get_ca_address
 from broker.errors import ConflictError
 from broker.wire.acme import CreateGuestEABCredentials
+from broker.wire.problems import ProblemCode
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -89,6 +90,7 @@ def invite(
     if ctx.json:
         payload = to_json_value(invitation) | {"directory": address.directory_url}
         del payload["door"]
+        _report_if_acme_disabled(ctx, invitation.door.port)
         ctx.screen.print_json("guest-invite", payload)
         return finish()
     if client is not None:
@@ -108,9 +110,7 @@ def invite(
     ctx.screen.print_note(
         f"to revoke this key: {ctx.format_command(f'guest revoke {invitation.label}')}"
     )
-    if not invitation.door.port:
-        command = ctx.format_command("acme enable")
-        ctx.screen.warn(f"ACME is disabled on this node; to enable it: {command}")
+    _report_if_acme_disabled(ctx, invitation.door.port)
     return finish()
 
 
@@ -135,3 +135,11 @@ def _print_acme_client_config(
         ctx.screen.print_note(f"copy it to the client, {action}, then delete both copies")
     if setup.names[0].startswith(f"{acme_client_configs.PLACEHOLDER_LABEL}."):
         ctx.screen.print_note(f"replace {setup.names[0]} with a name that resolves to the client")
+
+
+def _report_if_acme_disabled(ctx: CLIContext, port: int) -> None:
+    if not port:
+        command = ctx.format_command("acme enable")
+        ctx.screen.report(
+            ProblemCode.ACME_DISABLED, f"ACME is disabled on this node; to enable it: {command}"
+        )

@@ -23,6 +23,7 @@ from broker.wire.guests import (
     GuestView,
 )
 from broker.wire.hostname import is_dns_name
+from broker.wire.problems import ProblemCode
 
 CHECK_TIMEOUT_MS = 90_000
 """Enough for eight targets that time out, two at a time."""
@@ -121,7 +122,9 @@ def add_or_suggest_probes(
             ctx.create_api_client().call(ChangeGuestProbes(label, targets))
         except MeshError as error:
             ctx.screen.warn(
-                "; ".join(filter(None, (f"--probe failed: {error.detail}", error.hint)))
+                ProblemCode.GUEST_PROBE_FAILED,
+                "; ".join(filter(None, (f"--probe failed: {error.detail}", error.hint))),
+                label,
             )
             return Exit.ATTENTION
     if ctx.json or not served:

@@ -21,6 +21,7 @@ from broker.wire.enrollment import (
     StartTOTPRotation,
     TOTPRotationView,
 )
+from broker.wire.problems import ProblemCode
 
 MAX_CODE_ATTEMPTS = 3
 CODE_LENGTH_MIN, CODE_LENGTH_MAX = 6, 16
@@ -115,7 +116,7 @@ def _confirm_totp_secret_interactively(ctx: CLIContext, api: APIClient) -> Enrol
         try:
             return _confirm_totp_secret(api, _prompt_for_totp_code())
         except BadCredentialError as error:
-            ctx.screen.warn(f"{error.detail}. {error.hint}")
+            ctx.screen.warn(ProblemCode.TOTP_REJECTED, f"{error.detail}. {error.hint}")
     return _confirm_totp_secret(api, _prompt_for_totp_code())
 
 

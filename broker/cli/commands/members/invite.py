@@ -29,6 +29,7 @@ from broker.wire.enrollment import (
 from broker.wire.invite import USES_MAX, is_pattern
 from broker.wire.node import GetNode
 from broker.wire.policy import PATTERNS_MAX
+from broker.wire.problems import ProblemCode
 
 ID_LENGTH = 64
 """Length of a full invite ID, which is longer than any host name without a dot.
@@ -265,7 +266,8 @@ def _revoke_with_members(ctx: CLIContext, api: APIClient, invite_id: str) -> Inv
     result = api.call(RevokeInviteWithMembers(invite_id))
     if result.key_holders:
         ctx.screen.warn(
+            ProblemCode.CA_KEY_EXPOSED,
             f"{', '.join(result.key_holders)} may have a copy of the CA key; if it is not in safe "
-            f"hands, replace the CA: {ctx.format_command('ca rollover start')}"
+            f"hands, replace the CA: {ctx.format_command('ca rollover start')}",
         )
     return result

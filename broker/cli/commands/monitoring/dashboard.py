@@ -26,6 +26,7 @@ from broker.wire import dashboard as wire
 from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.console_api import DEFAULT_DASHBOARD_HTTPS_PORT
 from broker.wire.ids import Scope
+from broker.wire.problems import ProblemCode
 
 OPEN_TIMEOUT_MS = 10_000
 GRANT_EXAMPLE = "dashboard grant PERSON --scope admin"
@@ -135,14 +136,16 @@ def enable(ctx: CLIContext, *, port: int | None, local: bool) -> int:
     address = _build_address(ctx, endpoints)
     if ctx.json:
         result = ListenerResult(change.changed, is_serving, address)
-        ctx.screen.print_json("dashboard-enable", to_json_value(result))
+        ctx.screen.print_json_at_end("dashboard-enable", to_json_value(result))
     else:
         _print_address(ctx, address)
         ctx.screen.print_note(f"open TCP port {port} in any firewall {change.scope}")
         ctx.screen.print_note(f"to let someone in: {ctx.format_command(GRANT_EXAMPLE)}")
     if not is_serving:
         command = ctx.format_command("logs console")
-        ctx.screen.warn(f"nothing is listening on {listen_at}; see {command}")
+        ctx.screen.warn(
+            ProblemCode.LISTENER_DOWN, f"nothing is listening on {listen_at}; see {command}"
+        )
         return Exit.ATTENTION
     return Exit.OK
 
@@ -356,4 +359,7 @@ def _print_address(ctx: CLIContext, address: DashboardAddress) -> None:
 
 
 def _warn_disabled(ctx: CLIContext) -> None:
-    ctx.screen.warn(f"the dashboard is not enabled: {ctx.format_command('dashboard enable')}")
+    ctx.screen.warn(
+        ProblemCode.DASHBOARD_DISABLED,
+        f"the dashboard is not enabled: {ctx.format_command('dashboard enable')}",
+    )

@@ -18,6 +18,7 @@ from broker.cli.terminal import check_output
 from broker.errors import MeshError, NoMeshError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory
+from broker.wire.problems import ProblemCode
 
 NAME_COLUMN_WIDTH = 16
 """Fixed width of the check name column, so that each result can be printed as it arrives."""
@@ -72,7 +73,7 @@ def _try_apply_remedy(remedy: Remedy, doctor_ctx: DoctorContext) -> bool:
     try:
         apply_remedy(remedy, doctor_ctx)
     except (OSError, MeshError) as error:
-        screen.warn(f"fix failed: {remedy.description} ({error})")
+        screen.warn(ProblemCode.DOCTOR_FIX_FAILED, f"fix failed: {remedy.description} ({error})")
         return False
     screen.print_note(f"fixed  {remedy.description}")
     return True

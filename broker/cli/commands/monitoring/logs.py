@@ -18,6 +18,7 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.errors import NotFoundError, StorageError
 from broker.runtime.parent_death import die_with_parent
+from broker.wire.problems import ProblemCode
 
 LEVELS = ("debug", "info", "warning", "error")
 READ_BYTES_MAX = 8 << 20
@@ -92,7 +93,7 @@ def fork_log_follower(ctx: CLIContext) -> None:
             try:
                 _follow(ctx, directory, ALL_PROGRAMS, readers, LEVELS)
             except StorageError as error:
-                ctx.screen.warn(error.detail)
+                ctx.screen.warn(ProblemCode.LOG_UNREADABLE, error.detail)
                 select.poll().poll(RETRY_MS)
     finally:
         os._exit(0)

@@ -23,6 +23,7 @@ from broker.settings import shared
 from broker.settings.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token, redact_url
 from broker.settings.users import get_account_for_program
 from broker.wire.ids import Service
+from broker.wire.problems import ProblemCode
 from broker.wire.sharing import FeatureChange
 
 _FLAGS = {"sender": "--from", "recipients": "--to"}
@@ -102,22 +103,28 @@ def add(
         ctx.screen.line(f"alerts go to {kind} at {urlsplit(url).hostname}")
     if not ctx.settings.notify.on:
         command = ctx.format_command("config unset notify.on")
-        ctx.screen.warn(f"notify.on is empty, so only tests are sent; to send alerts: {command}")
+        ctx.screen.warn(
+            ProblemCode.NOTIFY_NO_EVENTS,
+            f"notify.on is empty, so only tests are sent; to send alerts: {command}",
+        )
     is_test_due = change.is_running and (change.changed or has_new_files)
     result = _send_test(ctx, kind) if is_test_due and not no_test else None
     if ctx.json:
         test = result and msgspec.to_builtins(result)
-        ctx.screen.print_json(
+        ctx.screen.print_json_at_end(
             "notify-add",
             {"target": kind, "changed": change.changed, "test": test, "holders": change.holders},
         )
     test_command = ctx.format_command(f"notify test {kind}")
     if result is None:
         if target.likely_mistake:
-            ctx.screen.warn(target.likely_mistake)
+            ctx.screen.warn(ProblemCode.NOTIFY_SUSPICIOUS_TARGET, target.likely_mistake)
         ctx.screen.print_note(f"no test was sent; to send one: {test_command}")
     elif not result.taken:
-        ctx.screen.warn(f"the target is saved, but the test failed: {result.detail}")
+        ctx.screen.warn(
+            ProblemCode.NOTIFY_TEST_FAILED,
+            f"the target is saved, but the test failed: {result.detail}",
+        )
         ctx.screen.print_note(f"add it again with --replace, or fix the receiver: {test_command}")
     elif not ctx.json:
         ctx.screen.line(f"test notification {result.describe()}")
@@ -166,7 +173,10 @@ def _share_target(
         )
     except CALockedError:
         unlock, share = ctx.format_command("ca unlock"), ctx.format_command("config share")
-        ctx.screen.warn(f"the CA is locked, so only this node gets the target: {unlock}; {share}")
+        ctx.screen.warn(
+            ProblemCode.NOTIFY_NOT_SHARED,
+            f"the CA is locked, so only this node gets the target: {unlock}; {share}",
+        )
         return None
     shared_files.delete_copies(ctx, target.kind)
     return outcome

@@ -16,6 +16,7 @@ from broker.errors import MeshError
 from broker.wire import console_api, operator_names
 from broker.wire.ids import Scope
 from broker.wire.policy import GetPolicy
+from broker.wire.problems import ProblemCode
 
 SCOPES: tuple[Scope, ...] = get_args(Scope)
 
@@ -66,8 +67,9 @@ def open_(
     )
     if not operator_names.is_identified_person(link.operator) and _is_operator_name_required(ctx):
         ctx.screen.warn(
+            ProblemCode.OPERATOR_UNNAMED,
             "no operator name is set; to make changes, use "
-            f"{ctx.format_command('open --operator NAME')}"
+            f"{ctx.format_command('open --operator NAME')}",
         )
     if https:
         ctx.screen.print_note(

@@ -55,6 +55,7 @@ from broker.runtime.exit_codes import Exit
 from broker.wire.authority import CreateMeshParams, CreateMeshResult, MeshOptions
 from broker.wire.base import Body
 from broker.wire.node import Membership
+from broker.wire.problems import ProblemCode
 from broker.wire.profiles import PROFILE_ALIASES, PROFILES, ProfileDefaults
 
 DEFAULT_MESH_NAME = "home"
@@ -167,7 +168,8 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         _require_existing_policy_matches(ctx, options)
         if options["kit"]:
             ctx.screen.warn(
-                "no recovery kit was written: its secret exists only during the first init"
+                ProblemCode.INIT_KIT_NOT_WRITTEN,
+                "no recovery kit was written: its secret exists only during the first init",
             )
         _report_mesh_already_exists(ctx, membership)
         return Exit.OK
@@ -242,7 +244,10 @@ def _apply_node_name_from_environment(ctx: CLIContext, node: NodeOptions) -> Nod
     """Use the name from the environment, which overrides the settings file at every start."""
     name = os.environ.get(NODE_NAME_VARIABLE, "").lower()
     if name and node.node_name not in {"", name}:
-        ctx.screen.warn(f"{NODE_NAME_VARIABLE} overrides --node-name: this node is {name}")
+        ctx.screen.warn(
+            ProblemCode.SETTINGS_OVERRIDDEN,
+            f"{NODE_NAME_VARIABLE} overrides --node-name: this node is {name}",
+        )
         return msgspec.structs.replace(node, node_name=name)
     return node
 
@@ -283,7 +288,8 @@ def _try_write_recovery_kit(ctx: CLIContext, kit: Path, created: CreateMeshResul
         )
     except MeshError as error:
         ctx.screen.warn(
-            f"{error.detail}; no recovery kit was written, so the secret is shown below, only once"
+            ProblemCode.INIT_KIT_NOT_WRITTEN,
+            f"{error.detail}; no recovery kit was written, so the secret is shown below, only once",
         )
         return False
     ctx.screen.print_note(f"wrote the recovery kit to {kit}; print it, then delete the file")
@@ -361,8 +367,7 @@ def _print_new_mesh(
         ctx.screen.print_json("init", payload | ({"passphrase": words} if words else {}))
         return
     screen = ctx.screen
-    for text in created.warnings:
-        screen.warn(text)
+    screen.report_all(created.problems)
     screen.line(
         f'mesh "{created.name}" created; this node is {created.host}, domain {created.domain}'
     )

@@ -23,6 +23,7 @@ from broker.clock import wall_clock_s
 from broker.runtime.exit_codes import Exit
 from broker.wire.json_files import decode_json
 from broker.wire.node import GetNode, Membership, NodeEndpoint, NodeView
+from broker.wire.problems import ProblemCode
 
 ENROLL_MODULE = "workers.enroll"
 FORCEABLE_ERRORS = frozenset(
@@ -161,8 +162,9 @@ def _notify_ca_of_leave(ctx: CLIContext, membership: Membership, *, force: bool)
                 error.detail, hint=hint.removeprefix("; or "), reason=error.reason
             ) from None
         ctx.screen.warn(
+            ProblemCode.NODE_LEAVE_UNREPORTED,
             f"the CA was not notified ({error.detail}) and still lists {membership.host}; on the "
-            f"primary, run: certmesh member revoke {membership.host}"
+            f"primary, run: certmesh member revoke {membership.host}",
         )
         return False
     return True

@@ -15,6 +15,7 @@ from broker.runtime.exit_codes import Exit
 from broker.settings.validation import validate_database_url
 from broker.wire.cross_sign_and_migrate import LedgerMigrationParams, LedgerMigrationResult
 from broker.wire.failover import ListStandbys
+from broker.wire.problems import ProblemCode
 
 FILE_DESTINATION = "file"
 
@@ -76,8 +77,9 @@ def _confirm_failover_risk(ctx: CLIContext) -> None:
     if not ready:
         return
     ctx.screen.warn(
+        ProblemCode.LEDGER_FAILOVER_POSSIBLE,
         f"{', '.join(ready)} may become primary while this node is stopped, and changes made "
-        "there would not be migrated; stop them first with: certmesh down"
+        "there would not be migrated; stop them first with: certmesh down",
     )
     if ctx.is_interactive:
         ctx.confirm("Continue anyway?")

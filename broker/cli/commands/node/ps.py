@@ -16,6 +16,7 @@ from broker.display.duration import format_age, format_duration
 from broker.errors import ForbiddenError, MeshError
 from broker.runtime.exit_codes import Exit
 from broker.wire.node import ListWorkers, WorkersView, WorkerView
+from broker.wire.problems import ProblemCode
 from broker.wire.watchdog import SupervisedProcessEntry
 
 HEADINGS = (
@@ -48,7 +49,9 @@ def ps(ctx: CLIContext) -> int:
     down = process_status.list_down_processes(view)
     if ctx.json:
         source = "supervisord" if broker_error else "broker"
-        ctx.screen.print_json("ps", to_json_value(view) | {"source": source, "down": list(down)})
+        ctx.screen.print_json_at_end(
+            "ps", to_json_value(view) | {"source": source, "down": list(down)}
+        )
     else:
         now = wall_clock_s()
         rows = [_format_broker_row(view, now, responded=not broker_error)]
@@ -56,7 +59,11 @@ def ps(ctx: CLIContext) -> int:
             HEADINGS, rows + [_format_worker_row(worker, now) for worker in view.workers]
         )
     if broker_error:
-        ctx.screen.warn(f"{broker_error}; showing the state reported by supervisord")
+        ctx.screen.warn(
+            ProblemCode.PROCESS_DOWN,
+            f"{broker_error}; showing the state reported by supervisord",
+            "broker",
+        )
     return Exit.ATTENTION if down or broker_error else Exit.OK
 
 

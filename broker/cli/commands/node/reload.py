@@ -11,6 +11,7 @@ from broker.display.duration import format_duration
 from broker.errors import UnavailableError
 from broker.runtime.exit_codes import Exit
 from broker.settings.loading import load_layers
+from broker.wire.problems import ProblemCode
 
 
 @click.command(cls=CommandWithGlobalOptions, name="reload")
@@ -58,6 +59,7 @@ def _print_reload_result(ctx: CLIContext, result: reload.ReloadResult, took_s: f
             "changed": bool(result.stale or result.reconfigured),
             "dry_run": result.dry_run,
         }
+        _report_if_ca_locked(ctx, result)
         ctx.screen.print_json("reload", fields)
         return
     if result.reconfigured:
@@ -69,7 +71,11 @@ def _print_reload_result(ctx: CLIContext, result: reload.ReloadResult, took_s: f
         ctx.screen.line(f"{verb}: {entry.program.name}{reload.format_changed_sections(entry)}")
     if result.stale and not result.dry_run:
         ctx.screen.line(f"took {format_duration(took_s)}")
+    _report_if_ca_locked(ctx, result)
+
+
+def _report_if_ca_locked(ctx: CLIContext, result: reload.ReloadResult) -> None:
     if result.locks_ca:
         state = "would be locked" if result.dry_run else "is now locked"
         unlock = ctx.format_command("ca unlock")
-        ctx.screen.warn(f"the CA {state}; to issue certificates: {unlock}")
+        ctx.screen.report(ProblemCode.CA_LOCKED, f"the CA {state}; to issue certificates: {unlock}")

@@ -15,6 +15,7 @@ from broker.errors import ConflictError, NotFoundError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
 from broker.settings.loading import load_layers
+from broker.wire.problems import ProblemCode
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -59,13 +60,15 @@ def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
     restarted = [program.name for program in selected]
     if ctx.json:
         result = {"restarted": restarted, "ca_locked": locks_ca, "took_s": round(took_s, 3)}
-        ctx.screen.print_json("restart", result)
+        ctx.screen.print_json_at_end("restart", result)
     else:
         subject = ", ".join(restarted) if names else "node"
         ctx.screen.line(f"{subject} {'re' if programs else ''}started in {format_duration(took_s)}")
     if locks_ca:
         unlock = ctx.format_command("ca unlock")
-        ctx.screen.warn(f"the CA is now locked; to issue certificates: {unlock}")
+        ctx.screen.warn(
+            ProblemCode.CA_LOCKED, f"the CA is now locked; to issue certificates: {unlock}"
+        )
     return Exit.OK
 
 

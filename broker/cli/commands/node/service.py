@@ -33,6 +33,7 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory
 from broker.runtime.paths import resolve_node_paths
 from broker.settings.sections import Settings
+from broker.wire.problems import ProblemCode
 
 CONVERTERS = (conversion.convert_hooks, convert_services, convert_ssh)
 LINGER_HINT = (
@@ -200,7 +201,11 @@ def _enter_timer_mode(ctx: CLIContext, every_s: int) -> None:
 def _warn_about_programs_outside_system_path(ctx: CLIContext) -> None:
     for hook in ctx.settings.hook if ctx.settings_file.exists() else ():
         if problem := find_missing_program(ctx, hook, has_shell_path=False):
-            ctx.screen.warn(f"hook {hook.name} cannot run: {problem.reason}: {problem.hint}")
+            ctx.screen.warn(
+                ProblemCode.HOOK_CANNOT_RUN,
+                f"hook {hook.name} cannot run: {problem.reason}: {problem.hint}",
+                hook.name,
+            )
 
 
 def _print_crontab_line(ctx: CLIContext, every_s: int) -> None:

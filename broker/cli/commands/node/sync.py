@@ -21,6 +21,7 @@ from broker.errors import ConflictError, MeshError, SettingsError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
+from broker.wire.problems import Problem, ProblemCode, list_texts
 from broker.wire.timer import INTERVAL_S_MAX, SyncParameters, SyncResult
 
 
@@ -114,15 +115,16 @@ def _read_own_certificate(ctx: CLIContext) -> LeafSummary | None:
         return None
 
 
-def _check_interval(leaf: LeafSummary | None, every_s: int) -> Iterator[str]:
+def _check_interval(leaf: LeafSummary | None, every_s: int) -> Iterator[Problem]:
     if leaf is not None and 0 < (left_s := leaf.not_after - wall_clock_s()) < every_s:
-        yield (
+        yield Problem(
+            ProblemCode.SYNC_INTERVAL_TOO_LONG,
             f"this host's certificate expires in {format_duration_floor(left_s)}, before the next "
-            f"run in {format_duration_floor(every_s)}: choose a shorter --every"
+            f"run in {format_duration_floor(every_s)}: choose a shorter --every",
         )
 
 
-def _describe_failed_hooks(ctx: CLIContext, started_at: int) -> Iterator[str]:
+def _describe_failed_hooks(ctx: CLIContext, started_at: int) -> Iterator[Problem]:
     """Yield a warning for each hook whose last run failed. A test can clear it, but not cause it.
 
     The command of a service certificate is reported only by the run in which it failed.
@@ -133,7 +135,11 @@ def _describe_failed_hooks(ctx: CLIContext, started_at: int) -> Iterator[str]:
     for name, run in last.items():
         if run.failed:
             log = ctx.format_command(f"hook log --full {shlex.quote(name)}")
-            yield f"hook {name} {describe_failure(run)} on {run.event}: {log}"
+            yield Problem(
+                ProblemCode.HOOK_FAILED,
+                f"hook {name} {describe_failure(run)} on {run.event}: {log}",
+                name,
+            )
 
 
 def _report(ctx: CLIContext, result: SyncResult | None, changed: list[Path]) -> None:
@@ -144,11 +150,10 @@ def _report(ctx: CLIContext, result: SyncResult | None, changed: list[Path]) -> 
             "ran": result is not None,
             "reached": bool(result and result.reached),
             "updated": [str(file) for file in changed],
-            "attention": list(attention),
+            "attention": list_texts(attention),
         }
-        ctx.screen.print_json("sync", fields)
+        ctx.screen.print_json_at_end("sync", fields)
     else:
         for file in changed:
             ctx.screen.line(f"updated {file}")
-        for warning in attention:
-            ctx.screen.warn(warning)
+    ctx.screen.report_all(attention)

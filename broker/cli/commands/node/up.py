@@ -37,6 +37,7 @@ from broker.runtime.process_handle import ProcessHandle
 from broker.runtime.restart_backoff import ProcessStartHistory
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
 from broker.text import abbreviate_list
+from broker.wire.problems import ProblemCode
 from broker.wire.watchdog import get_service_names_for_process_groups
 
 START_TIMEOUT_MS = 60_000
@@ -78,8 +79,9 @@ def up(
     if settings_backup.restore_if_empty(ctx.settings_file):
         ctx.invalidate_settings()
         ctx.screen.warn(
+            ProblemCode.SETTINGS_RESTORED,
             f"{ctx.settings_file} was empty, possibly after a power failure; restored the "
-            "settings from the last start"
+            "settings from the last start",
         )
     reject_dirs_other_users_could_create(ctx.paths)
     reject_read_only_directories(ctx.paths)
@@ -91,15 +93,19 @@ def up(
     missing = supervisord_conf.find_missing_programs(ctx.paths, ctx.settings)
     if missing:
         ctx.screen.warn(
+            ProblemCode.PROCESS_NOT_CONFIGURED,
             f"certmesh.toml requires {', '.join(missing)}, which your custom "
             f"{ctx.paths.supervisord} lacks; add it there, or delete that file and run this "
-            "command again"
+            "command again",
         )
     if foreground:
         _exec_supervisord(ctx, supervisor, follow_logs=follow_logs)
     started_ms = boottime_ms()
     if supervisor.resume_if_suspended():
-        ctx.screen.warn("supervisord was suspended by a signal and has been resumed")
+        ctx.screen.warn(
+            ProblemCode.PROCESS_RESUMED,
+            "supervisord was suspended by a signal and has been resumed",
+        )
     running = supervisor.list_programs() is not None and not _stop_node_if_version_differs(
         ctx, supervisor
     )
@@ -128,8 +134,9 @@ def _exec_supervisord(ctx: CLIContext, supervisor: Supervisor, *, follow_logs: b
     argv = supervisor.build_foreground_command()
     if restricted := restrict_exposed_secrets(ctx.paths, ctx.settings):
         ctx.screen.warn(
+            ProblemCode.FILE_EXPOSED,
             f"made {abbreviate_list(restricted)} private again; other users had access, as after "
-            "a mount with Kubernetes fsGroup"
+            "a mount with Kubernetes fsGroup",
         )
     if follow_logs:
         fork_log_follower(ctx)
@@ -206,7 +213,7 @@ def _print_node_started(
     ctx: CLIContext, readiness: NodeReadiness, *, running: bool, changed: bool, took_s: float
 ) -> None:
     if ctx.json:
-        ctx.screen.print_json(
+        ctx.screen.print_json_at_end(
             "up",
             {
                 "started": not running,
@@ -216,14 +223,16 @@ def _print_node_started(
                 "took_s": round(took_s, 3),
             },
         )
-        return
-    state = "is already running" if running else f"started in {took_s:.1f} s"
-    count = f": {readiness.programs} programs running" if readiness.programs else ""
-    ctx.screen.line(f"node {state}{count}")
+    else:
+        state = "is already running" if running else f"started in {took_s:.1f} s"
+        count = f": {readiness.programs} programs running" if readiness.programs else ""
+        ctx.screen.line(f"node {state}{count}")
     if readiness.locked:
         unlock = ctx.format_command("ca unlock")
-        ctx.screen.warn(f"the CA is locked; to issue certificates: {unlock}")
-    elif readiness.programs:
+        ctx.screen.report(
+            ProblemCode.CA_LOCKED, f"the CA is locked; to issue certificates: {unlock}"
+        )
+    elif readiness.programs and not ctx.json:
         primary_change_messages.print_other_node_is_primary_note(
             ctx, primary_change_messages.fetch_primary_name_if_standby(ctx.create_api_client())
         )

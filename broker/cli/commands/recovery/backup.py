@@ -31,6 +31,7 @@ from broker.wire.backup import (
     RestoreResult,
     TakeBackup,
 )
+from broker.wire.problems import ProblemCode
 
 CREATE_TIMEOUT_MS = 600_000
 DIGEST_PREFIX_LENGTH = 16
@@ -185,8 +186,9 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
         return Exit.OK
     for address in find_nonlocal_listen_addresses(info.settings, options):
         ctx.screen.warn(
+            ProblemCode.BACKUP_FOREIGN_ADDRESS,
             f"{info.host} listened on {address}, which is not an address of this machine; use "
-            "--listen ADDRESS, or assign that address before running certmesh up"
+            "--listen ADDRESS, or assign that address before running certmesh up",
         )
     question = (
         f"Restore {info.host} of mesh {info.mesh_name} (journal entry {info.sequence}) on "

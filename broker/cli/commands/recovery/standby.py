@@ -33,6 +33,7 @@ from broker.wire.failover import (
     TriggerRosterSync,
 )
 from broker.wire.node import GetNode, NodeView
+from broker.wire.problems import Problem, ProblemCode, list_texts
 
 ROLE_CHANGE_TIMEOUT_MS = 20_000
 """Longer than the admin API's broker timeout, so that its error message reaches the user."""
@@ -52,13 +53,16 @@ def list_(ctx: CLIContext) -> int:
     """Show the standbys in failover order. Exits with status 3 if any of them needs attention."""
     view = ctx.create_api_client().call(ListStandbys())
     confirm = ctx.format_command("standby promote")
-    warnings = list(
+    problems = list(
         standby_text.collect_failover_warnings(view, ctx.settings.failover.tick.ms, confirm)
     )
     if view.reviews:
         phrase = "conflict needs" if view.reviews == 1 else "conflicts need"
-        warnings.append(f"{view.reviews} {phrase} review: {ctx.format_command('review list')}")
+        text = f"{view.reviews} {phrase} review: {ctx.format_command('review list')}"
+        problems.append(Problem(ProblemCode.REVIEW_MERGE_CONFLICT, text))
+    warnings = list(list_texts(problems))
     if ctx.json:
+        ctx.screen.report_all(problems)
         ctx.screen.print_json("standby-list", to_json_value(view) | {"attention": warnings})
     else:
         _print_standbys(ctx, view, warnings)
