@@ -3,7 +3,6 @@
 import hashlib
 import re
 import warnings
-from typing import TypeVar
 
 import msgspec
 from cryptography import x509
@@ -17,11 +16,10 @@ from broker.certfiles import objections
 from broker.certfiles.contents import FileEntry, PKIFileContents, is_ca_certificate, is_issuer_of
 from broker.certfiles.csr_fields import read_csr_fields
 from broker.certfiles.pem import OPENSSH_KEY_LABEL
-from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
+from broker.certfiles.x509_fields import PARSE_ERRORS, get_extension, get_sans
 from broker.errors import FileRejectedError
 from broker.units import UnixSeconds
 
-E = TypeVar("E", bound=x509.ExtensionType)
 _USAGES = {
     ExtendedKeyUsageOID.SERVER_AUTH: "server",
     ExtendedKeyUsageOID.CLIENT_AUTH: "client",
@@ -195,7 +193,7 @@ def get_common_name(name: x509.Name) -> str:
 
 def list_permitted_names(certificate: x509.Certificate) -> list[str]:
     """Return the domains and networks in the name constraints; empty if there are none."""
-    constraints = _get_extension(certificate, x509.NameConstraints)
+    constraints = get_extension(certificate, x509.NameConstraints)
     if constraints is None:
         return []
     return [
@@ -208,9 +206,9 @@ def list_permitted_names(certificate: x509.Certificate) -> list[str]:
 def describe_certificate(certificate: x509.Certificate) -> Description:
     """Return the fields of a certificate that matter when it is deployed."""
     der = certificate.public_bytes(Encoding.DER)
-    usages = _get_extension(certificate, x509.ExtendedKeyUsage) or ()
-    points = _get_extension(certificate, x509.CRLDistributionPoints) or ()
-    sans = _get_extension(certificate, x509.SubjectAlternativeName) or ()
+    usages = get_extension(certificate, x509.ExtendedKeyUsage) or ()
+    points = get_extension(certificate, x509.CRLDistributionPoints) or ()
+    sans = get_extension(certificate, x509.SubjectAlternativeName) or ()
     other_kinds = (x509.RFC822Name, x509.UniformResourceIdentifier)
     return Description(
         kind="CA certificate" if is_ca_certificate(der) else "certificate",
@@ -272,12 +270,5 @@ def _describe_subject_public_key(holder: x509.Certificate | x509.CertificateSign
 def _read_public_key(holder: x509.Certificate | x509.CertificateSigningRequest) -> object | None:
     try:
         return holder.public_key()
-    except PARSE_ERRORS:
-        return None
-
-
-def _get_extension(certificate: x509.Certificate, kind: type[E]) -> E | None:
-    try:
-        return certificate.extensions.get_extension_for_class(kind).value
     except PARSE_ERRORS:
         return None

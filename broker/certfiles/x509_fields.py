@@ -1,10 +1,13 @@
 """X.509 parsing helpers that the broker, the workers and the CLI share."""
 
+import hashlib
 import warnings
+from typing import TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 
+E = TypeVar("E", bound=x509.ExtensionType)
 PARSE_ERRORS: tuple[type[Exception], ...] = (
     ValueError,
     TypeError,
@@ -32,3 +35,21 @@ def get_sans(certificate: x509.Certificate | x509.CertificateSigningRequest) -> 
         return ()
     kinds = (x509.DNSName, x509.IPAddress)
     return tuple(str(name.value) for name in extension.value if isinstance(name, kinds))
+
+
+def get_extension(certificate: x509.Certificate, kind: type[E]) -> E | None:
+    """Return the value of an extension, or None if it is absent or malformed."""
+    try:
+        return certificate.extensions.get_extension_for_class(kind).value
+    except PARSE_ERRORS:
+        return None
+
+
+def compute_sha256_fingerprint(der: bytes) -> str:
+    """Return a certificate's hex SHA-256 fingerprint. Nodes pin the root's fingerprint."""
+    return hashlib.sha256(der).hexdigest()
+
+
+def format_serial(certificate: x509.Certificate) -> str:
+    """Return the serial as the roster stores it, in lowercase hex without a prefix."""
+    return f"{certificate.serial_number:x}"

@@ -27,7 +27,7 @@ from broker.ledger.rows import InviteRow, MemberRow, MeshRow
 from broker.node import standby_levels
 from broker.node.presence import compute_possibly_online_timeout_s
 from broker.policy.names import filter_addresses_in_networks
-from broker.units import UnixSeconds
+from broker.units import DAY_S, UnixSeconds
 from broker.wire import facts
 from broker.wire.enrollment import CreateInvite, JoinMeshRequest
 from broker.wire.invite import USES_MAX, is_for_host
@@ -35,7 +35,6 @@ from broker.wire.problems import Problem, ProblemCode
 
 IN_FORCE_MAX = 100
 """Limit on the invites that are neither revoked nor expired. Every status examines them."""
-DAY_S = 86_400
 EXPIRY_WARNING_S = 7 * DAY_S
 RESERVED_HOSTS = frozenset({SHARED_CA_LABEL, "localhost"})
 """Names that only a single-use invite can give to a host."""

@@ -11,7 +11,6 @@ The constraints are not critical by default, because Mbed TLS cannot parse a cer
 they are. Clients that understand them enforce them either way. The root has them only on request.
 """
 
-import hashlib
 import ipaddress
 from collections.abc import Iterable
 
@@ -24,6 +23,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from broker.certfiles.ca_certificate import build_crl_distribution_point
 from broker.certfiles.x509_fields import PARSE_ERRORS
+from broker.certfiles.x509_fields import compute_sha256_fingerprint as compute_sha256_fingerprint  # noqa: PLC0414 (re-exported)
 from broker.errors import MalformedMessageError, SettingsError
 from broker.pki.chain import compute_key_identifier, convert_to_utc_datetime, encode_public_key_info
 from broker.wire.base import RedactedRepr
@@ -116,11 +116,6 @@ def create_authority(
         issuing_key=_to_pkcs8(issuing_key),
         root_crl=_sign_root_crl(root_key, root_name, now, now + profile.root_lifetime_s),
     )
-
-
-def compute_sha256_fingerprint(der: bytes) -> str:
-    """Return a certificate's hex SHA-256 fingerprint. Nodes pin the root's fingerprint."""
-    return hashlib.sha256(der).hexdigest()
 
 
 def der_to_pem(der: bytes) -> str:

@@ -20,7 +20,6 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.hpke import AEAD, KDF, KEM, Suite
 from msgspec import Meta
 
 from broker.errors import BackupRejectedError, BadPassphraseError, MeshError
@@ -31,7 +30,11 @@ from broker.pki.chain import (
     get_p256_public_key,
     parse_der_certificate,
 )
-from broker.pki.recovery_kit import derive_recovery_private_key, derive_recovery_public_key
+from broker.pki.recovery_kit import (
+    derive_recovery_private_key,
+    derive_recovery_public_key,
+    make_hpke_suite,
+)
 from broker.wire.base import Body, RedactedRepr
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.ids import DER, Count, Hex, Host, Sequence, Term, Text, UnixSeconds
@@ -120,7 +123,7 @@ def encrypt_backup_content_key(key: bytes, recipient: str, subject: BackupKeyHPK
         ValueError: `recipient` is not a valid public key.
     """
     public = X25519PublicKey.from_public_bytes(bytes.fromhex(recipient))
-    return _make_hpke_suite().encrypt(key, public, info=subject.hpke_info)
+    return make_hpke_suite().encrypt(key, public, info=subject.hpke_info)
 
 
 def decrypt_backup_content_key(header: BackupHeader, secret: bytes) -> bytes:
@@ -137,7 +140,7 @@ def decrypt_backup_content_key(header: BackupHeader, secret: bytes) -> bytes:
             reason=Reason.BACKUP_OTHER_KIT,
         )
     try:
-        return _make_hpke_suite().decrypt(
+        return make_hpke_suite().decrypt(
             header.sealed_key,
             derive_recovery_private_key(secret),
             info=make_backup_key_hpke_context(header).hpke_info,
@@ -267,7 +270,3 @@ def _parse_and_verify_issuing_certificate(header: BackupHeader) -> x509.Certific
     check_is_ca(issuing)
     check_issued_by(issuing, root)
     return issuing
-
-
-def _make_hpke_suite() -> Suite:
-    return Suite(KEM.X25519, KDF.HKDF_SHA256, AEAD.AES_256_GCM)

@@ -11,7 +11,6 @@ authenticate as clients to systems that trust the external root, such as an Open
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
-from typing import TypeVar
 
 import msgspec
 from cryptography import x509
@@ -23,7 +22,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, PublicKeyAlgorithmOID
 
 from broker.certfiles.contents import format_subject
 from broker.certfiles.pem import split_concatenated_der
-from broker.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
+from broker.certfiles.x509_fields import PARSE_ERRORS, get_extension, load_third_party_certificate
 from broker.errors import FileRejectedError
 from broker.pki.chain import STRICT_ERRORS, convert_to_utc_datetime
 from broker.pki.csr import RSA_BITS_MIN
@@ -37,7 +36,6 @@ TLS_USAGES = frozenset(
 
 SERVER_AUTH_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
 
-ExtensionT = TypeVar("ExtensionT", bound=x509.ExtensionType)
 WEAK_HASHES = frozenset({"md5", "sha1"})
 NEW_ROOT_HINT = "do without --root, and install the mesh's own root on your devices"
 
@@ -257,7 +255,7 @@ def _find_cross_certificate_problems(
         )
     yield from _find_key_usage_problems(cross)
     key_id, expected = (
-        _get_extension(cert, x509.SubjectKeyIdentifier) for cert in (cross, mesh_root)
+        get_extension(cert, x509.SubjectKeyIdentifier) for cert in (cross, mesh_root)
     )
     if key_id is not None and key_id != expected:
         yield "has a different subject key identifier than the CSR"
@@ -274,10 +272,10 @@ def _find_key_usage_problems(cross: x509.Certificate) -> Iterable[str]:
         yield "is a server certificate (CA:FALSE), not a CA certificate"
     if basic.path_length == 0:
         yield "has pathlen:0, which allows no CA below it: use pathlen:1 or more"
-    usage = _get_extension(cross, x509.KeyUsage)
+    usage = get_extension(cross, x509.KeyUsage)
     if usage is not None and not usage.key_cert_sign:
         yield "lacks keyCertSign in its key usage"
-    extended = _get_extension(cross, x509.ExtendedKeyUsage)
+    extended = get_extension(cross, x509.ExtendedKeyUsage)
     if extended is not None and not TLS_USAGES & set(extended):
         yield "has an extended key usage that does not allow TLS servers"
 
@@ -336,9 +334,9 @@ def _has_rsa_pss_key(cert: x509.Certificate) -> bool:
 
 
 def _require_ca_can_sign_certificates(cert: x509.Certificate) -> None:
-    usage, cause = _get_extension(cert, x509.KeyUsage), ""
+    usage, cause = get_extension(cert, x509.KeyUsage), ""
     if not _get_basic_constraints(cert).ca:
-        has_extension = _get_extension(cert, x509.BasicConstraints) is not None
+        has_extension = get_extension(cert, x509.BasicConstraints) is not None
         cause = "it has CA:FALSE" if has_extension else "it has no basicConstraints extension"
     elif usage is not None and not usage.key_cert_sign:
         cause = "its key usage lacks keyCertSign"
@@ -347,7 +345,7 @@ def _require_ca_can_sign_certificates(cert: x509.Certificate) -> None:
             f"{_format_subject(cert)} is not a CA certificate: {cause}",
             hint="specify the root certificate that your devices trust",
         )
-    key, extended = cert.public_key(), _get_extension(cert, x509.ExtendedKeyUsage)
+    key, extended = cert.public_key(), get_extension(cert, x509.ExtendedKeyUsage)
     if isinstance(key, rsa.RSAPublicKey) and key.key_size < RSA_BITS_MIN:
         cause = f"has a {key.key_size}-bit RSA key, which clients reject"
     elif _has_rsa_pss_key(cert):
@@ -398,7 +396,7 @@ def _issue_cross_certificate(
             builder = builder.add_extension(extension.value, critical=extension.critical)
     builder = builder.add_extension(SERVER_AUTH_ONLY, critical=False)
     # RFC 5280 4.2.1.1 requires an authority key identifier even if an old root states none.
-    issuer_key_id = _get_extension(issuer, x509.SubjectKeyIdentifier)
+    issuer_key_id = get_extension(issuer, x509.SubjectKeyIdentifier)
     issuer_key_id = issuer_key_id or x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     authority_key_id = x509.AuthorityKeyIdentifier(issuer_key_id.digest, None, None)
     builder = builder.add_extension(authority_key_id, critical=False)
@@ -418,16 +416,9 @@ def _load_signing_key(key: bytes) -> SignerKey:
 def _get_basic_constraints(cert: x509.Certificate) -> x509.BasicConstraints:
     """Return the basic constraints. Without them, only a version 1 root is a CA."""
     is_old_root = cert.version == x509.Version.v1 and cert.subject == cert.issuer
-    return _get_extension(cert, x509.BasicConstraints) or x509.BasicConstraints(
+    return get_extension(cert, x509.BasicConstraints) or x509.BasicConstraints(
         ca=is_old_root, path_length=None
     )
-
-
-def _get_extension(cert: x509.Certificate, kind: type[ExtensionT]) -> ExtensionT | None:
-    try:
-        return cert.extensions.get_extension_for_class(kind).value
-    except PARSE_ERRORS:
-        return None
 
 
 def _parse_certificate(der: bytes) -> x509.Certificate:

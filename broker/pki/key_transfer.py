@@ -17,7 +17,6 @@ import msgspec
 from cryptography import x509
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
-from cryptography.hazmat.primitives.hpke import AEAD, KDF, KEM, Suite
 from cryptography.hazmat.primitives.serialization import load_der_private_key
 
 from broker.certfiles.x509_fields import PARSE_ERRORS
@@ -30,6 +29,7 @@ from broker.pki.chain import (
     parse_der_certificate,
 )
 from broker.pki.profile import read_issuer_constraints
+from broker.pki.recovery_kit import make_hpke_suite
 from broker.pki.seal import SHARED_SLOT_KINDS, DecryptedCAKeys, PlaintextCAKeyMaterial, SealedKeys
 from broker.wire.base import RedactedRepr
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
@@ -129,7 +129,7 @@ def encrypt_key_material(
     """
     try:
         recipient = X25519PublicKey.from_public_bytes(public_key)
-        return _make_hpke_suite().encrypt(
+        return make_hpke_suite().encrypt(
             encode_untagged_struct(material), recipient, info=binding.encode_hpke_info()
         )
     except ValueError:
@@ -145,7 +145,7 @@ def decrypt_key_material(
         KeyRejectedError: The package cannot be decrypted with this key and binding, or decoded.
     """
     try:
-        raw = _make_hpke_suite().decrypt(sealed, key.private, info=binding.encode_hpke_info())
+        raw = make_hpke_suite().decrypt(sealed, key.private, info=binding.encode_hpke_info())
     except (InvalidTag, ValueError):
         raise KeyRejectedError(
             "cannot decrypt the key package: this node's certificate was renewed during the "
@@ -223,7 +223,3 @@ def _check_key_matches_certificate(der: bytes, issuing: x509.Certificate) -> Non
         raise ValueError("it is not a valid PKCS #8 key") from None
     if key.public_key() != issuing.public_key():
         raise ValueError("it does not match the issuing certificate")
-
-
-def _make_hpke_suite() -> Suite:
-    return Suite(KEM.X25519, KDF.HKDF_SHA256, AEAD.AES_256_GCM)

@@ -97,20 +97,21 @@ def encrypt_to_recovery_public_key(public: str, secret: bytes, purpose: bytes) -
         ValueError: `public` is not a valid public key.
     """
     recipient = X25519PublicKey.from_public_bytes(bytes.fromhex(public))
-    return _make_hpke_suite().encrypt(secret, recipient, info=SEAL_LABEL + purpose)
+    return make_hpke_suite().encrypt(secret, recipient, info=SEAL_LABEL + purpose)
 
 
 def decrypt_with_recovery_kit(secret: bytes, sealed: bytes, purpose: bytes) -> bytes | None:
     """Decrypt data encrypted to this recovery kit; None if the kit or `purpose` is wrong."""
     try:
-        return _make_hpke_suite().decrypt(
+        return make_hpke_suite().decrypt(
             sealed, derive_recovery_private_key(secret), info=SEAL_LABEL + purpose
         )
     except (InvalidTag, ValueError):
         return None
 
 
-def _make_hpke_suite() -> Suite:
+def make_hpke_suite() -> Suite:
+    """Return the HPKE suite of the recovery kit, of backups and of key transfers."""
     return Suite(KEM.X25519, KDF.HKDF_SHA256, AEAD.AES_256_GCM)
 
 

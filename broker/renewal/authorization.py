@@ -11,13 +11,13 @@ A local worker can read the CA's files anyway. A remote worker is trusted only t
 member must prove that it created the CSR.
 """
 
-from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec.structs import replace
 
 from broker import errors
+from broker.certfiles.x509_fields import format_serial
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.logic.remote_grant import RemoteWorkerGrant
@@ -222,11 +222,6 @@ def _verify_member_created_csr(
 
     statement = build_rekey_proof_statement(mesh_id, proof.leaf, csr)
     get_p256_public_key(leaf).verify(proof.signature, statement, _ECDSA)
-
-
-def format_serial(leaf: x509.Certificate) -> str:
-    """Return a certificate's serial in the roster's format, lowercase hex."""
-    return format(leaf.serial_number, "x")
 
 
 def get_member_newest_and_served_serials(renewal: RenewalState, member: MemberRow) -> set[str]:

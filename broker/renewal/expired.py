@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker import errors
+from broker.certfiles.x509_fields import format_serial
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -27,7 +28,7 @@ from broker.pki.chain import (
     was_leaf_issued_by_key_id,
 )
 from broker.pki.csr import parse_csr
-from broker.renewal.authorization import format_serial, get_member_newest_and_served_serials
+from broker.renewal.authorization import get_member_newest_and_served_serials
 from broker.renewal.handlers import renew_on_member_request
 from broker.renewal.state import RenewalState
 from broker.runtime.log_events import EventName

@@ -14,6 +14,7 @@ from broker.authority.revocation_limits import iter_limit_warnings
 from broker.backup.schedule import build_backup_warning
 from broker.core.caller import Caller
 from broker.core.state import StorageFailure
+from broker.display import thresholds
 from broker.display.duration import format_duration_floor
 from broker.display.formatting import format_rfc3339
 from broker.display.rejoin_hint import format_rejoin_hint
@@ -35,7 +36,7 @@ from broker.roster import deployments
 from broker.roster.member_views import MemberSummaryBuilder
 from broker.ssh.health import iter_ssh_warnings
 from broker.status.state import StatusState
-from broker.units import UnixSeconds
+from broker.units import DAY_S, UnixSeconds
 from broker.wire.deployments import Deployment
 from broker.wire.node import MemberListEntry, OutageToleranceView
 from broker.wire.problems import Problem, ProblemCode
@@ -78,7 +79,6 @@ WARNINGS_MAX = 50
 UNKNOWN_HOSTS_SHOWN = 4
 GRACE_HINT_THRESHOLD = 2
 """With this many expired hosts, suggest a grace period instead of re-enrolling each one."""
-DAY_S = 86_400
 DOWN_STATES = frozenset({"FATAL", "BACKOFF", "EXITED", "STOPPED", "UNKNOWN"})
 """The supervisord states in which a process is not running."""
 
@@ -493,7 +493,7 @@ def _collect_member_warnings(member: MemberListEntry, caller: Caller) -> Iterabl
         yield Problem(
             ProblemCode.MEMBER_RENEWAL_FAILING, f"renewing {host} failed: {member.last_error}", host
         )
-    if _is_renewal_overdue(member, caller):
+    if thresholds.is_renewal_overdue(member.renew_at, member.not_after, caller.now):
         yield Problem(ProblemCode.MEMBER_RENEWAL_OVERDUE, f"{host} is overdue for renewal", host)
 
 
@@ -555,10 +555,3 @@ def _collect_outage_tolerance(
         warning if already_reported or not advice else f"{warning}: {advice}",
         host,
     )
-
-
-def _is_renewal_overdue(member: MemberListEntry, caller: Caller) -> bool:
-    """Return whether renewal is late by over a third of the time from due date to expiry."""
-    if member.renew_at is None or member.not_after is None:
-        return False
-    return caller.now > member.renew_at + (member.not_after - member.renew_at) / 3

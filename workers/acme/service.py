@@ -29,8 +29,8 @@ from workers.acme.orders import PEM_CHAIN, OrderHandler
 from workers.acme.primary_client import PrimaryClient
 from workers.shared.certificates.listener_chain import get_tls_listener_chain_path
 from workers.shared.httpserver import routes, tls
-from workers.shared.httpserver.connection import Connection, make_response_with_default_headers
-from workers.shared.httpserver.dispatch import RequestDispatcher
+from workers.shared.httpserver.connection import make_response_with_default_headers
+from workers.shared.httpserver.dispatch import RequestDispatcher, identify_caller_by_address
 from workers.shared.httpserver.health import HealthHandler
 from workers.shared.httpserver.limits import HTTPServerLimits
 from workers.shared.httpserver.listener import open_tcp_listener, parse_host_and_port
@@ -279,11 +279,6 @@ def _build_tls_context(material: tls.TLSMaterial) -> ssl.SSLContext:
     A client may trust only a previous or an imported root.
     """
     return tls.build_server_tls_context(material, ssl.TLSVersion.TLSv1_2, cross_signed=True)
-
-
-def identify_caller_by_address(connection: Connection) -> routes.Caller:
-    """Identify the caller by address only. The JWS signature authenticates it later."""
-    return routes.Caller(source=connection.origin.source)
 
 
 def _build_unauthenticated_route(

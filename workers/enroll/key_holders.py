@@ -13,13 +13,17 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
+from broker.certfiles.x509_fields import (
+    PARSE_ERRORS,
+    compute_sha256_fingerprint,
+    format_serial,
+    get_sans,
+)
 from broker.errors import BundleRejectedError, MeshError
 from broker.wire.codec import decode_untagged_struct
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import BUNDLE_LABEL, KeyHolder, SignedTrustBundle, TrustBundleContents
 from workers.shared.certificates import leaf_validation
-from workers.shared.certificates.root import compute_sha256_fingerprint
 
 REJECTED_HINT = (
     "this address may not belong to the CA; run `certmesh status` and `certmesh doctor` on the CA"
@@ -61,7 +65,7 @@ def find_by_certificate(body: TrustBundleContents, leaf: x509.Certificate) -> Ke
 
     The match is by member ID, because an older certificate of another host may have the same name.
     """
-    if leaf_validation.format_serial_hex(leaf) in body.revoked_serials:
+    if format_serial(leaf) in body.revoked_serials:
         return None
     unrevoked = (
         holder for holder in body.key_holders if holder.member_id not in body.revoked_members

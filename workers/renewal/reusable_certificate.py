@@ -15,12 +15,11 @@ from pathlib import Path
 import msgspec
 from cryptography import x509
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
+from broker.certfiles.x509_fields import PARSE_ERRORS, compute_sha256_fingerprint
 from broker.errors import MeshError
 from broker.units import UnixSeconds
 from workers.shared.certificates.crl_lookup import is_serial_revoked
 from workers.shared.certificates.leaf_validation import check_leaf_is_valid_for_host
-from workers.shared.certificates.root import compute_sha256_fingerprint
 from workers.shared.certificates.store import CertificateStore, parse_version_number
 from workers.shared.certificates.versions import LiveCertificate
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from broker import errors
 from broker.certfiles.key_types import get_key_type
+from broker.certfiles.x509_fields import compute_sha256_fingerprint
 from broker.clock import boottime_ms, wall_clock_s
 from broker.deploy.service import STATUS_FILE, ServiceCertificateConfig, ServiceStatus, read_status
 from broker.runtime.files import ensure_private_directory, replace_file_without_fsync
@@ -35,7 +36,6 @@ from workers.renewal.probe_policy import CHECK_INTERVAL_MS, ProbePolicy, get_nex
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.service_hooks import ServiceHooks
 from workers.shared.certificates.crl_lookup import CRL_FILE, RevokedSerials, is_serial_revoked
-from workers.shared.certificates.root import compute_sha256_fingerprint
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate
 from workers.shared.push_renewal.report import format_error_with_hint

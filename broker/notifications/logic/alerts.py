@@ -17,11 +17,10 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.text import replace_unprintable, truncate
-from broker.units import UnixSeconds
+from broker.units import DAY_S, UnixSeconds
 from broker.wire.ids import ServedState
 from broker.wire.notifications import NoticeEvent
 
-DAY_S = 86_400
 THRESHOLDS_S = (30 * DAY_S, 14 * DAY_S, 7 * DAY_S, DAY_S)
 SHORT_VALIDITY_S = 7 * DAY_S
 """With this much validity or less at the due date, thresholds are fractions instead of days."""

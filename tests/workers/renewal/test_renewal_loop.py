@@ -14,6 +14,7 @@ import msgspec
 import pytest
 from cryptography import x509
 
+from broker.certfiles.x509_fields import format_serial
 from broker.deploy.service import ServiceCertificateConfig, read_status
 from broker.errors import (
     BusyError,
@@ -75,7 +76,7 @@ from workers.renewal.job import LocalRenewalRunner, build_local_renewal_runner
 from workers.renewal.logic import clamp_poll_interval_ms
 from workers.renewal.loop import JobFactory, RenewalLoop
 from workers.shared.certificates.key import make_key_and_csr
-from workers.shared.certificates.leaf_validation import format_serial_hex, parse_certificate
+from workers.shared.certificates.leaf_validation import parse_certificate
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.loop import WorkerContext
 
@@ -276,7 +277,7 @@ def test_hook_failure_on_a_member_is_reported_and_logged_as_a_warning(
         leaf = parse_certificate(
             msgspec.json.decode(request.body, type=InstallCertificateBody).leaf, "leaf"
         )
-        return CertificateInstallReply(format_serial_hex(leaf), "failed", "hook web exit 1")
+        return CertificateInstallReply(format_serial(leaf), "failed", "hook web exit 1")
 
     table = make_member_renewal_routes(lambda _: RekeyCSRReply(csr), reply_with_hook_failure)
     assert read_live_certificate_serial(certificate_store)

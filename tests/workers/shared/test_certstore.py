@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from broker.certfiles.x509_fields import compute_sha256_fingerprint
 from broker.cli.commands.node.leave_cleanup import PRIVATE_KEY_FILES
 from broker.errors import (
     CSRRejectedError,
@@ -29,7 +30,6 @@ from tests.support.workers.small_ca import (
     now,
 )
 from workers.shared.certificates.key import make_key_and_csr
-from workers.shared.certificates.root import compute_sha256_fingerprint
 from workers.shared.certificates.store import CertificateStore, InstallResult
 
 REPOSITORY = Path(__file__).parents[3]

@@ -61,11 +61,6 @@ def get_spki_der(certificate: x509.Certificate | x509.CertificateSigningRequest)
     return certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
 
 
-def format_serial_hex(certificate: x509.Certificate) -> str:
-    """Return the serial in lower-case hex, without prefix."""
-    return format(certificate.serial_number, "x")
-
-
 def is_issued_to_member(leaf: x509.Certificate, member_id: str) -> bool:
     """Return whether a certificate's subject carries this member ID, regardless of SANs."""
     ids = [part.value for part in leaf.subject.get_attributes_for_oid(NameOID.SERIAL_NUMBER)]

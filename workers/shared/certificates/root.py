@@ -3,17 +3,12 @@
 During a CA rollover a second root is also trusted. The broker takes it from a signed bundle.
 """
 
-import hashlib
 import hmac
 import ssl
 
+from broker.certfiles.x509_fields import compute_sha256_fingerprint
 from broker.errors import NoMeshError
 from broker.wire.node import Membership
-
-
-def compute_sha256_fingerprint(root_der: bytes) -> str:
-    """Return the hex SHA-256 of a DER certificate. For the root, this is the pin."""
-    return hashlib.sha256(root_der).hexdigest()
 
 
 def load_pinned_root_der(membership: Membership) -> bytes:

@@ -27,7 +27,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.certfiles.key_types import get_key_type
-from broker.certfiles.x509_fields import get_sans
+from broker.certfiles.x509_fields import format_serial, get_sans
 from broker.clock import wall_clock_s
 from broker.errors import CSRRejectedError, NameNotAllowedError, NotFoundError
 from broker.runtime import locks
@@ -313,7 +313,7 @@ class CertificateStore:
     ) -> InstallResult:
         return InstallResult(
             version,
-            leaf_validation.format_serial_hex(leaf),
+            format_serial(leaf),
             self.get_previous_version_name(),
             changed,
         )

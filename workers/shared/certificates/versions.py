@@ -10,11 +10,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.certfiles.ca_certificate import is_later_reissue_of_same_ca_key
-from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
+from broker.certfiles.x509_fields import (
+    PARSE_ERRORS,
+    compute_sha256_fingerprint,
+    format_serial,
+    get_sans,
+)
 from broker.units import UnixSeconds
 from workers.shared.certificates import leaf_validation, listener_chain
 from workers.shared.certificates.files import VERSION_FILES
-from workers.shared.certificates.root import compute_sha256_fingerprint
 
 READ_ERRORS: tuple[type[Exception], ...] = (OSError, *PARSE_ERRORS)
 """The exceptions raised when a certificate or key file is missing or damaged."""
@@ -127,7 +131,7 @@ def _load_version(host: str, directory: Path) -> LiveCertificate | None:
     return LiveCertificate(
         host=host,
         version=directory.name,
-        serial=leaf_validation.format_serial_hex(leaf),
+        serial=format_serial(leaf),
         not_before=leaf_validation.to_unix_seconds(leaf.not_valid_before_utc),
         not_after=leaf_validation.to_unix_seconds(leaf.not_valid_after_utc),
         sans=get_sans(leaf),

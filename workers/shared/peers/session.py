@@ -25,7 +25,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from urllib3.exceptions import InsecureRequestWarning
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
+from broker.certfiles.x509_fields import PARSE_ERRORS, compute_sha256_fingerprint
 from broker.errors import MalformedMessageError, PinMismatchError
 from broker.runtime.paths import Paths
 from broker.wire.base import Body
@@ -36,11 +36,7 @@ from workers.shared.certificates.crl_lookup import (
     is_serial_revoked,
 )
 from workers.shared.certificates.leaf_validation import is_issued_to_member
-from workers.shared.certificates.root import (
-    compute_sha256_fingerprint,
-    load_pinned_root_der,
-    load_trusted_roots,
-)
+from workers.shared.certificates.root import load_pinned_root_der, load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.peers.abortable_sockets import OpenSockets, PeerCheck
 from workers.shared.peers.threaded_calls import ANSWER_BYTES_MAX, NoClientCertificateError
