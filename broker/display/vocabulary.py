@@ -97,6 +97,30 @@ STANDBYS: Table = {
     ),
 }
 
+PROCESSES: Table = {
+    "ready": Label("running", "good", "Its heartbeats reach the broker."),
+    "suspect": Label("slow to respond", "warn", "It has missed one heartbeat deadline."),
+    "dead": Label("not responding", "bad", "Its heartbeats have stopped."),
+    "left": Label("stopped", "plain", "It told the broker that it was exiting."),
+    "absent": Label("not started", "warn", "It has not registered with the broker yet."),
+    "RUNNING": Label("started", "plain", "supervisord runs it, and the broker cannot be asked."),
+    "STARTING": Label("starting", "warn", "supervisord has just started it."),
+    "STOPPING": Label("stopping", "plain", "supervisord is stopping it."),
+    "STOPPED": Label("stopped", "plain", "supervisord has stopped it on request."),
+    "EXITED": Label("exited", "plain", "It has exited."),
+    "BACKOFF": Label("waiting to restart", "bad", "It exited early, and will be started again."),
+    "FATAL": Label("failed", "bad", "supervisord has given up starting it."),
+    "UNKNOWN": Label("unknown", "plain", "supervisord does not know its state."),
+}
+"""A worker's `liveness` and, in capitals, its state in supervisord."""
+SUPERVISOR_DOWN_STATES = frozenset({"FATAL", "BACKOFF", "STOPPED", "UNKNOWN"})
+
+
+def get_process_label(liveness: str, supervisor: str) -> Label:
+    """Return the label of a process. supervisord knows better than the broker why one is down."""
+    prefers_supervisor = liveness == "unknown" or supervisor in SUPERVISOR_DOWN_STATES
+    return get_label(PROCESSES, supervisor if prefers_supervisor else liveness)
+
 
 def get_label(table: Table, state: str) -> Label:
     """Return the label of a state. One that only a newer release knows is shown as it is."""

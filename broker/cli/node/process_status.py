@@ -7,6 +7,7 @@ status from either source.
 
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.clock import boottime_ms
+from broker.display import vocabulary
 from broker.runtime.exit_history import read_last_exit_of_each_process
 from broker.runtime.paths import Paths
 from broker.runtime.restart_backoff import ProcessStartHistory
@@ -18,7 +19,7 @@ from broker.wire.watchdog import SupervisedProcessEntry
 BROKER = "broker"
 WAITING = "BACKOFF"
 RUNNING_STATES = ("RUNNING", "STARTING")
-DOWN_STATES = frozenset({"FATAL", "BACKOFF", "STOPPED", "UNKNOWN"})
+DOWN_STATES = vocabulary.SUPERVISOR_DOWN_STATES
 CRASH_LOOP_EXITS = 3
 """Consecutive early exits after which a process counts as down, as in `certmesh status`."""
 

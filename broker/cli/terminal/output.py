@@ -33,6 +33,7 @@ _STYLES: Mapping[str, str] = {
     **{
         word: _TONE_STYLES[label.tone]
         for table in (
+            vocabulary.PROCESSES,
             vocabulary.CERTIFICATES,
             vocabulary.DEPLOYMENTS,
             vocabulary.MEMBERS,
@@ -42,9 +43,9 @@ _STYLES: Mapping[str, str] = {
         for word in (label.word, label.word.upper())
         if word != "primary"  # it is also a role
     },
-    **dict.fromkeys(("ok", "yes", "RUNNING", "open", "approved"), "green"),
-    **dict.fromkeys(("due", "suspect", "pending", "STARTING", "warn"), "yellow"),
-    **dict.fromkeys(("LOCKED", "dead", "fail", "denied", "FATAL", "BACKOFF"), "bold red"),
+    **dict.fromkeys(("ok", "yes", "open", "approved"), "green"),
+    **dict.fromkeys(("due", "pending", "warn"), "yellow"),
+    **dict.fromkeys(("LOCKED", "fail", "denied"), "bold red"),
     **dict.fromkeys(("-", "closed", "superseded", "left", "skip"), "dim"),
 }
 _COLOR_NAMES = {name: name for name in ("green", "yellow", "red")}

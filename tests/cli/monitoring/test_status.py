@@ -8,6 +8,7 @@ import subprocess
 import msgspec
 import pytest
 
+from broker.display import vocabulary
 from broker.display.formatting import escape_for_terminal
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
@@ -391,7 +392,15 @@ def test_ps_shows_worker_state_restarts_and_last_error(
     assert result.status == Exit.OK
     assert "renewal-0" in result.out
     last_error = "the primary does not answer; last exit: killed: silent for 7.2 s"
-    for word in ("suspect", "4242", "3", "10 min", "89 s", last_error, "2 h"):
+    for word in (
+        vocabulary.PROCESSES["suspect"].word,
+        "4242",
+        "3",
+        "10 min",
+        "89 s",
+        last_error,
+        "2 h",
+    ):
         assert word in result.out
     worker = certmesh("ps", "--json").body["workers"][0]
     assert (worker["next_run_s"], worker["silent_s"]) == (90.5, 1.5)

@@ -44,7 +44,7 @@ def test_member_booted_in_1970_recovers_without_restart_once_clock_is_set(
         assert run_cli("up")[0] == Exit.OK
         eventually(lambda: "clock" in run_cli("status")[1], 60)
         assert "behind atlas" in run_cli("doctor")[1]
-        pids = {line.split()[2] for line in run_cli("ps")[1].splitlines() if " ready " in line}
+        pids = {line.split()[2] for line in run_cli("ps")[1].splitlines() if " running " in line}
         clock.set(0)
         eventually(lambda: run_cli("status")[0] == Exit.OK, 60)
-        assert pids & {line.split()[2] for line in run_cli("ps")[1].splitlines()} == pids
+        assert pids <= set(run_cli("ps")[1].split())

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 from msgspec.structs import replace
 
+from broker.display import vocabulary
 from broker.errors import NotFoundError
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
@@ -15,15 +16,6 @@ from workers.console.site.logtail import read_log_tail
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.console.site.process_history import BROKER, SAMPLES, UNKNOWN, ProcessLivenessHistory
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest
-
-LIVENESS_LABELS = {
-    "ready": ("running", "good"),
-    "suspect": ("slow to respond", "warn"),
-    "dead": ("not responding", "bad"),
-    "left": ("stopped", "plain"),
-    "absent": ("not started", "warn"),
-}
-"""The label and tone displayed for each liveness state."""
 
 
 class ProcessStatusTile(msgspec.Struct, frozen=True):
@@ -109,8 +101,8 @@ def build_process_tiles(
     restart_requests = {restart.program: restart.operator for restart in view.restarts}
     yield ProcessStatusTile(
         name=BROKER,
-        word="running",
-        tone="good",
+        word=vocabulary.PROCESSES["ready"].word,
+        tone=vocabulary.PROCESSES["ready"].tone,
         strip=strips.get(BROKER, unknown),
         restarts=view.broker.restarts if view.broker else 0,
         uptime_s=view.broker_uptime_ms // 1000,
@@ -129,12 +121,13 @@ def build_process_tiles(
 def _build_worker_status_tile(
     worker: WorkerView, strip: tuple[str, ...], restart_by: str
 ) -> ProcessStatusTile:
-    word, tone = LIVENESS_LABELS.get(worker.liveness, (worker.liveness, "plain"))
     in_backoff = worker.next_start_ms is not None
+    supervisor = "BACKOFF" if in_backoff else worker.supervisor
+    label = vocabulary.get_process_label(worker.liveness, supervisor)
     return ProcessStatusTile(
         name=worker.instance,
-        word="waiting to restart" if in_backoff else word,
-        tone="bad" if in_backoff else tone,
+        word=label.word,
+        tone=label.tone,
         strip=strip,
         restarts=worker.restarts,
         uptime_s=worker.uptime_ms // 1000,

@@ -12,6 +12,7 @@ from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
+from broker.display import vocabulary
 from broker.display.duration import format_age, format_duration
 from broker.errors import ForbiddenError, MeshError
 from broker.runtime.exit_codes import Exit
@@ -41,9 +42,9 @@ Row = tuple[str, ...]
 def ps(ctx: CLIContext) -> int:
     """List this node's processes and their states.
 
-    A process is shown as absent until it registers with the broker, which takes a few seconds after
-    either one starts. Exit status: 0 healthy, 3 a process is down or the broker is unreachable, 4
-    not running.
+    A process is shown as "not started" until it registers with the broker, which takes a few
+    seconds after either one starts. Exit status: 0 healthy, 3 a process is down or the broker is
+    unreachable, 4 not running.
     """
     view, broker_error = _fetch_processes(ctx)
     down = process_status.list_down_processes(view)
@@ -89,7 +90,7 @@ def _format_broker_row(view: WorkersView, now: int, *, responded: bool) -> Row:
     state = "ready" if responded else (process.state if process else "-")
     return (
         "broker",
-        state,
+        vocabulary.get_word(vocabulary.PROCESSES, state),
         str(view.broker_pid) if view.broker_pid else "-",
         str(process.restarts) if process else "-",
         format_duration(view.broker_uptime_ms / 1000) if view.broker_pid else "-",
@@ -124,10 +125,9 @@ def _format_worker_row(worker: WorkerView, now: int) -> Row:
 
 def _describe_worker_state(worker: WorkerView) -> str:
     """Combine the states reported by the broker and by supervisord into one label."""
-    if worker.liveness == "unknown" or worker.supervisor in process_status.DOWN_STATES:
-        return worker.supervisor
-    known = worker.supervisor in ("", "RUNNING")
-    return worker.liveness if known else f"{worker.liveness} ({worker.supervisor})"
+    word = vocabulary.get_process_label(worker.liveness, worker.supervisor).word
+    detail = vocabulary.get_word(vocabulary.PROCESSES, worker.supervisor)
+    return word if worker.supervisor in ("", "RUNNING") or detail == word else f"{word} ({detail})"
 
 
 def _format_next_run(worker: WorkerView) -> str:
