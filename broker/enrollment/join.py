@@ -233,7 +233,7 @@ def _issue_after_approval(
     if row.state == "issued":
         return _build_reply_with_already_issued_cert(enrollment, mesh, row)
     conflict = name_conflicts.find_host_name_conflict(enrollment, row.host)
-    name_conflicts.require_reuse_approved(conflict, row)
+    name_conflicts.require_reuse_approved(enrollment, conflict, row)
     names.validate_joining_host_name(row.host, mesh.domain)
     # The host domain, or who holds the name under it, may have changed since the request.
     sans = host_domain.remove_name(row.sans, row.host, mesh.policy.host_domain)

@@ -116,10 +116,18 @@ def invite_permits_reuse(
     return enrollment.ledger.invite_is_newer_than_member(invite.invite_id, conflict.member_id)
 
 
-def require_reuse_approved(conflict: NameConflict | None, approval: ApprovalRow) -> None:
+def require_reuse_approved(
+    enrollment: EnrollmentState, conflict: NameConflict | None, approval: ApprovalRow
+) -> None:
     """Raise `ApprovalDeniedError` if the name has a conflict that the approval did not cover."""
     if conflict is not None and not (
-        conflict.member_id == approval.replaces and approval.note.startswith(conflict.note)
+        conflict.member_id == approval.replaces
+        and (
+            conflict.active is not None
+            or enrollment.ledger.approval_is_newer_than_revocation(
+                approval.approval_id, conflict.member_id
+            )
+        )
     ):
         raise ApprovalDeniedError(
             f"the status of {approval.host} changed after approval was requested: {conflict.note}",

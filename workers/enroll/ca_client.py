@@ -185,7 +185,7 @@ def find_ca_with_pinned_root(target: JoinTarget) -> CAClient:
     for failure in failures:
         if isinstance(failure, PinMismatchError):
             raise failure
-    tried = "; ".join(item.detail.removeprefix("no address answered: ") for item in failures)
+    tried = "; ".join(item.detail for item in failures)
     raise PeerUnreachableError(
         f"cannot reach the CA at any of its addresses: {tried or 'the invite lists none'}",
         hint="check that the CA is running (`certmesh status` on the CA), that its "

@@ -383,7 +383,7 @@ def _print_new_mesh(
     for line in next_steps:
         remark = (
             ("   (required after each start with this profile)")
-            if line.endswith("ca unlock")
+            if line == ctx.format_command("ca unlock")
             else ""
         )
         remark = (
