@@ -2,33 +2,39 @@
 
 from collections.abc import Callable
 
+from broker.wire.reasons import Reason
+
 NAME_LOST_REASONS = {
     "restored": "the primary {host} was restored from a backup",
     "hostname": "another host called {host} was enrolled before it",
 }
 """Why a journal merge gave a host's name to another host, keyed by merge rule.
 
-These phrases are stored in revocation reasons and matched by `format_rejoin_hint`. Do not reword
+These phrases are stored in revocation reasons and matched by `says_name_is_taken`. Do not reword
 them.
 """
 NAME_TAKEN_REASON = "another machine is called {host} now"
 """The revocation reason used when an operator enrolled another host under the same name."""
 
 
+def says_name_is_taken(host: str, text: str) -> bool:
+    """Match the wording of a stored revocation, or of an older release that sends no reason."""
+    phrases = (NAME_TAKEN_REASON, *NAME_LOST_REASONS.values())
+    return any(phrase.format(host=host) in text for phrase in phrases)
+
+
 def format_rejoin_hint(
-    host: str, reason: str, command: Callable[[str], str] = "certmesh {}".format
+    host: str, detail: str, reason: str, command: Callable[[str], str] = "certmesh {}".format
 ) -> str:
     """Return the commands that re-enroll a revoked host.
 
     Args:
         host: The host's current name.
-        reason: The primary's reason for rejecting it.
+        detail: The primary's message that rejects it.
+        reason: The `Reason` of that error, if any.
         command: Turns arguments into a full command line for that host.
     """
-    if any(
-        phrase.format(host=host) in reason
-        for phrase in (NAME_TAKEN_REASON, *NAME_LOST_REASONS.values())
-    ):
+    if reason == Reason.MEMBER_NAME_TAKEN or says_name_is_taken(host, detail):
         # A --rejoin invite would revoke the host that now has the name.
         name = f"{host}-2"
         invite, join = f"certmesh invite create {name}", f"join --again --node-name {name} INVITE"

@@ -20,7 +20,7 @@ from broker.failover.reachability import explain_unreachable_standby as why_shut
 from broker.failover.state import FailoverState
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.node import peer_auth
-from broker.node.state import NodeState
+from broker.node.state import NodeState, Rejection
 from broker.policy.names import make_tls_server_name
 from broker.policy.rules import ADDRESSES_MAX
 from broker.settings.advertised_addresses import filter_ip_literals, split_host_and_port
@@ -149,7 +149,7 @@ def _record_if_peer_says_we_are_revoked(node: NodeState, probe: wire.PeerProbeRe
     A former primary sends no member heartbeats, so it can learn of its revocation only this way.
     """
     if probe.refusal == ErrorCode.REVOKED.value:
-        node.mesh_view.rejected_by[probe.host] = probe.error
+        node.mesh_view.rejected_by[probe.host] = Rejection(probe.error, probe.refusal_reason)
     elif probe.claim is not None:
         node.mesh_view.rejected_by.pop(probe.host, None)
 

@@ -13,7 +13,7 @@ from broker import errors
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.logic.write_limits import RateQuota
-from broker.display.rejoin_hint import NAME_TAKEN_REASON
+from broker.display.rejoin_hint import NAME_TAKEN_REASON, says_name_is_taken
 from broker.ledger.rows import CertificateRow, MemberRow
 from broker.node.state import NodeState
 from broker.policy.names import make_mesh_internal_domain, make_tls_server_name
@@ -356,11 +356,14 @@ def _reject_revoked_member(node: NodeState, member: MemberRow | None) -> None:
         reason = node.ledger.get_revocation_reason(member.member_id)
         # Do not disclose the operator's revocation reason: the machine may be stolen.
         reason_suffix = f" ({reason})" if reason.startswith(MERGE_REASON_PREFIX) else ""
+        is_name_taken = bool(reason_suffix) and says_name_is_taken(member.host, reason)
         if not reason_suffix and node.ledger.member_by_host(member.host) is not None:
+            is_name_taken = True
             reason_suffix = f" ({NAME_TAKEN_REASON.format(host=member.host)})"
         raise errors.RevokedError(
             f"{member.host} was revoked{reason_suffix}",
             hint="rejoin with a new invite: certmesh join",
+            reason=Reason.MEMBER_NAME_TAKEN if is_name_taken else "",
         )
 
 

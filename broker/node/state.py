@@ -35,6 +35,13 @@ CLONE_TRACKING_HOSTS_MAX = 10_000
 """Maximum number of members that a key holder tracks for clone detection."""
 
 
+class Rejection(NamedTuple):
+    """A key holder's error for a node that it does not accept as a member. Empty means none."""
+
+    detail: str = ""
+    reason: str = ""
+
+
 class AlertDelegationToPrimary(NamedTuple):
     """Whether the primary sends notifications on this node's behalf, as of `at_ms`."""
 
@@ -78,7 +85,7 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
     bundle_wanted: tuple[int, int] = (0, 0)
     probe_results: tuple[PeerProbeResult, ...] = ()
     hints: tuple[DiscoveredMDNSService, ...] = ()
-    rejected_by: dict[str, str] = msgspec.field(default_factory=dict)
+    rejected_by: dict[str, Rejection] = msgspec.field(default_factory=dict)
     original_address: str = ""
     notify_delegation: AlertDelegationToPrimary | None = None
     answered_ms: dict[str, Millis] = msgspec.field(default_factory=dict)
@@ -336,11 +343,14 @@ class NodeState(Subsystem):
 
     def get_membership_rejection_reason(self) -> str:
         """Return the primary's message rejecting this node as a member, or "" if there is none."""
+        return self.get_membership_rejection().detail
+
+    def get_membership_rejection(self) -> Rejection:
         rejections, leader = self.mesh_view.rejected_by, self.get_remote_primary_endpoint()
         return (
-            rejections.get(leader.host, "")
+            rejections.get(leader.host, Rejection())
             if leader is not None
-            else next(iter(rejections.values()), "")
+            else next(iter(rejections.values()), Rejection())
         )
 
     def get_remote_primary_endpoint(self) -> NodeEndpoint | None:

@@ -27,7 +27,7 @@ from broker.ledger.rows import MemberRow
 from broker.node import clone_detection, deployments, peer_auth, standby_levels
 from broker.node.logic.presence import MemberPresence
 from broker.node.presence import compute_heartbeat_interval_ms
-from broker.node.state import AlertDelegationToPrimary, NodeState
+from broker.node.state import AlertDelegationToPrimary, NodeState, Rejection
 from broker.policy.names import make_tls_server_name
 from broker.policy.rules import validate_endpoint
 from broker.renewal import local_retry
@@ -388,7 +388,7 @@ def record_own_membership_rejected(
 ) -> Ack:
     """Record that a CA node rejected this node's heartbeat, until one is accepted again."""
     if request.host in roster.node.get_other_key_holder_endpoints():
-        roster.node.mesh_view.rejected_by[request.host] = request.detail
+        roster.node.mesh_view.rejected_by[request.host] = Rejection(request.detail, request.reason)
     return Ack()
 
 

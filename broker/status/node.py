@@ -9,6 +9,7 @@ from broker.core.handler import ALL_SERVICES, handler
 from broker.errors import StorageError
 from broker.failover import post_restore
 from broker.node.peer_auth import get_mesh_domain, get_primary_endpoint
+from broker.node.state import Rejection
 from broker.processes.logic.liveness import RegisteredWorker
 from broker.renewal.deployed_certificates import list_certificates_in_use
 from broker.replication.standbys import describe_standbys
@@ -33,7 +34,7 @@ class VolatileNodeState(NamedTuple):
     powers: str
     lagging: bool
     storage: str
-    put_out: str
+    put_out: Rejection
     held: str
 
 
@@ -50,7 +51,7 @@ def _get_current_node_view(status: StatusState, caller: Caller) -> wire.NodeView
         powers=_get_primary_restriction_level(status, caller.now_ms),
         lagging=warnings.get_replication_lag_if_over_limit(status) > 0,
         storage=status.core.storage.detail if status.core.storage is not None else "",
-        put_out=status.node.get_membership_rejection_reason(),
+        put_out=status.node.get_membership_rejection(),
         held=post_restore.format_warning_if_blocked(status.failover),
     )
     return status.get_cached_node_view(volatile, lambda: _build_node_view(status, volatile))
@@ -87,7 +88,8 @@ def _build_node_view(status: StatusState, volatile: VolatileNodeState) -> wire.N
         expires_at=node.own_certificate.not_after if node.own_certificate.present else None,
         lagging=volatile.lagging,
         storage=volatile.storage[: warnings.TEXT_LENGTH_MAX],
-        put_out=volatile.put_out,
+        put_out=volatile.put_out.detail,
+        put_out_reason=volatile.put_out.reason,
         held=volatile.held,
     )
 

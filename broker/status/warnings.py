@@ -192,7 +192,7 @@ def _node_warnings(status: StatusState, caller: Caller) -> Iterable[Problem]:
         yield Problem(
             ProblemCode.NODE_REMOVED,
             f"this node was removed from the mesh and its certificate is rejected: {reason}; to "
-            f"rejoin: {format_rejoin_hint(node.host, reason)}",
+            f"rejoin: {format_rejoin_hint(node.host, *node.get_membership_rejection())}",
         )
     if status.core.storage is not None:
         yield _format_storage_failure(status, status.core.storage)

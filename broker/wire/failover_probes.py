@@ -90,7 +90,7 @@ class PeerProbeResult(Body, frozen=True):
     `refusal` is the error code that the peer returned, or empty if it was not reached. `unreached`
     says why nothing responded at its advertised addresses, even if it was found elsewhere; an error
     reply counts as a response. `unreached_here` is the peer's report on this node's reachability,
-    and `known` lists the alerts that it has sent.
+    and `known` lists the alerts that it has sent. `refusal_reason` is the reason of the error.
     """
 
     host: Host
@@ -102,6 +102,7 @@ class PeerProbeResult(Body, frozen=True):
     unreached: Text = ""
     unreached_here: Text = ""
     known: tuple[NotifiedAlert, ...] | None = None
+    refusal_reason: Text = ""
 
 
 class ReportProbeResults(Request, frozen=True, tag="report-sightings"):

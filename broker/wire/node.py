@@ -89,6 +89,8 @@ class NodeView(Reply, frozen=True, tag="node-view"):
     storage: ids.Text = ""
     put_out: ids.Text = ""
     held: ids.Text = ""
+    put_out_reason: ids.Text = ""
+    """The stable code of `put_out`, if it has one."""
 
 
 @endpoint("GET /v1/node", "Get this node's role, term and journal position.", scope="read")

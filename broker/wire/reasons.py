@@ -50,6 +50,18 @@ class Reason(StrEnum):
 
     LOGIN_LINK_EXPIRED = "login.link_expired"
     """The dashboard login link was already used or is too old."""
+    LOGIN_TOKEN_REUSED = "login.token_reused"
+    """The ID token was already used for another key."""
+
+    MEMBER_IS_KEY_HOLDER = "member.is_key_holder"
+    """The primary and the standbys cannot be renamed."""
+    MEMBER_NAME_TAKEN = "member.name_taken"
+    """The member was revoked, and another host has its name now."""
+
+    NAME_LOOKS_LIKE_ADDRESS = "name.looks_like_address"
+    """Clients would parse the host name as an IP address."""
+    NAME_OUTSIDE_POLICY = "name.outside_policy"
+    """The mesh's policy does not allow the name."""
 
     PASSPHRASE_UNCHANGED = "passphrase.unchanged"
     """The new passphrase is the same as the current one."""

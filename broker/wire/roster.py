@@ -422,6 +422,7 @@ class ReportMembershipRejected(Request, frozen=True, tag="note-put-out"):
 
     host: ids.Host
     detail: ids.Text
+    reason: ids.Text = ""
 
 
 class WhoAmI(Request, frozen=True, tag="who-am-i"):

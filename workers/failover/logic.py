@@ -140,7 +140,12 @@ def make_probe_result(
     code = error.code if isinstance(error, MeshError) else ErrorCode.PEER_UNREACHABLE
     error_code = "" if code is ErrorCode.PEER_UNREACHABLE else code.value
     return failover_probes.PeerProbeResult(
-        target.host, address, claim=None, error=format_probe_error(error), refusal=error_code
+        target.host,
+        address,
+        claim=None,
+        error=format_probe_error(error),
+        refusal=error_code,
+        refusal_reason=error.reason if error_code and isinstance(error, MeshError) else "",
     )
 
 

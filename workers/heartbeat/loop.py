@@ -141,10 +141,11 @@ class HeartbeatLoop:
                 if isinstance(answer, MeshError)
                 else f"{type(answer).__name__}: {answer}"
             )
+            reason = answer.reason if isinstance(answer, MeshError) else ""
             is_rejected = isinstance(answer, RevokedError | NotAMemberError)
             if is_rejected and not isinstance(answer, NoClientCertificateError):
                 with suppress(UnknownKindError):  # older brokers do not know this message
-                    ctx.ask(roster.ReportMembershipRejected(host=host, detail=error), Ack)
+                    ctx.ask(roster.ReportMembershipRejected(host, error, reason), Ack)
         else:
             error = _report_response_to_broker(ctx, host, answer)
             replies.answers.append(answer)

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.errors import RevokedError
+from broker.node.state import Rejection
 from broker.wire.base import Ack
 from broker.wire.failover import RemoveStandby
 from broker.wire.ids import Service
@@ -65,7 +66,9 @@ def test_operator_revocation_reason_is_not_sent_to_revoked_node(mesh: InProcessM
 
 
 def test_accepted_heartbeat_clears_earlier_rejection(mesh: InProcessMesh) -> None:
-    mesh["cedar"].broker.subsystems.node.mesh_view.rejected_by["atlas"] = "cedar was revoked"
+    mesh["cedar"].broker.subsystems.node.mesh_view.rejected_by["atlas"] = Rejection(
+        "cedar was revoked"
+    )
     assert get_node_status(mesh["cedar"]).node.put_out
     mesh.run(2_000)
     assert get_node_status(mesh["cedar"]).node.put_out == ""

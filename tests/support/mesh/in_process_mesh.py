@@ -406,7 +406,9 @@ class InProcessMesh:
                 answer = self._send_request_to_peer(node, target, request, HeartbeatAnswer)
             except (RevokedError, NotAMemberError) as error:
                 node.ask(
-                    Service.HEARTBEAT, ReportMembershipRejected(target.host, error.detail), Ack
+                    Service.HEARTBEAT,
+                    ReportMembershipRejected(target.host, error.detail, error.reason),
+                    Ack,
                 )
                 continue
             except MeshError:
