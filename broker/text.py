@@ -42,6 +42,7 @@ _BOMS = (
 
 TEXT_LENGTH_MAX = 1024
 """The length limit of free text in messages. A longer text makes a message undecodable."""
+ENCODING_HINT = "save the file as UTF-8"
 LINE_BYTES_MAX = 4 * 1024 * 1024
 """Maximum bytes read per line, so that binary input cannot exhaust memory."""
 BLANK_LINES_MAX = 100
@@ -74,7 +75,7 @@ def decode_text(raw: bytes) -> str:
             ) from None
         raise EncodingError(
             f"line {line} is not valid UTF-8 (byte {text[error.start]:#04x}) and may use a "
-            "legacy encoding; save the file as UTF-8"
+            f"legacy encoding; {ENCODING_HINT}"
         ) from None
 
 

@@ -66,9 +66,9 @@ class HostNameHistoryQueries(MergeQueries):
         return self._fetch_one(_POSTDATES, (invite_id, member_id)) is not None
 
     def approval_is_newer_than_revocation(self, approval_id: str, member_id: str) -> bool:
-        """Return whether the member was already revoked when the approval was requested."""
-        query = """SELECT 1 FROM approvals a JOIN revocations r ON r.sequence < a.sequence
-            WHERE a.approval_id = ? AND r.member_id = ?"""
+        """Return whether the revocation that blocks a name preceded the request for approval."""
+        query = """SELECT 1 FROM approvals a JOIN bars b ON b.sequence < a.sequence
+            WHERE a.approval_id = ? AND b.member_id = ?"""
         return self._fetch_one(query, (approval_id, member_id)) is not None
 
     def list_other_members_at_address(self, address: str, host: str) -> list[tuple[str, str, int]]:

@@ -31,6 +31,7 @@ from broker.units import UnixSeconds
 from broker.wire import login as wire
 from broker.wire.facts_login import LoginUsed, PersonRegistered
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 
 VALID_MAX = 100
 """Limit on a person's valid certificates, so that nobody can flood the revocation lists."""
@@ -155,7 +156,9 @@ def _repeat_answer(
     roster: RosterState, used: LoginCertificateRow, wanted: wire.CertificateKind, key_hash: str
 ) -> wire.SignedIn:
     if (used.kind, used.key_hash, used.revoked_at) != (wanted, key_hash, None):
-        raise ForbiddenError("this ID token was already used", hint="sign in again")
+        raise ForbiddenError(
+            "this ID token was already used", hint="sign in again", reason=Reason.LOGIN_TOKEN_REUSED
+        )
     certificate = roster.ledger.load_login_certificate(used)
     if wanted == "ssh-login":
         return wire.SignedIn(certificate)

@@ -12,6 +12,7 @@ from functools import cache
 
 from broker.errors import NameNotAllowedError
 from broker.wire import hostname
+from broker.wire.reasons import Reason
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -38,6 +39,7 @@ def validate_host_name_syntax(text: str) -> str:
         raise NameNotAllowedError(
             f"{text!r} is not a valid host name: clients would parse it as an IP address",
             hint="use a name such as nas; the IP address is added to the certificate automatically",
+            reason=Reason.NAME_LOOKS_LIKE_ADDRESS,
         )
     if not all(_LABEL.fullmatch(label) for label in text.split(".")):
         raise NameNotAllowedError(

@@ -34,6 +34,7 @@ from broker.wire.approval import WITHIN_POLICY_NOTE
 from broker.wire.policy import PATTERNS_MAX, Policy, PolicyPatch, normalize_crl_url
 from broker.wire.problems import Problem, ProblemCode
 from broker.wire.profiles import PROFILES
+from broker.wire.reasons import Reason
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -116,6 +117,7 @@ def require_sans_allowed(
     raise NameNotAllowedError(
         f"not allowed by this mesh's policy: {_format_names(disallowed)}",
         hint=_advise_on_disallowed_sans(policy, domain, disallowed, remedy),
+        reason=Reason.NAME_OUTSIDE_POLICY,
     )
 
 

@@ -62,6 +62,7 @@ from broker.wire.facts import (
 from broker.wire.hostname import truncate_name_with_hash_suffix
 from broker.wire.ids import Service
 from broker.wire.node import Membership
+from broker.wire.reasons import Reason
 from broker.wire.signed_statements import MemberNameStatement, SignedMemberName
 
 LOCAL_NAME = "name"
@@ -388,6 +389,7 @@ def _reject_key_holder_rename(member: MemberRow) -> None:
         raise errors.ConflictError(
             f"{error.detail}; key holders cannot be renamed",
             hint=f"{error.hint}; then rename it as a plain member",
+            reason=Reason.MEMBER_IS_KEY_HOLDER,
         ) from None
 
 

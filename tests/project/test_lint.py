@@ -1,10 +1,12 @@
-"""The checks in contrib/lint find what they should, and the tests pass the one for wording."""
+"""The checks in contrib/lint find what they should, and the project passes those for wording."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from contrib.lint import names, wording
+from contrib.lint import branches, names, wording
 
 MESSAGE = (
     'def fail(host):\n    raise ValueError(f"the key of {host} is too old: certmesh cert renew")\n'
@@ -15,6 +17,15 @@ def write_files(root: Path, files: dict[str, str]) -> None:
     for name, text in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("check", ["wording", "branches"])
+def test_neither_code_nor_a_second_test_depends_on_wording(check: str) -> None:
+    """Use a code, a reason (`has_reason`) or a JSON field everywhere but in one test."""
+    command = [sys.executable, "-m", f"contrib.lint.{check}"]
+    done = subprocess.run(command, cwd=wording.ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize(
@@ -54,3 +65,18 @@ def test_stale_names_and_paths_are_found(tmp_path: Path) -> None:
         ("broker/keys.py", "gone_function"),
         *(("docs/page.md", text) for text in stale),
     ]
+
+
+@pytest.mark.parametrize(
+    ("condition", "is_found"),
+    [
+        ('"is locked" in error.detail', True),
+        ('hint.startswith(f"use {host} ")', True),
+        ('str(error) == "no such path"', True),
+        ("reason.startswith(MERGE_PREFIX)", True),
+        ('error.reason == "ca.locked"', False),
+        ('"BEGIN CERTIFICATE" in text', False),
+    ],
+)
+def test_branch_on_wording_is_found(condition: str, *, is_found: bool) -> None:
+    assert any(branches.iter_branches(f"if {condition}: pass")) is is_found

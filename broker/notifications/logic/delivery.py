@@ -10,9 +10,9 @@ from types import MappingProxyType
 import msgspec
 from msgspec.structs import replace
 
-from broker.notifications.logic.alerts import DAY_S, Alert, parse_service_subject, sanitize_line
+from broker.notifications.logic.alerts import Alert, parse_service_subject, sanitize_line
 from broker.notifications.logic.messages import TEXTS, get_alert_text
-from broker.units import Millis, UnixSeconds, compute_backoff_ms
+from broker.units import DAY_S, Millis, UnixSeconds, compute_backoff_ms
 from broker.wire.notifications import NoticeEvent, Notification, NotificationOutboxEntry
 
 OUTBOX_ENTRIES_MAX = 256

@@ -16,6 +16,8 @@ from broker.wire.guests import (
     IssueGuestCertificate,
 )
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 
 APPS = "apps.home.arpa"
@@ -60,17 +62,9 @@ def test_domain_grants_can_be_added_and_removed(broker: InProcessBroker) -> None
         change_domain_grants(broker, remove=(APPS,))
 
 
-@pytest.mark.parametrize(
-    ("domain", "why"),
-    [
-        ("example.com", "not allowed by this mesh's policy"),
-        ("8.8.8.8", "not allowed by this mesh's policy"),
-    ],
-)
-def test_invite_rejects_out_of_policy_domain(
-    broker: InProcessBroker, domain: str, why: str
-) -> None:
-    with pytest.raises(NameNotAllowedError, match=why):
+@pytest.mark.parametrize("domain", ["example.com", "8.8.8.8"])
+def test_invite_rejects_out_of_policy_domain(broker: InProcessBroker, domain: str) -> None:
+    with pytest.raises(NameNotAllowedError, check=has_reason(Reason.NAME_OUTSIDE_POLICY)):
         create_guest_eab_credentials(broker, below=(domain,))
 
 

@@ -35,6 +35,8 @@ from broker.wire.events import RosterChanged
 from broker.wire.ids import Service
 from broker.wire.messages import RequestEnvelope
 from broker.wire.node import GetNode, NodeView
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.ledger.ledger_helpers import sqlite_connection
 from tests.support.mesh.in_process_broker import PASSPHRASE, InProcessBroker
 from tests.support.mesh.mesh_params import create_mesh_params
@@ -222,6 +224,6 @@ def test_create_mesh_archives_incomplete_earlier_attempt_and_succeeds(
 
 
 def test_create_mesh_rejects_node_name_not_allowed_by_policy(home: Path) -> None:
-    with pytest.raises(NameNotAllowedError, match="not allowed by this mesh's policy"):
+    with pytest.raises(NameNotAllowedError, check=has_reason(Reason.NAME_OUTSIDE_POLICY)):
         InProcessBroker.create_with_new_mesh(home, node={"name": "nas.example.com"})
     assert not list(home.iterdir())

@@ -26,6 +26,7 @@ from broker.wire.enrollment import (
 from broker.wire.facts import AnyFact, MemberRenamed
 from broker.wire.facts_enrollment import ApprovalGranted, ApprovalRequested
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
 from broker.wire.roster import (
     ChangeMemberSANs,
@@ -37,6 +38,7 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
+from tests.support.errors import has_reason
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.in_process_broker import (
@@ -194,10 +196,12 @@ def test_ip_address_is_rejected_as_host_name_in_invite_rename_and_join(
         (RenameMember("cedar", host, "ann"), MemberView),
     ]
     for request, kind in requests:
-        with pytest.raises(NameNotAllowedError, match="parse it as an IP address") as refused:
+        with pytest.raises(
+            NameNotAllowedError, check=has_reason(Reason.NAME_LOOKS_LIKE_ADDRESS)
+        ) as refused:
             broker.ask(Service.CONSOLE, request, kind)
         assert "such as nas" in refused.value.hint
-    with pytest.raises(NameNotAllowedError, match="parse it as an IP address"):
+    with pytest.raises(NameNotAllowedError, check=has_reason(Reason.NAME_LOOKS_LIKE_ADDRESS)):
         broker.ask(
             Service.GATEWAY, make_join_request(host, make_csr("x"), totp_code="123456"), JoinAnswer
         )
@@ -205,7 +209,7 @@ def test_ip_address_is_rejected_as_host_name_in_invite_rename_and_join(
 
 def test_invite_rejects_names_that_join_would_reject(mesh: InProcessMesh) -> None:
     broker = mesh["atlas"].broker
-    with pytest.raises(NameNotAllowedError, match="not allowed by this mesh's policy"):
+    with pytest.raises(NameNotAllowedError, check=has_reason(Reason.NAME_OUTSIDE_POLICY)):
         create_invite(broker, "web.lab")
     sites = [f"site-{number}.home.internal" for number in range(64)]
     with pytest.raises(NameNotAllowedError, match="65 names are too many"):
@@ -293,7 +297,7 @@ def test_join_approved_by_an_older_version_is_rejected_if_its_name_is_an_ip_addr
         expires_at=UnixSeconds(wall_clock_s() + 60),
     )
     append_journal_records(broker, ticket, ApprovalGranted("ab" * 8, "ann"))
-    with pytest.raises(NameNotAllowedError, match="parse it as an IP address"):
+    with pytest.raises(NameNotAllowedError, check=has_reason(Reason.NAME_LOOKS_LIKE_ADDRESS)):
         broker.ask(Service.GATEWAY, PollPendingJoinRequest("ab" * 8, "ticket"), JoinAnswer)
 
 

@@ -16,7 +16,9 @@ from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.failover import PromoteNode, PromotionAnswer
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
+from broker.wire.reasons import Reason
 from broker.wire.ssh import ListSSHCertificates, SSHCertificatesView
+from tests.support.errors import has_reason
 from tests.support.ledger.trimming_helpers import trim_all_old_rows
 from tests.support.login.helpers import (
     ALICE,
@@ -85,7 +87,7 @@ def test_only_a_key_holder_can_relay_a_sign_in_and_its_token_stays_used(
     assert atlas.ask(Service.GATEWAY, relayed, RelayedACMEReply).answer.certificate
     mesh.run(2_000)
     stop_primary_and_await_failover(mesh)
-    with pytest.raises(ForbiddenError, match="already used"):
+    with pytest.raises(ForbiddenError, check=has_reason(Reason.LOGIN_TOKEN_REUSED)):
         sign_in(mesh["birch"], token_hash=request.claims.token_hash)
 
 

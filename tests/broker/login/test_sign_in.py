@@ -13,7 +13,9 @@ from broker.wire import login as wire
 from broker.wire.guests import GuestsView, ListGuests
 from broker.wire.ids import Service
 from broker.wire.inventory import CertificateRevocation, RevokeCertificate
+from broker.wire.reasons import Reason
 from broker.wire.ssh_trust import UNCHECKED, AllowedRole, SSHHostReport
+from tests.support.errors import has_reason
 from tests.support.login.helpers import (
     ALICE,
     BOB,
@@ -81,7 +83,7 @@ def test_token_works_once_but_a_retry_gets_the_same_certificate(atlas: InProcess
     first = atlas.ask(Service.ACME, request, wire.SignedIn)
     atlas.restart()
     assert atlas.ask(Service.ACME, request, wire.SignedIn) == first
-    with pytest.raises(ForbiddenError, match="already used"):
+    with pytest.raises(ForbiddenError, check=has_reason(Reason.LOGIN_TOKEN_REUSED)):
         atlas.ask(Service.ACME, replace(request, key=make_ssh_request().key), wire.SignedIn)
 
 

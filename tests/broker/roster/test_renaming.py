@@ -15,6 +15,7 @@ from broker.wire.events import RoleChanged, WorkAvailable
 from broker.wire.failover import NominateStandby
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, Membership, StatusView
+from broker.wire.reasons import Reason
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, RenewWithLease
 from broker.wire.roster import (
     ChangeMemberSANs,
@@ -35,6 +36,7 @@ from broker.wire.roster import (
 )
 from broker.wire.signed_statements import MemberNameStatement, SignedMemberName
 from broker.wire.work import LeaseWork, LeaseWorkReply, RenewMember, RenewOwnCertificate
+from tests.support.errors import has_reason
 from tests.support.mesh.failover_helpers import MakeMesh, stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh
@@ -398,7 +400,7 @@ def test_rename_to_disallowed_or_taken_name_is_rejected(mesh: InProcessMesh) -> 
 @pytest.mark.parametrize("host", ["atlas", "birch"])
 def test_ca_key_holder_cannot_be_renamed(mesh_with_standby: InProcessMesh, host: str) -> None:
     """Leader heartbeats, role reports and key packages identify a key holder by name."""
-    with pytest.raises(ConflictError, match="key holders cannot be renamed"):
+    with pytest.raises(ConflictError, check=has_reason(Reason.MEMBER_IS_KEY_HOLDER)):
         rename_member(mesh_with_standby, host, "oak")
 
 
@@ -406,7 +408,7 @@ def test_rename_cannot_redirect_standby_nomination(mesh: InProcessMesh) -> None:
     """Permission to rename members must not decide which machine gets the CA key."""
     mesh.join("elm", 4)
     mesh["atlas"].ask(Service.CONSOLE, NominateStandby("cedar", "ann"), Ack)
-    with pytest.raises(ConflictError, match="key holders cannot be renamed"):
+    with pytest.raises(ConflictError, check=has_reason(Reason.MEMBER_IS_KEY_HOLDER)):
         rename_member(mesh, "cedar", "oak")
     with pytest.raises(ConflictError, match="cedar is an active member"):
         rename_member(mesh, "elm", "cedar")

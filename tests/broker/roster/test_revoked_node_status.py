@@ -51,6 +51,7 @@ def test_first_status_warning_of_revoked_node_explains_how_to_rejoin(mesh: InPro
     )
     view = get_node_status(mesh["cedar"])
     assert "another host called cedar was enrolled before it, on birch" in view.node.put_out
+    assert view.node.put_out_reason == "member.name_taken"
     assert view.warnings[0].startswith("this node was removed from the mesh")
     assert "on the primary, run certmesh invite create cedar-2," in view.warnings[0]
     assert "certmesh join --again --node-name cedar-2 INVITE" in view.warnings[0]

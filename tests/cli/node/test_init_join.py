@@ -13,6 +13,7 @@ import pytest
 
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
+from broker.text import ENCODING_HINT
 from broker.wire.invite import encode_invite
 from broker.wire.mesh_api import InviteTicket
 from tests.cli.node.init_options import FAST_KDF, LOCAL
@@ -303,7 +304,7 @@ def test_join_accepts_line_wrapped_invite(
     assert certmesh("join", "--dry-run", "-", typed=saved).status == Exit.OK
     assert [given["invite"] for given in fake_enrollment_program.inputs] == [invite()] * 3
     result = certmesh("join", "--dry-run", "-", typed="Grüße\n".encode("cp1252"))
-    assert (result.status, "save the file as UTF-8" in result.err) == (Exit.USAGE, True)
+    assert (result.status, ENCODING_HINT in result.err) == (Exit.USAGE, True)
 
 
 @pytest.mark.parametrize("text", ["cm1:", "cm1:!!!", "hello", "cm1:e30", "cm2:abc"])

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from broker.cli.root_command import root
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
+from broker.text import ENCODING_HINT
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import authority
@@ -40,7 +41,7 @@ def test_passphrase_file_in_legacy_code_page_is_rejected(
     file.write_bytes(PASSPHRASE.encode("cp1252"))
     result = certmesh("ca", "unlock", "--passphrase-file", str(file))
     assert result.status == Exit.USAGE
-    assert "save the file as UTF-8" in result.err
+    assert ENCODING_HINT in result.err
     assert not console.asked
 
 

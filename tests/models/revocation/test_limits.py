@@ -101,7 +101,9 @@ def test_merge_that_overfills_a_list_is_reported_and_readmits_nobody(mesh: InPro
     seen = get_trust(cedar).users.keys
     mesh.cuts.clear()
     mesh.run(20_000)
-    assert "SSH user keys and omits some" in list_warnings(birch)[0]
+    problems = birch.ask(Service.CONSOLE, GetStatus(), StatusView).problems
+    (incomplete,) = (p for p in problems if p.code == "bundle.list_incomplete")
+    assert NOUNS["ssh-user-key"] in incomplete.text
     assert (len(seen), get_trust(cedar).users.keys) == (LIMIT, seen)
     assert not revoke_user(birch, key_hash=f"{1:064x}").covers_keys
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from broker.cli.commands.node.join import ALREADY_MEMBER
 from broker.runtime.exit_codes import Exit
 from tests.support.mesh.fake_hosts import ROOT, FakeHosts, create_fake_hosts
 
@@ -60,7 +61,7 @@ def test_shell_loop_second_run_succeeds_without_changes(unenrolled_hosts: FakeHo
     assert first.stdout.count("joined home as") == len(LOOP_HOSTS)
     second = unenrolled_hosts.run("sh", "-s", stdin=read_marked_code_block("loop"))
     assert second.returncode == 0, second.stderr
-    assert second.stdout.count("is already a member of home") == len(LOOP_HOSTS)
+    assert second.stdout.count(f"{ALREADY_MEMBER} home") == len(LOOP_HOSTS)
     assert "nas is ready" in second.stdout
     events = unenrolled_hosts.run_on(
         "atlas", "certmesh events --limit 100 --json"

@@ -39,7 +39,9 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.mesh_api import InviteEndpoint
 from broker.wire.node import Membership
+from broker.wire.reasons import Reason
 from broker.wire.verification_words import derive_verification_words
+from tests.support.errors import has_reason
 from tests.support.polling import eventually
 from tests.support.workers.fake_node import FakeNode, RecordedRequest
 from tests.support.workers.small_ca import (
@@ -152,7 +154,7 @@ def test_join_sends_no_secret_to_a_mitm_that_serves_the_real_root(
         ("GET", "/v1/ca.pem"): lambda _: certificate_der_to_pem(ca.root),
     }
     with FakeNode(evil, table) as relay:
-        with pytest.raises(PeerUnreachableError, match="not as the node it should be"):
+        with pytest.raises(PeerUnreachableError, check=has_reason(Reason.PEER_IDENTITY_MISMATCH)):
             join_runner.run(invite=invite(relay, ca))
         assert [request.path for request in relay.received] == ["/v1/ca.pem"]
     assert fake_enrollment_ca.bodies == []
@@ -163,7 +165,7 @@ def test_join_sends_no_secret_to_a_member_posing_as_the_ca(
 ) -> None:
     with FakeNode(ca, fake_enrollment_ca.route_handlers, host="pi") as pi:
         fake_enrollment_ca.node = pi
-        with pytest.raises(PeerUnreachableError, match="not as the node it should be"):
+        with pytest.raises(PeerUnreachableError, check=has_reason(Reason.PEER_IDENTITY_MISMATCH)):
             join_runner.run(invite=invite(pi, ca))
         assert [request.path for request in pi.received] == ["/v1/ca.pem"]
     assert fake_enrollment_ca.bodies == []

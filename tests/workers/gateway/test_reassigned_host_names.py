@@ -9,13 +9,13 @@ from cryptography import x509
 from broker.errors import PeerUnreachableError
 from broker.runtime.paths import Paths
 from broker.wire.base import Ack
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.workers.fake_node import FakeNode
 from tests.support.workers.small_ca import SmallCA, derive_member_id
 from tests.support.workers.worker_loop_helpers import install_certificate_and_membership
 from workers.shared.peers.session import PeerSession
 from workers.shared.peers.session_factory import make_peer_session_factory
-
-IDENTITY_MISMATCH_MESSAGE = "not as the node it should be"
 
 
 @pytest.fixture(scope="module")
@@ -52,7 +52,7 @@ def test_no_request_is_sent_to_a_server_with_a_revoked_certificate(
     write_crl_revoking_node(paths, ca, previous_hostname_owner)
     with (
         make_peer_session_factory(5)(paths, membership) as session,
-        pytest.raises(PeerUnreachableError, match=IDENTITY_MISMATCH_MESSAGE),
+        pytest.raises(PeerUnreachableError, check=has_reason(Reason.PEER_IDENTITY_MISMATCH)),
     ):
         send_sample_request_to_node(session, previous_hostname_owner)
     assert previous_hostname_owner.received == []
@@ -66,7 +66,7 @@ def test_open_connection_is_not_reused_after_the_server_is_revoked(
     ) as session:
         assert send_sample_request_to_node(session, previous_hostname_owner) == Ack()
         write_crl_revoking_node(paths, ca, previous_hostname_owner)
-        with pytest.raises(PeerUnreachableError, match=IDENTITY_MISMATCH_MESSAGE):
+        with pytest.raises(PeerUnreachableError, check=has_reason(Reason.PEER_IDENTITY_MISMATCH)):
             send_sample_request_to_node(session, previous_hostname_owner)
     assert len(previous_hostname_owner.received) == 1
 
@@ -80,7 +80,7 @@ def test_session_for_a_member_id_rejects_another_member_with_the_same_name(
     )
     with (
         open_peers(paths, membership, derive_member_id("nas")) as session,
-        pytest.raises(PeerUnreachableError, match=IDENTITY_MISMATCH_MESSAGE),
+        pytest.raises(PeerUnreachableError, check=has_reason(Reason.PEER_IDENTITY_MISMATCH)),
     ):
         send_sample_request_to_node(session, previous_hostname_owner)
     assert previous_hostname_owner.received == []

@@ -157,7 +157,7 @@ def test_member_with_a_different_server_name_is_rejected(
 ) -> None:
     with FakeNode(ca, WHOAMI_ROUTES, host="pi", mutual=True) as pi:
         elsewhere = msgspec.structs.replace(pi.endpoint(), server_name=f"atlas.{DOMAIN}")
-        with pytest.raises(PeerUnreachableError, match="not as the node it should be"):
+        with pytest.raises(PeerUnreachableError, check=has_reason(Reason.PEER_IDENTITY_MISMATCH)):
             call_whoami(mtls_session, elsewhere)
     assert pi.received == []
 
@@ -167,7 +167,7 @@ def test_server_certificate_from_another_ca_is_rejected(
 ) -> None:
     with (
         FakeNode(foreign_ca, WHOAMI_ROUTES) as node,
-        pytest.raises(PeerUnreachableError, match="not as the node it should be"),
+        pytest.raises(PeerUnreachableError, check=has_reason(Reason.PEER_IDENTITY_MISMATCH)),
     ):
         call_whoami(mtls_session, node.endpoint())
     assert node.received == []

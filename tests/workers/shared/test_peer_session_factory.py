@@ -5,9 +5,11 @@ from collections.abc import Iterator
 import pytest
 from cryptography import x509
 
-from broker.errors import NotAMemberError
+from broker.errors import NotAMemberError, PeerUnreachableError
 from broker.runtime.paths import Paths
 from broker.wire.base import Ack
+from broker.wire.reasons import Reason
+from tests.support.errors import has_reason
 from tests.support.workers.fake_node import FakeNode
 from tests.support.workers.small_ca import SmallCA
 from tests.support.workers.worker_loop_helpers import (
@@ -95,7 +97,10 @@ def test_session_for_another_mesh_does_not_trust_the_old_root(
         assert call_and_get_client_cert_serial(session, fake_peer)
     other = SmallCA("other")
     moved = write_membership_file(paths, pin=other.pin, root_pem=other.root_pem)
-    with open_peers(paths, moved) as session, pytest.raises(Exception, match="not as the node"):
+    with (
+        open_peers(paths, moved) as session,
+        pytest.raises(PeerUnreachableError, check=has_reason(Reason.PEER_IDENTITY_MISMATCH)),
+    ):
         call_and_get_client_cert_serial(session, fake_peer)
 
 

@@ -54,6 +54,7 @@ from broker.wire.invite import (
 from broker.wire.mesh_api import InviteTicket
 from broker.wire.node import Membership
 
+ALREADY_MEMBER = "is already a member of"
 ENROLL_MODULE = "workers.enroll"
 PASTED_LINES_MAX = 500
 PIN_DIGITS = 64
@@ -437,7 +438,7 @@ def _report_join_result(ctx: CLIContext, outcome: EnrollMessage) -> int:
     if ctx.json:
         ctx.screen.print_json("join", {"state": kind, "changed": "serial" in outcome} | fields)
     elif kind == "joined" and "serial" not in outcome:
-        ctx.screen.line(f"{outcome.get('host')} is already a member of {outcome.get('mesh')}")
+        ctx.screen.line(f"{outcome.get('host')} {ALREADY_MEMBER} {outcome.get('mesh')}")
     elif kind == "joined":
         ctx.screen.line(
             f"joined {outcome.get('mesh')} as {outcome.get('host')}"
