@@ -211,6 +211,8 @@ class ProblemCode(StrEnum):
     """The container's addresses are unreachable from other hosts."""
     NODE_CLONED = "node.cloned"
     """This node is a copy of another running machine."""
+    NODE_CONNECTION_FAILED = "node.connection_failed"
+    """This node has joined, but its test connection to the primary failed."""
     NODE_LEAVE_UNREPORTED = "node.leave_unreported"
     """The CA was not told that this node has left."""
     NODE_REMOVED = "node.removed"

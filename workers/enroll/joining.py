@@ -25,6 +25,7 @@ from broker.wire.checksummed_json import encode_with_checksum
 from broker.wire.enrollment import JoinAnswer
 from broker.wire.hostname import is_dns_name
 from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.problems import Problem, ProblemCode, list_texts
 from broker.wire.roster import WhoAmIAnswer
 from broker.wire.verification_words import derive_verification_words
 from workers.enroll import logic
@@ -262,10 +263,12 @@ class JoinAttempt:
         membership = logic.build_membership(answer, ca.target, root_pem, ca.get_primary_endpoint())
         write_atomic(self._paths.membership, encode_with_checksum(membership))
         self._tickets.remove()
-        warnings = filter(
-            None, (self._clock_warning, self._test_mtls_connection_to_primary(membership))
-        )
-        self._emit(_build_join_success_message(membership, answer, "; ".join(warnings)))
+        warnings = {
+            ProblemCode.CLOCK_SKEWED: self._clock_warning,
+            ProblemCode.NODE_CONNECTION_FAILED: self._test_mtls_connection_to_primary(membership),
+        }
+        problems = [Problem(code, text) for code, text in warnings.items() if text]
+        self._emit(_build_join_success_message(membership, answer, problems))
         return Exit.OK
 
     def _test_mtls_connection_to_primary(self, membership: Membership) -> str:
@@ -317,7 +320,7 @@ def _validate_host_name(host: str) -> str:
 
 
 def _build_join_success_message(
-    membership: Membership, answer: JoinAnswer, warning: str
+    membership: Membership, answer: JoinAnswer, problems: list[Problem]
 ) -> dict[str, Any]:
     assert answer.issued is not None, "checked by the caller"
     message = {
@@ -330,4 +333,9 @@ def _build_join_success_message(
         "pin": membership.pin,
         "server_name": membership.server_name,
     }
-    return {**message, "warning": warning} if warning else message
+    warning = "; ".join(list_texts(problems))
+    return (
+        {**message, "warning": warning, "problems": msgspec.to_builtins(problems)}
+        if problems
+        else message
+    )

@@ -276,6 +276,9 @@ def test_failed_test_connection_after_join_is_only_a_warning(
     del fake_primary.table["GET", "/v1/whoami"]
     assert join_runner.run(invite=invite(fake_primary, ca)) == Exit.OK
     assert "test connection failed" in join_runner.lines[-1]["warning"]
+    assert [each["code"] for each in join_runner.lines[-1]["problems"]] == [
+        "node.connection_failed"
+    ]
 
 
 @pytest.mark.long
