@@ -169,6 +169,8 @@ class ProblemCode(StrEnum):
     """The invite file of a container cannot be read."""
     INVITE_SPENT = "invite.spent"
     """A reusable invite has no uses left."""
+    INVITE_STILL_VALID = "invite.still_valid"
+    """The reusable invite that enrolled a revoked host is still valid."""
 
     LEDGER_FAILOVER_POSSIBLE = "ledger.failover_possible"
     """A standby may take over while the ledger is being migrated."""

@@ -16,6 +16,7 @@ from broker.display.formatting import format_count, format_rfc3339, short_id
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
 from broker.text import abbreviate_list
+from broker.wire.problems import ProblemCode
 from broker.wire.roster import (
     ChangeMemberSANs,
     GetMember,
@@ -161,8 +162,9 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
     if answer.open_invite_id:
         command = ctx.format_command(f"invite revoke {short_id(answer.open_invite_id)}")
         ctx.screen.warn(
+            ProblemCode.INVITE_STILL_VALID,
             f"the reusable invite that enrolled {answer.host} is still valid, and may be on its "
-            f"disk; if the disk is not in safe hands: {command}"
+            f"disk; if the disk is not in safe hands: {command}",
         )
     if answer.restored_at is not None:
         ctx.screen.print_note(
