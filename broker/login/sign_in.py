@@ -33,6 +33,7 @@ from broker.wire.facts_login import LoginUsed, PersonRegistered
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
 
+TOKEN_REUSED = "this ID token was already used"
 VALID_MAX = 100
 """Limit on a person's valid certificates, so that nobody can flood the revocation lists."""
 
@@ -156,9 +157,7 @@ def _repeat_answer(
     roster: RosterState, used: LoginCertificateRow, wanted: wire.CertificateKind, key_hash: str
 ) -> wire.SignedIn:
     if (used.kind, used.key_hash, used.revoked_at) != (wanted, key_hash, None):
-        raise ForbiddenError(
-            "this ID token was already used", hint="sign in again", reason=Reason.LOGIN_TOKEN_REUSED
-        )
+        raise ForbiddenError(TOKEN_REUSED, hint="sign in again", reason=Reason.LOGIN_TOKEN_REUSED)
     certificate = roster.ledger.load_login_certificate(used)
     if wanted == "ssh-login":
         return wire.SignedIn(certificate)

@@ -6,13 +6,16 @@ be a literal, a constant of the test module or a parameter of the test. These do
 
 - commands and options, such as those in a hint;
 - a single word, which is usually a value;
+- the operating system's error messages;
 - text that the test module supplies itself, such as a canned reply.
 
 If several messages contain the words, there may be as many tests as messages.
 """
 
 import ast
+import errno
 import gc
+import os
 import re
 import sys
 from collections import defaultdict
@@ -30,6 +33,7 @@ FIELD = re.compile(r"\{\w*\}|\.[*+]\??|\\[dswS][*+]?|[\^$]")
 COMMAND = re.compile(r"(?:sudo |certmesh |systemctl |(?<!\w)--)[^;:,\n]*")
 NOT_PROSE = re.compile(r'[=<>]|": |^[A-Z]+ [A-Z]+\b|^#')
 """Configuration, markup, JSON, SQL and PEM."""
+OS_ERRORS = frozenset(map(os.strerror, errno.errorcode))
 COMPARING_METHODS = frozenset({"startswith", "endswith", "count", "search", "fullmatch", "match"})
 WORDS_TO_QUOTE_MESSAGE = 3
 """A longer phrase quotes a message if it contains that many of its words in a row."""
@@ -90,7 +94,7 @@ class Messages:
 
     def _find_containing(self, fragment: str) -> tuple[Literal, ...]:
         pairs = list(pairwise(WORD.findall(fragment)))
-        if " " not in fragment or not pairs or pairs[0] in self._commands:
+        if " " not in fragment or fragment in OS_ERRORS or not pairs or pairs[0] in self._commands:
             return ()
         return tuple(found for found in self._by_pair.get(pairs[0], ()) if fragment in found.text)
 

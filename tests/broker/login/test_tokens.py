@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from joserfc import jwk, jws
 
 from broker.clock import wall_clock_s
+from broker.login.sign_in import TOKEN_REUSED
 from broker.wire import login as wire
 from broker.wire.ids import Service
 from tests.support.login.helpers import enable, let_time_pass
@@ -108,7 +109,7 @@ def test_used_token_stays_used_with_its_other_valid_signature(setup: Setup) -> N
     raw = base64.urlsafe_b64decode(signature + "==")
     twin = raw[:32] + (P256_ORDER - int.from_bytes(raw[32:])).to_bytes(32)
     assert setup.submit(token).status_code == 201
-    assert "already used" in setup.read_refusal(f"{signed}.{encode(twin)}", 403)
+    assert TOKEN_REUSED in setup.read_refusal(f"{signed}.{encode(twin)}", 403)
 
 
 def test_keys_are_fetched_again_once_a_minute_at_most_and_then_expire(setup: Setup) -> None:
