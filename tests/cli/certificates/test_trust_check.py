@@ -98,3 +98,8 @@ def test_only_enabling_the_trust_page_turns_ocsp_on(certmesh: Certmesh, member_h
     for option, expected in (("--enable", True), ("--disable", False)):
         assert certmesh("trust", "page", option).status == Exit.OK
         assert load_settings(member_home.settings).ocsp.enabled is expected
+    certmesh("trust", "page", "--enable", "--local", "--port", "17647")
+    assert "/ocsp" not in certmesh("trust", "page").out
+    member_home.authority.mkdir(parents=True)  # as on a key holder
+    for options in ((), ("--enable", "--local")):
+        assert ":17647/ocsp" in certmesh("trust", "page", *options).out

@@ -70,7 +70,7 @@ def page(
         ctx.screen.print_json_at_end("trust-page", result | {"holders": change.holders})
     else:
         rows = [("trust page", url or "off")]
-        if url and ctx.settings.ocsp.enabled and change.holders:
+        if url and ctx.settings.ocsp.enabled and ctx.paths.authority.exists():
             rows.append(("OCSP", f"{url}ocsp"))
         for label, each in (("", root), *(("other root ", other) for other in others)):
             rows.append((f"{label}SHA-256", group_digits(each.sha256)))
