@@ -1,5 +1,6 @@
 """The trust page on a gateway with a stub broker, and the commands that download from it."""
 
+import base64
 import contextlib
 import hashlib
 import html
@@ -18,6 +19,7 @@ import segno
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding, load_der_private_key
+from cryptography.x509.ocsp import OCSPRequestBuilder
 from msgspec.structs import replace
 
 from broker.cli.truststore.download import download_trust_anchor
@@ -29,6 +31,7 @@ from broker.runtime.paths import Paths
 from broker.settings.sections import ListenSettings, OCSPSettings, Settings
 from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from broker.wire.ids import Service
+from broker.wire.ocsp import GetOCSPResponse, OCSPReply
 from broker.wire.roster import WhoAmI
 from tests.support.cli.sample_views import membership
 from tests.support.polling import eventually
@@ -214,6 +217,27 @@ def test_other_paths_and_methods_are_refused(site: Site) -> None:
 
 def test_trust_page_alone_does_not_answer_ocsp(site: Site) -> None:
     assert (site.ask("/ocsp", "POST").status, site.ask("/ocsp/MAA=").status) == (404, 404)
+
+
+def test_ocsp_get_accepts_escaped_and_unescaped_base64(paths: Paths) -> None:
+    name_hash, key_hash = b"\xff" * 20, b"\xfb\xef\xbe\0" * 5
+    builder = OCSPRequestBuilder().add_certificate_by_hash(
+        name_hash,
+        key_hash,
+        5,
+        hashes.SHA1(),
+    )
+    text = base64.b64encode(builder.build().public_bytes(Encoding.DER)).decode()
+    assert "//" in text
+    assert "+" in text
+    with run_gateway(paths, ANY_PORT, ocsp=True) as harness:
+        site = Site(harness)
+        harness.broker.answers[GetOCSPResponse] = lambda asked: OCSPReply(
+            asked.name_hash + asked.key_hash
+        )
+        for form in (urllib.parse.quote(text, safe=""), text, f"/{text}"):
+            assert site.ask(f"/ocsp/{form}").body == name_hash + key_hash
+        assert site.ask("/next/root.crt/more").status == 404
 
 
 def test_trust_page_permissions_match_the_documented_table(paths: Paths) -> None:

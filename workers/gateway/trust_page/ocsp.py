@@ -32,9 +32,12 @@ _REQUEST_ERRORS: tuple[type[Exception], ...] = (
 
 
 def decode_path(text: str) -> bytes:
-    """Return the request in the path of a GET, or b"" if it is not base64."""
+    """Return the request in the path of a GET, or b"" if it is not base64.
+
+    A client whose responder URL ends with `/` may add another. No request starts with one.
+    """
     try:
-        return base64.b64decode(text, validate=True)
+        return base64.b64decode(text.lstrip("/"), validate=True)
     except ValueError:
         return b""
 

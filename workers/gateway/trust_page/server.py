@@ -79,13 +79,12 @@ class TrustPage:
         if not self._settings.ocsp.enabled:
             return (page, *files)
         summary = "Get the status of a certificate by OCSP."
-        get = Route(
-            method="GET", path="/ocsp/{request}", summary=summary, reply=Ack, serve=self._serve_ocsp
-        )
+        base = Route(method="GET", path="/ocsp", summary=summary, reply=Ack, serve=self._serve_ocsp)
+        # Many clients leave the `/` of base64 unescaped.
+        get = replace(base, path="/ocsp/{request}", takes_rest=True)
         post = replace(
-            get,
+            base,
             method="POST",
-            path="/ocsp",
             body=_RawBody,
             body_bytes=OCSP_BYTES_MAX,
             decode=lambda raw, _kind: _RawBody(raw),

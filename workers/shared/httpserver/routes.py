@@ -268,6 +268,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
         body_bytes: Accept bodies up to this size even if the server's limit is lower.
         defer: Returns how many milliseconds beyond `timeout_ms` the broker may hold its reply. This
             long poll ends if the connection or the server closes.
+        takes_rest: Whether the last path parameter is the rest of the path, including any `/`.
     """
 
     method: str
@@ -288,6 +289,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     is_list: bool = False
     idempotent: bool = True
     decode: DecodeBody = decode_json_body
+    takes_rest: bool = False
 
 
 class RouteTable:
@@ -299,9 +301,12 @@ class RouteTable:
             (entry.method, entry.path): entry for entry in routes if "{" not in entry.path
         }
         self._by_length: dict[int, list[tuple[tuple[str, ...], Route]]] = {}
+        self._taking_rest: list[tuple[tuple[str, ...], Route]] = []
         for route in routes:
             segments = tuple(route.path.split("/"))
             self._by_length.setdefault(len(segments), []).append((segments, route))
+            if route.takes_rest:
+                self._taking_rest.append((segments, route))
 
     def has_path(self, path: str) -> bool:
         """Return whether any route matches the path, regardless of method."""
@@ -335,8 +340,13 @@ class RouteTable:
             return []
         path_segments = path.split("/")
         candidates = self._by_length.get(len(path_segments), [])
-        attempts = (
+        attempts = [
             (route, _match_path_segments(segments, path_segments)) for segments, route in candidates
+        ]
+        attempts += (
+            (route, _match_path_segments(segments, path.split("/", len(segments) - 1)))
+            for segments, route in self._taking_rest
+            if len(path_segments) > len(segments)
         )
         return sorted(
             ((route, parameters) for route, parameters in attempts if parameters is not None),
