@@ -8,11 +8,14 @@ A serial that the ledger lacks is `good`, because a restore forgets valid certif
 comes from the ledger and not from the CRL, whose size is limited.
 """
 
+from collections.abc import Iterator
+
 from broker.authority import crl, revocation_memory, trust
 from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
+from broker.election.phases import Phase
 from broker.failover import member_queries
 from broker.node.clock import is_clock_too_skewed_to_issue
 from broker.node.presence import compute_heartbeat_timeout_s
@@ -23,6 +26,7 @@ from broker.roster.state import RosterState
 from broker.units import Millis
 from broker.wire.ids import Service
 from broker.wire.ocsp import GetOCSPResponse, OCSPRefusal, OCSPReply
+from broker.wire.problems import Problem, ProblemCode
 
 
 @handler(by=Service.GATEWAY)
@@ -43,6 +47,20 @@ def get_ocsp_response(
         return OCSPReply(ocsp.sign_response(issuer, request, revoked_at, caller.now))
     primary = node.get_remote_primary_endpoint() if node.role == "standby" else None
     return OCSPReply(refusal=refusal or "locked", primary=primary.addresses if primary else ())
+
+
+def iter_ocsp_warnings(roster: RosterState, caller: Caller) -> Iterator[Problem]:
+    """Warn while OCSP rejects valid certificates because another node may be the primary."""
+    settings, election = roster.settings, roster.node.election
+    if not (settings.ocsp.enabled and settings.listen.http) or election is None:
+        return
+    if _find_doubt(roster, caller) == "isolated":
+        command = "standby promote" if election.phase is Phase.CARETAKING else "member revoke HOST"
+        yield Problem(
+            ProblemCode.OCSP_ISOLATED,
+            "OCSP answers tryLater for valid certificates, because another key holder may be the "
+            f"primary too; start that node, or if it is gone: certmesh {command}",
+        )
 
 
 def _find_doubt(roster: RosterState, caller: Caller) -> OCSPRefusal:

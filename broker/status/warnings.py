@@ -34,6 +34,7 @@ from broker.renewal import local_retry
 from broker.replication.reviews import iter_review_warnings
 from broker.roster import deployments
 from broker.roster.member_views import MemberSummaryBuilder
+from broker.roster.ocsp import iter_ocsp_warnings
 from broker.ssh.health import iter_ssh_warnings
 from broker.status.state import StatusState
 from broker.units import DAY_S, UnixSeconds
@@ -117,6 +118,7 @@ def collect_warnings(
         _describe_deployment(entry) for entry in overview if entry.problem and entry.kind != "host"
     )
     if status.node.role == "primary":
+        warnings.extend(iter_ocsp_warnings(status.roster, caller))
         for member in iter_members_with_cert_problems(status, caller.now):
             warnings.extend(_collect_member_warnings(member, caller))
         warnings.extend(_collect_expired_hosts(status, caller))

@@ -229,6 +229,9 @@ class ProblemCode(StrEnum):
     NOTIFY_TEST_FAILED = "notify.test_failed"
     """The test notification was not delivered."""
 
+    OCSP_ISOLATED = "ocsp.isolated"
+    """The primary cannot rule out a second primary, so OCSP reports no certificate as good."""
+
     OPERATOR_UNNAMED = "operator.unnamed"
     """No operator name is set, so changes will be refused."""
 

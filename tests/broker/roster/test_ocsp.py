@@ -8,8 +8,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509 import ocsp
+from msgspec.structs import replace
 
 from broker.authority import crl
+from broker.settings.sections import OCSPSettings
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.failover import PromoteNode, PromotionAnswer
 from broker.wire.ids import Service
@@ -18,6 +20,7 @@ from tests.support.mesh import backup_helpers, rollover_steps
 from tests.support.mesh.crl_helpers import request_crl_test_certificates
 from tests.support.mesh.guest_helpers import revoke
 from tests.support.mesh.in_process_mesh import FakeClock, InProcessNode, install_fake_clock
+from tests.support.mesh.served_certificate_helpers import status
 from tests.support.revocation.clients import build_ocsp_request, issue
 from tests.support.revocation.cluster import Cluster, shortened_limits
 from workers.gateway.trust_page.ocsp import parse_request
@@ -53,6 +56,11 @@ def watch(cluster: Cluster, issued: IssuedCertificateChain, steps: int) -> list[
         answers.append(ask(cluster["atlas"], issued))
         cluster.run(cluster.step_ms)
     return answers
+
+
+def get_warning(cluster: Cluster, host: str) -> str:
+    problems = status(cluster, host).problems
+    return next((each.text for each in problems if each.code == "ocsp.isolated"), "")
 
 
 def test_only_key_holders_answer_and_only_about_their_own_ca(home: Path, clock: FakeClock) -> None:
@@ -104,9 +112,17 @@ def test_neither_side_of_a_split_pair_says_good_until_an_operator_decides(
     cluster.partition("atlas", "birch")
     cluster.run(30_000, until=lambda: cluster.is_active_primary(birch))
     assert (ask(atlas, phone), ask(birch, phone)) == ("isolated", "isolated")
+    assert get_warning(cluster, "birch") == ""  # the responder is off
+    for node in (atlas, birch):
+        roster = node.broker.subsystems.roster
+        listen = replace(roster.settings.listen, http="127.0.0.1:7647")
+        roster.settings = replace(roster.settings, listen=listen, ocsp=OCSPSettings(enabled=True))
+    assert get_warning(cluster, "atlas").endswith("certmesh member revoke HOST")
+    assert get_warning(cluster, "birch").endswith("certmesh standby promote")
     birch.ask(Service.CONSOLE, PromoteNode("ann"), PromotionAnswer)
     revoke(atlas.broker, birch.peer.serial)
     assert (ask(atlas, phone), ask(birch, phone)) == ("good", "good")
+    assert get_warning(cluster, "atlas") == get_warning(cluster, "birch") == ""
 
 
 @pytest.mark.long

@@ -182,6 +182,17 @@ def test_forecast_depends_on_failover_mode_and_on_settings_for_two_node_mesh(
     )
 
 
+@pytest.mark.parametrize(
+    ("has_ocsp", "others", "states"), [(True, 1, ["warn"]), (True, 2, []), (False, 1, [])]
+)
+def test_forecast_warns_that_ocsp_needs_both_nodes_of_a_pair(
+    *, has_ocsp: bool, others: int, states: list[str]
+) -> None:
+    copy = msgspec.structs.replace(DRILL_REPORT, others=others)
+    prediction = msgspec.structs.replace(make_failover_forecast(copy=copy), has_ocsp=has_ocsp)
+    assert [step.state for step in prediction.iter_drill_results() if step.name == "OCSP"] == states
+
+
 def test_forecast_run_on_the_primary_does_not_overcount_failover_witnesses() -> None:
     here = msgspec.structs.replace(DRILL_REPORT, host="atlas")
     assert make_failover_forecast(copy=here, mode="witnessed", witnesses=3).takeover_ms == 45_000

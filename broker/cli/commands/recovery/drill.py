@@ -162,7 +162,8 @@ def _forecast_failover(
         view = ctx.create_api_client().call(ListStandbys())
     except MeshError as error:
         return None, (DrillCheckResult("succession", "fail", error.detail, error.hint),)
-    forecast = FailoverForecast(view, report, ctx.settings.failover, wall_clock_s())
+    has_ocsp = ctx.settings.ocsp.enabled and bool(ctx.settings.listen.http)
+    forecast = FailoverForecast(view, report, ctx.settings.failover, wall_clock_s(), has_ocsp)
     return forecast, (*forecast.iter_drill_results(), *_check_standby_ports(ctx, view))
 
 

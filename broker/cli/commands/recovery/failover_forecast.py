@@ -35,12 +35,14 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         report: The result of the simulated failover.
         settings: This node's `[failover]` settings.
         now: The current wall-clock time.
+        has_ocsp: Whether this node answers OCSP.
     """
 
     view: StandbyListView
     report: DrillReport
     settings: FailoverSettings
     now: UnixSeconds
+    has_ocsp: bool = False
 
     @property
     def successor_standby(self) -> StandbyListEntry | None:
@@ -74,6 +76,13 @@ class FailoverForecast(msgspec.Struct, frozen=True):
                 yield DrillCheckResult(f"{gap.feature} on {standby.host}", "warn", detail, gap.hint)
         yield self._build_takeover_candidate_drill_result()
         yield self._build_takeover_time_result()
+        if self.has_ocsp and self._is_two_node_mesh and self.successor_standby is not None:
+            detail = (
+                "in a two-node mesh, OCSP answers tryLater for valid certificates while either "
+                "node is down"
+            )
+            hint = "add a third node that is always on"
+            yield DrillCheckResult("OCSP", "warn", detail, hint)
         yield self._build_ca_outage_tolerance_result()
 
     def _iter_standby_readiness_results(self) -> Iterator[DrillCheckResult]:
