@@ -54,7 +54,7 @@ def iter_ocsp_warnings(roster: RosterState, caller: Caller) -> Iterator[Problem]
     settings, election = roster.settings, roster.node.election
     if not (settings.ocsp.enabled and settings.listen.http) or election is None:
         return
-    if _find_doubt(roster, caller) == "isolated":
+    if not roster.ledger.is_shared and _find_doubt(roster, caller) == "isolated":
         command = "standby promote" if election.phase is Phase.CARETAKING else "member revoke HOST"
         yield Problem(
             ProblemCode.OCSP_ISOLATED,
@@ -71,8 +71,10 @@ def _find_doubt(roster: RosterState, caller: Caller) -> OCSPRefusal:
     if election is None or not node.is_active_primary:
         return "not-primary"
     # Stop well before a standby that has lost contact with this node can take over.
+    # With a shared ledger, the lease rules out a second primary.
     is_cut_off = (
-        election.contacts.silent_ms(caller.now_ms) > roster.settings.failover.grace.ms // 2
+        not roster.ledger.is_shared
+        and election.contacts.silent_ms(caller.now_ms) > roster.settings.failover.grace.ms // 2
         and bool(node.get_other_key_holder_endpoints())
         and not election.persisted_state.vouched
     )

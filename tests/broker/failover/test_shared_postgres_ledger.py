@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from cryptography.x509 import ocsp
 
 from broker.authority.rollover_readiness import list_standbys_without_next_ca_key
 from broker.errors import NotPrimaryError, StorageError
@@ -14,6 +15,7 @@ from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
 from broker.wire.failover import ListStandbys, PromoteNode, PromotionAnswer, StandbyListView
 from broker.wire.ids import Service
 from broker.wire.metrics import Metric
+from broker.wire.ocsp import OCSPReply
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock
 from tests.support.mesh.notification_helpers import (
     WEBHOOK,
@@ -28,6 +30,8 @@ from tests.support.mesh.storage_failure_helpers import (
 )
 from tests.support.metrics_helpers import get_metric_value, scrape_metrics
 from tests.support.postgres_cluster import PostgresCluster
+from tests.support.revocation.clients import build_ocsp_request, issue
+from workers.gateway.trust_page.ocsp import parse_request
 from workers.shared.httpserver.health import HealthStatus
 
 pytestmark = pytest.mark.long
@@ -114,6 +118,21 @@ def test_standby_becomes_primary_without_caretaker_mode_when_the_leader_lease_ex
     ]
     assert (row.node, row.term) == ("birch", 2)
     assert birch.broker.ledger.verify_chain()[2] is None
+
+
+def test_lease_holder_says_good_by_ocsp_without_any_other_node(
+    mesh: InProcessMesh, cluster: PostgresCluster
+) -> None:
+    phone = issue(mesh["atlas"].broker, "phone")
+    request = parse_request(build_ocsp_request(phone.leaf, phone.issuing))
+    mesh["cedar"].down = True
+    fail_over_to_standby(mesh, cluster)
+    mesh.run(20_000)
+    reply = mesh["birch"].ask(Service.GATEWAY, request, OCSPReply)
+    assert reply.refusal == ""
+    response = ocsp.load_der_ocsp_response(reply.response)
+    assert response.certificate_status is ocsp.OCSPCertStatus.GOOD
+    assert not mesh["atlas"].ask(Service.GATEWAY, request, OCSPReply).response
 
 
 def test_primary_that_lost_its_leader_lease_while_frozen_steps_down_without_writing(

@@ -162,8 +162,9 @@ def _forecast_failover(
         view = ctx.create_api_client().call(ListStandbys())
     except MeshError as error:
         return None, (DrillCheckResult("succession", "fail", error.detail, error.hint),)
-    has_ocsp = ctx.settings.ocsp.enabled and bool(ctx.settings.listen.http)
-    forecast = FailoverForecast(view, report, ctx.settings.failover, wall_clock_s(), has_ocsp)
+    settings = ctx.settings
+    has_ocsp = settings.ocsp.enabled and bool(settings.listen.http) and not settings.broker.database
+    forecast = FailoverForecast(view, report, settings.failover, wall_clock_s(), has_ocsp)
     return forecast, (*forecast.iter_drill_results(), *_check_standby_ports(ctx, view))
 
 

@@ -35,7 +35,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         report: The result of the simulated failover.
         settings: This node's `[failover]` settings.
         now: The current wall-clock time.
-        has_ocsp: Whether this node answers OCSP.
+        has_ocsp: Whether this node answers OCSP without a database lease to rule out a rival.
     """
 
     view: StandbyListView
