@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import broker.certfiles.loader  # noqa: F401 (the node's user may be unable to import it later)
 from broker.certfiles.output_file import OutputFile
 from broker.cli.commands.guests.output import (
     read_input_file,
