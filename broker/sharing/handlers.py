@@ -8,7 +8,7 @@ import msgspec
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.errors import CALockedError, ConflictError, SettingsError
+from broker.errors import CALockedError, SettingsError
 from broker.node import standby_levels
 from broker.settings import loading, shared
 from broker.settings.advertised_addresses import split_host_and_port
@@ -18,6 +18,7 @@ from broker.sharing.state import SharingState
 from broker.wire import sharing as wire
 from broker.wire.facts_settings import SettingsShared
 from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 
 UNCHANGED_HINT = "correct the value and try again; nothing was changed"
 
@@ -29,7 +30,7 @@ def share_settings(
     """Change the settings of all key holders.
 
     Raises:
-        ConflictError: The resulting settings are invalid.
+        SettingsError: The resulting settings are invalid.
         StandbyTooOldError: A standby could not replicate them.
         CALockedError: They are secret, and the CA has never been unlocked by this release.
     """
@@ -52,20 +53,24 @@ def share_settings(
     return wire.SettingsStored(tuple(changed), sharing.ledger.head.sequence)
 
 
+def _build_refusal(detail: str, hint: str = UNCHANGED_HINT) -> SettingsError:
+    return SettingsError(detail, hint=hint, reason=Reason.SETTINGS_INVALID_CHANGE)
+
+
 def _patch(content: store.Content, change: wire.FeatureChange) -> store.Content:
     feature = shared.FEATURES.get(change.feature)
     if feature is None:
         hint = f"use one of {', '.join(shared.FEATURES)}, or upgrade certmesh on the primary"
-        raise ConflictError(f"{change.feature[:64]!r} cannot be shared", hint=hint)
+        raise _build_refusal(f"{change.feature[:64]!r} cannot be shared", hint=hint)
     values = {key: value for key, value in change.values.items() if value is not None}
     for key in (*change.values, *change.files):
         if key not in feature.keys:
             detail = f"{key[:64]!r} is not a setting of {feature.title}"
-            raise ConflictError(detail, hint=f"use one of {', '.join(feature.keys)}")
+            raise _build_refusal(detail, hint=f"use one of {', '.join(feature.keys)}")
         # A path would make every key holder read that file and send it to the target.
         if key in (values if shared.names_file(key) else change.files):
             detail = f"{key}: files, and only files, are shared by content"
-            raise ConflictError(detail, hint=UNCHANGED_HINT)
+            raise _build_refusal(detail)
     return store.Content(
         {k: v for k, v in content.values.items() if k not in change.values} | values,
         {k: v for k, v in content.files.items() if k not in change.values} | change.files,
@@ -83,14 +88,14 @@ def _validate(features: Mapping[str, store.Content]) -> None:
     try:
         loading.parse_settings(msgspec.to_builtins(raw), "shared settings")
     except SettingsError as error:
-        raise ConflictError(error.detail, hint=UNCHANGED_HINT) from None
+        raise _build_refusal(error.detail) from None
     listeners = raw.get("listen", {})
     for name, address in listeners.items():
         port = split_host_and_port(address)[1] if address.isascii() else 0
         if address != f":{port}" or not 0 < port <= PORT_MAX:
-            raise ConflictError(f"listen.{name} is shared as :PORT", hint=UNCHANGED_HINT)
+            raise _build_refusal(f"listen.{name} is shared as :PORT")
     if len(set(listeners.values())) < len(listeners):
-        raise ConflictError("two shared listeners have the same port", hint=UNCHANGED_HINT)
+        raise _build_refusal("two shared listeners have the same port")
 
 
 def _build_record(

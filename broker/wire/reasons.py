@@ -95,6 +95,9 @@ class Reason(StrEnum):
     SERVICE_NOT_GRANTED = "service.not_granted"
     """The service's names have not been granted to the requesting member."""
 
+    SETTINGS_INVALID_CHANGE = "settings.invalid_change"
+    """The request has an invalid setting, so the HTTP status is 400. Nothing was changed."""
+
     STANDBY_NOT_NOMINATED = "standby.not_nominated"
     """The member was not nominated as a standby."""
 

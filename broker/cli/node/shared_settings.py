@@ -16,7 +16,7 @@ from broker.cli.node import settings_change, settings_file
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.settings_backup import back_up_settings
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.errors import DeadlineError, MeshError, NotFoundError, SettingsError
+from broker.errors import ConflictError, DeadlineError, MeshError, NotFoundError, NotPrimaryError
 from broker.settings import loading, shared
 from broker.settings.advertised_addresses import split_host_and_port
 from broker.wire.problems import ProblemCode
@@ -30,6 +30,8 @@ from broker.wire.sharing import (
 
 APPLY_TIMEOUT_MS = 60_000
 LOCAL_HINT = "to change only this node, add --local"
+CANNOT_SHARE_NOW = (ConflictError, NotPrimaryError)
+"""The errors if a key holder runs an older release, or the primary cannot be reached."""
 
 local_option = click.option(
     "--local", is_flag=True, help="Change only this node. Its own setting overrides the mesh's."
@@ -142,9 +144,8 @@ def share(
     api, timeout_ms = ctx.create_api_client(), ctx.get_timeout_ms_or_default(APPLY_TIMEOUT_MS)
     try:
         stored = api.call(ShareSettings(tuple(changes)))
-    except MeshError as error:
-        if not isinstance(error, SettingsError):
-            error.hint = "; ".join(filter(None, (error.hint, hint)))
+    except CANNOT_SHARE_NOW as error:
+        error.hint = "; ".join(filter(None, (error.hint, hint)))
         raise
 
     def has_arrived() -> bool | None:

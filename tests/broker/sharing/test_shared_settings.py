@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from broker.errors import ConflictError, ForbiddenError
+from broker.errors import ConflictError, ForbiddenError, SettingsError
 from broker.policy.renewal_schedule import Backoff
 from broker.renewal.rate_limit import OWN_CERTIFICATE_KEY
 from broker.settings.loading import load_settings
@@ -32,6 +32,7 @@ from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock
 from tests.support.mesh.notification_helpers import list_notified_events
 from tests.support.mesh.rollover_mesh import RolloverMesh
+from workers.shared.httpserver.problem import to_http_error
 
 pytestmark = pytest.mark.long
 
@@ -227,8 +228,9 @@ def test_listener_counts_only_if_its_process_reports_the_port(
 def test_invalid_change_stores_nothing(tmp_path: Path, change: FeatureChange) -> None:
     broker = InProcessBroker.create_with_new_mesh(tmp_path)
     request = ShareSettings((FeatureChange("backup", {"backup.keep": 3}), change), "ann")
-    with pytest.raises(ConflictError):
+    with pytest.raises(SettingsError) as refusal:
         broker.ask(Service.CONSOLE, request, SettingsStored)
+    assert to_http_error(refusal.value).status == 400
     assert broker.ledger.list_shared_settings() == []
 
 

@@ -110,3 +110,12 @@ def test_backup_schedule(real_broker: InProcessBroker, certmesh: Certmesh) -> No
 def test_stopped_node_changes_only_itself(certmesh: Certmesh) -> None:
     assert certmesh(*ADD).body["holders"] == []
     assert certmesh("config", "share").status == Exit.CONFLICT
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_change_that_only_the_broker_finds_invalid_is_a_settings_error(certmesh: Certmesh) -> None:
+    certmesh("acme", "enable")
+    certmesh("acme", "disable", "--local")
+    result = certmesh("trust", "page", "--port", "7646", "--json")
+    assert (result.status, result.body["code"]) == (Exit.SETTINGS, "settings")
+    assert "--local" not in result.body["hint"]

@@ -10,6 +10,7 @@ from types import MappingProxyType
 from broker.errors import ErrorCode, InternalError, MeshError
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.node import NodeEndpoint
+from broker.wire.reasons import Reason
 
 PROBLEM_TYPE = "application/problem+json"
 TYPE_PREFIX = "urn:certmesh:problem:"
@@ -88,7 +89,9 @@ class HTTPError(Exception):
 
 def to_http_error(error: MeshError) -> HTTPError:
     """Convert a `MeshError` to an `HTTPError` with the right status and headers."""
-    status = get_http_status_for_error_code(error.code)
+    # `settings` is a server error only if the node's own settings are at fault.
+    is_bad_request = error.reason == Reason.SETTINGS_INVALID_CHANGE
+    status = get_http_status_for_error_code(ErrorCode.MALFORMED if is_bad_request else error.code)
     headers = {}
     if error.retry_after_ms > 0 or status == get_http_status_for_error_code(ErrorCode.BUSY):
         headers["Retry-After"] = str(to_retry_after_seconds(error.retry_after_ms))
