@@ -18,7 +18,7 @@ from broker.cli.settings_backup import back_up_settings
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.errors import ConflictError, DeadlineError, MeshError, NotFoundError, NotPrimaryError
 from broker.settings import loading, shared
-from broker.settings.advertised_addresses import split_host_and_port
+from broker.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.wire.problems import ProblemCode
 from broker.wire.sharing import (
     FeatureChange,
@@ -112,6 +112,23 @@ def change_locally(
         undo = ctx.format_command(f"config unset {keys}")
         ctx.screen.print_note(f"only this node was changed; to follow the mesh again: {undo}")
     return Outcome(result.changed, result.reload is not None)
+
+
+def choose_listen_address(
+    ctx: CLIContext, name: str, port: int | None, default_port: int, *, local: bool
+) -> str:
+    """Return where to serve a feature. Without `port`, clients keep the port that they use.
+
+    For a change of the mesh, that is the shared port, even if this node has overridden it.
+    """
+    key, listen = shared.FEATURES[name].listener, ctx.settings.listen
+    current, shared_values = shared.get_value(ctx.settings, key), shared.read_file(ctx.paths.data)
+    own_port = split_host_and_port(current)[1]
+    shared_port = split_host_and_port(shared_values.get(name, {}).get(key, ""))[1]
+    if not port and shared_port not in {0, own_port} and fetch_view(ctx, local=local):
+        port = shared_port
+    host, _ = split_host_and_port(current or listen.enroll or listen.mesh)
+    return join_host_port(host or "::", port or own_port or shared_port or default_port)
 
 
 def read_own_values(ctx: CLIContext, feature: shared.Feature) -> shared.Values:

@@ -119,3 +119,23 @@ def test_change_that_only_the_broker_finds_invalid_is_a_settings_error(certmesh:
     result = certmesh("trust", "page", "--port", "7646", "--json")
     assert (result.status, result.body["code"]) == (Exit.SETTINGS, "settings")
     assert "--local" not in result.body["hint"]
+
+
+@pytest.mark.usefixtures("real_broker")
+@pytest.mark.parametrize(
+    ("enable", "key"),
+    [
+        ("acme enable", "listen.acme"),
+        ("trust page --enable", "listen.http"),
+        ("dashboard enable", "listen.dashboard_https"),
+    ],
+)
+def test_enabling_on_a_node_with_its_own_setting_keeps_the_port_of_the_mesh(
+    certmesh: Certmesh, enable: str, key: str
+) -> None:
+    certmesh(*enable.split(), "--port", "8700")
+    for override in (enable.replace("enable", "disable"), f"{enable} --port 8701"):
+        certmesh(*override.split(), "--local")
+        assert get_origin(certmesh, key)[1] == "certmesh.toml"
+        certmesh(*enable.split())
+        assert get_origin(certmesh, key) == ("[::]:8700", "mesh")

@@ -17,7 +17,6 @@ from broker.display.formatting import group_digits
 from broker.errors import ConflictError
 from broker.host.trust_page import DEFAULT_TRUST_PAGE_PORT, get_trust_page_url
 from broker.runtime.exit_codes import Exit
-from broker.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.wire.problems import ProblemCode
 
 OPEN_TIMEOUT_MS = 5_000
@@ -53,7 +52,11 @@ def page(
         )
     change = shared_settings.Outcome(changed=False, is_running=False)
     if enable is not None or port:
-        address = None if enable is False else _choose_listen_address(ctx, port)
+        address = None
+        if enable is not False:
+            address = shared_settings.choose_listen_address(
+                ctx, "trust-page", port, DEFAULT_TRUST_PAGE_PORT, local=local
+            )
         values = {"listen.http": address, "ocsp.enabled": True if address else None}
         change = shared_settings.change(ctx, "trust-page", values, local=local)
     is_starting = change.is_running
@@ -95,11 +98,3 @@ def page(
         )
         return Exit.ATTENTION
     return Exit.OK
-
-
-def _choose_listen_address(ctx: CLIContext, port: int | None) -> str:
-    """Keep the configured address and port; default to the address of the enrollment port."""
-    listen = ctx.settings.listen
-    host, _ = split_host_and_port(listen.http or listen.enroll or listen.mesh)
-    port = port or split_host_and_port(listen.http)[1] or DEFAULT_TRUST_PAGE_PORT
-    return join_host_port(host or "::", port)

@@ -12,7 +12,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.display.acme_address import DEFAULT_ACME_PORT, get_ca_address, iter_dns_config_snippets
 from broker.runtime.exit_codes import Exit
-from broker.settings.advertised_addresses import join_host_port, split_host_and_port
+from broker.settings.advertised_addresses import split_host_and_port
 from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.problems import ProblemCode
 
@@ -47,7 +47,9 @@ def enable(ctx: CLIContext, *, port: int | None, mode: str | None, local: bool) 
     ctx.require_settings_file()
     if Supervisor(ctx.paths).list_programs() is not None:
         _fetch_acme_endpoints(ctx)  # fails on a node without the CA key
-    address = _choose_address(ctx, port)
+    address = shared_settings.choose_listen_address(
+        ctx, "acme", port, DEFAULT_ACME_PORT, local=local
+    )
     values = {"listen.acme": address} | ({"acme.mode": mode} if mode else {})
     change = shared_settings.change(ctx, "acme", values, local=local)
     is_running = change.is_running
@@ -64,19 +66,14 @@ def enable(ctx: CLIContext, *, port: int | None, mode: str | None, local: bool) 
 
 def ensure_listening(ctx: CLIContext) -> bool:
     """Enable the endpoint on every key holder, and return whether it is open on this node."""
-    address = _choose_address(ctx, None)
+    address = shared_settings.choose_listen_address(
+        ctx, "acme", None, DEFAULT_ACME_PORT, local=False
+    )
     change = shared_settings.change(ctx, "acme", {"listen.acme": address}, local=False)
     if change.changed:
         port = split_host_and_port(address)[1]
         ctx.screen.print_note(f"enabled ACME {change.scope}; open TCP port {port} in any firewall")
     return _wait_until_open(ctx, address)
-
-
-def _choose_address(ctx: CLIContext, port: int | None) -> str:
-    listen = ctx.settings.listen
-    host, _ = split_host_and_port(listen.acme or listen.enroll or listen.mesh)
-    port = port or split_host_and_port(listen.acme)[1] or DEFAULT_ACME_PORT
-    return join_host_port(host or "::", port)
 
 
 def _wait_until_open(ctx: CLIContext, address: str) -> bool:

@@ -122,10 +122,10 @@ def enable(ctx: CLIContext, *, port: int | None, local: bool) -> int:
     Exits with status 3 if the port does not open.
     """
     endpoints = _fetch_endpoints(ctx)  # fails on a node without the CA key
-    listen = ctx.settings.listen
-    host, _ = split_host_and_port(listen.dashboard_https or listen.enroll or listen.mesh)
-    port = port or split_host_and_port(listen.dashboard_https)[1] or DEFAULT_DASHBOARD_HTTPS_PORT
-    listen_at = join_host_port(host or "::", port)
+    listen_at = shared_settings.choose_listen_address(
+        ctx, "dashboard", port, DEFAULT_DASHBOARD_HTTPS_PORT, local=local
+    )
+    _, port = split_host_and_port(listen_at)
     change = shared_settings.change(
         ctx, "dashboard", {"listen.dashboard_https": listen_at}, local=local
     )
