@@ -68,13 +68,33 @@ def change(ctx: CLIContext, name: str, values: Mapping[str, object], *, local: b
     feature, view = shared.FEATURES[name], fetch_view(ctx, local=local)
     if view is None:
         return change_locally(ctx, feature, values)
+    to_share = dict(values)
     if any(value is not None for value in values.values()):
         settings_change.change_settings(ctx, values, dry_run=True)  # also tries to bind the port
         if name not in view.shared:
-            values = read_own_values(ctx, feature) | dict(values)
-    patch, kept = convert_listener(ctx, feature, values)
-    own = dict.fromkeys(values) | kept
-    return share(ctx, [FeatureChange(name, patch)], own, hint=LOCAL_HINT)
+            to_share = read_own_values(ctx, feature) | to_share
+    patch, kept = convert_listener(ctx, feature, to_share)
+    own = dict.fromkeys(to_share) | kept
+    try:
+        return share(ctx, [FeatureChange(name, patch)], own, hint=LOCAL_HINT)
+    except CANNOT_SHARE_NOW as refusal:
+        raise_unless_set_locally(ctx, feature, values, refusal)
+    return change_locally(ctx, feature, values)
+
+
+def raise_unless_set_locally(
+    ctx: CLIContext, feature: shared.Feature, values: Mapping[str, object], refusal: MeshError
+) -> None:
+    """Raise `refusal` unless the command repeats what only certmesh.toml has turned on.
+
+    A provisioning script from before settings were shared then still runs during an upgrade.
+    """
+    switch = feature.keys[0]
+    is_repeat = values.get(switch) and values[switch] == read_own_values(ctx, feature).get(switch)
+    if not is_repeat or feature.name in shared.read_file(ctx.paths.data):
+        raise refusal
+    ctx.screen.print_note(f"this stays a setting of this node only: {refusal.detail}")
+    ctx.screen.print_note(f"to share it later: {ctx.format_command('config share')}")
 
 
 def fetch_view(ctx: CLIContext, *, local: bool = False) -> SharedSettingsView | None:

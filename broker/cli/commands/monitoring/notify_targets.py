@@ -153,7 +153,7 @@ def remove(ctx: CLIContext, *, kind: str, local: bool) -> None:
 def _share_target(
     ctx: CLIContext, target: NotifyTarget, values: shared.Values, files: Mapping[Path, bytes | None]
 ) -> shared_settings.Outcome | None:
-    """Set the target for all key holders. Return None if the mesh cannot keep secrets yet."""
+    """Set the target for all key holders. Return None if only this node can have it."""
     feature, keys = shared.FEATURES[target.kind], OPTION_KEYS[target.kind]
     if ctx.settings.notify.allow_http and "allow_http" in keys and target.url.startswith("http:"):
         values = values | {
@@ -177,6 +177,9 @@ def _share_target(
             ProblemCode.NOTIFY_NOT_SHARED,
             f"the CA is locked, so only this node gets the target: {unlock}; {share}",
         )
+        return None
+    except shared_settings.CANNOT_SHARE_NOW as refusal:
+        shared_settings.raise_unless_set_locally(ctx, feature, values, refusal)
         return None
     shared_files.delete_copies(ctx, target.kind)
     return outcome
