@@ -18,12 +18,14 @@ from broker.wire.authority import GetCAInfo
 from broker.wire.ids import Service
 from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
 from broker.wire.problems import ProblemCode
-from broker.wire.sharing import ReloadSettings
+from broker.wire.sharing import GetSharedSettings, ReloadSettings
 from broker.wire.watchdog import get_service_names_for_process_groups
 
 RELOAD_TIMEOUT_MS = 120_000
 OPTIONAL_SERVICES = (Service.ACME, Service.NOTIFY)
 """Programs that a setting adds. The reload has succeeded only once they have started."""
+REREAD_SECTIONS = frozenset({"acme", "backup", "listen.acme", "notify"})
+"""The broker's sections in which every key can be shared, so that it can reread them."""
 LOCK_CONFIRMATION = "The broker will restart, and the CA must then be unlocked manually. Continue?"
 
 
@@ -68,6 +70,7 @@ def has_share_memory_changed(ctx: CLIContext, supervisor: Supervisor) -> bool:
 def plan_reload(ctx: CLIContext, supervisor: Supervisor) -> ReloadResult:
     """Plan a reload without changing anything."""
     stale = reload_plan.find_programs_with_stale_settings(supervisor, ctx.paths, ctx.settings)
+    stale = tuple(entry for entry in stale if not _can_broker_reread(ctx, entry))
     restarts_broker = any(entry.program.group == reload_plan.BROKER for entry in stale)
     groups = supervisord_conf.find_changed_program_groups(ctx.paths, ctx.settings).difference(
         supervisor.list_removed_ca_only_program_groups()
@@ -78,6 +81,19 @@ def plan_reload(ctx: CLIContext, supervisor: Supervisor) -> ReloadResult:
         locks_ca=restarts_broker and restart_would_lock_ca(ctx.create_api_client()),
         dry_run=True,
     )
+
+
+def _can_broker_reread(ctx: CLIContext, entry: reload_plan.ProgramWithStaleSettings) -> bool:
+    """Return whether `update_broker_settings` spares this program the restart that locks a CA."""
+    if entry.program.group != reload_plan.BROKER or ctx.print_request or ctx.node_option:
+        return False
+    if not entry.sections or not REREAD_SECTIONS.issuperset(entry.sections):
+        return False
+    try:
+        ctx.create_api_client().call(GetSharedSettings())
+    except MeshError:
+        return False
+    return True
 
 
 def confirm_locking_ca(ctx: CLIContext, plan: ReloadResult) -> bool:

@@ -92,7 +92,8 @@ def find_programs_with_stale_settings(
 def get_settings_sections_for_service(service: str) -> frozenset[str]:
     """Return the settings sections that a program reads."""
     if service == BROKER:
-        return frozenset({*Settings.__struct_fields__, "listen.acme"}) - NON_BROKER_SECTIONS
+        sections = {*Settings.__struct_fields__, "listen.acme", "backup.directory"}
+        return frozenset(sections) - NON_BROKER_SECTIONS
     features = (feature for feature in shared.FEATURES.values() if service in feature.programs)
     try:
         return COMMON_SECTIONS.union(SECTIONS[Service(service)], *(f.sections for f in features))

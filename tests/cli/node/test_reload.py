@@ -10,6 +10,7 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
+from broker.cli.node.reload import REREAD_SECTIONS
 from broker.cli.node.reload_plan import (
     SECTIONS,
     check_listen_addresses_bindable,
@@ -26,6 +27,7 @@ from broker.runtime.restart_backoff import (
     ProcessStartRecord,
     compute_settings_section_checksums,
 )
+from broker.settings import shared
 from broker.settings.loading import load_settings, parse_settings
 from broker.settings.sections import (
     BrokerSettings,
@@ -37,6 +39,7 @@ from broker.settings.sections import (
 from broker.units import UnixSeconds
 from broker.wire.authority import KeySlotView
 from broker.wire.ids import Service
+from broker.wire.sharing import SharedSettingsView
 from tests.cli.fake_supervisord import ANSWERS, run_fake_supervisord
 from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
 from tests.support.cli.fake_console import FakeConsole
@@ -216,3 +219,31 @@ def test_reload_on_terminal_requires_confirmation_before_locking_ca(
     assert status == Exit.FAILED
     assert b"must then be unlocked manually" in shown
     assert "supervisor.reloadConfig" not in supervisord_calls
+
+
+@pytest.mark.usefixtures("supervisord_calls")
+def test_broker_is_not_restarted_for_settings_that_it_can_reread(
+    console: FakeConsole, certmesh: Certmesh, member_home: Paths
+) -> None:
+    checksums = compute_settings_section_checksums(load_settings(member_home.settings))
+    ProcessStartHistory(member_home.home).save_last_start(
+        "broker", ProcessStartRecord(0, settings=checksums)
+    )
+    console.answer("GET", "/v1/ca", authority())
+
+    def would_lock(setting: str) -> bool:
+        return "would be locked" in certmesh("config", "set", setting, "--dry-run").err
+
+    assert would_lock("acme.mode=open")  # a broker that does not answer cannot reread it
+    console.answer("GET", "/v1/settings", SharedSettingsView((), 0, (), (), is_settled=True))
+    assert not would_lock("acme.mode=open")
+    assert not would_lock("backup.keep=3")
+    assert would_lock("backup.directory=elsewhere")
+
+
+def test_broker_rereads_every_key_of_the_sections_that_need_no_restart() -> None:
+    sections = REREAD_SECTIONS - {"listen.acme"}
+    keys = {
+        f"{name}.{key}" for name in sections for key in getattr(Settings(), name).__struct_fields__
+    }
+    assert keys - set(shared.KEYS) == {"backup.directory"}  # which has a checksum of its own
