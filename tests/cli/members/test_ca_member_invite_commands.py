@@ -19,14 +19,15 @@ from broker.units import UnixSeconds
 from broker.wire.approval import ApprovalListView, ApprovalView
 from broker.wire.audit import AuditLogEntry, AuditVerificationResult, AuditView
 from broker.wire.base import Ack
-from broker.wire.console_api import CertificateView
+from broker.wire.console_api import CertificateView, InviteCreated
 from broker.wire.enrollment import (
     InviteListView,
     InviteView,
     JoinAnswer,
     ListInvites,
 )
-from broker.wire.ids import ServedState, Service
+from broker.wire.ids import Role, ServedState, Service
+from broker.wire.node import NodeView
 from broker.wire.roster import RevocationAnswer
 from broker.wire.work import LeaseWork, LeaseWorkReply
 from tests.support.cli.cli_runner import Certmesh
@@ -217,6 +218,19 @@ def test_invite_create_prints_only_invite_on_stdout(
     [invite] = real_broker.ask(Service.CONSOLE, ListInvites(), InviteListView).invites
     assert (invite.host, "files.local" in invite.sans) == ("nas", True)
     assert before <= invite.expires_at - 600 <= wall_clock_s()
+
+
+@pytest.mark.parametrize("role", ["primary", "standby"])
+def test_invite_create_checks_the_addresses_only_on_the_primary(
+    console: FakeConsole, certmesh: Certmesh, role: Role
+) -> None:
+    created = InviteCreated(
+        "cm1:x", "ab", "nas", (), wall_clock_s(), "open", "ab", "ab", ("127.0.0.1:7642",)
+    )
+    console.answer("POST", "/v1/invites", created)
+    console.answer("GET", "/v1/node", NodeView("birch", role, "unlocked", 1, 1, 1, None))
+    result = certmesh("invite", "create", "nas")
+    assert (result.out, "127.0.0.1" in result.err) == ("cm1:x\n", role == "primary")
 
 
 def test_unitless_or_zero_ttl_is_usage_error(console: FakeConsole, certmesh: Certmesh) -> None:

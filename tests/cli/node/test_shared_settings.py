@@ -155,3 +155,8 @@ def test_repeating_a_local_setting_succeeds_while_the_mesh_cannot_share_it(
     certmesh(*words, "--local")
     result = certmesh(*words)
     assert (result.status, result.body["changed"], result.body["holders"]) == (Exit.OK, False, [])
+
+
+@pytest.mark.usefixtures("member_home")
+def test_member_does_not_claim_to_make_backups(certmesh: Certmesh) -> None:
+    assert "no backups" in certmesh("backup", "schedule", "--every", "1h").out

@@ -17,6 +17,7 @@ from broker.clock import wall_clock_s
 from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_count, format_rfc3339, short_id
 from broker.display.invite_text import describe_invite
+from broker.errors import MeshError
 from broker.host.addresses import LOOPBACK, is_local_address
 from broker.settings.advertised_addresses import split_host_and_port
 from broker.wire.console_api import CreateInviteBody, InviteCreated
@@ -134,9 +135,17 @@ def create(  # noqa: PLR0913 (one parameter per option)
         draw_qr(created.invite, sys.stderr)
     for note in _describe_new_invite(created, rejoin=rejoin):
         ctx.screen.print_note(note)
-    for warning in iter_reachability_warnings(created.places):
-        ctx.screen.print_note(warning)
-    warn_about_bridge_network(ctx)
+    if not _is_standby(api):  # the invite has the primary's addresses
+        for warning in iter_reachability_warnings(created.places):
+            ctx.screen.print_note(warning)
+        warn_about_bridge_network(ctx)
+
+
+def _is_standby(api: APIClient) -> bool:
+    try:
+        return api.call(GetNode()).role == "standby"
+    except MeshError:
+        return False
 
 
 def _describe_new_invite(created: InviteCreated, *, rejoin: bool) -> Iterator[str]:

@@ -45,7 +45,9 @@ def schedule(
         ctx.screen.print_json("backup-schedule", to_json_value(result))
         return
     scope = outcome.scope if outcome else "on this node"
-    if backup.every.ms:
+    if not ctx.paths.authority.exists():
+        ctx.screen.line("this node makes no backups, because it is not a key holder")
+    elif backup.every.ms:
         interval = format_duration_exact(backup.every.ms)
         ctx.screen.line(
             f"a backup is made every {interval} {scope}, keeping the last {backup.keep}"
