@@ -17,6 +17,10 @@ pytestmark = pytest.mark.long
 @pytest.fixture
 def site(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[PermanentDashboard]:
     monkeypatch.chdir(home)
+    # This broker never ticks, so a browser that is slow to start would look like a pause.
+    monkeypatch.setattr(
+        "broker.election.pause_detection.PauseDetector.was_paused", lambda *_: False
+    )
     with run_permanent_dashboard(home) as running:
         yield running
 
