@@ -9,10 +9,11 @@ import pytest
 
 from contrib.debian.build import lay_out, pack
 from tests.support.packaging.debian_package import MARKS, POLKIT, install_package
+from tests.support.packaging.software_tpm import connect_tpm, install_tpm_software
 from tests.support.packaging.systemd_container import SystemdContainer, boot_container
 from tests.support.polling import eventually
 from tests.support.postgres_cluster import BINARIES
-from tests.support.services.doc_examples import read_doc_code_blocks
+from tests.support.services.doc_examples import DOCS, read_doc_code_blocks
 
 pytestmark = MARKS
 USERS_UNIT = Path(__file__).parents[3] / "contrib/systemd/certmesh-users.service"
@@ -157,6 +158,39 @@ def test_packaged_node_can_migrate_ledger_to_postgresql(
     systemd_container.check_output("certmesh", "audit", "verify")
     assert not systemd_container.path_exists(LEDGER)
     systemd_container.check_output("dpkg", "--purge", "certmesh")
+
+
+@pytest.mark.long
+def test_tpm_recipe_unlocks_the_ca_only_with_the_same_tpm(
+    systemd_container: SystemdContainer, old_and_new_debs: tuple[bytes, bytes]
+) -> None:
+    run = systemd_container.check_output
+    install_tpm_software(systemd_container)
+    install_package(systemd_container, old_and_new_debs[0])
+    run("sh", "-c", "umask 77 && echo six plain words for this test > /root/passphrase")
+    answers = "--yes --passphrase-file /root/passphrase"
+    run("certmesh", "init", "home", "--profile", "just-me", *answers.split())
+    run("certmesh", "up", "--timeout", "3m")
+
+    def follow(heading: str) -> tuple[str, set[str]]:
+        """Run a step of docs/hardware.md, and return the CA's state and its kinds of slot."""
+        script = read_doc_code_blocks(heading, DOCS / "hardware.md")["sh"]
+        run("sh", "-ec", re.sub(r"(?m)^certmesh ca (slot|unlock).*", rf"\g<0> {answers}", script))
+        ca = json.loads(run("certmesh", "ca", "show", "--json"))
+        return ca["state"], {slot["kind"] for slot in ca["slots"]} - {"passphrase", "recovery"}
+
+    connect_tpm(systemd_container, "original")
+    follow("Add the slot")
+    assert follow("Remove the key file") == ("unlocked", {"systemd"})
+    secrets = run("ls", "/var/lib/certmesh/credentials").split()
+    assert not [name for name in secrets if name.startswith(("systemd-", "ca-unlock"))]
+
+    connect_tpm(systemd_container, "replacement")
+    systemd_container.run("systemctl", "restart", "certmesh")
+    status = ("systemctl", "status", "certmesh")
+    eventually(lambda: "243/CREDENTIALS" in systemd_container.run(*status).stdout, within_s=60)
+    assert follow("If the TPM refuses") == ("unlocked", set())
+    run("dpkg", "--purge", "certmesh")
 
 
 @pytest.mark.long
