@@ -264,6 +264,6 @@ def _check_deployment_reported(ctx: DemoContext, serial: str) -> None:
     poll_until(
         "the primary to record the certificate that node-c serves",
         is_deployment_reported,
-        APP_TIMEOUT_S,
+        RENEWAL_TIMEOUT_S,
         log=ctx.node_a.get_log_path("broker"),
     )
