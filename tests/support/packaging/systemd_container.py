@@ -112,10 +112,14 @@ class SystemdContainer:
         self.power_off()
         assert self.boot(), self._log.read_text()
 
-    def run(self, *argv: str, given: bytes = b"") -> subprocess.CompletedProcess[str]:
+    def run(
+        self, *argv: str, given: bytes = b"", timeout_s: float = 200
+    ) -> subprocess.CompletedProcess[str]:
         """Run a command as root in the container."""
         line = [*self._enter, "env", "-i", f"PATH={PATH}", "HOME=/root", *argv]
-        done = subprocess.run(line, input=given, capture_output=True, check=False, timeout=200)
+        done = subprocess.run(
+            line, input=given, capture_output=True, check=False, timeout=timeout_s
+        )
         stdout, stderr = done.stdout.decode(), done.stderr.decode()
         return subprocess.CompletedProcess(argv, done.returncode, stdout, stderr)
 

@@ -1,0 +1,70 @@
+"""`make dist-check`: install each file of `make dist`, and a git URL, and run the demo with each.
+
+This takes several minutes and downloads the dependencies, so its name keeps it out of other runs.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import tomllib
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from contrib.build_hook import describe_commit
+from tests.support.packaging.wheel import ROOT
+from tests.system.packaging.debian_host import boot_host, install_certmesh, needs_debian_host
+
+pytestmark = needs_debian_host
+DIST = ROOT / "dist"
+VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+IN_NEW_NETWORK = ("unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
+
+
+def find_file(suffix: str) -> Path:
+    (file,) = DIST.glob(f"certmesh_*{suffix}")
+    return file
+
+
+def check_installation(
+    certmesh: Callable[..., subprocess.CompletedProcess[str]], commit: str
+) -> None:
+    versions = json.loads(certmesh("version", "--json").stdout)
+    assert (versions["version"], versions["commit"]) == (VERSION, commit)
+    demo = certmesh("demo")
+    assert demo.returncode == 0, demo.stdout + demo.stderr
+
+
+def test_checksums_cover_the_three_files() -> None:
+    checked = subprocess.check_output(("sha256sum", "--check", "SHA256SUMS"), cwd=DIST, text=True)
+    expected = {f"{find_file(suffix).name}: OK" for suffix in (".whl", ".tar.gz", ".deb")}
+    assert set(checked.splitlines()) == expected
+
+
+@pytest.mark.parametrize("source", [".whl", ".tar.gz", "git"])
+def test_pip_installation_runs_the_demo(source: str, home: Path) -> None:
+    commit = describe_commit(ROOT)
+    if source == "git":
+        requirement, commit = f"git+{ROOT.as_uri()}", commit.removesuffix("-dirty")
+    else:
+        requirement = str(find_file(source))
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+
+    run = partial(subprocess.run, cwd=home, env=environment, text=True)
+    run((sys.executable, "-m", "venv", "venv"), check=True)
+    run((home / "venv/bin/pip", "install", "--quiet", requirement), check=True)
+    command = (*IN_NEW_NETWORK, "venv/bin/certmesh")
+    check_installation(lambda *args: run((*command, *args), capture_output=True), commit)
+
+
+def test_debian_package_runs_the_demo_as_an_ordinary_user(tmp_path: Path) -> None:
+    with boot_host(tmp_path) as host:
+        install_certmesh(host, find_file(".deb").read_bytes())
+        host.check_output("useradd", "--create-home", "visitor")
+        as_visitor = ("runuser", "-u", "visitor", "--", "env", "--chdir=/home/visitor", "certmesh")
+        check_installation(
+            lambda *args: host.run(*as_visitor, *args, timeout_s=600), describe_commit(ROOT)
+        )
