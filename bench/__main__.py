@@ -36,6 +36,7 @@ BENCHMARKS = {
     "refusals": rejected_joins.measure_rejected_join_cost,
     "pool": startup_and_recovery.measure_startup_and_recovery,
     "weight": resource_usage.measure_node_resource_usage,
+    "idle": resource_usage.measure_idle_cpu_against_baseline,
     "aged": resource_usage.measure_usage_after_renewals_and_handover,
     "commands": command_cost.measure_command_cost,
     "deployments": deployments.measure_idle_cost_of_deployments,

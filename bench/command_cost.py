@@ -4,18 +4,15 @@ import os
 import resource
 import subprocess
 import sys
-import tempfile
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
+from bench import baseline
 from bench.loopback_nodes import running_single_node_mesh
 from bench.report import BenchmarkResult, summarize_samples
 
 ROUNDS = 11
 ROWS = 500
-BASELINE_COMMIT = "72c9a09"
-"""The last release that printed every table with rich. Its `status` runs against the same node."""
-COMMAND = (sys.executable, "-P", "-c", "from broker.cli.__main__ import main; main()")
+COMMAND = ("-P", "-c", "from broker.cli.__main__ import main; main()")
 """What the installed `certmesh` script does."""
 
 
@@ -37,39 +34,29 @@ def measure_command_cost() -> list[BenchmarkResult]:
 
 
 def _measure_long_status() -> list[BenchmarkResult]:
-    with tempfile.TemporaryDirectory() as baseline:
-        if not _export_baseline(Path(baseline)):
-            sys.stderr.write(f"skipped status: this checkout lacks commit {BASELINE_COMMIT}\n")
-            return []
-        with running_single_node_mesh() as node:
-            node.enroll_stand_in_members(ROWS - 1)
-            args = ("--home", str(node.paths.home), "status")
-            pairs = [
-                (_measure_cpu_ms(args, {}), _measure_cpu_ms(args, {"PYTHONPATH": baseline}))
-                for _ in range(1 + ROUNDS)
-            ][1:]  # the first round compiles the baseline
+    with baseline.install() as earlier, running_single_node_mesh() as node:
+        node.enroll_stand_in_members(ROWS - 1)
+        args = ("--home", str(node.paths.home), "status")
+        pairs = [
+            (_measure_cpu_ms(args, {}), _measure_cpu_ms(args, {}, earlier)) for _ in range(ROUNDS)
+        ]
     ratios = [now / before for now, before in pairs]
     return [
-        _summarize("status_500_vs_baseline", ratios, 0.35, f"CPU time against `{BASELINE_COMMIT}`"),
+        _summarize("status_500_vs_baseline", ratios, 0.35, f"CPU time against `{baseline.COMMIT}`"),
         summarize_samples(
             "status_500_cpu_ms", [now for now, _ in pairs], unit="ms", better="lower"
         ),
     ]
 
 
-def _export_baseline(directory: Path) -> bool:
-    archive = subprocess.run(
-        ["git", "archive", BASELINE_COMMIT, "broker"], capture_output=True, check=False
-    )
-    if archive.returncode == 0:
-        subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
-    return archive.returncode == 0
-
-
-def _measure_cpu_ms(args: Sequence[str], variables: Mapping[str, str]) -> float:
+def _measure_cpu_ms(
+    args: Sequence[str], variables: Mapping[str, str], python: str = sys.executable
+) -> float:
     environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "", **variables}
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    done = subprocess.run([*COMMAND, *args], env=environment, capture_output=True, check=False)
+    done = subprocess.run(
+        [python, *COMMAND, *args], env=environment, capture_output=True, check=False
+    )
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     if done.returncode not in (0, 3) or not done.stdout:  # 3: some members are offline
         raise RuntimeError(f"{args}: {done.stderr.decode()}")

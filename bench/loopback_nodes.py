@@ -27,7 +27,6 @@ from broker.wire.messages import AnyReply
 from broker.wire.node import GetNode, Membership, NodeView
 from tests.support.workers.fake_members import FakeMembers, FakeMemberState
 
-CERTMESH = [sys.executable, "-m", "broker.cli"]
 T = TypeVar("T")
 PORTS = ("14742", "14743")
 GRACE_MS = 4_000
@@ -60,11 +59,12 @@ class BenchNode:
     name: str
     address: str
     paths: Paths
+    python: str = sys.executable
 
     def certmesh(self, *args: str) -> dict[str, Any]:
         """Run a CLI command and return its JSON output. Exit status 3 (warnings) is accepted."""
         home = {**os.environ, "CERTMESH_HOME": str(self.paths.home)}
-        command = [*CERTMESH, "--operator", "bench", *args, "--json"]
+        command = [self.python, "-P", "-m", "broker.cli", "--operator", "bench", *args, "--json"]
         done = subprocess.run(command, env=home, capture_output=True, text=True, check=False)
         if done.returncode not in (0, 3):
             raise RuntimeError(f"{args}: {done.stdout} {done.stderr}")
@@ -164,11 +164,16 @@ def primary_with_one_member_at_a_time() -> Iterator[tuple[BenchNode, Iterator[Be
 
 @contextlib.contextmanager
 def running_primary_and_member(
-    *settings: str, members: Sequence[str] = ("birch",)
+    *settings: str,
+    members: Sequence[str] = ("birch",),
+    python: str = sys.executable,
+    network: str = "127.0.0",
 ) -> Iterator[list[BenchNode]]:
     """Run a primary and a member with default settings, except that they stay on loopback."""
     options = _build_setup_cli_options(("discovery.mdns=false", 'listen.metrics=""', *settings))
-    with _create_temporary_nodes("atlas", *members) as (atlas, *others):
+    with _create_temporary_nodes("atlas", *members, network=network) as (atlas, *others):
+        for node in (atlas, *others):
+            node.python = python
         _create_mesh_and_start_node(atlas, options)
         for node in others:
             _join_and_start_node(atlas, node, options)
@@ -176,10 +181,12 @@ def running_primary_and_member(
 
 
 @contextlib.contextmanager
-def _create_temporary_nodes(*names: str) -> Iterator[list[BenchNode]]:
+def _create_temporary_nodes(*names: str, network: str = "127.0.0") -> Iterator[list[BenchNode]]:
     """Yield nodes with empty home directories. Stop and remove them on exit."""
     home = Path(tempfile.mkdtemp(prefix="cmq-", dir="/tmp"))
-    nodes = [_create_node(home, name, f"127.0.0.{2 + number}") for number, name in enumerate(names)]
+    nodes = [
+        _create_node(home, name, f"{network}.{2 + number}") for number, name in enumerate(names)
+    ]
     try:
         yield nodes
     finally:

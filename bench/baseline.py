@@ -1,0 +1,35 @@
+"""The release that benchmarks compare against."""
+
+import compileall
+import contextlib
+import subprocess
+import sysconfig
+import tempfile
+import venv
+from collections.abc import Iterator
+from pathlib import Path
+
+COMMIT = "72c9a09"
+
+
+@contextlib.contextmanager
+def install() -> Iterator[str]:
+    """Yield a Python that runs the baseline release with this environment's libraries.
+
+    PYTHONPATH would not do, because it stops supervisord from forking its programs.
+
+    Raises:
+        RuntimeError: The Git history lacks the release.
+    """
+    command = ["git", "archive", COMMIT, "broker", "workers", "supervisord.conf"]
+    archive = subprocess.run(command, capture_output=True, check=False)
+    if archive.returncode:
+        raise RuntimeError(f"this checkout lacks commit {COMMIT}")
+    with tempfile.TemporaryDirectory() as directory:
+        subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+        compileall.compile_dir(directory, quiet=1)
+        environment = Path(directory, "venv")
+        venv.create(environment, symlinks=True)
+        (packages,) = environment.glob("lib/*/site-packages")
+        (packages / "baseline.pth").write_text(f"{directory}\n{sysconfig.get_path('purelib')}\n")
+        yield str(environment / "bin" / "python")
