@@ -32,8 +32,8 @@ def save_changed_member_presence(node: NodeState, batch: Batch, *, with_timestam
         batch.save_last_member_heartbeats({key: _encoder.encode(row) for key, row in rows.items()})
 
 
-HEARTBEATS_PER_S = 100
-"""The rate that costs a key holder about a fifth of a core. Larger meshes get a longer interval."""
+HEARTBEATS_PER_S = 40
+"""The rate that costs a key holder under a fifth of a core. Larger meshes get a longer interval."""
 SPREAD_MS_MAX = 50_000
 """Keeps a member's connection open, and lets it learn of a revocation within a minute."""
 HEARTBEATS_PER_S_MAX = 1000
