@@ -49,8 +49,8 @@ PROMISES = (
     ),
     ReliabilityGuarantee(
         6,
-        "Serial numbers are unique, no node sees two active members with one name, and an "
-        "invite admits at most one active member.",
+        "Serial numbers are unique, no node sees two active members with one name, and a "
+        "single-use invite admits at most one active member.",
         "Always; after a partition, once merged",
     ),
     ReliabilityGuarantee(
