@@ -19,8 +19,17 @@ DIRECTORIES = (*PACKAGES, "docs", ".ci")
 NOT_CODE = frozenset({".md", ".png", ".svg", ".txt"})
 SKIPPED = frozenset({"CHANGELOG.md", "docs/reference/benchmarks.md"})
 """The changelog describes the past, and the benchmarks compose their names at run time."""
-FOREIGN_NAMES = frozenset({"no_log", "ssl_ca_file", "ssl_crl_file", "synchronous_commit"})
-"""Settings of other programs."""
+FOREIGN_NAMES = frozenset(
+    {
+        "mosquitto_pub",
+        "mosquitto_sub",
+        "no_log",
+        "ssl_ca_file",
+        "ssl_crl_file",
+        "synchronous_commit",
+    }
+)
+"""Commands and settings of other programs."""
 METRIC_PREFIX = "certmesh_"
 """The rest of a metric's name is a member of `Metric`, in lower case."""
 
