@@ -3,9 +3,11 @@
 from collections.abc import Iterator, Sequence
 
 from broker.settings import shared
-from broker.sharing import observe
+from broker.settings.notify_targets import OPTION_KEYS
+from broker.sharing import apply, observe
 from broker.sharing.state import SharingState
 from broker.units import Millis
+from broker.wire.problems import Problem, ProblemCode
 from broker.wire.sharing import FailoverGap, FeatureReport
 
 Reports = Sequence[FeatureReport]
@@ -24,6 +26,36 @@ def find(sharing: SharingState, standby: str, now_ms: Millis) -> tuple[FailoverG
     # Each node applies a change on its own, and reports it with its next probe.
     is_changing = sharing.changed_ms and now_ms - sharing.changed_ms < observe.STARTUP_MS
     return tuple(compare(primary, provided, standby, offered, is_changing=bool(is_changing)))
+
+
+def iter_alert_warnings(sharing: SharingState, now_ms: Millis) -> Iterator[Problem]:
+    """Warn if a failover has left the only alert targets on a standby.
+
+    An upgrade does that to a primary's own settings. Its listeners still work on a standby, but
+    only the primary sends the alerts about the mesh.
+    """
+    node = sharing.node
+    if not apply.is_key_holder(sharing) or node.election is None or node.election.leader is None:
+        return
+    primary = node.election.leader.host
+    if primary != node.host and primary not in sharing.failover.role_reports:
+        return
+    provided = _get_reports(sharing, primary, now_ms)
+    if provided is None or any(report.is_on for report in _filter_targets(provided)):
+        return
+    for host in sorted({node.host, *node.get_other_key_holder_endpoints()} - {primary}):
+        targets = _filter_targets(_get_reports(sharing, host, now_ms) or ())
+        if any(report.is_on and report.own for report in targets):
+            yield Problem(
+                ProblemCode.NOTIFY_ONLY_ON_STANDBY,
+                f"the primary {primary} sends no alerts, because the targets are set only on "
+                f"{host}; on {host}: certmesh config share",
+                host,
+            )
+
+
+def _filter_targets(reports: Reports) -> Iterator[FeatureReport]:
+    return (report for report in reports if report.feature in OPTION_KEYS)
 
 
 def _get_reports(sharing: SharingState, host: str, now_ms: Millis) -> Reports | None:

@@ -144,7 +144,7 @@ def _build_status_view(
         unreachable=tuple(warnings.find_key_holders_not_answering(status, caller)),
         deployments=deployments,
         problems=problems,
-        unshared=observe.list_unshared(status.sharing) if node.role == "primary" else (),
+        unshared=observe.list_unshared(status.sharing) if mesh is not None else (),
     )
 
 

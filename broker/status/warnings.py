@@ -35,6 +35,7 @@ from broker.replication.reviews import iter_review_warnings
 from broker.roster import deployments
 from broker.roster.member_views import MemberSummaryBuilder
 from broker.roster.ocsp import iter_ocsp_warnings
+from broker.sharing.gaps import iter_alert_warnings
 from broker.ssh.health import iter_ssh_warnings
 from broker.status.state import StatusState
 from broker.units import DAY_S, UnixSeconds
@@ -127,6 +128,7 @@ def collect_warnings(
         warnings.extend(
             islice(iter_probe_warnings(status.ledger, caller.now), PROBLEMS_PER_KIND_MAX)
         )
+    warnings.extend(iter_alert_warnings(status.sharing, caller.now_ms))
     warnings.extend(iter_ssh_warnings(status.node, caller.now))
     warnings.extend(iter_login_warnings(status.node))
     warnings.extend(iter_limit_warnings(status.node, caller.now))

@@ -238,7 +238,7 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     sentences. `survives_until` is how long all active members keep working without a CA. On a
     plain member, `unreachable` lists the key holders that no longer answer its heartbeats.
     `deployments` has all of this node's and, on the primary, the others that need attention.
-    `problems` are the same as `warnings`, each with a stable code. On the primary, `unshared`
+    `problems` are the same as `warnings`, each with a stable code. On a key holder, `unshared`
     names what only its own settings turn on.
     """
 

@@ -224,6 +224,8 @@ class ProblemCode(StrEnum):
     """No kind of alert is selected, so only tests are sent."""
     NOTIFY_NOT_SHARED = "notify.not_shared"
     """Only this node has the notification target, because the CA is locked."""
+    NOTIFY_ONLY_ON_STANDBY = "notify.only_on_standby"
+    """A standby has a notification target, but the primary, which sends the alerts, has none."""
     NOTIFY_SUSPICIOUS_TARGET = "notify.suspicious_target"
     """The URL does not look like one of this kind of target."""
     NOTIFY_TEST_FAILED = "notify.test_failed"

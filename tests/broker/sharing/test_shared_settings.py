@@ -16,6 +16,8 @@ from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.failover import ListStandbys, RemoveStandby, StandbyListView
 from broker.wire.ids import Service
 from broker.wire.liveness import WorkerHeartbeat, WorkerHeartbeatReply
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.problems import ProblemCode
 from broker.wire.sharing import (
     FailoverGap,
     FeatureChange,
@@ -181,6 +183,27 @@ def test_primarys_own_settings_open_no_port_elsewhere(mesh: InProcessMesh) -> No
     assert get_settings(mesh["borea"]).listen.http == ""
     set_own_settings(mesh["borea"], 'http = "127.0.0.2:7647"\n')
     assert find_gaps(mesh) == {}
+
+
+def test_status_warns_while_only_a_standby_has_an_alert_target(mesh: InProcessMesh) -> None:
+    def get_status(host: str) -> StatusView:
+        return mesh[host].ask(Service.CONSOLE, GetStatus(), StatusView)
+
+    def list_warned_hosts() -> list[str]:
+        mesh.run(2_000)
+        expected = (ProblemCode.NOTIFY_ONLY_ON_STANDBY, "borea")
+        return [
+            h
+            for h in mesh.nodes
+            if expected in {(p.code, p.subject) for p in get_status(h).problems}
+        ]
+
+    assert list_warned_hosts() == []
+    set_own_settings(mesh["borea"], f'[notify]\nwebhook = "{URL}"\n')
+    assert list_warned_hosts() == ["atlas", "borea"]
+    assert get_status("borea").unshared == ("webhook alerts",)
+    share(mesh["atlas"], WEBHOOK)
+    assert list_warned_hosts() == []
 
 
 def test_shared_port_of_another_listener_is_not_applied(mesh: InProcessMesh) -> None:
