@@ -50,11 +50,18 @@ def get_ocsp_response(
 
 
 def iter_ocsp_warnings(roster: RosterState, caller: Caller) -> Iterator[Problem]:
-    """Warn while OCSP rejects valid certificates because another node may be the primary."""
+    """Warn while OCSP rejects valid certificates for a reason that an operator must end."""
     settings, election = roster.settings, roster.node.election
     if not (settings.ocsp.enabled and settings.listen.http) or election is None:
         return
-    if not roster.ledger.is_shared and _find_doubt(roster, caller) == "isolated":
+    if silent := _list_members_silent_since_restore(roster):
+        yield Problem(
+            ProblemCode.OCSP_RECOVERING,
+            f"OCSP answers tryLater for valid certificates, because {silent[0]} may know of a lost "
+            f"revocation; start that node, or if it is gone: certmesh member revoke {silent[0]}",
+            silent[0],
+        )
+    elif not roster.ledger.is_shared and _find_doubt(roster, caller) == "isolated":
         command = "standby promote" if election.phase is Phase.CARETAKING else "member revoke HOST"
         yield Problem(
             ProblemCode.OCSP_ISOLATED,
@@ -91,10 +98,7 @@ def _may_members_know_more(roster: RosterState, now_ms: Millis) -> bool:
     A rollback looks like any other start until a member's heartbeat reveals it.
     """
     node, failover, started_ms = roster.node, roster.failover, roster.core.started_ms
-    silent = failover.restored.mark.silent if failover.restored else ()
-    if any(map(roster.ledger.member_by_host, silent)) or member_queries.has_pending_fetches(
-        failover
-    ):
+    if _list_members_silent_since_restore(roster) or member_queries.has_pending_fetches(failover):
         return True
     if now_ms - started_ms > compute_heartbeat_timeout_s(node) * 1000:
         return False
@@ -104,6 +108,11 @@ def _may_members_know_more(roster: RosterState, now_ms: Millis) -> bool:
         for member_id, host in roster.ledger.list_active_member_ids_and_hosts()
         if host != node.host and member_id not in node.presence.timer_ids
     )
+
+
+def _list_members_silent_since_restore(roster: RosterState) -> list[str]:
+    restored = roster.failover.restored
+    return list(filter(roster.ledger.member_by_host, restored.mark.silent if restored else ()))
 
 
 def _find_unlocked_issuer(authority: AuthorityState, request: GetOCSPResponse) -> Issuer | None:

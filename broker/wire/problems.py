@@ -233,6 +233,8 @@ class ProblemCode(StrEnum):
 
     OCSP_ISOLATED = "ocsp.isolated"
     """The primary cannot rule out a second primary, so OCSP reports no certificate as good."""
+    OCSP_RECOVERING = "ocsp.recovering"
+    """A member has not answered since a restore, so OCSP reports no certificate as good."""
 
     OPERATOR_UNNAMED = "operator.unnamed"
     """No operator name is set, so changes will be refused."""

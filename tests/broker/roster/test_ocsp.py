@@ -58,9 +58,15 @@ def watch(cluster: Cluster, issued: IssuedCertificateChain, steps: int) -> list[
     return answers
 
 
-def get_warning(cluster: Cluster, host: str) -> str:
+def enable_responder(node: InProcessNode) -> None:
+    roster = node.broker.subsystems.roster
+    listen = replace(roster.settings.listen, http="127.0.0.1:7647")
+    roster.settings = replace(roster.settings, listen=listen, ocsp=OCSPSettings(enabled=True))
+
+
+def get_warning(cluster: Cluster, host: str, code: str = "ocsp.isolated") -> str:
     problems = status(cluster, host).problems
-    return next((each.text for each in problems if each.code == "ocsp.isolated"), "")
+    return next((each.text for each in problems if each.code == code), "")
 
 
 def test_only_key_holders_answer_and_only_about_their_own_ca(home: Path, clock: FakeClock) -> None:
@@ -114,9 +120,7 @@ def test_neither_side_of_a_split_pair_says_good_until_an_operator_decides(
     assert (ask(atlas, phone), ask(birch, phone)) == ("isolated", "isolated")
     assert get_warning(cluster, "birch") == ""  # the responder is off
     for node in (atlas, birch):
-        roster = node.broker.subsystems.roster
-        listen = replace(roster.settings.listen, http="127.0.0.1:7647")
-        roster.settings = replace(roster.settings, listen=listen, ocsp=OCSPSettings(enabled=True))
+        enable_responder(node)
     assert get_warning(cluster, "atlas").endswith("certmesh member revoke HOST")
     assert get_warning(cluster, "birch").endswith("certmesh standby promote")
     birch.ask(Service.CONSOLE, PromoteNode("ann"), PromotionAnswer)
@@ -158,10 +162,13 @@ def test_restored_primary_waits_for_the_member_that_knows_more(
     cluster["birch"].down, cluster["cedar"].down = False, True
     cluster.restore("atlas", backup)
     assert set(watch(cluster, lost, 12)) == {"recovering"}
+    enable_responder(cluster["atlas"])
+    assert get_warning(cluster, "atlas", "ocsp.recovering").endswith("member revoke cedar")
     cluster["cedar"].down = False
     answers = watch(cluster, lost, 12)
     assert ("good" in answers, answers[-1]) == (False, "revoked")
     assert ask(cluster["atlas"], forgotten) == "good"
+    assert get_warning(cluster, "atlas", "ocsp.recovering") == ""
 
 
 @pytest.mark.long
