@@ -29,6 +29,7 @@ class AlertScanAndRetryState(msgspec.Struct):
         primary_report_ms: When the primary last reported its notified alerts.
         unwritten: Entries that could not be stored; see `broker.notifications.storage_alert`.
         no_standby_since_ms: Since when this primary has had standbys, but none that is ready.
+        ssh_outdated_since_ms: Since when each host has reported an outdated SSH configuration.
     """
 
     read_to: int | None = None
@@ -45,6 +46,7 @@ class AlertScanAndRetryState(msgspec.Struct):
     primary_report_ms: int = 0
     unwritten: tuple[OutboxEntry, ...] = ()
     no_standby_since_ms: int | None = None
+    ssh_outdated_since_ms: dict[str, int] = msgspec.field(default_factory=dict)
 
 
 class NotificationState(Subsystem):

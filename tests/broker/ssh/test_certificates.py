@@ -15,6 +15,7 @@ from broker.errors import (
     WithheldError,
 )
 from broker.ledger.superseded_rows import find_superseded_rows
+from broker.notifications import monitor
 from broker.ssh.hosts import UNEXPIRED_MAX
 from broker.wire.base import Ack
 from broker.wire.fact_levels import GUESTS_LEVEL
@@ -399,6 +400,22 @@ def test_ssh_recovery_is_notified(home: Path) -> None:
             mesh.run(10_000)
         events = [("ssh.failing", "cedar"), ("renewal.recovered", "cedar")]
         assert list_notified_events(mesh["atlas"]) == events
+
+
+@pytest.mark.long
+def test_outdated_ssh_configuration_raises_an_alert_only_if_it_lasts(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(monitor, "SSH_OUTDATED_DELAY_MS", 8_000)
+    enabling = SSHHostReport("installed", outdated=True)
+    with mesh_with_notifications(home, "cedar") as mesh:
+        certify_host(mesh, "cedar", KEY)
+        for report in (enabling, SSHHostReport("served"), enabling):
+            report_ssh(mesh["cedar"], report)
+            mesh.run(6_000)
+        assert list_notified_events(mesh["atlas"]) == []
+        mesh.run(6_000)
+        assert list_notified_events(mesh["atlas"]) == [("ssh.failing", "cedar")]
 
 
 def test_revoked_ssh_serial_is_dropped_after_expiry_but_revoked_key_is_kept(
