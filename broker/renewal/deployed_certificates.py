@@ -56,7 +56,8 @@ def get_served_state(node: NodeState, guest: GuestRow, now: UnixSeconds) -> str:
         return ""
     if report.not_after <= now:
         return "expired"
-    if report.state == "stale" or _find_replaced_certificate(node, guest) is not None:
+    replaced = _find_replaced_certificate(node, guest)
+    if report.state == "stale" or (replaced and not _is_newer_than_ledger(node, replaced)):
         return "stale"
     return "served" if report.state == "served" else ""
 
@@ -72,6 +73,14 @@ def is_deployed(node: NodeState, row: InventoryRow) -> bool | None:
         return None
     report = find_report(node, guest)
     return report is not None and report.serial == row.serial
+
+
+def _is_newer_than_ledger(node: NodeState, deployed: InventoryRow) -> bool:
+    """Return whether a deployed certificate is a renewal that a restore has lost."""
+    if node.ledger.find_certificate(deployed.serial) is not None:
+        return False
+    newest = node.ledger.guest_certificates(deployed.holder_id, 1)
+    return all(row.not_after <= deployed.not_after for row in newest)
 
 
 def _merge(issued: list[InventoryRow], replaced: list[InventoryRow]) -> list[InventoryRow]:

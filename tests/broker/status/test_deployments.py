@@ -160,6 +160,16 @@ def test_expiry_follows_the_deployed_certificate_of_a_silent_host(mesh: InProces
     assert (entry.name, entry.state, entry.offline) == ("wiki", "expired", True)
 
 
+def test_certificate_that_the_ledger_lacks_is_stale_only_if_it_is_older(
+    mesh: InProcessMesh,
+) -> None:
+    known = issue(mesh)
+    for later_s, expected in ((HOUR_S, "served"), (-HOUR_S, "stale")):
+        report(mesh, replace(known, serial="ab" * 16, not_after=known.not_after + later_s))
+        guest = mesh["atlas"].ask(Service.CONSOLE, GetGuest("wiki"), GuestView).guest
+        assert guest.served == expected
+
+
 def test_waiting_service_needs_attention_but_raises_no_alert(mesh: InProcessMesh) -> None:
     for waiting in (
         DeploymentReport("wiki", "unknown", "issue", "its names await approval"),
