@@ -77,6 +77,8 @@ class Reason(StrEnum):
 
     PRIMARY_ELSEWHERE = "primary.elsewhere"
     """Another node is the primary, and the error names it."""
+    PRIMARY_UNREACHABLE = "primary.unreachable"
+    """This standby cannot reach the primary, and may be about to take over."""
 
     PROCESS_WRONG_USER = "process.wrong_user"
     """The process runs as a user that may not register as this service."""

@@ -21,6 +21,7 @@ from broker.wire.guests import GetGuest
 from broker.wire.login import ListPeople
 from broker.wire.messages import RequestEnvelope
 from broker.wire.node import GetNode, NodeEndpoint, NodeView
+from broker.wire.reasons import Reason
 from broker.wire.remote_workers import ListRemoteWorkers
 from broker.wire.rollover import GetRollover
 from broker.wire.ssh import ListSSHCertificates
@@ -66,6 +67,10 @@ class _NotForwardedError(Exception):
         self, reason: str = "", *, is_transient: bool = False, retry_after_ms: int = 0
     ) -> None:
         self.reason, self.is_transient, self.retry_after_ms = reason, is_transient, retry_after_ms
+
+
+class _PrimaryUnreachableError(_NotForwardedError):
+    """The primary did not answer, so nothing was sent to it."""
 
 
 class _OutcomeUnknownError(Exception):
@@ -167,7 +172,7 @@ class ForwardingClient:
             # A failed POST may have arrived. This GET shows first whether the primary is down.
             await self._relay.call(primary, "/v1/whoami", None, Body, CONTACT_TIMEOUT_S)
         except errors.MeshError as error:
-            raise _NotForwardedError(error.detail) from None
+            raise _PrimaryUnreachableError(error.detail) from None
         try:
             return await self._relay.call(
                 primary, wire.FORWARD_PATH, body, wire.ForwardedReply, timeout_ms / 1000
@@ -205,9 +210,16 @@ def _add_reason(
 ) -> errors.NotPrimaryError:
     if not failure.reason:
         return refusal
+    hint, reason = refusal.hint, refusal.reason
+    if isinstance(failure, _PrimaryUnreachableError):
+        hint = (
+            "if the primary is running, run this command there; otherwise try again once a "
+            "standby has taken over: certmesh standby list"
+        )
+        reason = Reason.PRIMARY_UNREACHABLE
     return errors.NotPrimaryError(
         f"{refusal.detail}, but the request cannot be forwarded: {failure.reason}",
-        hint=refusal.hint,
+        hint=hint,
         retry_after_ms=max(refusal.retry_after_ms, failure.retry_after_ms),
-        reason=refusal.reason,
+        reason=reason,
     )

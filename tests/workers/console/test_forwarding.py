@@ -343,7 +343,11 @@ def test_request_that_cannot_be_forwarded_is_refused_and_names_the_primary(
         mesh.nominate_standby("cedar")
     with pytest.raises(errors.NotPrimaryError) as refusal:
         console.ask(INVITE, InviteView)
-    assert refusal.value.hint.startswith("use atlas ")
+    if obstacle == "unreachable":  # the primary may be down, so the hint must not only point to it
+        assert refusal.value.reason == "primary.unreachable"
+        assert "atlas" in refusal.value.detail
+    else:
+        assert refusal.value.hint.startswith("use atlas ")
     assert not refusal.value.retry_after_ms
     assert mesh["atlas"].broker.ledger.invite(INVITE.secret_hash) is None
 
