@@ -126,7 +126,9 @@ def test_rollover_status_reports_when_no_rollover_is_in_progress(certmesh: Certm
 @pytest.mark.usefixtures("ready_to_finish")
 def test_rollover_finish_requires_confirmation_except_for_dry_run(certmesh: Certmesh) -> None:
     assert certmesh("ca", "rollover", "finish").status == Exit.USAGE
-    assert certmesh("ca", "rollover", "finish", "--dry-run").status == Exit.OK
+    dry_run = certmesh("ca", "rollover", "finish", "--dry-run")
+    assert dry_run.status == Exit.OK
+    assert "afterward" in dry_run.err  # no backup is being written yet
     before = get_status(certmesh)
     assert before["phase"] == "trusting"
     assert certmesh("ca", "rollover", "finish", "--yes").status == Exit.OK

@@ -146,12 +146,12 @@ def finish(ctx: CLIContext, *, dry_run: bool, force: bool) -> int:
     _print_rollover_status(ctx, result or api.call(GetRollover()), changed=bool(result))
     if result is None:
         return Exit.OK
-    automatic_advice = "the CA nodes are creating new backups; copy one to a safe place"
-    advice = (
-        automatic_advice
-        if ctx.settings.backup.every.ms
-        else "create a new one: certmesh backup create"
-    )
+    if dry_run:
+        advice = "copy a new one to a safe place afterward"
+    elif ctx.settings.backup.every.ms:
+        advice = "the CA nodes are creating new backups; copy one to a safe place"
+    else:
+        advice = "create a new one: certmesh backup create"
     ctx.screen.print_note(
         f"earlier backups restore the old CA, which will no longer be trusted; {advice}"
     )
