@@ -202,10 +202,10 @@ def test_process_page_shows_pending_restart_until_it_completes(
 
 
 @pytest.mark.long
-def test_restarting_the_console_process_first_warns_that_it_logs_the_user_out(page: Page) -> None:
+def test_restarting_the_console_process_first_warns_that_login_links_end(page: Page) -> None:
     navigate_to_path(page, "/processes")
     page.get_by_text("Restart…").nth(1).click()
-    expect(page.get_by_text("All users are logged out")).to_be_visible()
+    expect(page.get_by_text("must run certmesh open again")).to_be_visible()
     expect(page.get_by_role("button", name="Restart console")).to_be_visible()
 
 
