@@ -1,11 +1,6 @@
 """A Debian host for tests: a systemd container with certmesh's package and Debian's own."""
 
-import functools
 import json
-import os
-import shutil
-import sys
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,39 +8,14 @@ from typing import Any
 
 import pytest
 
-from contrib.debian.build import SYSTEM_PYTHON, lay_out, pack
 from tests.support.packaging.systemd_container import (
     SystemdContainer,
     boot_container,
-    first_missing_tool,
 )
 from tests.support.services.third_party_programs import DOWNLOAD_DIR
 
 PACKAGES = DOWNLOAD_DIR / "debs"
 """One directory for each package that `make services` downloads, with its dependencies."""
-
-needs_debian_host = [
-    pytest.mark.mesh,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(os.geteuid() != 0, reason="namespaces and mounts require root"),
-    pytest.mark.skipif(shutil.which("dpkg-deb") is None, reason="dpkg-deb is not installed"),
-    pytest.mark.skipif(
-        bool(first_missing_tool()), reason=f"{first_missing_tool()} is not installed"
-    ),
-    pytest.mark.skipif(
-        Path(SYSTEM_PYTHON).resolve().name != f"python3.{sys.version_info.minor}",
-        reason=f"{SYSTEM_PYTHON} is a different Python version",
-    ),
-]
-"""The `pytestmark` of a module that uses `boot_host`."""
-
-
-@functools.cache
-def build_package() -> bytes:
-    """Return certmesh's Debian package, built once for each test process."""
-    with tempfile.TemporaryDirectory() as directory:
-        lay_out(Path(directory, "tree"))
-        return pack(Path(directory, "tree"), "1.0.0", Path(directory), "none").read_bytes()
 
 
 @contextmanager
@@ -60,13 +30,6 @@ def boot_host(directory: Path) -> Iterator[SystemdContainer]:
         host.check_output("systemctl", "add-wants", "lab.target", "multi-user.target")
         host.check_output("systemctl", "mask", "getty.target")
         yield host
-
-
-def install_certmesh(host: SystemdContainer, package: bytes = b"") -> None:
-    """Install certmesh as `apt install ./FILE` does."""
-    host.check_output("sh", "-c", "cat > /srv/certmesh.deb", given=package or build_package())
-    host.check_output("dpkg", "--force-unsafe-io", "--install", "/srv/certmesh.deb")
-    host.check_output("rm", "/srv/certmesh.deb")
 
 
 def install_debian_packages(host: SystemdContainer, *names: str) -> None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from broker.runtime.exit_codes import Exit
+from tests.support.packaging.debian_package import install_certmesh
 from tests.support.packaging.systemd_container import SystemdContainer
 from tests.support.polling import eventually
 from tests.system.packaging import debian_host
@@ -38,7 +39,7 @@ class Site:
 
     def set_up(self, package: bytes) -> None:
         run = self.host.check_output
-        debian_host.install_certmesh(self.host, package)
+        install_certmesh(self.host, package)
         self.add_unit("receiver", "ExecStart=/usr/bin/python3 /srv/receiver.py")
         self.write("/srv/receiver.py", RECEIVER)
         run("systemctl", "start", "receiver")

@@ -15,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from contrib.build_hook import describe_commit
+from tests.support.packaging.debian_package import install_certmesh, needs_debian_host
 from tests.support.packaging.wheel import ROOT
-from tests.system.packaging.debian_host import boot_host, install_certmesh, needs_debian_host
+from tests.system.packaging.debian_host import boot_host
 
 pytestmark = needs_debian_host
 DIST = ROOT / "dist"

@@ -7,15 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from contrib.debian.build import lay_out, pack
-from tests.support.packaging.debian_package import MARKS, POLKIT, install_package
+from tests.support.packaging.debian_package import (
+    POLKIT,
+    build_package,
+    install_certmesh,
+    needs_debian_host,
+)
 from tests.support.packaging.software_tpm import connect_tpm, install_tpm_software
 from tests.support.packaging.systemd_container import SystemdContainer, boot_container
 from tests.support.polling import eventually
 from tests.support.postgres_cluster import BINARIES
 from tests.support.services.doc_examples import DOCS, read_doc_code_blocks
 
-pytestmark = MARKS
+pytestmark = needs_debian_host
 USERS_UNIT = Path(__file__).parents[3] / "contrib/systemd/certmesh-users.service"
 USERS = {
     "broker": "certmesh-ca",
@@ -43,12 +47,9 @@ as "$1/pg_ctl" -D /srv/pg/data -l /srv/pg/log -o "-k /srv/pg -c listen_addresses
 
 
 @pytest.fixture(scope="module")
-def old_and_new_debs(tmp_path_factory: pytest.TempPathFactory) -> tuple[bytes, bytes]:
+def old_and_new_debs() -> tuple[bytes, bytes]:
     """The package in two versions, older first."""
-    directory = tmp_path_factory.mktemp("deb")
-    lay_out(directory / "tree")
-    made = [pack(directory / "tree", release, directory, "none") for release in ("1.0.0", "1.0.1")]
-    return made[0].read_bytes(), made[1].read_bytes()
+    return build_package(), build_package("1.0.1")
 
 
 @pytest.fixture(scope="module")
@@ -66,7 +67,7 @@ def test_ca_survives_package_upgrade_and_removal_and_is_deleted_by_purge(
     systemd_container: SystemdContainer, old_and_new_debs: tuple[bytes, bytes]
 ) -> None:
     old, new = old_and_new_debs
-    install_package(systemd_container, old)
+    install_certmesh(systemd_container, old)
     assert (
         systemd_container.check_output("systemctl", "is-enabled", "certmesh").strip() == "enabled"
     )
@@ -81,7 +82,7 @@ def test_ca_survives_package_upgrade_and_removal_and_is_deleted_by_purge(
     systemd_container.check_output("sh", "-c", "cd /root && certmesh bugreport")
     before = systemd_container.check_output("systemctl", "show", "certmesh", "--property=MainPID")
 
-    install_package(systemd_container, new)
+    install_certmesh(systemd_container, new)
     systemd_container.check_output("certmesh", "up", "--timeout", "3m")
     assert (
         systemd_container.check_output("systemctl", "show", "certmesh", "--property=MainPID")
@@ -108,7 +109,7 @@ def test_ca_survives_package_upgrade_and_removal_and_is_deleted_by_purge(
 def test_polkit_rule_lets_a_hook_reload_only_its_own_systemd_service(
     systemd_container: SystemdContainer, old_and_new_debs: tuple[bytes, bytes]
 ) -> None:
-    install_package(systemd_container, old_and_new_debs[0])
+    install_certmesh(systemd_container, old_and_new_debs[0])
     systemd_container.check_output("certmesh", "init", "home", "--node-name", "web")
     systemd_container.check_output("certmesh", "up", "--timeout", "3m")
     text = f"{read_doc_code_blocks('Other systemd services')['ini']}{WEB}".encode()
@@ -147,7 +148,7 @@ def test_packaged_node_can_migrate_ledger_to_postgresql(
     systemd_container: SystemdContainer, old_and_new_debs: tuple[bytes, bytes]
 ) -> None:
     """The package must bundle the driver, and the hardened unit must allow the connection."""
-    install_package(systemd_container, old_and_new_debs[0])
+    install_certmesh(systemd_container, old_and_new_debs[0])
     systemd_container.check_output("sh", "-c", DATABASE, "sh", str(BINARIES[-1].parent))
     systemd_container.check_output("certmesh", "init", "home")
     systemd_container.check_output("certmesh", "up", "--timeout", "3m")
@@ -166,7 +167,7 @@ def test_tpm_recipe_unlocks_the_ca_only_with_the_same_tpm(
 ) -> None:
     run = systemd_container.check_output
     install_tpm_software(systemd_container)
-    install_package(systemd_container, old_and_new_debs[0])
+    install_certmesh(systemd_container, old_and_new_debs[0])
     run("sh", "-c", "umask 77 && echo six plain words for this test > /root/passphrase")
     answers = "--yes --passphrase-file /root/passphrase"
     run("certmesh", "init", "home", "--profile", "just-me", *answers.split())
@@ -198,7 +199,7 @@ def test_packaged_member_runs_from_a_systemd_timer(
     systemd_container: SystemdContainer, old_and_new_debs: tuple[bytes, bytes]
 ) -> None:
     run = systemd_container.check_output
-    install_package(systemd_container, old_and_new_debs[0])
+    install_certmesh(systemd_container, old_and_new_debs[0])
     primary = ("certmesh", "--home", "/srv/atlas", "--operator", "ann")
     no_metrics = ("--setting", 'listen.metrics=""')
     run(*primary, "init", "home", "--node-name", "atlas", "--listen", "127.0.0.2", *no_metrics)

@@ -13,12 +13,13 @@ import pytest
 from broker.cli.service.crontab import format_crontab_line
 from broker.runtime.exit_codes import Exit
 from tests.support.documented_commands import parse_documented_commands
+from tests.support.packaging.debian_package import build_package, needs_debian_host
 from tests.support.polling import eventually
 from tests.support.services.doc_examples import DOCS
 from tests.system.packaging import debian_host
 from tests.system.packaging.deployment_site import MEMBER, PRIMARY, ROOT_PEM, WAIT_S, Site
 
-pytestmark = [*debian_host.needs_debian_host, pytest.mark.long]
+pytestmark = [*needs_debian_host, pytest.mark.long]
 
 PORTS = {
     "nginx": (443, ""),
@@ -39,7 +40,7 @@ def site(tmp_path_factory) -> Iterator[Site]:
     with debian_host.boot_host(tmp_path_factory.mktemp("host")) as host:
         debian_host.install_debian_packages(host, "sudo", "cron")
         site = Site(host)
-        site.set_up(debian_host.build_package())
+        site.set_up(build_package())
         yield site
 
 

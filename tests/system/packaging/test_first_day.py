@@ -21,15 +21,14 @@ from cryptography import x509
 
 from tests.support.documented_commands import DocumentedCommand, parse_documented_commands
 from tests.support.lab.host import ROOT
+from tests.support.packaging.debian_package import build_package, needs_debian_host
 from tests.support.packaging.systemd_container import SystemdContainer
 from tests.support.polling import eventually
 from tests.support.services.third_party_programs import find_program_or_skip_test
 from tests.support.tutorial_runner import PAGE, TutorialRunner, read_code_block
 from tests.system.packaging.debian_host import (
     boot_host,
-    build_package,
     install_debian_packages,
-    needs_debian_host,
 )
 from tests.system.packaging.lan import LAN, NETWORK, open_lan
 

@@ -19,6 +19,11 @@ import pytest
 
 from broker.runtime.exit_codes import Exit
 from tests.support.lab.host import ROOT
+from tests.support.packaging.debian_package import (
+    build_package,
+    install_certmesh,
+    needs_debian_host,
+)
 from tests.support.packaging.systemd_container import NAMESPACES, PATH, SystemdContainer
 from tests.support.polling import eventually
 from tests.support.services.third_party_programs import DOWNLOAD_DIR
@@ -30,7 +35,7 @@ CLOUD_INIT = debian_host.PACKAGES / "cloud-init"
 
 pytestmark = [
     pytest.mark.timeout(1500),
-    *debian_host.needs_debian_host,
+    *needs_debian_host,
     pytest.mark.long,
     pytest.mark.skipif(
         not (ANSIBLE.exists() and CLOUD_INIT.is_dir()),
@@ -146,7 +151,7 @@ class Fleet:
     def boot_clone(self, name: str) -> None:
         """Run cloud-init as at the first boot of a machine from the template."""
         host, seed = self.hosts[name], "/var/lib/cloud/seed/nocloud"
-        debian_host.install_certmesh(host)
+        install_certmesh(host)
         unpack = "dpkg-deb --fsys-tarfile /dev/stdin | tar -x --keep-directory-symlink -C /"
         for file in (*CLOUD_INIT.glob("cloud-init_*.deb"), *CLOUD_INIT.glob("python3-*.deb")):
             host.check_output("sh", "-c", unpack, given=file.read_bytes())
@@ -181,7 +186,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     for name, text in files.items():
         (directory / name).write_text(text)
     (directory / "ssh").chmod(0o755)
-    (directory / "certmesh.deb").write_bytes(debian_host.build_package())
+    (directory / "certmesh.deb").write_bytes(build_package())
     with ExitStack() as stack:
         fleet = Fleet(directory, stack.enter_context(open_lan(directory / "hosts")), {})
         for name in ADDRESSES:

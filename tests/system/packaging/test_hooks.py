@@ -8,13 +8,12 @@ from typing import Any
 import pytest
 
 from broker.runtime.exit_codes import Exit
+from tests.support.packaging.debian_package import build_package, needs_debian_host
 from tests.support.packaging.systemd_container import SystemdContainer
 from tests.support.polling import eventually
 from tests.system.packaging.debian_host import (
     boot_host,
-    build_package,
     install_debian_packages,
-    needs_debian_host,
     run_json,
 )
 

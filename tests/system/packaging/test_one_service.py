@@ -20,6 +20,7 @@ from cryptography import x509
 from broker.clock import wall_clock_s
 from broker.runtime.exit_codes import Exit
 from tests.support.lab.host import ROOT
+from tests.support.packaging.debian_package import install_certmesh, needs_debian_host
 from tests.support.packaging.systemd_container import SystemdContainer
 from tests.support.polling import eventually
 from tests.support.postgres_cluster import BINARIES
@@ -28,7 +29,7 @@ from tests.system.packaging import debian_host
 from tests.system.packaging.lan import LAN, NETWORK, open_lan
 from workers.notify.webhook import sign_notification
 
-pytestmark = [pytest.mark.timeout(1500), *debian_host.needs_debian_host, pytest.mark.long]
+pytestmark = [pytest.mark.timeout(1500), *needs_debian_host, pytest.mark.long]
 
 WAIT_S, POLL_S = 240, 1.5
 CA_NAME, CA_NAME_IN_DNS = "ca.home.internal", b"\x02ca\x04home\x08internal\x00"
@@ -160,7 +161,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         site.add_dns_record("atlas")
         site.shell("cedar", "cat >/srv/dns.py; systemd-run python3 /srv/dns.py", given=DNS_SERVER)
         for name in ("atlas", "birch"):
-            debian_host.install_certmesh(site.hosts[name])
+            install_certmesh(site.hosts[name])
         debian_host.install_debian_packages(site.hosts["cedar"], "caddy", "sudo")
         site.shell("cedar", "cat >/etc/caddy/Caddyfile; systemctl restart caddy", given=CADDYFILE)
         receiver = "cat >/srv/receiver.py; systemd-run python3 /srv/receiver.py"

@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 
 from broker.host import openssh
-from contrib.debian.build import lay_out, pack
 from tests.support.packaging import debian_package
 from tests.support.packaging.systemd_container import SystemdContainer, boot_container
 from tests.support.polling import eventually
@@ -23,7 +22,7 @@ from tests.support.services.third_party_programs import DOWNLOAD_DIR
 RELEASES = (DOWNLOAD_DIR / "openssh").resolve()
 SUITES = ("bookworm", "trixie")
 pytestmark = [
-    *debian_package.MARKS,
+    *debian_package.needs_debian_host,
     pytest.mark.skipif(
         not all((RELEASES / suite).exists() for suite in SUITES),
         reason="OpenSSH is not unpacked (make services)",
@@ -136,8 +135,6 @@ class Host:
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContainer]:
     directory = tmp_path_factory.mktemp("ssh")
-    lay_out(directory / "tree")
-    package = pack(directory / "tree", "1.0.0", directory, "none").read_bytes()
     (directory / "root").mkdir()
     with boot_container(directory / "root") as container:
         if container is None:
@@ -147,7 +144,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContain
                 archive = subprocess.run(("tar", "-cP", release), capture_output=True, check=True)
                 container.check_output("tar", "-xP", given=archive.stdout)
         container.check_output("sh", "-ec", PREPARE_MACHINE)
-        debian_package.install_package(container, package)
+        debian_package.install_certmesh(container)
         container.check_output("certmesh", "init", "home", "--node-name", "atlas", "--json")
         container.check_output("certmesh", "up", "--timeout", "3m")
         yield container
