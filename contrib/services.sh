@@ -29,6 +29,7 @@ download_from_trixie() {
 rm -rf "$place.new"
 mkdir -p "$place.new/packages"
 cd "$place.new/packages"
+apt-cache pkgnames >known
 for package in nginx haproxy caddy prometheus easy-rsa mkcert lego dehydrated bsdextrautils uacme \
     apache2-bin libapr1 libaprutil1 libjansson4 \
     libjemalloc2 liblua5.3-0 liblua5.4-0 libopentracing-c-wrapper0 libopentracing1 \
@@ -40,9 +41,10 @@ for package in nginx haproxy caddy prometheus easy-rsa mkcert lego dehydrated bs
     libtss2-esys-3.0.2-0 libtss2-mu0 libtss2-mu-4.0.1-0 libtss2-rc0 libtss2-sys1 libtss2-tcti-device0 \
     bindfs fusefat dosfstools libfuse2 libfuse3-4 faketime libfaketime; do
     # Debian 13 renamed some libraries for its move to a 64-bit time_t.
-    apt-get download -qq "$package" 2>/dev/null || apt-get download -qq "${package}t64" 2>/dev/null ||
-        echo "cannot fetch $package" >&2
-done
+    grep -Fx -m 1 -e "$package" -e "${package}t64" known || echo "cannot fetch $package" >&2
+done >wanted
+# Each call of apt takes seconds, so ask for the packages one by one only if asking for all of them fails.
+xargs apt-get download -qq <wanted 2>/dev/null || xargs -n 1 apt-get download -qq <wanted || true
 # acme.sh is a shell script, and is packaged only since Debian 13.
 apt-get download -qq acme.sh 2>/dev/null || download_from_trixie acme.sh || echo "cannot fetch acme.sh" >&2
 for file in *.deb; do
