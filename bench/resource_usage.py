@@ -54,7 +54,7 @@ TARGETS = {
     "member_pss_mb": MEMBER_PSS_MB,
     "renewed_node_pss_mb": PRIMARY_PSS_MB,
     "renewed_member_pss_mb": MEMBER_PSS_MB,
-    "handover_pss_ratio": PRIMARY_PSS_MB / 172 if sys.version_info >= (3, 12) else 1,
+    "handover_pss_ratio": 0.7 if sys.version_info >= (3, 12) else 1,
     "handover_node_written_mb": 10,
 }
 HOSTS, RENEWALS_PER_HOST, OWN_RENEWALS = 30, 10, 2
