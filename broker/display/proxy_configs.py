@@ -16,6 +16,7 @@ $name:$port {
         client_auth {
             mode require_and_verify
             trusted_ca_cert_file $directory/ca.pem
+            trusted_ca_cert_file $directory/other-root.pem
         }
     }
     forward_auth $check {

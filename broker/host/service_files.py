@@ -14,7 +14,7 @@ from broker.runtime.paths import Paths
 SERVICES_DIR = "_services"
 """In `certs`, where the underscore keeps it from colliding with a host name."""
 CERTIFICATE_FILES = ("key.pem", "fullchain.pem", "combined.pem", "chain.pem")
-TRUST_FILES = ("ca.pem", "crl.pem")
+TRUST_FILES = ("ca.pem", "crl.pem", "other-root.pem")
 UNCHANGED_ID = -1
 _ID_MAX = 2**32 - 2
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import MeshError
+from broker.host.service_files import TRUST_FILES
 from broker.runtime.files import ensure_private_directory, remove_stale_temp_files, write_atomic
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
@@ -44,7 +45,7 @@ A primary on an older release has none.
 """
 RETRY_DELAY_MS = 15_000
 """Retry delay after a failure. Until then, local services accept newly revoked certificates."""
-CA_FILE, CRL_FILE = "ca.pem", "crl.pem"
+CA_FILE, CRL_FILE, OTHER_ROOT_FILE = TRUST_FILES
 
 BundleVersion = tuple[int, int]
 Port = Literal["enroll", "mesh"]
@@ -233,7 +234,11 @@ def crl_needs_refresh(trust: wire.CACertificatesAndCRLsReply, now: UnixSeconds) 
 def write_ca_and_crl_pem_files(
     directory: Path, trust: wire.CACertificatesAndCRLsReply, other_roots: tuple[str, ...] = ()
 ) -> bool:
-    """Update `ca.pem` and `crl.pem` where they differ. Return whether the CRLs changed.
+    """Update the trust files where they differ. Return whether the CRLs changed.
+
+    Caddy 2.6 reads only the first certificate of a file, so `other-root.pem` repeats the other CA's
+    root during a rollover. It has this CA's root otherwise, so that a configuration can always
+    name it.
 
     The files have mode 0600 in a private directory. Other users get a copy with `certmesh ca
     export`.
@@ -248,7 +253,9 @@ def write_ca_and_crl_pem_files(
     """
     if not trust.issuing:
         return False
-    chain = encode_certificate_pem(trust.issuing) + encode_certificate_pem(trust.root)
+    root = encode_certificate_pem(trust.root)
+    chain = encode_certificate_pem(trust.issuing) + root
+    _write_if_changed(directory / OTHER_ROOT_FILE, other_roots[0] if other_roots else root)
     _write_if_changed(directory / CA_FILE, chain + "".join(other_roots))
     if not trust.crl:
         return False

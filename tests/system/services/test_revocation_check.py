@@ -336,6 +336,13 @@ def test_check_and_ocsp_judge_the_clients_of_both_cas_in_a_rollover(lab: Lab) ->
                 lambda n=node, each=label: lab.ask_openssl(n, each) in {"good", "revoked"}, WAIT_S
             )
             assert lab.ask_openssl(node, label) == status
+    photos, new_issuer = lab.directory / "photos", lab.read_chain("new")[1]
+    eventually(lambda: (photos / "ca.pem").read_text().startswith(new_issuer), WAIT_S)
+    site = lab.configure("caddy").replace(f":{PORTS['caddy']} ", f":{OTHER_PORT} ")
+    with proxies.running_proxy("caddy", site, OTHER_PORT, lab.directory):
+        for label in ("phone", "new"):
+            with Browser(OTHER_PORT, lab.ca_file, lab.directory / f"{label}.pem") as browser:
+                assert browser.get() == label
 
 
 @pytest.mark.usefixtures("responder")

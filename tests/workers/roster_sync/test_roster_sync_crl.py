@@ -143,6 +143,7 @@ def test_ca_file_includes_the_other_root_during_a_rollover(
         written
         == (certificate_der_to_pem(ca.issuing) + certificate_der_to_pem(ca.root)).decode() + other
     )
+    assert (paths.trust / "other-root.pem").read_text() == other
 
 
 def test_trust_files_are_private_and_not_rewritten_if_unchanged(
@@ -152,7 +153,11 @@ def test_trust_files_are_private_and_not_rewritten_if_unchanged(
     first = (paths.trust / "crl.pem").stat().st_ino
     assert stat.S_IMODE(paths.trust.stat().st_mode) == 0o700
     assert stat.S_IMODE((paths.trust / "crl.pem").stat().st_mode) == 0o600
-    assert sorted(path.name for path in paths.trust.iterdir()) == ["ca.pem", "crl.pem"]
+    assert sorted(path.name for path in paths.trust.iterdir()) == [
+        "ca.pem",
+        "crl.pem",
+        "other-root.pem",
+    ]
     CRLSyncTask(PeerCaller(open_peer_session), wall=lambda: NOW).run(worker_context)
     assert (paths.trust / "crl.pem").stat().st_ino == first  # same inode, so it was not rewritten
 
