@@ -26,6 +26,9 @@ from broker.wire.ids import Service
 from broker.wire.liveness import Goodbye, WorkerHeartbeat, WorkerRegistered
 from broker.wire.messages import ReplyEnvelope
 
+RESEND_CHECK_MS = 500
+"""How often requests that the broker has been sent are checked for a due resend."""
+
 
 class _PendingReply(msgspec.Struct):
     """An unanswered request and the future that receives its reply."""
@@ -43,6 +46,7 @@ class AsyncBrokerClient:
         self._waiting: dict[bytes, _PendingReply] = {}
         self._background_task: asyncio.Task[None] | None = None
         self._wakeup = asyncio.Event()
+        self._is_idle = True
         self._progress = 0
         self._last_success: UnixSeconds | None = None
         self._ports: tuple[int, ...] = ()
@@ -161,7 +165,8 @@ class AsyncBrokerClient:
         try:
             self._core.send_or_resend(call, now_ms)
             self._schedule_reply_drain()
-            self._wakeup.set()
+            if self._is_idle or not call.was_sent:
+                self._wakeup.set()
             async with asyncio.timeout(timeout_ms / 1000):
                 return protocol.unwrap_reply(await waiting.answer, kind)
         except TimeoutError:
@@ -193,6 +198,8 @@ class AsyncBrokerClient:
             self._fail_pending_requests(self._core.rejection)
         if self._core.registered and not was_registered:
             self._send_pending_requests()
+        if self._waiting and not (was_registered and self._core.registered):
+            self._wakeup.set()
 
     def _deliver_reply(self, answer: ReplyEnvelope) -> None:
         waiting = self._waiting.get(answer.request_id)
@@ -239,15 +246,20 @@ class AsyncBrokerClient:
     async def _wait_for_work(self, beat_at: Millis) -> None:
         """Pause the heartbeat and resend loop until its next iteration is due.
 
-        The pause is short while a request is unanswered or this process is unregistered. Otherwise
-        it lasts until the next heartbeat (`beat_at`) or a new request.
+        The pause is short while this process is unregistered or a request has yet to be sent.
+        Replies arrive through the sockets' descriptors, so sent requests need only a rare check.
         """
-        if self._waiting or not self._core.registered:
+        calls = (waiting.call for waiting in self._waiting.values())
+        if not (self._core.registered and all(map(self._core.is_in_flight, calls))):
             await asyncio.sleep(POLL_SLICE_MS / 1000)
             return
         self._wakeup.clear()
+        self._is_idle = not self._waiting
+        pause_ms = beat_at - boottime_ms()
+        if not self._is_idle:
+            pause_ms = min(pause_ms, RESEND_CHECK_MS)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(POLL_SLICE_MS, beat_at - boottime_ms()) / 1000):
+            async with asyncio.timeout(max(POLL_SLICE_MS, pause_ms) / 1000):
                 await self._wakeup.wait()
 
     def _heartbeat_interval_ms(self) -> int:

@@ -144,6 +144,12 @@ class ClientCore:
         channel = self.channel_for(call.request)
         return None if channel.connected or not self.registered else channel
 
+    def is_in_flight(self, call: PendingRequest) -> bool:
+        """Return whether `call` was sent over the current connection and registration."""
+        connections = self.channel_for(call.request).connections
+        is_current = (call.connection, call.welcomes) == (connections, self.welcomes)
+        return call.sent_ms is not None and is_current
+
     def collect(self) -> list[ReplyEnvelope]:
         """Return the available replies and update the registration state from them."""
         answers = []
@@ -162,9 +168,8 @@ class ClientCore:
         if not channel.check_connection():
             return False
         due = (
-            call.sent_ms is None
-            or now_ms - call.sent_ms >= protocol.RESEND_INTERVAL_MS
-            or (call.connection, call.welcomes) != (channel.connections, self.welcomes)
+            not self.is_in_flight(call)
+            or now_ms - (call.sent_ms or 0) >= protocol.RESEND_INTERVAL_MS
         )
         ttl_ms = max(1, call.deadline_ms - now_ms)
         if not due or not channel.send(

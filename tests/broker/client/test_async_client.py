@@ -3,10 +3,12 @@
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
+from unittest.mock import create_autospec
 
 import pytest
 
 from broker.client import AsyncLink, AsyncSubscription
+from broker.client.client_core import ClientCore
 from broker.clock import boottime_ms
 from broker.errors import (
     CALockedError,
@@ -297,3 +299,25 @@ def test_replies_beyond_batch_limit_are_read_without_waiting_for_next_poll(
         assert await asked == [Ack()] * 100
 
     _run_with_client(paths, scenario)
+
+
+@pytest.mark.long
+def test_long_poll_is_resent_without_frequent_wakeups(
+    paths: Paths, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A standby's request for journal entries is pending on the primary's gateway all the time."""
+    collect = create_autospec(ClientCore.collect, side_effect=ClientCore.collect)
+    monkeypatch.setattr(ClientCore, "collect", collect)
+
+    async def scenario(client: AsyncLink) -> None:
+        await client.ask(RELEASE, Ack)
+        asked = asyncio.ensure_future(client.ask(ListAudit(), Ack, timeout_ms=60_000))
+        await _wait_until(lambda: stub.received_requests(ListAudit), 60)
+        collect.reset_mock()
+        await _wait_until(lambda: len(stub.received_requests(ListAudit)) > 1, 60)
+        asked.cancel()
+        assert collect.call_count < 12
+
+    answers = {ReleaseLease: lambda _: Ack(), ListAudit: lambda _: None}
+    with StubBroker(paths, answers, beat_every_ms=60_000) as stub:
+        _run_with_client(paths, scenario)
