@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import get_args
 
+import pytest
+
 from broker.subsystems import Subsystems
 from broker.wire.ids import Service
 from broker.wire.messages import AnyRequest
@@ -320,6 +322,7 @@ def _iter_imported_names(path: Path) -> Iterator[str]:
             yield from (alias.name for alias in node.names)
 
 
+@pytest.mark.long
 def test_tests_import_only_support_and_their_own_suite() -> None:
     """A suite is a directory such as tests/cli or tests/broker/pki, with its subdirectories."""
     violations = []
