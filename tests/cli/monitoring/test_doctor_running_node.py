@@ -108,9 +108,11 @@ def test_bugreport_contains_no_secrets_even_from_hook_logs(
     running_node.pool.certmesh("bugreport", "-o", str(file))
     assert file.stat().st_mode & 0o777 == 0o600
     with tarfile.open(file) as archive:
-        archive.extractall(tmp_path, filter="data")
-    files = [path for path in (tmp_path / "report").rglob("*") if path.is_file()]
-    texts = {str(path.relative_to(tmp_path / "report")): path.read_text() for path in files}
+        texts = {
+            entry.name.removeprefix("report/"): archive.extractfile(entry).read().decode()
+            for entry in archive
+            if entry.isfile()
+        }
     assert {"doctor.json", "status.json", "settings.toml", "log/broker.log"} <= set(texts)
     leaks = [
         (name, what)
