@@ -16,6 +16,7 @@ from broker.runtime.logs import log
 from broker.runtime.paths import Paths
 from broker.runtime.throttle import PerKeyIntervalThrottle
 from broker.settings.sections import Settings
+from workers.gateway.heartbeat_batching import batch_heartbeats
 from workers.gateway.limits import require_room_for_members
 from workers.gateway.logic import check_peer_certificate_not_expired
 from workers.gateway.peer_identity import identify_peer
@@ -62,7 +63,8 @@ class Gateway:
             self._log_auth_failure,
         )
         self.enroll = HTTPServer("enroll", enroll.handle_request, limits, meter=broker.meter)
-        self.mesh = HTTPServer("mesh", mesh.handle_request, limits, meter=broker.meter)
+        handle = batch_heartbeats(mesh.handle_request, lambda: self.mesh.connection_count)
+        self.mesh: HTTPServer = HTTPServer("mesh", handle, limits, meter=broker.meter)
         self.http: HTTPServer | None = None
         if self._listen.http:
             from workers.gateway.trust_page.server import TrustPage, build_trust_page_server  # noqa: PLC0415 (off by default)
