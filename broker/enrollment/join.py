@@ -241,7 +241,7 @@ def _issue_after_approval(
     sans = host_domain.add_name_if_free(enrollment.ledger, mesh, row.host, sans, caller.now)
     if enrollment.ledger.joined_with_already_spent_totp_code(row.key_hash):
         raise errors.ApprovalDeniedError(
-            "the same code was used earlier on the other side of a network partition",
+            "the same code was used earlier on another primary",
             hint="join again with a new code",
         )
     csr = parse_csr(row.csr)

@@ -72,7 +72,7 @@ def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
         count = "1 merge conflict needs" if conflicts == 1 else f"{conflicts} merge conflicts need"
         yield Problem(
             ProblemCode.REVIEW_MERGE_CONFLICT,
-            f"{count} review after a network partition: certmesh review list",
+            f"{count} review: certmesh review list",
         )
 
 

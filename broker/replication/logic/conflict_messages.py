@@ -42,9 +42,8 @@ def _describe_hostname_conflict(
 ) -> ConflictText:
     if set(kept.addresses) & set(lost.addresses):
         summary = (
-            f"{subject} at {_format_address_or_member_id(lost)} joined on both sides of the "
-            "partition; its first "
-            "enrollment was kept"
+            f"{subject} at {_format_address_or_member_id(lost)} joined through two primaries; its "
+            "first enrollment was kept"
         )
         return summary, _build_reenrollment_instructions(
             subject, lost, "if its status shows that it was revoked"
@@ -90,7 +89,7 @@ def _make_credential_describer(
         _subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
     ) -> ConflictText:
         if not lost.member_id:
-            summary = f"{credential} was used on both sides of the partition, by an unknown host"
+            summary = f"{credential} was used on two primaries, by an unknown host"
             return summary, ("check for unfamiliar hosts: certmesh member list",)
         summary = (
             f"{credential} enrolled two hosts: {_format_host_with_address(kept)} was kept and "
@@ -116,7 +115,7 @@ def _describe_overused_invite(
     subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = (
-        f"the invite for {kept.value} was used on both sides of the partition, and enrolled more "
+        f"the invite for {kept.value} was used on two primaries, and enrolled more "
         f"hosts than its limit of {lost.value}; all were kept"
     )
     return summary, (
@@ -209,10 +208,7 @@ def _describe_role_conflict(
 def _describe_rename_conflict(
     _subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
-    summary = (
-        f"a host was renamed on both sides of the partition; its name is {kept.value}, not "
-        f"{lost.value}"
-    )
+    summary = f"a host was renamed on two primaries; its name is {kept.value}, not {lost.value}"
     rename = f"certmesh member rename {kept.value} {lost.value}"
     return summary, (f"if it should be {lost.value}: {rename}",)
 

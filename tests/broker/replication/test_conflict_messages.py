@@ -37,7 +37,7 @@ def test_hostname_conflict_identifies_machines_by_address() -> None:
 
 def test_machine_that_joined_on_both_sides_is_told_to_rejoin_under_same_name() -> None:
     summary, actions = describe_conflict("hostname", "scanner", LOST, LOST)
-    assert summary.startswith("scanner at 10.77.0.18 joined on both sides")
+    assert summary.startswith("scanner at 10.77.0.18 joined through two primaries")
     assert actions[0].endswith("certmesh invite create scanner --rejoin")
 
 
