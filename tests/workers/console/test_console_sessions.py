@@ -14,6 +14,7 @@ from broker.wire.failover import NominateStandby, TriggerRosterSync
 from broker.wire.inventory import RevokeCertificate
 from broker.wire.policy import SetPolicy
 from broker.wire.renewal import StartHookTest
+from broker.wire.roster import ListMembers, MembersView
 from broker.wire.watchdog import RestartProcess
 from tests.support.pages.dashboard_test_server import RunningDashboard, run_test_dashboard_server
 from tests.support.polling import eventually
@@ -250,3 +251,15 @@ def test_dashboard_listens_on_loopback_only_after_a_link_is_requested() -> None:
 def _get_dashboard_listen_addresses(site: RunningDashboard) -> list[str]:
     console = site.console
     return [console.dashboard.address] if console.dashboard.is_open else []
+
+
+def test_any_member_of_a_large_mesh_can_be_named_as_a_standby(
+    live_dashboard: RunningDashboard,
+    logged_in_session: requests.Session,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    url = f"{get_dashboard_base_url(live_dashboard)}/continuity"
+    assert '<select name="host"' in logged_in_session.get(url, timeout=30).text
+    first_page = MembersView(tuple(live_dashboard.mesh.members), 2_000, next_after="web-499")
+    monkeypatch.setitem(live_dashboard.broker.answers, ListMembers, lambda _request: first_page)
+    assert '<input name="host"' in logged_in_session.get(url, timeout=30).text

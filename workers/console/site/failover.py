@@ -48,13 +48,14 @@ async def _build_failover_page_context(request: HTTPRequest, broker: BrokerReque
 
 async def _fetch_standby_candidates_and_backups(broker: BrokerRequester) -> Content:
     """Return the template variables for standby candidates and backups, or the backup error."""
-    members = (await broker.ask(ListMembers(limit=CANDIDATES_MAX), MembersView)).members
-    candidates = [m.host for m in members if m.role == "member" and m.state != "revoked"]
+    page = await broker.ask(ListMembers(limit=CANDIDATES_MAX), MembersView)
+    candidates = [m.host for m in page.members if m.role == "member" and m.state != "revoked"]
+    content = {"candidates": candidates, "has_more_candidates": bool(page.next_after)}
     try:
         backups = await broker.ask(ListBackups(), BackupListView, timeout_ms=LIST_TIMEOUT_MS)
     except MeshError as error:
-        return {"candidates": candidates, "backups": None, "backups_error": error.detail}
-    return {"candidates": candidates, "backups": backups}
+        return {**content, "backups": None, "backups_error": error.detail}
+    return {**content, "backups": backups}
 
 
 def find_next_primary(
