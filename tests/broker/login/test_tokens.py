@@ -222,3 +222,9 @@ def test_mutated_tokens_and_requests_yield_no_certificate_and_no_server_error(
     assert ledger.head == head
     assert "Traceback" not in "".join(capfd.readouterr())
     assert setup.submit(setup.provider.sign()).status_code == 201
+
+
+def test_question_about_a_host_is_refused_and_is_no_server_error(setup: Setup) -> None:
+    response = setup.server.send("/ssh/check-host", {"type": "host", "principal": "atlas"})
+    assert response.status_code == 404
+    assert "does not support" in response.json()["message"]
