@@ -285,6 +285,7 @@ ANSWERS: dict[str, Shape] = {
             "pin": str,
             "sha1": str,
             "other_pins": list[str],
+            "other_urls": dict[str, str],
             "changed": bool,
             "holders": list[str],
         },

@@ -44,11 +44,19 @@ def wait_for_takeover_and_print_result(ctx: CLIContext, api: APIClient, successo
         )
 
 
-def print_other_node_is_primary_note(ctx: CLIContext, leader: str) -> None:
-    """Tell the user that the node `leader` is the primary. Do nothing if it is empty."""
-    if leader:
+def print_other_node_is_primary_note(ctx: CLIContext, api: APIClient) -> None:
+    """On a standby, name the primary if it answers.
+
+    A node that has just started remembers a primary that may have been stopped or replaced since.
+    """
+    try:
+        view = api.call(ListStandbys())
+    except MeshError:
+        return
+    is_answering = any(line.state == "primary" and line.ca == "unlocked" for line in view.lines)
+    if view.phase == "following" and is_answering:
         ctx.screen.print_note(
-            f"this node is a standby, and {leader} is the primary; to swap roles: "
+            f"this node is a standby, and {view.primary} is the primary; to swap roles: "
             f"{ctx.format_command('standby promote')}"
         )
 

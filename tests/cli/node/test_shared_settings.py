@@ -11,6 +11,7 @@ from broker.wire.ids import Service
 from broker.wire.sharing import GetSharedFiles, SharedFiles
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.mesh.in_process_mesh import InProcessMesh
 
 URL, SECRET = "https://hooks.example.org/T0K3N", "0123456789abcdef0123"
 ADD = ("notify", "add", "webhook", URL, "--no-test", "--json")
@@ -160,3 +161,14 @@ def test_repeating_a_local_setting_succeeds_while_the_mesh_cannot_share_it(
 @pytest.mark.usefixtures("member_home")
 def test_member_does_not_claim_to_make_backups(certmesh: Certmesh) -> None:
     assert "no backups" in certmesh("backup", "schedule", "--every", "1h").out
+
+
+def test_trust_page_lists_its_address_on_the_standby(
+    real_mesh: InProcessMesh, certmesh: Certmesh
+) -> None:
+    real_mesh.nominate_standby("nas")
+    assert certmesh("trust", "page", "--enable", "--local", "--json").body["other_urls"] == {}
+    urls = certmesh("trust", "page", "--port", "8700", "--json").body["other_urls"]
+    [address] = real_mesh["atlas"].broker.ledger.member_by_host("nas").endpoint.addresses
+    assert urls == {"nas": f"http://{address}:8700/"}
+    assert urls["nas"] in certmesh("trust", "page").out

@@ -130,18 +130,16 @@ def unlock(
         else ask_secret(ctx, "CA passphrase", "--passphrase-file")
     )
     api = ctx.create_api_client(UNLOCK_TIMEOUT_MS)
-    other_primary = primary_change_messages.fetch_primary_name_if_standby(api)
     _change_ca_state(ctx, api, "ca-unlock", UnlockAuthority(secret.encode()))
-    primary_change_messages.print_other_node_is_primary_note(ctx, other_primary)
+    primary_change_messages.print_other_node_is_primary_note(ctx, api)
 
 
 def _unlock_with_totp_code(ctx: CLIContext, code_file: str | None) -> None:
     """Unlock the CA through its TOTP slot, reading the code from a file or the terminal."""
     code = read_totp_code(ctx, code_file, "Authenticator code", "--code-file")
     api = ctx.create_api_client(UNLOCK_TIMEOUT_MS)
-    other_primary = primary_change_messages.fetch_primary_name_if_standby(api)
     _change_ca_state(ctx, api, "ca-unlock", UnlockWithTOTP(code))
-    primary_change_messages.print_other_node_is_primary_note(ctx, other_primary)
+    primary_change_messages.print_other_node_is_primary_note(ctx, api)
 
 
 @ca.command()

@@ -14,10 +14,14 @@ from broker.cli.terminal.output import draw_qr
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.truststore.anchor import load_node_trust_anchors
 from broker.display.formatting import group_digits
-from broker.errors import ConflictError
+from broker.errors import ConflictError, MeshError
 from broker.host.trust_page import DEFAULT_TRUST_PAGE_PORT, get_trust_page_url
 from broker.runtime.exit_codes import Exit
+from broker.settings import shared
+from broker.settings.advertised_addresses import join_host_port, split_host_and_port
+from broker.wire.node import GetNode
 from broker.wire.problems import ProblemCode
+from broker.wire.sharing import GetSharedSettings
 
 OPEN_TIMEOUT_MS = 5_000
 
@@ -67,12 +71,16 @@ def page(
         )
     )
     root, *others = (compute_root_fingerprints(ssl.PEM_cert_to_DER_cert(a.pem)) for a in anchors)
+    other_urls = _fetch_other_urls(ctx)
     if ctx.json:
         result = {"url": url, "serving": is_serving, "pin": root.sha256, "sha1": root.sha1}
         result |= {"other_pins": [other.sha256 for other in others], "changed": change.changed}
-        ctx.screen.print_json_at_end("trust-page", result | {"holders": change.holders})
+        ctx.screen.print_json_at_end(
+            "trust-page", result | {"holders": change.holders, "other_urls": other_urls}
+        )
     else:
         rows = [("trust page", url or "off")]
+        rows += [(f"also on {host}", other_url) for host, other_url in other_urls.items()]
         if url and ctx.settings.ocsp.enabled and ctx.paths.authority.exists():
             rows.append(("OCSP", f"{url}ocsp"))
         for label, each in (("", root), *(("other root ", other) for other in others)):
@@ -98,3 +106,21 @@ def page(
         )
         return Exit.ATTENTION
     return Exit.OK
+
+
+def _fetch_other_urls(ctx: CLIContext) -> dict[str, str]:
+    """Return the page's URL on each other key holder that follows the mesh's setting, by host."""
+    listen = shared.read_file(ctx.paths.data).get("trust-page", {}).get("listen.http")
+    if not listen:
+        return {}
+    api, port = ctx.create_api_client(), split_host_and_port(listen)[1]
+    try:
+        overriding = api.call(GetSharedSettings()).overrides.get("trust-page", ())
+        holders = api.call(GetNode()).key_holders
+    except MeshError:
+        return {}  # a stopped node prints only its own address
+    return {
+        holder.host: f"http://{join_host_port(holder.addresses[0], port)}/"
+        for holder in holders
+        if holder.addresses and holder.host not in overriding
+    }

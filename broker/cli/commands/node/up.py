@@ -233,9 +233,7 @@ def _print_node_started(
             ProblemCode.CA_LOCKED, f"the CA is locked; to issue certificates: {unlock}"
         )
     elif readiness.programs and not ctx.json:
-        primary_change_messages.print_other_node_is_primary_note(
-            ctx, primary_change_messages.fetch_primary_name_if_standby(ctx.create_api_client())
-        )
+        primary_change_messages.print_other_node_is_primary_note(ctx, ctx.create_api_client())
 
 
 @click.command(cls=CommandWithGlobalOptions)
