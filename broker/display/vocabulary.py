@@ -43,9 +43,9 @@ DEPLOYMENTS: Table = {
     "stale": Label(
         "stale", "warn", "A port serves another certificate, or one that clients reject."
     ),
-    "failed": Label("failed", "bad", "The copy, the reload or a hook failed."),
+    "failed": Label("failed", "bad", "The renewal, the copy, the reload or a hook failed."),
     "expired": Label("expired", "bad", "The deployed certificate has expired."),
-    "revoked": Label("revoked", "bad", "A guest serves a revoked certificate."),
+    "revoked": Label("revoked", "bad", "The deployed certificate was revoked."),
     "untrusted": Label(
         "untrusted", "bad", "A guest serves its certificate in a chain that clients reject."
     ),

@@ -23,6 +23,7 @@ _REVOKED_PAGE = _PAGE.replace("IS NULL", "IS NOT NULL")
 _OWNED = (
     f"{_SELECT_GUEST} WHERE g.owner = ? AND g.owner <> '' AND g.revoked_at IS NULL ORDER BY g.label"
 )
+_SERVICES = "SELECT owner, label FROM guests WHERE owner <> '' AND revoked_at IS NULL"
 _BY_GRANTED_NAME = (
     f"{_SELECT_GUEST} JOIN guest_names n ON n.guest_id = g.guest_id WHERE n.name = ? ORDER BY "
     "g.stamp"
@@ -82,6 +83,10 @@ class GuestQueries(Store):
     def list_guests_owned_by_member(self, member_id: str) -> list[GuestRow]:
         """Return the active guests that a member owns."""
         return [_to_guest_row(row) for row in self._fetch_all(_OWNED, (member_id,))]
+
+    def list_granted_services(self) -> set[tuple[str, str]]:
+        """Return the owner's member ID and the label of each active service."""
+        return {(row[0], row[1]) for row in self._fetch_all(_SERVICES)}
 
     def list_guests_granted_name(self, name: str) -> list[GuestRow]:
         """Return active guests that were granted exactly this name, oldest first."""

@@ -9,11 +9,14 @@ from functools import partial
 
 import msgspec
 
+from broker.clock import wall_clock_s
 from broker.core.batch import Batch
+from broker.ledger.inventory import NO_LIMIT, CertificateFilter
 from broker.ledger.ledger import Ledger
 from broker.node.logic import deployments
 from broker.node.state import NodeState
-from broker.wire.deployments import DeploymentExchange, DeploymentReport
+from broker.units import UnixSeconds
+from broker.wire.deployments import DeploymentExchange, DeploymentReport, is_service_down
 from broker.wire.events import DeploymentsChanged
 
 LOCAL_PREFIX = "deployments."
@@ -111,6 +114,38 @@ def build_reply(
     return build_exchange(node, member_id, with_reports=is_wanted)
 
 
+def list_watched_members(node: NodeState, now: UnixSeconds) -> list[str]:
+    """Return the members with a service that may need attention, worst first."""
+    objected = find_objections(node, now).member_ids
+    return list(dict.fromkeys((*objected, *node.deployments.list_watched_members(now))))
+
+
+def find_objections(node: NodeState, now: UnixSeconds) -> deployments.Objections:
+    """Compare the reports with the revocations and grants, unless none of them has changed."""
+    bundle = node.mesh_view.bundle
+    position = (bundle.head.term, bundle.bundle_sequence) if bundle else None
+    key = (node.role, node.ledger.mesh_state_cache_key, position, node.deployments.version)
+    return node.objections.get(key, lambda: _read_objections(node, now))
+
+
+def _read_objections(node: NodeState, now: UnixSeconds) -> deployments.Objections:
+    ledger, bundle = node.ledger, node.mesh_view.bundle
+    deployed = node.deployments.list_deployed_serials()
+    revoked = set(bundle.revoked_serials if bundle else ())
+    is_key_holder = node.role in {"primary", "standby"}
+    if is_key_holder and deployed:  # the bundle's list may have been cut
+        revoked.update(*ledger.get_revoked_expiries_by_kind(now).values())
+    revoked.intersection_update(deployed.values())
+    if is_key_holder and bundle is not None and bundle.ssh is not None:
+        selection = CertificateFilter(kinds=("ssh-host",), state="revoked", valid_at=now)
+        revoked.update(row.serial for row in ledger.list_certificates(selection, NO_LIMIT))
+    ungranted: set[tuple[str, str]] = set()
+    if node.role == "primary" and deployed:  # a standby may not have copied a new grant yet
+        ungranted = deployed.keys() - ledger.list_granted_services()
+    members = {key[0] for key, serial in deployed.items() if serial in revoked or key in ungranted}
+    return deployments.Objections(frozenset(revoked), frozenset(ungranted), tuple(sorted(members)))
+
+
 def _get_own_digest(node: NodeState) -> str:
     return node.deployments.get_digest(node.membership.member_id) if node.membership else ""
 
@@ -121,7 +156,11 @@ def _store(
     watch_from = min(
         (_compute_watch_time(node.ledger, r) for r in reports), default=deployments.NEVER
     )
-    node.deployments.store(member_id, deployments.MemberDeployments(digest, reports, watch_from))
+    before = node.deployments.get(member_id)
+    known = before.down_since if before else {}
+    down = {r.label: known.get(r.label, wall_clock_s()) for r in reports if is_service_down(r)}
+    row = deployments.MemberDeployments(digest, reports, watch_from, down)
+    node.deployments.store(member_id, row)
 
 
 def _compute_watch_time(ledger: Ledger, report: DeploymentReport) -> int:

@@ -18,7 +18,7 @@ from broker.ledger.rows import MeshRow, RolloverRow
 from broker.node import cache
 from broker.node.logic.certificate import LocalCertificateState
 from broker.node.logic.clock import ClockJumpDetector
-from broker.node.logic.deployments import DeploymentTable
+from broker.node.logic.deployments import DeploymentTable, Objections
 from broker.node.logic.presence import PresenceTable
 from broker.node.logic.revocations import RememberedRevocations, RevocationEvidence
 from broker.units import Millis
@@ -123,6 +123,7 @@ class NodeState(Subsystem):
             member ID and the time it was last seen.
         clones: Broker instance IDs seen for each member.
         journal_level: The sequence number and hash of a row, and the highest fact level up to it.
+        objections: The last result of `broker.node.deployments.find_objections`.
     """
 
     core: CoreState
@@ -146,6 +147,9 @@ class NodeState(Subsystem):
         default_factory=lambda: CloneDetector(CLONE_TRACKING_HOSTS_MAX)
     )
     journal_level: tuple[int, str, int] = (0, "", 0)
+    objections: cache.SingleValueCache[Objections] = msgspec.field(
+        default_factory=cache.SingleValueCache
+    )
     _cache: cache.MeshCache = msgspec.field(default_factory=cache.MeshCache)
     _election_inputs: cache.SingleValueCache[ElectionInputs] = msgspec.field(
         default_factory=cache.SingleValueCache

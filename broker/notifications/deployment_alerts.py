@@ -1,7 +1,7 @@
-"""Alerts for service deployments that fail or have expired, and for their recovery.
+"""Alerts for service deployments that need attention, and for their recovery.
 
 They use the events of host certificates, so that existing subscriptions cover services too. A
-service that is only waiting raises no alert.
+service that is down raises an alert only after a delay, which a restart or a first setup fits in.
 """
 
 from collections.abc import Iterable
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
+from broker.node.deployments import list_watched_members
 from broker.node.state import NodeState
 from broker.notifications import outbox
 from broker.notifications.logic import alerts
@@ -22,6 +23,7 @@ from broker.wire.deployments import Deployment, judge_report
 from broker.wire.notifications import NoticeEvent
 
 MEMBERS_PER_SCAN = 32
+DOWN_DELAY_S = 600
 RECOVERED: NoticeEvent = "renewal.recovered"
 
 
@@ -30,7 +32,7 @@ def update_for_mesh(
 ) -> None:
     """Check the next page of members that may have a problem, and those with `stored` alerts."""
     cursor = notifications.cursor
-    watched = notifications.node.deployments.list_watched_members(now)
+    watched = list_watched_members(notifications.node, now)
     start = cursor.deployments_offset if cursor.deployments_offset < len(watched) else 0
     cursor.deployments_offset = start + MEMBERS_PER_SCAN
     alerted = (alerts.parse_service_subject(row.about)[0] for row in stored)
@@ -83,15 +85,21 @@ def _evaluate(
     node: NodeState, member_id: str, entry: Deployment, now: UnixSeconds
 ) -> dict[NoticeEvent, alerts.Alert]:
     """Return the alerts that apply to one service deployment."""
-    report = node.deployments.find_report(member_id, entry.name)
+    row, report = (
+        node.deployments.get(member_id),
+        node.deployments.find_report(member_id, entry.name),
+    )
+    assert row is not None
     assert report is not None
     events: list[NoticeEvent] = ["member.expired"] if entry.state == "expired" else []
-    state = judge_report(report)
+    state = judge_report(report) if entry.state in {"expired", "revoked"} else entry.state
     if state == "failed":
-        events.append("renewal.failed" if report.step == "issue" else "hook.failed")
-    elif state == "stale":
+        events.append("renewal.failed" if entry.step == "issue" else "hook.failed")
+    is_down = now - row.down_since.get(entry.name, now) >= DOWN_DELAY_S
+    if state == "stale" or entry.state == "revoked" or is_down:
         events.append("served.mismatch")
-    text = f"the {entry.step} step failed: {entry.detail}" if entry.step else entry.detail
+    has_failed = entry.step and entry.state != "revoked"
+    text = f"the {entry.step} step failed: {entry.detail}" if has_failed else entry.detail
     detail = alerts.sanitize_line(text, alerts.DETAIL_LENGTH_MAX)
     about = alerts.format_service_subject(member_id, entry.name)
     return {event: alerts.Alert(event, about, entry.host, now, detail=detail) for event in events}

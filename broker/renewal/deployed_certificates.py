@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from broker.ledger.inventory import EXPIRED_RETENTION_S, InventoryRow
 from broker.ledger.rows import GuestRow
+from broker.node.deployments import find_objections
 from broker.node.state import NodeState
 from broker.units import UnixSeconds
 from broker.wire.deployments import DeploymentReport
@@ -50,12 +51,14 @@ def was_removed_from_host(node: NodeState, guest: GuestRow) -> bool:
 
 
 def get_served_state(node: NodeState, guest: GuestRow, now: UnixSeconds) -> str:
-    """Return `expired`, `stale` or `served` for a service, or "" if its host reports none."""
+    """Return `expired`, `revoked`, `stale` or `served` for a service, or "" if that is unknown."""
     report = find_report(node, guest)
     if report is None or report.not_after is None:
         return ""
     if report.not_after <= now:
         return "expired"
+    if report.serial in find_objections(node, now).revoked:
+        return "revoked"
     replaced = _find_replaced_certificate(node, guest)
     if report.state == "stale" or (replaced and not _is_newer_than_ledger(node, replaced)):
         return "stale"

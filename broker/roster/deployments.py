@@ -17,6 +17,7 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.display.duration import format_age, format_duration_floor
 from broker.errors import NotFoundError
+from broker.node.deployments import find_objections, list_watched_members
 from broker.node.state import NodeState
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
 from broker.roster.state import RosterState
@@ -32,6 +33,8 @@ HOSTS_MAX = 64
 PAGE_BYTES_MAX = 200_000
 REASON_LENGTH_MAX = 400
 SSH_OUTDATED = "its SSH configuration is incomplete or out of date (sudo certmesh ssh enable)"
+REVOKED = "the deployed certificate was revoked"
+NOT_GRANTED = "the CA has no grant for it, as after a restore from an earlier backup"
 
 
 @handler(by=Service.CONSOLE, reads=True)
@@ -136,11 +139,39 @@ def list_services(
     """Return the service deployments that a member has reported, by label."""
     row = node.deployments.get(member_id)
     reports = {report.label: report for report in row.reports} if row else {}
-    return [_describe_service(host, reports[label], now) for label in sorted(reports)]
+    entries = (_describe_service(host, reports[label], now) for label in sorted(reports))
+    return [_apply_objections(node, member_id, entry, now) for entry in entries]
+
+
+def _apply_objections(
+    node: NodeState, member_id: str, entry: deployments.Deployment, now: UnixSeconds
+) -> deployments.Deployment:
+    """Correct a service's entry if its certificate was revoked or cannot be renewed."""
+    objections, host, label = find_objections(node, now), entry.host, shlex.quote(entry.name)
+    is_granted = (member_id, entry.name) not in objections.ungranted
+    subject = f"service {entry.name} on {host}"
+    if entry.state == "expired":
+        return entry
+    if entry.serial in objections.revoked:
+        return replace(
+            entry,
+            state="revoked",
+            detail=truncate("; ".join(filter(None, (REVOKED, entry.detail))), TEXT_LENGTH_MAX),
+            problem=f"{subject} uses a revoked certificate"
+            + (f" ({truncate(entry.detail, REASON_LENGTH_MAX)})" if entry.detail else ""),
+            hint=f"certmesh cert {'renew' if is_granted else 'remove'} {label}, on {host}",
+        )
+    if is_granted or (entry.state in {"failed", "stale"} and entry.step != "issue"):
+        return entry  # a failure that affects clients already comes first
+    grant = f"certmesh guest grant {label} --to {host} --name NAME"
+    hint = f"{grant}, with the names that certmesh cert list shows on {host}"
+    problem = f"{subject} cannot be renewed, because {NOT_GRANTED}"
+    detail = f"{NOT_GRANTED}; run {hint}"
+    return replace(entry, state="failed", step="issue", detail=detail, problem=problem, hint=hint)
 
 
 def _iter_failing_services(node: NodeState, now: UnixSeconds) -> Iterator[deployments.Deployment]:
-    watched = node.deployments.list_watched_members(now)
+    watched = list_watched_members(node, now)
     for member_id, host in _iter_judged_members(node, watched):
         yield from (e for e in list_services(node, member_id, host, now) if e.problem)
 
@@ -149,14 +180,15 @@ def iter_failing_ssh(node: NodeState, now: UnixSeconds) -> Iterator[deployments.
     """Yield each SSH setup that needs attention. Nothing is scanned unless SSH is in use."""
     bundle = node.mesh_view.bundle
     is_scanned = node.role == "primary" and bundle is not None and bundle.ssh is not None
+    revoked = find_objections(node, now).revoked
     failing = (
         member_id
         for member_id in (node.presence.ids() if is_scanned else ())
-        if _get_ssh_problem(get_member_ssh_status_report(node, member_id))
+        if _get_ssh_problem(get_member_ssh_status_report(node, member_id), revoked)
     )
     for member_id, host in _iter_judged_members(node, failing):
         report = get_member_ssh_status_report(node, member_id)
-        if report is not None and _get_ssh_problem(report):
+        if report is not None and _get_ssh_problem(report, revoked):
             yield _describe_ssh(node, host, report, now)
 
 
@@ -256,20 +288,26 @@ def _describe_service_problem(report: deployments.DeploymentReport, now: UnixSec
     return failure
 
 
-def _get_ssh_problem(report: SSHHostReport | None) -> str:
+def _get_ssh_problem(report: SSHHostReport | None, revoked: frozenset[str]) -> str:
     if report is None:
         return ""
+    if report.serial in revoked:
+        return report.detail or REVOKED
     return report.detail or (SSH_OUTDATED if report.outdated else "")
 
 
 def _describe_ssh(
     node: NodeState, host: str, report: SSHHostReport, now: UnixSeconds
 ) -> deployments.Deployment:
-    certificate, detail = node.ledger.find_certificate(report.serial), _get_ssh_problem(report)
+    certificate = node.ledger.find_certificate(report.serial)
+    revoked = find_objections(node, now).revoked
+    detail = _get_ssh_problem(report, revoked)
     not_after = certificate.not_after if certificate else None
     state: deployments.DeploymentState = report.state
     if not_after is not None and not_after <= now:
         state = "expired"
+    elif report.serial in revoked:
+        state = "revoked"
     elif detail and state != "failed":
         state = "stale"
     return deployments.Deployment(

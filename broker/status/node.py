@@ -124,6 +124,7 @@ def _build_status_view(
         outage = build_outage_tolerance_view(status, mesh, caller.now)
         survives_until = outage.survives_until
     pending = status.ledger.count_pending_approvals() if mesh is not None else 0
+    primary = status.node.get_remote_primary_endpoint()
     deployments = warnings.list_deployment_overview(status, caller.now)
     problems = warnings.collect_warnings(status, outage, deployments, caller)
     return wire.StatusView(
@@ -145,6 +146,8 @@ def _build_status_view(
         deployments=deployments,
         problems=problems,
         unshared=observe.list_unshared(status.sharing) if mesh is not None else (),
+        has_older_primary=primary is not None
+        and primary.host not in status.node.deployments.held_by,
     )
 
 

@@ -92,6 +92,7 @@ TEXT_LENGTH_MAX = 1024
 
 SERVICE_CODES = {
     "expired": ProblemCode.SERVICE_EXPIRED,
+    "revoked": ProblemCode.SERVICE_REVOKED,
     "stale": ProblemCode.SERVICE_STALE,
     "waiting": ProblemCode.SERVICE_WAITING,
 }

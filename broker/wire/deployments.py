@@ -57,8 +57,10 @@ class DeploymentExchange(Body, frozen=True):
 
 
 DeploymentKind = Literal["host", "service", "ssh"]
-DeploymentState = Literal["unknown", "waiting", "served", "installed", "stale", "failed", "expired"]
-"""A `ServedState`, or `waiting` (for approval, or for the service to start), or `expired`."""
+DeploymentState = Literal[
+    "unknown", "waiting", "served", "installed", "stale", "failed", "expired", "revoked"
+]
+"""A `ServedState`, `waiting` (for approval or for the service to start), `expired` or `revoked`."""
 
 
 class Deployment(Body, frozen=True):
@@ -108,6 +110,12 @@ class DeploymentsView(Reply, frozen=True, tag="deployments-view"):
     next_after: ids.Text = ""
 
 
+def is_service_down(report: DeploymentReport) -> bool:
+    """Return whether the files are in place, but the service is stopped or its port is closed."""
+    is_installed = report.state == "installed" and report.step in {"reload", "probe"}
+    return is_installed and bool(report.detail)
+
+
 def judge_report(report: DeploymentReport) -> DeploymentState:
     """Return the state of a service, apart from expiry.
 
@@ -117,7 +125,6 @@ def judge_report(report: DeploymentReport) -> DeploymentState:
     if not report.detail or report.state in {"failed", "stale"}:
         return report.state
     is_new = report.state == "unknown" and report.step == "issue"
-    is_not_started = report.state == "installed" and report.step in {"reload", "probe"}
-    if is_new or is_not_started or not report.step:
+    if is_new or is_service_down(report) or not report.step:
         return "waiting"
     return "stale" if report.step == "probe" else "failed"

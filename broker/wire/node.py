@@ -239,7 +239,8 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     plain member, `unreachable` lists the key holders that no longer answer its heartbeats.
     `deployments` has all of this node's and, on the primary, the others that need attention.
     `problems` are the same as `warnings`, each with a stable code. On a key holder, `unshared`
-    names what only its own settings turn on.
+    names what only its own settings turn on. `has_older_primary` is true until another node that
+    is the primary has answered a heartbeat in the way of this release.
     """
 
     node: NodeView
@@ -258,6 +259,7 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     deployments: tuple[Deployment, ...] = ()
     problems: tuple[Problem, ...] = ()
     unshared: tuple[ids.Text, ...] = ()
+    has_older_primary: bool = False
 
 
 class GetStatus(Request, frozen=True, tag="get-status"):

@@ -217,6 +217,8 @@ class ProblemCode(StrEnum):
     """This node has joined, but its test connection to the primary failed."""
     NODE_LEAVE_UNREPORTED = "node.leave_unreported"
     """The CA was not told that this node has left."""
+    NODE_MEMBERSHIP_UNVERIFIED = "node.membership_unverified"
+    """This node has joined, but is not running and so cannot tell whether it was revoked since."""
     NODE_REMOVED = "node.removed"
     """This node was removed from the mesh."""
 
@@ -320,6 +322,8 @@ class ProblemCode(StrEnum):
     """The service's key is readable by the node's own group."""
     SERVICE_PROBLEM = "service.problem"
     """A service certificate is not issued, installed or served as it should be."""
+    SERVICE_REVOKED = "service.revoked"
+    """A service uses a revoked certificate."""
     SERVICE_STALE = "service.stale"
     """A service does not serve its new certificate."""
     SERVICE_WAITING = "service.waiting"

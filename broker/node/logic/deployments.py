@@ -20,11 +20,29 @@ NEVER = 2**62
 
 
 class MemberDeployments(Body, frozen=True):
-    """One member's reports. None of them can need attention before `watch_from`."""
+    """One member's reports. By themselves, none of them needs attention before `watch_from`.
+
+    `down_since` has, by label, when this node learned that a service is down.
+    """
 
     digest: str
     reports: tuple[DeploymentReport, ...]
     watch_from: int = NEVER
+    down_since: dict[str, int] = msgspec.field(default_factory=dict)
+
+
+class Objections(Body, frozen=True):
+    """What the CA knows to be wrong with deployments, whatever their hosts report.
+
+    Attributes:
+        revoked: The revoked serials of deployed service certificates and of SSH host certificates.
+        ungranted: The member ID and label of each deployed service that the CA would not renew.
+        member_ids: The members with a service in either group.
+    """
+
+    revoked: frozenset[str]
+    ungranted: frozenset[tuple[str, str]]
+    member_ids: tuple[str, ...]
 
 
 def shorten_to_fit(reports: tuple[DeploymentReport, ...]) -> tuple[DeploymentReport, ...]:
@@ -52,12 +70,14 @@ class DeploymentTable:
     """The reports by member ID.
 
     Attributes:
+        version: A counter that grows with every change.
         unsaved: The members whose entry was changed or removed since it was last saved.
         held_by: For each key holder that takes reports, the digest of its copy of this node's.
     """
 
     def __init__(self, rows: dict[str, MemberDeployments] | None = None) -> None:
         self._rows = rows or {}
+        self.version = 0
         self.unsaved: set[str] = set()
         self.held_by: dict[str, str] = {}
 
@@ -75,13 +95,24 @@ class DeploymentTable:
         row = self._rows.get(member_id)
         return next((r for r in row.reports if r.label == label), None) if row else None
 
+    def list_deployed_serials(self) -> dict[tuple[str, str], str]:
+        """Return the serial of each service that has a certificate, by member ID and label."""
+        return {
+            (member_id, report.label): report.serial
+            for member_id, row in self._rows.items()
+            for report in row.reports
+            if report.serial
+        }
+
     def store(self, member_id: str, row: MemberDeployments) -> None:
         self._rows[member_id] = row
+        self.version += 1
         self.unsaved.add(member_id)
 
     def remove(self, member_ids: Iterable[str]) -> None:
         for member_id in member_ids:
             if self._rows.pop(member_id, None) is not None:
+                self.version += 1
                 self.unsaved.add(member_id)
 
     def list_watched_members(self, now: int) -> list[str]:

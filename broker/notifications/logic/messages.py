@@ -55,7 +55,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             severity="warning",
             summary="{host} is not serving its new certificate",
             many="{count} hosts are not serving their new certificate",
-            impact="Clients still see another certificate, so renewing alone does not help.",
+            impact="Clients see another certificate or none, so renewing alone may not help.",
             hint="on {host}: certmesh hook log",
         ),
         "member.expiring": AlertText(
@@ -137,8 +137,8 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         ),
         "merge.review": AlertText(
             severity="warning",
-            summary="a merge conflict about {host} needs review after a network partition",
-            many="{count} merge conflicts need review after a network partition",
+            summary="a merge conflict about {host} needs review",
+            many="{count} merge conflicts need review",
             impact="Two primaries made conflicting changes, and only one of them was kept.",
             hint="certmesh review list",
         ),
@@ -218,7 +218,7 @@ SERVICE_SUMMARIES: Mapping[NoticeEvent, str] = MappingProxyType(
     {
         "renewal.failed": "certificate renewal is failing for service {service} on {host}",
         "hook.failed": "{host} failed to deploy the certificate of service {service}",
-        "served.mismatch": "service {service} on {host} is not serving its new certificate",
+        "served.mismatch": "service {service} on {host} is not serving a current certificate",
         "member.expired": "the deployed certificate of service {service} on {host} has expired",
         "renewal.recovered": "service {service} on {host} has recovered",
     }

@@ -13,7 +13,9 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.services import check_deployments
 from broker.clock import wall_clock_s
 from broker.errors import NotFoundError
+from broker.notifications.deployment_alerts import DOWN_DELAY_S
 from broker.units import UnixSeconds
+from broker.wire.base import Ack
 from broker.wire.deployments import (
     DEPLOYMENTS_MAX,
     REPORTS_BYTES_MAX,
@@ -27,9 +29,15 @@ from broker.wire.guests import (
     GetGuest,
     GuestView,
     IssueServiceCertificate,
+    RevokeGuest,
 )
 from broker.wire.ids import Service
-from broker.wire.inventory import CertificatesView, ListCertificates
+from broker.wire.inventory import (
+    CertificateRevocation,
+    CertificatesView,
+    ListCertificates,
+    RevokeCertificate,
+)
 from broker.wire.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.renewal import RenewalAnswer
@@ -45,7 +53,7 @@ from tests.support.mesh.notification_helpers import (
     mesh_with_notifications,
     run_notification_checks,
 )
-from tests.support.mesh.ssh_helpers import report_ssh
+from tests.support.mesh.ssh_helpers import certify_host, make_ssh_public_key, report_ssh
 
 pytestmark = pytest.mark.long
 HOUR_S = 3_600
@@ -170,7 +178,7 @@ def test_certificate_that_the_ledger_lacks_is_stale_only_if_it_is_older(
         assert guest.served == expected
 
 
-def test_waiting_service_needs_attention_but_raises_no_alert(mesh: InProcessMesh) -> None:
+def test_waiting_service_needs_attention_but_raises_no_alert_at_first(mesh: InProcessMesh) -> None:
     for waiting in (
         DeploymentReport("wiki", "unknown", "issue", "its names await approval"),
         DeploymentReport("wiki", "installed", "probe", "the port is closed"),
@@ -180,6 +188,75 @@ def test_waiting_service_needs_attention_but_raises_no_alert(mesh: InProcessMesh
         assert len(list_warnings(mesh["atlas"])) == 1
         assert run_doctor(mesh["nas"]) == ["warn"]
         assert list_notifications(mesh["atlas"]) == []
+
+
+def test_service_that_stays_down_raises_an_alert(mesh: InProcessMesh) -> None:
+    atlas, deployed = mesh["atlas"], issue(mesh)
+    down = replace(deployed, state="installed", step="probe", detail="the port is closed")
+    for state in (down, deployed, down, replace(down, detail="the port timed out")):
+        assert list_notifications(atlas) == []
+        report(mesh, state)
+        advance_clock_and_check_alerts(mesh, DOWN_DELAY_S * 600)
+    assert list_notified_events(atlas) == [("served.mismatch", "nas")]
+    assert "timed out" in list_notifications(atlas)[0].detail
+    report(mesh, deployed)
+    assert list_notified_events(atlas)[-1] == ("renewal.recovered", "nas")
+
+
+def test_revoked_certificate_shows_in_every_view_until_it_is_replaced(mesh: InProcessMesh) -> None:
+    atlas, nas, deployed = mesh["atlas"], mesh["nas"], issue(mesh)
+    report(mesh, deployed)
+    atlas.ask(Service.CONSOLE, RevokeGuest("wiki", "leaked", "ann", deployed.serial), Ack)
+    assert list_states(atlas) == {"wiki": "revoked"}
+    assert atlas.ask(Service.CONSOLE, GetGuest("wiki"), GuestView).guest.served == "revoked"
+    mesh.run(6_000, until=lambda: list_states(nas) == {"wiki": "revoked"})
+    run_notification_checks(mesh)
+    for node in (atlas, nas):
+        [warning] = list_warnings(node)
+        assert "cert renew wiki" in warning
+        assert [p.code for p in get_status(node).problems if "wiki" in p.text] == [
+            "service.revoked"
+        ]
+        labels = ("nas", "service", "wiki", "revoked", "")
+        assert read_metric(node, Metric.DEPLOYMENT_FAILING) == {labels: 1}
+    assert (run_doctor(atlas), run_doctor(nas)) == (["warn"], ["fail"])
+    assert list_notified_events(atlas) == [("served.mismatch", "nas")]
+
+    report(mesh, issue(mesh))
+    assert list_warnings(atlas) == list_warnings(nas) == []
+    assert list_notified_events(atlas)[-1] == ("renewal.recovered", "nas")
+
+    mesh["nas"].down = True
+    atlas.ask(Service.CONSOLE, RevokeGuest("wiki", "retired", "ann"), Ack)
+    [warning] = list_warnings(atlas)
+    assert "cert remove wiki" in warning
+
+
+def test_revoked_ssh_host_certificate_is_not_served(mesh: InProcessMesh) -> None:
+    atlas, serial = mesh["atlas"], certify_host(mesh, "nas", make_ssh_public_key()).serial
+    report_ssh(mesh["nas"], SSHHostReport("served", serial=serial))
+    mesh.send_heartbeats(mesh["nas"])
+    assert read_metric(atlas, Metric.DEPLOYMENT_FAILING) == {}
+    atlas.ask(Service.CONSOLE, RevokeCertificate(serial, "", "ann"), CertificateRevocation)
+    assert read_metric(atlas, Metric.DEPLOYMENT_FAILING) == {
+        ("nas", "ssh", "ssh", "revoked", ""): 1
+    }
+
+
+def test_service_whose_grant_was_lost_fails_until_it_is_granted_again(mesh: InProcessMesh) -> None:
+    atlas, not_after = mesh["atlas"], UnixSeconds(wall_clock_s() + 240 * HOUR_S)
+    report(mesh, DeploymentReport("wiki", "served", serial="ab" * 16, not_after=not_after))
+    [warning] = list_warnings(atlas)
+    assert "certmesh guest grant wiki --to nas --name" in warning
+    labels = ("nas", "service", "wiki", "failed", "issue")
+    assert read_metric(atlas, Metric.DEPLOYMENT_FAILING) == {labels: 1}
+    assert list_notified_events(atlas) == [("renewal.failed", "nas")]
+
+    grant = AuthorizeServiceCertificate("wiki", ("wiki.home.arpa",), None, "nas", "ann")
+    atlas.ask(Service.CONSOLE, replace(grant, lifetime_s=240 * HOUR_S), GuestView)
+    run_notification_checks(mesh)
+    assert (list_states(atlas), list_warnings(atlas)) == ({"wiki": "served"}, [])
+    assert list_notified_events(atlas)[-1] == ("renewal.recovered", "nas")
 
 
 def test_removed_service_stops_failing_without_a_recovery(mesh: InProcessMesh) -> None:
@@ -214,6 +291,10 @@ def test_member_notifies_itself_while_the_primary_is_older(mesh: InProcessMesh) 
     report(mesh, fail(issue(mesh)))
     assert list_notified_events(mesh["nas"]) == [("hook.failed", "nas")]
     assert get_plan(mesh["nas"]).deployments_for == ()
+    assert get_status(mesh["nas"]).has_older_primary
+    del mesh.levels["atlas"]
+    mesh.send_heartbeats(mesh["nas"])
+    assert not any(get_status(node).has_older_primary for node in (mesh["atlas"], mesh["nas"]))
 
 
 def test_changed_ssh_report_is_sent_without_waiting_for_the_next_heartbeat(

@@ -42,9 +42,10 @@ def build_status_headline(
         return StatusHeadline(
             f"{' '.join(states)} No standby is available.", "warn", detail.strip()
         )
-    expired = (e for e in status.deployments if e.kind == "service" and e.state == "expired")
-    if service := next(expired, None):
-        text = f"The certificate of {service.name} on {service.host} has expired."
+    endings = {"expired": "has expired", "revoked": "was revoked"}
+    invalid = (e for e in status.deployments if e.kind == "service" and e.state in endings)
+    if service := next(invalid, None):
+        text = f"The certificate of {service.name} on {service.host} {endings[service.state]}."
         return StatusHeadline(text, "bad", "Clients reject it.")
     if count := len(collect_health_problems(status, tick_ms)):
         return StatusHeadline(f"{plural(count, 'thing needs', 'things need')} attention.", "warn")
