@@ -27,6 +27,7 @@ from broker.wire.base import Body
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.enrollment import CRLInstalled, InstallCRL
 from broker.wire.ids import Hex
+from broker.wire.renewal import CRL_REISSUE_BITS
 from broker.wire.roster import SignedTrustBundle
 
 CRL_MARGIN_S = 7 * 86_400
@@ -36,7 +37,6 @@ A service that fetches the CRL late, or reads it only when its certificate is re
 CRL that outlives the certificate.
 """
 CRL_TERM_SHIFT = 40
-CRL_REISSUE_BITS = 8
 LOCAL_CRL = "crl"
 CRL_NUMBER_MAX = 1 << 63
 """Upper bound of a storable CRL number.

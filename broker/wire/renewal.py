@@ -45,6 +45,10 @@ class IssueCRLTestCertificates(Request, frozen=True, tag="sign-listed"):
     csr: DER
 
 
+CRL_REISSUE_BITS = 8
+"""CRLs whose numbers differ only in this many low bits have the same revocations."""
+
+
 @with_schema_name("ListedAnswer")
 class CRLTestCertificatesReply(Reply, frozen=True, tag="listed-answer"):
     """Two revoked test certificates for the CSR's key, which expire within a minute.

@@ -87,16 +87,20 @@ def _read_expiry_dates(live: Path, crl_file: Path) -> ExpiryDates:
     )
 
 
-def _read_crl_expiries(path: Path) -> dict[x509.Name, UnixSeconds]:
-    """Return the nextUpdate time of each CRL in the file by issuer; empty if there is no file."""
+def read_crls(path: Path) -> list[x509.CertificateRevocationList]:
+    """Return the CRLs in a PEM file, or none if there is no file."""
     try:
         blocks = path.read_bytes().split(_CRL_PEM_FOOTER)[:-1]
     except FileNotFoundError:
-        return {}
-    crls = [x509.load_pem_x509_crl(block + _CRL_PEM_FOOTER + b"\n") for block in blocks]
+        return []
+    return [x509.load_pem_x509_crl(block + _CRL_PEM_FOOTER + b"\n") for block in blocks]
+
+
+def _read_crl_expiries(path: Path) -> dict[x509.Name, UnixSeconds]:
+    """Return the nextUpdate time of each CRL in the file by issuer."""
     return {
         crl.issuer: UnixSeconds(int(crl.next_update_utc.timestamp()))
-        for crl in crls
+        for crl in read_crls(path)
         if crl.next_update_utc is not None
     }
 

@@ -1,18 +1,25 @@
 """Check that this host's services use the current CRL. Most load it only on reload."""
 
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 
 import msgspec
+from cryptography import x509
 
+from broker.cli.doctor.ca_outage_tolerance import read_crls
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.subprocesses import build_helper_crash_error, run_python_module_in_subprocess
 from broker.cli.terminal.check_output import State
 from broker.settings.sections import HookSettings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState
+from broker.wire.renewal import CRL_REISSUE_BITS
 
 NAME = "revocation"
 PROGRAM = "workers.renewal"
+INCONCLUSIVE = (
+    "enforces a CRL, but until the primary is upgraded, it cannot be tested for the newest"
+)
 CRL_STATE_MESSAGES: dict[CRLState, tuple[State, str]] = {
     "newest": ("ok", "rejects revoked certificates"),
     "none": (
@@ -63,22 +70,53 @@ def check_services_use_current_crl(node: DoctorContext) -> Iterator[Finding]:
         report = msgspec.json.decode(result.output, type=CRLProbeReport)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         raise build_helper_crash_error(PROGRAM, result.status, node.paths) from None
-    yield from evaluate_crl_probes(report, node.settings.hook)
-    for site in report.sites:
-        state, message, hint = SITE_FINDINGS[site.has]
-        yield Finding(NAME, state, f"{site.target.removeprefix('tcp://')} {message}", hint)
+    is_inconclusive = (
+        node.status is not None
+        and node.status.has_older_primary
+        and is_reissue_of_own_crl(report.crl_number, node.paths.trust / "crl.pem")
+    )
+    yield from evaluate_crl_probes(report, node.settings.hook, is_inconclusive=is_inconclusive)
 
 
-def evaluate_crl_probes(report: CRLProbeReport, hooks: Iterable[HookSettings]) -> Iterator[Finding]:
-    """Yield one finding per probed service."""
+def is_reissue_of_own_crl(number: int, crl_file: Path) -> bool:
+    """Return whether CRL `number` only extends the validity of the CRL that this node has.
+
+    Nodes do not fetch such a CRL, but an older primary revokes its test certificate only there.
+    """
+    try:
+        extensions = (crl.extensions for crl in read_crls(crl_file))
+        held = [
+            each.get_extension_for_class(x509.CRLNumber).value.crl_number for each in extensions
+        ]
+    except (OSError, ValueError, x509.ExtensionNotFound):
+        return False
+    return number not in held and number >> CRL_REISSUE_BITS in {
+        n >> CRL_REISSUE_BITS for n in held
+    }
+
+
+def evaluate_crl_probes(
+    report: CRLProbeReport, hooks: Iterable[HookSettings], *, is_inconclusive: bool = False
+) -> Iterator[Finding]:
+    """Yield one finding per probed service and site.
+
+    With `is_inconclusive`, even a service with the current revocations appears to have old ones.
+    """
     if report.trouble:
         yield Finding(
             NAME, "skip", f"cannot get a test certificate from the primary: {report.trouble}"
         )
+    unaware_hooks = [hook.name for hook in hooks if "crl_changed" not in hook.event]
     for probe in report.looks:
-        yield _evaluate_crl_probe(
-            probe, [hook.name for hook in hooks if "crl_changed" not in hook.event]
-        )
+        if is_inconclusive and probe.has == "old":
+            yield Finding(NAME, "skip", f"{probe.target} {INCONCLUSIVE}")
+        else:
+            yield _evaluate_crl_probe(probe, unaware_hooks)
+    for site in report.sites:
+        state, message, hint = SITE_FINDINGS[site.has]
+        if is_inconclusive and site.has == "old":
+            state, message, hint = "skip", INCONCLUSIVE, ""
+        yield Finding(NAME, state, f"{site.target.removeprefix('tcp://')} {message}", hint)
 
 
 def _evaluate_crl_probe(probe: CRLProbeResult, hooks_without_crl_event: list[str]) -> Finding:

@@ -64,6 +64,15 @@ def was_joined_with_invite(membership: Membership, ticket: InviteTicket) -> bool
     return membership.invite_id == hashlib.sha256(ticket.secret.encode()).hexdigest()
 
 
+def is_node_answering(ctx: CLIContext) -> bool:
+    """Return whether the node runs. One that does not cannot tell whether it was revoked."""
+    try:
+        ctx.create_api_client().call(GetNode())
+    except MeshError:
+        return False
+    return True
+
+
 def is_blank_invite(args: Sequence[str]) -> bool:
     """Return whether the invite is blank, as `invite create` prints it for an existing member."""
     return bool(args) and not "".join(args).strip()

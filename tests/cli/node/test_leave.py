@@ -178,6 +178,7 @@ def test_join_with_already_used_invite_keeps_membership(
         assert (result.status, result.out) == (Exit.OK, "nas is already a member of test\n"), (
             result.err
         )
+        assert result.err == ""
     other = encode_invite(replace(ticket, host="pi", secret="new"))
     assert certmesh("join", other).status == Exit.CONFLICT
     console.answer("GET", "/v1/node", view(role="member", put_out="nas was revoked"))
@@ -185,6 +186,15 @@ def test_join_with_already_used_invite_keeps_membership(
     refused = certmesh("join", "--again", "--yes", text)
     assert (refused.status, "--rejoin" in refused.err) == (Exit.REFUSED, True)
     assert member_node_paths.membership.exists()
+
+
+@pytest.mark.usefixtures("member_node_paths")
+def test_join_on_a_stopped_member_warns_that_it_may_have_been_revoked(certmesh: Certmesh) -> None:
+    result = certmesh("join", "", "--json")
+    assert (result.status, result.body["changed"]) == (Exit.OK, False)
+    assert [problem["code"] for problem in result.body["problems"]] == [
+        "node.membership_unverified"
+    ]
 
 
 @pytest.mark.long

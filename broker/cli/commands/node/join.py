@@ -53,6 +53,7 @@ from broker.wire.invite import (
 )
 from broker.wire.mesh_api import InviteTicket
 from broker.wire.node import Membership
+from broker.wire.problems import ProblemCode
 
 ALREADY_MEMBER = "is already a member of"
 ENROLL_MODULE = "workers.enroll"
@@ -115,6 +116,7 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
     node = pop_node_options(options)
     options["invite"] = _read_piped_invite(ctx, options["invite"])
     if (membership := _find_existing_membership(ctx, node, options)) is not None:
+        _warn_if_membership_is_unverified(ctx)
         return _report_join_result(ctx, _build_already_joined_result(membership))
     is_member = options["again"] and ctx.paths.membership.exists()
     if not is_member:
@@ -257,6 +259,17 @@ def _find_existing_membership(
             hint=f"on the primary: certmesh invite create {current.host} --rejoin",
         )
     return membership
+
+
+def _warn_if_membership_is_unverified(ctx: CLIContext) -> None:
+    if not idempotency.is_node_answering(ctx):
+        start = ctx.format_command("sync" if ctx.paths.timer.exists() else "up")
+        ctx.screen.warn(
+            ProblemCode.NODE_MEMBERSHIP_UNVERIFIED,
+            "this node is not running, so join did not check whether it was revoked; to find out: "
+            f"{start}, then {ctx.format_command('status')}; to join again with a new invite, add "
+            "--again",
+        )
 
 
 def _build_already_joined_result(membership: Membership) -> EnrollMessage:
