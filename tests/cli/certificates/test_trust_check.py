@@ -81,8 +81,9 @@ def test_guest_revoke_reports_whether_the_check_has_the_new_crl(
     issue(real_broker, "phone")
     revoke = ("guest", "revoke", "phone", "--yes", "--timeout", "300ms")
     real_broker.ask(Service.GATEWAY, GetCheckState("", 1), CheckState)
-    checks = certmesh(*revoke, "--json").body["checks"]
-    assert checks == {"enforcing": [], "lacking": ["atlas"], "away": []}
+    body = certmesh(*revoke, "--json").body
+    assert body["checks"] == {"enforcing": [], "lacking": ["atlas"], "away": []}
+    assert [(p["code"], p["subject"]) for p in body["problems"]] == [("check.outdated", "atlas")]
     assert "warning: atlas" in certmesh(*revoke).err
     real_broker.ask(Service.GATEWAY, GetCheckState("", 1 << 50), CheckState)
     assert certmesh(*revoke, "--json").body["checks"]["enforcing"] == ["atlas"]

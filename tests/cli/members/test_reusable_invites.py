@@ -39,6 +39,8 @@ def test_revoking_a_member_names_its_invite_until_that_is_revoked(
     assert real_broker.ask(Service.GATEWAY, request, JoinAnswer).issued
     advice = f"invite revoke {short_id(created['invite_id'])}"
     assert advice in certmesh(*ann, "member", "revoke", "web-1").err
+    (problem,) = certmesh(*ann, "--json", "member", "revoke", "web-1").body["problems"]
+    assert problem["code"] == "invite.still_valid"
     assert certmesh(*ann, *advice.split()).status == Exit.OK
     assert not certmesh(*ann, "--json", "member", "revoke", "web-1").body["open_invite_id"]
 

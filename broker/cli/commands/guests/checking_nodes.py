@@ -48,14 +48,14 @@ def wait_for_new_crl(ctx: CLIContext) -> CheckReach | None:
 def print_reach(ctx: CLIContext, reach: CheckReach | None) -> None:
     if reach is None:
         return
-    if reach.enforcing:
+    if reach.enforcing and not ctx.json:
         ctx.screen.line(f"the revocation check has the new CRL on: {', '.join(reach.enforcing)}")
     for hosts, state in (
         (reach.lacking, "does not have the new CRL yet"),
         (reach.away, "is offline"),
     ):
         for host in hosts:
-            ctx.screen.warn(
+            ctx.screen.report(
                 ProblemCode.CHECK_OUTDATED,
                 f"{host} {state}, so its proxy may still admit the certificate; run there: "
                 "certmesh doctor",

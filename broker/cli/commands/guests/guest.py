@@ -553,6 +553,7 @@ def revoke(
     if ctx.json:
         payload = {"guest": label, "serial": request.serial, "account": request.account}
         reach = checking_nodes.wait_for_new_crl(ctx)
+        checking_nodes.print_reach(ctx, reach)
         checks = {"checks": None if reach is None else to_json_value(reach)}
         ctx.screen.print_json(
             "guest-revoke", payload | {"state": "revoked", "changed": result is not None} | checks

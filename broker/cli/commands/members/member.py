@@ -141,6 +141,7 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
         answer = _wait_for_revocation_to_propagate(ctx, answer, wait)
     status = Exit.WAITING if wait is not None and answer.lacking and not dry_run else Exit.OK
     if ctx.json:
+        _report_open_invite(ctx, answer)
         ctx.screen.print_json(
             "member-revoke",
             to_json_value(answer) | {"changed": revoked is not None, "dry_run": dry_run},
@@ -159,13 +160,7 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
             f"an SSH host key is not revoked, because {answer.host} never proved that it is its "
             f"own; if no other host uses it: {command}"
         )
-    if answer.open_invite_id:
-        command = ctx.format_command(f"invite revoke {short_id(answer.open_invite_id)}")
-        ctx.screen.warn(
-            ProblemCode.INVITE_STILL_VALID,
-            f"the reusable invite that enrolled {answer.host} is still valid, and may be on its "
-            f"disk; if the disk is not in safe hands: {command}",
-        )
+    _report_open_invite(ctx, answer)
     if answer.restored_at is not None:
         ctx.screen.print_note(
             f"the CA was restored or rolled back on {format_rfc3339(answer.restored_at)[:10]}; a "
@@ -173,6 +168,16 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
             f"{ctx.format_command('cert revoke FILE')}"
         )
     return status
+
+
+def _report_open_invite(ctx: CLIContext, answer: RevocationAnswer) -> None:
+    if answer.open_invite_id:
+        command = ctx.format_command(f"invite revoke {short_id(answer.open_invite_id)}")
+        ctx.screen.report(
+            ProblemCode.INVITE_STILL_VALID,
+            f"the reusable invite that enrolled {answer.host} is still valid, and may be on its "
+            f"disk; if the disk is not in safe hands: {command}",
+        )
 
 
 @member.command()
