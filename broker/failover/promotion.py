@@ -50,11 +50,12 @@ def promote_this_node(
     silent_ms = election.silent_ms(caller.now_ms)
     is_alive = silent_ms < election.config.timing.suspect_primary_after_ms and not request.force
     leader = election.leader.host if election.leader else "the primary"
-    detail = (
-        f"{leader} is running and is asked to hand over"
-        if is_alive
-        else f"{leader} is not responding"
-    )
+    if leader == node.host:
+        detail = f"{leader} gave up the primary role, and no other node is known to have taken it"
+    elif is_alive:
+        detail = f"{leader} is running and is asked to hand over"
+    else:
+        detail = f"{leader} is not responding"
     if request.dry_run:
         return PromotionAnswer("would", election.highest_term + 1, detail)
     election.request_promotion(caller.now_ms, force=request.force)

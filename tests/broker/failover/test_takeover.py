@@ -17,7 +17,14 @@ from broker.settings.advertised_addresses import filter_ip_literals
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.base import Ack
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
-from broker.wire.failover import ListStandbys, PromoteNode, PromotionAnswer, StandbyListView
+from broker.wire.failover import (
+    ListStandbys,
+    PromoteNode,
+    PromotionAnswer,
+    StandbyListView,
+    StepDown,
+    StepDownAnswer,
+)
 from broker.wire.failover_probes import (
     DiscoveredMDNSService,
     FailoverPlan,
@@ -287,6 +294,17 @@ def test_caretaker_primary_rejects_invites_until_an_operator_confirms_the_takeov
     assert answer.outcome == "confirmed"
     assert mesh["birch"].ask(Service.CONSOLE, invite, InviteView).host == "elm"
     assert get_journal_event_names(mesh, "birch")[-2:] == ["failover.confirmed", "invite.created"]
+
+
+def test_former_primary_does_not_ask_itself_to_hand_over(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh("birch")
+    mesh.nominate_standby("birch")
+    mesh.run(2_000)
+    atlas = mesh["atlas"]
+    atlas.ask(Service.WATCHDOG, StepDown("ann", closing=True), StepDownAnswer)
+    atlas.restart()
+    answer = atlas.ask(Service.CONSOLE, PromoteNode("ann", dry_run=True), PromotionAnswer)
+    assert answer.detail.startswith("atlas gave up the primary role")
 
 
 def test_isolated_primary_rejects_invites_but_can_revoke(mesh: InProcessMesh) -> None:
