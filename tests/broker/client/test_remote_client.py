@@ -18,8 +18,9 @@ from broker.wire.ids import Service
 from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.node import GetNode, NodeView
 from broker.wire.work import LeaseWork
-from tests.support.mesh.threaded_broker import LOOPBACK, ThreadedBroker, find_free_port
+from tests.support.mesh.threaded_broker import LOOPBACK, ThreadedBroker
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
 
 @pytest.fixture
@@ -115,7 +116,7 @@ def test_remote_endpoint_without_ip_address_is_rejected_with_hint() -> None:
 @pytest.mark.alone
 def test_unreachable_remote_broker_raises_unavailable_at_timeout() -> None:
     endpoint = RemoteEndpoint(
-        (LOOPBACK,), find_free_port(), generate_key_pair().public, generate_key_pair()
+        (LOOPBACK,), reserve_ports(1), generate_key_pair().public, generate_key_pair()
     )
     with BrokerClient(endpoint, Service.REMOTE_RENEWAL, "remote-renewal-0") as client:
         began_ms = boottime_ms()
@@ -129,7 +130,7 @@ def test_unreachable_remote_broker_raises_unavailable_at_timeout() -> None:
 @pytest.mark.alone
 def test_remote_client_closes_promptly_with_request_in_flight(broker: ThreadedBroker) -> None:
     dead = RemoteEndpoint(
-        (LOOPBACK,), find_free_port(), generate_key_pair().public, generate_key_pair()
+        (LOOPBACK,), reserve_ports(1), generate_key_pair().public, generate_key_pair()
     )
     for endpoint in (
         dead,
@@ -147,7 +148,7 @@ def test_remote_client_closes_promptly_with_request_in_flight(broker: ThreadedBr
 @pytest.mark.alone
 def test_stop_signal_interrupts_long_remote_request() -> None:
     endpoint = RemoteEndpoint(
-        (LOOPBACK,), find_free_port(), generate_key_pair().public, generate_key_pair()
+        (LOOPBACK,), reserve_ports(1), generate_key_pair().public, generate_key_pair()
     )
     with BrokerClient(
         endpoint, Service.REMOTE_RENEWAL, "remote-renewal-0", stopping=lambda: True

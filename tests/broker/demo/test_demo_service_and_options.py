@@ -34,8 +34,9 @@ from broker.demo.workdir import (
     create_workdir,
     remove_workdir,
 )
-from tests.support.pki.demo_ca import MinimalCA, find_free_port
+from tests.support.pki.demo_ca import MinimalCA
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
 
 class DemoHTTPSService:
@@ -47,7 +48,7 @@ class DemoHTTPSService:
         self.live = home / "certs" / "node-c" / "live"
         self.live.parent.mkdir(parents=True)
         self.pid_file = home / "app.pid"
-        self.endpoint = TLSEndpoint("127.0.0.1", find_free_port(), "node-c.demo.internal")
+        self.endpoint = TLSEndpoint("127.0.0.1", reserve_ports(1), "node-c.demo.internal")
         self.trust = home / "root.pem"
         self.trust.write_bytes(self.authority.root_certificate_pem)
         self.caller = self.authority.write(home / "caller", "node-b.demo.internal")

@@ -21,8 +21,8 @@ from tests.support.login.helpers import ALICE, let_time_pass, list_people
 from tests.support.login.programs import open_laptop
 from tests.support.login.servers import serve_login, write_provider_certificate
 from tests.support.mesh.failover_helpers import MakeMesh
-from tests.support.mesh.threaded_broker import find_free_port
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.support.services.third_party_programs import run_server_process
 from workers.shared import oidc
 
@@ -64,7 +64,7 @@ REALM = {
 def test_browser_and_device_flow(
     make_mesh: MakeMesh, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keycloak, port, log = Path(os.environ["KEYCLOAK_HOME"]), find_free_port(), home / "keycloak.log"
+    keycloak, port, log = Path(os.environ["KEYCLOAK_HOME"]), reserve_ports(1), home / "keycloak.log"
     (keycloak / "data/import").mkdir(parents=True, exist_ok=True)
     (keycloak / "data/import/home.json").write_text(json.dumps(REALM))
     mesh = make_mesh()
@@ -74,7 +74,7 @@ def test_browser_and_device_flow(
     monkeypatch.setattr(oidc, "TIMEOUT_S", 120)  # a new JVM is slow to answer
     command = (
         *(str(keycloak / "bin/kc.sh"), "start-dev", "--import-realm", "--http-host=127.0.0.1"),
-        *(f"--http-port={find_free_port()}", f"--https-port={port}"),
+        *(f"--http-port={reserve_ports(1)}", f"--https-port={port}"),
         f"--https-certificate-file={home}/provider.crt",
         f"--https-certificate-key-file={home}/provider.key",
     )

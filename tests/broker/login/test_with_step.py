@@ -31,8 +31,8 @@ from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_mesh import FakeClock, InProcessMesh, install_fake_clock
 from tests.support.mesh.ssh_helpers import certify_own_keys, get_trust
-from tests.support.mesh.threaded_broker import find_free_port
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.support.revocation.cluster import Cluster, shortened_limits
 from tests.support.services import third_party_programs as programs
 
@@ -145,7 +145,7 @@ def open_world(mesh: InProcessMesh, home: Path, host: str) -> Iterator[World]:
         "" if OPENSSH.exists() else "no OpenSSH (try make services)"
     ):
         pytest.skip(reason)
-    issuer, broker = f"https://127.0.0.1:{find_free_port()}", mesh["atlas"].broker
+    issuer, broker = f"https://127.0.0.1:{reserve_ports(1)}", mesh["atlas"].broker
     enable(broker, issuer=issuer)
     with (
         serve_login(broker, home / "acme") as server,
@@ -185,7 +185,7 @@ def test_laptop_signs_in_and_reaches_sshd_without_a_host_key_prompt(world: World
 
 
 def test_device_flow_yields_a_client_certificate_that_nginx_accepts(world: World) -> None:
-    directory, port, root = world.directory, find_free_port(), world.laptop.root
+    directory, port, root = world.directory, reserve_ports(1), world.laptop.root
     files = (str(directory / "me.crt"), str(directory / "me.key"))
     assert "Visit" in world.laptop.step("ca", "certificate", "--console", ALICE, *files)
     (config := directory / "nginx.conf").write_text(NGINX_CONFIG.format(directory, port, root))
@@ -220,7 +220,7 @@ def test_step_prints_why_a_sign_in_is_refused_and_gets_no_extra_principal(world:
     world.synchronize_clocks()
     assert "no 'groups' claim" in laptop.read_refusal(*login)
     token = world.get_token()
-    enable(world.server.broker, issuer=f"https://127.0.0.1:{find_free_port()}")
+    enable(world.server.broker, issuer=f"https://127.0.0.1:{reserve_ports(1)}")
     assert "is unreachable from the CA" in laptop.read_refusal(*login, "--token", token)
 
 

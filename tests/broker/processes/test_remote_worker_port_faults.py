@@ -47,8 +47,9 @@ from tests.support.mesh.remote_worker_helpers import (
     send_and_receive_reply,
     send_request,
 )
-from tests.support.mesh.threaded_broker import LOOPBACK, ThreadedBroker, find_free_port
+from tests.support.mesh.threaded_broker import LOOPBACK, ThreadedBroker
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
 
 @pytest.fixture
@@ -124,7 +125,7 @@ def test_silent_remote_worker_loses_its_leases(home: Path) -> None:
 
 @pytest.mark.long
 def test_remote_port_in_use_is_retried_while_local_clients_are_served(home: Path) -> None:
-    port = find_free_port()
+    port = reserve_ports(1)
     squatter = socket.create_server((LOOPBACK, port))
     with squatter, ThreadedBroker(home, listen={"workers": f"{LOOPBACK}:{port}"}) as broker:
         with broker.create_local_client(Service.CONSOLE) as local:

@@ -18,8 +18,9 @@ from tests.support.faults.real_node import (
     _create_short_path_home_dir,
 )
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
-PORT = 17842
+PORT = reserve_ports()
 SHOWN_ONCE = frozenset({"passphrase", "totp_key", "recovery"})
 """Secrets that are never stored in plaintext, so redaction cannot find them in hook output."""
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(180)]

@@ -10,7 +10,7 @@ import pytest
 from broker.cli.node.supervisor import build_supervisord_environment
 from broker.cli.node.system_tools import run_system_command
 from broker.errors import UnavailableError
-from tests.support.pki.demo_ca import find_free_port
+from tests.support.ports import reserve_ports
 from workers.renewal.hook import (
     BlockingHookWaiter,
     HookCommand,
@@ -57,7 +57,7 @@ def test_commands_do_not_import_modules_from_working_directory(
         assert not import_trace_file.exists(), f"{words[0]} ran {import_trace_file.read_text()}"
 
     local = ("--listen", "127.0.0.1", "--node-name", "atlas")
-    ports = ("--enroll-port", str(find_free_port()), "--mesh-port", str(find_free_port()))
+    ports = ("--enroll-port", str(reserve_ports(1)), "--mesh-port", str(reserve_ports(1)))
     run_installed_certmesh("init", "lab", *local, *ports, *FAST)
     run_installed_certmesh("doctor")  # finds that the node is down
     run_installed_certmesh("hook", "add", "web", "--", "/bin/true")

@@ -37,6 +37,7 @@ from tests.support.cli.fake_console import FakeConsole
 from tests.support.mesh.backup_helpers import run_backups_in_process, take_backup
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.namespaces import needs_mount_namespace
+from tests.support.ports import reserve_ports
 from tests.support.services.third_party_programs import (
     find_program_or_skip_test,
     make_env_with_library_paths,
@@ -55,9 +56,10 @@ def backup_and_kit(home: Path) -> Iterator[tuple[Path, Path]]:
     directory = home.with_name(f"{home.name}-lost")
     directory.mkdir(mode=0o700)
     broker = InProcessBroker.create_with_new_mesh(directory)
+    port = reserve_ports(2)
     broker.paths.settings.write_text(
         '# kept\n[node]\nname = "atlas"\ndata_dir = ""\naddresses = ["10.0.0.5"]\n'
-        '[listen]\nenroll = "127.0.0.1:19698"\nmesh = "127.0.0.1:19699"\n'
+        f'[listen]\nenroll = "127.0.0.1:{port}"\nmesh = "127.0.0.1:{port + 1}"\n'
         "[ca]\nkdf_memory = 8388608\nkdf_passes = 1\n"
     )
     file = take_backup(broker, str(directory / "one.cmbackup"))

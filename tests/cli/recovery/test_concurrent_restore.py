@@ -12,6 +12,7 @@ from broker.core.lock import hold_broker_lock
 from broker.runtime.exit_codes import Exit
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.ports import reserve_ports
 
 ROUNDS = 2
 
@@ -22,8 +23,10 @@ def backup_and_kit(home: Path) -> Iterator[tuple[Path, Path]]:
     directory = home.with_name(f"{home.name}-lost")
     directory.mkdir(mode=0o700)
     broker = InProcessBroker.create_with_new_mesh(directory)
+    port = reserve_ports(2)
     broker.paths.settings.write_text(
-        '[node]\nname = "atlas"\n[listen]\nenroll = "127.0.0.1:35092"\nmesh = "127.0.0.1:35093"\n'
+        '[node]\nname = "atlas"\n'
+        f'[listen]\nenroll = "127.0.0.1:{port}"\nmesh = "127.0.0.1:{port + 1}"\n'
         "[ca]\nkdf_memory = 8388608\nkdf_passes = 1\n"
     )
     file, kit = take_backup(broker, str(directory / "one.cmbackup")), directory / "kit.txt"

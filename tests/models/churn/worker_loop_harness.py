@@ -37,6 +37,7 @@ from broker.wire.roster import (
 )
 from tests.models.churn import resource_measurement
 from tests.models.churn.resource_measurement import Census
+from tests.support.ports import reserve_ports
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.fake_node import FakeNode, RecordedRequest, Table
 from tests.support.workers.small_ca import SmallCA
@@ -56,7 +57,7 @@ from workers.roster_sync.loop import RosterSyncLoop
 from workers.shared.loop import Loop, WorkerContext
 
 BUNDLE = msgspec.msgpack.encode(SignedTrustBundle(body=b"body", issuing=b"der", signature=b"sig"))
-CLOSED_PORT = 37_999
+CLOSED_PORT = reserve_ports(1)
 """A port with no listener, so connections are refused immediately."""
 ITERATIONS_PER_NAME = 7
 """The unreachable peer gets a new name after this many iterations."""

@@ -43,8 +43,9 @@ from tests.models.fuzz.leak_scanner import (
 )
 from tests.support.faults.real_node import SETTINGS, RealNode
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
-PORT = 27_000
+PORT = reserve_ports()
 PASSPHRASE = "thickness islamic barman banknote hatchling"
 WRONG_PASSPHRASE = "another phrase of words that nobody says"
 RECORDER = Path(__file__).parent / "recorder"

@@ -8,8 +8,9 @@ from datetime import datetime
 from pathlib import Path
 
 from tests.models.years.mesh import DAY_S, SimulatedYearsMesh
+from tests.support.ports import reserve_ports
 
-PORT = 26_300
+PORT = reserve_ports()
 
 
 def main() -> int:

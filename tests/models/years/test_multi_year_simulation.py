@@ -8,8 +8,9 @@ import pytest
 
 from tests.models.years.mesh import SimulatedYearsMesh
 from tests.support.faults.shim.preload_libraries import needs_compiler
+from tests.support.ports import reserve_ports
 
-PORT = 26_320
+PORT = reserve_ports()
 
 
 @pytest.mark.long

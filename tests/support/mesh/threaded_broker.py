@@ -28,6 +28,7 @@ from broker.subsystems import Subsystems
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
 T = TypeVar("T")
 LOOPBACK = "127.0.0.1"
@@ -68,7 +69,7 @@ class ThreadedBroker:
     """
 
     def __init__(self, home: Path, **sections: Any) -> None:
-        self._sections = {"listen": {"workers": f"{LOOPBACK}:{find_free_port()}"}, **sections}
+        self._sections = {"listen": {"workers": f"{LOOPBACK}:{reserve_ports(1)}"}, **sections}
         self._home = home
         self._thread: threading.Thread | None = None
         self.grants: dict[str, RemoteWorkerGrant] = {}
@@ -213,9 +214,3 @@ class ThreadedBroker:
                 started.set_result(None)
                 loop.run(cast("StopSignal", self._wakeup))
         subsystems.core.ledger.close()
-
-
-def find_free_port() -> int:
-    """Return an unused TCP port."""
-    with socket.create_server((LOOPBACK, 0)) as server:
-        return int(server.getsockname()[1])

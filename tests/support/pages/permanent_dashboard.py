@@ -22,7 +22,7 @@ from broker.wire.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkRe
 from tests.support.cli.real_console import running_console
 from tests.support.mesh.guest_helpers import generate_key
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
-from tests.support.mesh.threaded_broker import find_free_port
+from tests.support.ports import reserve_ports
 from tests.support.workers.tls_server_test_ca import LeafAndKey, install_live_certificate
 from workers.console.service import ConsoleService
 
@@ -77,7 +77,7 @@ class PermanentDashboard:
 @contextmanager
 def run_permanent_dashboard(home: Path) -> Iterator[PermanentDashboard]:
     """Create a mesh in `home`, and serve its admin socket and its HTTPS dashboard."""
-    port = find_free_port()
+    port = reserve_ports(1)
     listen = {"dashboard_https": f"127.0.0.1:{port}", "metrics": ""}
     broker = InProcessBroker.create_with_new_mesh(home, listen=listen)
     root_pem = der_to_pem(_install_own_certificate(broker).root)

@@ -1,7 +1,6 @@
 """A minimal CA that issues certificates for the demo's HTTPS service in tests."""
 
 import datetime as dt
-import socket
 from pathlib import Path
 
 from cryptography import x509
@@ -11,12 +10,6 @@ from cryptography.x509.oid import NameOID
 
 from broker.clock import wall_clock_s
 from broker.demo.tls import TLSIdentity
-
-
-def find_free_port() -> int:
-    """Return a port on 127.0.0.1 that is currently free."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 class MinimalCA:

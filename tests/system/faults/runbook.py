@@ -14,10 +14,10 @@ from tests.support.documented_commands import (
     parse_documented_commands,
 )
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
 PAGE = Path(__file__).parents[3] / "docs" / "recovery.md"
 ADDRESSES = {"atlas": "127.0.0.1", "birch": "127.0.0.2", "cedar": "127.0.0.3"}
-ENROLL_PORT = 19642
 SETTINGS = (
     "discovery.mdns=false",
     'listen.metrics=""',
@@ -55,7 +55,7 @@ class RunbookRunner:
     homes: set[Path] = field(default_factory=set)
     hosts: dict[str, str] = field(default_factory=dict)
     backup_interval: str = "0s"
-    first_port: int = ENROLL_PORT
+    first_port: int = field(default_factory=reserve_ports)
     sources: dict[str, Path] = field(default_factory=dict)
     """By machine, the source tree of another release that it runs."""
 

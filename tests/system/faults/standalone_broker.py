@@ -33,18 +33,20 @@ from broker.wire.liveness import RegisterWorker
 from broker.wire.messages import ReplyEnvelope, RequestEnvelope
 from tests.support.faults.shim.preload_libraries import merge_environments
 from tests.support.mesh.mesh_params import create_mesh_params
+from tests.support.ports import reserve_ports
 from tests.system.faults.injectors.failpoint import arm_failpoint, build_failpoint_environment
 
 ROOT = Path(__file__).parents[3]
 PASSPHRASE = "thickness islamic barman banknote"
-SETTINGS = """
+PORT = reserve_ports(3)
+SETTINGS = f"""
 [node]
 name = "atlas"
 addresses = ["127.0.0.1"]
 [listen]
-enroll = "127.0.0.1:31642"
-mesh = "127.0.0.1:31643"
-workers = "127.0.0.1:31645"
+enroll = "127.0.0.1:{PORT}"
+mesh = "127.0.0.1:{PORT + 1}"
+workers = "127.0.0.1:{PORT + 2}"
 [ca]
 kdf_memory = 8388608
 kdf_passes = 1

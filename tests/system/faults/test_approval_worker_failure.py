@@ -15,10 +15,11 @@ from broker.demo.steps.join import compute_totp_code
 from broker.runtime.exit_codes import Exit
 from tests.support.faults.real_node import SETTINGS, RealNode
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.system.faults.crashable_node import CRASH_INJECTOR_DIR, CrashableNode
 from workers.watchdog.loop import KILLED_UNRESPONSIVE
 
-PORT = 32140
+PORT = reserve_ports()
 APPROVAL_TTL = 'enrollment.approval_ttl="8s"'
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(240)]
 

@@ -13,9 +13,10 @@ from broker.node.logic.clock import BOOT_GRACE_MS
 from tests.support.faults.real_node import RealNode
 from tests.support.faults.shim.preload_libraries import ClockShim, needs_compiler
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.system.faults.injectors.clock import DAY_S, HOUR_S
 
-PORT = 26_100
+PORT = reserve_ports()
 pytestmark = [
     pytest.mark.faults,
     pytest.mark.mesh,

@@ -11,6 +11,7 @@ import pytest
 from broker.clock import boottime_ms
 from broker.runtime.restart_backoff import EXITS_BEFORE_BACKOFF
 from tests.support.polling import assert_stays_true, eventually
+from tests.support.ports import reserve_ports
 from tests.system.faults.crashable_node import CrashableNode
 
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(240)]
@@ -19,7 +20,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(240)]
 @pytest.fixture(scope="module")
 def crashable_node() -> Iterator[CrashableNode]:
     """A running node shared by the tests of this module; each leaves it healthy."""
-    found = CrashableNode.create(32110, 'broker.worker_dead_after="10s"')
+    found = CrashableNode.create(reserve_ports(), 'broker.worker_dead_after="10s"')
     try:
         found.node.certmesh("up")
         found.wait_until_healthy()

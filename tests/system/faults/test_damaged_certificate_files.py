@@ -10,8 +10,9 @@ import pytest
 
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
-PORT = 17752
+PORT = reserve_ports()
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(240)]
 
 

@@ -14,8 +14,9 @@ from broker.clock import wall_clock_s
 from broker.runtime.exit_codes import Exit
 from tests.support.faults.real_node import SETTINGS, RealNode
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
-PORT = 19742
+PORT = reserve_ports()
 LIFETIME_S = 15
 FAST_SETTINGS = ('renewal.attempt_every="2s"', 'renewal.backoff_min="2s"', 'failover.grace="4s"')
 pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(280)]

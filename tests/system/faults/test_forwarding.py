@@ -9,9 +9,10 @@ import pytest
 
 from broker.runtime.exit_codes import Exit
 from tests.support.faults.real_node import RealNode
+from tests.support.ports import reserve_ports
 from tests.support.postgres_cluster import running_postgres_cluster
 
-PORT = 32_310
+PORT = reserve_ports()
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(400)]
 
 

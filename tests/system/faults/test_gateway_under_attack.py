@@ -20,6 +20,7 @@ from broker.wire.invite import decode_invite
 from broker.wire.mesh_api import JoinBody
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.support.workers.server_harness import HTTPTestClient
 from tests.system.faults.injectors.siege import (
     HTTP_ATTACK_NAMES,
@@ -30,7 +31,7 @@ from tests.system.faults.injectors.siege import (
 from tests.system.faults.open_files import count_open_fds
 from workers.shared.certificates.key import make_key_and_csr
 
-PORT = 28_010
+PORT = reserve_ports()
 CALLER, MEMBER = "127.0.0.50", "127.0.0.60"
 SOURCES = tuple(f"127.0.0.{number}" for number in range(2, 21))
 REQUEST_TIMEOUT_S = 15.0

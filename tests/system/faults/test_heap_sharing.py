@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.faults.real_node import RealNode
+from tests.support.ports import reserve_ports
 from workers.shared.supervisord import heap
 
-PORT = 32470
+PORT = reserve_ports()
 pytestmark = [
     pytest.mark.faults,
     pytest.mark.mesh,

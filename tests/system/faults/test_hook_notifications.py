@@ -8,9 +8,10 @@ import pytest
 from broker.runtime.exit_codes import Exit
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import assert_stays_true, eventually
+from tests.support.ports import reserve_ports
 from tests.support.workers.notify_helpers import PlainHTTPServer
 
-PORT = 21942
+PORT = reserve_ports()
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(180)]
 
 

@@ -19,13 +19,14 @@ from tests.support.faults.shim.disk import (
 )
 from tests.support.faults.shim.preload_libraries import needs_compiler
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.system.faults.harness.mesh import ProxiedNode
 from tests.system.faults.harness.seed_runner import MeshProvider
 from tests.system.faults.injectors.failpoint import arm_failpoint
 from tests.system.faults.injectors.signals import INJECTORS, find_running_programs
 from tests.system.faults.inside.failpoints import VARIABLE
 
-PORT = 30_940
+PORT = reserve_ports()
 FORKED_ONLY = 0x40
 """PF_FORKNOEXEC in the flags field of proc_pid_stat(5)."""
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(200), needs_compiler]

@@ -29,7 +29,7 @@ def runner(request: pytest.FixtureRequest) -> Iterator[RunbookRunner]:
 
     It also has a guest, which is a certificate holder that runs no node.
     """
-    found = RunbookRunner(Path(tempfile.mkdtemp(prefix="cmr-", dir="/tmp")), first_port=19652)
+    found = RunbookRunner(Path(tempfile.mkdtemp(prefix="cmr-", dir="/tmp")))
     try:
         for name in ("usb", "safe"):
             (found.directory / name).mkdir(mode=0o700)

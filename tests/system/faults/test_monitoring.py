@@ -19,11 +19,12 @@ from broker.wire.metrics import Metric
 from tests.support.faults.real_node import RealNode
 from tests.support.metrics_helpers import Samples, get_metric_value, parse_prometheus_samples
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.support.services.third_party_programs import find_program_or_skip_test
 
 pytestmark = [pytest.mark.mesh, pytest.mark.timeout(120)]
 
-PORT = 34400
+PORT = reserve_ports()
 METRICS, DASHBOARD = PORT + 2, PORT + 3
 URL = f"http://127.0.0.1:{METRICS}"
 

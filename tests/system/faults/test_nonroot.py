@@ -21,8 +21,9 @@ import pytest
 from tests.support.faults.real_node import SETTINGS
 from tests.support.namespaces import needs_mount_namespace
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
-PORT = 32130
+PORT = reserve_ports()
 NOBODY = 65534
 pytestmark = [
     pytest.mark.faults,

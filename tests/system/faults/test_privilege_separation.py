@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from broker.runtime.exit_codes import Exit
+from tests.support.ports import reserve_ports
 from tests.system.faults.users_scenario import (
     BROKER_USER,
     GATEWAY_USER,
@@ -25,7 +26,7 @@ from tests.system.faults.users_scenario import (
 )
 
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(600)]
-PORT = 29_110
+PORT = reserve_ports()
 NO_CAPABILITIES = "0" * 16
 REPO_ROOT = Path(__file__).parents[3]
 

@@ -14,6 +14,7 @@ import pytest
 
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
 PROGRAMS = (
     "approval",
@@ -27,7 +28,7 @@ PROGRAMS = (
     "roster-sync",
     "watchdog",
 )
-PORT = 17742
+PORT = reserve_ports()
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(180)]
 
 

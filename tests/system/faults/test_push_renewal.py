@@ -22,6 +22,7 @@ from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
 from broker.wire.roster import AuthenticatedPeer, GetMember, MemberView
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.support.workers.fake_members import (
     DRIPPING,
     GOOD,
@@ -36,7 +37,7 @@ from tests.support.workers.fake_members import (
 )
 from workers.shared.membership import load_membership
 
-PORT = 24840
+PORT = reserve_ports()
 DUE_AT_ONCE = 0.0001
 """As a fraction of a one-hour lifetime, this is less than a second after issuance."""
 NORMAL_RENEW_AT = 0.9

@@ -19,10 +19,11 @@ from broker.runtime.zmq_curve_keys import get_curve_key_directory, read_key_pair
 from broker.settings.loading import load_settings
 from tests.support.faults.real_node import SETTINGS, RealNode
 from tests.support.polling import assert_stays_true, eventually
+from tests.support.ports import reserve_ports
 from tests.support.workers.fake_members import FakeMembers
 from workers.shared.membership import load_membership
 
-PORT = 23740
+PORT = reserve_ports()
 WORKERS = PORT + 2
 DUE_AT_ONCE = (
     'policy.leaf_lifetime="1h"',

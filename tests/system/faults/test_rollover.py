@@ -15,8 +15,9 @@ from cryptography import x509
 from broker.runtime.exit_codes import Exit
 from tests.support.faults.real_node import SETTINGS, RealNode
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
-PORT = 20742
+PORT = reserve_ports()
 pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(280)]
 
 

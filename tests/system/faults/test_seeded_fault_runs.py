@@ -5,11 +5,12 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.faults.shim.preload_libraries import needs_compiler
+from tests.support.ports import reserve_ports
 from tests.system.faults.harness.schedule import InjectorWeight, generate_fault_plan
 from tests.system.faults.harness.seed_runner import MeshProvider, SeedRunner
 from tests.system.faults.injectors.registry import get_all_injectors
 
-PORT = 30_900
+PORT = reserve_ports(20)
 TIMEOUT_FACTOR = 4.0
 """Timeouts are scaled because tests share the machine. Measure with `make faults` when idle."""
 SINGLE_NODE_SEEDS = (

@@ -6,10 +6,11 @@ import pytest
 
 from broker.runtime.exit_codes import Exit
 from tests.support.faults.real_node import RealNode
+from tests.support.ports import reserve_ports
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 
-PORT = 21_342
+PORT = reserve_ports()
 
 
 @pytest.fixture

@@ -14,9 +14,10 @@ import zmq
 from broker.clock import boottime_ms
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import assert_stays_true, eventually
+from tests.support.ports import reserve_ports
 from tests.system.faults.open_files import count_open_fds
 
-PORT = 28_060
+PORT = reserve_ports()
 FD_LIMIT = 1024
 """The minimum that supervisord requires, and the default on many systems."""
 FLOOD_MS = 3_000

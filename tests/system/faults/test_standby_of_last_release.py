@@ -11,12 +11,13 @@ import pytest
 from broker.cli.node.readiness import accepts_tcp_connections
 from broker.runtime.exit_codes import Exit
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.system.faults.runbook import ADDRESSES, RunbookRunner
 from tests.system.faults.skew.patched_releases import export_release
 
 pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(900)]
 LAST_RELEASE = "72c9a09"
-FIRST_PORT, WAIT_S = 19672, 120
+FIRST_PORT, WAIT_S = reserve_ports(), 120
 CHANGES = (
     ("trust", "page", "--port", str(FIRST_PORT + 2)),
     ("notify", "add", "webhook", "http://127.0.0.1:9/", "--no-test"),

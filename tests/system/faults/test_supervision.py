@@ -17,9 +17,10 @@ import pytest
 from broker.cli.api.event_stream import UnixConnection
 from broker.wire.operator_names import OPERATOR_HEADER
 from tests.support.polling import assert_stays_true, eventually
+from tests.support.ports import reserve_ports
 from tests.system.faults.crashable_node import CrashableNode
 
-PORT = 32120
+PORT = reserve_ports()
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(240)]
 HEADERS = {"Content-Type": "application/json", OPERATOR_HEADER: "faults"}
 SLOW_HOOK_SCRIPT = "trap '' TERM; echo begun >> {home}/hook.txt; test -e {home}/quick || sleep 60"

@@ -17,9 +17,10 @@ from cryptography import x509
 from broker.runtime.exit_codes import Exit
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
 pytestmark = [pytest.mark.mesh, pytest.mark.timeout(300)]
-PORT = 27_310
+PORT = reserve_ports()
 GRACE = 'failover.grace="4s"'
 
 

@@ -21,16 +21,17 @@ from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
 from tests.support.faults.real_node import RealNode
 from tests.support.mesh.mesh_params import create_mesh_params
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.system.faults.skew import patched_releases
 
-PORT = 26010
-SETTINGS = """
+PORT = reserve_ports()
+SETTINGS = f"""
 [node]
 name = "atlas"
 addresses = ["127.0.0.1"]
 [listen]
-enroll = "127.0.0.1:33000"
-mesh = "127.0.0.1:33001"
+enroll = "127.0.0.1:{PORT + 2}"
+mesh = "127.0.0.1:{PORT + 3}"
 [ca]
 kdf_memory = 8388608
 kdf_passes = 1

@@ -12,8 +12,9 @@ import pytest
 from broker.demo.tls import NonReconnectingTLSConnection, TLSEndpoint, fetch_served_serial
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
-PORT = 17762
+PORT = reserve_ports()
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(180)]
 
 

@@ -15,9 +15,10 @@ import pytest
 from broker.cli.commands.version import read_commit
 from broker.runtime.exit_codes import Exit
 from tests.support.packaging.wheel import ROOT, build_wheel_offline
+from tests.support.ports import reserve_ports
 
 pytestmark = [pytest.mark.mesh, pytest.mark.timeout(300)]
-PORT = 28640
+PORT = reserve_ports()
 
 
 class WheelInstallation:

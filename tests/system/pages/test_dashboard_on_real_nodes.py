@@ -23,6 +23,7 @@ from broker.display.formatting import group_digits
 from tests.support.mesh.fake_hosts import FakeHosts, create_fake_hosts
 from tests.support.pages.browser import CHROMIUM, launch_chromium
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from workers.console.site.jinja_filters import make_qr_code_data_uri
 from workers.gateway.trust_page.server import CONNECTIONS_MAX, PER_SOURCE_MAX
 
@@ -31,7 +32,7 @@ pytestmark = [
     pytest.mark.mesh,
     pytest.mark.timeout(300),
 ]
-PORT = 18_862
+PORT = reserve_ports()
 TIMEOUT_MS = 40_000
 
 
@@ -41,7 +42,8 @@ def hosts() -> Iterator[FakeHosts]:
     with create_fake_hosts(("atlas", "nas", "pi"), PORT) as site:
         run(
             site,
-            "init home --setting renewal.attempt_every=0s --setting listen.http=127.0.0.1:18867",
+            "init home --setting renewal.attempt_every=0s "
+            f"--setting listen.http=127.0.0.1:{PORT + 5}",
         )
         run(site, "up")
         yield site

@@ -1,15 +1,14 @@
 """Fixtures for tests that run real services."""
 
 import contextlib
-import os
 from collections.abc import Callable, Iterator
 
 import pytest
 
+from tests.support.ports import reserve_ports
 from tests.system.services.mesh import Node, create_and_start_node, stop_and_delete_node
 
-# Each pytest-xdist worker gets its own port range.
-PORT = 16442 + 100 * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
+PORT = reserve_ports(50)
 
 NodeFactory = Callable[[str], Node]
 

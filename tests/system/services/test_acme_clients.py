@@ -24,6 +24,7 @@ from tests.support.acme.https_client import ACMEClient, ACMEProblem
 from tests.support.faults.real_node import RealNode
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.support.services.third_party_programs import (
     find_program_or_skip_test,
     run_server_process,
@@ -31,7 +32,7 @@ from tests.support.services.third_party_programs import (
 )
 from tests.system.services.acme_client_host import AcmeClientHost
 
-PORT = 21960
+PORT = reserve_ports()
 ACME_PORT = PORT + 2
 HTTPS = PORT + 3
 WEB, WIKI = "web.home.arpa", "wiki.home.arpa"

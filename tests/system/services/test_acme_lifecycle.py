@@ -12,6 +12,7 @@ from tests.support.acme.https_client import ACMEClient
 from tests.support.faults.real_node import RealNode
 from tests.support.pki.external_roots import make_external_root
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.support.services.third_party_programs import (
     find_program_or_skip_test,
     run_server_process,
@@ -19,7 +20,7 @@ from tests.support.services.third_party_programs import (
 )
 from tests.system.services.acme_client_host import AcmeClientHost
 
-PORT = 21970
+PORT = reserve_ports()
 ACME_PORT, PROXY_PORT = PORT + 2, PORT + 3
 WEB = "web.home.arpa"
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(300)]

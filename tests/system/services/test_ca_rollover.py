@@ -8,6 +8,7 @@ import pytest
 from cryptography import x509
 
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.support.services.third_party_programs import (
     find_program_or_skip_test,
     run_server_process,
@@ -19,7 +20,8 @@ from tests.system.services.tls_clients import run_client_command
 
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(240)]
 
-HTTPS_PORT = 16496
+PORT = reserve_ports()
+HTTPS_PORT = PORT + 3
 LISTEN = f"127.0.0.1:{HTTPS_PORT}"
 HAPROXY = """
 defaults
@@ -66,7 +68,7 @@ def read_live_certificate_issuer(node: Node) -> str:
 @pytest.fixture
 def node() -> Iterator[Node]:
     """Provide a running node without a probe."""
-    created = create_and_start_node(HTTPS_PORT - 3, "")
+    created = create_and_start_node(PORT, "")
     try:
         yield created
     finally:

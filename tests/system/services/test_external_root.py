@@ -15,13 +15,14 @@ import pytest
 
 from tests.support.pki.external_roots import ExternalRootFiles, make_external_root
 from tests.support.pki.openssl_helpers import run_command_in_directory
+from tests.support.ports import reserve_ports
 from tests.support.services.doc_examples import adapt_doc_example_for_test, read_doc_code_blocks
 from tests.support.services.third_party_programs import run_server_process, wait_for_port
 from tests.system.services.mesh import Node, create_and_start_node, stop_and_delete_node
 
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(180)]
 
-PORT = 16472
+PORT = reserve_ports()
 
 
 @pytest.fixture(scope="module")

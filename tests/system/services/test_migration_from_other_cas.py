@@ -16,6 +16,7 @@ import pytest
 
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.support.services.third_party_ca import PAGE, ThirdPartyCA, create_third_party_ca
 from tests.support.services.third_party_programs import find_program_or_skip_test
 from tests.system.services.https import RESPONSE_BODY, build_https_client_commands, run_nginx
@@ -23,7 +24,7 @@ from tests.system.services.tls_clients import run_client_command
 
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(400)]
 
-PORT, HTTPS_PORT = 17460, 17470
+PORT, HTTPS_PORT = reserve_ports(), reserve_ports(1)
 TV = "127.0.0.9"
 SETTINGS = ('failover.grace="4s"', 'failover.stagger="1s"')
 WAIT_S = 90

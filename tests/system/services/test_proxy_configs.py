@@ -11,7 +11,7 @@ from broker.display import proxy_configs
 from broker.wire.guests import GuestCertificateIssued, GuestUse, IssueGuestCertificate
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
-from tests.support.mesh.threaded_broker import find_free_port
+from tests.support.ports import reserve_ports
 from tests.support.services import proxies
 
 pytestmark = pytest.mark.long
@@ -32,7 +32,7 @@ def write_identity(broker: InProcessBroker, label: str, use: GuestUse, file: Pat
 
 
 def test_nginx_passes_uploads_and_websockets(home: Path, tmp_path: Path) -> None:
-    broker, port = InProcessBroker.create_with_new_mesh(home), find_free_port()
+    broker, port = InProcessBroker.create_with_new_mesh(home), reserve_ports(1)
     root = write_identity(broker, "photos", "server", tmp_path / "fullchain.pem")
     write_identity(broker, "phone", "client", tmp_path / "phone.pem")
     (tmp_path / "key.pem").symlink_to("fullchain.pem")

@@ -13,6 +13,7 @@ import certifi
 import pytest
 
 from tests.support.namespaces import needs_mount_namespace
+from tests.support.ports import reserve_ports
 from tests.support.services.doc_examples import (
     CLIENTS_PAGE,
     adapt_doc_example_for_test,
@@ -29,7 +30,7 @@ from tests.system.services.tls_clients import run_client_command
 
 pytestmark = [pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(180)]
 
-PORT = 16452
+PORT = reserve_ports()
 RESPONSE_BODY = "hello from the mesh"
 
 MESH_CA_PATH = re.compile(r"[^\s\"'`]*/trust/ca\.pem")

@@ -17,6 +17,7 @@ from broker.wire.events import CertificateChanged
 from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 from broker.wire.roster import WhoAmI, WhoAmIAnswer
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.server_harness import open_https_client
 from tests.support.workers.tls_server_test_ca import (
@@ -34,9 +35,8 @@ StartGateway = Callable[..., subprocess.Popen[bytes]]
 
 @pytest.fixture
 def free_tcp_port() -> int:
-    """A TCP port that is currently free."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
+    """A TCP port that no other test uses."""
+    return reserve_ports(1)
 
 
 @pytest.fixture
