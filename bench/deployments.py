@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+from bench import baseline
 from bench.loopback_nodes import BenchNode, running_primary_and_member
 from bench.process_usage import (
     live_processes_cpu_time_s,
@@ -20,34 +21,45 @@ WARM_UP_S, SAMPLE_S, SAMPLES = 80.0, 80.0, 3
 
 
 def measure_idle_cost_of_deployments() -> list[BenchmarkResult]:
-    """Compare a member that has ten deployments with one that has none, at the same time."""
+    """Compare a member that has ten deployments with two that have none, at the same time.
+
+    One of the two runs this release, and the other an earlier one.
+    """
     with (
+        baseline.install() as python,
+        running_primary_and_member(python=python, network="127.0.1") as (_, earlier),
         running_primary_and_member(members=("birch", "cedar")) as (primary, busy, plain),
         contextlib.ExitStack() as servers,
     ):
         for number in range(SERVICES):
             _deploy(primary, busy, f"service{number}", servers)
         threading.Event().wait(WARM_UP_S)
-        pids = busy.read_supervisord_pid(), plain.read_supervisord_pid()
-        written_mb, cpu_ratios, cpu_percents = read_disk_writes_mb(pids[0]), [], []
+        pids = [node.read_supervisord_pid() for node in (busy, plain, earlier)]
+        written_mb, used_s = read_disk_writes_mb(pids[0]), []
         for _ in range(SAMPLES):
             before = [live_processes_cpu_time_s(pid) for pid in pids]
             threading.Event().wait(SAMPLE_S)
-            used = [live_processes_cpu_time_s(p) - b for p, b in zip(pids, before, strict=True)]
-            cpu_ratios.append(used[0] / used[1])
-            cpu_percents.append(used[0] / SAMPLE_S * 100)
+            used_s.append(
+                [live_processes_cpu_time_s(p) - b for p, b in zip(pids, before, strict=True)]
+            )
         written_mb = read_disk_writes_mb(pids[0]) - written_mb
-        pss_ratio = read_process_tree_pss_mb(pids[0]) / read_process_tree_pss_mb(pids[1])
+        pss_mb = [read_process_tree_pss_mb(pid) for pid in pids]
         if {row["served"] for row in busy.certmesh("cert", "list")["services"]} != {"served"}:
             raise RuntimeError("not every service is served")
     note = f"a member with {SERVICES} probed services, relative to one without"
+    old_note = f"that member, relative to one of `{baseline.COMMIT}` without services"
+    percents = [used[0] / SAMPLE_S * 100 for used in used_s]
     return [
-        summarize_samples(name, values, unit=unit, better="lower", note=text)
-        for name, values, unit, text in (
-            ("deployments_cpu_ratio", cpu_ratios, "ratio", note),
-            ("deployments_cpu_percent", cpu_percents, "%", "that member's share of one core"),
-            ("deployments_pss_ratio", [pss_ratio], "ratio", note),
-            ("deployments_written_mb", [written_mb], "MB", "by that member in four minutes"),
+        summarize_samples(
+            f"deployments_{name}", values, unit=unit, better="lower", target=target, note=text
+        )
+        for name, values, unit, target, text in (
+            ("cpu_percent", percents, "%", None, "that member's share of one core"),
+            ("cpu_ratio", [used[0] / used[1] for used in used_s], "ratio", None, note),
+            ("cpu_vs_baseline", [used[0] / used[2] for used in used_s], "ratio", 1, old_note),
+            ("pss_ratio", [pss_mb[0] / pss_mb[1]], "ratio", None, note),
+            ("pss_vs_baseline", [pss_mb[0] / pss_mb[2]], "ratio", 1, old_note),
+            ("written_mb", [written_mb], "MB", None, "by that member in four minutes"),
         )
     ]
 

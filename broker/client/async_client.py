@@ -274,6 +274,7 @@ class AsyncBrokerClient:
             last_error=self._last_error,
             state=self._state,
             ports=self._ports,
+            quiet=True,
         )
         was_sent = self._core.send_liveness(beat, self._heartbeat_interval_ms())
         if was_sent:

@@ -51,9 +51,9 @@ class Caller(NamedTuple):
 
 
 class DeferredReply:
-    """Marker that a handler returns when it will send its reply later.
+    """Marker that a handler returns when it has no reply to send now.
 
-    The reply is then sent through `CoreState.resolve_deferred_reply`.
+    A later reply is sent through `CoreState.resolve_deferred_reply`.
     """
 
 

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from broker import errors
 from broker.core.batch import Batch
-from broker.core.caller import Caller
+from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import ALL_SERVICES, handler
 from broker.processes.leases import publish_work_available
 from broker.processes.logic.liveness import find_workers_late_to_register
@@ -45,10 +45,12 @@ def register_worker(
 @handler(by=ALL_SERVICES)
 def record_worker_heartbeat(
     processes: ProcessRegistry, _batch: Batch, caller: Caller, request: liveness.WorkerHeartbeat
-) -> liveness.WorkerHeartbeatReply:
+) -> liveness.WorkerHeartbeatReply | DeferredReply:
     """Record a worker's heartbeat and metric samples."""
     processes.core.meter.merge_samples(request.readings)
     known = processes.workers.record_heartbeat(caller.identity, request, caller.now_ms)
+    if known and request.quiet:
+        return DEFERRED
     return liveness.WorkerHeartbeatReply(broker_boot_id=processes.core.boot_id, registered=known)
 
 

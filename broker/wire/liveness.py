@@ -34,7 +34,8 @@ class WorkerHeartbeat(Request, frozen=True, tag="beat"):
 
     `last_success_at` and `last_error` describe the last finished iteration, and `next_run_ms` is
     the time until the next. `readings` holds the metrics since the previous heartbeat. `ports`
-    lists the TCP ports that the process listens on.
+    lists the TCP ports that the process listens on. A `quiet` heartbeat is answered only if the
+    worker must register again, which saves an idle worker every second wakeup.
     """
 
     progress: Count
@@ -45,6 +46,7 @@ class WorkerHeartbeat(Request, frozen=True, tag="beat"):
     state: Text = ""
     readings: tuple[MetricSample, ...] = ()
     ports: tuple[Count, ...] = ()
+    quiet: bool = False
 
 
 class Goodbye(Request, frozen=True, tag="goodbye"):

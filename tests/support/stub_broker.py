@@ -210,12 +210,14 @@ class StubBroker:
             self._registered[identity] = request
         return reply
 
-    def _default_reply(self, identity: bytes, request: Request) -> Reply:
+    def _default_reply(self, identity: bytes, request: Request) -> Reply | None:
         match request:
             case RegisterWorker():
                 return WorkerRegistered(
                     broker_boot_id=self.boot_id, beat_every_ms=self._beat_every_ms, node="stub"
                 )
+            case WorkerHeartbeat(quiet=True) if identity in self._registered:
+                return None
             case WorkerHeartbeat():
                 return WorkerHeartbeatReply(
                     broker_boot_id=self.boot_id, registered=identity in self._registered

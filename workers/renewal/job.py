@@ -374,7 +374,7 @@ class LeaseExtendingWaiter:
 
     def extend_heartbeat_deadline(self, within_ms: int) -> None:
         """Tell the broker to expect the next heartbeat within `within_ms`."""
-        self._ctx.send_heartbeat(within_ms)
+        self._ctx.extend_heartbeat_deadline(within_ms)
 
     def stopping(self) -> bool:
         return self._ctx.stopping()

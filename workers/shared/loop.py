@@ -93,6 +93,7 @@ class WorkerContext:
         self.events = events
         self._stop = stop
         self._in_mesh_boot_id = ""
+        self._extension_ms = 0
 
     def ask(
         self,
@@ -135,7 +136,14 @@ class WorkerContext:
         promise_ms = min(max(0, within_ms) + self._get_heartbeat_deadline_ms(), SILENCE_MS_MAX)
         self.status.progress += 1
         self.status.beat_ms = boottime_ms()
-        self.client.beat(self.status.build_heartbeat(promise_ms))
+        was_sent = self.client.beat(self.status.build_heartbeat(promise_ms))
+        self._extension_ms = within_ms if was_sent else 0
+
+    def extend_heartbeat_deadline(self, within_ms: int) -> None:
+        """Like `send_heartbeat`, but a quick series of calls shares one heartbeat."""
+        recent_ms = self.client.beat_every_ms // 5
+        if within_ms > self._extension_ms or self.status.is_heartbeat_due(recent_ms):
+            self.send_heartbeat(within_ms)
 
     def stopping(self) -> bool:
         """Return whether the process was asked to stop."""
@@ -258,6 +266,7 @@ class WorkerStatus(msgspec.Struct):
             last_error=self.last_error[:TEXT_LENGTH_MAX],
             next_run_ms=next_run_ms,
             state=self.state[:TEXT_LENGTH_MAX],
+            quiet=True,
         )
 
 

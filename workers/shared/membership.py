@@ -1,5 +1,7 @@
 """Loads `membership.json`, which identifies the mesh that this node has joined."""
 
+import functools
+
 from broker.errors import MalformedMessageError, NoMeshError
 from broker.runtime.paths import Paths
 from broker.wire.checksummed_json import verify_checksum
@@ -18,10 +20,15 @@ def load_membership(paths: Paths) -> Membership | None:
     except FileNotFoundError:
         return None
     try:
-        verify_checksum(raw)
-        return decode_json(raw, Membership)
+        return _decode(raw)
     except MalformedMessageError as error:
         raise NoMeshError(
             f"{paths.membership} is damaged ({error.detail})",
             hint="a running broker restores this file; check its state with `certmesh ps`",
         ) from None
+
+
+@functools.lru_cache(maxsize=1)
+def _decode(raw: bytes) -> Membership:
+    verify_checksum(raw)
+    return decode_json(raw, Membership)

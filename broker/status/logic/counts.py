@@ -16,6 +16,7 @@ from broker.wire.approval import SERVICE_METHOD
 from broker.wire.base import ErrorReply, Request
 from broker.wire.enrollment import JoinMeshRequest
 from broker.wire.ids import Role
+from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.messages import AnyReply
 from broker.wire.metrics import Metric
 
@@ -106,8 +107,9 @@ def iter_counters_for_journal_record(fact: facts.AnyFact) -> Iterator[Series]:
 
 
 def iter_counters_for_request(request: Request, reply: AnyReply | None) -> Iterator[Series]:
-    """Yield the counters to increment for a request. `reply` is None if it was deferred."""
-    result = DEFERRED if reply is None else reply.code if isinstance(reply, ErrorReply) else "ok"
+    """Yield the counters to increment for a request. `reply` is None if none was sent yet."""
+    is_deferred = reply is None and not isinstance(request, WorkerHeartbeat)
+    result = DEFERRED if is_deferred else reply.code if isinstance(reply, ErrorReply) else "ok"
     yield Metric.BROKER_REQUESTS_TOTAL, (str(request.__struct_config__.tag), result)
     if isinstance(request, JoinMeshRequest) and isinstance(reply, ErrorReply):
         yield Metric.JOINS_TOTAL, ("invite" if request.invite_secret else "totp", "refused")

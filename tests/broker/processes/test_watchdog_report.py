@@ -6,8 +6,10 @@ from broker.processes.logic.liveness import REREGISTER_TIMEOUT_MS, STARTUP_TIMEO
 from broker.units import Millis
 from broker.wire.ids import Service
 from broker.wire.liveness import WorkerHeartbeat, WorkerHeartbeatReply
+from broker.wire.metrics import Metric
 from broker.wire.watchdog import OverdueProcessesView, ReportProcesses, SupervisedProcessEntry
 from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.metrics_helpers import get_metric_value, scrape_metrics
 
 
 def test_process_hung_before_broker_start_is_reported_overdue(home: Path) -> None:
@@ -51,6 +53,18 @@ def test_watchdog_reply_lists_registered_pids(home: Path) -> None:
     )
     view = broker.ask(Service.WATCHDOG, ReportProcesses(lines), OverdueProcessesView)
     assert view.greeted == (console.pid,)
+
+
+def test_quiet_heartbeat_counts_but_is_answered_only_for_an_unknown_worker(home: Path) -> None:
+    broker = InProcessBroker.create_with_new_mesh(home)
+    known = broker.register_worker(Service.RENEWAL)
+    beat = WorkerHeartbeat(progress=7, within_ms=0, quiet=True)
+    (answer,) = broker.dispatch_request_batch([(known, beat, b"k" * 16), (b"new", beat, b"n" * 16)])
+    assert (answer.caller.identity, answer.reply.registered) == (b"new", False)
+    (worker,) = broker.subsystems.processes.workers.list_all_workers()
+    assert worker.beat.progress == 7
+    samples = scrape_metrics(broker)
+    assert get_metric_value(samples, Metric.BROKER_REQUESTS_TOTAL, kind="beat", result="ok") == 2
 
 
 def fetch_processes_to_kill(

@@ -20,9 +20,11 @@ from broker.wire.ids import Service
 from broker.wire.liveness import SILENCE_MS_MAX, Goodbye, RegisterWorker, WorkerHeartbeat
 from broker.wire.node import GetNode
 from broker.wire.work import ReleaseLease
+from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.polling import assert_stays_true, eventually
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.fake_loop import FakeWorkerLoop
+from tests.support.workers.worker_loop_helpers import open_worker_context
 from workers.shared.loop import IterationResult, WorkerContext, run_worker_loop
 
 
@@ -460,3 +462,20 @@ def test_worker_context_fetches_the_node_view_from_the_broker(
 )
 def test_align_deadline_delays_a_timer_only_slightly(due_ms: int, aligned_ms: int) -> None:
     assert align_deadline_ms(due_ms, 5000) == aligned_ms
+
+
+def test_deadline_extensions_share_a_heartbeat_only_while_it_covers_them(settings, paths):
+    with (
+        StubBroker(paths, {}, beat_every_ms=5000) as stub,
+        open_worker_context(paths, settings, Service.RENEWAL) as ctx,
+        install_fake_clock() as clock,
+    ):
+        for within_ms in (10_000, 10_000, 3000, 20_000):
+            ctx.extend_heartbeat_deadline(within_ms)
+        ctx.send_heartbeat(0)
+        ctx.extend_heartbeat_deadline(10_000)
+        clock.advance(1000)
+        ctx.extend_heartbeat_deadline(10_000)
+        ctx.node()  # the broker has read every heartbeat once it answers this
+        promised = [beat.within_ms - 15_000 for beat in stub.received_requests(WorkerHeartbeat)]
+    assert promised == [10_000, 20_000, 0, 10_000, 10_000]

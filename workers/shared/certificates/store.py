@@ -263,7 +263,7 @@ class CertificateStore:
         if not newest or (
             self._intact_stats
             and self._intact_stats
-            == (newest, versions.stat_certificate_version_files(self.directory / newest))
+            == (newest, versions.stat_certificate_version_files(f"{self.directory}/{newest}"))
         ):
             return ""
         damage = self._find_damaged_files_in_version(newest, ())
@@ -276,7 +276,7 @@ class CertificateStore:
 
     def _stat_live_version_files(self) -> tuple[object, ...]:
         name = _read_symlink(self.live_symlink_path)
-        return name, versions.stat_certificate_version_files(self.directory / name)
+        return name, versions.stat_certificate_version_files(f"{self.directory}/{name}")
 
     def _rebuild_damaged_files(self, name: str, damage: CertificateFileDamage) -> bool:
         """Rewrite the damaged files if possible. Return whether the version is now intact."""
@@ -429,10 +429,11 @@ class CertificateStore:
 
     def list_version_names(self) -> list[str]:
         """Return the names of all versions on disk, oldest first, usable or not."""
-        if not self.directory.exists():
+        try:
+            names = os.listdir(self.directory)  # noqa: PTH208 (runs often, and Path is slow)
+        except (FileNotFoundError, NotADirectoryError):
             return []
-        names = [entry.name for entry in self.directory.iterdir() if _VERSION.fullmatch(entry.name)]
-        return sorted(names, key=parse_version_number)
+        return sorted(filter(_VERSION.fullmatch, names), key=parse_version_number)
 
     def _get_next_version_name(self) -> str:
         newest = self.list_version_names()[-1:]

@@ -3,6 +3,8 @@
 A version is usable only if its private key matches its certificate.
 """
 
+import functools
+import os
 from pathlib import Path
 
 import msgspec
@@ -55,19 +57,11 @@ class LiveCertificate(msgspec.Struct, frozen=True):
 
     def trusted_root_fingerprints(self) -> tuple[str, ...]:
         """Return the fingerprints of the roots in the chain file, or () if it is unreadable."""
-        try:
-            _, *roots = x509.load_pem_x509_certificates(self.chain.read_bytes())
-        except READ_ERRORS:
-            return ()
-        return tuple(compute_sha256_fingerprint(root.public_bytes(Encoding.DER)) for root in roots)
+        return _read_chain(self.directory)[1]
 
     def read_issuing_certificate(self) -> bytes:
         """Return the intermediate in the chain file as DER, or b"" if it is unreadable."""
-        try:
-            issuing = x509.load_pem_x509_certificate(self.chain.read_bytes())
-        except READ_ERRORS:
-            return b""
-        return issuing.public_bytes(Encoding.DER)
+        return _read_chain(self.directory)[0]
 
     def has_older_intermediate_than(self, other: "LiveCertificate | None") -> bool:
         """Return whether the intermediate was reissued between this certificate and `other`.
@@ -103,8 +97,8 @@ class CertificateVersionCache:
         name = directory.name
         try:
             signature = (
-                _get_inode_size_and_ctime(directory / "cert.pem"),
-                _get_inode_size_and_ctime(directory / "key.pem"),
+                _get_inode_size_and_ctime(f"{directory}/cert.pem"),
+                _get_inode_size_and_ctime(f"{directory}/key.pem"),
             )
             cached = self._entries.get(name)
             if cached is not None and cached[0] == signature:
@@ -120,6 +114,21 @@ class CertificateVersionCache:
     def evict_version(self, name: str) -> None:
         """Remove a deleted version from the cache."""
         self._entries.pop(name, None)
+
+
+def _read_chain(directory: Path) -> tuple[bytes, tuple[str, ...]]:
+    """Return a version's intermediate and the fingerprints of its roots."""
+    try:
+        with open(f"{directory}/chain.pem", "rb", buffering=0) as file:  # noqa: PTH123 (runs often, and Path is slow)
+            return _parse_chain(file.read())
+    except READ_ERRORS:
+        return b"", ()
+
+
+@functools.lru_cache(maxsize=4)
+def _parse_chain(pem: bytes) -> tuple[bytes, tuple[str, ...]]:
+    issuing, *roots = (c.public_bytes(Encoding.DER) for c in x509.load_pem_x509_certificates(pem))
+    return issuing, tuple(map(compute_sha256_fingerprint, roots))
 
 
 def _load_version(host: str, directory: Path) -> LiveCertificate | None:
@@ -139,18 +148,18 @@ def _load_version(host: str, directory: Path) -> LiveCertificate | None:
     )
 
 
-def stat_certificate_version_files(directory: Path) -> tuple[tuple[int, int, int] | None, ...]:
+def stat_certificate_version_files(directory: str) -> tuple[tuple[int, int, int] | None, ...]:
     """Return the stat signature of each file in a version, with None for a missing file."""
     signatures: list[tuple[int, int, int] | None] = []
     for name in (*VERSION_FILES, listener_chain.LISTENER_CHAIN_FILE):
         try:
-            signatures.append(_get_inode_size_and_ctime(directory / name))
+            signatures.append(_get_inode_size_and_ctime(f"{directory}/{name}"))
         except OSError:
             signatures.append(None)
     return tuple(signatures)
 
 
-def _get_inode_size_and_ctime(path: Path) -> tuple[int, int, int]:
+def _get_inode_size_and_ctime(path: str) -> tuple[int, int, int]:
     """Return (inode, size, ctime), which changes whenever the file is written."""
-    info = path.stat()
+    info = os.stat(path)  # noqa: PTH116 (runs often, and Path is slow)
     return info.st_ino, info.st_size, info.st_ctime_ns
