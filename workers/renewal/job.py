@@ -24,7 +24,7 @@ from broker.wire.guests import IssueServiceCertificate, RenewServiceBody
 from broker.wire.mesh_api import RenewCertificateBody, ReportInstalledCertificateBody
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.reasons import Reason
-from broker.wire.renewal import RenewalAnswer, RenewWithLease
+from broker.wire.renewal import RenewalAnswer, RenewWithLease, ReportOwnCertificate
 from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
 from broker.wire.ssh_trust import UNCHECKED
 from workers.renewal import logic
@@ -35,7 +35,11 @@ from workers.renewal.lease_renewer import LeaseRenewer
 from workers.renewal.probe import TLSPortProber
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.service_certs import ServiceCertManager
-from workers.shared.certificates.crl_lookup import CRL_FILE, RevokedSerials
+from workers.shared.certificates.crl_lookup import (
+    CRL_FILE,
+    RevokedSerials,
+    get_crl_file_inode_and_mtime,
+)
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate
@@ -86,6 +90,7 @@ class LocalRenewalRunner(msgspec.Struct):
     call_ms: int
     report_after_ms: int = REPORT_AFTER_MS
     services: ServiceCertManager | None = None
+    _reported: tuple[ReportOwnCertificate, str] | None = None
     _peers: "PeerSession | None" = None
     _ssh: "SSHHostMaintainer | None" = None
 
@@ -94,16 +99,18 @@ class LocalRenewalRunner(msgspec.Struct):
         if self._peers is not None:
             self._peers.close()
 
-    def repair_and_report_certificates(self, *, first: bool) -> None:
+    def repair_and_report_certificates(self, *, first: bool, if_changed: bool = False) -> bool:
         """Check and repair this node's certificates, and report their state to the broker.
 
         The report goes out before any hooks run, because the listeners start once the broker knows
-        the certificate and hooks can be slow.
+        the certificate and hooks can be slow. Return whether it was sent, which with `if_changed`
+        happens only if it differs from the last one or the CRL has changed.
         """
         repaired = self.deployer.repair_live_certificate(self.roots)
-        self._report_to_broker()
+        was_sent = self._report_to_broker(if_changed=if_changed and not repaired)
         if first or repaired:
             self.deployer.resume_interrupted_deployment()
+        return was_sent
 
     def maintain_deployments(self) -> int | None:
         """Check what the ports serve, renew the service certificates, and report any change.
@@ -119,7 +126,7 @@ class LocalRenewalRunner(msgspec.Struct):
             return None
         return self.services.maintain(self._request_service_certificate, self._report_to_broker)
 
-    def _report_to_broker(self) -> None:
+    def _report_to_broker(self, *, if_changed: bool = False) -> bool:
         report = self.deployer.build_deployment_report()
         if self.services is not None:
             report = msgspec.structs.replace(report, deployments=self.services.list_reports())
@@ -127,7 +134,13 @@ class LocalRenewalRunner(msgspec.Struct):
             report = msgspec.structs.replace(
                 report, ssh=self._ssh.report if self._ssh else UNCHECKED
             )
+        # A report also makes the broker look for a new CRL, for the `crl_changed` hooks.
+        current = report, get_crl_file_inode_and_mtime(self.ctx.paths.trust / CRL_FILE)
+        if if_changed and current == self._reported:
+            return False
         self.ctx.ask(report, Ack)
+        self._reported = current
+        return True
 
     def update_krls_and_renew_ssh_certificate(self) -> None:
         """Repair the SSH revocation lists, renew the SSH certificate if due, and report changes."""

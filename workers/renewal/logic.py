@@ -26,9 +26,12 @@ HookEvent = Literal["issued", "renewed"]
 """The events that deploy a certificate. `RunHooks` covers other events too."""
 
 POLL_INTERVAL_MS_MAX = 5000
-"""Longest time between polls of the broker, each of which also repairs damaged files."""
+"""Longest time between iterations, each of which checks the node's files and services."""
 SPARE_POLL_INTERVAL_MS_MAX = 30_000
 """The same for a spare worker, which leaves those repairs to another one."""
+
+QUIET_AFTER_MS, QUIET_POLL_INTERVAL_MS = 60_000, 20_000
+"""This long after the last event, the iterations ask the broker for work only this often."""
 
 RETRY_DELAY_MS = 1000
 """Minimum delay after a failed renewal of this node's certificate."""

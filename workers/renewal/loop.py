@@ -15,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from broker import errors
+from broker.clock import boottime_ms
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
@@ -25,7 +26,13 @@ from broker.wire.events import CALockStateChanged, RoleChanged, WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.node import Membership
 from workers.renewal.certificate_monitor_lock import CertificateMonitorLock
-from workers.renewal.logic import POLL_INTERVAL_MS_MAX, RETRY_DELAY_MS, clamp_poll_interval_ms
+from workers.renewal.logic import (
+    POLL_INTERVAL_MS_MAX,
+    QUIET_AFTER_MS,
+    QUIET_POLL_INTERVAL_MS,
+    RETRY_DELAY_MS,
+    clamp_poll_interval_ms,
+)
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.membership import load_membership
 from workers.shared.peers.threaded_calls import WorkerShuttingDownError
@@ -36,6 +43,8 @@ if TYPE_CHECKING:
     from workers.renewal.job import LocalRenewalRunner
 
 NON_OWNER_DELAY_MS = 20
+EARLY_MS = 1000
+"""A poll that is due this soon happens now, which saves a wakeup."""
 COMPLETE_TRIES = 10
 COMPLETE_RETRY_MS = 2_000
 TRANSIENT_ERRORS = (
@@ -61,6 +70,7 @@ class RenewalLoop:
         self._check_every_ms = settings.renewal.check_every.ms
         self._build = build or _load_local_renewal_runner
         self._owner_lock = CertificateMonitorLock(paths.certificates)
+        self._polled_ms = self._work_due_ms = 0
         self._membership: Membership | None = None
         self._job: LocalRenewalRunner | None = None
         self._push_runner: PushRenewalRunner | None = None
@@ -78,14 +88,22 @@ class RenewalLoop:
             membership = self._reload_membership_file()
             if membership is None:
                 return IterationResult(state="waiting to join a mesh")
+            must_poll = self._is_poll_due(ctx)
             if self._job is not None or self._owner_lock.should_check_certificate(ctx):
-                self._get_local_renewal_runner(ctx, membership).repair_and_report_certificates(
-                    first=False
+                job = self._get_local_renewal_runner(ctx, membership)
+                must_poll |= job.repair_and_report_certificates(
+                    first=False, if_changed=not must_poll
                 )
             if not self._owner_lock.is_held:
                 # Let the lock owner take this node's own items first: it already has a connection.
                 ctx.wait(NON_OWNER_DELAY_MS)
-            next_in_ms = self._process_work_items(ctx, membership)
+            if must_poll:
+                self._work_due_ms = 0  # in case the poll fails
+                next_in_ms = self._process_work_items(ctx, membership)
+                self._polled_ms = boottime_ms()
+                self._work_due_ms = self._polled_ms + min(next_in_ms, self._check_every_ms)
+            else:
+                next_in_ms = self._work_due_ms - boottime_ms()
             if self._job is not None and self._owner_lock.try_acquire_or_keep_lock():
                 if ctx.settings.ssh.enabled:
                     self._job.update_krls_and_renew_ssh_certificate()
@@ -100,6 +118,15 @@ class RenewalLoop:
         is_spare = not self._owner_lock.try_acquire_or_keep_lock() and ctx.node().role != "member"
         return IterationResult(
             clamp_poll_interval_ms(next_in_ms, self._check_every_ms, is_spare=is_spare)
+        )
+
+    def _is_poll_due(self, ctx: WorkerContext) -> bool:
+        """Return whether to ask the broker for work. A quiet node skips most of these requests."""
+        now_ms = boottime_ms()
+        return (
+            not self._owner_lock.is_held
+            or now_ms - ctx.woken_ms < QUIET_AFTER_MS
+            or now_ms >= min(self._work_due_ms, self._polled_ms + QUIET_POLL_INTERVAL_MS) - EARLY_MS
         )
 
     def _reload_membership_file(self) -> Membership | None:

@@ -61,7 +61,9 @@ class ServiceCertManager:
         self._move_due_ms = 0
 
     def maintain(
-        self, issue: service_renewal.IssueCertificate, on_change: Callable[[], None] = lambda: None
+        self,
+        issue: service_renewal.IssueCertificate,
+        on_change: Callable[[], object] = lambda: None,
     ) -> int | None:
         """Do what is due for each service, and call `on_change` when a report has changed.
 

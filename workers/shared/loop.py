@@ -76,7 +76,11 @@ class Loop(Protocol):
 
 
 class WorkerContext:
-    """Context for each iteration of a worker loop: broker client, settings and heartbeats."""
+    """Context for each iteration of a worker loop: broker client, settings and heartbeats.
+
+    Attributes:
+        woken_ms: When the loop last ran because of an event, or because it or the broker started.
+    """
 
     def __init__(
         self,
@@ -91,6 +95,7 @@ class WorkerContext:
         self.settings = settings
         self.status = WorkerStatus()
         self.events = events
+        self.woken_ms = boottime_ms()
         self._stop = stop
         self._in_mesh_boot_id = ""
         self._extension_ms = 0
@@ -340,6 +345,7 @@ class LoopRunner:
         """Return whether this worker is registered, first waiting for the broker if it is down."""
         if not self._ctx.client.keep_registered():
             self._wait_until_registered_with_broker()
+            self._ctx.woken_ms = boottime_ms()
         return self._ctx.client.registered
 
     def _wait_until_next_iteration(self) -> None:
@@ -352,6 +358,7 @@ class LoopRunner:
                 wait_ms = min(wait_ms, BROKER_CHECK_MS)
             readable = self._ctx.wait(wait_ms, self._events.socket)
             if (readable and self._drain_events()) or self._has_broker_restarted():
+                self._ctx.woken_ms = boottime_ms()
                 self._schedule_next_iteration(0)
 
     def _has_broker_restarted(self) -> bool:

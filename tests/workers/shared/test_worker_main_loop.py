@@ -383,7 +383,10 @@ def test_sigterm_interrupts_context_wait(
 def test_idle_worker_registers_again_and_iterates_after_broker_restart(
     paths: Paths, run_with_script: RunWithScript
 ) -> None:
-    loop = FakeWorkerLoop(lambda _: IterationResult(next_in_ms=60_000), period_ms=1)
+    woken_ms = []
+    loop = FakeWorkerLoop(
+        lambda ctx: woken_ms.append(ctx.woken_ms) or IterationResult(next_in_ms=60_000), period_ms=1
+    )
     stub = StubBroker(paths, beat_every_ms=60_000)
 
     def restart_broker_and_await_worker() -> None:
@@ -396,6 +399,7 @@ def test_idle_worker_registers_again_and_iterates_after_broker_restart(
 
     with stub:
         run_with_script(loop, restart_broker_and_await_worker)
+    assert woken_ms[0] <= loop.iterations[0] < woken_ms[1]
 
 
 @pytest.mark.long
