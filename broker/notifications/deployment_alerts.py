@@ -95,7 +95,10 @@ def _evaluate(
     state = judge_report(report) if entry.state in {"expired", "revoked"} else entry.state
     if state == "failed":
         events.append("renewal.failed" if entry.step == "issue" else "hook.failed")
-    is_down = now - row.down_since.get(entry.name, now) >= DOWN_DELAY_S
+    presence = node.presence.get(member_id)
+    # A timer member cannot report that the service is back before its next run.
+    delay_s = DOWN_DELAY_S + (presence.timer_s if presence else 0)
+    is_down = now - row.down_since.get(entry.name, now) >= delay_s
     if state == "stale" or entry.state == "revoked" or is_down:
         events.append("served.mismatch")
     has_failed = entry.step and entry.state != "revoked"

@@ -203,6 +203,17 @@ def test_service_that_stays_down_raises_an_alert(mesh: InProcessMesh) -> None:
     assert list_notified_events(atlas)[-1] == ("renewal.recovered", "nas")
 
 
+def test_down_service_of_a_timer_member_raises_no_alert_before_its_next_run(
+    mesh: InProcessMesh,
+) -> None:
+    atlas, mesh.timers["nas"] = mesh["atlas"], HOUR_S
+    report(mesh, replace(issue(mesh), state="installed", step="probe", detail="the port is closed"))
+    advance_clock_and_check_alerts(mesh, HOUR_S * 1000)
+    assert list_notified_events(atlas) == []
+    advance_clock_and_check_alerts(mesh, DOWN_DELAY_S * 1000)
+    assert list_notified_events(atlas) == [("served.mismatch", "nas")]
+
+
 def test_revoked_certificate_shows_in_every_view_until_it_is_replaced(mesh: InProcessMesh) -> None:
     atlas, nas, deployed = mesh["atlas"], mesh["nas"], issue(mesh)
     report(mesh, deployed)
