@@ -17,7 +17,7 @@ from bench.process_usage import (
 from bench.report import BenchmarkResult, summarize_samples
 
 SERVICES = 10
-WARM_UP_S, SAMPLE_S, SAMPLES = 80.0, 80.0, 3
+WARM_UP_S, SAMPLE_S, SAMPLES = 80.0, 80.0, 5
 
 
 def measure_idle_cost_of_deployments() -> list[BenchmarkResult]:
@@ -59,7 +59,7 @@ def measure_idle_cost_of_deployments() -> list[BenchmarkResult]:
             ("cpu_vs_baseline", [used[0] / used[2] for used in used_s], "ratio", 1, old_note),
             ("pss_ratio", [pss_mb[0] / pss_mb[1]], "ratio", None, note),
             ("pss_vs_baseline", [pss_mb[0] / pss_mb[2]], "ratio", 1, old_note),
-            ("written_mb", [written_mb], "MB", None, "by that member in four minutes"),
+            ("written_mb", [written_mb], "MB", None, "by that member in 400 s"),
         )
     ]
 

@@ -9,6 +9,7 @@ from supervisor.supervisord import Supervisor
 
 from broker.runtime.paths import Paths
 from broker.wire.watchdog import KEY_HOLDER_GROUPS
+from workers.shared.supervisord.idle import IdlePoller
 
 
 def list_unneeded(paths: Paths) -> tuple[str, ...]:
@@ -18,7 +19,7 @@ def list_unneeded(paths: Paths) -> tuple[str, ...]:
 
 
 class SelectiveSupervisor(Supervisor):  # type: ignore[misc]  # supervisor has no types
-    """Stock supervisord, except that the groups in `skipped` are not added when it starts."""
+    """A supervisord that starts without the groups in `skipped`, and sleeps while it is idle."""
 
     def __init__(self, skipped: tuple[str, ...], options: Any) -> None:
         super().__init__(options)
@@ -29,4 +30,5 @@ class SelectiveSupervisor(Supervisor):  # type: ignore[misc]  # supervisor has n
 
     def runforever(self) -> None:
         self._skipped = ()
+        self.options.poller = IdlePoller(self)
         super().runforever()
