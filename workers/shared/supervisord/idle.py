@@ -13,7 +13,7 @@ from supervisor.states import ProcessStates, SupervisorStates
 
 SLEEP_S = 30
 EMPTY_POLLS_MIN = 2
-"""Supervisord acts on a request or a state change in the following iterations, so let those pass first."""
+"""Supervisord acts on a request or a state change in the next iterations, so those pass first."""
 
 Ready = tuple[list[int], list[int]]
 
