@@ -47,8 +47,10 @@ def update_probe_history(
             before = histories.get(probe.host) or ProbeHistory(now_ms)
             is_blocked = probe.unreached and not _has_host_gone_silent(failover, probe.host, now_ms)
             excused_ms = before.excused_ms if is_blocked else now_ms
+            is_absent = probe.unreached and not (is_blocked and probe.host in failover.role_reports)
+            absent_ms = now_ms if is_absent else before.absent_ms
             histories[probe.host] = ProbeHistory(
-                before.since_ms, excused_ms, probe.unreached, probe.unreached_here
+                before.since_ms, excused_ms, probe.unreached, probe.unreached_here, absent_ms
             )
 
 
@@ -201,12 +203,17 @@ def find_unreachable_standbys(failover: FailoverState, now_ms: Millis) -> dict[s
     reasons: dict[str, str] = {}
     if election is None:
         return reasons
+    settle_ms = grace_ms + _get_member_heartbeat_timeout_ms(failover)
     for host, history in failover.probe_history.items():
         reason = explain_unreachable_standby(failover, host, now_ms)
         last_contact_ms = election.contacts.get_last_contact_time_ms(host) or history.since_ms
         # Probe failures just after a start may be transient. The member check has already waited.
         is_persistent = last_contact_ms - (history.excused_ms or history.since_ms) >= grace_ms
-        if reason and (is_persistent or not history.error):
+        # After an absence, both kinds of evidence date from the time when it was away.
+        is_just_back = (
+            history.absent_ms is not None and last_contact_ms - history.absent_ms < settle_ms
+        )
+        if reason and not is_just_back and (is_persistent or not history.error):
             reasons[host] = reason
     return reasons
 

@@ -125,12 +125,14 @@ class ProbeHistory(msgspec.Struct, frozen=True):
         excused_ms: When it last answered, or was last out of contact altogether.
         error: Why the latest probe failed, or "".
         inbound_error: Why that key holder cannot reach this node, according to its reply.
+        absent_ms: When a probe last failed while it was not contacting this node either.
     """
 
     since_ms: Millis
     excused_ms: Millis | None = None
     error: str = ""
     inbound_error: str = ""
+    absent_ms: Millis | None = None
 
 
 class InboundMemberHeartbeats(msgspec.Struct):

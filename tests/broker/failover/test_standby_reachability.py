@@ -5,7 +5,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from broker.clock import boottime_ms
 from broker.errors import ConflictError
+from broker.failover.reachability import find_unreachable_standbys
 from broker.wire.failover import (
     ListStandbys,
     StandbyListEntry,
@@ -135,6 +137,32 @@ def test_returning_standby_is_not_reported_unreachable_before_next_probe(home: P
         mesh.run(DETECTION_MS)
         assert get_standby_list_entry(mesh["atlas"]).state == "ready"
         assert ("standby.unreachable", "birch") not in list_notified_events(mesh["atlas"])
+
+
+@pytest.mark.parametrize("first_contact", ["own probe after a restart", "reply to a probe"])
+def test_returning_standby_raises_no_alert_before_others_notice_its_return(
+    home: Path, first_contact: str
+) -> None:
+    with mesh_with_notifications(home, "birch", "cedar") as mesh:
+        atlas, birch = mesh["atlas"], mesh["birch"]
+        mesh.nominate_standby("birch")
+        mesh.run(DETECTION_MS)
+        birch.down = first_contact == "own probe after a restart"
+        if birch.down:
+            atlas.restart()
+        else:
+            mesh.partition("birch", "atlas")
+            mesh.partition("birch", "cedar")
+        mesh.run(5 * DETECTION_MS)
+        prober = birch if birch.down else atlas
+        birch.down = False
+        mesh.cuts.clear()
+        mesh.probe(prober)
+        reasons = find_unreachable_standbys(atlas.broker.subsystems.failover, boottime_ms())
+        assert reasons == {}
+        mesh.run(DETECTION_MS)
+        assert get_standby_list_entry(atlas).state == "ready"
+        assert ("standby.unreachable", "birch") not in list_notified_events(atlas)
 
 
 def test_reachability_of_standby_on_older_release_depends_only_on_the_primarys_probe(
