@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.node import timer
 from broker.cli.node.privileges import run_as_root_if_started_as_root
@@ -153,13 +154,30 @@ def _allow_unit_to_write_live_dir(ctx: CLIContext) -> None:
     (unit, drop_in), api = found, ctx.create_api_client()
     if ctx.is_interactive and restart_would_lock_ca(api) and not ask_yes_no(ctx, LOCK_CONFIRMATION):
         raise ConflictError("canceled; nothing was changed")
+    was_primary = api.call(GetNode()).role == "primary"
     with as_root(ctx):
         _write_or_delete_config_file(drop_in, SANDBOX_DROP_IN)
         run_system_command(("systemctl", "daemon-reload"))
         if not ctx.paths.timer.exists():
             ctx.screen.print_note(f"restarting {unit}, so that it may write to {openssh.LIVE_DIR}")
             run_system_command(("systemctl", "try-restart", unit))
-    poll_until_result_or_timeout(lambda: api.call(GetNode()), NODE_TIMEOUT_MS)
+    wait_until_restarted(api, was_primary=was_primary)
+
+
+def wait_until_restarted(api: APIClient, *, was_primary: bool) -> None:
+    """Wait until the node answers and, if it was the primary, until the mesh has one again.
+
+    A standby that misses the handover takes over only after the grace period, and no host
+    certificate can be issued until then. After a timeout, the next step reports what is wrong.
+    """
+
+    def is_ready() -> bool | None:
+        node = api.call(GetNode())
+        has_primary = node.mesh is not None and node.mesh.primary is not None
+        is_settled = has_primary and node.phase in {"serving", "caretaking", "following"}
+        return not was_primary or is_settled or None
+
+    poll_until_result_or_timeout(is_ready, NODE_TIMEOUT_MS)
 
 
 def _save_ssh_setup(ctx: CLIContext, setup: SSHSetup) -> SSHSetup:
