@@ -123,7 +123,7 @@ def test_passphrase_prompt_does_not_echo(console: FakeConsole, member_home: Path
     status, shown = run_cli_on_pseudo_terminal(words, b"six words of mine\n")
     assert status == Exit.OK
     assert b"six words" not in shown
-    assert b"six words of mine" in console.asked[-1].body
+    assert b"six words of mine" in console.asked[0].body
 
 
 def test_member_revoke_prompt_defaults_to_no(console: FakeConsole, member_home: Paths) -> None:

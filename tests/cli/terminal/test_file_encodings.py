@@ -30,7 +30,7 @@ def test_passphrase_file_is_decoded_regardless_of_bom_and_line_endings(
     file = tmp_path / "secret"
     file.write_bytes(raw)
     assert certmesh("ca", "unlock", "--passphrase-file", str(file)).status == Exit.OK
-    assert json.loads(console.asked[-1].body) == {"passphrase": PASSPHRASE}
+    assert json.loads(console.asked[0].body) == {"passphrase": PASSPHRASE}
 
 
 def test_passphrase_file_in_legacy_code_page_is_rejected(
