@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
+import msgspec
 import pytest
 import zmq
 
@@ -77,7 +78,10 @@ class BrokerConnection:
         """Send a sample request and return its authorization error code, or "" if allowed."""
         if kind is RegisterWorker and self._service is not None:
             return ""  # registration already succeeded
-        reply = self._send_request(make_sample_message(kind))
+        request = make_sample_message(kind)
+        if kind is WorkerHeartbeat:
+            request = msgspec.structs.replace(request, quiet=False)
+        reply = self._send_request(request)
         if isinstance(reply, ErrorReply):
             return reply.code if reply.code in DENIED_CODES else ""
         if kind is Goodbye and self._service is not None:
