@@ -12,6 +12,7 @@ from broker.runtime.exit_codes import Exit
 from tests.support.faults.shim.preload_libraries import ClockShim, needs_compiler
 from tests.support.mesh.fake_hosts import FakeHosts, create_fake_hosts
 from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
 
 pytestmark = [pytest.mark.long, pytest.mark.mesh, pytest.mark.timeout(300), needs_compiler]
 
@@ -19,7 +20,7 @@ pytestmark = [pytest.mark.long, pytest.mark.mesh, pytest.mark.timeout(300), need
 @pytest.fixture
 def primary_and_stopped_member() -> Iterator[FakeHosts]:
     """A running primary and a member `pi` that has joined but is not started."""
-    with create_fake_hosts(("atlas", "pi"), 18_842) as machines:
+    with create_fake_hosts(("atlas", "pi"), reserve_ports()) as machines:
         for line in ("certmesh init home --profile just-me", "certmesh up"):
             assert machines.run_on("atlas", line).returncode == Exit.OK
         invite = machines.run_on("atlas", "certmesh invite create pi").stdout

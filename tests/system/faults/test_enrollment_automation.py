@@ -9,6 +9,7 @@ import pytest
 from broker.cli.commands.node.join import ALREADY_MEMBER
 from broker.runtime.exit_codes import Exit
 from tests.support.mesh.fake_hosts import ROOT, FakeHosts, create_fake_hosts
+from tests.support.ports import reserve_ports
 
 PAGE = ROOT / "docs" / "hosts.md"
 LOOP_HOSTS = ("nas", "pi")
@@ -39,7 +40,7 @@ pytestmark = [pytest.mark.long, pytest.mark.mesh, pytest.mark.timeout(400)]
 @pytest.fixture(scope="module")
 def unenrolled_hosts() -> Iterator[FakeHosts]:
     """Provide three machines that are not yet in a mesh."""
-    with create_fake_hosts(("atlas", "nas", "pi"), 18_642) as hosts:
+    with create_fake_hosts(("atlas", "nas", "pi"), reserve_ports()) as hosts:
         (hosts.directory / "secret").write_text("six words that nobody has to remember")
         yield hosts
 

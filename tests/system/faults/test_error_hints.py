@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from tests.support.mesh.fake_hosts import CommandResult, FakeHosts, create_fake_hosts
+from tests.support.ports import reserve_ports
 from tests.support.suggested_commands import commands_in_output_line
 
 pytestmark = [pytest.mark.mesh, pytest.mark.timeout(300)]
@@ -50,7 +51,7 @@ FAILING_COMMANDS = (
 @pytest.fixture(scope="module")
 def three_node_mesh() -> Iterator[FakeHosts]:
     """A three-node mesh whose passphrase is in `~/secret`."""
-    with create_fake_hosts(("atlas", "nas", "pi"), 18_742) as machines:
+    with create_fake_hosts(("atlas", "nas", "pi"), reserve_ports()) as machines:
         (machines.directory / "secret").write_text(SECRET)
         lines = ["certmesh init home --profile just-me --passphrase-file ~/secret", "certmesh up"]
         for line in lines:
