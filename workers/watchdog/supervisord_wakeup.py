@@ -66,8 +66,10 @@ class SupervisorWakeupThread:
                 pause_s = TICK_S
                 with contextlib.suppress(OSError):
                     os.write(self._descriptor, b".")
+            began_ms = boottime_ms()
             if self._woken.wait(pause_s):
                 self._woken.clear()
-            self._waited_s += pause_s
+            # A wakeup or a change of the wall clock shortens the wait, and a suspend lengthens it.
+            self._waited_s += min(pause_s, (boottime_ms() - began_ms) / 1000)
             if self._waited_s >= HUNG_S:
                 os._exit(Exit.FAILED)

@@ -3,6 +3,7 @@
 import os
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -152,6 +153,22 @@ def test_ticker_does_not_treat_a_system_suspend_as_a_hang(monkeypatch: pytest.Mo
     assert (len(ticks), exit_codes) == (4, [])
     os.close(reader)
     os.close(writer)
+
+
+def test_ticker_does_not_treat_waits_that_end_early_as_a_hang(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Some builds of Python time their waits by the wall clock, so setting it cuts them short."""
+    exit_codes: list[int] = []
+    monkeypatch.setattr(os, "_exit", exit_codes.append)
+    with install_fake_clock(), Path(os.devnull).open("wb") as output:
+        found = SupervisorWakeupThread(output.fileno())
+        found._woken = woken = mock.Mock(**{"wait.return_value": False})
+        found.start()
+        enough = 2 * supervisord_wakeup.HUNG_S / supervisord_wakeup.TICK_S
+        eventually(lambda: woken.wait.call_count > enough, within_s=30)
+        found.stop()
+    assert not exit_codes
 
 
 def test_ticker_exits_the_process_if_the_main_loop_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
