@@ -1,5 +1,6 @@
 """Polling helpers for tests that wait for a condition."""
 
+import socket
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -51,6 +52,12 @@ def assert_stays_true(probe: Callable[[], object], for_s: float) -> None:
         value = probe()
         assert value, f"no longer true: {value!r}"
         never.wait(POLL_S)
+
+
+def accepts_connections(path: Path) -> bool:
+    """Return whether a server listens on the Unix socket `path`, whose file appears earlier."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(str(path)) == 0
 
 
 def list_child_pids() -> set[int]:

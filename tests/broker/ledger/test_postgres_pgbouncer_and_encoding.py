@@ -12,7 +12,7 @@ from broker.errors import ConflictError, StorageError
 from broker.ledger.postgres.dsn import translate_connection_error
 from tests.support.ledger.fact_builders import member_joined, mesh_created
 from tests.support.ledger.ledger_helpers import open_postgres_ledger, write
-from tests.support.polling import eventually
+from tests.support.polling import accepts_connections, eventually
 from tests.support.postgres_cluster import PostgresCluster
 from tests.support.services.third_party_programs import (
     find_program_or_skip_test,
@@ -44,7 +44,7 @@ def run_temporary_pgbouncer(cluster: PostgresCluster, mode: str) -> Iterator[str
     line = [program, "-q", *user_option, str(pool / "ini")]
     with subprocess.Popen(line, env=make_env_with_library_paths()) as running:
         try:
-            eventually((pool / ".s.PGSQL.6432").exists, within_s=10)
+            eventually(lambda: accepts_connections(pool / ".s.PGSQL.6432"), within_s=30)
             yield f"{cluster.address()}/pool&port=6432"
         finally:
             running.terminate()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.polling import eventually
+from tests.support.polling import accepts_connections, eventually
 from tests.support.services.third_party_programs import DOWNLOAD_DIR, find_program_or_skip_test
 
 HERE = Path(__file__).parent
@@ -130,5 +130,5 @@ def open_laptop(home: Path, start: Start = start_here, **environment: str) -> It
     home.mkdir()
     laptop = Laptop(home, start, environment)
     with start(find_program_or_skip_test("ssh-agent"), "-D", "-a", str(home / "agent")):
-        eventually((home / "agent").exists, within_s=TIMEOUT_S)
+        eventually(lambda: accepts_connections(home / "agent"), within_s=TIMEOUT_S)
         yield laptop

@@ -11,7 +11,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from tests.support.polling import eventually
+from tests.support.polling import accepts_connections, eventually
 from tests.system.container.podman import CONTRIB, IMAGE, run
 
 COMPOSE = os.environ.get("TEST_COMPOSE", "")
@@ -53,7 +53,7 @@ class ComposeHost:
         process = lab.enter_context(subprocess.Popen([*self._enter, *service]))
         lab.callback(process.terminate)
         lab.callback(self._remove_projects)
-        eventually(socket.exists, within_s=60)
+        eventually(lambda: accepts_connections(socket), within_s=60)
 
     def shell(self, script, *, cwd=None, check=True):
         """Run `script` on this host, by default in the directory of the Compose files."""

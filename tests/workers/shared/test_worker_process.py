@@ -15,7 +15,7 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 from broker.wire.watchdog import ReportProcesses
-from tests.support.polling import eventually
+from tests.support.polling import accepts_connections, eventually
 from tests.support.stub_broker import StubBroker
 
 ROOT = Path(__file__).parents[3]
@@ -109,7 +109,7 @@ def test_watchdog_with_once_flag_reports_processes_or_fails_without_supervisord(
     try:
         with StubBroker(paths) as broker:
             if state == "present":
-                eventually(paths.supervisor_socket.exists, within_s=20)
+                eventually(lambda: accepts_connections(paths.supervisor_socket), within_s=20)
             watchdog = subprocess.run(
                 [sys.executable, "-m", "workers.watchdog", str(paths.settings), "--once"],
                 cwd=ROOT,
