@@ -23,6 +23,9 @@ from broker.wire.notifications import NoticeEvent
 LOST: NoticeEvent = "redundancy.lost"
 RESTORED: NoticeEvent = "redundancy.restored"
 SUBJECT = "redundancy"
+UNREACHABLE_WAIT_GRACES = 4
+"""How many grace periods to wait for `standby.unreachable`, which says more. A standby that keeps
+dropping out never raises it."""
 
 
 def update_redundancy_alert(
@@ -40,6 +43,9 @@ def update_redundancy_alert(
     standbys = [holder for holder in holders if holder.role == "standby"]
     ready = next((standby for standby in standbys if standby.state == "ready"), None)
     stored = {row.event: row for row in notifications.ledger.list_alerts_by_subject_ids([SUBJECT])}
+    probes = notifications.failover.probe_history
+    if ready is not None and ready.host in probes and probes[ready.host].error:
+        return  # its last probe failed, so it may yet turn out to be unreachable
     if ready is not None or not standbys:
         cursor.no_standby_since_ms = None
         # Right after a restart, an unreachable standby still looks ready.
@@ -49,9 +55,20 @@ def update_redundancy_alert(
         return
     if cursor.no_standby_since_ms is None or cursor.no_standby_since_ms < cursor.awake_ms:
         cursor.no_standby_since_ms = now_ms
-    has_lasted = now_ms - cursor.no_standby_since_ms >= notifications.settings.failover.grace.ms
-    if has_lasted and LOST not in stored:
-        _raise_redundancy_alert(notifications, batch, standbys, stored.get(RESTORED), now)
+    if LOST in stored:
+        return
+    wait_ms, is_reported = notifications.settings.failover.grace.ms, False
+    if outbox.is_event_enabled(notifications, "standby.unreachable") and all(
+        standby.state == reachability.UNREACHABLE for standby in standbys
+    ):
+        reported = reachability.find_unreachable_standbys(notifications.failover, now_ms)
+        is_reported = all(standby.host in reported for standby in standbys)
+        wait_ms *= 1 if is_reported else UNREACHABLE_WAIT_GRACES
+    if now_ms - cursor.no_standby_since_ms >= wait_ms:
+        unsent = stored.get(RESTORED)
+        _raise_redundancy_alert(
+            notifications, batch, standbys, unsent, now, is_reported=is_reported
+        )
 
 
 def _raise_redundancy_alert(
@@ -60,14 +77,13 @@ def _raise_redundancy_alert(
     standbys: Sequence[StandbyListEntry],
     unsent_recovery: AlertRow | None,
     now: UnixSeconds,
+    *,
+    is_reported: bool,
 ) -> None:
     """Store the alert that no standby can take over, marked as sent if the operator knows."""
     if unsent_recovery is not None:
         batch.run_unreplicated_ledger_write(partial(Ledger.delete_alert, alert=unsent_recovery))
-    is_known = unsent_recovery is not None or (
-        outbox.is_event_enabled(notifications, "standby.unreachable")
-        and all(standby.state == reachability.UNREACHABLE for standby in standbys)
-    )
+    is_known = is_reported or unsent_recovery is not None
     reasons = "; ".join(f"{line.host} is {format_standby_state(line)}" for line in standbys)
     detail = sanitize_line(reasons, DETAIL_LENGTH_MAX)
     row = AlertRow(LOST, SUBJECT, notifications.node.host, now, 0, "", detail, told=is_known)

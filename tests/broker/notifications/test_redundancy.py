@@ -70,6 +70,28 @@ def test_standby_outage_and_recovery_each_send_one_notification(redundant: InPro
 
 
 @pytest.mark.long
+def test_blocked_standby_that_keeps_dropping_out_raises_an_alert(redundant: InProcessMesh) -> None:
+    """It is never back for long enough to raise `standby.unreachable`."""
+    redundant.block_inbound_connections("birch")
+    for _ in range(5):
+        redundant["birch"].down = True
+        redundant.run(5_000)
+        redundant["birch"].down = False
+        redundant.run(7_000)
+    assert [event for event, _ in list_notified_events(redundant["atlas"])] == ["redundancy.lost"]
+
+
+@pytest.mark.long
+def test_blocked_standby_raises_one_alert(redundant: InProcessMesh) -> None:
+    redundant.block_inbound_connections("birch")
+    redundant.run(2 * DETECTION_MS)
+    assert list_notified_events(redundant["atlas"]) == [("standby.unreachable", "birch")]
+    redundant.blocked_inbound.clear()
+    redundant.run(2 * DETECTION_MS)
+    assert list_notified_events(redundant["atlas"])[1:] == [("redundancy.restored", "birch")]
+
+
+@pytest.mark.long
 def test_failover_notification_warns_that_no_standby_remains(redundant: InProcessMesh) -> None:
     stop_primary_and_await_failover(redundant)
     redundant.run(DETECTION_MS)
