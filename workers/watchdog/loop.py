@@ -162,11 +162,13 @@ class Watchdog:
         )
 
     def _get_next_process_check_time_ms(self, now_ms: Millis) -> int:
-        checked_ms, every_ms = self.state.checked_ms, self._client.beat_every_ms
         if self._needs_frequent_checks(now_ms):
-            return checked_ms + min(CHECK_INTERVAL_MS, every_ms)
-        every_ms = min(logic.IDLE_INTERVAL_MS_MAX, every_ms)
-        return align_deadline_ms(checked_ms + every_ms, every_ms)
+            return self.state.checked_ms + min(CHECK_INTERVAL_MS, self._client.beat_every_ms)
+        return self._get_idle_check_time_ms()
+
+    def _get_idle_check_time_ms(self) -> int:
+        every_ms = min(logic.IDLE_INTERVAL_MS_MAX, self._client.beat_every_ms)
+        return align_deadline_ms(self.state.checked_ms + every_ms, every_ms)
 
     def handle_supervisord_shutdown(self, now_ms: Millis) -> None:
         """Handle supervisord's shutdown by asking the broker to hand over to a standby."""
@@ -389,7 +391,8 @@ class Watchdog:
             within_ms=MAX_SILENCE_MS,
             last_success_at=wall_clock_s(),
             last_error=state.table_error[:1024],
-            next_run_ms=max(0, self._get_next_process_check_time_ms(now_ms) - now_ms),
+            # An earlier check is canceled if the broker answers the report that was just sent.
+            next_run_ms=max(0, self._get_idle_check_time_ms() - now_ms),
         )
         state.is_heartbeat_due = not self._client.beat(beat)
 

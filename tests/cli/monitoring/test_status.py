@@ -406,6 +406,28 @@ def test_ps_shows_worker_state_restarts_and_last_error(
     assert (worker["next_run_s"], worker["silent_s"]) == (90.5, 1.5)
 
 
+@pytest.mark.parametrize(("liveness", "next_run"), [("ready", "now"), ("suspect", "late 3 s")])
+def test_ps_calls_a_worker_late_only_after_a_missed_heartbeat(
+    console: FakeConsole, certmesh: Certmesh, liveness: str, next_run: str
+) -> None:
+    polling = WorkerView(
+        instance="roster-sync",
+        service="roster-sync",
+        pid=4242,
+        liveness=liveness,
+        supervisor="RUNNING",
+        restarts=0,
+        state="",
+        last_success_at=None,
+        last_error="",
+        next_run_ms=0,
+        silent_ms=3000,
+    )
+    view = WorkersView(workers=(polling,), broker_pid=17, broker_uptime_ms=7_200_000)
+    console.answer("GET", "/v1/workers", view)
+    assert certmesh("ps").out.rstrip().endswith(next_run)
+
+
 def test_status_reports_expired_member_certificate(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:

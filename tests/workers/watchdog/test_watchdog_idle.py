@@ -101,6 +101,23 @@ def test_idle_watchdog_reports_cached_process_states_until_a_supervisord_event(
         assert count_reports_and_table_reads(5000) == (5, 5)
 
 
+def test_idle_watchdog_announces_the_time_of_its_next_check(paths: Paths) -> None:
+    supervisor, client = mock.Mock(), mock.Mock(beat_every_ms=5000, heard_ms=None)
+    supervisor.list_processes.return_value = (ProcessInfo("broker", "broker", 7, "RUNNING", 0),)
+    client.collect.return_value = []
+    with install_fake_clock() as clock:
+        watchdog = Watchdog(client, supervisor, paths, 15_000)
+        watchdog.run_iteration(boottime_ms(), hinted=False)
+        client.heard_ms = boottime_ms()  # the reply arrives after the heartbeat was sent
+        for _ in range(3):
+            wait_ms = watchdog.get_poll_timeout_ms(boottime_ms())
+            assert client.beat.call_args.args[0].next_run_ms == wait_ms
+            clock.advance(wait_ms)
+            watchdog.run_iteration(boottime_ms(), hinted=False)
+            client.heard_ms = boottime_ms()
+        assert wait_ms == 5000
+
+
 def test_workers_get_time_to_wake_up_after_a_system_suspend(paths: Paths) -> None:
     supervisor, client = mock.Mock(), mock.Mock(beat_every_ms=5000)
     supervisor.list_processes.return_value = (ProcessInfo("gateway", "gateway", 7, "RUNNING", 0),)

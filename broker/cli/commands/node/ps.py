@@ -137,11 +137,10 @@ def _format_next_run(worker: WorkerView) -> str:
     if worker.next_run_ms is None:
         return "-"
     left_ms = worker.next_run_ms - worker.silent_ms
-    return (
-        f"late {format_duration(-left_ms / 1000)}"
-        if left_ms <= -LATE_THRESHOLD_MS
-        else format_duration(max(0, left_ms) / 1000)
-    )
+    if left_ms > -LATE_THRESHOLD_MS:
+        return format_duration(max(0, left_ms) / 1000)
+    # A worker that meets its heartbeat deadline is in a long iteration, such as a long poll.
+    return "now" if worker.liveness == "ready" else f"late {format_duration(-left_ms / 1000)}"
 
 
 def _describe_last_exit(worker: WorkerView | SupervisedProcessEntry, now: int) -> str:
