@@ -25,8 +25,9 @@ def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
     """Restart the node, or some of its programs.
 
     Programs restart one at a time, so a primary does not hand over to its standby as it does with
-    `certmesh down`. After an upgrade, the whole node stops and starts. A stopped node is started.
-    Nothing is stopped if the settings are invalid.
+    `certmesh down`. After an upgrade or a change of `pool.share_memory`, the whole node stops and
+    starts, so a standby does take over. A stopped node is started. Nothing is stopped if the
+    settings are invalid.
     """
     started_ms = boottime_ms()
     if ctx.paths.timer.exists():
