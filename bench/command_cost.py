@@ -19,7 +19,7 @@ COMMAND = ("-P", "-c", "from broker.cli.__main__ import main; main()")
 def measure_command_cost() -> list[BenchmarkResult]:
     """Measure tab completion against `--help`, and a long `status` against an earlier release."""
     results = []
-    for name, line in (("command", "st"), ("subcommand", "cert l")):
+    for name, line in (("command", "st"), ("subcommand", "cert l"), ("option", "cert add web --f")):
         request = {
             "_CERTMESH_COMPLETE": "bash_complete",
             "COMP_WORDS": f"certmesh {line}",

@@ -1,8 +1,9 @@
 """Complete command and option names from a table, without importing click or any command.
 
-Each line of the table has the words before the cursor, one completion and its summary, separated
-by tabs. `python -m contrib.generate.documents` generates it, and a test checks that the results are
-click's. Click completes everything else, such as the values of options.
+Each line of the table has four fields, separated by tabs: the words that select a command, one
+completion, its summary, and all names of an option that can be given only once.
+`python -m contrib.generate.documents` generates it, and a test checks that the results are click's.
+Click completes everything else, such as the values of options.
 """
 
 import contextlib
@@ -47,12 +48,31 @@ def complete_from_table(instruction: str, line: str, cursor: str) -> str:
         before, started = words[1 : int(cursor)], "".join(words[int(cursor) :][:1])
     else:
         return ""
-    prefix = f"{' '.join(before)}\t{started}"
-    with open(TABLE, encoding="utf-8") as table:  # noqa: PTH123 (pathlib takes 4 ms)
-        rows = [row.rstrip("\n").split("\t") for row in table if row.startswith(prefix)]
     no_summary = "_" if instruction == "zsh_complete" else ""
     return "\n".join(
         _FORMATS[instruction].format(name=name, summary=summary or no_summary).rstrip("\t")
-        for _, name, summary in rows
-        if started or not name.startswith("-")
+        for name, summary in _find_completions(before, started)
     )
+
+
+def _find_completions(before: list[str], started: str) -> list[tuple[str, str]]:
+    """Return the names that can follow the words `before`, with their summaries."""
+    first = "".join(before[:1]) or "\t"
+    with open(TABLE, encoding="utf-8") as table:  # noqa: PTH123 (pathlib takes 4 ms)
+        rows = [row.rstrip("\n").split("\t") for row in table if row.startswith(first)]
+    groups = {"", *(command for command, name, *_ in rows if not name.startswith("-"))}
+    depth = 0
+    while depth < len(before) and " ".join(before[:depth]) in groups:
+        depth += 1
+    selected = " ".join(before[:depth])
+    given = {word.partition("=")[0] for word in before[depth:]}
+    if "--" in given:
+        return []
+    return [
+        (name, summary)
+        for command, name, summary, spellings in rows
+        if command == selected
+        and name.startswith(started)
+        and (started or not name.startswith("-"))
+        and given.isdisjoint(spellings.split())
+    ]

@@ -35,9 +35,21 @@ def render_completion_table() -> str:
     completer = BashComplete(root, {}, "certmesh", COMPLETE_ENV_VAR)
     rows = []
     for words, command in walk_commands():
+        spellings = _list_spellings_of_single_options(command)
         for started in ("", "-") if isinstance(command, click.Group) else ("-",):
             help_names = iter(HELP_NAMES)  # click takes these two from a set, in random order
             for item in completer.get_completions(list(words), started):
                 name = next(help_names) if item.value in HELP_NAMES else item.value
-                rows.append(f"{' '.join(words)}\t{name}\t{item.help or ''}\n")
+                fields = (" ".join(words), name, item.help or "", spellings.get(name, ""))
+                rows.append("\t".join(fields) + "\n")
     return "".join(rows)
+
+
+def _list_spellings_of_single_options(command: click.Command) -> dict[str, str]:
+    """Map each name of an option that is not repeatable to all of that option's names."""
+    options = [
+        (*option.opts, *option.secondary_opts)
+        for option in command.params
+        if isinstance(option, click.Option) and not option.multiple
+    ]
+    return {name: " ".join(names) for names in (*options, HELP_NAMES) for name in names}

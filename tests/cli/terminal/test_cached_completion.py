@@ -31,7 +31,13 @@ def test_completion_table_is_current() -> None:
 
 @pytest.mark.parametrize("shell", SHELLS)
 @pytest.mark.parametrize(
-    "typed", ["", "st", "-", "--v", "cert ", "cert l", "cert renew --", "ca rollover ", "status -"]
+    "typed",
+    [
+        *("", "st", "-", "--v", "cert ", "cert l", "cert renew --", "ca rollover ", "status -"),
+        "cert add web --f",
+        "cert add web --name a.lan --to=/srv --no-crl-reload --",
+        "logs broker -f -",
+    ],
 )
 def test_table_completes_names_as_click_does(
     shell: str, typed: str, monkeypatch: pytest.MonkeyPatch
@@ -44,7 +50,11 @@ def test_table_completes_names_as_click_does(
 
 @pytest.mark.parametrize("shell", SHELLS)
 @pytest.mark.parametrize(
-    "typed", ["cert path ", "status --wait ", "--color=a", "--home dir st", "'cert' l", "nothing "]
+    "typed",
+    [
+        *("cert path ", "status --wait ", "--color=a", "--home dir st", "'cert' l", "nothing "),
+        *("cert add web ", "cert add web -- reload -", "cert nothing -", "--home dir status -"),
+    ],
 )
 def test_table_leaves_values_and_other_lines_to_click(
     shell: str, typed: str, monkeypatch: pytest.MonkeyPatch
