@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from broker.cli.api import client
 from broker.cli.root_command import root
 from broker.cli.service.unit import ROOT_VARIABLE
 from broker.runtime.paths import Paths
@@ -67,6 +68,13 @@ def console(member_home: Paths) -> Iterator[FakeConsole]:
     """A fake console listening on the node's API socket."""
     with running_fake_console(member_home.api_socket) as fake:
         yield fake
+
+
+@pytest.fixture
+def patient_api_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a short `--timeout`, which is meant to end a wait, from also limiting each response."""
+    connect = client.connect_unix_socket
+    monkeypatch.setattr(client, "connect_unix_socket", lambda path, _timeout_s: connect(path, 30))
 
 
 @pytest.fixture

@@ -122,6 +122,7 @@ def test_guest_invite_adds_a_probe(console: FakeConsole, certmesh: Certmesh) -> 
     assert get_last_body(console, f"{GUEST}/probes")["add"] == ["tcp://printer.home.arpa:443"]
 
 
+@pytest.mark.usefixtures("patient_api_client")
 def test_guest_probe_stops_waiting_at_the_timeout(console: FakeConsole, certmesh: Certmesh) -> None:
     view = replace(PRINTER_VIEW, probes=(GuestProbe("tcp://printer:443", "served", pending=True),))
     console.answer("GET", GUEST, view)
@@ -170,6 +171,7 @@ def test_cert_renew_waits_for_the_new_serial(console: FakeConsole, certmesh: Cer
 
 
 @pytest.mark.parametrize(("flag", "expected"), [("--crl-reload", True), ("--no-crl-reload", False)])
+@pytest.mark.usefixtures("patient_api_client")
 def test_cert_add_stores_and_requests_its_options(
     console: FakeConsole, paths: Paths, certmesh: Certmesh, flag: str, *, expected: bool
 ) -> None:

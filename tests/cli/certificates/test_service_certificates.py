@@ -27,6 +27,8 @@ from tests.support.workers.tls_server_test_ca import TLSServerTestCA
 HOST = "atlas"
 GRANT = "/v1/guests/wiki/grant"
 
+pytestmark = pytest.mark.usefixtures("patient_api_client")
+
 
 @pytest.fixture
 def console(paths: Paths) -> Iterator[FakeConsole]:

@@ -406,6 +406,7 @@ def make_certificate_view(serial: str = "4c11e0aa") -> CertificateView:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("patient_api_client")
 def test_cert_renew_times_out_if_serial_does_not_change(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:

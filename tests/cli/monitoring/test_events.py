@@ -145,6 +145,7 @@ def test_events_follow_reconnects_and_resumes_after_the_last_received_event(
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("patient_api_client")
 def test_events_follow_stops_at_timeout(console: FakeConsole, certmesh: Certmesh) -> None:
     console.answer(
         "GET", "/v1/audit?after=-1&limit=1", AuditView((make_audit_log_entry(4, "ca.locked"),), 4)

@@ -73,6 +73,7 @@ def test_notify_test_reports_error_per_target_and_exits_1(
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("patient_api_client")
 def test_notify_test_fails_if_no_delivery_is_attempted(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:

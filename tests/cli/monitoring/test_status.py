@@ -75,6 +75,7 @@ def test_status_output_for_mesh_with_standby(console: FakeConsole, certmesh: Cer
     assert result.status == Exit.OK
 
 
+@pytest.mark.usefixtures("patient_api_client")
 def test_revoked_former_primary_is_not_shown_as_primary(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
@@ -510,6 +511,7 @@ def test_status_wait_polls_until_state_is_reached(console: FakeConsole, certmesh
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("patient_api_client")
 def test_status_wait_timeout_exits_8(console: FakeConsole, certmesh: Certmesh) -> None:
     console.answer(*STATUS, status())
     console.answer(*STATUS_POLL, status())
@@ -542,6 +544,7 @@ def test_status_watch_prints_json_lines_until_interrupted(
     assert (seen, watching.returncode, err.split()) == ([0, 1], Exit.INTERRUPTED, [b"interrupted"])
 
 
+@pytest.mark.usefixtures("patient_api_client")
 def test_status_wait_healthy_times_out_while_a_standby_is_offline(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:

@@ -23,6 +23,7 @@ from tests.support.cli.cli_runner import COMMAND, Certmesh, run_cli_on_pseudo_te
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import authority, node
 from tests.support.polling import eventually
+from tests.support.workers.hook_helpers import is_process_running
 
 HEAVY_MODULES = (
     "msgspec",
@@ -177,17 +178,9 @@ def test_up_and_down_commands_wait_for_completion_and_are_idempotent(
     assert process is not None
     assert certmesh("--json", "up").body["started"] is False
     assert certmesh("--json", "down").body["stopped"] is True
-    assert has_process_exited(process.pid)
+    assert not is_process_running(process.pid)
     again = certmesh("down")
     assert (again.status, "was not running" in again.out) == (Exit.OK, True)
-
-
-def has_process_exited(pid: int) -> bool:
-    """Return whether the process has exited, whether or not it has been reaped."""
-    try:
-        return ") Z " in Path(f"/proc/{pid}/stat").read_text()
-    except FileNotFoundError:
-        return True
 
 
 @pytest.mark.faults
@@ -252,11 +245,13 @@ def test_up_command_reports_failed_program_with_its_last_output(
 
 
 @pytest.mark.faults
+@pytest.mark.usefixtures("patient_api_client")
 def test_up_command_timeout_names_unready_programs_and_log_file(
     node_with_stub_programs: Paths, console: FakeConsole, certmesh: Certmesh
 ) -> None:
+    assert certmesh("up").status == Exit.OK
     console.answers.clear()
-    result = certmesh("up", "--timeout", "3s")
+    result = certmesh("up", "--timeout", "300ms")
     assert result.status == Exit.FAILED
     assert "timed out waiting for broker and console" in result.err
     assert str(node_with_stub_programs.log / "broker.log") in result.err
@@ -264,13 +259,13 @@ def test_up_command_timeout_names_unready_programs_and_log_file(
 
 
 @pytest.mark.faults
+@pytest.mark.usefixtures("patient_api_client")
 def test_up_command_waits_for_mesh_port_to_accept_connections(
     node_with_stub_programs: Paths, console: FakeConsole, certmesh: Certmesh
 ) -> None:
     write_stub_supervisord_conf(
         node_with_stub_programs, PROGRAMS | {"gateway": PROGRAMS["console"]}
     )
-    console.answer("GET", "/v1/node", node())
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         port = listener.getsockname()[1]
@@ -278,7 +273,9 @@ def test_up_command_waits_for_mesh_port_to_accept_connections(
             'mesh = "127.0.0.1:0"', f'mesh = "127.0.0.1:{port}"'
         )
         node_with_stub_programs.settings.write_text(text)
-        result = certmesh("up", "--timeout", "3s")
+        assert certmesh("up").status == Exit.OK  # a node without a mesh needs no port
+        console.answer("GET", "/v1/node", node())
+        result = certmesh("up", "--timeout", "300ms")
         assert result.status == Exit.FAILED
         assert f"timed out waiting for the mesh port 127.0.0.1:{port}" in result.err
         listener.listen()

@@ -33,6 +33,7 @@ def test_command_retries_until_primary_is_elected(console: FakeConsole, certmesh
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("patient_api_client")
 def test_waiting_for_primary_stops_at_timeout(console: FakeConsole, certmesh: Certmesh) -> None:
     console.set_error_reply(*GET_CA, NO_PRIMARY_YET, 503)
     result = certmesh("--timeout", "600ms", "ca", "show")
