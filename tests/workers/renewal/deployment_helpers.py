@@ -1,11 +1,14 @@
 """Deploy certificates to a test home, with hooks that succeed or fail."""
 
 import json
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
+import pytest
 from typing_extensions import override
 
+from broker.clock import boottime_ms
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.wire.work import InstallResult
@@ -101,3 +104,11 @@ def make_deployer_stopped_by_file(
     deployer.hooks = HookSet(paths, settings, pause)
     deployer.prober = TLSPortProber(pause, probe_function=lambda *_: ServedCertificate("other"))
     return deployer
+
+
+def hold_hook_timeout_until(monkeypatch: pytest.MonkeyPatch, is_ready: Callable[[], bool]) -> None:
+    """Stop the hook runner's clock until the hook has set up what its timeout is to interrupt."""
+    began_ms = boottime_ms()
+    monkeypatch.setattr(
+        "workers.renewal.hook.boottime_ms", lambda: boottime_ms() if is_ready() else began_ms
+    )

@@ -25,6 +25,7 @@ from tests.support.workers.hook_helpers import (
     run_hook_test_command,
     write_executable_shell_script,
 )
+from tests.workers.renewal.deployment_helpers import hold_hook_timeout_until
 from workers.renewal.hook import (
     BlockingHookWaiter,
     HookCommand,
@@ -87,7 +88,9 @@ def test_hook_runs_without_pidfd(missing_from: str, monkeypatch: pytest.MonkeyPa
     assert (result.exit, result.timed_out) == (7, False)
 
 
-def test_hook_timeout_kills_the_hook_and_all_its_children(tmp_path: Path) -> None:
+def test_hook_timeout_kills_the_hook_and_all_its_children(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The hook and its children ignore SIGTERM, so SIGKILL is needed (covers fault 46)."""
     pids = tmp_path / "pids"
     script = write_executable_shell_script(
@@ -95,19 +98,26 @@ def test_hook_timeout_kills_the_hook_and_all_its_children(tmp_path: Path) -> Non
         f"trap '' TERM\nsh -c 'trap \"\" TERM; sleep 60' & echo $! >> {pids}\n"
         f"sleep 60 & echo $! >> {pids}\necho $$ >> {pids}\nwait\nwait\nsleep 60",
     )
+    pids.touch()
+    hold_hook_timeout_until(monkeypatch, lambda: len(pids.read_text().split()) == 3)
     result = run_hook(script, timeout_ms=400)
     assert result.timed_out
     assert result.exit == -signal.SIGKILL
     child_pids = [int(line) for line in pids.read_text().split()]
     assert len(child_pids) == 3
-    eventually(lambda: not any(map(is_process_running, child_pids)), within_s=2)
+    eventually(lambda: not any(map(is_process_running, child_pids)))
 
 
-def test_timed_out_hook_that_exits_on_sigterm_gets_no_sigkill(tmp_path: Path) -> None:
-    result = run_hook(
-        write_executable_shell_script(tmp_path, "trap 'echo tidy; exit 4' TERM\nsleep 60 & wait"),
-        timeout_ms=300,
+def test_timed_out_hook_that_exits_on_sigterm_gets_no_sigkill(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ready = tmp_path / "ready"
+    script = write_executable_shell_script(
+        tmp_path, f"trap 'echo tidy; exit 4' TERM\nsleep 60 &\n: > {ready}\nwait"
     )
+    hold_hook_timeout_until(monkeypatch, ready.exists)
+    monkeypatch.setattr("workers.renewal.hook.KILL_GRACE_MS", 30_000)
+    result = run_hook(script, timeout_ms=300)
     assert result.timed_out
     assert (result.exit, result.output) == (4, "tidy\n")
 

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.polling import eventually
 from tests.support.workers.hook_helpers import is_process_running, write_executable_shell_script
+from tests.workers.renewal.deployment_helpers import hold_hook_timeout_until
 from workers.renewal.hook import (
     BlockingHookWaiter,
     HookCommand,
@@ -64,9 +65,10 @@ def write_daemonizing_hook_script(directory: Path, ending: str) -> tuple[str, Pa
 
 
 def test_hook_timeout_kills_double_forked_daemons(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script, pids = write_daemonizing_hook_script(tmp_path, "sleep 60")
+    hold_hook_timeout_until(monkeypatch, lambda: len(pids.read_text().split()) == 2)
     result = run_hook(script, timeout_ms=1500)
     assert result.timed_out
     child_pids = [int(line) for line in pids.read_text().split()]
@@ -126,12 +128,14 @@ def test_hook_timeout_does_not_kill_an_earlier_daemon_that_loses_its_parent(tmp_
 
 @pytest.mark.long
 def test_hook_timeout_kills_a_child_that_called_setsid(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pid_file = tmp_path / "pid"
     script = write_executable_shell_script(
         tmp_path, f"setsid sh -c 'echo $$ > {pid_file}; exec sleep 60'"
     )
+    pid_file.touch()
+    hold_hook_timeout_until(monkeypatch, lambda: pid_file.stat().st_size > 0)
     assert run_hook(script, timeout_ms=700).timed_out
     assert not is_process_running(int(pid_file.read_text()))
 
