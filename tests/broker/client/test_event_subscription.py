@@ -15,7 +15,10 @@ def _drain_events(events: Subscription) -> list[AnyEvent]:
 
 def _wait_until_subscribed(broker: StubBroker, events: Subscription, event: AnyEvent) -> None:
     broker.publish_until(event, lambda: events.socket.poll(0))
-    eventually(lambda: not _drain_events(events))
+    # More copies may be on their way. Events arrive in order, so none follows this one.
+    last = RosterChanged(term=2, sequence=0)
+    broker.publish(last)
+    eventually(lambda: last in _drain_events(events))
 
 
 def test_subscription_receives_only_requested_event_types(paths: Paths) -> None:

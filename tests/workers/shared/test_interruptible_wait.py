@@ -12,6 +12,7 @@ from broker.wire.ids import Service
 from tests.support.polling import eventually
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.worker_loop_helpers import FakeStopSignal, open_worker_context
+from tests.workers.shared.subscriptions import wait_until_subscribed
 from workers.shared.loop import InterruptibleWait, WorkerContext
 
 
@@ -35,8 +36,7 @@ def worker_context(
     assert stub_broker.boot_id
     wakes = (RoleChanged, RosterSyncRequested)
     with open_worker_context(paths, settings, Service.ROSTER_SYNC, stop_signal, wakes) as found:
-        waiter = InterruptibleWait(found)
-        stub_broker.publish_until(RosterSyncRequested(), lambda: wait_and_check_interrupted(waiter))
+        wait_until_subscribed(stub_broker, found, RosterSyncRequested(), RoleChanged("member", 1))
         yield found
 
 

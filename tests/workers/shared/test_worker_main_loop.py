@@ -25,7 +25,14 @@ from tests.support.polling import assert_stays_true, eventually
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.fake_loop import FakeWorkerLoop
 from tests.support.workers.worker_loop_helpers import open_worker_context
-from workers.shared.loop import IterationResult, WorkerContext, run_worker_loop
+from tests.workers.shared.subscriptions import wait_until_subscribed
+from workers.shared.loop import (
+    STARTUP_JITTER_MS,
+    IterationResult,
+    LoopRunner,
+    WorkerContext,
+    run_worker_loop,
+)
 
 
 @pytest.fixture
@@ -99,6 +106,20 @@ def run_with_script(
 RunWithScript = Callable[[FakeWorkerLoop, Callable[[], None]], int]
 
 
+@pytest.fixture
+def scheduled_delays_ms(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The delay that the runner chose before each iteration. Load can lengthen the actual one."""
+    delays_ms: list[int] = []
+    schedule = LoopRunner._schedule_next_iteration
+
+    def record_and_schedule(runner: LoopRunner, in_ms: int) -> None:
+        delays_ms.append(in_ms)
+        schedule(runner, in_ms)
+
+    monkeypatch.setattr(LoopRunner, "_schedule_next_iteration", record_and_schedule)
+    return delays_ms
+
+
 @pytest.mark.alone
 def test_once_flag_runs_one_iteration_immediately_and_unregisters_the_worker(
     stub_broker: StubBroker, settings: Settings, paths: Paths
@@ -157,16 +178,18 @@ def test_sigterm_stops_a_loop_that_is_waiting_for_the_broker(
 
 @pytest.mark.long
 def test_first_iteration_starts_after_a_random_fraction_of_the_period(
-    stub_broker: StubBroker, run_with_script: RunWithScript
+    stub_broker: StubBroker, run_with_script: RunWithScript, scheduled_delays_ms: list[int]
 ) -> None:
     delays = []
     for _ in range(6):
         loop = FakeWorkerLoop(period_ms=400)
+        scheduled_delays_ms.clear()
         began_ms = boottime_ms()
         run_with_script(loop, _make_script_waiting_for(lambda loop=loop: loop.iterations))  # type: ignore[misc]  # bound now
-        delays.append(loop.iterations[0] - began_ms)
-    assert max(delays) < 700
-    assert max(delays) - min(delays) > 20
+        delays.append(scheduled_delays_ms[0])
+        assert loop.iterations[0] - began_ms >= delays[-1]
+    assert max(delays) < STARTUP_JITTER_MS
+    assert len(set(delays)) > 1
     assert stub_broker.received_requests(RegisterWorker)
 
 
@@ -213,24 +236,29 @@ def test_events_during_an_iteration_coalesce_into_one_more_iteration(
 def test_event_announcing_work_for_another_service_does_not_wake_the_loop(
     stub_broker: StubBroker, run_with_script: RunWithScript
 ) -> None:
-    loop = FakeWorkerLoop(lambda _: IterationResult(next_in_ms=60_000), period_ms=1)
+    subscribed = threading.Event()
+
+    def subscribe_in_first_iteration(context: WorkerContext) -> IterationResult:
+        if not subscribed.is_set():
+            wait_until_subscribed(stub_broker, context, RosterChanged(1, 1), RosterChanged(1, 2))
+            subscribed.set()
+        return IterationResult(next_in_ms=60_000)
+
+    loop = FakeWorkerLoop(subscribe_in_first_iteration, period_ms=1)
 
     def publish_work_for_both_services() -> None:
-        mine = WorkAvailable(service=Service.RENEWAL)
-        stub_broker.publish_until(mine, lambda: len(loop.iterations) >= 2)
-        settled = len(loop.iterations)
+        assert subscribed.wait(20)
+        stub_broker.publish(WorkAvailable(service=Service.RENEWAL))
+        eventually(lambda: len(loop.iterations) == 2)
         stub_broker.publish(WorkAvailable(service=Service.APPROVAL))
-        assert_stays_true(lambda: len(loop.iterations) <= settled + 1, for_s=0.2)
-        settled = len(loop.iterations)
-        stub_broker.publish(WorkAvailable(service=Service.APPROVAL))
-        assert_stays_true(lambda: len(loop.iterations) == settled, for_s=0.3)
+        assert_stays_true(lambda: len(loop.iterations) == 2, for_s=0.3)
 
     run_with_script(loop, publish_work_for_both_services)
 
 
 @pytest.mark.long
 def test_failed_iterations_back_off_exponentially_up_to_the_period(
-    stub_broker: StubBroker, run_with_script: RunWithScript
+    stub_broker: StubBroker, run_with_script: RunWithScript, scheduled_delays_ms: list[int]
 ) -> None:
 
     def raise_ca_locked(_: WorkerContext) -> IterationResult:
@@ -240,8 +268,9 @@ def test_failed_iterations_back_off_exponentially_up_to_the_period(
     run_with_script(loop, _make_script_waiting_for(lambda: len(loop.iterations) >= 6))
 
     gaps = [later - earlier for earlier, later in pairwise(loop.iterations)]
-    assert 100 <= gaps[0] < 200 <= gaps[1] < 400 <= gaps[2]
-    assert all(400 <= gap < 600 for gap in gaps[2:])
+    backoffs_ms = scheduled_delays_ms[1:6]
+    assert backoffs_ms == [100, 200, 400, 400, 400]
+    assert all(gap >= backoff for gap, backoff in zip(gaps, backoffs_ms, strict=False))
     assert stub_broker.received_requests(WorkerHeartbeat)[-1].last_error == "sealed"
 
 
@@ -288,17 +317,18 @@ def test_worker_heartbeat_reports_state_next_run_and_last_success(
 def test_idle_loop_sends_heartbeats_and_stuck_iteration_does_not(
     stub_broker: StubBroker, run_with_script: RunWithScript
 ) -> None:
-    proceed = threading.Event()
+    stuck, proceed = threading.Event(), threading.Event()
 
-    def block_iteration_until_released(_: WorkerContext) -> IterationResult:
+    def block_iteration_until_released(context: WorkerContext) -> IterationResult:
+        context.node()  # the broker has read every heartbeat once it answers this
+        stuck.set()
         proceed.wait(10)
         return IterationResult(next_in_ms=60_000)
 
     loop = FakeWorkerLoop(block_iteration_until_released, period_ms=1)
 
     def assert_heartbeats_pause_while_stuck() -> None:
-        eventually(lambda: loop.iterations)
-        assert_stays_true(lambda: len(loop.iterations) == 1, for_s=0.1)
+        assert stuck.wait(20)
         silent_at = len(stub_broker.received_requests(WorkerHeartbeat))
         assert_stays_true(
             lambda: len(stub_broker.received_requests(WorkerHeartbeat)) == silent_at, for_s=0.3
@@ -347,10 +377,17 @@ def test_context_wait_sends_heartbeats_and_returns_ready_descriptors(
     reader, writer = os.pipe()
     found: list[object] = []
 
+    beats: list[WorkerHeartbeat] = []
+
+    def write_at_fifth_heartbeat(beat: WorkerHeartbeat) -> None:
+        beats.append(beat)
+        if len(beats) == 5:
+            os.write(writer, b"x")
+
     def wait_on_pipe(context: WorkerContext) -> IterationResult:
-        found.append(context.wait(300, reader))
-        os.write(writer, b"x")
-        found.append(context.wait(5000, reader))
+        found.append(context.wait(50, reader))
+        stub_broker.answers[WorkerHeartbeat] = write_at_fifth_heartbeat
+        found.append(context.wait(20_000, reader))
         return IterationResult()
 
     _run_one_iteration(stub_broker, FakeWorkerLoop(wait_on_pipe), settings, paths)
@@ -358,7 +395,6 @@ def test_context_wait_sends_heartbeats_and_returns_ready_descriptors(
     os.close(writer)
 
     assert found == [[], [reader]]
-    assert len(stub_broker.received_requests(WorkerHeartbeat)) >= 5
 
 
 def test_sigterm_interrupts_context_wait(
