@@ -10,13 +10,13 @@ def ignore_result(_batch: object, _outcome: object) -> None:
     """Ignore a job's result."""
 
 
-def count_background_threads() -> int:
-    """Return the number of running background threads."""
-    return sum(thread.name == "background" for thread in threading.enumerate())
+def find_background_threads() -> set[threading.Thread]:
+    """Return the running background threads, including those that earlier tests left exiting."""
+    return {thread for thread in threading.enumerate() if thread.name == "background"}
 
 
 def test_background_jobs_complete_in_order_and_thread_exits_when_idle() -> None:
-    jobs, before = BackgroundJobs(), count_background_threads()
+    jobs, before = BackgroundJobs(), find_background_threads()
     for round_ in range(2):
         for number in range(3):
             assert jobs.submit(lambda number=number: number, ignore_result)  # type: ignore[misc]
@@ -28,7 +28,7 @@ def test_background_jobs_complete_in_order_and_thread_exits_when_idle() -> None:
 
         eventually(all_jobs_completed)
         assert found == [0, 1, 2], f"round {round_}"
-        eventually(lambda: count_background_threads() == before)
+        eventually(lambda: find_background_threads() <= before)
 
 
 def test_submit_is_rejected_when_queue_is_full() -> None:

@@ -113,6 +113,7 @@ def test_silent_remote_worker_loses_its_leases(home: Path) -> None:
     ):
         client.introduce()
         grant_work_lease(broker, get_only_worker_identity(broker))
+        client.ask(GetNode(), NodeView)  # the silence must begin after the lease was granted
         eventually(lambda: broker.workers() == {"nas/remote-renewal-0": "dead"})
         assert count_work_leases(broker) == 0
         assert (
@@ -233,6 +234,7 @@ def test_worker_limit_applies_per_host(
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_remote_request_flood_does_not_delay_local_clients(
     broker: ThreadedBroker, context: ZmqContext
 ) -> None:
@@ -359,7 +361,8 @@ def test_connection_flood_closes_remote_port_but_not_broker(
     monkeypatch.setattr("broker.processes.remote_socket.FLOOD_BACKOFF_MS", 500)
     with ThreadedBroker(home) as broker:
         port, _ = broker.wait_for_remote_worker_port()
-        connections = [socket.create_connection((LOOPBACK, port)) for _ in range(25)]
+        # The port closes at the first excess connection, and would refuse any more.
+        connections = [socket.create_connection((LOOPBACK, port)) for _ in range(21)]
         eventually(
             lambda: (
                 "connections"

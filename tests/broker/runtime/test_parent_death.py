@@ -7,6 +7,7 @@ import sys
 
 from broker.runtime.exit_codes import Exit
 from tests.support.polling import eventually
+from tests.support.workers.hook_helpers import is_process_running
 
 CHILD = "from broker.runtime.parent_death import die_with_parent; die_with_parent()\n"
 WAITS = CHILD + "print('bound', flush=True); import signal; signal.pause()"
@@ -19,14 +20,6 @@ child.wait()
 """
 
 
-def _is_process_running(pid: int) -> bool:
-    try:
-        with open(f"/proc/{pid}/stat") as stat:  # noqa: PTH123 (procfs)
-            return stat.read().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
-        return False
-
-
 def test_process_dies_when_supervisor_is_killed() -> None:
     """If children survived supervisord's SIGKILL, a restart would run every process twice.
 
@@ -35,13 +28,13 @@ def test_process_dies_when_supervisor_is_killed() -> None:
     parent = subprocess.Popen([sys.executable, "-c", PARENT], stdout=subprocess.PIPE)
     assert parent.stdout is not None
     orphan = int(parent.stdout.readline())
-    assert _is_process_running(orphan)
+    assert is_process_running(orphan)
 
     parent.send_signal(signal.SIGKILL)
     parent.wait(5)
     parent.stdout.close()
 
-    eventually(lambda: not _is_process_running(orphan), within_s=5)
+    eventually(lambda: not is_process_running(orphan), within_s=5)
 
 
 def test_process_exits_at_startup_if_supervisor_is_already_dead() -> None:

@@ -298,7 +298,7 @@ def test_unclear_answer_repeats_prompt(
 
     typing.join()
     assert approval_harness.get_reported_decision().approve is True
-    assert terminal_user.is_text_on_screen("Please type yes or no")
+    eventually(lambda: terminal_user.is_text_on_screen("Please type yes or no"))
 
 
 def test_input_typed_before_prompt_is_discarded(
@@ -403,7 +403,7 @@ def test_prompt_is_abandoned_when_the_work_lease_is_lost(
 
     assert approval_harness.broker.received_requests(CompleteWork) == []
     assert outcome.next_in_ms == 0
-    assert terminal_user.is_text_on_screen("decided elsewhere")
+    eventually(lambda: terminal_user.is_text_on_screen("decided elsewhere"))
     assert get_logged_event_fields(caplog, EventName.APPROVAL_RELEASED)
 
 

@@ -131,5 +131,6 @@ def test_client_that_does_not_read_is_disconnected(
             f"GET /v1/events?after=0 HTTP/1.1\r\nHost: {host}\r\nCookie: {session_cookie}\r\n\r\n"
         )
         idle.sendall(head.encode())
-        eventually(lambda: live_dashboard.console.dashboard.connection_count == 1)
+        idle.settimeout(15)
+        assert idle.recv(1, socket.MSG_PEEK)  # the response has begun
         eventually(lambda: live_dashboard.console.dashboard.connection_count == 0, 10)

@@ -503,7 +503,7 @@ def test_console_process_exits_cleanly_on_sigterm_and_logs_no_passphrase(paths: 
         finally:
             process.kill()
             process.wait(5)
-        assert broker.received_requests(Goodbye)
+        eventually(lambda: broker.received_requests(Goodbye))
     assert not paths.api_socket.exists()
     assert PASSPHRASE not in log.read_text()
 

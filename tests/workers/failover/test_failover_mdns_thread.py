@@ -10,6 +10,7 @@ import msgspec
 import pytest
 from zeroconf import IPVersion, ServiceInfo, Zeroconf
 
+from broker.clock import boottime_ms
 from broker.runtime.log_events import EventName
 from broker.settings.sections import Discovery
 from broker.wire.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
@@ -69,13 +70,18 @@ def test_set_announcement_publishes_updates_and_withdraws(
 
 @pytest.mark.long
 def test_announcement_is_withdrawn_if_it_is_not_refreshed_in_time(
-    mdns_backend_factory: FakeMDNSBackendFactory, caplog: pytest.LogCaptureFixture
+    mdns_backend_factory: FakeMDNSBackendFactory,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A primary whose broker is unresponsive must not appear to be alive."""
+    now_ms = boottime_ms()
+    monkeypatch.setattr("workers.failover.mdns_thread.boottime_ms", lambda: now_ms)
     with MDNSThread(mdns_backend_factory.open, lease_ms=300) as radio:
         radio.set_announcement(ANNOUNCEMENT, PIN)
         eventually(lambda: mdns_backend_factory.current_announcement)
 
+        now_ms += 300
         eventually(lambda: mdns_backend_factory.current_announcement is None)
         eventually(lambda: get_logged_event_fields(caplog, EventName.PRIMARY_WITHDRAWN))
         assert not radio.is_announcing()
@@ -111,7 +117,7 @@ def test_stopped_mdns_browser_is_logged_and_restarted(
     assert "stopped unexpectedly" in line["reason"]
     assert line["retry_in_ms"] == 20
     eventually(lambda: mdns_thread.last_error() == "")
-    assert get_logged_event_fields(caplog, EventName.DISCOVERY_RECOVERED)
+    eventually(lambda: get_logged_event_fields(caplog, EventName.DISCOVERY_RECOVERED))
 
 
 @pytest.mark.long
@@ -200,19 +206,22 @@ def test_removed_service_is_dropped_from_discovered_records(
 def test_unused_mdns_thread_starts_no_thread_and_opens_no_backend(
     mdns_backend_factory: FakeMDNSBackendFactory,
 ) -> None:
-    before = threading.active_count()
+    before = set(threading.enumerate())  # threads of earlier tests may still be exiting
 
     with MDNSThread(mdns_backend_factory.open, lease_ms=1000):
-        assert threading.active_count() == before
+        assert set(threading.enumerate()) <= before
     assert mdns_backend_factory.backends == []
 
 
 def test_close_withdraws_the_announcement_and_stops_the_thread(
-    mdns_thread: MDNSThread, mdns_backend_factory: FakeMDNSBackendFactory
+    mdns_thread: MDNSThread,
+    mdns_backend_factory: FakeMDNSBackendFactory,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     mdns_thread.set_announcement(ANNOUNCEMENT, PIN)
     eventually(lambda: mdns_backend_factory.current_announcement)
 
+    monkeypatch.setattr("workers.failover.mdns_thread.CLOSE_TIMEOUT_S", 30)
     mdns_thread.close()
 
     assert mdns_backend_factory.backends[0].closed

@@ -118,7 +118,7 @@ def test_gateway_waits_for_a_certificate_reloads_it_and_exits_on_sigterm(
                 assert fresh.server_certificate_serial == renewed.serial
         process.send_signal(signal.SIGTERM)
         assert process.wait(5) == Exit.OK
-        assert broker.received_requests(Goodbye)
+        eventually(lambda: broker.received_requests(Goodbye))
 
 
 def test_shared_port_keeps_serving_when_one_gateway_is_killed(

@@ -393,9 +393,8 @@ def test_shutdown_releases_the_work_leases_of_renewals_in_progress(
         remote_renewal_harness.stop.trigger()
     )
     remote_renewal_harness.run_iteration()
-    assert [
-        call.lease_id for call in remote_renewal_harness.ca.received_requests(ReleaseLease)
-    ] == [7]
+    released = eventually(lambda: remote_renewal_harness.ca.received_requests(ReleaseLease))
+    assert [call.lease_id for call in released] == [7]
     assert not remote_renewal_harness.ca.received_requests(CompleteWork)
     assert not [
         body

@@ -63,6 +63,7 @@ from broker.wire.work import (
 )
 from tests.support.polling import eventually
 from tests.support.workers.fake_node import FakeNode, RecordedRequest, Table
+from tests.support.workers.hook_helpers import add_shell_hook
 from tests.support.workers.small_ca import SmallCA, derive_member_id
 from tests.support.workers.worker_loop_helpers import make_enrolled_node_view
 from tests.workers.renewal.renewal_loop_helpers import (
@@ -252,16 +253,15 @@ def test_one_unreachable_member_does_not_stop_other_renewals(
         WorkQueueBroker(paths, ca, away, make_member_renewal_job(node)) as broker,
     ):
         run_one_renewal_iteration(paths)
-    failed, done = broker.reported_work_results
+    # The renewals run in parallel, so either can finish first.
+    done, failed = sorted(broker.reported_work_results, key=lambda r: isinstance(r, WorkFailed))
     assert isinstance(failed, WorkFailed)
     assert "127.0.0.1:1 refused the connection" in failed.detail
     assert done == InstallResult(read_live_certificate_serial(disk), "served", "", 12)
     recorded = [record.msg for record in caplog.records if isinstance(record.msg, dict)]
-    assert [line["message"] for line in recorded if "message" in line] == [
-        "Certificate renewal failed",
-        "Certificate renewed",
-        "Renewal check complete",
-    ]
+    *results, summary = [line["message"] for line in recorded if "message" in line]
+    assert sorted(results) == ["Certificate renewal failed", "Certificate renewed"]
+    assert summary == "Renewal check complete"
     assert (recorded[-1]["count"], recorded[-1]["failed"]) == (1, 1)
 
 
@@ -553,11 +553,19 @@ def test_work_lease_is_extended_repeatedly_while_a_hook_runs(
     paths: Paths, ca: SmallCA, certificate_store: CertificateStore, way: str
 ) -> None:
     """The broker grants ten minutes at a time, and hooks can take longer."""
+    extended = paths.home / "extended"
+    script = f"for _ in $(seq 1500); do test -e {extended} && break; sleep 0.02; done"
+
+    def end_hook_at_sixth_extension(_: ExtendLease) -> Ack:
+        if len(broker.received_requests(ExtendLease)) > 5:
+            extended.touch()
+        return Ack()
+
     with WorkQueueBroker(paths, ca) as broker:
+        broker.answers[ExtendLease] = end_hook_at_sixth_extension
         run_one_renewal_iteration(paths)  # the first certificate is deployed without a lease
         assert broker.received_requests(ExtendLease) == []
-        with paths.settings.open("a") as file:
-            file.write('[[hook]]\nname="web"\ncommand=["/bin/sleep", "1"]\ntimeout="900s"\n')
+        add_shell_hook(paths, script, timeout="900s")
         if way == "install":
             broker.items.append(
                 InstallCertificate(
@@ -733,7 +741,8 @@ def test_sigterm_releases_the_work_lease_while_waiting_for_a_slow_peer(
             assert asked.wait(20)
             process.send_signal(signal.SIGTERM)
             assert process.wait(3) == 0
-            assert [request.lease_id for request in broker.received_requests(ReleaseLease)] == [1]
+            released = eventually(lambda: broker.received_requests(ReleaseLease))
+            assert [request.lease_id for request in released] == [1]
             assert broker.reported_work_results == []
         release.set()
 

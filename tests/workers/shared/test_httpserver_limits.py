@@ -222,7 +222,7 @@ def test_total_header_size_is_limited_across_many_small_headers(make_server: Ser
                 client.wire.sendall(line)
                 assert_stays_true(lambda: True, 0.01)
             assert client.wire.recv(1) == b""
-        assert server.http_server.connection_count == 0
+        eventually(lambda: server.http_server.connection_count == 0)
     assert HEADER_BYTES_MAX == 32_768
 
 
@@ -240,7 +240,8 @@ def test_connection_is_closed_if_the_client_never_reads_the_response(paths: Path
         house.call_on_loop(lambda: server.open(listener, None))
         with socket.create_connection(listener.getsockname()) as sock:
             sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
-            eventually(lambda: server.connection_count == 1)
+            sock.settimeout(10)
+            assert sock.recv(1, socket.MSG_PEEK)  # the response has begun
             eventually(lambda: server.connection_count == 0)
 
 

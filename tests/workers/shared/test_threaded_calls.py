@@ -131,8 +131,12 @@ def test_close_waits_for_aborted_threads_up_to_shutdown_timeout(
 
 def test_run_with_heartbeat_returns_result_or_raises_error_of_call() -> None:
     waiter, session = FakeWaiter(), BlockingSession()
-    threading.Timer(0.05, session.end.set).start()
-    assert threaded_calls.run_with_heartbeats(waiter, session, session.call) == "answer"
+
+    def answer_once_waited_for() -> str:
+        eventually(lambda: waiter.waits)
+        return "answer"
+
+    assert threaded_calls.run_with_heartbeats(waiter, session, answer_once_waited_for) == "answer"
     assert waiter.waits >= 1
 
     def raise_peer_unreachable() -> str:
@@ -146,9 +150,13 @@ def test_run_with_heartbeat_aborts_call_on_stop(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(threaded_calls, "SHUTDOWN_WAIT_MS", 20)
     waiter, session = FakeWaiter(), BlockingSession()
     monkeypatch.setattr(threaded_calls, "POLL_INTERVAL_MS", 20)
-    threading.Timer(0.05, waiter.stop.set).start()
+
+    def request_stop_and_block() -> str:
+        waiter.stop.set()
+        return session.call()
+
     with pytest.raises(WorkerShuttingDownError):
-        threaded_calls.run_with_heartbeats(waiter, session, session.call)
+        threaded_calls.run_with_heartbeats(waiter, session, request_stop_and_block)
     assert session.end.is_set()
     with pytest.raises(WorkerShuttingDownError):
         threaded_calls.run_with_heartbeats(waiter, session, pytest.fail)

@@ -22,9 +22,14 @@ def test_activity_counters_change_for_a_polling_process_until_sigstop() -> None:
             eventually(lambda: read_activity(process.pid) != before)
             os.kill(process.pid, signal.SIGSTOP)
             os.waitpid(process.pid, os.WUNTRACED)
-            frozen = read_activity(process.pid)
-            assert frozen is not None
-            assert all(read_activity(process.pid) == frozen for _ in range(100))
+
+            def is_frozen() -> bool:
+                first = read_activity(process.pid)
+                assert first is not None
+                return all(read_activity(process.pid) == first for _ in range(100))
+
+            # The kernel reports the stop before the process's last context switch.
+            eventually(is_frozen)
         finally:
             process.kill()
 

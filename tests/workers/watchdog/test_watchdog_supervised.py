@@ -30,6 +30,7 @@ from broker.wire.watchdog import (
 )
 from tests.support.polling import assert_stays_true, eventually
 from tests.support.stub_broker import StubBroker
+from tests.support.workers.hook_helpers import is_process_running
 from workers.watchdog.logic import ProcessInfo
 from workers.watchdog.supervisor_client import SupervisorClient, SupervisorStoppingError
 
@@ -360,15 +361,7 @@ def test_watchdog_exits_when_supervisord_is_killed(supervised_node: SupervisedNo
     supervised_node.supervisord.kill()
     supervised_node.supervisord.wait(5)
     try:
-        eventually(lambda: not _is_process_running(watchdog))
+        eventually(lambda: not is_process_running(watchdog))
     finally:
         for pid in others:
             os.kill(pid, signal.SIGKILL)
-
-
-def _is_process_running(pid: int) -> bool:
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except FileNotFoundError:
-        return False
-    return state != "Z"
