@@ -167,15 +167,21 @@ def test_client_reconnects_with_new_identity_when_broker_stays_silent(
     monkeypatch.setattr("broker.client.remote.REPLY_TIMEOUT_MS", 300)
     server, pair = generate_key_pair(), generate_key_pair()
     with create_router_for_remote_workers(zmq_context, server, b"nobody asks") as router:
-        # Accept every client but read nothing, like a broker whose loop is stuck.
+        # Accept every client but answer nothing, like a broker whose loop is stuck.
         router.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 0)
         endpoint = RemoteEndpoint((LOOPBACK,), bind_tcp(router, LOOPBACK, 0), server.public, pair)
-        client = BrokerClient(endpoint, Service.REMOTE_RENEWAL, "remote-renewal-0")
-        with client, pytest.raises((UnavailableError, DeadlineError)):
-            client.ask(GetNode(), NodeView, timeout_ms=1500)
         seen = set()
-        while router.poll(0):
-            seen.add(router.recv_multipart()[0])
+
+        def has_reconnected() -> bool:
+            while router.poll(0):
+                seen.add(router.recv_multipart()[0])
+            return len(seen) >= 2
+
+        client = BrokerClient(
+            endpoint, Service.REMOTE_RENEWAL, "remote-renewal-0", stopping=has_reconnected
+        )
+        with client, pytest.raises((UnavailableError, DeadlineError)):
+            client.ask(GetNode(), NodeView, timeout_ms=20_000)
     assert len(seen) >= 2
     first = min(seen, key=len)
     assert all(name.startswith(first) for name in seen)

@@ -211,9 +211,11 @@ def test_late_reply_is_not_matched_to_next_request(
         return None if request.limit == 1 else AuditView(rows=(), head_sequence=request.limit)
 
     with StubBroker(paths, {ListAudit: reply_except_to_first_request}) as broker:
+        broker_client.ask(ListAudit(after=0, limit=3), AuditView)  # connects and registers
         with pytest.raises(DeadlineError):
             broker_client.ask(ListAudit(after=0, limit=1), AuditView, timeout_ms=200)
-        late = next(call for call in broker.calls if isinstance(call.request, ListAudit))
+        eventually(lambda: 1 in seen)
+        late = broker.calls[-1]
         broker.answer_later(late, AuditView(rows=(), head_sequence=1))
 
         assert broker_client.ask(ListAudit(after=0, limit=2), AuditView).head_sequence == 2

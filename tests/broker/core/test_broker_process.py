@@ -103,6 +103,7 @@ def test_request_is_applied_once_by_restarted_broker(home: Path) -> None:
     assert events.count("enrollment.closed") == 1
 
 
+@pytest.mark.alone
 def test_key_derivation_does_not_block_other_requests(home: Path) -> None:
     broker = create_stopped_mesh(home, **SLOW_KDF)
     with (

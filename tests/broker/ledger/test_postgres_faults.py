@@ -5,6 +5,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -38,10 +39,9 @@ def empty_database_url(cluster: PostgresCluster) -> str:
 
 @pytest.fixture
 def postgres_proxy(
-    home: Path, cluster: PostgresCluster, empty_database_url: str, monkeypatch: pytest.MonkeyPatch
+    home: Path, cluster: PostgresCluster, empty_database_url: str
 ) -> Iterator[PostgresProxy]:
-    """A relay to the database that can drop traffic. The response timeout is 0.5 seconds."""
-    monkeypatch.setattr(session, "RESPONSE_TIMEOUT_S", 0.5)
+    """A relay to the database that can drop traffic."""
     open_postgres_ledger(empty_database_url).close()
     with run_temporary_postgres_proxy(home, cluster) as found:
         yield found
@@ -57,7 +57,10 @@ def test_commit_with_lost_response_is_detected_and_not_repeated(
     ledger.append(certificate_renewed("a1", "02", "01"), actor="test", now=NOW)
     ledger.store_reply(REQUEST, b"reply", NOW)
     postgres_proxy.drop_replies_after = b"COMMIT"
-    with pytest.raises(StorageError, match="PostgreSQL"):
+    with (
+        patch.object(session, "RESPONSE_TIMEOUT_S", 0.5),
+        pytest.raises(StorageError, match="PostgreSQL"),
+    ):
         ledger.commit()
     assert ledger.head.sequence == 3
     postgres_proxy.drop_replies_after, postgres_proxy.forward_replies = b"", True
@@ -76,7 +79,7 @@ def test_silent_network_failure_times_out_and_recovers(postgres_proxy: PostgresP
     ledger = open_postgres_ledger(postgres_proxy.address)
     write(ledger, mesh_created())
     postgres_proxy.forward_requests = False
-    with pytest.raises(StorageError):
+    with patch.object(session, "RESPONSE_TIMEOUT_S", 0.5), pytest.raises(StorageError):
         ledger.member_by_host("web1")
     postgres_proxy.forward_requests = True
     postgres_proxy.drop_connections()

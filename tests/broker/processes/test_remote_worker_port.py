@@ -115,9 +115,14 @@ def test_worker_rejects_broker_with_wrong_server_key(broker: ThreadedBroker) -> 
     client = broker.create_remote_worker_client(
         broker.authorize_worker_key(), server_key=generate_key_pair().public
     )
-    with client, pytest.raises(UnavailableError, match="handshake") as caught:
-        client.ask(GetNode(), NodeView, timeout_ms=500)
-    assert caught.value.hint
+
+    def get_handshake_error() -> UnavailableError:
+        with pytest.raises(UnavailableError, match="handshake") as caught:
+            client.ask(GetNode(), NodeView, timeout_ms=500)
+        return caught.value
+
+    with client:
+        assert eventually(get_handshake_error).hint
     assert broker.workers() == {}
 
 

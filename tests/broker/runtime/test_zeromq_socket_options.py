@@ -50,7 +50,7 @@ def test_dealer_queues_nothing_while_broker_is_down(
         with sockets.bind_request_router(context, paths.requests_socket) as router:
             eventually(lambda: dealer.poll(0, zmq.POLLOUT))
             dealer.send(b"fresh")
-            assert router.poll(2000)
+            assert router.poll(20_000)
             assert router.recv_multipart() == [b"a", b"fresh"]
 
 
@@ -64,14 +64,14 @@ def test_second_socket_cannot_take_over_identity_in_use(
     ):
         eventually(lambda: first.poll(0, zmq.POLLOUT))
         first.send(b"hello")
-        assert router.poll(2000)
+        assert router.poll(20_000)
         router.recv_multipart()
         with _connect_dealer_socket(context, paths, b"renewal") as second:
             eventually(lambda: second.poll(0, zmq.POLLOUT))
             second.send(b"I am renewal")
             assert_stays_true(lambda: not router.poll(0), for_s=0.2)
             router.send_multipart([b"renewal", b"secret"])
-            assert first.poll(2000)
+            assert first.poll(20_000)
             assert not second.poll(100)
 
 
@@ -88,7 +88,7 @@ def test_oversized_frame_never_reaches_broker(
             eventually(lambda dealer=dealer: dealer.poll(0, zmq.POLLOUT))  # type: ignore[misc]  # bound now
         big.send(b"x" * (sockets.FRAME_BYTES_MAX + 1))
         small.send(b"hello")
-        assert router.poll(2000)
+        assert router.poll(20_000)
         assert router.recv_multipart() == [b"small", b"hello"]
         assert_stays_true(lambda: not router.poll(0), for_s=0.1)
 

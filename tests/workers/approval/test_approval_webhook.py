@@ -274,6 +274,7 @@ def test_request_stays_pending_after_retries_are_exhausted(webhook_harness: Webh
 
 
 @pytest.mark.long
+@pytest.mark.alone
 def test_hung_receiver_times_out_while_the_worker_keeps_its_work_lease(
     webhook_harness: WebhookHarness,
 ) -> None:

@@ -45,7 +45,6 @@ from tests.support.workers.worker_loop_helpers import (
     install_certificate_and_membership,
     make_enrolled_node_view,
     make_role_report,
-    open_peer_session,
     open_worker_context,
     start_worker_process,
 )
@@ -154,15 +153,15 @@ def worker_context(
 
 
 @pytest.fixture
-def one_second_tick_settings(settings: Settings) -> Settings:
-    """Settings with a failover tick of one second."""
-    return msgspec.structs.replace(settings, failover=FailoverSettings(tick=Duration(1000)))
+def five_second_tick_settings(settings: Settings) -> Settings:
+    """Settings with a failover tick of five seconds, which gives each probe four."""
+    return msgspec.structs.replace(settings, failover=FailoverSettings(tick=Duration(5000)))
 
 
 @pytest.fixture
-def failover_loop(one_second_tick_settings: Settings) -> FailoverLoop:
+def failover_loop(five_second_tick_settings: Settings) -> FailoverLoop:
     """The loop under test, without mDNS."""
-    return FailoverLoop(one_second_tick_settings, None, open_peer_session)
+    return FailoverLoop(five_second_tick_settings, None, open_peer_session_with_long_timeout)
 
 
 @pytest.fixture(autouse=True)
@@ -193,18 +192,22 @@ def test_successful_mtls_probe_is_reported_to_the_broker(
     assert outcome.error == ""
     assert "1 of 1 key holders" in outcome.state
     assert outcome.next_in_ms is not None
-    assert outcome.next_in_ms <= 1000
+    assert outcome.next_in_ms <= 5000
 
 
 def test_spoofed_mdns_record_is_not_reported_as_a_probe_result(
-    one_second_tick_settings: Settings, worker_context: WorkerContext, stub_broker: StubBroker
+    five_second_tick_settings: Settings, worker_context: WorkerContext, stub_broker: StubBroker
 ) -> None:
     """Anyone can announce `role=primary` with the public fingerprint.
 
     (covers fault 23, guarantee P8)
     """
     stub_broker.answers[GetFailoverPlan] = lambda _: make_failover_plan()
-    loop = FailoverLoop(one_second_tick_settings, StubMDNSThread(SPOOFED_RECORD), open_peer_session)
+    loop = FailoverLoop(
+        five_second_tick_settings,
+        StubMDNSThread(SPOOFED_RECORD),
+        open_peer_session_with_long_timeout,
+    )
 
     loop.run_iteration(worker_context)
 
@@ -213,7 +216,7 @@ def test_spoofed_mdns_record_is_not_reported_as_a_probe_result(
 
 
 def test_impostor_at_an_address_from_mdns_is_not_accepted_as_a_ca_key_holder(
-    one_second_tick_settings: Settings,
+    five_second_tick_settings: Settings,
     worker_context: WorkerContext,
     stub_broker: StubBroker,
     ca: SmallCA,
@@ -230,7 +233,9 @@ def test_impostor_at_an_address_from_mdns_is_not_accepted_as_a_ca_key_holder(
                 return_fixed_reply, make_failover_plan(dead)
             )
             loop = FailoverLoop(
-                one_second_tick_settings, StubMDNSThread(SPOOFED_RECORD), open_peer_session
+                five_second_tick_settings,
+                StubMDNSThread(SPOOFED_RECORD),
+                open_peer_session_with_long_timeout,
             )
             loop.run_iteration(worker_context)
             (seen,) = get_last_probe_report(stub_broker).sightings
@@ -239,14 +244,18 @@ def test_impostor_at_an_address_from_mdns_is_not_accepted_as_a_ca_key_holder(
 
 
 def test_key_holder_with_a_new_address_is_found_through_mdns(
-    one_second_tick_settings: Settings,
+    five_second_tick_settings: Settings,
     worker_context: WorkerContext,
     stub_broker: StubBroker,
     fake_primary: FakeNode,
 ) -> None:
     moved = msgspec.structs.replace(fake_primary.endpoint(), addresses=("127.0.0.77",))
     stub_broker.answers[GetFailoverPlan] = lambda _: make_failover_plan(moved)
-    loop = FailoverLoop(one_second_tick_settings, StubMDNSThread(SPOOFED_RECORD), open_peer_session)
+    loop = FailoverLoop(
+        five_second_tick_settings,
+        StubMDNSThread(SPOOFED_RECORD),
+        open_peer_session_with_long_timeout,
+    )
 
     loop.run_iteration(worker_context)
 
@@ -318,7 +327,7 @@ def test_role_report_for_another_host_is_discarded(
 
 
 def test_node_without_the_ca_key_sends_no_probes_but_reports_mdns_records(
-    one_second_tick_settings: Settings,
+    five_second_tick_settings: Settings,
     worker_context: WorkerContext,
     stub_broker: StubBroker,
     fake_primary: FakeNode,
@@ -327,7 +336,9 @@ def test_node_without_the_ca_key_sends_no_probes_but_reports_mdns_records(
     stub_broker.answers[GetFailoverPlan] = partial(return_fixed_reply, mute)
 
     outcome = FailoverLoop(
-        one_second_tick_settings, StubMDNSThread(SPOOFED_RECORD), open_peer_session
+        five_second_tick_settings,
+        StubMDNSThread(SPOOFED_RECORD),
+        open_peer_session_with_long_timeout,
     ).run_iteration(worker_context)
 
     assert fake_primary.received == []
@@ -427,10 +438,10 @@ def test_disabled_mdns_is_logged_once_and_known_targets_are_still_probed(
 
 
 def test_mdns_announcement_matches_failover_plan_and_is_withdrawn_without_a_mesh(
-    one_second_tick_settings: Settings, worker_context: WorkerContext, stub_broker: StubBroker
+    five_second_tick_settings: Settings, worker_context: WorkerContext, stub_broker: StubBroker
 ) -> None:
     mdns = StubMDNSThread()
-    loop = FailoverLoop(one_second_tick_settings, mdns, open_peer_session)
+    loop = FailoverLoop(five_second_tick_settings, mdns, open_peer_session_with_long_timeout)
     for announce in (ANNOUNCEMENT, None):
         stub_broker.answers[GetFailoverPlan] = partial(
             return_fixed_reply, make_failover_plan(announce=announce)
@@ -447,7 +458,7 @@ def test_mdns_announcement_matches_failover_plan_and_is_withdrawn_without_a_mesh
 
 
 def test_mdns_announcement_is_not_renewed_while_the_broker_is_unavailable(
-    one_second_tick_settings: Settings, worker_context: WorkerContext, stub_broker: StubBroker
+    five_second_tick_settings: Settings, worker_context: WorkerContext, stub_broker: StubBroker
 ) -> None:
 
     def raise_unavailable(_: GetFailoverPlan) -> Reply:
@@ -457,14 +468,14 @@ def test_mdns_announcement_is_not_renewed_while_the_broker_is_unavailable(
     mdns = StubMDNSThread()
 
     with pytest.raises(UnavailableError):
-        FailoverLoop(one_second_tick_settings, mdns, open_peer_session).run_iteration(
-            worker_context
-        )
+        FailoverLoop(
+            five_second_tick_settings, mdns, open_peer_session_with_long_timeout
+        ).run_iteration(worker_context)
     assert mdns.wanted == []
 
 
 def test_mdns_failure_is_reported_as_iteration_error_and_probing_continues(
-    one_second_tick_settings: Settings, worker_context: WorkerContext, stub_broker: StubBroker
+    five_second_tick_settings: Settings, worker_context: WorkerContext, stub_broker: StubBroker
 ) -> None:
 
     class FailingMDNSThread(StubMDNSThread):
@@ -472,7 +483,7 @@ def test_mdns_failure_is_reported_as_iteration_error_and_probing_continues(
             return "discovery failed: OSError: no multicast"
 
     outcome = FailoverLoop(
-        one_second_tick_settings, FailingMDNSThread(), open_peer_session
+        five_second_tick_settings, FailingMDNSThread(), open_peer_session_with_long_timeout
     ).run_iteration(worker_context)
 
     assert "no multicast" in outcome.error

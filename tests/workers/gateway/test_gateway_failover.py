@@ -255,6 +255,8 @@ def test_idle_keepalive_connection_does_not_delay_shutdown(gateway_harness: Gate
 
 @pytest.mark.long
 def test_ordinary_request_completes_during_shutdown(gateway_harness: GatewayHarness) -> None:
+    # The reply comes only when the gateway resends the request, after a second.
+    gateway_harness.gateway.mesh.limits = msgspec.structs.replace(LIMITS, drain_s=8.0)
     gateway_harness.broker.answers[WhoAmI] = never_reply
     with connect_as_member(gateway_harness) as client:
         client.http.request("GET", "/v1/whoami")

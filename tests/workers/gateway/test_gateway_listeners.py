@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 from aiohttp import web
+from msgspec.structs import replace
 
 from broker.errors import NotPrimaryError, RevokedError, StorageError, ThrottledError
 from broker.runtime.log_events import EventName
@@ -342,7 +343,7 @@ def test_header_timeout_also_applies_to_later_requests(gateway_harness: GatewayH
 
 
 @pytest.mark.long
-@with_short_timeouts
+@pytest.mark.parametrize("server_limits", [replace(LIMITS, body_s=0.4)], ids=["short"])
 def test_slow_body_gets_408(gateway_harness: GatewayHarness) -> None:
     """An unfinished body must not hold a connection slot (covers fault 35)."""
     with open_https_client(

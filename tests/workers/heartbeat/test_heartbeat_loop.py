@@ -85,7 +85,7 @@ def worker_context(
 
 @pytest.fixture
 def heartbeat_loop(settings: Settings) -> HeartbeatLoop:
-    return HeartbeatLoop(settings, open_peer_session)
+    return HeartbeatLoop(settings, lambda *known: PeerSession(*known, timeout_s=10))
 
 
 @pytest.fixture(autouse=True)
@@ -135,18 +135,19 @@ def test_heartbeat_carries_served_certificate_serial_and_its_reply_reaches_the_b
     fake_primary: FakeNode,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
+    began_ms, began_at = boottime_ms(), wall_clock_s()
     outcome = heartbeat_loop.run_iteration(worker_context)
 
     (request,) = fake_primary.requests_for_path("/v1/heartbeat")
     sent = msgspec.json.decode(request.body, type=HeartbeatBody)
     assert (sent.pin, sent.served_serial, sent.bundle_sequence) == (PIN, "0a", 7)
-    assert abs(sent.clock - wall_clock_s()) <= 2
+    assert began_at <= sent.clock <= wall_clock_s()
     assert request.peer is not None
     (note,) = stub_broker.received_requests(ReportHeartbeatReply)
     assert (note.host, note.answer.bundle_sequence) == ("node-a", 8)
     assert outcome.error == ""
     assert outcome.next_in_ms is not None
-    assert 8_000 < outcome.next_in_ms <= 9_000
+    assert 9_000 - (boottime_ms() - began_ms) <= outcome.next_in_ms <= 9_000
     assert [
         line["host"] for line in get_logged_event_fields(caplog, EventName.HEARTBEAT_ANSWERED)
     ] == ["node-a"]
@@ -184,16 +185,17 @@ def test_reply_is_reported_while_another_key_holder_hangs(
     stub_broker: StubBroker,
     fake_primary: FakeNode,
     ca: SmallCA,
-    settings: Settings,
+    heartbeat_loop: HeartbeatLoop,
 ) -> None:
     gate = threading.Event()
     table: Table = {("POST", "/v1/heartbeat"): lambda _: gate.wait(20) and None}
-    loop = HeartbeatLoop(settings, open_peer_session)
     with FakeNode(ca, table, host="node-x", mutual=True) as dead:
         stub_broker.answers[GetHeartbeatPlan] = lambda _: make_heartbeat_plan(
             dead.endpoint(), fake_primary.endpoint()
         )
-        thread = threading.Thread(target=lambda: loop.run_iteration(worker_context), daemon=True)
+        thread = threading.Thread(
+            target=lambda: heartbeat_loop.run_iteration(worker_context), daemon=True
+        )
         thread.start()
         eventually(lambda: stub_broker.received_requests(ReportHeartbeatReply))
         assert thread.is_alive()

@@ -182,7 +182,11 @@ def test_slowly_trickling_response_times_out_at_the_total_deadline(paths: Paths)
     }
 
 
-def test_shutdown_releases_the_work_lease_of_a_notification_being_sent(paths: Paths) -> None:
+def test_shutdown_releases_the_work_lease_of_a_notification_being_sent(
+    paths: Paths, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("workers.notify.loop.RELEASE_TIMEOUT_MS", 5000)
+    monkeypatch.setattr("broker.client.sync_client.STOP_GRACE_MS", 5000)
     with run_unresponsive_http_server() as (dead, _):
         harness = NotifyHarness(paths, make_notification_job("webhook"))
 

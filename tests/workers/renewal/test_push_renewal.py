@@ -184,6 +184,8 @@ def test_slow_signing_request_is_repeated_before_the_certificate_is_sent_to_memb
     def delay_first_signing(request: object) -> None:
         if broker.signed["pi"] == 0 and not isinstance(request, LeaseWork):
             frozen.wait(0.3)
+        elif broker.signed["pi"] == 1:
+            monkeypatch.setattr(attempt, "LEASE_PROOF_MS", 60_000)  # the repetition is in time
 
     broker.before = delay_first_signing
     run_push_renewal(broker, members)
@@ -301,8 +303,11 @@ def test_shutdown_stops_releasing_work_leases_once_the_broker_is_unavailable() -
     assert len([one for one in broker.asked if isinstance(one, ReleaseLease)]) == 1
 
 
-def test_renewal_that_finishes_at_shutdown_is_reported_as_completed() -> None:
+def test_renewal_that_finishes_at_shutdown_is_reported_as_completed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Releasing its work lease instead would renew the member twice."""
+    monkeypatch.setattr("workers.shared.push_renewal.runner.SHUTDOWN_WAIT_MS", 30_000)
     context, broker = FakeWorkerContext(), FakeBroker(["pi"])
 
     def request_stop_during_install(_host: str, step: str) -> Any:

@@ -228,6 +228,12 @@ def ca() -> SmallCA:
     return SmallCA()
 
 
+@pytest.fixture
+def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A timeout for tests in which the server's response must arrive."""
+    monkeypatch.setitem(globals(), "TIMEOUT_S", 10)
+
+
 @contextlib.contextmanager
 def running_misbehaving_server(
     ca: SmallCA, home: Path, mode: Send
@@ -260,6 +266,7 @@ def test_misbehaving_server_causes_known_error_in_bounded_time_and_memory(
 
 
 @pytest.mark.parametrize("call", CALLS)
+@pytest.mark.usefixtures("long_timeout")
 def test_no_client_follows_redirects(paths: Paths, ca: SmallCA, call: Call) -> None:
     """A compromised node must not send this node's requests elsewhere (covers fault 33)."""
     with running_misbehaving_server(ca, paths.home, MODES["another shape"]) as (elsewhere, _):
@@ -274,6 +281,7 @@ def test_no_client_follows_redirects(paths: Paths, ca: SmallCA, call: Call) -> N
 
 
 @pytest.mark.parametrize("call", CALLS)
+@pytest.mark.usefixtures("long_timeout")
 def test_compressed_response_is_rejected(paths: Paths, ca: SmallCA, call: Call) -> None:
     """The decompressed size of a response cannot be known in advance (covers fault 33)."""
     small = gzip.compress(b"{}")

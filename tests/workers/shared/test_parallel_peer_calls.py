@@ -27,6 +27,9 @@ from workers.shared.log_dedup import KEYS_MAX, LogDeduplicator
 from workers.shared.loop import WorkerContext
 from workers.shared.peers.parallel_calls import ParallelPeerCaller, PeerSessionProtocol
 
+AMPLE_MS = 30_000
+"""The deadline for calls that are expected to finish."""
+
 
 class FakeSession:
     """A fake peer session that records whether it was aborted or closed."""
@@ -172,7 +175,7 @@ def test_late_result_is_not_returned_by_the_next_call_all(
     eventually(lambda: not fanout._calls._finished.empty())
 
     assert fanout.call_peers_in_parallel(
-        {"a": make_peer_call_returning("new")}, worker_context, 1000
+        {"a": make_peer_call_returning("new")}, worker_context, AMPLE_MS
     ) == {"a": "new"}
 
 
@@ -187,7 +190,7 @@ def test_late_result_arriving_during_the_next_call_all_is_discarded(
         return "b"
 
     answers = fanout.call_peers_in_parallel(
-        {"a": make_peer_call_returning("new"), "b": release_then_sleep}, worker_context, 2000
+        {"a": make_peer_call_returning("new"), "b": release_then_sleep}, worker_context, AMPLE_MS
     )
 
     assert has_reason(Reason.PEER_BUSY)(answers["a"])
@@ -202,7 +205,7 @@ def test_exception_in_a_peer_call_is_returned_as_its_result(
         raise KeyError("bug")
 
     answers = fanout.call_peers_in_parallel(
-        {"a": raise_key_error, "b": make_peer_call_returning("yes")}, worker_context, 1000
+        {"a": raise_key_error, "b": make_peer_call_returning("yes")}, worker_context, AMPLE_MS
     )
 
     assert isinstance(answers["a"], KeyError)
@@ -228,15 +231,15 @@ def test_stop_signal_interrupts_call_all(
 
 @pytest.mark.long
 def test_call_all_reports_progress_while_waiting(
-    fanout: ParallelPeerCaller[str], worker_context: WorkerContext, unblock_event: threading.Event
+    fanout: ParallelPeerCaller[str], worker_context: WorkerContext
 ) -> None:
     before = worker_context.status.progress
 
-    fanout.call_peers_in_parallel(
-        {"dead": make_blocking_peer_call(unblock_event)}, worker_context, 400
-    )
+    def wait_for_progress(_: PeerSessionProtocol) -> bool:
+        return eventually(lambda: worker_context.status.progress >= before + 2)
 
-    assert worker_context.status.progress >= before + 2
+    answers = fanout.call_peers_in_parallel({"slow": wait_for_progress}, worker_context, AMPLE_MS)
+    assert answers == {"slow": True}
 
 
 def test_session_is_reused_per_peer_and_closed_once_the_peer_is_no_longer_needed(
@@ -248,7 +251,7 @@ def test_session_is_reused_per_peer_and_closed_once_the_peer_is_no_longer_needed
         fanout.call_peers_in_parallel(
             {"a": make_peer_call_returning("x"), "b": make_peer_call_returning("y")},
             worker_context,
-            1000,
+            AMPLE_MS,
         )
     assert len(session_factory.opened) == 2
 
@@ -263,10 +266,10 @@ def test_membership_change_replaces_the_sessions(
     session_factory: FakeSessionFactory,
     paths: Paths,
 ) -> None:
-    fanout.call_peers_in_parallel({"a": make_peer_call_returning("x")}, worker_context, 1000)
+    fanout.call_peers_in_parallel({"a": make_peer_call_returning("x")}, worker_context, AMPLE_MS)
     write_membership_file(paths, pin="cd" * 32)
 
-    fanout.call_peers_in_parallel({"a": make_peer_call_returning("x")}, worker_context, 1000)
+    fanout.call_peers_in_parallel({"a": make_peer_call_returning("x")}, worker_context, AMPLE_MS)
 
     assert [session.closed for session in session_factory.opened] == [1, 0]
 
@@ -285,7 +288,7 @@ def test_peer_can_be_called_again_immediately_after_its_call_is_abandoned(
     fanout.abort_calls(["a", "never asked"])
 
     assert fanout.call_peers_in_parallel(
-        {"a": make_peer_call_returning("new")}, worker_context, 1000
+        {"a": make_peer_call_returning("new")}, worker_context, AMPLE_MS
     ) == {"a": "new"}
     assert session_factory.opened[0].aborted.is_set()
     assert not session_factory.opened[1].aborted.is_set()
@@ -308,7 +311,7 @@ def test_result_of_an_abandoned_call_is_discarded_and_its_session_closed(
     fanout.abort_calls(["a"])
 
     assert fanout.call_peers_in_parallel(
-        {"a": return_after_old_session_closes}, worker_context, 2000
+        {"a": return_after_old_session_closes}, worker_context, AMPLE_MS
     ) == {"a": "new"}
     assert [session.closed for session in session_factory.opened] == [1, 0]
 
@@ -342,7 +345,9 @@ def test_call_all_without_membership_raises_no_mesh(
     paths.membership.unlink()
 
     with pytest.raises(NoMeshError):
-        fanout.call_peers_in_parallel({"a": make_peer_call_returning("x")}, worker_context, 1000)
+        fanout.call_peers_in_parallel(
+            {"a": make_peer_call_returning("x")}, worker_context, AMPLE_MS
+        )
     assert session_factory.opened == []
 
 

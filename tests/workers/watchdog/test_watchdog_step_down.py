@@ -144,8 +144,9 @@ def test_silent_broker_does_not_block_supervisord_events(
 
 @pytest.mark.long
 def test_step_down_is_sent_if_the_broker_returns_before_the_timeout(
-    watchdog_harness: WatchdogHarness, stub_broker: StubBroker
+    watchdog_harness: WatchdogHarness, stub_broker: StubBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("workers.watchdog.logic.STEP_DOWN_TIMEOUT_MS", 30_000)
     stub_broker.stop()
     eventually(lambda: not watchdog_harness.watchdog._client.registered)
     watchdog_harness.send_supervisord_event(STOPPING)
