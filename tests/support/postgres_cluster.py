@@ -11,7 +11,7 @@ import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -75,7 +75,8 @@ class PostgresCluster:
     def send(self, number: signal.Signals) -> None:
         """Send a signal to the server and all its processes."""
         for pid in (*_list_child_pids(self.pid), self.pid):
-            os.kill(pid, number)
+            with suppress(ProcessLookupError):  # a backend exits when its client disconnects
+                os.kill(pid, number)
 
     def stop(self, how: signal.Signals = signal.SIGINT) -> None:
         """Stop the server. SIGINT is a fast shutdown, and SIGQUIT simulates a crash."""

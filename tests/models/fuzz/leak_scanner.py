@@ -64,7 +64,11 @@ def find_leaks_in_files(home: Path, secrets: Iterable[TrackedSecret]) -> set[tup
         if path.is_symlink() or not path.is_file():
             continue
         name = str(path.relative_to(home))
-        for leak in find_leaks_in_bytes(path.read_bytes(), known):
+        try:
+            data = path.read_bytes()
+        except FileNotFoundError:
+            continue  # a running node has renamed its temporary file
+        for leak in find_leaks_in_bytes(data, known):
             secret = next(one for one in known if one.name == leak)
             if not any(
                 name == allowed or name.startswith(f"{allowed}/") for allowed in secret.files
@@ -93,7 +97,12 @@ class ProcessLeakMonitor:
         self._marker = marker.encode()
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._poll_process_cmdlines, name="process watch")
-        self.seen: dict[bytes, str] = {}
+        self._seen: dict[bytes, str] = {}
+
+    @property
+    def seen(self) -> dict[bytes, str]:
+        """A copy of what the thread has collected so far."""
+        return self._seen.copy()
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -116,7 +125,7 @@ class ProcessLeakMonitor:
         while not self._stop.wait(POLL_INTERVAL_S):
             for data, process in _process_cmdlines_and_environments():
                 if self._marker in data:
-                    self.seen[data] = process
+                    self._seen[data] = process
 
 
 def _process_cmdlines_and_environments() -> Iterator[tuple[bytes, str]]:

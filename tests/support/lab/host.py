@@ -172,7 +172,8 @@ class LabHost:
 
     def read_log_events(self, program: str, event: str) -> list[dict[str, Any]]:
         """Return the entries with the given event name from a program's log."""
-        lines = (json.loads(line) for line in self.log(program).splitlines())
+        *complete, _unfinished = self.log(program).split("\n")
+        lines = map(json.loads, complete)
         return [line for line in lines if line["event"] == event]
 
     @contextmanager

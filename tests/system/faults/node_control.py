@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 from tests.support.faults.real_node import RealNode
@@ -19,4 +20,5 @@ def kill_node(node: RealNode) -> None:
     supervisord = node.read_supervisord_pid()
     children = Path(f"/proc/{supervisord}/task/{supervisord}/children").read_text().split()
     for pid in (supervisord, *map(int, children)):
-        os.kill(pid, signal.SIGKILL)
+        with suppress(ProcessLookupError):  # the children die with supervisord
+            os.kill(pid, signal.SIGKILL)

@@ -118,10 +118,10 @@ def unprivileged_node() -> Iterator[UnprivilegedNode]:
 def get_node_process_uids(home: Path) -> set[int]:
     """Return the UIDs that the node's processes run as."""
     found = set()
-    for command in Path("/proc").glob("[0-9]*/cmdline"):
+    for process in Path("/proc").glob("[0-9]*"):
         try:
-            if str(home).encode() in command.read_bytes():
-                found.add(command.parent.stat().st_uid)
+            if str(home).encode() in (process / "cmdline").read_bytes():
+                found.add(process.stat().st_uid)
         except OSError:
             continue
     return found

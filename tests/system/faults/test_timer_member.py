@@ -42,9 +42,9 @@ def nodes():
 
 def list_processes(node):
     commands = []
-    for file in Path("/proc").glob("[0-9]*/cmdline"):
+    for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            commands.append(file.read_bytes())
+            commands.append((process / "cmdline").read_bytes())
     return [command for command in commands if bytes(node.home) in command]
 
 

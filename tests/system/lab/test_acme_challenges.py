@@ -193,7 +193,8 @@ def test_caddy_obtains_certificates_for_dns_names_and_ip_addresses(
 
     def certified_names() -> set[str]:
         chains = client_home.glob("caddy/certificates/**/*.crt")
-        leaves = [x509.load_pem_x509_certificates(chain.read_bytes())[0] for chain in chains]
+        written = filter(None, map(Path.read_bytes, chains))  # Caddy creates each file empty
+        leaves = [x509.load_pem_x509_certificates(pem)[0] for pem in written]
         found = (leaf.extensions.get_extension_for_class(SANS).value for leaf in leaves)
         return {str(one.value) for names in found for one in names}
 

@@ -12,7 +12,7 @@ import ssl
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -390,7 +390,8 @@ def test_acme_clients_continue_through_handover_and_failover(
 
 def _kill_all_node_processes(pool: RealNode) -> None:
     for pid in (pool.read_supervisord_pid(), *pool.get_program_pids().values()):
-        os.kill(pid, signal.SIGKILL)
+        with suppress(ProcessLookupError):  # the programs die with supervisord
+            os.kill(pid, signal.SIGKILL)
 
 
 def _is_standby_ready(leader: RealNode, host: str) -> bool:
