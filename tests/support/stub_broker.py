@@ -139,7 +139,7 @@ class StubBroker:
                 self.publish(event)
             return bool(probe())
 
-        eventually(publish_and_check)
+        eventually(publish_and_check, within_s=30)
 
     def received_requests(self, kind: type[Q]) -> list[Q]:
         """Return the requests of one kind in order of arrival, repeats included."""

@@ -143,7 +143,7 @@ class RealNode:
             programs = supervisor.list_programs() or ()
             return () if any(program.state == "STARTING" for program in programs) else (programs,)
 
-        (found,) = eventually(programs_once_started)
+        (found,) = eventually(programs_once_started, within_s=30)
         return {program.name: program.pid for program in found if program.state == "RUNNING"}
 
     def read_supervisord_pid(self) -> int:

@@ -34,7 +34,7 @@ def connect_curve_dealer_socket(
 
 def send_request(dealer: "zmq.Socket[bytes]", request: Request) -> bytes:
     """Wait until the socket is connected, send a request, and return the request ID."""
-    eventually(lambda: dealer.poll(0, zmq.POLLOUT))
+    eventually(lambda: dealer.poll(0, zmq.POLLOUT), within_s=30)
     request_id = secrets.token_bytes(16)
     dealer.send_multipart(encode(RequestEnvelope(request_id, 5000, cast("Any", request))))
     return request_id

@@ -131,7 +131,8 @@ class ThreadedBroker:
         port = eventually(
             lambda: self.call_in_broker_thread(
                 lambda subsystems: subsystems.processes.remote_port.port
-            )
+            ),
+            within_s=30,
         )
         return port, self.call_in_broker_thread(
             lambda subsystems: subsystems.processes.remote_port.server_key

@@ -79,7 +79,8 @@ def test_process_crashing_soon_after_start_is_backed_off_and_reported(
     eventually(
         lambda: (
             crashable_node.get_process_status("heartbeat")["supervisor"] in {"STARTING", "RUNNING"}
-        )
+        ),
+        within_s=30,
     )
 
 

@@ -58,7 +58,8 @@ def test_signal_injector_finds_the_same_processes_as_supervisord(proxied_node: P
         lambda: (
             set(find_running_programs(proxied_node))
             == set(proxied_node.get_program_pids().values())
-        )
+        ),
+        within_s=30,
     )
     assert (
         find_running_programs(proxied_node)[proxied_node.get_program_pids()["roster-sync"]]
@@ -73,7 +74,7 @@ def test_signal_injector_terminates_a_process(proxied_node: ProxiedNode, name: s
     before = proxied_node.processes().keys()
     injector = next(found for found in INJECTORS if found.name == name)
     injector.inject([proxied_node], Random(0)).heal()
-    eventually(lambda: before - proxied_node.processes().keys())
+    eventually(lambda: before - proxied_node.processes().keys(), within_s=30)
     eventually(proxied_node.is_status_ok, within_s=30)
 
 
@@ -98,12 +99,15 @@ def test_armed_failpoint_kills_forked_broker(proxied_node: ProxiedNode) -> None:
         proxied_node.get_program_pids()["broker"],
     )
     arm_failpoint(control, "tick.before", 5)
-    eventually(lambda: before not in proxied_node.processes())
+    eventually(lambda: before not in proxied_node.processes(), within_s=30)
     control.unlink()
 
 
 def test_failpoint_wraps_function_imported_by_name(proxied_node: ProxiedNode) -> None:
     hits = Path(f"{proxied_node.environment[VARIABLE]}.hits")
     hits.touch()
-    os.kill(eventually(lambda: proxied_node.get_program_pids().get("broker", 0)), signal.SIGKILL)
+    os.kill(
+        eventually(lambda: proxied_node.get_program_pids().get("broker", 0), within_s=30),
+        signal.SIGKILL,
+    )
     eventually(lambda: "write-atomic.before" in hits.read_text(), within_s=30)

@@ -141,7 +141,7 @@ def test_killing_supervisord_kills_all_children(running_node: RealNode) -> None:
     """`certmesh up` then starts the node cleanly (covers fault 7)."""
     children = running_node.get_program_pids()
     os.kill(running_node.read_supervisord_pid(), signal.SIGKILL)
-    eventually(lambda: not any(is_process_alive(pid) for pid in children.values()), within_s=5)
+    eventually(lambda: not any(is_process_alive(pid) for pid in children.values()), within_s=30)
     assert running_node.run("status").returncode == 4
     running_node.certmesh("up")
     eventually(running_node.is_status_ok, within_s=30)

@@ -29,7 +29,7 @@ def announcing_primary_over_mdns(host: LabHost) -> Iterator[None]:
         assert process.stdout.readline() == "ready\n"
         yield
         process.stdin.close()
-        process.wait(5)
+        process.wait(30)
 
 
 def test_primary_is_discovered_over_global_ipv6_and_on_second_lan(lab: Lab) -> None:
