@@ -70,6 +70,15 @@ def test_rate_limited_link_queues_then_drops() -> None:
     assert link.delivery_delays_ms(25, 300) == (300,)
 
 
+def test_frames_are_delivered_between_the_delay_and_the_end_of_the_jitter() -> None:
+    fabric = make_three_host_switch()
+    fabric.set_link_quality("atlas", "birch", LinkQuality(delay_ms=80, jitter_ms=40, duplicate=1.0))
+    for _ in range(50):
+        fabric.receive_frame("atlas", make_ethernet_frame(BROADCAST, ATLAS), 0)
+    assert list(fabric.pop_due_deliveries(79)) == []
+    assert len(list(fabric.pop_due_deliveries(120))) == 100
+
+
 def test_cutting_link_drops_frames_in_flight() -> None:
     fabric = make_three_host_switch()
     fabric.set_link_quality("atlas", "birch", LinkQuality(delay_ms=10))

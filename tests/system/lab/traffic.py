@@ -23,7 +23,8 @@ CHUNK = b"x" * 65_536
 def collect_datagrams(address: str, port: int) -> list[tuple[int, int]]:
     """Return (number, latency) for each datagram until stdin closes and traffic stops.
 
-    If `address` is a multicast group, it is joined.
+    Stdin gives the number of datagrams to wait for, however late they are. If `address` is a
+    multicast group, it is joined.
     """
     found: list[tuple[int, int]] = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -33,14 +34,15 @@ def collect_datagrams(address: str, port: int) -> list[tuple[int, int]]:
             group = socket.inet_aton(address) + bytes(4)
             sock.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, group)
         print_line("ready")
-        waiting = [sock, sys.stdin]
+        waiting, expected = [sock, sys.stdin], sys.maxsize
         while ready := select.select(
-            waiting, [], [], TIMEOUT_S if sys.stdin in waiting else QUIET_S
+            waiting, [], [], TIMEOUT_S if len(found) < expected else QUIET_S
         )[0]:
             if sock in ready:
                 number, sent_ms = json.loads(sock.recv(2048))
                 found.append((number, boottime_ms() - sent_ms))
-            elif not sys.stdin.read(1):
+            else:
+                expected = int(sys.stdin.read())
                 waiting.remove(sys.stdin)
     return found
 
