@@ -138,8 +138,7 @@ class BrokerForkServer:
             [sys.executable, "-m", "tests.system.faults.inside.nursery"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            text=True,
-            bufsize=1,
+            bufsize=0,  # a buffer could read the exit status with the PID, and hide it from select
             cwd=ROOT,
             env={**os.environ, **extra_environment},
         )
@@ -167,7 +166,7 @@ class BrokerForkServer:
     def start(self, home: BrokerHome) -> None:
         """Start a broker on `home`."""
         assert self._pid == 0, "a broker is already running"
-        self._stdin.write(f"{home.paths.settings}\n")
+        self._stdin.write(f"{home.paths.settings}\n".encode())
         self._pid = int(self._stdout.readline())
 
     def arm_failpoint(self, point: str, nth: int = 1) -> None:

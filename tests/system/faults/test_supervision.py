@@ -49,7 +49,7 @@ def is_process_alive(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
     try:
         return "\nState:\tZ" not in Path(f"/proc/{pid}/status").read_text()
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):
         return False
 
 
@@ -123,19 +123,21 @@ def test_shutdown_under_load_answers_or_rejects_every_request(
 ) -> None:
     """Listeners close first, and acknowledged writes are kept (covers fault 3, guarantee P1)."""
     with ConsoleLoadGenerator(crashable_node.node.home) as load:
-        eventually(lambda: load.outcomes.get("done", 0) > 300, within_s=60)
+        eventually(
+            lambda: load.outcomes.get("done", 0) > 300 and len(load.invited) > 50, within_s=60
+        )
         stopped = crashable_node.node.certmesh("down")
     crashable_node.node.certmesh("up")
     crashable_node.wait_until_healthy()
     assert stopped["stopped"]
     assert "killing" not in crashable_node.node.log("supervisord")
     # A connection accepted just as the listener closes is dropped unread, at most once per thread.
-    dropped = [f"cut: {end}" for end in ("RemoteDisconnected", "BrokenPipeError")]
+    ends = ("RemoteDisconnected", "BrokenPipeError", "ConnectionResetError")
+    dropped = [f"cut: {end}" for end in ends]
     assert sum(load.outcomes.pop(end, 0) for end in dropped) <= len(load.threads)
     clear = {"done", "not running", "refused: unavailable", "refused: busy"}
     assert set(load.outcomes) <= clear, load.outcomes
     listed = {line["host"] for line in crashable_node.node.certmesh("invite", "list")["invites"]}
-    assert len(load.invited) > 50
     assert set(load.invited[-50:]) <= listed  # the newest are listed first
 
 
@@ -225,7 +227,7 @@ def test_processes_outlast_a_suspended_supervisord_and_the_up_command_resumes_it
         with ConsoleLoadGenerator(crashable_node.node.home) as load:
             # Long enough for debug logs to fill the pipes of the broker and the console.
             assert_stays_true(lambda: set(load.outcomes) <= {"done"}, for_s=8)
-        assert load.outcomes["done"] > 400
+            eventually(lambda: load.outcomes.get("done", 0) > 400, within_s=60)
         for line in crashable_node.node.certmesh("ps")["workers"]:
             assert line["liveness"] == "ready", line
     finally:
@@ -281,13 +283,13 @@ def test_concurrent_up_commands_after_supervisord_is_killed_start_one_broker(
 
 def _find_broker_pids(home: Path) -> list[int]:
     found = []
-    for command in Path("/proc").glob("[0-9]*/cmdline"):
+    for process in Path("/proc").glob("[0-9]*"):
         try:
-            arguments = command.read_bytes().split(b"\0")
+            arguments = (process / "cmdline").read_bytes().split(b"\0")
         except OSError:
             continue
         if arguments[1:4] == [b"-P", b"-m", b"broker"] and str(home).encode() in arguments[4]:
-            found.append(int(command.parent.name))
+            found.append(int(process.name))
     return found
 
 

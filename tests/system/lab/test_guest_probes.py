@@ -29,7 +29,9 @@ def test_guest_probe_state_tracks_the_certificate_that_the_device_serves(
 ) -> None:
     atlas, birch, _ = network("ipv4")
     birch.home.mkdir(exist_ok=True)
-    first, second, installed = (birch.home / f"{name}.pem" for name in ("a", "b", "installed"))
+    first, second, third, installed = (
+        birch.home / f"{name}.pem" for name in ("a", "b", "c", "installed")
+    )
     atlas.certmesh("init", "home", "--node-name", "atlas", "--setting=discovery.mdns=false")
     atlas.start_node()
     eventually(lambda: "validator" not in atlas.run_supervisorctl("status"), within_s=20)
@@ -51,10 +53,12 @@ def test_guest_probe_state_tracks_the_certificate_that_the_device_serves(
         atlas.certmesh(*make, str(second), "--lifetime=365d", "--probe", target)
         eventually(lambda: check()[1]["state"] == "expired", within_s=30)
         assert "has expired" in list_warnings()[0]
-        second.replace(first)
+        # OpenSSL opens the file once for the chain and once for the key, so replace only the link.
+        (link := birch.home / "link").symlink_to(second)
+        link.replace(installed)
         eventually(lambda: check()[0] == Exit.OK, within_s=30)
         assert list_warnings() == []
-        atlas.certmesh(*make, str(second))
+        atlas.certmesh(*make, str(third))
         status, probe = check()
         assert (status, probe["state"], probe["detail"]) == (Exit.ATTENTION, "stale", "")
     atlas.certmesh("guest", "probe", "tv", "--remove", target)

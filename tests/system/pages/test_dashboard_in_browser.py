@@ -213,8 +213,9 @@ def test_restarting_the_console_process_first_warns_that_login_links_end(page: P
 def test_hooks_page_starts_hook_test(page: Page, dashboard_server: RunningDashboard) -> None:
     navigate_to_path(page, "/deployments")
     page.get_by_role("link", name="Hooks on atlas").click()
-    page.get_by_role("button", name="Test mail").click()
     page.wait_for_url("**/hooks")
+    with page.expect_navigation(url="**/hooks"):
+        page.get_by_role("button", name="Test mail").click()
     assert dashboard_server.broker.received_requests(StartHookTest) == [
         StartHookTest("mail", dashboard_server.operator_name)
     ]
@@ -465,6 +466,7 @@ def test_new_invite_is_shown_with_join_command_and_qr_code(page: Page) -> None:
     page.get_by_label("Host", exact=True).fill("cellar")
     page.get_by_role("button", name="Create invite").click()
     expect(page.locator("pre")).to_contain_text("sudo certmesh join 'cm1:")
+    page.wait_for_load_state()
     assert page.locator("img.code").evaluate("image => image.naturalWidth") > 100
     page.get_by_role("link", name="Done").click()
     expect(page.locator("#invites")).to_contain_text("cellar")

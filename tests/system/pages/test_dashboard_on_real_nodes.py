@@ -87,7 +87,8 @@ def download(page: Page, name: str) -> bytes:
 
 def fill_issue_form(page: Page, way: str, label: str, names: str) -> None:
     page.get_by_role("link", name="Issue a certificate").click()
-    page.get_by_role("link", name=way).click()
+    with page.expect_navigation():  # also waits for the script that handles the form
+        page.get_by_role("link", name=way).click()
     page.get_by_label("Device", exact=True).fill(label)
     page.get_by_label("DNS names").fill(names)
 
@@ -221,6 +222,7 @@ def test_invited_host_becomes_a_standby_and_backups_are_listed(
     backup = json.loads(run(hosts, "backup create --json"))["backup"]["name"]
     page.get_by_role("link", name="Continuity").click()
     expect(page.locator("#backups")).to_contain_text(backup)
+    page.wait_for_load_state()  # a script fills in the browser key
     page.get_by_label("Host").select_option("nas")
     page.get_by_role("button", name="Give it the CA key").click()
     expect(page.locator("h1")).to_have_text("If atlas fails, nas takes over.")

@@ -94,7 +94,8 @@ def test_doctor_detects_nginx_with_stale_crl(
             [*command, "-s", "reload"], env=make_env_with_library_paths(), check=True, timeout=20
         )
         eventually(lambda: run_doctor_revocation_check(node)[0].startswith("ok: "), within_s=30)
-        assert not is_client_certificate_accepted(node, second_host)
+        # The old worker accepts connections for a moment after the new one has started.
+        eventually(lambda: not is_client_certificate_accepted(node, second_host), within_s=30)
 
 
 def test_reload_hook_with_default_events_applies_revocation_to_nginx(

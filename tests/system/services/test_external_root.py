@@ -56,11 +56,11 @@ def node(external_root_files: ExternalRootFiles) -> Iterator[Node]:
         script.write_text(
             adapt_doc_example_for_test(read_doc_code_blocks("Python")["python"], created.home, PORT)
         )
-        created.add_documented_hook(
-            read_doc_code_blocks("Python")["toml"], "pkill", "-HUP", "-f", str(script)
-        )
-        with run_server_process([sys.executable, str(script)], log):
-            wait_for_port(PORT, log)
+        with run_server_process([sys.executable, str(script)], log) as pid:
+            wait_for_port(PORT, log)  # until then, SIGHUP would kill the server
+            created.add_documented_hook(
+                read_doc_code_blocks("Python")["toml"], "/bin/kill", "-HUP", str(pid)
+            )
             yield created
     finally:
         stop_and_delete_node(created)

@@ -36,7 +36,12 @@ WAIT_FOR_SSHD = (
     "for i in $(seq 100); do sleep 0.05; "
     "ssh-keyscan -t ecdsa 127.0.0.1 2>&1 | grep -q AAAA && break; done"
 )
-RELOAD = f"{WAIT_FOR_SSHD}; kill -HUP $(cat /run/sshd.pid)"
+COUNT_STARTS = "$(grep -c 'Server listening' /run/sshd.log)"
+RELOAD = (
+    f"{WAIT_FOR_SSHD}; starts={COUNT_STARTS}; kill -HUP $(cat /run/sshd.pid); "
+    # sshd may answer one more client before it closes its port and restarts.
+    f"for i in $(seq 2000); do test {COUNT_STARTS} -gt $starts && break; sleep 0.01; done"
+)
 OTHER = "/etc/ssh/sshd_config.d/90-other.conf"
 SNAPSHOT = "cd /etc/ssh; cat */50-certmesh.conf certmesh/principals/* certmesh/setup.json"
 
