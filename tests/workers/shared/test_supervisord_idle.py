@@ -46,6 +46,13 @@ def test_signal_ends_the_long_sleep(supervisor, monkeypatch):
     assert signal.set_wakeup_fd(-1) == -1
 
 
+def test_first_poll_does_not_delay_the_start_of_the_programs(supervisor):
+    poller = idle.IdlePoller(supervisor)
+    poller.poll(0.01)
+    poller.poll(0.01)
+    assert supervisor.timeouts == [0, 0.01]
+
+
 def test_signal_that_came_earlier_prevents_the_long_sleep(supervisor):
     signal.raise_signal(signal.SIGUSR2)
     poll_three_times(supervisor)

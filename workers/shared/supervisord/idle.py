@@ -24,12 +24,15 @@ class IdlePoller:
     def __init__(self, supervisor: Any) -> None:
         self._supervisor, self._poller = supervisor, supervisor.options.poller
         self._empty_polls = 0
+        self._has_polled = False
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._poller, name)
 
     def poll(self, timeout_s: float) -> Ready:
         """Return the readable and the writable descriptors."""
+        if not self._has_polled:  # supervisord starts the programs only after its first poll
+            self._has_polled, timeout_s = True, 0
         is_steady = self._is_steady()
         is_idle = is_steady and self._empty_polls >= EMPTY_POLLS_MIN
         ready: Ready = self._sleep() if is_idle else self._poller.poll(timeout_s)
