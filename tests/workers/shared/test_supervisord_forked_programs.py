@@ -32,6 +32,20 @@ warm = PreloadedPrograms.load()
 import zmq
 print(len(os.listdir("/proc/self/task")), zmq.Context._instance, warm.is_current())
 """
+STOP_PROGRAM = """
+import os, select, signal
+from broker.runtime.heap_sharing import HeapSharing
+from workers.shared.supervisord.preload import PreloadedPrograms
+from workers.shared.supervisord.server_options import PreloadingServerOptions
+options = PreloadingServerOptions(PreloadedPrograms.load("none"), HeapSharing.DISABLED)
+options.setsignals()
+child = options.fork()
+if child == 0:
+    select.select([], [], [], 10)
+    os._exit(0)
+os.killpg(child, signal.SIGTERM)
+print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+"""
 MODULE = "tests.workers.shared.forked"
 
 
@@ -192,6 +206,12 @@ def test_sharing_is_reported_as_outdated_once_a_program_starts_after_a_file_chan
     assert interface.get_heap_sharing() == HeapSharing.ACTIVE  # the running programs still share
     options.fork()
     assert interface.get_heap_sharing() == HeapSharing.OUTDATED
+
+
+@pytest.mark.long
+def test_program_that_is_stopped_right_after_the_fork_gets_the_signal() -> None:
+    done = subprocess.run([sys.executable, "-c", STOP_PROGRAM], capture_output=True, check=False)
+    assert done.stdout == b"-15\n", done.stderr
 
 
 def test_preloaded_files_include_system_libraries() -> None:

@@ -1,5 +1,8 @@
 """Makes supervisord run preloaded programs in its forks, and report how they share its heap."""
 
+import contextlib
+import os
+import signal
 from dataclasses import dataclass
 
 from supervisor.options import ServerOptions
@@ -43,7 +46,25 @@ class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # superviso
         if not self._has_forked:
             self._has_forked = True
             heap.fill_gaps(sharing)  # not earlier: reading the configuration leaves new gaps
-        return int(super().fork())
+        return self._fork_stoppable_child()
+
+    def _fork_stoppable_child(self) -> int:
+        """Fork a child that SIGTERM ends from its first instant.
+
+        A stock child has supervisord's handler and process group at first. It misses a signal that
+        is sent then, and is killed only after `stopwaitsecs`.
+        """
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        try:
+            pid = int(super().fork())
+            if pid == 0:
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            else:
+                with contextlib.suppress(OSError):  # the child has done it, and called exec
+                    os.setpgid(pid, pid)
+            return pid
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def execve(self, filename: str, argv: list[str], env: dict[str, str]) -> None:
         """Run a preloaded program in this forked process, or fall back to exec."""
