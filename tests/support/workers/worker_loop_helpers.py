@@ -112,8 +112,8 @@ def write_membership_file(
 
 
 def open_peer_session(paths: Paths, membership: Membership) -> PeerSession:
-    """Open a real peer session with a short timeout."""
-    return PeerSession(paths, membership, timeout_s=1.0)
+    """Open a real peer session."""
+    return PeerSession(paths, membership, timeout_s=10.0)
 
 
 def start_worker_process(module: str, paths: Paths, *flags: str) -> "subprocess.Popen[str]":

@@ -31,7 +31,7 @@ from broker.wire.failover_probes import (
 )
 from broker.wire.ids import Service
 from broker.wire.mesh_api import KeyHolderProbeBody
-from broker.wire.node import GetNode, Membership, NodeEndpoint
+from broker.wire.node import GetNode, NodeEndpoint
 from broker.wire.signed_statements import SignedStatementGossip
 from tests.support.polling import eventually
 from tests.support.stub_broker import StubBroker, make_unenrolled_node_view
@@ -45,6 +45,7 @@ from tests.support.workers.worker_loop_helpers import (
     install_certificate_and_membership,
     make_enrolled_node_view,
     make_role_report,
+    open_peer_session,
     open_worker_context,
     start_worker_process,
 )
@@ -52,7 +53,6 @@ from workers.failover.loop import FailoverLoop, compute_probe_timeout_ms
 from workers.failover.mdns import ZeroconfBackend
 from workers.failover.mdns_thread import MDNSThread
 from workers.shared.loop import IterationResult, WorkerContext
-from workers.shared.peers.session import PeerSession
 
 ANNOUNCEMENT = MDNSAnnouncement(
     instance="certmesh-ca-node-b",
@@ -161,7 +161,7 @@ def five_second_tick_settings(settings: Settings) -> Settings:
 @pytest.fixture
 def failover_loop(five_second_tick_settings: Settings) -> FailoverLoop:
     """The loop under test, without mDNS."""
-    return FailoverLoop(five_second_tick_settings, None, open_peer_session_with_long_timeout)
+    return FailoverLoop(five_second_tick_settings, None, open_peer_session)
 
 
 @pytest.fixture(autouse=True)
@@ -206,7 +206,7 @@ def test_spoofed_mdns_record_is_not_reported_as_a_probe_result(
     loop = FailoverLoop(
         five_second_tick_settings,
         StubMDNSThread(SPOOFED_RECORD),
-        open_peer_session_with_long_timeout,
+        open_peer_session,
     )
 
     loop.run_iteration(worker_context)
@@ -235,7 +235,7 @@ def test_impostor_at_an_address_from_mdns_is_not_accepted_as_a_ca_key_holder(
             loop = FailoverLoop(
                 five_second_tick_settings,
                 StubMDNSThread(SPOOFED_RECORD),
-                open_peer_session_with_long_timeout,
+                open_peer_session,
             )
             loop.run_iteration(worker_context)
             (seen,) = get_last_probe_report(stub_broker).sightings
@@ -254,7 +254,7 @@ def test_key_holder_with_a_new_address_is_found_through_mdns(
     loop = FailoverLoop(
         five_second_tick_settings,
         StubMDNSThread(SPOOFED_RECORD),
-        open_peer_session_with_long_timeout,
+        open_peer_session,
     )
 
     loop.run_iteration(worker_context)
@@ -338,7 +338,7 @@ def test_node_without_the_ca_key_sends_no_probes_but_reports_mdns_records(
     outcome = FailoverLoop(
         five_second_tick_settings,
         StubMDNSThread(SPOOFED_RECORD),
-        open_peer_session_with_long_timeout,
+        open_peer_session,
     ).run_iteration(worker_context)
 
     assert fake_primary.received == []
@@ -379,7 +379,7 @@ def test_role_change_interrupts_waiting_for_an_unresponsive_key_holder(
         stub_broker.answers[GetFailoverPlan] = lambda _: make_failover_plan(
             dead.endpoint(), fake_primary.endpoint()
         )
-        loop = FailoverLoop(settings, None, open_peer_session_with_long_timeout)
+        loop = FailoverLoop(settings, None, open_peer_session)
         thread, outcomes = run_iteration_in_thread(loop, worker_context)
         eventually(lambda: dead.received and fake_primary.received)
 
@@ -408,7 +408,7 @@ def test_interrupted_iteration_reports_no_peer_as_unreachable(
     gate = threading.Event()
     with FakeNode(ca, make_hanging_routes(gate), host="node-x", mutual=True) as slow:
         stub_broker.answers[GetFailoverPlan] = lambda _: make_failover_plan(slow.endpoint())
-        loop = FailoverLoop(settings, None, open_peer_session_with_long_timeout)
+        loop = FailoverLoop(settings, None, open_peer_session)
         thread, _ = run_iteration_in_thread(loop, worker_context)
         eventually(lambda: slow.received)
         stub_broker.publish_until(RoleChanged("standby", 4), lambda: not thread.is_alive())
@@ -416,11 +416,6 @@ def test_interrupted_iteration_reports_no_peer_as_unreachable(
 
     assert get_last_probe_report(stub_broker).sightings == ()
     assert get_logged_event_fields(caplog, EventName.PEER_UNREACHABLE) == []
-
-
-def open_peer_session_with_long_timeout(paths: Paths, membership: Membership) -> PeerSession:
-    """Open a session whose timeout is longer than any iteration in these tests."""
-    return PeerSession(paths, membership, timeout_s=10)
 
 
 def test_disabled_mdns_is_logged_once_and_known_targets_are_still_probed(
@@ -441,7 +436,7 @@ def test_mdns_announcement_matches_failover_plan_and_is_withdrawn_without_a_mesh
     five_second_tick_settings: Settings, worker_context: WorkerContext, stub_broker: StubBroker
 ) -> None:
     mdns = StubMDNSThread()
-    loop = FailoverLoop(five_second_tick_settings, mdns, open_peer_session_with_long_timeout)
+    loop = FailoverLoop(five_second_tick_settings, mdns, open_peer_session)
     for announce in (ANNOUNCEMENT, None):
         stub_broker.answers[GetFailoverPlan] = partial(
             return_fixed_reply, make_failover_plan(announce=announce)
@@ -468,9 +463,9 @@ def test_mdns_announcement_is_not_renewed_while_the_broker_is_unavailable(
     mdns = StubMDNSThread()
 
     with pytest.raises(UnavailableError):
-        FailoverLoop(
-            five_second_tick_settings, mdns, open_peer_session_with_long_timeout
-        ).run_iteration(worker_context)
+        FailoverLoop(five_second_tick_settings, mdns, open_peer_session).run_iteration(
+            worker_context
+        )
     assert mdns.wanted == []
 
 
@@ -483,7 +478,7 @@ def test_mdns_failure_is_reported_as_iteration_error_and_probing_continues(
             return "discovery failed: OSError: no multicast"
 
     outcome = FailoverLoop(
-        five_second_tick_settings, FailingMDNSThread(), open_peer_session_with_long_timeout
+        five_second_tick_settings, FailingMDNSThread(), open_peer_session
     ).run_iteration(worker_context)
 
     assert "no multicast" in outcome.error
