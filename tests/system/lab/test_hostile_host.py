@@ -53,7 +53,8 @@ def test_host_announcing_itself_as_primary_is_probed_and_rejected(mesh: LabMesh)
         assert_stays_true(lambda: get_node_roles_and_terms(mesh) == states_before, for_s=2.0)
     assert impostor.refused >= 2
     assert impostor.asked == {}
-    assert mesh.is_healthy()
+    eventually(mesh.is_healthy, FOLLOW_S)  # one row in flight or one late heartbeat makes it false
+    assert get_node_roles_and_terms(mesh) == states_before
 
 
 def attacker_was_discovered(mesh: LabMesh) -> bool:
