@@ -104,8 +104,12 @@ def count_files_per_directory(home: Path) -> dict[str, int]:
 
 
 def count_allocated_blocks() -> int:
-    """Run the garbage collector and return the number of allocated memory blocks."""
+    """Return the number of allocated memory blocks, without garbage and the type cache.
+
+    That cache keeps up to 4,096 attribute names alive, and fills slowly enough to look like a leak.
+    """
     gc.collect()
+    getattr(sys, "_clear_internal_caches", sys._clear_type_cache)()  # renamed in Python 3.13
     return sys.getallocatedblocks()
 
 

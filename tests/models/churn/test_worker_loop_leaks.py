@@ -9,7 +9,7 @@ from tests.models.churn.leak_rules import find_unexpected_growth
 from tests.models.churn.resource_measurement import find_entries_that_grew
 from tests.models.churn.worker_loop_harness import LOOPS, create_worker_loop_harness
 
-WARM, ROUNDS = 30, 120
+WARM, ROUNDS = 30, 60
 SLACK = 6
 """Allowance for sessions or threads that are being replaced during a measurement."""
 BLOCKS_PER_ROUND = 4
@@ -25,6 +25,7 @@ def test_worker_loop_does_not_leak_as_peers_change(
     with create_worker_loop_harness(service, paths, settings) as harness:
         before = harness.run(WARM)
         caplog.clear()
+        halfway = harness.run(ROUNDS)
         after = harness.run(ROUNDS)
     assert (
         find_unexpected_growth(
@@ -34,4 +35,6 @@ def test_worker_loop_does_not_leak_as_peers_change(
     )
     assert after.descriptors <= before.descriptors + SLACK
     assert after.threads <= before.threads + SLACK
-    assert after.blocks <= before.blocks + ROUNDS * BLOCKS_PER_ROUND
+    # A leak grows in both halves. A connection that is still closing adds to only one.
+    growth = min(halfway.blocks - before.blocks, after.blocks - halfway.blocks)
+    assert growth <= ROUNDS * BLOCKS_PER_ROUND
