@@ -136,12 +136,13 @@ class RealNode:
         """Return the PID of every running program by name, once no program is starting.
 
         Supervisord reports RUNNING after one second, and treats an earlier exit as a failed start.
+        It also reports RUNNING for a program that has exited, until it has reaped the process.
         """
         supervisor = Supervisor(Paths(self.home, self.home, self.home / "run"))
 
         def programs_once_started() -> tuple[tuple[SupervisedProgram, ...], ...]:
             programs = supervisor.list_programs() or ()
-            return () if any(program.state == "STARTING" for program in programs) else (programs,)
+            return () if any(map(_is_changing_state, programs)) else (programs,)
 
         (found,) = eventually(programs_once_started, within_s=30)
         return {program.name: program.pid for program in found if program.state == "RUNNING"}
@@ -185,6 +186,15 @@ class RealNode:
         if command.exists() and str(self.home).encode() in command.read_bytes():
             os.kill(pid, signal.SIGKILL)
             eventually(lambda: not command.exists() or not command.read_bytes(), within_s=10)
+
+
+def _is_changing_state(program: SupervisedProgram) -> bool:
+    if program.state != "RUNNING":
+        return program.state == "STARTING"
+    try:
+        return not Path(f"/proc/{program.pid}/cmdline").read_bytes()  # empty once it exits
+    except (FileNotFoundError, ProcessLookupError):
+        return True
 
 
 def _create_short_path_home_dir() -> Path:

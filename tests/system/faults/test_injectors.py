@@ -101,6 +101,7 @@ def test_armed_failpoint_kills_forked_broker(proxied_node: ProxiedNode) -> None:
     arm_failpoint(control, "tick.before", 5)
     eventually(lambda: before not in proxied_node.processes(), within_s=30)
     control.unlink()
+    eventually(proxied_node.is_status_ok, within_s=30)
 
 
 def test_failpoint_wraps_function_imported_by_name(proxied_node: ProxiedNode) -> None:
