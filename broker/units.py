@@ -11,6 +11,9 @@ UnixSeconds = NewType("UnixSeconds", int)
 HOUR_S = 3_600
 DAY_S = 86_400
 
+BACKDATE_S = 60
+"""notBefore is backdated by this much, so that a peer with a slow clock accepts it at once."""
+
 
 def compute_backoff_ms(doublings: int, first_ms: int, max_ms: int) -> int:
     """Return `first_ms`, doubled that many times, but at most `max_ms`."""

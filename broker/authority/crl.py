@@ -19,10 +19,9 @@ from broker.ledger.ledger import Ledger
 from broker.node.clock import is_clock_too_skewed_to_issue
 from broker.pki.authority import compute_sha256_fingerprint, pem_to_der
 from broker.pki.crl import VerifiedCRL, parse_pem_crls, sign_crl, verify_crl
-from broker.policy.renewal_schedule import BACKDATE_S
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from broker.units import UnixSeconds
+from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire.base import Body
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.enrollment import CRLInstalled, InstallCRL

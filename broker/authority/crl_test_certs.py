@@ -21,8 +21,7 @@ from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.crl import is_serial_listed_in_crl
 from broker.pki.csr import parse_csr
 from broker.pki.profile import LeafProfile
-from broker.policy.renewal_schedule import BACKDATE_S
-from broker.units import UnixSeconds
+from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire.ids import Service
 from broker.wire.renewal import CRLTestCertificatesReply, IssueCRLTestCertificates
 

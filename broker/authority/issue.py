@@ -36,9 +36,9 @@ from broker.pki.csr import CertificateRequest
 from broker.pki.issuer import Issuer
 from broker.pki.profile import LeafProfile, parse_ip_san
 from broker.policy.names import is_permitted_san, make_tls_server_name
-from broker.policy.renewal_schedule import BACKDATE_S, compute_renewal_due_time
+from broker.policy.renewal_schedule import compute_renewal_due_time
 from broker.policy.rules import compute_leaf_not_after, require_sans_allowed
-from broker.units import UnixSeconds
+from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.facts import CertificateIssued, CertificateRenewed
 from broker.wire.hostname import SANS_MAX, is_dns_name

@@ -14,9 +14,9 @@ from broker.ledger.rows import GuestRow
 from broker.pki.csr import CertificateRequest
 from broker.pki.profile import GuestProfile, parse_ip_san
 from broker.policy.names import canonicalize_sans
-from broker.policy.renewal_schedule import BACKDATE_S, compute_renewal_due_time
+from broker.policy.renewal_schedule import compute_renewal_due_time
 from broker.policy.rules import require_unexpired_issuer
-from broker.units import UnixSeconds
+from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.facts import GuestCertificateIssued
 from broker.wire.hostname import COMMON_NAME_LENGTH_MAX, SANS_MAX

@@ -18,12 +18,11 @@ from broker.guests.grants import require_active_guest
 from broker.guests.handlers import get_guest
 from broker.guests.state import GuestState, ProbeKey, ProbeTargetScheduleEntry
 from broker.node import standby_levels
-from broker.policy.renewal_schedule import BACKDATE_S
 from broker.processes.leases import make_wrong_result_type_error
 from broker.processes.logic.lease import WorkLease
 from broker.processes.state import POLL_DELAY_MS_MAX, Candidate, LeasableWorkCallbacks
 from broker.settings.probe_target import TARGETS_MAX, choose_server_name, normalize_probe_target
-from broker.units import Millis
+from broker.units import BACKDATE_S, Millis
 from broker.wire.events import WorkAvailable
 from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.facts_guests import GuestProbesChanged

@@ -19,11 +19,10 @@ from broker.ledger.guest_probes import GuestProbeRow
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import GuestRow
 from broker.pki.chain import check_issued_by, get_subject_key_identifier, parse_der_certificate
-from broker.policy.renewal_schedule import BACKDATE_S
 from broker.renewal import deployed_certificates
 from broker.settings.probe_target import choose_server_name
 from broker.text import replace_unprintable, truncate
-from broker.units import UnixSeconds
+from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire.facts_guests import GuestCertificateObserved
 from broker.wire.guests import PROBE_PROBLEMS, PROBE_STATES, GuestProbe
 from broker.wire.problems import Problem, ProblemCode

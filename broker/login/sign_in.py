@@ -23,11 +23,10 @@ from broker.pki.csr import CertificateRequest
 from broker.pki.operator_csr import parse_operator_csr
 from broker.pki.profile import GuestProfile
 from broker.pki.ssh import SSHProfile, sign_ssh_certificate
-from broker.policy.renewal_schedule import BACKDATE_S
 from broker.policy.rules import require_unexpired_issuer
 from broker.roster.state import RosterState
 from broker.ssh import authority
-from broker.units import UnixSeconds
+from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire import login as wire
 from broker.wire.facts_login import LoginUsed, PersonRegistered
 from broker.wire.ids import Service

@@ -26,11 +26,10 @@ from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.certfiles.x509_fields import compute_sha256_fingerprint as compute_sha256_fingerprint  # noqa: PLC0414 (re-exported)
 from broker.errors import MalformedMessageError, SettingsError
 from broker.pki.chain import compute_key_identifier, convert_to_utc_datetime, encode_public_key_info
+from broker.units import BACKDATE_S
 from broker.wire.base import RedactedRepr
 from broker.wire.hostname import is_dns_name
 
-BACKDATE_S = 60
-"""Backdating of notBefore, so that the first leaf is valid on a host with a slow clock."""
 ROOT_PATH_LENGTH = 2
 """Allows two CAs below the root: the cross-signed next root and that root's issuing CA."""
 NAME_LENGTH_MAX = 40

@@ -15,11 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.display import duration
-from broker.units import Millis, UnixSeconds, compute_backoff_ms
+from broker.units import BACKDATE_S, Millis, UnixSeconds, compute_backoff_ms
 from broker.wire.policy import Policy
-
-BACKDATE_S = 60
-"""notBefore is backdated by this much, so that a peer with a slow clock accepts it at once."""
 
 GUEST_LIFETIME_S = 365 * 86_400
 """Default lifetime of a guest certificate that is installed manually."""

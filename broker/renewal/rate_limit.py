@@ -15,7 +15,7 @@ from broker.ledger.rows import CertificateRow, CertifiedKeyRow, MemberRow
 from broker.policy import renewal_schedule
 from broker.processes.logic.lease import WorkLease
 from broker.renewal.state import RenewalState
-from broker.units import Millis, UnixSeconds
+from broker.units import BACKDATE_S, Millis, UnixSeconds
 from broker.wire.work import GenerateKeyAndCSR, RenewMember, RenewOwnCertificate, WorkItem
 
 LOCAL_RATE_LIMIT = "pace"
@@ -70,7 +70,7 @@ def get_earliest_push_ms(
     backoff = renewal.backoff.get(("member", member.member_id))
     reserved_until_ms = renewal.rate_limiter.get_reservation_end_ms(member.member_id)
     if renewal.rate_limiter.is_renewal_host_initiated(member.member_id):
-        issued_at = UnixSeconds(newest.not_before + renewal_schedule.BACKDATE_S)
+        issued_at = UnixSeconds(newest.not_before + BACKDATE_S)
         not_after = UnixSeconds(newest.not_after)
         pull_due_at = renewal_schedule.compute_member_initiated_time(
             _get_due_time_without_jitter(renewal, newest), issued_at, not_after
@@ -86,7 +86,7 @@ def get_earliest_push_ms(
 
 def _get_due_time_without_jitter(renewal: RenewalState, newest: CertificateRow) -> UnixSeconds:
     """Return when the member considers its certificate due. It does not know the CA's jitter."""
-    mesh, issued_at = renewal.node.get_mesh_row(), newest.not_before + renewal_schedule.BACKDATE_S
+    mesh, issued_at = renewal.node.get_mesh_row(), newest.not_before + BACKDATE_S
     used_s = (newest.not_after - issued_at) * mesh.policy.renew_at if mesh is not None else 0
     return UnixSeconds(max(newest.renew_at, int(issued_at + used_s)))
 
@@ -97,7 +97,7 @@ def get_own_interval_ms(renewal: RenewalState) -> int:
     if not own.present or own.not_before is None or own.not_after is None:
         return interval_ms
     return renewal_schedule.compute_min_interval_ms(
-        interval_ms, max(0, own.not_after - own.not_before - renewal_schedule.BACKDATE_S)
+        interval_ms, max(0, own.not_after - own.not_before - BACKDATE_S)
     )
 
 
@@ -132,8 +132,7 @@ def enforce_own_renewal_rate_limit(renewal: RenewalState, caller: Caller) -> Non
     else:
         ago_s = max(
             0,
-            caller.now
-            - ((renewal.node.own_certificate.not_before or 0) + renewal_schedule.BACKDATE_S),
+            caller.now - ((renewal.node.own_certificate.not_before or 0) + BACKDATE_S),
         )
         last_attempt = f"the certificate of {renewal.node.host} was issued {ago_s} s ago"
     raise _make_throttled_error(last_attempt, wait_ms, get_own_interval_ms(renewal))

@@ -8,10 +8,10 @@ from broker.ledger.rows import CertificateRow, MemberRow
 from broker.node.logic.certificate import DeploymentStatusInputs, compute_deployment_status
 from broker.node.logic.presence import compute_member_liveness_state
 from broker.node.presence import compute_possibly_online_timeout_s
-from broker.policy.renewal_schedule import BACKDATE_S, compute_renewal_due_time
+from broker.policy.renewal_schedule import compute_renewal_due_time
 from broker.renewal import deployment_reports, due_renewals
 from broker.roster.state import RosterState
-from broker.units import Millis, UnixSeconds
+from broker.units import BACKDATE_S, Millis, UnixSeconds
 from broker.wire.expiry_dates import EarliestHostExpiry, find_earliest_expiry
 from broker.wire.node import MemberListEntry
 

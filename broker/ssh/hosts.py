@@ -15,11 +15,10 @@ from broker.node.peer_auth import authorize_requesting_member
 from broker.pki.profile import parse_ip_san
 from broker.pki.ssh import SSHProfile, sign_ssh_certificate
 from broker.pki.ssh_identities import make_host_key_id
-from broker.policy.renewal_schedule import BACKDATE_S
 from broker.policy.rules import find_disallowed_sans
 from broker.roster.state import RosterState
 from broker.ssh import authority
-from broker.units import UnixSeconds
+from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire.facts_ssh import SSHHostCertified, SSHHostKeysProven
 from broker.wire.ids import Service
 from broker.wire.ssh import CertifySSHHost, SSHHostCertificate

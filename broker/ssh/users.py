@@ -13,10 +13,9 @@ from broker.ledger.ssh import SSHCertificateRow
 from broker.node.state import NodeState
 from broker.pki import ssh_identities
 from broker.pki.ssh import SSHProfile, sign_ssh_certificate
-from broker.policy.renewal_schedule import BACKDATE_S
 from broker.roster.state import RosterState
 from broker.ssh import authority
-from broker.units import UnixSeconds
+from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire import ssh as wire
 from broker.wire.facts_ssh import SSHRevoked, SSHUserCertified
 from broker.wire.ids import Service

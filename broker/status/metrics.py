@@ -17,7 +17,6 @@ from broker.node.logic.certificate import DEPLOYED_STATES
 from broker.node.logic.presence import compute_member_liveness_state
 from broker.node.presence import compute_possibly_online_timeout_s
 from broker.pki.chain import parse_der_certificate
-from broker.policy.renewal_schedule import BACKDATE_S
 from broker.renewal.deployed_certificates import list_certificates_in_use
 from broker.replication.standbys import describe_standbys
 from broker.roster.deployments import iter_failing_ssh
@@ -28,7 +27,7 @@ from broker.status.logic.counts import MemberCounter
 from broker.status.node import list_workers
 from broker.status.state import StatusState
 from broker.status.warnings import list_deployment_overview
-from broker.units import Millis, UnixSeconds
+from broker.units import BACKDATE_S, Millis, UnixSeconds
 from broker.wire.ids import Service
 from broker.wire.metrics import GetMetrics, HostMetrics, Metric, MetricSample, MetricsView
 from broker.wire.node import ListWorkers, WorkersView

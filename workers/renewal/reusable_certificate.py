@@ -17,14 +17,11 @@ from cryptography import x509
 
 from broker.certfiles.x509_fields import PARSE_ERRORS, compute_sha256_fingerprint
 from broker.errors import MeshError
-from broker.units import UnixSeconds
+from broker.units import BACKDATE_S, UnixSeconds
 from workers.shared.certificates.crl_lookup import is_serial_revoked
 from workers.shared.certificates.leaf_validation import check_leaf_is_valid_for_host
 from workers.shared.certificates.store import CertificateStore, parse_version_number
 from workers.shared.certificates.versions import LiveCertificate
-
-BACKDATE_S = 60
-"""The CA backdates certificates by this much (see `broker.policy.renewal_schedule`)."""
 
 VALIDATION_ERRORS: tuple[type[Exception], ...] = (MeshError, OSError, *PARSE_ERRORS)
 

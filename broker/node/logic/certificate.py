@@ -7,8 +7,8 @@ reports only which serial it serves. The expiry date always comes from the CA's 
 import msgspec
 
 from broker.policy import renewal_schedule
-from broker.policy.renewal_schedule import BACKDATE_S, compute_renewal_due_time
-from broker.units import UnixSeconds
+from broker.policy.renewal_schedule import compute_renewal_due_time
+from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire.facts import ROLLBACK_MIN_VALIDITY_S
 from broker.wire.ids import DeliveryState, ServedState
 from broker.wire.ssh_trust import SSHHostReport

@@ -10,14 +10,13 @@ from msgspec.structs import replace
 
 from broker.policy import renewal_schedule
 from broker.policy.renewal_schedule import (
-    BACKDATE_S,
     SAVED_ATTEMPTS_MAX,
     TRACKED_HOSTS_MAX,
     Backoff,
     RenewalRateLimiter,
     compute_issuance_cooldown_left_ms,
 )
-from broker.units import Millis, UnixSeconds
+from broker.units import BACKDATE_S, Millis, UnixSeconds
 from broker.wire.policy import Policy
 
 MINUTE_MS = 60_000

@@ -9,8 +9,7 @@ from typing import Any
 
 from broker.clock import boottime_ms, wall_clock_s
 from broker.periodic import PeriodicTasks
-from broker.policy.renewal_schedule import BACKDATE_S
-from broker.units import UnixSeconds
+from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack
 from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer

@@ -11,8 +11,8 @@ from typing import Any, Literal
 
 from broker.clock import boottime_ms, wall_clock_s
 from broker.policy import renewal_schedule
-from broker.policy.renewal_schedule import BACKDATE_S, compute_renewal_due_time
-from broker.units import UnixSeconds
+from broker.policy.renewal_schedule import compute_renewal_due_time
+from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire.base import ErrorReply
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, RenewWithLease
