@@ -162,7 +162,8 @@ def test_timer_member_needs_one_sync_per_primary_rollback_or_ca_rollover_step(tm
         atlas = RealNode.create(PORT + 2, GRACE)
         stack.callback(atlas.stop_and_delete)
         atlas.certmesh("up")
-        pi = atlas.enroll_new_node("pi", "127.0.0.3", GRACE)
+        # The runs of the rollover follow each other within this limit, and must wait for it.
+        pi = atlas.enroll_new_node("pi", "127.0.0.3", GRACE, 'renewal.attempt_every="8s"')
         stack.callback(pi.stop_and_delete)
         atlas.certmesh("guest", "make", "phone", "--use", "client", "-o", str(tmp_path / "p.pem"))
         atlas.certmesh("down")

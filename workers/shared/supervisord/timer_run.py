@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from broker.client import BrokerClient
 from broker.client.protocol import R
-from broker.clock import boottime_ms
+from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import DeadlineError, InternalError, MeshError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.log_events import EventName
@@ -33,6 +33,7 @@ from broker.runtime.parent_death import die_with_parent
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.text import TEXT_LENGTH_MAX
+from broker.units import BACKDATE_S
 from broker.wire import timer
 from broker.wire.base import Request
 from broker.wire.ids import Service
@@ -105,7 +106,8 @@ class TimerMemberRun:
         They run again while a pass changes what a heartbeat reports.
 
         If `wait_for_ca`, look for the CA by mDNS if it does not answer, and wait for a primary that
-        answers but withholds its trust bundle, as it does while it recovers from a rollback.
+        answers but withholds its trust bundle, as it does while it recovers from a rollback. Also
+        wait for the rate limit if it holds back a renewal.
         """
         self._start(BROKER)
         # The broker learns from the renewal worker that there is a certificate to connect with.
@@ -117,15 +119,17 @@ class TimerMemberRun:
             if unreachable and wait_for_ca and number == 0 and self._settings.discovery.mdns:
                 unreachable = self._retry_heartbeat_with_mdns_addresses()
             reached = reached or not unreachable
-            sync_error, renewal_error = self._run_once(ROSTER_SYNC), self._run_once(RENEWAL)
+            sync_error, tried_at = self._run_once(ROSTER_SYNC), wall_clock_s()
+            renewal_error = self._run_once(RENEWAL)
             before, state = state, self._read_comparable_heartbeat_state()
             if state != before or (number == 0 and unreachable and not sync_error):
                 continue
-            has_time = boottime_ms() + 2 * RETRY_DELAY_MS < self._deadline_ms
-            is_withheld = reached and state.targets and sync_error
-            if not (wait_for_ca and is_withheld and has_time) or number == PASSES_MAX - 1:
+            if not (wait_for_ca and reached and state.targets) or number == PASSES_MAX - 1:
                 break
-            select.poll().poll(RETRY_DELAY_MS)
+            delay_ms = RETRY_DELAY_MS if sync_error else self._get_rate_limit_delay_ms(tried_at)
+            if not delay_ms or boottime_ms() + delay_ms + RETRY_DELAY_MS >= self._deadline_ms:
+                break
+            select.poll().poll(delay_ms)
         errors = {ROSTER_SYNC: sync_error, RENEWAL: renewal_error}
         if self._settings.notify.recipients_checksum:
             errors[NOTIFY] = self._run_once(NOTIFY)
@@ -156,6 +160,17 @@ class TimerMemberRun:
             if self._wait(console, POLL_INTERVAL_MS) is not None:
                 raise InternalError("the admin API did not start", hint=f"see {self._log_path}")
             self._raise_if_broker_exited_or_timed_out(CONSOLE)
+
+    def _get_rate_limit_delay_ms(self, tried_at: int) -> int:
+        """Return the time to wait if a renewal is due but was not allowed at `tried_at`, or 0."""
+        own = self._ask_broker(Service.CONSOLE, GetStatus(limit=1), StatusView).own
+        if own is None or own.not_before is None or own.renew_at is None:
+            return 0
+        issued_at, now = own.not_before + BACKDATE_S, wall_clock_s()
+        allowed_at = issued_at + self._settings.renewal.attempt_every.s + 1  # truncated seconds
+        if own.renew_at > now or not issued_at <= tried_at <= allowed_at:
+            return 0
+        return max(1, allowed_at + 1 - now) * 1000
 
     def _start_console_once(self) -> int:
         running = (pid for pid, module in self._children.items() if module == CONSOLE)
