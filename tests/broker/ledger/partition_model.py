@@ -46,7 +46,7 @@ Op = tuple[str, int, int]
 _OPERATION_NAMES = (
     *("invite", "redeem", "redeem", "code", "code", "renew", "revoke", "open", "close"),
     *("nominate", "ready", "remove", "move", "withdraw", "review"),
-    *("rename", "rename", "rejoin", "reinstate"),
+    *("rename", "rename", "rejoin", "reinstate", "approve"),
 )
 ops: st.SearchStrategy[list[Op]] = st.lists(
     st.tuples(st.sampled_from(_OPERATION_NAMES), st.integers(0, 5), st.integers(0, 5)), max_size=8
@@ -67,6 +67,7 @@ class PartitionModelNode:
         self.revoked: set[str] = set()
         self.ahead_s = 0
         self._count = 0
+        self._pending_keys: list[str] = []
 
     def create_mesh(self) -> None:
         """Write the first journal entries of a mesh that contains both nodes."""
@@ -164,13 +165,26 @@ class PartitionModelNode:
     def _code(self, one: int, two: int) -> Iterator[AnyFact]:
         """Yield the records of a TOTP join.
 
-        `one` selects the time step, and `two` the host and key.
+        `one` selects the time step and whether the join awaits approval, and `two` the host and
+        key. A join that waits has a key of its own. Applied to a whole journal, as in this model,
+        the merge rules would attribute its code to a join with that key on the other side.
         """
         host = HOSTS[two % 3]
-        if not self.ledger.is_totp_step_used(one % 2) and not self.ledger.member_by_host(host):
+        if self.ledger.is_totp_step_used(one % 2) or self.ledger.member_by_host(host):
+            return
+        if one < 4:
             yield facts.TOTPStepUsed(one % 2, KEYS[two])
-            if one < 4:
-                yield from self._make_enrollment_records(host, KEYS[two])
+            yield from self._make_enrollment_records(host, KEYS[two])
+        else:
+            self._pending_keys.append(self._generate_unique_id())
+            yield facts.TOTPStepUsed(one % 2, self._pending_keys[-1])
+
+    def _approve(self, _one: int, two: int) -> Iterator[AnyFact]:
+        """Yield the records that admit this node's newest waiting join. `two` selects the host."""
+        if self._pending_keys and not self.ledger.member_by_host(HOSTS[two % 3]):
+            key = self._pending_keys.pop()
+            if not self.ledger.joined_with_already_spent_totp_code(key):
+                yield from self._make_enrollment_records(HOSTS[two % 3], key)
 
     def _renew(self, one: int, two: int) -> Iterator[AnyFact]:
         """Yield a certificate renewal record. `one` selects the member and `two` the key."""

@@ -18,6 +18,7 @@ from broker.wire.facts import RecordMergedFromFormerPrimary
 from broker.wire.stamp import LogicalTimestamp, get_original_logical_timestamp
 from tests.broker.ledger.partition_model import (
     INVITES,
+    KEYS,
     Op,
     PartitionModelNode,
     ops,
@@ -221,6 +222,19 @@ def test_member_keeps_its_name_when_the_conflicting_member_is_revoked_on_a_later
         owner = other.ledger.member_by_host("db")
         assert owner is not None
         assert owner.member_id == "a2"
+
+
+def test_member_with_its_own_totp_code_stays_when_its_first_code_loses() -> None:
+    """The host's first request awaited approval on the former primary, so it tried again."""
+    with primary_and_standby_models() as (one, other):
+        one.write(facts.TOTPStepUsed(1, KEYS[5]))
+        other.ahead_s = -30
+        other.promote_to_primary(2, "f2")
+        other.perform_operations([("code", 0, 5), ("code", 1, 0)])
+        replicate_until_caught_up(other.ledger, one.ledger)
+        other.merge_unreplicated_entries(one.orphans())
+        assert other.ledger.joined_with_already_spent_totp_code(KEYS[5])
+        assert other.ledger.member_by_host("web1") is not None
 
 
 @pytest.mark.long
