@@ -46,6 +46,7 @@ def member_node(primary_node: RealNode) -> Iterator[RealNode]:
 def cloned_member_node(member_node: RealNode) -> Iterator[RealNode]:
     """A running copy of the member's home, with its own address."""
     home = Path(mkdtemp(prefix="cmf-", dir="/tmp"))
+    member_node.certmesh("down")  # a running node changes its files during the copy
     shutil.copytree(
         member_node.home,
         home,
@@ -53,6 +54,8 @@ def cloned_member_node(member_node: RealNode) -> Iterator[RealNode]:
         dirs_exist_ok=True,
         ignore=shutil.ignore_patterns("run"),
     )
+    member_node.certmesh("up")
+    eventually(member_node.is_status_ok, within_s=30)
     settings = home / "certmesh.toml"
     settings.write_text(settings.read_text().replace(member_node.address, "127.0.0.3"))
     node = replace(member_node, home=home, address="127.0.0.3")

@@ -12,7 +12,7 @@ import ssl
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -30,6 +30,7 @@ from tests.support.services.third_party_programs import (
     run_server_process,
     skip_if_shared_libraries_missing,
 )
+from tests.system.faults.node_control import kill_node
 from tests.system.services.acme_client_host import AcmeClientHost
 
 PORT = reserve_ports()
@@ -369,7 +370,7 @@ def test_acme_clients_continue_through_handover_and_failover(
         with ThreadPoolExecutor() as executor:
             during_crash = executor.submit(acme_client_host.run_shell_script, lego_script)
             eventually(lambda: _has_pending_order(birch, "killed.home.arpa"), within_s=60)
-            _kill_all_node_processes(birch)
+            kill_node(birch)
             during_crash.exception()
         client.address = "127.0.0.1"
         leaf = client.finish(order, "phoenix.home.arpa")
@@ -386,12 +387,6 @@ def test_acme_clients_continue_through_handover_and_failover(
         assert [opened.count(label) for label in ("bot", "killed", "phoenix")] == [1, 1, 1]
     finally:
         birch.stop_and_delete()
-
-
-def _kill_all_node_processes(pool: RealNode) -> None:
-    for pid in (pool.read_supervisord_pid(), *pool.get_program_pids().values()):
-        with suppress(ProcessLookupError):  # the programs die with supervisord
-            os.kill(pid, signal.SIGKILL)
 
 
 def _is_standby_ready(leader: RealNode, host: str) -> bool:
