@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.faults.node_control import get_node_role, kill_node
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
 from tests.system.faults.harness.mesh import SETTINGS
-from tests.system.faults.node_control import get_node_role, kill_node
 
 PORT = reserve_ports()
 KEY_HOLDER_PROGRAMS = {"approval", "renewal-1"}

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.faults.node_control import get_node_role, kill_node
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
 from tests.support.postgres_cluster import PostgresCluster, running_postgres_cluster
-from tests.system.faults.node_control import get_node_role, kill_node
 
 PORT = reserve_ports()
 FAST_FAILOVER = ('failover.tick="500ms"', 'failover.grace="4s"', 'failover.stagger="1s"')

@@ -21,6 +21,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from tests.support.acme.https_client import ACMEClient, ACMEProblem
+from tests.support.faults.node_control import kill_node
 from tests.support.faults.real_node import RealNode
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.polling import eventually
@@ -30,7 +31,6 @@ from tests.support.services.third_party_programs import (
     run_server_process,
     skip_if_shared_libraries_missing,
 )
-from tests.system.faults.node_control import kill_node
 from tests.system.services.acme_client_host import AcmeClientHost
 
 PORT = reserve_ports()
