@@ -175,8 +175,11 @@ def test_haproxy_loads_renewed_certificate_without_dropping_a_download(
         command = [program, "-W", "-f", str(configuration), "-p", str(pid)]
         with run_server_process(command, log) as main:
             wait_for_port(node.port, log)
+            # HAProxy ignores the signal while it is still busy with the previous reload.
+            count = f"$(grep -c Reloading {log})"
+            reload = f"n={count}; while [ {count} = $n ]; do kill -USR2 {main}; sleep 0.2; done"
             node.add_documented_hook(
-                read_doc_code_blocks("HAProxy")["toml"], "/bin/kill", "-USR2", str(main)
+                read_doc_code_blocks("HAProxy")["toml"], "/bin/sh", "-c", reload
             )
             check_renewal_during_download(node)
 
