@@ -11,6 +11,7 @@ from broker.ledger.sqlite.archive import SQLiteJournalArchive
 from broker.ledger.sqlite.file import read_snapshot
 from broker.ledger.trimming import ArchivedRange, archive_old_rows
 from broker.oneshot.json_command import run_json_command
+from broker.runtime.parent_death import die_with_reading_parent
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.units import UnixSeconds
@@ -20,6 +21,7 @@ NICE_INCREMENT = 10
 
 def run_archive_journal_command(settings: Settings, paths: Paths) -> int:
     """Archive old journal entries and print the `ArchivedRange`, or null if too few are old."""
+    die_with_reading_parent()
     os.nice(NICE_INCREMENT)
     return run_json_command(lambda: archive_rows_past_retention(settings, paths))
 

@@ -7,6 +7,7 @@ file. The broker signs the header and renames the file to its final name.
 """
 
 import contextlib
+import errno
 import os
 import shutil
 import sys
@@ -47,6 +48,7 @@ from broker.oneshot.snapshot import copy_ca_key_directory
 from broker.pki import backup_format
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.runtime.files import ensure_private_directory
+from broker.runtime.parent_death import die_with_reading_parent
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.units import UnixSeconds
@@ -59,6 +61,7 @@ WORKDIR_PREFIX = "backup.new-"
 
 def run_backup_command(settings: Settings, paths: Paths) -> int:
     """Read `BackupParams` from stdin, write the backup and print a `StagedBackup`."""
+    die_with_reading_parent()
     os.nice(NICE_INCREMENT)
 
     def run() -> StagedBackup:
@@ -88,10 +91,14 @@ def make_backup(settings: Settings, paths: Paths, params: BackupParams) -> Stage
         with _create_private_work_directory(paths) as workdir:
             return _write_backup(settings, paths, workdir, staged)
     except OSError as error:
-        staged.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):  # the directory itself may be unusable
+            staged.unlink()
+        is_full = error.errno in {errno.ENOSPC, errno.EDQUOT}
         raise errors.StorageError(
             f"cannot write {target}: {error.strerror}",
-            hint=f"free up disk space in {target.parent}",
+            hint=f"free up disk space in {target.parent}"
+            if is_full
+            else f"check that the node can write to {target.parent}, or choose another directory",
         ) from None
     except BaseException:
         staged.unlink(missing_ok=True)

@@ -189,6 +189,15 @@ def test_old_backups_are_pruned_only_after_successful_backup(home: Path) -> None
         assert [path.exists() for path in made] == [False, True, True]
 
 
+def test_backup_to_unusable_path_does_not_blame_a_full_disk(home: Path) -> None:
+    broker = InProcessBroker.create_with_new_mesh(home)
+    (home / "file").touch()
+    params = BackupParams(str(home / "file" / "one.cmbackup"))
+    with pytest.raises(StorageError, match="cannot write") as raised:
+        make_backup(broker.settings, broker.paths, params)
+    assert "another directory" in raised.value.hint
+
+
 def test_backup_to_explicit_path_does_not_prune_old_backups(home: Path) -> None:
     with install_fake_clock() as clock:
         broker = InProcessBroker.create_with_new_mesh(home, backup={"every": "0s", "keep": 1})

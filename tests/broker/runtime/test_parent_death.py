@@ -5,6 +5,8 @@ import signal
 import subprocess
 import sys
 
+import pytest
+
 from broker.runtime.exit_codes import Exit
 from tests.support.polling import eventually
 from tests.support.workers.hook_helpers import is_process_running
@@ -35,6 +37,30 @@ def test_process_dies_when_supervisor_is_killed() -> None:
     parent.stdout.close()
 
     eventually(lambda: not is_process_running(orphan), within_s=5)
+
+
+def test_job_dies_with_the_parent_that_reads_its_result() -> None:
+    program = PARENT.replace("die_with_parent", "die_with_reading_parent")
+    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE) as parent:
+        orphan = int(parent.stdout.readline())
+        assert is_process_running(orphan)
+        parent.kill()
+
+    eventually(lambda: not is_process_running(orphan), within_s=5)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("job", ["backup", "archive"])
+def test_job_does_not_start_if_its_broker_is_already_dead(job, tmp_path) -> None:
+    settings = tmp_path / "certmesh.toml"
+    settings.write_text('[node]\nname = "atlas"\n')
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "wb") as result:
+        command = [sys.executable, "-m", "broker", job, str(settings)]
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=result, check=False)
+
+    assert done.returncode == Exit.TEMPORARY
 
 
 def test_process_exits_at_startup_if_supervisor_is_already_dead() -> None:
