@@ -63,6 +63,8 @@ tls:
         caFiles: [$directory/ca.pem]
 """
 _NGINX = """\
+# nginx must read this after your other sites, or it could become the port's default_server.
+# On Debian, save it as /etc/nginx/sites-enabled/zz-$name.conf.
 server {
     listen $port ssl;
     server_name $name;
@@ -110,13 +112,6 @@ server {
 }
 """
 TEMPLATES = {"caddy": _CADDY, "traefik": _TRAEFIK, "nginx": _NGINX}
-SIDE_EFFECTS = {
-    "caddy": "Caddy will refuse clients that connect by IP address to any other site on this port; "
-    "if you have such clients, choose another port with --site NAME:PORT",
-    "nginx": "if other sites use this port, mark one as default_server; otherwise this site may "
-    "get, and refuse, the clients that connect by IP address",
-}
-"""What adding the site can do to the other sites of a server that is in use."""
 
 
 def get_service_label(name: str) -> str:

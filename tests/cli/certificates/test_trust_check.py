@@ -40,7 +40,6 @@ def test_configuration_has_the_address_backend_and_holders(certmesh: Certmesh) -
     assert "http://127.0.0.9:17649/check/nginx/phone,member:nas,a@b.org,sub_X;" in done.out
     assert "proxy_pass http://127.0.0.1:2283;" in done.out
     assert "warning" not in done.err
-    assert "default_server" in done.err
     assert certmesh(*CHECK).status == Exit.ATTENTION
     assert "warning" in certmesh(*CHECK, "--enable", "--listen", "192.0.2.1:7649").err
 
@@ -106,3 +105,15 @@ def test_only_enabling_the_trust_page_turns_ocsp_on(certmesh: Certmesh, member_h
     member_home.authority.mkdir(parents=True)  # as on a key holder
     for options in ((), ("--enable", "--local")):
         assert ":17647/ocsp" in certmesh("trust", "page", *options).out
+
+
+@pytest.mark.parametrize("proxy", ["caddy", "nginx"])
+def test_no_site_is_printed_for_a_port_that_serves_plain_http(
+    certmesh: Certmesh, member_home: Paths, proxy: str
+) -> None:
+    with proxies.running_backend() as port:
+        command = (*CHECK, "--enable", "--for", proxy, "--site", f"{proxies.SITE}:{port}")
+        refused = certmesh(*command)
+        assert (refused.status, refused.out) == (Exit.CONFLICT, "")
+        assert load_settings(member_home.settings).listen.check == ""
+        assert proxies.SITE in certmesh(*command, "--yes").out

@@ -1,26 +1,32 @@
-"""The printed proxy configurations carry what applications such as Immich need."""
+"""The printed proxy configurations carry what applications need, and break no other site."""
 
 import ssl
 from pathlib import Path
 
 import pytest
+import requests
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from broker.cli.commands.certificates import shared_port
 from broker.display import proxy_configs
+from broker.host import listeners
 from broker.wire.guests import GuestCertificateIssued, GuestUse, IssueGuestCertificate
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
+from tests.support.polling import PATIENCE_S, eventually
 from tests.support.ports import reserve_ports
 from tests.support.services import proxies
 
 pytestmark = pytest.mark.long
 
 
-def write_identity(broker: InProcessBroker, label: str, use: GuestUse, file: Path) -> bytes:
+def write_identity(
+    broker: InProcessBroker, label: str, use: GuestUse, file: Path, name: str = ""
+) -> bytes:
     """Write a guest's key and chain to one file, and return the root."""
     key = ec.generate_private_key(ec.SECP256R1())
-    csr, names = make_csr(label, key=key), (f"{label}.home.arpa",)
+    csr, names = make_csr(label, key=key), (name or f"{label}.home.arpa",)
     request = IssueGuestCertificate(label, csr, names, use, 0, "csr", "ann")
     issued = broker.ask(Service.CONSOLE, request, GuestCertificateIssued).issued
     pem = key.private_bytes(
@@ -31,17 +37,22 @@ def write_identity(broker: InProcessBroker, label: str, use: GuestUse, file: Pat
     return issued.root
 
 
+def render_site(broker: InProcessBroker, proxy: str, port: int, address: str, files: Path) -> str:
+    root = write_identity(broker, "photos", "server", files / "fullchain.pem")
+    (files / "key.pem").symlink_to("fullchain.pem")
+    for name in ("ca.pem", "other-root.pem"):
+        (files / name).write_text(ssl.DER_cert_to_PEM_cert(root))
+    return proxy_configs.render(
+        proxy, name=proxies.SITE, port=port, backend=address, check=address, permitted=()
+    ).replace(proxies.SITE_DIRECTORY, str(files))
+
+
 def test_nginx_passes_uploads_and_websockets(home: Path, tmp_path: Path) -> None:
     broker, port = InProcessBroker.create_with_new_mesh(home), reserve_ports(1)
-    root = write_identity(broker, "photos", "server", tmp_path / "fullchain.pem")
     write_identity(broker, "phone", "client", tmp_path / "phone.pem")
-    (tmp_path / "key.pem").symlink_to("fullchain.pem")
-    (tmp_path / "ca.pem").write_text(ssl.DER_cert_to_PEM_cert(root))
     with proxies.running_backend() as backend:
         address = f"127.0.0.1:{backend}"  # also stands in for a check that admits everyone
-        site = proxy_configs.render(
-            "nginx", name=proxies.SITE, port=port, backend=address, check=address, permitted=()
-        ).replace(proxies.SITE_DIRECTORY, str(tmp_path))
+        site = render_site(broker, "nginx", port, address, tmp_path)
         # Started as root, nginx's workers could not write an upload to the test's directory.
         site = f"client_body_buffer_size 4m; underscores_in_headers on;\n{site}"
         with (
@@ -51,3 +62,20 @@ def test_nginx_passes_uploads_and_websockets(home: Path, tmp_path: Path) -> None
             assert browser.get(upload=bytes(2_000_000)) == ""
             assert browser.get(headers={"Remote_User": "admin"}) == ""
             assert browser.get(headers={"Connection": "Upgrade", "Upgrade": "websocket"}) == 202
+            assert not shared_port.find_harm("nginx", port)
+
+
+@pytest.mark.parametrize(("is_added", "status"), [(False, 200), (True, 421)])
+def test_harm_is_found_while_caddy_answers_by_ip_address(
+    home: Path, tmp_path: Path, is_added, status: int
+) -> None:
+    broker, port = InProcessBroker.create_with_new_mesh(home), reserve_ports(1)
+    site, file = render_site(broker, "caddy", port, "127.0.0.1:1", tmp_path), tmp_path / "old.pem"
+    write_identity(broker, "old", "server", file, "127.0.0.9")
+    old_site = f"https://127.0.0.9:{port} {{\ntls {file} {file}\nrespond ok\n}}\n"
+    sites = (old_site + site * is_added).replace("tls /", "bind 127.0.0.1 127.0.0.9\ntls /")
+    with proxies.running_proxy("caddy", sites, port, tmp_path):
+        eventually(lambda: len(listeners.list_addresses(port)) == 2)
+        url, ca_file = f"https://127.0.0.9:{port}", str(tmp_path / "ca.pem")
+        assert requests.get(url, verify=ca_file, timeout=PATIENCE_S).status_code == status
+        assert bool(shared_port.find_harm("caddy", port)) == (status == 200)

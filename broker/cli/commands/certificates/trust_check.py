@@ -4,10 +4,12 @@ import http.client
 import re
 import sys
 from contextlib import closing
+from itertools import count
 
 import click
 import msgspec
 
+from broker.cli.commands.certificates import shared_port
 from broker.cli.context import CLIContext
 from broker.cli.node.settings_change import change_settings, print_settings_change_notes
 from broker.cli.options import CommandWithGlobalOptions, pass_session
@@ -15,6 +17,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.display import proxy_configs
 from broker.errors import ConflictError
+from broker.host import listeners
 from broker.runtime.exit_codes import Exit
 from broker.settings import advertised_addresses, probe_target
 from broker.settings.validation import is_loopback
@@ -24,6 +27,7 @@ from broker.wire.revocation_checks import MEMBER_PREFIX, VERDICT_HEADER
 
 DEFAULT_ADDRESS = "127.0.0.1:7649"
 EXAMPLE_SITE, EXAMPLE_BACKEND = "app.home.arpa", "127.0.0.1:8080"
+OTHER_PORT = 8443
 OPEN_TIMEOUT_MS = 10_000
 ANSWER_TIMEOUT_S = 5.0
 PERMITTED_LENGTH_MAX = 4_000
@@ -92,6 +96,8 @@ def check(
         raise click.BadParameter(f"{site!r} has no DNS name", param_hint="--site")
     upstream = _parse_address(backend or EXAMPLE_BACKEND, "--backend")
     ctx.require_settings_file()
+    if proxy and site:
+        _require_no_harm(ctx, proxy, target)
     changed = is_starting = False
     if enable is not None:
         values = _choose_settings(ctx, listen, target.url if site else "") if enable else {}
@@ -134,6 +140,15 @@ def check(
         )
         return Exit.ATTENTION
     return Exit.OK
+
+
+def _require_no_harm(ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTarget) -> None:
+    if not ctx.yes and (harm := shared_port.find_harm(proxy, site.port)):
+        free = next(port for port in count(OTHER_PORT) if not listeners.list_addresses(port))
+        raise ConflictError(
+            f"this site would break another one: {harm}",
+            hint=f"give it its own port with --site {site.host}:{free}, or add --yes to go ahead",
+        )
 
 
 def _choose_settings(ctx: CLIContext, listen: str | None, site: str) -> dict[str, object]:
@@ -210,8 +225,6 @@ def _print_next_steps(
         f"--user {'root' if proxy == 'nginx' else proxy} --reload {proxy} --probe {site.port}"
     )
     ctx.screen.print_note(f"if the site has no certificate yet: {ctx.format_command(add)}")
-    if side_effect := proxy_configs.SIDE_EFFECTS.get(proxy):
-        ctx.screen.print_note(side_effect)
     if not is_restricted:
         ctx.screen.print_note("every member and client guest passes; to name some, add --allow")
     if site.url in ctx.settings.check.sites:
