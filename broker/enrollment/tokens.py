@@ -10,7 +10,7 @@ import re
 from msgspec.structs import replace
 
 from broker import errors
-from broker.authority.revocation import record_revocation
+from broker.authority.revocation import RECOVERY_ACTOR, record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -18,6 +18,7 @@ from broker.core.logic.lockout import get_source_lockout_key
 from broker.display.formatting import short_id
 from broker.enrollment.state import EnrollmentState
 from broker.ledger.rows import TokenRow
+from broker.node import former_primaries
 from broker.units import UnixSeconds
 from broker.wire import tokens as wire
 from broker.wire.base import Ack
@@ -92,12 +93,18 @@ def revoke_token(
     """
     enrollment.node.require_active_primary_role()
     active = enrollment.ledger.list_active_api_tokens(caller.now)
-    matches = [row for row in active if _is_called(row, request.name)]
+    matches = [row for row in active if is_called(row, request.name)]
     if not matches:
-        existed = any(_is_called(row, request.name) for row in enrollment.ledger.tokens(LISTED_MAX))
-        raise errors.NotFoundError(
-            "no active token has this name or ID", hint="certmesh token list", already=existed
-        )
+        node, ledger = enrollment.node, enrollment.ledger
+        matches = [row for row in ledger.tokens(LISTED_MAX) if is_called(row, request.name)][:1]
+        if not matches or not former_primaries.must_repeat(
+            node, ledger.iter_token_records(matches[0].name, RECOVERY_ACTOR)
+        ):
+            raise errors.NotFoundError(
+                "no active token has this name or ID",
+                hint=former_primaries.extend_hint(node, "certmesh token list"),
+                already=bool(matches),
+            )
     for row in matches:
         fact = TokenRevoked(row.token_id, row.name)
         record_revocation(enrollment.ledger, batch, fact, request.operator)
@@ -138,7 +145,7 @@ def authenticate_api_token(
     raise error
 
 
-def _is_called(row: TokenRow, name: str) -> bool:
+def is_called(row: TokenRow, name: str) -> bool:
     return name in (row.name, row.token_id, short_id(row.token_id))
 
 

@@ -15,9 +15,9 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.guests.handlers import sign_guest_csr
 from broker.guests.state import GuestState
-from broker.ledger.dashboard_grants import DashboardGrantRow
+from broker.ledger.dashboard_grants import DashboardGrantRow, make_history_key
 from broker.ledger.rows import GuestCertificateRow
-from broker.node import standby_levels
+from broker.node import former_primaries, standby_levels
 from broker.pki.chain import get_subject_key_identifier, was_leaf_issued_by_key_id
 from broker.units import UnixSeconds
 from broker.wire import dashboard as wire
@@ -117,17 +117,33 @@ def _require_room(guests: GuestState, added: int) -> None:
 def withdraw_access(
     guests: GuestState, batch: Batch, caller: Caller, request: wire.WithdrawDashboardAccess
 ) -> wire.DashboardAccess:
-    """Withdraw grants. Repeating a withdrawal changes nothing, but a typo is an error."""
+    """Withdraw grants. A withdrawal may be repeated, but a typo is an error."""
     guests.node.require_active_primary_role()
     ledger, person, serial = guests.ledger, request.person, request.serial
     rows = [row for row in ledger.list_dashboard_grants(person) if serial in ("", row.serial)]
     if not rows and not ledger.had_dashboard_grant(person, serial):
         subject = f"certificate {serial} of {person}" if serial else person
+        hint = "certmesh dashboard list; to end sessions from a link: certmesh restart console"
         raise errors.NotFoundError(
-            f"{subject} has no dashboard access", hint="certmesh dashboard list"
+            f"{subject} has no dashboard access by certificate",
+            hint=former_primaries.extend_hint(guests.node, hint),
         )
+    if not rows and not serial:
+        _repeat_withdrawal(guests, batch, request)
     _withdraw(guests, batch, rows, request.operator)
     return wire.DashboardAccess(_list_active(guests, person, caller.now), changed=bool(rows))
+
+
+def _repeat_withdrawal(
+    guests: GuestState, batch: Batch, request: wire.WithdrawDashboardAccess
+) -> None:
+    """Journal it again if a former primary may have made a grant that is not merged yet."""
+    history = guests.ledger.list_name_and_account_change_records(make_history_key(request.person))
+    if not former_primaries.must_repeat(guests.node, history):
+        return
+    grant = next(one.fact for one in history if isinstance(one.fact, DashboardAccessGranted))
+    fact = DashboardAccessWithdrawn(grant.grant_id, grant.label, grant.serial)
+    record_revocation(guests.ledger, batch, fact, request.operator)
 
 
 def _withdraw(

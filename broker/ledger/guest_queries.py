@@ -26,6 +26,7 @@ _OWNED = (
 _BY_LIFETIME = (
     f"{_SELECT_GUEST} WHERE g.owner <> '' AND g.revoked_at IS NULL AND g.lifetime_s = ? LIMIT ?"
 )
+_BY_PART = f"{_SELECT_GUEST} WHERE g.revoked_at IS NULL AND instr(g.label, ?) > 0 ORDER BY g.label"
 _SERVICES = "SELECT owner, label FROM guests WHERE owner <> '' AND revoked_at IS NULL"
 _BY_GRANTED_NAME = (
     f"{_SELECT_GUEST} JOIN guest_names n ON n.guest_id = g.guest_id WHERE n.name = ? ORDER BY "
@@ -101,6 +102,10 @@ class GuestQueries(Store):
     def list_active_guests_by_label(self, label: str) -> list[GuestRow]:
         """Return the active guests with this label. Only a split brain can create several."""
         return [_to_guest_row(row) for row in self._fetch_all(_BY_LABEL, (label,))]
+
+    def search_active_guests(self, text: str) -> list[GuestRow]:
+        """Return the active guests whose label contains `text`."""
+        return [_to_guest_row(row) for row in self._fetch_all(_BY_PART, (text,))]
 
     def list_guests_granted_domain(self, domain: str) -> list[GuestRow]:
         return [_to_guest_row(row) for row in self._fetch_all(_BY_DOMAIN, (f'"{domain}"',))]

@@ -23,6 +23,10 @@ _ROWS = """SELECT term, sequence, at, payload FROM journal WHERE sequence > ? AN
     AND event IN ('member.revoked', 'guest.revoked', 'certificate.revoked', 'login.blocked',
         'ssh.revoked', 'ssh.label_revoked', 'token.revoked', 'dashboard.withdrawn',
         'merge.adopted') ORDER BY sequence"""
+# A restored primary is promoted under its old ID, and then joins with a new one.
+_LAST_PROMOTION = """SELECT max(p.stamp) FROM promotions p WHERE p.member_id = ?1
+    OR (p.recovered_at > 0 AND (SELECT m.host FROM members m WHERE m.member_id = p.member_id)
+        = (SELECT m.host FROM members m WHERE m.member_id = ?1))"""
 _EVENTS_SINCE_BACKUP = """SELECT event, count(*) FROM journal WHERE sequence > coalesce((
         SELECT sequence FROM journal WHERE event = 'backup.created' ORDER BY sequence DESC LIMIT 1
     ), 0) GROUP BY event"""
@@ -59,9 +63,14 @@ class RevocationQueries(Store):
         """Return when a primary last resumed after a restore or a rollback, or 0 if none has."""
         return self._fetch_int("SELECT coalesce(max(recovered_at), 0) FROM promotions")
 
+    def get_last_recovery_term(self) -> int:
+        """Return the term that began with the last restore or rollback, or 0."""
+        row = self._fetch_one("SELECT max(stamp) FROM promotions WHERE recovered_at > 0")
+        return int(row[0].split()[0]) if row and row[0] else 0
+
     def get_last_term_as_primary(self, member_id: str) -> int:
         """Return the last term that a member led, or 0. The first member led term 1."""
-        row = self._fetch_one("SELECT max(stamp) FROM promotions WHERE member_id = ?", (member_id,))
+        row = self._fetch_one(_LAST_PROMOTION, (member_id,))
         if row is not None and row[0] is not None:
             return int(row[0].split()[0])
         first = self._fetch_one("SELECT member_id FROM members ORDER BY sequence LIMIT 1")

@@ -54,6 +54,8 @@ _HISTORY = """SELECT sequence FROM holder_changes WHERE holder_id = ?1
     UNION ALL SELECT sequence FROM guests WHERE guest_id = ?1
     UNION ALL SELECT sequence FROM members WHERE member_id = ?1"""
 _ISSUANCE = "SELECT sequence, account_id FROM guest_certificates WHERE serial = ?"
+_TOKEN_CHANGES = """SELECT sequence FROM tokens UNION
+    SELECT sequence FROM journal WHERE event IN ('token.revoked', 'merge.adopted') AND actor <> ?"""
 _OPEN_COUNT = "SELECT count(*) FROM reviews INDEXED BY reviews_open WHERE open = 1"
 
 
@@ -125,6 +127,14 @@ class MergeQueries(JournalQueries):
         """
         rows = self._fetch_all(_HISTORY, (holder_id,))
         return sorted((self._read_history_record(row[0]) for row in rows), key=lambda r: r.stamp)
+
+    def iter_token_records(self, name: str, except_by: str) -> Iterator[HistoryRecord]:
+        """Yield the creations and revocations of tokens with this name. It scans the journal."""
+        for (sequence,) in self._fetch_all(_TOKEN_CHANGES, (except_by,)):
+            record = self._read_history_record(sequence)
+            fact = record.fact
+            if isinstance(fact, facts.APITokenCreated | facts.TokenRevoked) and fact.name == name:
+                yield record
 
     def get_guest_certificate_history(self, serial: str) -> tuple[HistoryRecord, str]:
         """Return the record of a certificate's issuance, and the ACME account that ordered it."""

@@ -3,8 +3,8 @@
 The projections already keep a revoked member, guest or serial revoked. This module covers what
 needs the history of both sides: a removed name or domain, and a deactivated ACME account, win
 against every grant and issuance whose primary had not seen them, and so does a withdrawal of a
-person's dashboard access. The corrections are journaled as ordinary records, so a standby of any
-release applies them. Running twice changes nothing.
+person's dashboard access or of a token. The corrections are journaled as ordinary records, so a
+standby of any release applies them. Running twice changes nothing.
 """
 
 from collections.abc import Iterator, Sequence
@@ -27,6 +27,7 @@ from broker.wire.guests import is_name_within_domains
 from broker.wire.stamp import LogicalTimestamp
 
 _GUEST_GRANTS = (facts.GuestCreated, facts.GuestNamesChanged)
+_TOKEN_CHANGES = (facts.APITokenCreated, facts.TokenRevoked)
 
 
 class _Grant(msgspec.Struct, frozen=True):
@@ -115,6 +116,8 @@ def reapply_after_merge(
                 _withdraw_concurrent_dashboard_grants(history, batch, fact.label, actor)
             case _:
                 pass
+    for name in dict.fromkeys(fact.name for fact in merged if isinstance(fact, _TOKEN_CHANGES)):
+        _revoke_unseen_tokens(history, batch, name, actor)
     revocation.revoke_certificates_of_compromised_keys(ledger, batch, actor)
     revocation.revoke_certificates_of_blocked_people(ledger, batch, actor)
     for invite in dict.fromkeys(_iter_affected_reusable_invites(ledger, merged)):
@@ -296,6 +299,29 @@ def _withdraw_concurrent_dashboard_grants(
             and any(history.are_concurrent(record, withdrawal) for withdrawal in withdrawals)
         ):
             fact = facts.DashboardAccessWithdrawn(grant.grant_id, label, grant.serial)
+            revocation.record_revocation(ledger, batch, fact, actor)
+
+
+def _revoke_unseen_tokens(history: _History, batch: Batch, name: str, actor: str) -> None:
+    """Revoke the tokens that existed, unknown to the primary, when it revoked their name.
+
+    A later token stays, because an operator who replaced a token on both sides uses that one.
+    """
+    ledger = history.ledger
+    records = list(ledger.iter_token_records(name, revocation.RECOVERY_ACTOR))
+    revocations = [one for one in records if isinstance(one.fact, facts.TokenRevoked)]
+    active = {row.token_id for row in ledger.list_active_api_tokens(batch.now)}
+    for record in records:
+        token = record.fact
+        if (
+            isinstance(token, facts.APITokenCreated)
+            and token.token_id in active
+            and any(
+                history.are_concurrent(record, one) and record.stamp.at <= one.stamp.at
+                for one in revocations
+            )
+        ):
+            fact = facts.TokenRevoked(token.token_id, name)
             revocation.record_revocation(ledger, batch, fact, actor)
 
 

@@ -1,6 +1,6 @@
 """Keep a host in the health list for as long as it lacks a revocation."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from broker.authority import crl
 from broker.authority.ssh_rollover import get_member_ssh_status_report
@@ -43,25 +43,13 @@ def iter_enforcement_warnings(roster: RosterState, caller: Moment) -> Iterator[P
         return
     node, count = roster.node, 0
     consoles = set(_iter_key_holders_before(node, for_console))
-    # A former primary has the revocations of its own term, and nobody knows which servers it runs.
-    # The same goes for a member whose last report, if any, comes from a backup.
-    is_new = max(due)[0] == node.ledger.term
-    since = node.restored_at() if is_new else None
-    silent = {
-        row.host
-        for row in list_unreported_key_holders(node)
-        if node.ledger.get_last_term_as_primary(row.member_id) < max(due)[0]
-        and is_offline(node, row, caller.now)
-    }
-    for member_id, host in roster.ledger.list_active_member_ids_and_hosts():
-        if is_silent_since_restore(node, member_id, since) or (
-            max(due) > (0, 0) and _is_unknown_server(node, member_id, caller)
-        ):
-            silent.add(host)
+    members = roster.ledger.list_active_member_ids_and_hosts()
+    silent = _find_unreported(node, (one for one, _ in members), max(due)[0], caller)
+    for member_id, host in members:
         outdated = list(_iter_outdated(roster, caller, member_id, host, *due))
         if host in consoles:
             outdated.append("admin API")
-        if verifiers := "servers" if host in silent else " and ".join(outdated):
+        if verifiers := "servers" if member_id in silent else " and ".join(outdated):
             yield Problem(
                 ProblemCode.REVOCATION_UNENFORCED,
                 f"{host} has not confirmed a revocation, so its {verifiers} may still admit the "
@@ -70,6 +58,26 @@ def iter_enforcement_warnings(roster: RosterState, caller: Moment) -> Iterator[P
             )
             if (count := count + 1) == WARNINGS_MAX:
                 return
+
+
+def _find_unreported(node: NodeState, members: Iterable[str], term: int, at: Moment) -> set[str]:
+    """Return the IDs of members whose servers are unknown, and may lack a revocation of `term`."""
+    if not term:
+        return set()
+    ledger = node.ledger
+    since = node.restored_at() if term >= ledger.get_last_recovery_term() else None
+    holders = {
+        r.member_id for r in list_unreported_key_holders(node) if is_offline(node, r, at.now)
+    }
+    unreported = (
+        one
+        for one in members
+        if one in holders
+        or is_silent_since_restore(node, one, since)
+        or _is_unknown_server(node, one, at)
+    )
+    # A former primary has the revocations of its own term.
+    return {one for one in unreported if ledger.get_last_term_as_primary(one) < term}
 
 
 def _is_unknown_server(node: NodeState, member_id: str, at: Moment) -> bool:

@@ -24,6 +24,8 @@ class RosterState(Subsystem):
         prune_queue: Member IDs still to be checked by `prune_departed_members`.
         partial_crls: The parts received so far of CRLs that span several messages.
         check_report: The CRL number that the revocation check last reported using, and when.
+        revocation_positions: The revocations that every host should have by now.
+        revoked_names: All revocations so far, read only while a dashboard session is in use.
     """
 
     core: CoreState
@@ -38,3 +40,4 @@ class RosterState(Subsystem):
     partial_crls: bytes = b""
     check_report: tuple[int, Millis] | None = None
     revocation_positions: RevocationPositions = msgspec.field(default_factory=RevocationPositions)
+    revoked_names: RevocationPositions = msgspec.field(default_factory=RevocationPositions)

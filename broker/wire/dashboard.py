@@ -1,4 +1,4 @@
-"""Messages about dashboard logins by client certificate."""
+"""Messages about dashboard logins by client certificate and by link."""
 
 from typing import Annotated, Literal
 
@@ -84,3 +84,10 @@ class AuthenticateDashboardCertificate(Request, frozen=True, tag="check-dashboar
 
     serial: Hex
     fingerprint: Hex
+
+
+class CheckDashboardSession(Request, frozen=True, tag="check-dashboard-session"):
+    """Fail if a revocation has named the operator since they ran `certmesh open`."""
+
+    opened_by: Text
+    opened_at: UnixSeconds

@@ -52,9 +52,10 @@ class Access(Body, frozen=True):
 
 
 class AccessView(Reply, frozen=True, tag="access-view"):
-    """Up to 200 entries."""
+    """Up to 200 entries. `unmerged` are absent former primaries, which may have granted more."""
 
     access: tuple[Access, ...]
+    unmerged: tuple[ids.Host, ...] = ()
 
 
 class EnforcementReport(Body, frozen=True):
@@ -66,3 +67,4 @@ class EnforcementReport(Body, frozen=True):
     ssh: Reach | None = None
     other_access: tuple[Access, ...] | None = None
     ssh_clients: Reach | None = None
+    unmerged: tuple[ids.Host, ...] | None = None

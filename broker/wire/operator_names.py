@@ -44,3 +44,8 @@ def format_operator(account: str, claimed: str) -> str:
 def is_identified_person(operator: str) -> bool:
     """Return whether `operator` identifies a person, not just a shared account."""
     return bool(operator.strip()) and not operator.startswith(f"{_UNNAMED} (as ")
+
+
+def get_person(operator: str) -> str:
+    """Return an operator's name without the shared account that they used."""
+    return operator.partition(" (")[0]

@@ -11,6 +11,7 @@ from broker.core.caller import Tick
 from broker.errors import BadCredentialError
 from broker.roster import revocation_warnings
 from broker.wire.dashboard import AuthenticateDashboardCertificate, DashboardGrants
+from broker.wire.failover import PromoteNode, PromotionAnswer
 from broker.wire.ids import Service
 from broker.wire.revocation_checks import CheckState, GetCheckState
 from broker.wire.ssh_trust import SSHHostReport
@@ -21,7 +22,7 @@ from tests.support.login import helpers as login
 from tests.support.mesh import backup_helpers, rollover_steps
 from tests.support.mesh.failover_helpers import MakeMesh, stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import InProcessBroker
-from tests.support.mesh.in_process_mesh import InProcessMesh
+from tests.support.mesh.in_process_mesh import InProcessMesh, install_fake_clock
 from tests.support.mesh.ssh_helpers import (
     certify_host,
     make_ssh_public_key,
@@ -30,6 +31,7 @@ from tests.support.mesh.ssh_helpers import (
     sign_user,
 )
 from tests.support.revocation.clients import issue
+from tests.support.revocation.cluster import Cluster, shortened_limits
 
 pytestmark = pytest.mark.long
 
@@ -148,7 +150,7 @@ def test_suggested_commands_end_all_other_access(
     login.enable(real_broker)
     login.sign_in(real_broker, email_verified=False, username="phone")
     sign_user(real_broker, "alice", make_ssh_public_key())
-    for label in ("alice", "phone"):
+    for label in ("alice", "phone", "tablet-alice", "malice"):
         issue(real_broker, label)
     certmesh("token", "create", "alice")
 
@@ -157,8 +159,13 @@ def test_suggested_commands_end_all_other_access(
         return [one["command"] for one in report["other_access"]]
 
     commands = run("guest revoke alice")
-    assert commands == ["ssh revoke alice", "token revoke alice", "login block sub_alice"]
-    assert [run(command) for command in commands] == [commands[1:], commands[2:], []]
+    assert commands == [
+        "guest revoke tablet-alice",
+        "ssh revoke alice",
+        "token revoke alice",
+        "login block sub_alice",
+    ]
+    assert [run(command) for command in commands] == [[], commands[2:], commands[3:], []]
 
 
 def test_token_revoke_names_a_standby_that_is_cut_off(
@@ -263,7 +270,8 @@ def test_token_revoke_takes_the_id_that_the_list_shows(
 ) -> None:
     certmesh("token", "create", "ci")
     shown = certmesh("token", "list").out.splitlines()[-1].split()[0]
-    assert certmesh("token", "revoke", shown, "--yes").status == 0
+    issue(real_broker, "ci")
+    assert "guest revoke ci" in certmesh("token", "revoke", shown, "--yes").err
     assert [row.revoked for row in real_broker.ledger.tokens(10)] == [True]
 
 
@@ -300,3 +308,21 @@ def test_second_failover_keeps_the_warning_about_the_first_primary(make_mesh: Ma
     second.down = True
     mesh.run(40_000)
     assert list_warned_hosts(mesh, 60, on=mesh.primary().host) == ["atlas"]
+
+
+def test_failover_keeps_the_warning_about_a_host_silent_since_a_restore(home: Path) -> None:
+    with install_fake_clock() as clock, shortened_limits():
+        mesh = Cluster.create(home, clock, standby=False)
+        backup = backup_helpers.take_backup(mesh["atlas"].broker)
+        mesh["cedar"].down = True
+        clock.advance(5_000)
+        mesh.restore("atlas", backup)
+        mesh.run(6_000)
+        mesh.nominate_standby("birch")
+        revoke_user(mesh["atlas"], "bob", force=True)
+        mesh.run(6_000)
+        mesh["atlas"].down = True
+        mesh.run(20_000)
+        mesh["birch"].ask(Service.CONSOLE, PromoteNode("ann", force=True), PromotionAnswer)
+        mesh.run(6_000)
+        assert list_warned_hosts(mesh, 60, on="birch") == ["cedar"]

@@ -21,6 +21,7 @@ from broker.runtime.paths import Paths
 from broker.runtime.sockets import bind_control_router, bind_event_publisher, bind_request_router
 from broker.wire.base import Ack, ErrorReply, Reply, Request
 from broker.wire.codec import convert_error_to_reply, decode_request_envelope, encode
+from broker.wire.dashboard import CheckDashboardSession
 from broker.wire.liveness import (
     Goodbye,
     RegisterWorker,
@@ -242,6 +243,8 @@ class StubBroker:
                 )
             case Goodbye():
                 self._registered.pop(identity, None)
+                return Ack()
+            case CheckDashboardSession():
                 return Ack()
             case GetNode():
                 return make_unenrolled_node_view()

@@ -19,9 +19,14 @@ from ipaddress import ip_address
 from msgspec.structs import replace
 
 from broker.clock import boottime_ms
-from broker.errors import BadCredentialError, ForbiddenError, SettingsError
+from broker.errors import BadCredentialError, ForbiddenError, MeshError, SettingsError
 from broker.units import Millis
-from broker.wire.dashboard import AuthenticateDashboardCertificate, DashboardGrants
+from broker.wire.base import Ack
+from broker.wire.dashboard import (
+    AuthenticateDashboardCertificate,
+    CheckDashboardSession,
+    DashboardGrants,
+)
 from broker.wire.reasons import Reason
 from broker.wire.tokens import AuthenticateAPIToken, TokenView
 from workers.console.sessions import Session, SessionStore
@@ -197,6 +202,8 @@ class DashboardAuthenticator:
         if session is None:
             person, session = await self._authenticate_certificate(credentials)
             holder, command = person, f"certmesh dashboard grant {person}"
+        else:
+            await self._check_session(session, changes=credentials.changes)
         check_same_origin(credentials, "https" if self._sessions.https else "http")
         require_scope_for_route(holder, session.scopes, credentials.scope, command)
         return SessionCaller(
@@ -207,6 +214,17 @@ class DashboardAuthenticator:
             session=session,
             by_certificate=by_certificate,
         )
+
+    async def _check_session(self, session: Session, *, changes: bool) -> None:
+        """End a session, and raise BadCredentialError, if its operator's access was revoked."""
+        try:
+            await self._broker.ask(CheckDashboardSession(session.operator, session.opened_at), Ack)
+        except BadCredentialError:
+            self._sessions.end(session)
+            raise
+        except MeshError:
+            if changes:  # a page's event stream outlives a restart of the broker
+                raise
 
     async def _authenticate_certificate(
         self, credentials: RequestCredentials

@@ -13,8 +13,9 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
+from broker.clock import wall_clock_s
 from broker.errors import BadCredentialError
-from broker.units import Millis
+from broker.units import Millis, UnixSeconds
 from broker.wire.base import RedactedRepr
 from broker.wire.ids import Scope
 from broker.wire.reasons import Reason
@@ -37,6 +38,7 @@ class Session(RedactedRepr, msgspec.Struct, frozen=True):
     scopes: tuple[Scope, ...]
     ends_ms: Millis
     browser_key: str = msgspec.field(default_factory=lambda: secrets.token_urlsafe(SECRET_BYTES))
+    opened_at: UnixSeconds = msgspec.field(default_factory=wall_clock_s)
 
 
 class SessionStore:

@@ -14,7 +14,7 @@ from broker.cli.context import CLIContext
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.display.formatting import format_count, format_date
-from broker.errors import ForbiddenError, MeshError
+from broker.errors import MeshError, NotFoundError
 from broker.text import abbreviate_list
 from broker.wire import enforcement as wire
 from broker.wire.dashboard import ListDashboardGrants
@@ -108,8 +108,11 @@ class Report:
                     f"not known (no report from the primary): {verifier.replace('_', ' ')}"
                 )
         if name:
-            with suppress(MeshError):
+            try:
                 self._find_other_access(name)
+            except MeshError:
+                if not self._ctx.json:
+                    self._ctx.screen.print_note(f"not known: what other access {name} has")
         return {"enforcement": to_json_value(wire.EnforcementReport(**self._parts))}
 
     def _has_dashboard_grant(self, name: str) -> bool:
@@ -117,7 +120,7 @@ class Report:
         try:
             grants = self._ctx.create_api_client().call(ListDashboardGrants()).grants
         except MeshError as error:
-            return isinstance(error, ForbiddenError)  # an API token may not ask
+            return not isinstance(error, NotFoundError)  # a release without such logins
         return any(grant.person == name for grant in grants)
 
     def _get_wait_ms(self, verifier: Verifier) -> int:
@@ -156,10 +159,15 @@ class Report:
             )
 
     def _find_other_access(self, name: str) -> None:
-        found = self._ctx.create_api_client().call(wire.ListAccess(name)).access
-        self._parts["other_access"] = found
+        view = self._ctx.create_api_client().call(wire.ListAccess(name))
+        self._parts.update(other_access=view.access, unmerged=view.unmerged)
+        for host in view.unmerged:
+            self._ctx.screen.print_note(
+                f"the former primary {host} may have granted access that it did not replicate; "
+                "if that node returns, repeat this command"
+            )
         warned = {(one["code"], one["subject"]) for one in self._ctx.screen.problems}
-        for access in found:
+        for access in view.access:
             if (
                 access.what != "SSH user"
                 or (ProblemCode.LOGIN_KEY_REMAINS, access.name) not in warned

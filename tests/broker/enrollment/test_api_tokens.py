@@ -276,3 +276,40 @@ def test_split_brain_merge_keeps_tokens_created_or_revoked_on_either_side(
         assert mesh[host].broker.ledger.find_corrupt_derived_tables() == ()
     revoke_api_token(mesh["birch"], "both")
     assert {state for _, state in list_token_states(mesh["birch"])} == {"revoked"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("revoked_before", [False, True])
+def test_revoking_a_name_covers_a_token_that_the_failed_primary_did_not_replicate(
+    mesh: InProcessMesh, revoked_before
+) -> None:
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    create_token(atlas, secret="first")
+    if revoked_before:
+        revoke_api_token(atlas)
+    mesh.run(2_000, until=lambda: mesh.lag("birch") == 0)
+    mesh.partition("atlas", "birch")
+    if not revoked_before:
+        revoke_api_token(atlas)
+    create_token(atlas, secret="unreplicated")
+    create_token(atlas, "other", "other")
+    stop_primary_and_await_failover(mesh)
+    revoke_api_token(birch)
+    with pytest.raises(NotFoundError) as repeated:
+        revoke_api_token(birch)
+    assert repeated.value.already
+    with pytest.raises(NotFoundError) as unknown:
+        revoke_api_token(birch, "other")
+    assert "atlas" in unknown.value.hint
+    create_token(birch, secret="replacement")
+    atlas.down = False
+    mesh.cuts.clear()
+    mesh.run(15_000)
+    for node in (atlas, birch):
+        with pytest.raises(BadCredentialError, match="was revoked"):
+            authenticate_api_token(node, "unreplicated")
+        for secret in ("other", "replacement"):
+            assert authenticate_api_token(node, secret).state == "active"
+    with pytest.raises(NotFoundError) as unknown:
+        revoke_api_token(birch, "typo")
+    assert "atlas" not in unknown.value.hint

@@ -147,3 +147,21 @@ def test_grant_is_refused_whole_while_a_standby_is_too_old(home: Path, clock: Fa
     del mesh.levels["birch"]
     mesh.run(2_000)
     assert get_scopes(mesh["atlas"], grant(mesh["atlas"], "alice")) == ("admin",)
+
+
+def test_repeated_withdrawal_covers_an_unreplicated_grant(home: Path, clock: FakeClock) -> None:
+    cluster = Cluster.create(home, clock, standby=True)
+    atlas, birch = cluster["atlas"], cluster["birch"]
+    grant(atlas, "alice")
+    withdraw(atlas, "alice")
+    cluster.settle()
+    cluster.partition("atlas", "birch")
+    alice, bob = grant(atlas, "alice"), grant(atlas, "bob")
+    atlas.down = True
+    cluster.run(30_000, until=lambda: cluster.is_active_primary(birch))
+    assert birch.broker.ledger.list_dashboard_grants() == []
+    withdraw(birch, "alice")
+    atlas.down = False
+    cluster.cuts.clear()
+    cluster.run(15_000)
+    assert [get_scopes(birch, each) for each in (alice, bob)] == [(), ("admin",)]

@@ -298,8 +298,8 @@ def withdraw(ctx: CLIContext, *, person: str, serial: str) -> int:
         state = "can no longer log in" if access.changed else "already has no access"
         ctx.screen.line(f"{subject} {state}")
         ctx.screen.print_note(
-            "sessions from certmesh open are not ended; they last up to eight hours, or until "
-            "their node restarts"
+            "to end all sessions from certmesh open on a node, whoever opened them, "
+            f"run there: {ctx.format_command('restart console')}"
         )
     report = enforcement.Report(ctx).finish(["key_holders"], person)
     if ctx.json:
