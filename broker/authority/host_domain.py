@@ -47,7 +47,10 @@ def add_name_if_free(
     if name in sans or not _fits(mesh, name, sans):
         return sans
     claim = name_registry.NameClaim("host", "", host, name)
-    is_taken = any(name_registry.find_conflicting_name_claims(ledger, mesh, claim, now))
+    is_taken = not all(
+        name_registry.is_shared_with_own_service(ledger, host, other)
+        for other in name_registry.find_conflicting_name_claims(ledger, mesh, claim, now)
+    )
     return sans if is_taken else (*sans, name)
 
 

@@ -4,7 +4,8 @@ Grants, joins, renames, issuance and merges all ask here. Two names overlap if t
 one is a wildcard that covers the other. Overlapping names have one holder, with two exceptions: a
 guest's wildcard may cover other guests' names, as a proxy needs, and an operator may give several
 members the same extra name. A `--below` domain reserves nothing: each name in it belongs to the
-guest that validated it, for as long as that guest has a certificate for it.
+guest that validated it, for as long as that guest has a certificate for it. `shared_names` says
+which of the remaining conflicts a service may ignore.
 """
 
 from collections.abc import Container, Iterable, Iterator
@@ -126,8 +127,18 @@ def require_member_names_unused(
         )
     for claim in list_member_name_claims(mesh, host, sans):
         for other in find_conflicting_name_claims(ledger, mesh, claim, now):
+            if is_shared_with_own_service(ledger, before or host, other):
+                continue
             if other.is_guest or other.label != before:
                 raise build_name_taken_error(claim.name, other)
+
+
+def is_shared_with_own_service(ledger: Ledger, host: str, claim: NameClaim) -> bool:
+    """Return whether a member has this name already, so that it keeps it when it joins again."""
+    member, guest = ledger.member_by_host(host), ledger.get_guest(claim.holder_id)
+    if member is None or guest is None or guest.owner != member.member_id:
+        return False
+    return claim.name in (*member.sans, *member.endpoint.addresses, f"{host}.{MDNS_DOMAIN}")
 
 
 def build_name_taken_error(name: str, other: NameClaim) -> NameNotAllowedError:

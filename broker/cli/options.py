@@ -281,3 +281,10 @@ class CommandGroup(click.Group):
             return super().resolve_command(ctx, args)
         except click.NoSuchCommand as error:
             raise build_unknown_command_error(ctx, args[0], self.list_commands(ctx)) from error
+
+
+share_option = click.option(
+    "--share",
+    is_flag=True,
+    help="Allow a name that a service on another host has, or a key holder's own name.",
+)

@@ -107,7 +107,7 @@ def record_approval_decision(
                 f"approve {row.approval_id}",
             )
         assert enrollment.grant_service_names is not None
-        enrollment.grant_service_names(batch, caller, row, decision.operator)
+        enrollment.grant_service_names(batch, caller, row, decision)
     enrollment.deferred_by.pop(row.approval_id, None)
     if decision.approve:
         granted = ApprovalGranted(row.approval_id, decision.operator, decision.reason)

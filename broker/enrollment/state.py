@@ -14,6 +14,7 @@ from broker.core.subsystem import Subsystem
 from broker.ledger.rows import ApprovalRow
 from broker.node.state import NodeState
 from broker.processes.state import ProcessRegistry
+from broker.wire.approval import DecideApproval
 
 
 class EnrollmentState(Subsystem):
@@ -35,4 +36,4 @@ class EnrollmentState(Subsystem):
         default_factory=lambda: FailedAttemptLimiter(20, 60_000)
     )
     deferred_by: dict[str, set[bytes]] = msgspec.field(default_factory=dict)
-    grant_service_names: Callable[[Batch, Caller, ApprovalRow, str], None] | None = None
+    grant_service_names: Callable[[Batch, Caller, ApprovalRow, DecideApproval], None] | None = None

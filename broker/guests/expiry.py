@@ -60,7 +60,7 @@ def _format_guest_renewal_command(node: NodeState, row: inventory.InventoryRow) 
         if was_removed_from_host(node, service):
             return f"it was removed from {owner.host}; run certmesh guest revoke {row.holder}"
         if node.deployments.get(owner.member_id) is not None:
-            return f"certmesh cert renew {row.holder}, on {owner.host}"
+            return f"certmesh cert renew {service.service}, on {owner.host}"
     if not row.is_current:
         return f"install its newest certificate, then run certmesh guest probe {row.holder}"
     if row.way == "csr":

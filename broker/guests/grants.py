@@ -3,6 +3,7 @@
 import msgspec
 from msgspec.structs import replace
 
+from broker.authority import shared_names
 from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -10,6 +11,7 @@ from broker.display.duration import format_duration_floor
 from broker.errors import ConflictError, NotFoundError, PolicyRefusedError
 from broker.guests.names import (
     check_names_allowed_and_unused,
+    choose_service_label,
     normalize_acme_challenge_domains,
     require_available_guest_label,
 )
@@ -29,7 +31,8 @@ class NewGuestParams(msgspec.Struct, frozen=True):
     """The label, names and certificate options for a new certificate holder without a node.
 
     A `lifetime_s` of 0 means one year. `owner` is the member that stores the guest's key.
-    Subdomains of the domains in `below` require an ACME challenge.
+    Subdomains of the domains in `below` require an ACME challenge. `share` is an operator's consent
+    to shared names.
     """
 
     label: str
@@ -38,6 +41,7 @@ class NewGuestParams(msgspec.Struct, frozen=True):
     lifetime_s: int = 0
     owner: str = ""
     below: tuple[str, ...] = ()
+    share: bool = False
 
 
 def create_guest(
@@ -53,6 +57,7 @@ def create_guest(
     guests.node.require_active_primary_role()
     guests.node.require_no_other_primary_possible(caller.now_ms)
     guest = build_new_guest(guests, caller, params)
+    sharings = shared_names.find(guests.node, guest, guest.names, caller.now)
     fact = GuestCreated(
         guest_id=guest.guest_id,
         label=guest.label,
@@ -61,6 +66,7 @@ def create_guest(
         lifetime_s=guest.lifetime_s,
         owner=guest.owner,
         below=guest.below,
+        shared=shared_names.require_consent(sharings, share=params.share),
     )
     batch.append(fact, operator)
     return guest
@@ -69,14 +75,17 @@ def create_guest(
 def build_new_guest(guests: GuestState, caller: Caller, params: NewGuestParams) -> GuestRow:
     """Return the row that `create_guest` would register, after checking its label and names."""
     mesh = guests.node.require_active_primary_role()
-    label = require_available_guest_label(guests, params.label)
+    if params.owner and (owner := guests.ledger.member(params.owner)):
+        label = choose_service_label(guests, params.label, owner, params.use)
+    else:
+        label = require_available_guest_label(guests, params.label)
     names = tuple(dict.fromkeys(canonicalize_sans(params.names)))
     if not names and params.use == "client":
         names = (make_tls_server_name(label, mesh.domain),)
     if not names and not params.below:
         raise ConflictError(
             f"{label} needs a name: at least one DNS name or IP address",
-            hint=f"add --name, such as --name {label}.{mesh.domain}",
+            hint=f"add --name, such as --name {params.label}.{mesh.domain}",
             reason=Reason.GUEST_NEEDS_NAME,
         )
     guest = GuestRow(
@@ -94,7 +103,13 @@ def build_new_guest(guests: GuestState, caller: Caller, params: NewGuestParams) 
 
 
 def update_names_and_lifetime(
-    guests: GuestState, batch: Batch, caller: Caller, changed: GuestRow, operator: str
+    guests: GuestState,
+    batch: Batch,
+    caller: Caller,
+    changed: GuestRow,
+    operator: str,
+    *,
+    share: bool = False,
 ) -> GuestRow:
     """Update a guest's names, domains and lifetime to those of `changed`, and return it.
 
@@ -129,8 +144,10 @@ def update_names_and_lifetime(
     )
     if added:
         check_added_names(guests, caller, changed, added)
+    sharings = shared_names.find(guests.node, changed, added, caller.now)
+    shared = shared_names.require_consent(sharings, share=share)
     # Removing a name revokes the certificates that have it.
-    fact = GuestNamesChanged(changed.guest_id, changed.label, names, lifetime_s, below)
+    fact = GuestNamesChanged(changed.guest_id, changed.label, names, lifetime_s, below, shared)
     record_revocation(guests.ledger, batch, fact, operator)
     return changed
 

@@ -199,7 +199,9 @@ def change_guest_names(
     names = tuple(dict.fromkeys((*(n for n in guest.names if n not in remove), *add)))
     below = (*(domain for domain in guest.below if domain not in remove), *request.below)
     changed = replace(guest, names=names, below=below)
-    grants.update_names_and_lifetime(guests, batch, caller, changed, request.operator)
+    grants.update_names_and_lifetime(
+        guests, batch, caller, changed, request.operator, share=request.share
+    )
     return get_guest(guests, batch, caller, wire.GetGuest(guest.label))
 
 

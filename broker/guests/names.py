@@ -2,15 +2,19 @@
 
 from collections.abc import Collection, Iterable
 
-from broker.authority import name_registry
+from broker.authority import name_registry, shared_names
 from broker.enrollment.name_conflicts import check_addresses_unused
 from broker.errors import ConflictError, ForbiddenError, NameNotAllowedError
 from broker.guests.state import GuestState
-from broker.ledger.rows import GuestRow
+from broker.ledger.rows import GuestRow, MemberRow
+from broker.node import standby_levels
 from broker.policy.names import canonicalize_sans, validate_joining_host_name
 from broker.policy.rules import WILDCARD_PREFIX, require_sans_allowed
 from broker.units import UnixSeconds
-from broker.wire.guests import is_name_within_domains
+from broker.wire.fact_levels import CURRENT_LEVEL
+from broker.wire.guests import GuestUse, is_name_within_domains
+
+LABEL_LENGTH_MAX = 253
 
 
 def require_available_guest_label(guests: GuestState, label: str) -> str:
@@ -36,6 +40,26 @@ def require_available_guest_label(guests: GuestState, label: str) -> str:
     return label
 
 
+def choose_service_label(guests: GuestState, service: str, owner: MemberRow, use: GuestUse) -> str:
+    """Return a new service's label, which names its host if a member or a service has `service`.
+
+    A client's label is the identity that proxies admit, so it is never changed.
+    """
+    ledger, mesh = guests.ledger, guests.node.require_key_holder_role()
+    other = ledger.find_active_guest_by_label(validate_joining_host_name(service, mesh.domain))
+    if other is None and (use == "client" or ledger.member_by_host(service) is None):
+        return require_available_guest_label(guests, service)
+    label = f"{service}@{owner.host}"
+    is_free = len(label) <= LABEL_LENGTH_MAX and ledger.find_active_guest_by_label(label) is None
+    if use == "client" or not is_free or (other is not None and not other.owner):
+        raise ConflictError(
+            f"the label {service} is in use by another guest or service",
+            hint="choose another name for the service",
+        )
+    standby_levels.require_support(guests.node, f"a second holder named {service}", CURRENT_LEVEL)
+    return label
+
+
 def check_names_allowed_and_unused(
     guests: GuestState,
     guest: GuestRow,
@@ -55,9 +79,12 @@ def check_names_allowed_and_unused(
         claim = name_registry.NameClaim("granted", guest.guest_id, guest.label, name)
         is_existing_wildcard = name in already_granted and name.startswith(WILDCARD_PREFIX)
         for other in name_registry.find_conflicting_name_claims(guests.ledger, mesh, claim, now):
+            if shared_names.may_share(guests.ledger, guest, name, other):
+                continue
             if not (is_existing_wildcard and other.basis == "san" and other.name != name):
                 raise name_registry.build_name_taken_error(name, other)
-    check_addresses_unused(guests.enrollment, guest.label, requested, now)
+    owner = guests.ledger.member(guest.owner) if guest.is_server_of_member else None
+    check_addresses_unused(guests.enrollment, owner.host if owner else guest.label, requested, now)
 
 
 def require_guest_created_by_caller(

@@ -7,6 +7,7 @@ obtain and renew its certificates, and revoking the owner revokes the service.
 from msgspec.structs import replace
 
 from broker import errors
+from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -20,11 +21,14 @@ from broker.node.peer_auth import authorize_requesting_member
 from broker.pki.csr import parse_csr
 from broker.policy.names import canonicalize_sans
 from broker.policy.renewal_schedule import compute_min_interval_ms
+from broker.wire.facts import GuestRevoked
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
     GetGuest,
     GuestView,
     IssueServiceCertificate,
+    ReleaseService,
+    ServiceReleased,
 )
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
@@ -52,18 +56,18 @@ def authorize_member_for_service_certs(
     member = guests.ledger.member_by_host(host)
     if member is None:
         raise errors.NotFoundError(f"no active member {host!r}", hint="certmesh member list")
-    existing = guests.ledger.find_active_guest_by_label(request.label)
+    existing = guests.ledger.find_service(member.member_id, request.label)
     if existing is None:
         use, lifetime_s = request.use or "server", request.lifetime_s or mesh.policy.leaf_lifetime_s
         spec = grants.NewGuestParams(
-            request.label, request.names, use, lifetime_s, owner=member.member_id
+            request.label,
+            request.names,
+            use,
+            lifetime_s,
+            owner=member.member_id,
+            share=request.share,
         )
-        grants.create_guest(guests, batch, caller, spec, request.operator)
-    elif existing.owner != member.member_id:
-        raise errors.ConflictError(
-            f"the label {existing.label} is in use by another guest",
-            hint=f"certmesh guest show {existing.label}",
-        )
+        existing = grants.create_guest(guests, batch, caller, spec, request.operator)
     elif request.names and set(canonicalize_sans(request.names)) != set(existing.names):
         raise errors.ConflictError(
             f"{existing.label} already exists with different names: {', '.join(existing.names)}",
@@ -77,7 +81,7 @@ def authorize_member_for_service_certs(
     elif request.lifetime_s not in {0, existing.lifetime_s}:
         changed = replace(existing, lifetime_s=request.lifetime_s)
         grants.update_names_and_lifetime(guests, batch, caller, changed, request.operator)
-    return get_guest(guests, batch, caller, GetGuest(request.label))
+    return get_guest(guests, batch, caller, GetGuest(existing.label))
 
 
 @handler(by=frozenset({Service.GATEWAY, Service.RENEWAL}), remembered=True)
@@ -96,8 +100,8 @@ def sign_service_csr(
     guests.node.require_active_primary_role()
     member = authorize_requesting_member(guests.node, batch, caller, request.peer)
     require_names_granted(guests, batch, caller, member, request)
-    guest = guests.ledger.find_active_guest_by_label(request.label)
-    if guest is None or guest.owner != member.member_id:
+    guest = guests.ledger.find_service(member.member_id, request.label)
+    if guest is None:
         raise errors.NotFoundError(
             f"service {request.label} has not been granted to {member.host}",
             hint=f"on the CA: certmesh guest grant {request.label} --to {member.host} --name NAME",
@@ -123,3 +127,23 @@ def sign_service_csr(
         parse_csr(request.csr), guest.names, "member", dns_common_name=request.dns_common_name
     )
     return RenewalAnswer(issue_guest_certificate(guests, batch, caller, guest, order))
+
+
+@handler(by=frozenset({Service.GATEWAY, Service.CONSOLE}))
+def release_service(
+    guests: GuestState, batch: Batch, caller: Caller, request: ReleaseService
+) -> ServiceReleased:
+    """Let a member give up what was granted to it. It needs no operator, because nobody gains."""
+    guests.node.require_active_primary_role()
+    member = authorize_requesting_member(guests.node, batch, caller, request.peer)
+    guest = guests.ledger.find_service(member.member_id, request.label)
+    removed = set(canonicalize_sans(request.names))
+    if guest is None or (removed and removed.isdisjoint(guest.names)):
+        return ServiceReleased(changed=False)
+    if removed:
+        changed = replace(guest, names=tuple(name for name in guest.names if name not in removed))
+        grants.update_names_and_lifetime(guests, batch, caller, changed, member.host)
+    else:
+        fact = GuestRevoked(guest.guest_id, guest.label, f"it was removed from {member.host}")
+        record_revocation(guests.ledger, batch, fact, member.host)
+    return ServiceReleased(changed=True)

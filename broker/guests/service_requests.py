@@ -11,6 +11,8 @@ import shlex
 from msgspec.structs import replace
 
 from broker import errors
+from broker.authority import shared_names
+from broker.authority.shared_names import Sharing
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.logic.write_limits import RateQuota
@@ -24,7 +26,7 @@ from broker.policy.names import canonicalize_sans, make_tls_server_name
 from broker.policy.rules import WILDCARD_PREFIX
 from broker.text import truncate
 from broker.units import UnixSeconds
-from broker.wire.approval import SERVICE_METHOD
+from broker.wire.approval import SERVICE_METHOD, DecideApproval
 from broker.wire.base import Body
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import WorkAvailable
@@ -63,7 +65,7 @@ def require_names_granted(
     names = tuple(dict.fromkeys(canonicalize_sans(request.names)))
     if not names and request.use != "client":
         return
-    guest = _find_service_of_member(guests, request.label, member)
+    guest = guests.ledger.find_service(member.member_id, request.label)
     if not names and guest is None:
         domain = guests.node.require_active_primary_role().domain
         names = (make_tls_server_name(request.label, domain),)
@@ -76,8 +78,10 @@ def require_names_granted(
             guests.enrollment.deferred_by.pop(row.approval_id, None)
             batch.append(ApprovalExpired(row.approval_id), "broker")
         return
-    if row is None or row.state not in {"pending", "denied"} or row.expires_at <= caller.now:
-        _check_grantable(guests, caller, request.label, service, guest, missing)
+    if row is not None and row.state == "denied" and row.expires_at > caller.now:
+        raise _make_denial(row, guest)
+    sharings = _check_grantable(guests, caller, request.label, service, guest, missing)
+    if row is None or row.state != "pending" or row.expires_at <= caller.now:
         _check_member_may_ask(guests, caller, member)
         ttl_s = min(guests.settings.enrollment.approval_ttl.s, TTL_S_MAX)
         fact = ApprovalRequested(
@@ -94,16 +98,16 @@ def require_names_granted(
             mesh_port=0,
             enroll_port=0,
             expires_at=UnixSeconds(caller.now + ttl_s),
-            note=_build_note(member.host, service.use, missing),
+            note=_build_note(member.host, service.use, missing, sharings),
         )
         batch.append(fact, member.host)
         batch.publish(WorkAvailable(Service.APPROVAL))
-        raise _make_pending_error(fact)
-    raise _make_pending_error(row) if row.state == "pending" else _make_denial(row, guest)
+        raise _make_pending_error(fact, sharings)
+    raise _make_pending_error(row, sharings)
 
 
 def grant_approved_names(
-    guests: GuestState, batch: Batch, caller: Caller, row: ApprovalRow, operator: str
+    guests: GuestState, batch: Batch, caller: Caller, row: ApprovalRow, decision: DecideApproval
 ) -> None:
     """Grant the names of a request that is being approved. Nothing is written if that fails.
 
@@ -119,23 +123,17 @@ def grant_approved_names(
             f"{row.source}, which made this request, is no longer a member",
             hint=f"certmesh approval deny {short_id(row.approval_id)}",
         )
-    guest = _find_service_of_member(guests, row.host, member)
+    guest = guests.ledger.find_service(member.member_id, row.host)
     if guest is None:
         params = _build_service_params(guests, row.host, service, row.sans)
-        grants.create_guest(guests, batch, caller, params, operator)
+        grants.create_guest(
+            guests, batch, caller, replace(params, share=decision.share), decision.operator
+        )
     elif not set(row.sans) <= set(guest.names):
         changed = replace(guest, names=(*guest.names, *row.sans))
-        grants.update_names_and_lifetime(guests, batch, caller, changed, operator)
-
-
-def _find_service_of_member(guests: GuestState, label: str, member: MemberRow) -> GuestRow | None:
-    guest = guests.ledger.find_active_guest_by_label(label)
-    if guest is not None and guest.owner != member.member_id:
-        raise errors.ConflictError(
-            f"the label {label} is in use by another guest or service",
-            hint="choose another name for the service",
+        grants.update_names_and_lifetime(
+            guests, batch, caller, changed, decision.operator, share=decision.share
         )
-    return guest
 
 
 def _build_service_params(
@@ -152,14 +150,15 @@ def _check_grantable(
     service: ServiceRequest,
     guest: GuestRow | None,
     missing: tuple[str, ...],
-) -> None:
-    """Refuse what no operator could approve."""
+) -> list[Sharing]:
+    """Refuse what no operator could approve, and return with whom names would be shared."""
     if guest is None:
         params = _build_service_params(guests, label, service, missing)
-        grants.build_new_guest(guests, caller, params)
+        changed = grants.build_new_guest(guests, caller, params)
     else:
         changed = replace(guest, names=(*guest.names, *missing))
         grants.check_added_names(guests, caller, changed, missing)
+    return shared_names.find(guests.node, changed, missing, caller.now)
 
 
 def _check_member_may_ask(guests: GuestState, caller: Caller, member: MemberRow) -> None:
@@ -177,24 +176,29 @@ def _check_member_may_ask(guests: GuestState, caller: Caller, member: MemberRow)
         )
 
 
-def _build_note(host: str, use: GuestUse, names: tuple[str, ...]) -> str:
+def _build_note(host: str, use: GuestUse, names: tuple[str, ...], sharings: list[Sharing]) -> str:
     note = f"approving lets the member {host} obtain {use} certificates for these names"
     if domains := [n.removeprefix(WILDCARD_PREFIX) for n in names if n.startswith(WILDCARD_PREFIX)]:
         note += f"; a wildcard covers every host directly under {', '.join(domains)}"
-    return note[:NOTE_LENGTH_MAX]
+    ordered = sorted(sharings, key=lambda one: not one.needs_consent)
+    return "; ".join((note, *(one.describe() for one in ordered)))[:NOTE_LENGTH_MAX]
 
 
-def _make_pending_error(request: ApprovalRow | ApprovalRequested) -> errors.ApprovalPendingError:
+def _make_pending_error(
+    request: ApprovalRow | ApprovalRequested, sharings: list[Sharing]
+) -> errors.ApprovalPendingError:
     names = truncate(", ".join(request.sans), NAMES_TEXT_LENGTH_MAX)
+    shared = next((f"; {one.describe()}" for one in sharings if one.needs_consent), "")
+    command = f"approval approve {short_id(request.approval_id)}{' --share' if shared else ''}"
     return errors.ApprovalPendingError(
-        f"service {request.host} on {request.source} is waiting for approval of {names}",
-        hint=f"on the CA: certmesh approval approve {short_id(request.approval_id)}",
+        f"service {request.host} on {request.source} is waiting for approval of {names}{shared}",
+        hint=f"on the CA: certmesh {command}",
     )
 
 
 def _make_denial(row: ApprovalRow, guest: GuestRow | None) -> errors.ApprovalDeniedError:
     command, option = (
-        (f"names {row.host}", "--add")
+        (f"names {guest.label}", "--add")
         if guest
         else (f"grant {row.host} --to {row.source}", "--name")
     )

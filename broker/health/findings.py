@@ -7,7 +7,7 @@ bounded index scan, so the cost does not grow with the size of the mesh.
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
-from broker.authority import ca_expiry, cross_certificate_status, expiry_dates, unlock
+from broker.authority import ca_expiry, cross_certificate_status, expiry_dates, shared_names, unlock
 from broker.authority.revocation_limits import iter_limit_warnings
 from broker.backup.schedule import build_backup_warning
 from broker.core.caller import Moment
@@ -120,6 +120,7 @@ def collect(
     if health.node.role == "primary":
         warnings.extend(iter_ocsp_warnings(health.roster, at))
         warnings.extend(iter_enforcement_warnings(health.roster, at))
+        warnings.extend(shared_names.iter_warnings(health.node))
         for member in iter_members_with_cert_problems(health, at.now):
             warnings.extend(_collect_member_warnings(member, at))
         warnings.extend(_collect_expired_hosts(health, at))

@@ -97,7 +97,7 @@ def _include_deployments(
 def _suggest_fix(health: HealthState, policy: Policy, expiry: DeployedExpiry, host: str) -> str:
     if not expiry.service:
         return f"certmesh doctor, on {host}"
-    guest = health.ledger.find_active_guest_by_label(expiry.service)
+    guest = health.ledger.find_service(expiry.member_id, expiry.service)
     return suggest_fix_for_service(policy, expiry.service, host, guest.lifetime_s if guest else 0)
 
 

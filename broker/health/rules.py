@@ -198,6 +198,9 @@ RULES: Mapping[str, Rule] = {
         "error", "mesh", "member.expired", "certmesh cert list, on {subject}"
     ),
     Code.SERVICE_FAILED: Rule("warning", "mesh", "hook.failed", "certmesh cert list, on {subject}"),
+    Code.SERVICE_PASSES_FOR_NODE: Rule(
+        "warning", "mesh", After(), "certmesh version, on {subject}"
+    ),
     Code.SERVICE_REVOKED: Rule(
         "error", "mesh", "served.mismatch", "certmesh cert list, on {subject}"
     ),

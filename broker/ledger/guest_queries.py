@@ -10,6 +10,7 @@ from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
 from broker.wire.codec import decode_journal_record
 from broker.wire.facts import GuestCertificateIssued, RecordMergedFromFormerPrimary
+from broker.wire.guests import get_service_name
 
 _SELECT_GUEST = """SELECT g.guest_id, g.label, g.names, g.use, g.lifetime_s, g.owner, g.below,
     g.created_at, g.revoked_at, g.reason, g.stamp FROM guests g"""
@@ -88,12 +89,20 @@ class GuestQueries(Store):
         """Return the active guests that a member owns."""
         return [_to_guest_row(row) for row in self._fetch_all(_OWNED, (member_id,))]
 
+    def find_service(self, member_id: str, name: str) -> GuestRow | None:
+        """Return a member's active service, by its name on that host or by its label."""
+        guest = self.find_active_guest_by_label(name)
+        if guest is not None and guest.owner == member_id:
+            return guest
+        owned = self.list_guests_owned_by_member(member_id)
+        return next((one for one in owned if one.service == name), None)
+
     def list_services_with_lifetime(self, lifetime_s: int, limit: int) -> list[GuestRow]:
         return [_to_guest_row(row) for row in self._fetch_all(_BY_LIFETIME, (lifetime_s, limit))]
 
     def list_granted_services(self) -> set[tuple[str, str]]:
-        """Return the owner's member ID and the label of each active service."""
-        return {(row[0], row[1]) for row in self._fetch_all(_SERVICES)}
+        """Return the owner's member ID and the name of each active service."""
+        return {(row[0], get_service_name(row[1])) for row in self._fetch_all(_SERVICES)}
 
     def list_guests_granted_name(self, name: str) -> list[GuestRow]:
         """Return active guests that were granted exactly this name, oldest first."""

@@ -7,7 +7,7 @@ import msgspec
 from broker.units import UnixSeconds
 from broker.wire.base import RedactedRepr, with_schema_name
 from broker.wire.facts import ConflictSide
-from broker.wire.guests import GuestUse
+from broker.wire.guests import GuestUse, get_service_name
 from broker.wire.ids import Role, ServedState
 from broker.wire.node import NodeEndpoint
 from broker.wire.policy import Policy
@@ -211,6 +211,14 @@ class GuestRow(msgspec.Struct, frozen=True):
     @property
     def is_active(self) -> bool:
         return self.revoked_at is None
+
+    @property
+    def service(self) -> str:
+        return get_service_name(self.label)
+
+    @property
+    def is_server_of_member(self) -> bool:
+        return bool(self.owner) and self.use == "server"
 
 
 class GuestCertificateRow(msgspec.Struct, frozen=True):

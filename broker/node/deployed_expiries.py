@@ -79,4 +79,4 @@ def _iter_services(
     for issued in ledger.list_certificates(selection, UNREPORTED_MAX):
         guest = ledger.get_guest(issued.holder_id)
         if guest is not None and issued.not_after < before and reports.get(guest.owner) is None:
-            yield DeployedExpiry(issued.not_after, guest.owner, guest.label)
+            yield DeployedExpiry(issued.not_after, guest.owner, guest.service)

@@ -155,7 +155,7 @@ def _store(
     node: NodeState, member_id: str, digest: str, reports: tuple[DeploymentReport, ...]
 ) -> None:
     watch_from = min(
-        (_compute_watch_time(node.ledger, r) for r in reports), default=deployments.NEVER
+        (_compute_watch_time(node.ledger, member_id, r) for r in reports), default=deployments.NEVER
     )
     before = node.deployments.get(member_id)
     known = before.down_since if before else {}
@@ -171,11 +171,11 @@ def _store(
     node.deployments.store(member_id, row)
 
 
-def _compute_watch_time(ledger: Ledger, report: DeploymentReport) -> int:
+def _compute_watch_time(ledger: Ledger, member_id: str, report: DeploymentReport) -> int:
     """Return 0 for a report of a problem, or else when the last third of the lifetime begins."""
     if report.detail or report.state in {"failed", "stale"}:
         return 0
     if report.not_after is None:
         return deployments.NEVER
-    guest = ledger.find_active_guest_by_label(report.label)
+    guest = ledger.find_service(member_id, report.label)
     return report.not_after - (guest.lifetime_s // 3 if guest else 0)

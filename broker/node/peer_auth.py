@@ -62,11 +62,11 @@ def authorize_member(
 def authorize_requesting_member(
     node: NodeState, batch: Batch, caller: Caller, peer: AuthenticatedPeer | None
 ) -> MemberRow:
-    """Return the authenticated peer, or this node if its own renewal worker sent the request."""
+    """Return the authenticated peer, or this node if one of its own workers sent the request."""
     if peer is not None:
         return authorize_member(node, batch, caller, peer)
     member = node.ledger.member_by_host(node.host)
-    if caller.service is not Service.RENEWAL or member is None:
+    if caller.service not in {Service.RENEWAL, Service.CONSOLE} or member is None:
         raise errors.MalformedMessageError("the request does not identify a member")
     return member
 

@@ -25,6 +25,8 @@ from broker.wire.notifications import NoticeEvent
 
 MEMBERS_PER_SCAN = 32
 DOWN_DELAY_S = ROUTINE_S
+REVOKED_DELAY_S = 30
+"""A host that gives up a name replaces or removes the certificate within this time."""
 RECOVERED: NoticeEvent = "renewal.recovered"
 
 
@@ -103,13 +105,20 @@ def _evaluate(
     if is_new and entry.step == "probe" and entry.state in {"stale", "failed"}:
         return {}
     is_down = now - row.down_since.get(entry.name, now) >= delay_s
-    if state == "stale" or entry.state == "revoked" or is_down:
+    if state == "stale" or is_down or _stays_revoked(node, entry, now):
         events.append("served.mismatch")
     has_failed = entry.step and entry.state != "revoked"
     text = f"the {entry.step} step failed: {entry.detail}" if has_failed else entry.detail
     detail = alerts.sanitize_line(text, alerts.DETAIL_LENGTH_MAX)
     about = alerts.format_service_subject(member_id, entry.name)
     return {event: alerts.Alert(event, about, entry.host, now, detail=detail) for event in events}
+
+
+def _stays_revoked(node: NodeState, entry: Deployment, now: UnixSeconds) -> bool:
+    if entry.state != "revoked":
+        return False
+    row = node.ledger.find_certificate(entry.serial)
+    return row is None or not 0 <= now - (row.revoked_at or 0) < REVOKED_DELAY_S
 
 
 def _save(batch: Batch, alert: alerts.Alert) -> None:

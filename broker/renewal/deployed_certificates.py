@@ -43,7 +43,7 @@ def list_certificates_in_use_by(
 
 def find_report(node: NodeState, guest: GuestRow) -> DeploymentReport | None:
     """Return what the owner of a service last reported about it."""
-    return node.deployments.find_report(guest.owner, guest.label) if guest.is_active else None
+    return node.deployments.find_report(guest.owner, guest.service) if guest.is_active else None
 
 
 def was_removed_from_host(node: NodeState, guest: GuestRow) -> bool:

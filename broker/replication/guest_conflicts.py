@@ -3,6 +3,7 @@
 A member wins against a guest, because nodes find each other by name. A granted name wins against a
 validated one. Otherwise the guest that was created first wins. A guest that loses a label or a
 granted name is revoked. One that loses a validated name loses only its certificates for that name.
+A name that was granted as shared is no conflict.
 
 Guests with the same label and names come from a command that was repeated after a failover. The
 newer primary's guest wins, because the first attempt's certificate may never have been delivered.
@@ -13,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from broker.authority import name_registry
 from broker.authority.reviews import open_merge_conflict_review
 from broker.authority.revocation import record_revocation, revoke_certificates_best_effort
+from broker.authority.shared_names import was_intended
 from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import GuestRow, MeshRow
@@ -80,7 +82,7 @@ def _find_for_record(
             ]
     for claim in claims:
         for other in name_registry.find_conflicting_name_claims(ledger, mesh, claim, now):
-            if claim.is_guest or other.is_guest:
+            if (claim.is_guest or other.is_guest) and not was_intended(ledger, claim, other):
                 yield claim, other
 
 

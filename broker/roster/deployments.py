@@ -168,7 +168,7 @@ def list_of_member(
     if node.deployments.get(member.member_id) is None:  # an older release, or not heard from yet
         granted = node.ledger.list_guests_owned_by_member(member.member_id)
         entries += [
-            deployments.Deployment(member.host, "service", g.label, "unknown") for g in granted
+            deployments.Deployment(member.host, "service", g.service, "unknown") for g in granted
         ]
     if (report := get_member_ssh_status_report(node, member.member_id)) is not None:
         entries.append(_describe_ssh(node, member.host, report, now))

@@ -35,7 +35,8 @@ def list_access(
     names.update(
         row.name for row in ledger.tokens(tokens.LISTED_MAX) if tokens.is_called(row, request.name)
     )
-    names |= {name.partition("@")[0] for name in names}
+    if ledger.find_latest_guest_by_label(request.name) is None:  # web@nas is not an address
+        names |= {name.partition("@")[0] for name in names}
     found = (one for name in sorted(names - {""}) for one in _iter_access(ledger, name, caller.now))
     return wire.AccessView(
         tuple(dict.fromkeys(found))[:ENTRIES_MAX], tuple(former_primaries.list_absent(roster.node))

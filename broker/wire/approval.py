@@ -86,7 +86,8 @@ class DecideApproval(APIRequest[ApprovalView], frozen=True, tag="decide-approval
     """Approve or deny a request on behalf of the authenticated `operator`.
 
     To approve a request whose method is `service`, `method` must say so. A script that was written
-    for joining hosts thus cannot grant names to a service.
+    for joining hosts thus cannot grant names to a service. In the same way, a name that would be
+    shared needs `share`.
     """
 
     approval_id: Hex
@@ -94,3 +95,4 @@ class DecideApproval(APIRequest[ApprovalView], frozen=True, tag="decide-approval
     operator: Text = ""
     reason: Text = ""
     method: Text = ""
+    share: bool = False

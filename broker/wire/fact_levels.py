@@ -57,6 +57,8 @@ FIELD_LEVELS: dict[str, dict[str, int]] = {
     "policy.changed": {"crl_url": SSH_LEVEL, "host_domain": LOGIN_LEVEL},
     "invite.created": {"parent": LOGIN_LEVEL},
     "guest.probes_changed": {"has_new_schemes": LOGIN_LEVEL},
+    "guest.created": {"shared": CURRENT_LEVEL, "has_host_in_label": CURRENT_LEVEL},
+    "guest.changed": {"shared": CURRENT_LEVEL},
     "login.configured": {"has_provider_options": CURRENT_LEVEL},
 }
 """By tag, the fields added to a released record that a standby must not ignore, with their levels.

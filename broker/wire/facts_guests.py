@@ -1,7 +1,7 @@
 """Journal records about guests: devices that hold certificates but run no node."""
 
 from broker.wire.base import JournalRecord
-from broker.wire.guests import GuestUse
+from broker.wire.guests import GuestUse, get_service_name
 from broker.wire.ids import DER, Count, Hex, Host, Text, UnixSeconds
 
 
@@ -10,6 +10,7 @@ class GuestCreated(JournalRecord, frozen=True, tag="guest.created"):
 
     `below` lists domains in which the guest may use any name that it validates with a challenge.
     `owner` is the member that keeps the key and renews the certificate, if any.
+    `shared` lists the names that its owner or another service already had.
     """
 
     guest_id: Hex
@@ -19,6 +20,11 @@ class GuestCreated(JournalRecord, frozen=True, tag="guest.created"):
     lifetime_s: Count
     owner: Hex = ""
     below: tuple[Text, ...] = ()
+    shared: tuple[Text, ...] = ()
+
+    @property
+    def has_host_in_label(self) -> bool:
+        return get_service_name(self.label) != self.label
 
 
 class GuestNamesChanged(JournalRecord, frozen=True, tag="guest.changed"):
@@ -29,6 +35,7 @@ class GuestNamesChanged(JournalRecord, frozen=True, tag="guest.changed"):
     names: tuple[Text, ...]
     lifetime_s: Count
     below: tuple[Text, ...] = ()
+    shared: tuple[Text, ...] = ()
 
 
 class GuestRevoked(JournalRecord, frozen=True, tag="guest.revoked"):

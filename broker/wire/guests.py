@@ -218,7 +218,7 @@ class ChangeGuestNames(APIRequest[GuestView], frozen=True, tag="change-guest"):
     """Add or remove a guest's names. Certificates with a removed name are revoked immediately.
 
     `below` adds domains whose subdomains the guest may validate. `remove` also accepts such
-    domains.
+    domains. `share` allows a service names that one on another host has, and its key holder's.
     """
 
     label: Host
@@ -226,6 +226,7 @@ class ChangeGuestNames(APIRequest[GuestView], frozen=True, tag="change-guest"):
     remove: tuple[Text, ...] = ()
     operator: Text = ""
     below: tuple[Text, ...] = ()
+    share: bool = False
 
 
 @endpoint(
@@ -293,7 +294,8 @@ class AuthorizeServiceCertificate(APIRequest[GuestView], frozen=True, tag="grant
     """Allow a member to hold a certificate with these names for one of its services.
 
     An empty `host` means the node that receives the request. A `lifetime_s` of 0 keeps the current
-    lifetime, which starts as the policy's.
+    lifetime, which starts as the policy's. `share` allows names that a service on another host has
+    too, and a key holder's own.
     """
 
     label: Host
@@ -302,6 +304,35 @@ class AuthorizeServiceCertificate(APIRequest[GuestView], frozen=True, tag="grant
     host: Text = ""
     operator: Text = ""
     lifetime_s: Count = 0
+    share: bool = False
+
+
+class ReleaseService(Request, frozen=True, tag="release-service"):
+    """End a member's own grant, or remove `names` from it. Without `peer`, it is this node's."""
+
+    label: Host
+    names: tuple[Text, ...] = ()
+    peer: AuthenticatedPeer | None = None
+
+
+RELEASE_PATH = "/v1/services/{name}/release"
+
+
+class ReleaseServiceBody(Body, frozen=True):
+    """The names to give up, or none to end the grant. Certificates with those names are revoked."""
+
+    names: tuple[Text, ...] = ()
+
+
+class ServiceReleased(Reply, frozen=True, tag="service-released"):
+    """`changed` is false if the member had no such grant or names."""
+
+    changed: bool
+
+
+def get_service_name(label: str) -> str:
+    """Return what its host calls a service. The label is `SERVICE@HOST` if `SERVICE` was taken."""
+    return label.partition("@")[0]
 
 
 class IssueServiceCertificate(Request, frozen=True, tag="certify-service"):

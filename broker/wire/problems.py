@@ -368,6 +368,8 @@ class ProblemCode(StrEnum):
     """The service cannot read its certificate files."""
     SERVICE_KEY_SHARED = "service.key_shared"
     """The service's key is readable by the node's own group."""
+    SERVICE_PASSES_FOR_NODE = "service.passes_for_node"
+    """A member of an older release would take a service's certificate for a key holder's."""
     SERVICE_PROBLEM = "service.problem"
     """A service certificate is not issued, installed or served as it should be."""
     SERVICE_RESTARTS = "service.restarts"

@@ -224,7 +224,7 @@ ANSWERS: dict[str, Shape] = {
         | {"advice": str, "settings": str, "changes": list[str]}
         | CHANGED,
     ),
-    "cert-remove": (None, {"service": str, "state": str} | CHANGED),
+    "cert-remove": (None, {"service": str, "state": str, "revoked": bool} | CHANGED),
     "cert-list": (None, {"services": list[SERVICE_CERTIFICATE]}),  # type: ignore[valid-type]  # created by defstruct
     "cert-list-all": (None, {"certificates": list[inventory.CertificateListEntry]}),
     "cert-revoke": (

@@ -7,7 +7,14 @@ from broker.wire import mesh_api, remote_workers, renewal, roster
 from broker.wire.base import Ack
 from broker.wire.deployments import REPORTS_BYTES_MAX
 from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe
-from broker.wire.guests import IssueServiceCertificate, RenewServiceBody
+from broker.wire.guests import (
+    RELEASE_PATH,
+    IssueServiceCertificate,
+    ReleaseService,
+    ReleaseServiceBody,
+    RenewServiceBody,
+    ServiceReleased,
+)
 from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
 from workers.gateway import logic
 from workers.gateway.replication import GOSSIP_BODY_BYTES, REPLICA_ROUTES, SIGNING_TIMEOUT_MS
@@ -327,6 +334,18 @@ MESH_ROUTES = (
         build_request=_build_renew_service_certificate_request,
         reply=renewal.RenewalAnswer,
         timeout_ms=SIGNING_TIMEOUT_MS,
+    ),
+    routes.Route(
+        method="POST",
+        path=RELEASE_PATH,
+        summary="Give up some or all names of one of the caller's services.",
+        body=ReleaseServiceBody,
+        build_request=lambda request: ReleaseService(
+            request.parameters["name"],
+            request.get_typed_body(ReleaseServiceBody).names,
+            request.peer,
+        ),
+        reply=ServiceReleased,
     ),
     routes.Route(
         method="POST",

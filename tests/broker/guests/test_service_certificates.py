@@ -75,12 +75,12 @@ def test_identical_grant_is_idempotent_and_conflicting_grant_is_rejected(
 ) -> None:
     first = grant_service_certificate(three_node_mesh, "birch", WIKI)
     assert grant_service_certificate(three_node_mesh, "birch").guest == first.guest
-    with pytest.raises(ConflictError, match="in use by another guest"):
+    with pytest.raises(NameNotAllowedError, match="shared"):
         grant_service_certificate(three_node_mesh, "cedar", WIKI)
     with pytest.raises(ConflictError, match="different names"):
         grant_service_certificate(three_node_mesh, "birch", "other.home.arpa")
     with pytest.raises(NameNotAllowedError, match=r"\bmember\b.*\bbirch\b"):
-        grant_service_certificate(three_node_mesh, "birch", "birch.home.internal", label="shop")
+        grant_service_certificate(three_node_mesh, "cedar", "birch.home.internal", label="shop")
     with pytest.raises(NotFoundError, match="no active member"):
         grant_service_certificate(three_node_mesh, "nobody", "x.home.arpa", label="shop")
 

@@ -137,18 +137,19 @@ def test_what_cannot_be_granted_is_refused_without_a_request(pair: InProcessMesh
     pair["atlas"].ask(Service.CONSOLE, grant, GuestView)
     decide(pair, file_request(pair, WIKI))
     for label in ("wiki", "new"):
-        for name in ("example.com", "a b", "atlas.home.internal", DOCS):
+        for name in ("example.com", "a b", "atlas.home.internal"):
             with pytest.raises(NameNotAllowedError):
                 ask(pair, name, label=label)
     for label in ("docs", "atlas"):
         with pytest.raises((ConflictError, NameNotAllowedError)):
-            ask(pair, "free.home.arpa", label=label)
+            ask(pair, "free.home.arpa", label=label, use="client")
     assert list_pending(pair) == ()
 
 
 def test_approval_fails_if_the_name_was_taken_or_the_member_revoked(pair: InProcessMesh) -> None:
-    first, second = file_request(pair, WIKI), file_request(pair, WIKI, label="other")
-    decide(pair, first)
+    second = file_request(pair, WIKI)
+    grant = AuthorizeServiceCertificate("other", (WIKI,), None, "atlas", "ann")
+    pair["atlas"].ask(Service.CONSOLE, grant, GuestView)
     with pytest.raises(NameNotAllowedError):
         decide(pair, second)
     pair["atlas"].ask(Service.CONSOLE, RevokeMember("birch", "lost", "ann"), RevocationAnswer)

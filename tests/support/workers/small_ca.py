@@ -55,6 +55,7 @@ class SmallCA:
     root_key: ec.EllipticCurvePrivateKey = field(default_factory=_generate_key)
     issuing_key: ec.EllipticCurvePrivateKey = field(default_factory=_generate_key)
     owners: dict[str, str] = field(default_factory=dict)
+    usages: tuple = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 
     def __post_init__(self) -> None:
         """Make both CA certificates."""
@@ -128,7 +129,6 @@ class SmallCA:
         validity: tuple[datetime, timedelta],
     ) -> bytes:
         starts, lasts = validity
-        usage = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         builder = (
             x509.CertificateBuilder()
             .subject_name(subject)
@@ -139,7 +139,7 @@ class SmallCA:
             .not_valid_after(starts + lasts)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_make_key_usage_extension(signs=False), critical=True)
-            .add_extension(x509.ExtendedKeyUsage(usage), critical=False)
+            .add_extension(x509.ExtendedKeyUsage(self.usages), critical=False)
             .add_extension(
                 x509.SubjectAlternativeName([_parse_general_name(san) for san in sans]),
                 critical=False,

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 import requests
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from broker.errors import (
     CALockedError,
@@ -49,6 +50,7 @@ from workers.shared.peers.session import (
 )
 from workers.shared.peers.threaded_calls import ANSWER_BYTES_MAX
 from workers.shared.peers.transport import (
+    IDENTITY_MISMATCH,
     OutboundRequest,
     create_pinned_root_tls_context,
     describe_request_error,
@@ -96,6 +98,19 @@ def test_call_presents_the_client_certificate_and_decodes_the_response(
 ) -> None:
     assert call_whoami(mtls_session, fake_primary.endpoint()) == WHOAMI_ANSWER
     assert fake_primary.received[0].peer is not None
+
+
+def test_service_with_a_nodes_name_is_sent_nothing(
+    mtls_session: PeerSession, ca: SmallCA, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ca, "usages", (ExtendedKeyUsageOID.SERVER_AUTH,))
+    with FakeNode(ca, WHOAMI_ROUTES) as service, PinnedSession(ca.root) as anonymous:
+        endpoint = service.endpoint()
+        with pytest.raises(PeerUnreachableError, match=IDENTITY_MISMATCH):
+            call_whoami(mtls_session, endpoint)
+        with pytest.raises(PeerUnreachableError, match=IDENTITY_MISMATCH):
+            anonymous.fetch([f"https://127.0.0.1:{endpoint.mesh_port}/v1/whoami"])
+        assert service.received == []
 
 
 def test_session_reuses_its_connection(mtls_session: PeerSession, fake_primary: FakeNode) -> None:

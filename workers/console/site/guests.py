@@ -1,7 +1,7 @@
 """The list of guests, and the page of a single guest."""
 
 from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments
-from broker.wire.guests import GetGuest, GuestsView, GuestView, ListGuests
+from broker.wire.guests import GetGuest, GuestsView, GuestView, ListGuests, get_service_name
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import (
     BrokerRequester,
@@ -37,7 +37,7 @@ async def _find_deployment(view: GuestView, broker: BrokerRequester) -> Deployme
         return None
     listed = await broker.ask(ListDeployments(guest.owner), DeploymentsView)
     services = (entry for entry in listed.deployments if entry.kind == "service")
-    return next((entry for entry in services if entry.name == guest.label), None)
+    return next((entry for entry in services if entry.name == get_service_name(guest.label)), None)
 
 
 GUESTS = DashboardPageSpec(

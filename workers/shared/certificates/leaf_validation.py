@@ -61,6 +61,12 @@ def get_spki_der(certificate: x509.Certificate | x509.CertificateSigningRequest)
     return certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
 
 
+def is_node_certificate(leaf: x509.Certificate) -> bool:
+    """Return whether it is for both servers and clients, as no guest's or service's is."""
+    both = {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH}
+    return both <= set(_get_extended_key_usages(leaf))
+
+
 def is_issued_to_member(leaf: x509.Certificate, member_id: str) -> bool:
     """Return whether a certificate's subject carries this member ID, regardless of SANs."""
     ids = [part.value for part in leaf.subject.get_attributes_for_oid(NameOID.SERIAL_NUMBER)]

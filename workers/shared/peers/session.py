@@ -5,7 +5,7 @@ Invariants:
 - Only TLS 1.3 is used. Nothing is sent in cleartext and redirects are not followed.
 - The only trust anchor is the pinned root, plus the other root during a CA rollover. The
   environment cannot change this.
-- The server must present a certificate for the expected name, whatever its address.
+- The server must present a node's certificate for the expected name, whatever its address.
 - Responses are bounded in size and time, and every failure raises `MeshError`.
 
 A host name can be reassigned while the old certificate is still valid. A member's certificate is
@@ -35,7 +35,7 @@ from workers.shared.certificates.crl_lookup import (
     get_crl_file_inode_and_mtime,
     is_certificate_revoked,
 )
-from workers.shared.certificates.leaf_validation import is_issued_to_member
+from workers.shared.certificates.leaf_validation import is_issued_to_member, is_node_certificate
 from workers.shared.certificates.root import load_pinned_root_der, load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.peers.abortable_sockets import OpenSockets, PeerCheck
@@ -90,7 +90,13 @@ class PinnedSession:
         self._context.check_hostname = server_name is not None
         self._name = server_name
         self._timeout_s = timeout_s
-        self._sockets = OpenSockets(check_peer)
+
+        def check(der: bytes) -> None:
+            if check_peer is not None:
+                check_peer(der)
+            _load_node_certificate(der)
+
+        self._sockets = OpenSockets(check)
         self._session = open_https_session(self._context, server_name, self._sockets)
 
     def __enter__(self) -> Self:
@@ -290,7 +296,7 @@ class PeerSession:
 
     def _check_server_certificate(self, der: bytes) -> None:
         """Raise `ssl.SSLError` if the server's certificate is revoked or is another member's."""
-        leaf = x509.load_der_x509_certificate(der)
+        leaf = _load_node_certificate(der)
         if is_certificate_revoked(self._credentials.crl_file, leaf):
             raise ssl.SSLCertVerificationError("CERTIFICATE_VERIFY_FAILED: revoked")
         if self._owner and not is_issued_to_member(leaf, self._owner):
@@ -306,6 +312,14 @@ class PeerSession:
         if server_name not in self._sessions:
             self._sessions[server_name] = open_https_session(context, server_name, self._sockets)
         return self._sessions[server_name]
+
+
+def _load_node_certificate(der: bytes) -> x509.Certificate:
+    """Raise `ssl.SSLError` for a service's certificate, which may have its host's name."""
+    leaf = x509.load_der_x509_certificate(der)
+    if not is_node_certificate(leaf):
+        raise ssl.SSLCertVerificationError("CERTIFICATE_VERIFY_FAILED: not issued to a node")
+    return leaf
 
 
 def fetch_root_cert_matching_fingerprint(url: str, pin: str, timeout_s: float = TIMEOUT_S) -> bytes:

@@ -2,35 +2,35 @@
 
 import os
 import re
-import shlex
-from collections.abc import Iterable
 from ipaddress import ip_address
 from typing import Any, get_args
 
 import click
 from msgspec.structs import replace
 
-from broker.cli.api.client import APIClient
-from broker.cli.commands.certificates import destination, presets, service_certs, service_changes
+from broker.cli.api import service_grants
+from broker.cli.commands.certificates import (
+    destination,
+    presets,
+    service_certs,
+    service_changes,
+    service_output,
+)
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
 from broker.cli.node.privileges import run_as_root_if_started_as_root
-from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
+from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
 from broker.cli.probe_option import probe_option
-from broker.cli.service import hook_problems, polkit, unit_warnings
+from broker.cli.service import hook_problems, polkit
 from broker.cli.user_files import expand_user_path
-from broker.deploy.files import KEYSTORE, KEYSTORE_PASSWORD, TRUSTSTORE
+from broker.deploy.files import KEYSTORE, TRUSTSTORE
 from broker.deploy.service import ServiceCertificateConfig, ServiceStatus
 from broker.display.formatting import format_rfc3339
-from broker.errors import ConflictError, MeshError, NotFoundError, NotPrimaryError
-from broker.runtime.exit_codes import Exit
+from broker.errors import ConflictError, MeshError
 from broker.wire.guests import (
-    AuthorizeServiceCertificate,
-    ChangeGuestNames,
-    GetGuest,
     KeyType,
 )
-from broker.wire.hostname import is_dns_name, normalize_dns_name
+from broker.wire.hostname import normalize_dns_name
 from broker.wire.problems import ProblemCode
 
 WAIT_MS_MAX = 300_000
@@ -50,6 +50,14 @@ _REQUIRED_WITH = (
 @click.argument("label", metavar="SERVICE")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--name", "names", multiple=True, metavar="NAME", help="Name to include. Repeatable.")
+@click.option(
+    "--remove-name",
+    "removed",
+    multiple=True,
+    metavar="NAME",
+    help="Give up this name, and replace the certificate that has it. Repeatable.",
+)
+@share_option
 @click.option(
     "--for",
     "preset",
@@ -115,14 +123,16 @@ _REQUIRED_WITH = (
     "--hook-timeout", type=DURATION, help="How long the reload may take (default: 30s, at most 5m)."
 )
 @pass_session
-def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
+def add(
+    ctx: CLIContext, /, *, preset: str | None, share: bool, removed: tuple[str, ...], **options: Any
+) -> int:
     """Give a service or a device its own certificate, and keep it deployed.
 
     Example:  sudo certmesh cert add web --name web.home.arpa --for nginx
 
     Without --for, name the directory, owner, unit and port with --to, --user, --reload and --probe,
     or give a COMMAND that makes the service load the files. On a plain member, new names wait
-    for an operator's approval. Repeat the command to add names or replace its options.
+    for an operator's approval. Repeat the command to change names or replace its options.
 
     Exits with status 3 if the files are in place but the service does not use them yet.
     """
@@ -130,6 +140,9 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
     if preset:
         presets.load()[preset].fill_in(options)
     config = _build_config(ctx, options)
+    removed = tuple(map(_normalize_name, removed))
+    if both := set(removed) & set(config.names):
+        raise click.UsageError(f"{min(both)} is in both --name and --remove-name")
     api = ctx.create_api_client()
     service = service_certs.ServiceFiles.open(ctx, api, config.label)
     previous, before = service.read_config(), service.read_leaf()
@@ -139,9 +152,11 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
         destination.require_no_unrelated_files_overwritten(
             config, config.names, service.list_configs(), host_dir
         )
-    is_granted = not (config.names or config.use == "client") or _try_grant_names(
-        api, config, service.host
+    is_granted = not (config.names or config.use == "client") or service_grants.try_grant(
+        api, config, service.host, share=share
     )
+    if share and not is_granted:
+        ctx.screen.print_note("on this host, a shared name still needs an operator's approval")
     destination.apply(ctx, steps)
     _update_polkit_rule(ctx, config, previous)
     config = service.submit(replace(config, names=() if is_granted else config.names))
@@ -149,6 +164,12 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
     if status is not None and status.is_refused and config.names:
         raise _withdraw(ctx, service, config, status)
     leaf = _require_deployed(ctx, service, config, status, tuple(options["names"]))
+    if removed and service_grants.release(api, config.label, removed):
+        config = service.submit(replace(config, names=()))
+        status = service.wait(ctx, config)
+        leaf = _require_deployed(ctx, service, config, status, ())
+    elif removed:
+        ctx.screen.print_note(f"{config.label} does not have {', '.join(removed)}")
     assert status is not None
     report = status.report
     instructions = presets.Instructions("")
@@ -166,28 +187,12 @@ def add(ctx: CLIContext, /, *, preset: str | None, **options: Any) -> int:
         changed = leaf != before or not previous or _drop_request(previous) != _drop_request(config)
         ctx.screen.print_json_at_end("cert-add", payload | {"changed": changed, "changes": changes})
     else:
-        _print_result(ctx, service, config, status, leaf, is_new=leaf != before)
+        service_output.print_result(ctx, service, config, status, leaf, is_new=leaf != before)
         for change in changes:
             ctx.screen.line(f"changed {change}")
-    _warn_about_ineffective_options(ctx, service, config, options["names"], leaf)
-    _warn_about_copies(ctx, config, previous)
-    for code, warning in unit_warnings.find(config):
-        ctx.screen.warn(code, warning, config.label)
-    if access_problem := destination.find_access_problem(config):
-        ctx.screen.warn(ProblemCode.SERVICE_FILES_UNREADABLE, access_problem, config.label)
-    if (result := read_last_deployment_result(service.path)).is_unverified:
-        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, result.detail, config.label)
-    if preset and (report.detail or result.is_unverified) and not ctx.json:
-        ctx.screen.print_note(
-            f"{preset} does not serve it yet: {report.detail}"
-            if report.detail
-            else f"skip the following if {preset} already uses these files"
-        )
-        ctx.screen.print_note(f"{instructions.advice} To check: {ctx.format_command('status')}")
-        ctx.screen.print_multiline(instructions.setup or instructions.settings)
-    elif report.detail:
-        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, report.detail, config.label)
-    return Exit.ATTENTION if report.detail or access_problem else Exit.OK
+    service_output.warn_about_ineffective_options(ctx, service, config, options["names"], leaf)
+    service_output.warn_about_copies(ctx, config, previous)
+    return service_output.print_next_steps(ctx, service, config, report, preset, instructions)
 
 
 def _combine_unit_options(options: dict[str, Any]) -> None:
@@ -241,24 +246,6 @@ def _normalize_name(name: str) -> str:
 def _drop_request(config: ServiceCertificateConfig) -> ServiceCertificateConfig:
     """Return the lasting part of a configuration. The rest depends on who was the primary."""
     return replace(config, request_id="", names=(), renew=False)
-
-
-def _try_grant_names(api: APIClient, config: ServiceCertificateConfig, host: str) -> bool:
-    """Grant names to a service of this host. Return False if the primary did not get them."""
-    try:
-        api.call(AuthorizeServiceCertificate(config.label, config.names, config.use))
-    except NotPrimaryError:
-        return False
-    except ConflictError as conflict:
-        try:
-            guest = api.call(GetGuest(config.label)).guest
-        except NotFoundError:
-            raise conflict from None
-        if guest.owner != host or guest.state == "revoked" or config.use not in {None, guest.use}:
-            raise
-        if added := tuple(name for name in config.names if name not in guest.names):
-            api.call(ChangeGuestNames(config.label, added))
-    return True
 
 
 def _withdraw(
@@ -320,7 +307,8 @@ def _require_deployed(
         raise ConflictError(
             summary,
             hint=f"run on the primary: certmesh guest names {label} "
-            f"{_format_repeated_option('--add', missing)}; then repeat this command",
+            f"{service_output.format_repeated_option('--add', missing)}; then repeat this "
+            "command",
         )
     if status.report.step == "issue":
         raise service_certs.build_incomplete_error(
@@ -341,96 +329,3 @@ def _is_in_place(
         result = read_last_deployment_result(service.path)
         return result.is_partial or (bool(config.unit) and not result.is_final)
     return report.state in {"served", "installed"}
-
-
-def _format_repeated_option(option: str, values: Iterable[str]) -> str:
-    return " ".join(f"{option} {shlex.quote(value)}" for value in values)
-
-
-def _print_result(
-    ctx: CLIContext,
-    service: service_certs.ServiceFiles,
-    config: ServiceCertificateConfig,
-    status: ServiceStatus,
-    leaf: LeafSummary,
-    *,
-    is_new: bool,
-) -> None:
-    label, names, report = config.label, ", ".join(leaf.names), status.report
-    ctx.screen.line(
-        f"issued a certificate for {label}: {names}"
-        if is_new
-        else f"{label} keeps its certificate: {names}"
-    )
-    ctx.screen.line(f"the files are in {report.place}; this node renews them automatically")
-    if config.pkcs12:
-        ctx.screen.line(f"{KEYSTORE} has the alias {label}; its password is in {KEYSTORE_PASSWORD}")
-    if config.truststore:
-        ctx.screen.line(f"{TRUSTSTORE} has the mesh's root, and the same password")
-    elif config.pkcs12:
-        ctx.screen.print_note(
-            f"the existing {TRUSTSTORE} is not managed; to change that, delete it and repeat this"
-        )
-    if config.restart and config.crl_reload is None:
-        ctx.screen.print_note(
-            "a revocation does not restart it; if it checks client certificates, add --crl-reload"
-        )
-    if report.state == "served":
-        ctx.screen.line(f"verified at {', '.join(config.probes)}")
-        if remark := read_last_deployment_result(service.path).detail:
-            ctx.screen.print_note(remark)
-    elif config.unit and not config.probes:
-        ctx.screen.print_note("to check that the service really serves it, add --probe PORT")
-
-
-def _warn_about_ineffective_options(
-    ctx: CLIContext,
-    service: service_certs.ServiceFiles,
-    config: ServiceCertificateConfig,
-    names: tuple[str, ...],
-    leaf: LeafSummary,
-) -> None:
-    label, warnings = config.label, []
-    # The CA adds a DNS name to a certificate that would have only addresses.
-    has_dns_name = any(is_dns_name(name.removeprefix("*.")) for name in names)
-    kept = [n for n in leaf.names if n not in names and (has_dns_name or not is_dns_name(n))]
-    if names and kept:
-        warnings.append(
-            f"{label} keeps {', '.join(kept)}, because removing a name revokes the certificate in "
-            f"use; to do so, run on the primary: certmesh guest names {label} "
-            f"{_format_repeated_option('--remove', kept)}"
-        )
-    if config.use and (use := service.read_use()) not in {"", config.use}:
-        warnings.append(
-            f"--use {config.use} has no effect, because {label} was granted as a {use}; add "
-            "another service for that use"
-        )
-    if config.run_as and not config.command:
-        warnings.append("--run-as has no effect without a COMMAND; --user sets the files' owner")
-    for warning in warnings:
-        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, warning, label)
-
-
-def _warn_about_copies(
-    ctx: CLIContext, config: ServiceCertificateConfig, previous: ServiceCertificateConfig | None
-) -> None:
-    if previous is not None and previous.place not in {"", config.place}:
-        ctx.screen.warn(
-            ProblemCode.SERVICE_FILES_ABANDONED,
-            f"the copies in {previous.place}, including the key, are no longer renewed",
-            config.label,
-        )
-    elif previous is not None and previous.pkcs12 and not config.pkcs12:
-        ctx.screen.warn(
-            ProblemCode.SERVICE_FILES_ABANDONED,
-            f"{config.place}/{KEYSTORE} is no longer renewed; if the service reads it, repeat this "
-            "command with --pkcs12",
-            config.label,
-        )
-    if config.helper and config.group_readable and not config.owner:
-        ctx.screen.warn(
-            ProblemCode.SERVICE_KEY_SHARED,
-            "the key is readable by the node's own group, which other services may share; to "
-            "give it to this service alone, use --user USER or --user :GROUP",
-            config.label,
-        )

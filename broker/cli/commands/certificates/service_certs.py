@@ -10,6 +10,7 @@ import click
 import msgspec
 from msgspec.structs import replace
 
+from broker.cli.api import service_grants
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_leaf_summary
@@ -263,12 +264,17 @@ def _build_row(service: ServiceFiles) -> dict[str, Any]:
 @click.command("remove", cls=CommandWithGlobalOptions)
 @click.argument("label", metavar="SERVICE")
 @click.option("--keep-files", is_flag=True, help="Keep the service's copies, including the key.")
+@click.option(
+    "--revoke", is_flag=True, help="Also revoke this host's certificates and free its names."
+)
 @pass_session
-def remove(ctx: CLIContext, *, label: str, keep_files: bool) -> int:
+def remove(ctx: CLIContext, *, label: str, keep_files: bool, revoke: bool) -> int:
     """Stop renewing a service certificate, and undo what `cert add` set up.
 
     This deletes the service's copies too if `cert add` created their directory, or had --for,
     --reload or --pkcs12. First remove them from the service's configuration.
+
+    A service with the same name on another host is never affected.
     """
     from broker.cli.commands.certificates import destination  # noqa: PLC0415 (`cert list` is faster without)
 
@@ -286,26 +292,38 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool) -> int:
         if config and deletes
         else ""
     )
-    if existed:
-        ctx.confirm(f"Delete the key of {label} on this host{also}?")
+    if existed or revoke:
+        action = "Revoke the certificates and delete" if revoke else "Delete"
+        ctx.confirm(f"{action} the key of {label} on this host{also}?")
+    # If the CA cannot be reached, nothing is deleted.
+    revoked = revoke and service_grants.release(ctx.create_api_client(), label)
     was_issued = service.read_leaf() is not None
     emptied = service.delete(ctx, keep_files=keep_files or not existed)
     if ctx.json:
         ctx.screen.print_json(
-            "cert-remove", {"service": label, "state": "removed", "changed": existed}
+            "cert-remove",
+            {
+                "service": label,
+                "state": "removed",
+                "changed": existed or revoked,
+                "revoked": revoked,
+            },
         )
+        return Exit.OK
+    if revoked:
+        ctx.screen.line(f"revoked the certificates of {label} on {service.host}")
     elif not existed:
         ctx.screen.print_note(f"this host has no certificate for {label}; nothing was changed")
-    else:
+    elif revoke:
+        ctx.screen.print_note(f"the CA has no grant of {label} to this host, so it revoked nothing")
+    if existed:
         ctx.screen.line(f"deleted the key of {label}; its certificate will no longer be renewed")
         if emptied:
             ctx.screen.line(f"deleted its files in {emptied}")
             ctx.screen.print_note("remove them from the service's configuration before it restarts")
         elif config is not None and config.place:
             ctx.screen.print_note(f"the copies in {config.place}, including the key, were kept")
-        if was_issued:
-            ctx.screen.print_note(
-                f"if certmesh guest show {label} on the primary still names {service.host}, "
-                f"revoke it there:  certmesh guest revoke {label}"
-            )
+        if was_issued and not revoke:
+            command = ctx.format_command(f"cert remove {label} --revoke")
+            ctx.screen.print_note(f"its certificate stays valid; to end it: {command}")
     return Exit.OK

@@ -8,7 +8,8 @@ import click
 from msgspec.structs import replace
 
 from broker.certfiles.output_file import OutputFormat
-from broker.cli.api.client import APIClient, quote_path_segment
+from broker.cli.api import service_grants
+from broker.cli.api.client import quote_path_segment
 from broker.cli.commands import enforcement
 from broker.cli.commands.guests.invite import invite
 from broker.cli.commands.guests.output import (
@@ -29,7 +30,7 @@ from broker.cli.commands.guests.probe import (
     probe,
 )
 from broker.cli.context import CLIContext
-from broker.cli.options import DURATION, CommandGroup, pass_session
+from broker.cli.options import DURATION, CommandGroup, pass_session, share_option
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import read_secret_from_file_or_stdin
 from broker.clock import wall_clock_s
@@ -50,6 +51,7 @@ from broker.wire.guests import (
     IssueGuestCertificate,
     KeyType,
     RevokeGuest,
+    get_service_name,
 )
 from broker.wire.problems import Problem, ProblemCode, list_received, list_texts
 from broker.wire.reasons import Reason
@@ -366,15 +368,6 @@ def show(ctx: CLIContext, *, label: str) -> None:
     _print_guest(ctx, ctx.create_api_client().call(GetGuest(label)), "guest-show")
 
 
-def _find_grant(api: APIClient, label: str) -> tuple[str, int] | None:
-    """Return a guest's ID and lifetime, which is all that a repeated grant can change."""
-    try:
-        entry = api.call(GetGuest(label)).guest
-    except NotFoundError:
-        return None
-    return entry.guest_id, entry.lifetime_s
-
-
 def _print_guest(ctx: CLIContext, view: GuestView, command: str, **fields: bool) -> None:
     if ctx.json:
         ctx.screen.print_json(command, to_json_value(view) | fields)
@@ -433,6 +426,7 @@ def _print_guest(ctx: CLIContext, view: GuestView, command: str, **fields: bool)
 @click.option(
     "--remove", multiple=True, metavar="NAME", help="Remove this name or domain. Repeatable."
 )
+@share_option
 @pass_session
 def names(
     ctx: CLIContext,
@@ -441,6 +435,7 @@ def names(
     add: tuple[str, ...],
     domains: tuple[str, ...],
     remove: tuple[str, ...],
+    share: bool,
 ) -> int:
     """Add or remove the names that a guest may use.
 
@@ -454,7 +449,9 @@ def names(
             "Certificates with these names will be revoked."
         )
     api = ctx.create_api_client()
-    changed = ctx.unless_done(lambda: api.call(ChangeGuestNames(label, add, remove, below=domains)))
+    changed = ctx.unless_done(
+        lambda: api.call(ChangeGuestNames(label, add, remove, below=domains, share=share))
+    )
     _print_guest(ctx, changed or api.call(GetGuest(label)), "guest-names", changed=bool(changed))
     if add and changed and not ctx.json:
         ctx.screen.print_note("the new names will be included in the next certificate")
@@ -470,6 +467,7 @@ def names(
 @below_option
 @_use_option
 @click.option("--lifetime", type=DURATION, help="Validity period (default: as for members).")
+@share_option
 @pass_session
 def grant(
     ctx: CLIContext,
@@ -480,6 +478,7 @@ def grant(
     domains: tuple[str, ...],
     use: GuestUse | None,
     lifetime: Duration | None,
+    share: bool,
 ) -> None:
     """Authorize a member to hold a service certificate.
 
@@ -491,7 +490,9 @@ def grant(
     if host is None:
         if use or lifetime or not (names or domains):
             raise click.UsageError("specify --to HOST, or use only --name NAME and --below DOMAIN")
-        view = ctx.unless_done(lambda: api.call(ChangeGuestNames(label, names, below=domains)))
+        view = ctx.unless_done(
+            lambda: api.call(ChangeGuestNames(label, names, below=domains, share=share))
+        )
         _print_guest(ctx, view or api.call(GetGuest(label)), "guest-grant", changed=bool(view))
         return
     if domains:
@@ -499,14 +500,15 @@ def grant(
             "--below cannot be used with --to; list the service's names with --name"
         )
     request = AuthorizeServiceCertificate(
-        label, names, use, host, lifetime_s=lifetime.s if lifetime else 0
+        label, names, use, host, lifetime_s=lifetime.s if lifetime else 0, share=share
     )
-    before = _find_grant(api, label) if ctx.json else None
+    before = service_grants.find(api, label, host) if ctx.json else None
     view = api.call(request)
-    changed = before != (view.guest.guest_id, view.guest.lifetime_s)
+    changed = before is None or before.lifetime_s != view.guest.lifetime_s
     _print_guest(ctx, view, "guest-grant", changed=changed)
     if not ctx.json:
         # A repeated `cert add` replaces the options, so without any it would end the deployment.
+        label = get_service_name(label)
         ctx.screen.print_note(f"if {host} has this service, run there: certmesh cert renew {label}")
         ctx.screen.print_note(f"otherwise, run there with its options: certmesh cert add {label}")
 
@@ -548,7 +550,9 @@ def revoke(
         raise NotFoundError(
             f"{label} has no ACME account {account}", hint=ctx.format_command(f"guest show {label}")
         )
-    ctx.confirm(f"Revoke {target}?", "nothing was revoked")
+    entry = view.guest
+    where = f" It runs on {entry.owner} as {', '.join(entry.names)}." if entry.owner else ""
+    ctx.confirm(f"Revoke {target}?{where}", "nothing was revoked")
     result = ctx.unless_done(lambda: api.call(request))
     if result is not None and not ctx.json:
         ctx.screen.line(f"revoked {target}")

@@ -8,7 +8,7 @@ import click
 
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
-from broker.cli.options import CommandGroup, pass_session
+from broker.cli.options import CommandGroup, pass_session, share_option
 from broker.cli.terminal.arguments import matches_id_or_host, resolve_id_from_prefix_or_host
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import redraw_forever
@@ -122,15 +122,16 @@ def _build_approval_summary_rows(request: JoinApprovalRequest, now: int) -> list
 @approval.command()
 @click.argument("approval_id", metavar="ID")
 @click.option("--reason", default="", help="Reason to record in the audit log.")
+@share_option
 @pass_session
-def approve(ctx: CLIContext, *, approval_id: str, reason: str) -> None:
+def approve(ctx: CLIContext, *, approval_id: str, reason: str, share: bool) -> None:
     """Approve a request.
 
     First check that the joining host or the ACME client shows the same verification phrase. A
     service has none, so check its member and its names. ID can be a request ID, a prefix of one, or
     the name of a host or service.
     """
-    _approve_or_deny_join_request(ctx, approval_id, "approve", reason)
+    _approve_or_deny_join_request(ctx, approval_id, "approve", reason, share=share)
 
 
 @approval.command()
@@ -145,12 +146,16 @@ def deny(ctx: CLIContext, *, approval_id: str, reason: str) -> None:
 
 
 def _approve_or_deny_join_request(
-    ctx: CLIContext, approval_id: str, verdict: str, reason: str
+    ctx: CLIContext, approval_id: str, verdict: str, reason: str, *, share: bool = False
 ) -> None:
     api = ctx.create_api_client()
     request = _find_pending_or_latest_request(api, approval_id)
+    if share and request.method != SERVICE_METHOD:
+        raise click.UsageError("--share applies only to the request of a service")
     method, approve = request.method, verdict == "approve"
-    view = api.call(DecideApproval(request.approval_id, approve, reason=reason, method=method))
+    view = api.call(
+        DecideApproval(request.approval_id, approve, reason=reason, method=method, share=share)
+    )
     if ctx.json:
         ctx.screen.print_json(
             f"approval-{verdict}",

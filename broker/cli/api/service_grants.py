@@ -1,0 +1,41 @@
+"""Find, extend and give up the grant of a service, whose label at the CA may name its host."""
+
+from contextlib import suppress
+
+from broker.cli.api.client import APIClient, quote_path_segment
+from broker.deploy.service import ServiceCertificateConfig
+from broker.errors import ConflictError, NotFoundError, NotPrimaryError
+from broker.wire import guests as wire
+
+
+def find(api: APIClient, service: str, host: str) -> wire.GuestListEntry | None:
+    """On a key holder, return a host's grant for a service."""
+    for label in (service, f"{service}@{host}"):
+        with suppress(NotFoundError):
+            guest = api.call(wire.GetGuest(label)).guest
+            if (guest.owner, guest.state) == (host, "active"):
+                return guest
+    return None
+
+
+def try_grant(api: APIClient, config: ServiceCertificateConfig, host: str, *, share: bool) -> bool:
+    """Grant names to a service of this host. Return False if the primary did not get them."""
+    try:
+        api.call(
+            wire.AuthorizeServiceCertificate(config.label, config.names, config.use, share=share)
+        )
+    except NotPrimaryError:
+        return False
+    except ConflictError:
+        guest = find(api, config.label, host)
+        if guest is None or config.use not in {None, guest.use}:
+            raise
+        if added := tuple(name for name in config.names if name not in guest.names):
+            api.call(wire.ChangeGuestNames(guest.label, added, share=share))
+    return True
+
+
+def release(api: APIClient, service: str, names: tuple[str, ...] = ()) -> bool:
+    """Give up these names of this host's service, or its grant. Return whether it had them."""
+    path = wire.RELEASE_PATH.format(name=quote_path_segment(service))
+    return api.post(path, wire.ServiceReleased, wire.ReleaseServiceBody(names)).changed

@@ -1,0 +1,136 @@
+"""What `certmesh cert add` prints once the node has deployed the certificate."""
+
+import shlex
+from collections.abc import Iterable
+
+from broker.cli.commands.certificates import destination, presets, service_certs
+from broker.cli.context import CLIContext
+from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
+from broker.cli.service import unit_warnings
+from broker.deploy.files import KEYSTORE, KEYSTORE_PASSWORD, TRUSTSTORE
+from broker.deploy.service import ServiceCertificateConfig, ServiceStatus
+from broker.runtime.exit_codes import Exit
+from broker.wire.deployments import DeploymentReport
+from broker.wire.hostname import is_dns_name
+from broker.wire.problems import ProblemCode
+
+
+def format_repeated_option(option: str, values: Iterable[str]) -> str:
+    return " ".join(f"{option} {shlex.quote(value)}" for value in values)
+
+
+def print_result(
+    ctx: CLIContext,
+    service: service_certs.ServiceFiles,
+    config: ServiceCertificateConfig,
+    status: ServiceStatus,
+    leaf: LeafSummary,
+    *,
+    is_new: bool,
+) -> None:
+    label, names, report = config.label, ", ".join(leaf.names), status.report
+    ctx.screen.line(
+        f"issued a certificate for {label}: {names}"
+        if is_new
+        else f"{label} keeps its certificate: {names}"
+    )
+    ctx.screen.line(f"the files are in {report.place}; this node renews them automatically")
+    if config.pkcs12:
+        ctx.screen.line(f"{KEYSTORE} has the alias {label}; its password is in {KEYSTORE_PASSWORD}")
+    if config.truststore:
+        ctx.screen.line(f"{TRUSTSTORE} has the mesh's root, and the same password")
+    elif config.pkcs12:
+        ctx.screen.print_note(
+            f"the existing {TRUSTSTORE} is not managed; to change that, delete it and repeat this"
+        )
+    if config.restart and config.crl_reload is None:
+        ctx.screen.print_note(
+            "a revocation does not restart it; if it checks client certificates, add --crl-reload"
+        )
+    if report.state == "served":
+        ctx.screen.line(f"verified at {', '.join(config.probes)}")
+        if remark := read_last_deployment_result(service.path).detail:
+            ctx.screen.print_note(remark)
+    elif config.unit and not config.probes:
+        ctx.screen.print_note("to check that the service really serves it, add --probe PORT")
+
+
+def warn_about_ineffective_options(
+    ctx: CLIContext,
+    service: service_certs.ServiceFiles,
+    config: ServiceCertificateConfig,
+    names: tuple[str, ...],
+    leaf: LeafSummary,
+) -> None:
+    label, warnings = config.label, []
+    # The CA adds a DNS name to a certificate that would have only addresses.
+    has_dns_name = any(is_dns_name(name.removeprefix("*.")) for name in names)
+    kept = [n for n in leaf.names if n not in names and (has_dns_name or not is_dns_name(n))]
+    if names and kept:
+        warnings.append(
+            f"{label} keeps {', '.join(kept)}, because removing a name revokes the certificate in "
+            "use; to do so, repeat this command with "
+            f"{format_repeated_option('--remove-name', kept)}"
+        )
+    if config.use and (use := service.read_use()) not in {"", config.use}:
+        warnings.append(
+            f"--use {config.use} has no effect, because {label} was granted as a {use}; add "
+            "another service for that use"
+        )
+    if config.run_as and not config.command:
+        warnings.append("--run-as has no effect without a COMMAND; --user sets the files' owner")
+    for warning in warnings:
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, warning, label)
+
+
+def warn_about_copies(
+    ctx: CLIContext, config: ServiceCertificateConfig, previous: ServiceCertificateConfig | None
+) -> None:
+    if previous is not None and previous.place not in {"", config.place}:
+        ctx.screen.warn(
+            ProblemCode.SERVICE_FILES_ABANDONED,
+            f"the copies in {previous.place}, including the key, are no longer renewed",
+            config.label,
+        )
+    elif previous is not None and previous.pkcs12 and not config.pkcs12:
+        ctx.screen.warn(
+            ProblemCode.SERVICE_FILES_ABANDONED,
+            f"{config.place}/{KEYSTORE} is no longer renewed; if the service reads it, repeat this "
+            "command with --pkcs12",
+            config.label,
+        )
+    if config.helper and config.group_readable and not config.owner:
+        ctx.screen.warn(
+            ProblemCode.SERVICE_KEY_SHARED,
+            "the key is readable by the node's own group, which other services may share; to "
+            "give it to this service alone, use --user USER or --user :GROUP",
+            config.label,
+        )
+
+
+def print_next_steps(
+    ctx: CLIContext,
+    service: service_certs.ServiceFiles,
+    config: ServiceCertificateConfig,
+    report: DeploymentReport,
+    preset: str | None,
+    instructions: presets.Instructions,
+) -> int:
+    """Say what keeps the service from using its certificate, and return the exit status."""
+    for code, warning in unit_warnings.find(config):
+        ctx.screen.warn(code, warning, config.label)
+    if access_problem := destination.find_access_problem(config):
+        ctx.screen.warn(ProblemCode.SERVICE_FILES_UNREADABLE, access_problem, config.label)
+    if (result := read_last_deployment_result(service.path)).is_unverified:
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, result.detail, config.label)
+    if preset and (report.detail or result.is_unverified) and not ctx.json:
+        ctx.screen.print_note(
+            f"{preset} does not serve it yet: {report.detail}"
+            if report.detail
+            else f"skip the following if {preset} already uses these files"
+        )
+        ctx.screen.print_note(f"{instructions.advice} To check: {ctx.format_command('status')}")
+        ctx.screen.print_multiline(instructions.setup or instructions.settings)
+    elif report.detail:
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, report.detail, config.label)
+    return Exit.ATTENTION if report.detail or access_problem else Exit.OK

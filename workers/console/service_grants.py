@@ -1,0 +1,45 @@
+"""The API route with which any node gives up names of one of its own services."""
+
+from contextlib import closing
+from urllib.parse import quote
+
+from broker.errors import ConflictError, NotFoundError
+from broker.runtime.paths import Paths
+from broker.wire import guests as wire
+from broker.wire.node import GetNode, NodeView
+from workers.shared.httpserver import routes
+from workers.shared.peers.primary_relay import PrimaryRelay
+
+TIMEOUT_S = 5.0
+
+
+def build_release_route(paths: Paths) -> routes.Route:
+    async def release(
+        request: routes.HTTPRequest, broker: routes.BrokerRequester
+    ) -> routes.HTTPResponse:
+        label, body = request.parameters["name"], request.get_typed_body(wire.ReleaseServiceBody)
+        own = routes.validate_request(wire.ReleaseService(label, body.names))
+        node = await broker.ask(GetNode(), NodeView)
+        primary = node.mesh.primary if node.mesh and node.role != "primary" else None
+        if primary is None:
+            return routes.make_json_response(await broker.ask(own, wire.ServiceReleased))
+        path = wire.RELEASE_PATH.format(name=quote(label, safe=""))
+        with closing(PrimaryRelay(paths)) as relay:
+            try:
+                reply = await relay.call(primary, path, body, wire.ServiceReleased, TIMEOUT_S)
+            except NotFoundError:
+                raise ConflictError(
+                    f"the primary {primary.host} runs an older release, in which a host cannot "
+                    "give up a service's names",
+                    hint=f"upgrade certmesh on {primary.host} and restart it",
+                ) from None
+        return routes.make_json_response(reply)
+
+    return routes.Route(
+        method="POST",
+        path=wire.RELEASE_PATH,
+        summary="Give up some or all names of one of this node's services.",
+        body=wire.ReleaseServiceBody,
+        reply=wire.ServiceReleased,
+        serve=release,
+    )
