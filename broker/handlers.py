@@ -49,6 +49,7 @@ from broker.roster import (
     ocsp,
     revocation_checks,
     revocation_reports,
+    sessions,
     trust_and_crl,
 )
 from broker.sharing import handlers as sharing_requests
@@ -56,7 +57,7 @@ from broker.ssh import authority as ssh_authority
 from broker.ssh import hosts as ssh_hosts
 from broker.ssh import revocation as ssh_revocation
 from broker.ssh import users as ssh_users
-from broker.status import access, compliance, enforcement, metrics, sessions
+from broker.status import access, compliance, enforcement, metrics
 from broker.status import node as status_node
 from broker.subsystems import Subsystems
 from broker.wire.base import Request

@@ -99,6 +99,17 @@ def require_consent(found: list[Sharing], *, share: bool) -> tuple[str, ...]:
     return tuple(dict.fromkeys(one.name for one in found))
 
 
+def require_none_with_services(ledger: Ledger, member: MemberRow) -> None:
+    """Raise `NameNotAllowedError` if a future key holder shares a name with its own service."""
+    for guest in ledger.list_guests_owned_by_member(member.member_id):
+        if names := set(guest.names) & {*member.sans, *member.endpoint.addresses}:
+            sharing = Sharing(min(names), member, "", needs_consent=True)
+            raise NameNotAllowedError(
+                f"service {guest.service}: {sharing.describe()}",
+                hint=f"to allow that: certmesh standby nominate {member.host} --share",
+            )
+
+
 def was_intended(ledger: Ledger, claim: NameClaim, other: NameClaim) -> bool:
     """Return whether either claim was granted as a shared name, so that a merge keeps both."""
     for one, rival in ((claim, other), (other, claim)):

@@ -9,6 +9,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.display.duration import format_duration_floor
 from broker.errors import ConflictError, NotFoundError, PolicyRefusedError
+from broker.guests import lookup
 from broker.guests.names import (
     check_names_allowed_and_unused,
     choose_service_label,
@@ -174,7 +175,7 @@ def _check_lifetime_within_apple_limit(lifetime_s: int) -> int:
 
 def require_active_guest(guests: GuestState, label: str) -> GuestRow:
     """Return the active guest with this label, or raise `NotFoundError`."""
-    guest = guests.ledger.find_active_guest_by_label(label)
-    if guest is None:
+    guest = lookup.find(guests.ledger, label)
+    if guest is None or not guest.is_active:
         raise NotFoundError(f"guest {label[:80]!r} not found", hint="certmesh guest list")
     return guest

@@ -12,13 +12,14 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError
-from broker.guests import grants
+from broker.guests import grants, lookup
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.guests.names import require_guest_created_by_caller
 from broker.guests.served import describe_guest_probe_statuses, get_worst_guest_probe_state
 from broker.guests.state import GuestState
 from broker.ledger.inventory import InventoryRow
 from broker.ledger.rows import ACMEAccountRow, GuestRow
+from broker.node import former_primaries
 from broker.pki.operator_csr import parse_operator_csr
 from broker.policy.names import canonicalize_sans
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
@@ -61,7 +62,7 @@ def get_guest(
 ) -> wire.GuestView:
     """Return an active or revoked guest with its certificates and ACME clients."""
     guests.node.require_key_holder_role()
-    guest = guests.ledger.find_latest_guest_by_label(request.label)
+    guest = lookup.find(guests.ledger, request.label)
     if guest is None:
         raise _build_guest_not_found_error(guests, request.label)
     certificates = guests.ledger.guest_certificates(guest.guest_id, CERTIFICATES_MAX)
@@ -88,7 +89,7 @@ def get_guest(
 
 
 def _build_guest_not_found_error(guests: GuestState, label: str) -> NotFoundError:
-    hint = "certmesh guest list"
+    hint = former_primaries.extend_hint(guests.node, "certmesh guest list")
     if guests.node.restored_at() is not None:
         hint += "; to revoke a certificate that a restore has lost: certmesh cert revoke FILE"
     return NotFoundError(f"guest {label[:80]!r} not found", hint=hint)
@@ -187,6 +188,8 @@ def change_guest_names(
     """
     guests.node.require_active_primary_role()
     guest = grants.require_active_guest(guests, request.label)
+    if request.remove:
+        lookup.require_unambiguous(guests.ledger, request.label, guest)
     add, remove = map(canonicalize_sans, (request.add, request.remove))
     absent = [name for name in remove if name not in (*guest.names, *guest.below)]
     if absent:
@@ -202,7 +205,7 @@ def change_guest_names(
     grants.update_names_and_lifetime(
         guests, batch, caller, changed, request.operator, share=request.share
     )
-    return get_guest(guests, batch, caller, wire.GetGuest(guest.label))
+    return get_guest(guests, batch, caller, wire.GetGuest(request.label))
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
@@ -214,9 +217,10 @@ def handle_revoke_guest_request(
     if request.serial and request.account:
         raise MalformedMessageError("give either a serial number or an account, not both")
     ledger = guests.ledger
-    guest = ledger.find_latest_guest_by_label(request.label)
+    guest = lookup.find(ledger, request.label)
     if guest is None:
         raise _build_guest_not_found_error(guests, request.label)
+    lookup.require_unambiguous(ledger, request.label, guest)
     reason = format_revocation_reason(request.reason, compromised=request.compromised)
     serials = [""]
     if request.serial:

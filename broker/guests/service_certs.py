@@ -81,7 +81,7 @@ def authorize_member_for_service_certs(
     elif request.lifetime_s not in {0, existing.lifetime_s}:
         changed = replace(existing, lifetime_s=request.lifetime_s)
         grants.update_names_and_lifetime(guests, batch, caller, changed, request.operator)
-    return get_guest(guests, batch, caller, GetGuest(existing.label))
+    return get_guest(guests, batch, caller, GetGuest(f"{existing.service}@{host}"))
 
 
 @handler(by=frozenset({Service.GATEWAY, Service.RENEWAL}), remembered=True)
@@ -129,7 +129,7 @@ def sign_service_csr(
     return RenewalAnswer(issue_guest_certificate(guests, batch, caller, guest, order))
 
 
-@handler(by=frozenset({Service.GATEWAY, Service.CONSOLE}))
+@handler(by=frozenset({Service.GATEWAY, Service.CONSOLE}), forward=False)
 def release_service(
     guests: GuestState, batch: Batch, caller: Caller, request: ReleaseService
 ) -> ServiceReleased:
@@ -138,12 +138,13 @@ def release_service(
     member = authorize_requesting_member(guests.node, batch, caller, request.peer)
     guest = guests.ledger.find_service(member.member_id, request.label)
     removed = set(canonicalize_sans(request.names))
+    is_lost = bool(request.serial) and guests.ledger.find_certificate(request.serial) is None
     if guest is None or (removed and removed.isdisjoint(guest.names)):
-        return ServiceReleased(changed=False)
+        return ServiceReleased(changed=False, is_serial_unknown=is_lost)
     if removed:
         changed = replace(guest, names=tuple(name for name in guest.names if name not in removed))
         grants.update_names_and_lifetime(guests, batch, caller, changed, member.host)
     else:
         fact = GuestRevoked(guest.guest_id, guest.label, f"it was removed from {member.host}")
         record_revocation(guests.ledger, batch, fact, member.host)
-    return ServiceReleased(changed=True)
+    return ServiceReleased(changed=True, is_serial_unknown=is_lost)

@@ -241,6 +241,11 @@ class SSHQueries(Store):
     def list_ssh_user_certificates(self, label: str) -> list[SSHCertificateRow]:
         return self._list_ssh_certificates("c.label = ? AND c.usage = 'user'", label)
 
+    def search_ssh_user_certificates(self, text: str) -> list[SSHCertificateRow]:
+        return self._list_ssh_certificates(
+            "instr(lower(c.label), ?) > 0 AND c.usage = 'user'", text.lower()
+        )
+
     def list_current_ssh_certificates(self, after: int, limit: int) -> list[SSHCertificateRow]:
         """Return each holder's newest certificate, in journal order."""
         statement = f"{_SELECT} WHERE c.is_current = 1 AND c.sequence > ? ORDER BY 1 LIMIT ?"

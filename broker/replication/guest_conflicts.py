@@ -10,6 +10,7 @@ newer primary's guest wins, because the first attempt's certificate may never ha
 """
 
 from collections.abc import Iterable, Iterator
+from itertools import combinations
 
 from broker.authority import name_registry
 from broker.authority.reviews import open_merge_conflict_review
@@ -87,14 +88,15 @@ def _find_for_record(
 
 
 def _find_guest_label_conflicts(ledger: Ledger, label: str) -> Iterator[Conflict]:
-    claims = [
-        name_registry.NameClaim("granted", guest.guest_id, label, label)
-        for guest in ledger.list_active_guests_by_label(label)
-    ]
+    guests = ledger.list_active_guests_by_label(label)
+    owners = {guest.guest_id: guest.owner for guest in guests if guest.is_server_of_member}
+    claims = [name_registry.NameClaim("granted", guest.guest_id, label, label) for guest in guests]
     if (member := ledger.member_by_host(label)) is not None:
         claims.append(name_registry.NameClaim("host", member.member_id, label, label))
-    for index, claim in enumerate(claims):
-        yield from ((claim, other) for other in claims[:index])
+    for claim, other in combinations(claims, 2):
+        one, two = owners.get(claim.holder_id), owners.get(other.holder_id)
+        if one is None or two is None or one == two:  # each host can have a service of this name
+            yield claim, other
 
 
 def _name_claim_precedence_key(

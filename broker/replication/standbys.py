@@ -1,5 +1,6 @@
 """Handlers that nominate, admit, remove and list standbys, and record drill results."""
 
+from broker.authority import shared_names
 from broker.authority.ca_expiry import find_root_key_host
 from broker.authority.machine_key import reject_possibly_impersonated_member
 from broker.core.batch import Batch
@@ -95,6 +96,8 @@ def nominate_standby(
     reject_possibly_impersonated_member(replication.authority, member, caller.now)
     standby_levels.require_member_supports_journal_format(replication.node, member)
     if not member.nominated or is_role_from_merged_journal_entry(replication, member):
+        if not request.share:
+            shared_names.require_none_with_services(replication.ledger, member)
         batch.append(StandbyNominated(member.member_id, member.host), request.operator)
     return Ack()
 

@@ -31,7 +31,7 @@ from broker.policy.names import make_tls_server_name
 from broker.policy.rules import validate_endpoint
 from broker.renewal import local_retry
 from broker.renewal.deployment_reports import record_deployment_report
-from broker.roster import lifecycle, revocation_checks
+from broker.roster import lifecycle, revocation_checks, sessions
 from broker.roster.state import RosterState
 from broker.settings import advertised_addresses
 from broker.units import Millis, UnixSeconds
@@ -90,6 +90,7 @@ def record_heartbeat(
         ssh=request.ssh,
         fact_level=request.fact_level,
         check_crl=request.check_crl,
+        sessions=request.sessions,
     )
     original_address = clone_detection.find_original_address(
         node, member, request.peer, request.life, caller.now_ms
@@ -305,6 +306,7 @@ def prepare_heartbeat(
         ),
         deployments_for=outdated,
         check_crl=revocation_checks.get_crl_number_in_use(roster, caller.now_ms),
+        sessions=sessions.list_people(roster, caller.now_ms),
     )
 
 

@@ -15,6 +15,7 @@ from broker.renewal.state import RenewalState
 from broker.replication.state import ReplicationState
 from broker.roster.revocation_positions import RevocationPositions
 from broker.units import Millis
+from broker.wire.dashboard import DashboardSession
 
 
 class RosterState(Subsystem):
@@ -26,6 +27,8 @@ class RosterState(Subsystem):
         check_report: The CRL number that the revocation check last reported using, and when.
         revocation_positions: The revocations that every host should have by now.
         revoked_names: All revocations so far, read only while a dashboard session is in use.
+        sessions: What the console last reported, which counts until `sessions_until_ms`.
+        announced_people: Who had a session when that last caused a heartbeat.
     """
 
     core: CoreState
@@ -41,3 +44,6 @@ class RosterState(Subsystem):
     check_report: tuple[int, Millis] | None = None
     revocation_positions: RevocationPositions = msgspec.field(default_factory=RevocationPositions)
     revoked_names: RevocationPositions = msgspec.field(default_factory=RevocationPositions)
+    sessions: tuple[DashboardSession, ...] = ()
+    sessions_until_ms: int = 0
+    announced_people: tuple[str, ...] = ()

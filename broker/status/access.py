@@ -1,5 +1,6 @@
 """Find every kind of access that goes by one name, so that a revocation overlooks none."""
 
+import re
 import shlex
 from collections.abc import Iterator
 
@@ -7,9 +8,11 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.enrollment import tokens
+from broker.guests import lookup
 from broker.ledger.ledger import Ledger
 from broker.login import blocks, logic
 from broker.node import former_primaries
+from broker.roster import sessions
 from broker.roster.state import RosterState
 from broker.wire import enforcement as wire
 from broker.wire.ids import Service
@@ -35,26 +38,41 @@ def list_access(
     names.update(
         row.name for row in ledger.tokens(tokens.LISTED_MAX) if tokens.is_called(row, request.name)
     )
-    if ledger.find_latest_guest_by_label(request.name) is None:  # web@nas is not an address
+    if lookup.find(ledger, request.name) is None:  # web@nas is not an address
         names |= {name.partition("@")[0] for name in names}
-    found = (one for name in sorted(names - {""}) for one in _iter_access(ledger, name, caller.now))
+    found = (one for name in sorted(names - {""}) for one in _iter_access(roster, name, caller))
     return wire.AccessView(
         tuple(dict.fromkeys(found))[:ENTRIES_MAX], tuple(former_primaries.list_absent(roster.node))
     )
 
 
-def _iter_access(ledger: Ledger, name: str, now: int) -> Iterator[wire.Access]:
-    member = ledger.member_by_host(name)
-    if member is not None and member.state == "active" and member.role != "primary":
-        yield _describe("member", name, "member revoke")
+def _is_match(name: str, label: str) -> bool:
+    """Return whether a label has the name as a word, as `phone-anna` and `anna.ci` do."""
+    return re.search(rf"(^|[-_. ]){re.escape(name)}($|[-_.@ ])", label, re.IGNORECASE) is not None
+
+
+def _iter_holders(ledger: Ledger, name: str, now: int) -> Iterator[wire.Access]:
+    for _, host in ledger.list_active_member_ids_and_hosts():
+        member = ledger.member_by_host(host) if _is_match(name, host) else None
+        if member is not None and member.role != "primary":
+            yield _describe("member", host, "member revoke")
     for guest in ledger.search_active_guests(name):  # its dashboard grants end with it
-        is_device = guest.use != "server" and not guest.owner and f"-{name}-" in f"-{guest.label}-"
-        if guest.label == name or is_device:  # such as phone-anna
+        if guest.label == name or (guest.use == "client" and _is_match(name, guest.label)):
             yield _describe("guest", guest.label, "guest revoke")
-    if any(row.is_valid(now) for row in ledger.list_ssh_user_certificates(name)):
-        yield _describe("SSH user", name, "ssh revoke")
-    if any(token.name == name for token in ledger.list_active_api_tokens(now)):
-        yield _describe("API token", name, "token revoke")
+    for row in ledger.search_ssh_user_certificates(name):
+        if row.is_valid(now) and _is_match(name, row.label):
+            yield _describe("SSH user", row.label, "ssh revoke")
+
+
+def _iter_access(roster: RosterState, name: str, caller: Caller) -> Iterator[wire.Access]:
+    ledger, now = roster.ledger, caller.now
+    yield from _iter_holders(ledger, name, now)
+    for token in ledger.list_active_api_tokens(now):
+        if _is_match(name, token.name):
+            yield _describe("API token", token.name, "token revoke")
+    for host, person in sessions.iter_in_mesh(roster, caller.now_ms):
+        if _is_match(name, person):
+            yield wire.Access("dashboard session", person, "restart console", host)
     for label in ledger.list_labels_that_used_name(name, or_local_part=True):
         has_valid = any(row.is_valid(now) for row in ledger.list_login_certificates(label))
         if has_valid or (ledger.get_login_config() and not blocks.list_open_blocks(ledger, label)):

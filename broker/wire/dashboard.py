@@ -86,8 +86,20 @@ class AuthenticateDashboardCertificate(Request, frozen=True, tag="check-dashboar
     fingerprint: Hex
 
 
-class CheckDashboardSession(Request, frozen=True, tag="check-dashboard-session"):
-    """Fail if a revocation has named the operator since they ran `certmesh open`."""
+class DashboardSession(Body, frozen=True):
+    """Who ran `certmesh open`, and when."""
 
     opened_by: Text
     opened_at: UnixSeconds
+
+
+class CheckDashboardSession(Request, frozen=True, tag="check-dashboard-session"):
+    """Fail if a revocation has named the operator since they opened this session."""
+
+    session: DashboardSession
+
+
+class ReportDashboardSessions(Request, frozen=True, tag="report-dashboard-sessions"):
+    """Report all valid links and sessions. The console repeats this while there are any."""
+
+    sessions: tuple[DashboardSession, ...]

@@ -44,11 +44,15 @@ class ListAccess(APIRequest["AccessView"], frozen=True, tag="list-access"):
 
 
 class Access(Body, frozen=True):
-    """Something that gives access, and the arguments of the `certmesh` command that ends it."""
+    """Something that gives access, and the arguments of the `certmesh` command that ends it.
+
+    If `host` is set, the command must run there.
+    """
 
     what: ids.Text
     name: ids.Text
     command: ids.Text
+    host: ids.Text = ""
 
 
 class AccessView(Reply, frozen=True, tag="access-view"):

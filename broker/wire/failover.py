@@ -106,10 +106,14 @@ class StandbyListView(Reply, frozen=True, tag="standbys-view"):
     scope="uid",  # the nominee will be able to sign as the CA
 )
 class NominateStandby(APIRequest[Ack], frozen=True, tag="nominate-standby"):
-    """Nominate a member as a standby and offer it the issuing key."""
+    """Nominate a member as a standby and offer it the issuing key.
+
+    `share` is needed if one of the member's services has a name of the member itself.
+    """
 
     host: Host
     operator: Text = ""
+    share: bool = False
 
 
 @endpoint(

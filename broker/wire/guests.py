@@ -313,21 +313,30 @@ class ReleaseService(Request, frozen=True, tag="release-service"):
     label: Host
     names: tuple[Text, ...] = ()
     peer: AuthenticatedPeer | None = None
+    serial: Hex = ""
 
 
 RELEASE_PATH = "/v1/services/{name}/release"
 
 
 class ReleaseServiceBody(Body, frozen=True):
-    """The names to give up, or none to end the grant. Certificates with those names are revoked."""
+    """The names to give up, or none to end the grant. Certificates with those names are revoked.
+
+    `serial` is that of the certificate in use.
+    """
 
     names: tuple[Text, ...] = ()
+    serial: Hex = ""
 
 
 class ServiceReleased(Reply, frozen=True, tag="service-released"):
-    """`changed` is false if the member had no such grant or names."""
+    """`changed` is false if the member had no such grant or names.
+
+    With `is_serial_unknown`, the CA has lost the certificate in use, so the CRL does not list it.
+    """
 
     changed: bool
+    is_serial_unknown: bool = False
 
 
 def get_service_name(label: str) -> str:

@@ -103,3 +103,10 @@ __all__ = [
     "Text",
     "UnixSeconds",
 ]
+
+
+SESSION_NAMES_MAX = 32
+SessionNames = Annotated[
+    tuple[Annotated[str, Meta(max_length=64)], ...], Meta(max_length=SESSION_NAMES_MAX)
+]
+"""The people with a dashboard session on a node."""

@@ -85,6 +85,7 @@ class HeartbeatBody(Body, frozen=True):
     ssh: SSHHostReport | None = None
     deployments: DeploymentExchange | None = None
     check_crl: ids.Count | None = None
+    sessions: ids.SessionNames = ()
 
 
 @with_schema_name("RekeyBody")

@@ -314,6 +314,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
         fact_level: The newest fact level that it can read, or 0 from releases that do not say.
         deployments: The state of its service certificates, or None from older releases.
         check_crl: The number of the CRL that its revocation check uses, or None if it runs none.
+        sessions: The people with a dashboard session on it.
     """
 
     peer: AuthenticatedPeer
@@ -341,6 +342,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
     ssh: SSHHostReport | None = None
     deployments: DeploymentExchange | None = None
     check_crl: ids.Count | None = None
+    sessions: ids.SessionNames = ()
 
 
 class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
@@ -410,6 +412,7 @@ class HeartbeatPlan(Reply, frozen=True, tag="heartbeat-plan"):
     deployments_for: tuple[ids.Host, ...] = ()
     check_crl: ids.Count | None = None
     elsewhere: tuple[NodeEndpoint, ...] = ()
+    sessions: ids.SessionNames = ()
 
 
 class ReportHeartbeatReply(Request, frozen=True, tag="note-heartbeat"):

@@ -326,3 +326,14 @@ def test_failover_keeps_the_warning_about_a_host_silent_since_a_restore(home: Pa
         mesh["birch"].ask(Service.CONSOLE, PromoteNode("ann", force=True), PromotionAnswer)
         mesh.run(6_000)
         assert list_warned_hosts(mesh, 60, on="birch") == ["cedar"]
+
+
+def test_names_of_devices_match_for_every_kind(
+    real_mesh: InProcessMesh, certmesh: Certmesh
+) -> None:
+    for label in ("pi-laptop", "api"):
+        sign_user(real_mesh["atlas"], label, make_ssh_public_key())
+    for name in ("pi", "backup.pi", "pilot"):
+        certmesh("token", "create", name)
+    report = certmesh("token", "revoke", "pi", "--yes", "--json").body["enforcement"]
+    assert [one["name"] for one in report["other_access"]] == ["pi", "pi-laptop", "backup.pi"]

@@ -4,11 +4,11 @@ import pytest
 import requests
 
 from broker.wire.base import Ack
-from broker.wire.dashboard import CheckDashboardSession
+from broker.wire.dashboard import CheckDashboardSession, DashboardSession, ReportDashboardSessions
 from broker.wire.ids import Service
 from tests.support.login import helpers as login
 from tests.support.mesh.ssh_helpers import make_ssh_public_key, sign_user
-from tests.support.polling import PATIENCE_S
+from tests.support.polling import PATIENCE_S, eventually
 from workers.console import service
 from workers.shared.os_accounts import lookup_account
 
@@ -41,8 +41,23 @@ def test_revocation_ends_earlier_sessions(real_mesh, certmesh, monkeypatch, tmp_
     assert certmesh(*command.split(), "--yes").status == 0
     assert (alice(), bob()) == (401, 200)
     real_mesh.clock.advance(1_000)
-    assert log_in("alice")() == 200
+    newer = log_in("alice")
+    assert newer() == 200
+    # A repeated command either names the session, or journals the revocation again and ends it.
+    eventually(lambda: list_hosts_with_session(certmesh, command) == ["atlas"] or newer() == 401)
 
 
-def test_member_without_a_journal_passes_a_session(real_mesh):
-    assert real_mesh["nas"].ask(Service.CONSOLE, CheckDashboardSession("alice", 1), Ack) == Ack()
+def list_hosts_with_session(certmesh, command):
+    report = certmesh(*command.split(), "--yes", "--json").body["enforcement"]
+    return [one["host"] for one in report["other_access"] if one["command"] == "restart console"]
+
+
+def test_session_on_a_member_is_named_until_its_console_restarts(real_mesh, certmesh):
+    nas, session = real_mesh["nas"], DashboardSession("alice (as root)", 1)
+    certmesh("token", "create", "alice")
+    nas.ask(Service.CONSOLE, CheckDashboardSession(session), Ack)
+    nas.ask(Service.CONSOLE, ReportDashboardSessions((session,)), Ack)
+    real_mesh.run(3_000)
+    assert list_hosts_with_session(certmesh, "token revoke alice") == ["nas"]
+    real_mesh.run(15_000)
+    assert list_hosts_with_session(certmesh, "token revoke alice") == []

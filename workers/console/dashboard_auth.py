@@ -218,7 +218,7 @@ class DashboardAuthenticator:
     async def _check_session(self, session: Session, *, changes: bool) -> None:
         """End a session, and raise BadCredentialError, if its operator's access was revoked."""
         try:
-            await self._broker.ask(CheckDashboardSession(session.operator, session.opened_at), Ack)
+            await self._broker.ask(CheckDashboardSession(session.describe()), Ack)
         except BadCredentialError:
             self._sessions.end(session)
             raise

@@ -78,7 +78,7 @@ class HTTPSDashboard:
             if self._address:
                 context, _ = self._load_certificate()
                 start_http_server_on_port(server, self._address, "listen.dashboard_https", context)
-        elif not self._address and not self.sessions.is_in_use(boottime_ms()):
+        elif not self._address and not self.sessions.list_valid(boottime_ms()):
             self._closing = asyncio.create_task(server.close())
         elif tls.load_tls_material(self._paths) != self._material:
             server.swap_tls_context(self._load_certificate()[0])

@@ -7,16 +7,20 @@ have the same routes, and each route declares the scope that a token or session 
 """
 
 import asyncio
+import contextlib
 import os
 import secrets
 from typing import TYPE_CHECKING
 
-from broker.errors import UnavailableError
+from broker.clock import boottime_ms
+from broker.errors import MeshError, UnavailableError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
+from broker.wire.base import Ack
 from broker.wire.console_api import OpenDashboardSessionBody
+from broker.wire.dashboard import ReportDashboardSessions
 from workers.console.composite_handlers import LocalNodeAPIHandler
 from workers.console.dashboard_server import DashboardServer
 from workers.console.forwarding import ForwardingClient
@@ -43,6 +47,8 @@ from workers.shared.os_accounts import lookup_account
 if TYPE_CHECKING:
     from workers.console.https_dashboard import HTTPSDashboard
     from workers.console.site.service import DashboardSite
+
+SESSION_REPORT_S = 2.0
 
 
 class ConsoleService:
@@ -71,6 +77,7 @@ class ConsoleService:
         self._broker = ForwardingClient(broker, paths)
         self._sessions = SessionStore()
         self._https: HTTPSDashboard | None = None
+        self._reporter: asyncio.Task[None] | None = None
         table = RouteTable(build_admin_api_routes(settings, paths, self._open_dashboard))
         self._api = table
         local = RequestDispatcher(table, self._broker, identify_unix_socket_caller, limits)
@@ -122,6 +129,8 @@ class ConsoleService:
     async def close(self) -> None:
         """Finish the requests in flight and remove the socket."""
         remove_socket_file_if_same_inode(self._paths.api_socket, self._inode)
+        if self._reporter is not None:
+            self._reporter.cancel()
         servers = (self.server, self._dashboard, self._https, self.metrics.server)
         await asyncio.gather(*(server.close() for server in servers if server is not None))
         self._broker.close()
@@ -137,10 +146,27 @@ class ConsoleService:
         return DashboardServer(address, self._broker, self._limits, self._api, load_site, name)
 
     async def _open_dashboard(self, body: OpenDashboardSessionBody) -> tuple[SessionStore, str]:
-        if not body.https:
-            return self._sessions, f"http://{self._dashboard.open_port_and_get_address()}"
-        https = self._load_https_dashboard()
-        return https.sessions, await https.open_and_get_origin(body.port)
+        if body.https:
+            https = self._load_https_dashboard()
+            opened = https.sessions, await https.open_and_get_origin(body.port)
+        else:
+            opened = self._sessions, f"http://{self._dashboard.open_port_and_get_address()}"
+        if self._reporter is not None:
+            self._reporter.cancel()
+        # It starts after the caller has added its link.
+        self._reporter = asyncio.create_task(self._report_sessions())
+        return opened
+
+    async def _report_sessions(self) -> None:
+        """Tell the broker who has a link or a session, until nobody does."""
+        stores = (self._sessions, self._https.sessions) if self._https else (self._sessions,)
+        while True:
+            valid = tuple(s.describe() for store in stores for s in store.list_valid(boottime_ms()))
+            with contextlib.suppress(MeshError):
+                await self._broker.ask(ReportDashboardSessions(valid), Ack)
+            if not valid:
+                return
+            await asyncio.sleep(SESSION_REPORT_S)
 
     def _load_https_dashboard(self) -> "HTTPSDashboard":
         if self._https is None:

@@ -17,6 +17,7 @@ from broker.clock import wall_clock_s
 from broker.errors import BadCredentialError
 from broker.units import Millis, UnixSeconds
 from broker.wire.base import RedactedRepr
+from broker.wire.dashboard import DashboardSession
 from broker.wire.ids import Scope
 from broker.wire.reasons import Reason
 
@@ -39,6 +40,9 @@ class Session(RedactedRepr, msgspec.Struct, frozen=True):
     ends_ms: Millis
     browser_key: str = msgspec.field(default_factory=lambda: secrets.token_urlsafe(SECRET_BYTES))
     opened_at: UnixSeconds = msgspec.field(default_factory=wall_clock_s)
+
+    def describe(self) -> DashboardSession:
+        return DashboardSession(self.operator, self.opened_at)
 
 
 class SessionStore:
@@ -88,11 +92,11 @@ class SessionStore:
         session = self._open.get(_hash_secret(cookies.get(self.cookie, "")))
         return session if session is not None and now_ms < session.ends_ms else None
 
-    def is_in_use(self, now_ms: Millis) -> bool:
-        """Return whether any link or session is still valid."""
-        return any(
-            now_ms < entry.ends_ms for entry in (*self._links.values(), *self._open.values())
-        )
+    def list_valid(self, now_ms: Millis) -> list[Session]:
+        """Return the links and sessions that have not expired."""
+        return [
+            one for one in (*self._links.values(), *self._open.values()) if now_ms < one.ends_ms
+        ]
 
     def end(self, session: Session) -> None:
         """Remove a session. Its open streams stop before their next chunk."""

@@ -118,6 +118,11 @@ def _build_renew_service_certificate_request(
     )
 
 
+def _build_release_service_request(request: routes.HTTPRequest) -> ReleaseService:
+    body = request.get_typed_body(ReleaseServiceBody)
+    return ReleaseService(request.parameters["name"], body.names, request.peer, body.serial)
+
+
 def _build_certify_ssh_host_request(request: routes.HTTPRequest) -> CertifySSHHost:
     body = request.get_typed_body(SSHHostKeyBody)
     return CertifySSHHost(body.public_key, body.served_serial, request.peer, body.proofs)
@@ -177,6 +182,7 @@ def _build_heartbeat_request(request: routes.HTTPRequest) -> roster.RecordHeartb
         timer_s=body.timer_s,
         ssh=body.ssh,
         check_crl=body.check_crl,
+        sessions=body.sessions,
         deployments=body.deployments,
         fact_level=body.fact_level,
     )
@@ -340,11 +346,7 @@ MESH_ROUTES = (
         path=RELEASE_PATH,
         summary="Give up some or all names of one of the caller's services.",
         body=ReleaseServiceBody,
-        build_request=lambda request: ReleaseService(
-            request.parameters["name"],
-            request.get_typed_body(ReleaseServiceBody).names,
-            request.peer,
-        ),
+        build_request=_build_release_service_request,
         reply=ServiceReleased,
     ),
     routes.Route(

@@ -70,6 +70,7 @@ def build_heartbeat(plan: HeartbeatPlan, now: UnixSeconds, timer_s: int = 0) -> 
         fact_level=plan.fact_level,
         deployments=plan.deployments,
         check_crl=plan.check_crl,
+        sessions=plan.sessions,
     )
 
 

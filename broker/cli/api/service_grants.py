@@ -2,6 +2,8 @@
 
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from broker.cli.api.client import APIClient, quote_path_segment
 from broker.deploy.service import ServiceCertificateConfig
 from broker.errors import ConflictError, NotFoundError, NotPrimaryError
@@ -9,12 +11,12 @@ from broker.wire import guests as wire
 
 
 def find(api: APIClient, service: str, host: str) -> wire.GuestListEntry | None:
-    """On a key holder, return a host's grant for a service."""
+    """On a key holder, return a host's grant for a service, with a label that finds it."""
     for label in (service, f"{service}@{host}"):
         with suppress(NotFoundError):
             guest = api.call(wire.GetGuest(label)).guest
             if (guest.owner, guest.state) == (host, "active"):
-                return guest
+                return replace(guest, label=label)
     return None
 
 
@@ -35,7 +37,9 @@ def try_grant(api: APIClient, config: ServiceCertificateConfig, host: str, *, sh
     return True
 
 
-def release(api: APIClient, service: str, names: tuple[str, ...] = ()) -> bool:
-    """Give up these names of this host's service, or its grant. Return whether it had them."""
+def release(
+    api: APIClient, service: str, names: tuple[str, ...] = (), serial: str = ""
+) -> wire.ServiceReleased:
+    """Give up these names of this host's service, or its grant."""
     path = wire.RELEASE_PATH.format(name=quote_path_segment(service))
-    return api.post(path, wire.ServiceReleased, wire.ReleaseServiceBody(names)).changed
+    return api.post(path, wire.ServiceReleased, wire.ReleaseServiceBody(names, serial))

@@ -172,9 +172,14 @@ class Report:
                 access.what != "SSH user"
                 or (ProblemCode.LOGIN_KEY_REMAINS, access.name) not in warned
             ):
+                command = (
+                    f", run on {access.host}: certmesh {access.command}"
+                    if access.host
+                    else f": {self._ctx.format_command(access.command)}"
+                )
                 self._ctx.screen.report(
                     ProblemCode.ACCESS_REMAINS,
-                    f"the {access.what} {access.name} still has access; if that should end too: "
-                    f"{self._ctx.format_command(access.command)}",
+                    f"the {access.what} {access.name} still has access; if that should end too"
+                    f"{command}",
                     access.name,
                 )

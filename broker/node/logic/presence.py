@@ -37,6 +37,7 @@ class MemberPresence(Body, frozen=True):
     timer_s: int = 0
     ssh: SSHHostReport | None = None
     check_crl: int | None = None
+    sessions: tuple[str, ...] = ()
 
 
 def compute_member_liveness_state(

@@ -8,7 +8,9 @@ from broker.certfiles.x509_fields import get_sans
 from broker.errors import ApprovalPendingError, ConflictError, NameNotAllowedError, NotFoundError
 from broker.wire import guests as wire
 from broker.wire.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
+from broker.wire.base import Ack
 from broker.wire.fact_levels import LOGIN_LEVEL
+from broker.wire.failover import NominateStandby
 from broker.wire.ids import Service
 from broker.wire.renewal import RenewalAnswer
 from broker.wire.roster import MemberView, RenameMember
@@ -84,6 +86,28 @@ def test_shared_name_needs_an_approval_that_says_so(make_mesh):
         grant(atlas, "atlas", WEB)  # each further host needs consent too
 
 
+def test_nomination_needs_consent_if_a_service_has_the_hosts_name(make_mesh):
+    grant(atlas := make_mesh("nas")["atlas"], "nas", "nas.local")
+    with pytest.raises(NameNotAllowedError, match="ACME"):
+        atlas.ask(Service.CONSOLE, NominateStandby("nas", "ann"), Ack)
+    atlas.ask(Service.CONSOLE, NominateStandby("nas", "ann", share=True), Ack)
+    assert atlas.broker.ledger.member_by_host("nas").nominated
+
+
+def test_operator_must_say_which_hosts_service_to_revoke(make_mesh):
+    atlas = (mesh := make_mesh("nas", "pi"))["atlas"]
+    for host in ("nas", "pi"):
+        grant(atlas, host, WEB, share=True)
+    for host in ("nas", "pi"):
+        with pytest.raises(ConflictError) as refused:
+            atlas.ask(Service.CONSOLE, wire.RevokeGuest("web", "lost", "ann"), Ack)
+        assert f"web@{host}" in refused.value.hint
+        assert renew(mesh, host) == (WEB,)
+        atlas.ask(Service.CONSOLE, wire.RevokeGuest(f"web@{host}", "lost", "ann"), Ack)
+        with pytest.raises(NotFoundError):
+            renew(mesh, host)
+
+
 def test_host_gives_up_only_its_own_grant(make_mesh):
     mesh = make_mesh("nas", "pi")
     labels = [grant(mesh["atlas"], host, WEB, DOCS, share=True) for host in ("nas", "pi")]
@@ -149,10 +173,13 @@ def test_merge_keeps_shared_names_but_not_one_that_was_granted_twice(make_mesh):
     for ca, host in ((atlas, "pi"), (birch, "nas")):
         grant(ca, host, WEB, f"{host}.local", share=True)
         grant(ca, host, DOCS, label=f"docs-{host}")
+        grant(ca, host, f"app-{host}.home.arpa", label="app")
     mesh.cuts.clear()
     mesh.run(15_000)
     assert [renew(mesh, host) for host in ("nas", "pi")] == [(WEB, "nas.local"), (WEB, "pi.local")]
     assert [len(birch.broker.ledger.list_guests_granted_name(n)) for n in (WEB, DOCS)] == [3, 1]
+    for host in ("nas", "pi"):
+        assert renew(mesh, host, label="app") == (f"app-{host}.home.arpa",)
 
 
 @pytest.mark.long

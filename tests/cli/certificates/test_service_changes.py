@@ -4,10 +4,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from broker.cli.commands.certificates import service_add
+from broker.cli.api import service_grants
 from broker.cli.commands.certificates.service_certs import ServiceFiles
 from broker.errors import NameNotAllowedError
 from broker.runtime.paths import Paths
+from broker.wire.guests import ServiceReleased
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 
 WIKI, DOCS = "wiki.home.internal", "docs.home.internal"
@@ -27,7 +28,7 @@ def member(paths: Paths, settings, monkeypatch):
         ServiceFiles, "open", lambda *_: ServiceFiles("nas", harness.directory, "wiki")
     )
     monkeypatch.setattr(ServiceFiles, "wait", wait)
-    monkeypatch.setattr(service_add, "_try_grant_names", lambda *_: False)
+    monkeypatch.setattr(service_grants, "try_grant", lambda *_, **__: False)
     return harness
 
 
@@ -36,7 +37,26 @@ def test_changes_are_listed_and_a_name_that_was_left_out_gets_a_warning(member, 
     member.names = (WIKI, DOCS)
     changes = certmesh(*ADD, "--name", DOCS).body["changes"]
     assert changes == [f"--name: {WIKI} -> {WIKI}, {DOCS}", "--key: p384 -> p256"]
-    assert f"--remove {DOCS}" in certmesh(*ADD).err
+    assert f"--remove-name {DOCS}" in certmesh(*ADD).err
+
+
+@pytest.mark.parametrize(("refused", "is_dropped"), [(DOCS, True), ("new.home.arpa", False)])
+def test_name_is_dropped_despite_a_refusal_only_if_it_is_the_cause(
+    member, certmesh, monkeypatch, refused, is_dropped
+):
+    member.names, sign = (WIKI, DOCS), member.sign_service_csr
+    certmesh(*ADD)
+
+    def release(*_):
+        member.names, member.sign_service_csr = (WIKI, "new.home.arpa"), sign
+        return ServiceReleased(changed=True, is_serial_unknown=True)
+
+    monkeypatch.setattr(service_grants, "release", release)
+    member.sign_service_csr = Mock(side_effect=NameNotAllowedError(f"{refused!r} is in use"))
+    done = certmesh(*ADD, "--name", "new.home.arpa", "--remove-name", DOCS)
+    assert [done.status == 0, DOCS not in member.names, "cert revoke" in done.err] == [
+        is_dropped
+    ] * 3
 
 
 def test_refused_service_leaves_nothing_behind(member, certmesh, home):

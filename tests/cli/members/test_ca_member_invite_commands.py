@@ -286,7 +286,11 @@ def test_approve_by_host_requires_exactly_one_pending_request(
     console.answer("GET", "/v1/approvals?state=pending", ApprovalListView((pending,)))
     console.answer("POST", f"/v1/approvals/{pending.approval_id}/approve", ApprovalView(pending))
     assert certmesh("approval", "approve", "pi", "--reason", "mine").status == Exit.OK
-    assert json.loads(console.asked[-1].body) == {"reason": "mine", "method": "totp"}
+    assert json.loads(console.asked[-1].body) == {
+        "reason": "mine",
+        "method": "totp",
+        "share": False,
+    }
 
 
 @pytest.fixture

@@ -399,6 +399,7 @@ class InProcessMesh:
                 timer_s=self.timers.get(node.host, 0),
                 ssh=plan.ssh,
                 check_crl=plan.check_crl,
+                sessions=plan.sessions,
                 deployments=None
                 if level
                 else omit_unneeded_reports(beat, plan, target.host).deployments,

@@ -22,7 +22,17 @@ pytestmark = [pytest.mark.timeout(1500), *needs_debian_host, pytest.mark.long]
 
 ADDRESSES = {"atlas": f"{NETWORK}.1", "birch": f"{NETWORK}.2"}
 ANN = ("--operator", "ann")
-ADD = ("certmesh", "cert", "add", "web", "--for", "nginx", "--timeout=3m", "--name=wiki.lan", *ANN)
+ADD = (
+    "certmesh",
+    "cert",
+    "add",
+    "web",
+    "--for",
+    "nginx",
+    "--timeout=3m",
+    "--name=wiki.home.arpa",
+    *ANN,
+)
 
 
 class Client:
@@ -32,7 +42,7 @@ class Client:
         self._lan, self._root, self._lock = lan, root, threading.Lock()
         self.host, self.seen, self.done = "birch", [], threading.Event()
 
-    def fetch(self, host, name="wiki.lan"):
+    def fetch(self, host, name="wiki.home.arpa"):
         script = 'curl -sSf --noproxy "*" --cacert "$1" --resolve "$2:443:$3" "https://$2/"'
         done = self._lan.run_on_laptop(script, str(self._root), name, ADDRESSES[host])
         return done.stderr if done.returncode else "ok"
@@ -73,10 +83,13 @@ def network(tmp_path):
 def add_with_approval(host, ca, *options):
     with ThreadPoolExecutor() as terminal:
         command = terminal.submit(host.run, *ADD, *options)
-        hint = eventually(
-            lambda: re.search(r"certmesh approval [^)]+", host.run(*ADD[:2], "list").stderr), WAIT_S
-        )
-        ca.check_output(*hint[0].split(), *ANN)
+
+        def find_hint():
+            return re.search(r"certmesh approval [^)]+", host.run(*ADD[:2], "list").stderr)
+
+        eventually(lambda: command.done() or find_hint(), WAIT_S)
+        assert not command.done(), command.result().stderr
+        ca.check_output(*find_hint()[0].split(), *ANN)
         return command.result()
 
 

@@ -1,5 +1,6 @@
 """Tests for the watchdog's process report: restart counts, last exits and backoff."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -138,7 +139,7 @@ def test_restart_counts_survive_a_watchdog_restart_but_not_a_new_supervisord(
     exits = {"console": ExitRecord(99, KILLED, NOW)}
     RestartCountStore(home / "run").save(instances, exits)
     assert RestartCountStore(home / "run").load() == (instances, exits)
-    monkeypatch.setattr("os.getppid", lambda: 1)
+    monkeypatch.setattr("os.getppid", os.getpid)
     assert RestartCountStore(home / "run").load() == ({}, {})
 
 

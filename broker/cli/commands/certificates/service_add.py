@@ -161,15 +161,12 @@ def add(
     _update_polkit_rule(ctx, config, previous)
     config = service.submit(replace(config, names=() if is_granted else config.names))
     status = service.wait(ctx, config)
+    if removed and _drop_names(ctx, service, removed, status):
+        config = service.submit(config)
+        status = service.wait(ctx, config)
     if status is not None and status.is_refused and config.names:
         raise _withdraw(ctx, service, config, status)
     leaf = _require_deployed(ctx, service, config, status, tuple(options["names"]))
-    if removed and service_grants.release(api, config.label, removed):
-        config = service.submit(replace(config, names=()))
-        status = service.wait(ctx, config)
-        leaf = _require_deployed(ctx, service, config, status, ())
-    elif removed:
-        ctx.screen.print_note(f"{config.label} does not have {', '.join(removed)}")
     assert status is not None
     report = status.report
     instructions = presets.Instructions("")
@@ -246,6 +243,31 @@ def _normalize_name(name: str) -> str:
 def _drop_request(config: ServiceCertificateConfig) -> ServiceCertificateConfig:
     """Return the lasting part of a configuration. The rest depends on who was the primary."""
     return replace(config, request_id="", names=(), renew=False)
+
+
+def _drop_names(
+    ctx: CLIContext,
+    service: service_certs.ServiceFiles,
+    names: tuple[str, ...],
+    status: ServiceStatus | None,
+) -> bool:
+    """Give up names, and return whether the service needs a new certificate."""
+    if not _is_ready_to_drop(names, status):
+        ctx.screen.print_note("no name was removed; repeat this command once the rest succeeds")
+        return False
+    if not (changed := service.release(ctx, names)):
+        ctx.screen.print_note(f"{service.label} does not have {', '.join(names)}")
+    return changed
+
+
+def _is_ready_to_drop(names: tuple[str, ...], status: ServiceStatus | None) -> bool:
+    """Return whether the certificate, which dropping a name revokes, can then be replaced."""
+    if status is None or status.awaits_approval:
+        return False
+    report = status.report
+    if report.step == "issue":  # the CA refuses an address that another member has by now
+        return any(repr(name) in report.detail for name in names)
+    return report.state != "failed"
 
 
 def _withdraw(

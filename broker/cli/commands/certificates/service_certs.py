@@ -3,6 +3,7 @@
 import os
 import secrets
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Self
 
@@ -23,6 +24,7 @@ from broker.display.duration import format_due_in
 from broker.display.formatting import format_rfc3339, short_serial
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError, RenewalFailedError
 from broker.host import service_files
+from broker.runtime import locks
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory, write_atomic_keep_group_read
 from broker.wire.console_api import CertificateView
@@ -105,12 +107,28 @@ class ServiceFiles(msgspec.Struct, frozen=True):
         from broker.cli.service import polkit  # noqa: PLC0415
 
         config = self.read_config()
-        emptied = destination.undo(ctx, self.label, config, keep=keep_files)
-        if config is not None and config.command:
-            polkit.remove_polkit_rule_for_hook(ctx.home, self.label)
-        self.config_file.unlink(missing_ok=True)
-        shutil.rmtree(self.path, ignore_errors=True)
+        # A renewal in progress would write a new key after the old one is gone.
+        with locks.lock_directory(self.directory, blocking=True) if config else nullcontext():
+            emptied = destination.undo(ctx, self.label, config, keep=keep_files)
+            if config is not None and config.command:
+                polkit.remove_polkit_rule_for_hook(ctx.home, self.label)
+            self.config_file.unlink(missing_ok=True)
+            shutil.rmtree(self.path, ignore_errors=True)
         return emptied
+
+    def release(self, ctx: CLIContext, names: tuple[str, ...] = ()) -> bool:
+        """Give up these names, or the whole grant. Return whether this host had them."""
+        report = self.read_status().report
+        serial = report.serial if (report.not_after or 0) > wall_clock_s() else ""
+        reply = service_grants.release(ctx.create_api_client(), self.label, names, serial)
+        if reply.is_serial_unknown:
+            ctx.screen.warn(
+                ProblemCode.SERVICE_PROBLEM,
+                "the certificate in use stays valid, because the CA lost it in a restore or a "
+                f"failover; run on the primary: certmesh cert revoke {serial}",
+                self.label,
+            )
+        return reply.changed
 
     def wait(self, ctx: CLIContext, config: ServiceCertificateConfig) -> ServiceStatus | None:
         """Wait for the node to carry out a request. Return None if it has not answered in time."""
@@ -296,7 +314,7 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool, revoke: bool) -> in
         action = "Revoke the certificates and delete" if revoke else "Delete"
         ctx.confirm(f"{action} the key of {label} on this host{also}?")
     # If the CA cannot be reached, nothing is deleted.
-    revoked = revoke and service_grants.release(ctx.create_api_client(), label)
+    revoked = revoke and service.release(ctx)
     was_issued = service.read_leaf() is not None
     emptied = service.delete(ctx, keep_files=keep_files or not existed)
     if ctx.json:
@@ -311,7 +329,7 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool, revoke: bool) -> in
         )
         return Exit.OK
     if revoked:
-        ctx.screen.line(f"revoked the certificates of {label} on {service.host}")
+        ctx.screen.line(f"revoked the service {label} on {service.host}")
     elif not existed:
         ctx.screen.print_note(f"this host has no certificate for {label}; nothing was changed")
     elif revoke:

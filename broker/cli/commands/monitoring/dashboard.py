@@ -296,11 +296,7 @@ def withdraw(ctx: CLIContext, *, person: str, serial: str) -> int:
     access = ctx.create_api_client().call(wire.WithdrawDashboardAccess(person, serial))
     if not ctx.json:
         state = "can no longer log in" if access.changed else "already has no access"
-        ctx.screen.line(f"{subject} {state}")
-        ctx.screen.print_note(
-            "to end all sessions from certmesh open on a node, whoever opened them, "
-            f"run there: {ctx.format_command('restart console')}"
-        )
+        ctx.screen.line(f"{subject} {state}{'' if serial else ' by certificate'}")
     report = enforcement.Report(ctx).finish(["key_holders"], person)
     if ctx.json:
         result = WithdrawResult(access.changed, access.grants)

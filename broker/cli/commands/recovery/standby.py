@@ -95,8 +95,9 @@ def _print_standbys(ctx: CLIContext, view: StandbyListView, warnings: list[str])
     type=DURATION,
     help="Wait this long for the standby to be ready; exit with status 8 on timeout.",
 )
+@click.option("--share", is_flag=True, help="Allow its services to keep the names of HOST itself.")
 @pass_session
-def nominate(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
+def nominate(ctx: CLIContext, *, host: str, wait: Duration | None, share: bool) -> int:
     """Add HOST as a standby.
 
     HOST receives the CA key so that it can take over.
@@ -104,7 +105,7 @@ def nominate(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
     api, started_ms = ctx.create_api_client(), boottime_ms()
     # The CA accepts a repeated nomination until the member has fetched the key.
     was_listed = ctx.json and any(line.host == host for line in api.call(ListStandbys()).lines)
-    nominated = ctx.unless_done(lambda: api.call(NominateStandby(host)))
+    nominated = ctx.unless_done(lambda: api.call(NominateStandby(host, share=share)))
     changed = {"changed": nominated is not None and not was_listed}
     if not ctx.node_option:
         _note_what_standby_needs(ctx, host)

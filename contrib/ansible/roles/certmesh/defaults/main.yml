@@ -35,6 +35,7 @@ certmesh_hooks: []
 
 # Services with their own certificate. A name must be unique in the mesh. `options` are those of `certmesh cert add`.
 #   - {name: wiki, names: [wiki.lan], options: [--for, nginx]}
+# Add `share: true` for a name that a service on another host has, or for a key holder's own name.
 certmesh_services: []
 
 # Whether to install an SSH host certificate, and the roles that may log in to each account, such as {root: [ops]}.

@@ -17,7 +17,7 @@
 
 - name: Make the CA hosts standbys
   ansible.builtin.command:
-    argv: "{{ certmesh_cli + ['standby', 'nominate', certmesh_node_name, '--wait', certmesh_timeout] }}"
+    argv: "{{ certmesh_cli + ['standby', 'nominate', certmesh_node_name, '--wait', certmesh_timeout] + (['--share'] if certmesh_services | map(attribute='share', default=false) | map('bool') | select | list else []) }}"
   delegate_to: "{{ certmesh_delegate }}"
   when: inventory_hostname in certmesh_ca_hosts and inventory_hostname != certmesh_primary
   register: certmesh_result
@@ -34,7 +34,7 @@
 
 - name: Grant the services their names
   ansible.builtin.command:
-    argv: "{{ certmesh_cli + ['guest', 'grant', item.name, '--to', certmesh_node_name] + ['--name'] | product(item.names) | flatten }}"
+    argv: "{{ certmesh_cli + ['guest', 'grant', item.name, '--to', certmesh_node_name] + ['--name'] | product(item.names) | flatten + (['--share'] if item.share | default(false) | bool else []) }}"
   delegate_to: "{{ certmesh_delegate }}"
   loop: "{{ certmesh_services }}"
   loop_control:
