@@ -203,6 +203,8 @@ class ServiceRenewer:
         self.handled_ms = now_ms
         if now_ms >= self._check.due_ms and self._pending is _Request.NONE:
             self._check_deployment()
+            if not self._is_configured():
+                return False  # removed meanwhile, so its missing key must not be replaced
         if now_ms >= self._renewal.due_ms:
             self._attempt_renewal(issue)
         if now_ms >= self._trust.due_ms:
