@@ -14,7 +14,7 @@ from broker.cli.doctor.services import check_deployments
 from broker.clock import wall_clock_s
 from broker.display.health import name_first_expiring_deployment
 from broker.errors import NotFoundError
-from broker.notifications.deployment_alerts import DOWN_DELAY_S
+from broker.notifications.deployment_alerts import DOWN_DELAY_S, REVOKED_DELAY_S
 from broker.oneshot.drill_failover import FailoverDrill, run_drill
 from broker.units import UnixSeconds
 from broker.wire.base import Ack
@@ -346,6 +346,9 @@ def test_revoked_certificate_shows_in_every_view_until_it_is_replaced(mesh: InPr
         labels = ("nas", "service", "wiki", "revoked", "")
         assert read_metric(node, Metric.DEPLOYMENT_FAILING) == {labels: 1}
     assert (run_doctor(atlas), run_doctor(nas)) == (["warn"], ["fail"])
+    assert list_notified_events(atlas) == []
+    mesh.run(REVOKED_DELAY_S * 1000)
+    run_notification_checks(mesh)
     assert list_notified_events(atlas) == [("served.mismatch", "nas")]
 
     report(mesh, issue(mesh))

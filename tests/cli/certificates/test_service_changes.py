@@ -6,7 +6,9 @@ import pytest
 
 from broker.cli.api import service_grants
 from broker.cli.commands.certificates.service_certs import ServiceFiles
+from broker.deploy.service import read_config
 from broker.errors import NameNotAllowedError
+from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.guests import ServiceReleased
 from tests.support.workers.service_cert_harness import ServiceCertHarness
@@ -57,6 +59,14 @@ def test_name_is_dropped_despite_a_refusal_only_if_it_is_the_cause(
     assert [done.status == 0, DOCS not in member.names, "cert revoke" in done.err] == [
         is_dropped
     ] * 3
+
+
+def test_change_of_names_alone_keeps_the_deployment(member, certmesh, home):
+    certmesh(*ADD, "--to", str(home / "tls"), "--pkcs12")
+    before, member.names = read_config(member.directory, "wiki").destination, (WIKI, DOCS)
+    assert certmesh(*ADD, "--name", DOCS).body["changes"] == [f"--name: {WIKI} -> {WIKI}, {DOCS}"]
+    assert certmesh(*ADD, "--remove-name", DOCS, "--key", "p384").status == Exit.USAGE
+    assert read_config(member.directory, "wiki").destination == before
 
 
 def test_refused_service_leaves_nothing_behind(member, certmesh, home):

@@ -120,7 +120,7 @@ def test_site_changes_names_and_moves_without_a_failed_request(network):
         done = add_with_approval(birch, atlas, *(f"--name={name}" for name in own))
         assert done.returncode == Exit.OK, done.stderr
         assert [client.fetch("birch", name) for name in own] == ["ok", "ok"]
-        birch.check_output(*ADD, "--remove-name", "birch.local")
+        birch.check_output(*ADD[:4], "--timeout=3m", "--remove-name", "birch.local")
         assert [client.fetch("birch", name) == "ok" for name in own] == [False, True]
 
         assert "--share" in atlas.run(*ADD).stderr

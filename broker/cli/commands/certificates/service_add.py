@@ -146,6 +146,7 @@ def add(
     api = ctx.create_api_client()
     service = service_certs.ServiceFiles.open(ctx, api, config.label)
     previous, before = service.read_config(), service.read_leaf()
+    config = service_changes.keep_deployment(config, previous, before, removed)
     config, steps = destination.plan(ctx, config, previous)
     if config.place:
         host_dir = ctx.paths.certificates / service.host
@@ -159,6 +160,7 @@ def add(
         ctx.screen.print_note("on this host, a shared name still needs an operator's approval")
     destination.apply(ctx, steps)
     _update_polkit_rule(ctx, config, previous)
+    service_output.warn_about_copies(ctx, config, previous)
     config = service.submit(replace(config, names=() if is_granted else config.names))
     status = service.wait(ctx, config)
     if removed and _drop_names(ctx, service, removed, status):
@@ -188,7 +190,6 @@ def add(
         for change in changes:
             ctx.screen.line(f"changed {change}")
     service_output.warn_about_ineffective_options(ctx, service, config, options["names"], leaf)
-    service_output.warn_about_copies(ctx, config, previous)
     return service_output.print_next_steps(ctx, service, config, report, preset, instructions)
 
 

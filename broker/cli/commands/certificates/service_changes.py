@@ -1,9 +1,45 @@
-"""Describe what a repeated `cert add` has changed. An option that is left out changes too."""
+"""What a repeated `cert add` changes. An option that is left out usually changes too."""
 
 import shlex
 from collections.abc import Sequence
 
+import click
+from msgspec.structs import replace
+
+from broker.cli.node.certificates import LeafSummary
 from broker.deploy.service import ServiceCertificateConfig
+
+
+def keep_deployment(
+    config: ServiceCertificateConfig,
+    previous: ServiceCertificateConfig | None,
+    leaf: LeafSummary | None,
+    removed: Sequence[str],
+) -> ServiceCertificateConfig:
+    """Keep the options of a deployed service if the command changes only its names.
+
+    Raises:
+        click.UsageError: The new certificate would not reach the service.
+    """
+    if previous is None or leaf is None or not (previous.place or _is_loaded(previous)):
+        return config
+    if not removed and set(config.names) <= set(leaf.names):
+        return config
+    if config == ServiceCertificateConfig(config.label, names=config.names, use=config.use):
+        # `destination.plan` decides these three again.
+        kept = replace(previous, created="", helper="", truststore=False)
+        return replace(kept, names=config.names, use=config.use, renew=False)
+    is_abandoned = previous.place not in {"", config.place}
+    if removed and (is_abandoned or (_is_loaded(previous) and not _is_loaded(config))):
+        raise click.UsageError(
+            "--remove-name revokes the certificate in use, and with these options its replacement "
+            "would not reach the service; give only the names, or repeat all options"
+        )
+    return config
+
+
+def _is_loaded(config: ServiceCertificateConfig) -> bool:
+    return bool(config.unit or config.command)
 
 
 def list_changes(

@@ -99,6 +99,8 @@ def warn_about_copies(
             "command with --pkcs12",
             config.label,
         )
+    if previous and (previous.unit or previous.command) and not (config.unit or config.command):
+        ctx.screen.print_note(f"nothing reloads {config.label} after a renewal any more")
     if config.helper and config.group_readable and not config.owner:
         ctx.screen.warn(
             ProblemCode.SERVICE_KEY_SHARED,
