@@ -17,33 +17,65 @@ from broker.roster.state import RosterState
 from broker.wire import enforcement as wire
 from broker.wire.ids import Service
 
-ENTRIES_MAX = 200
+ENTRIES_MAX, NAMES_MAX = 200, 12
 
 
 @handler(by=Service.CONSOLE, reads=True, forward=True)
 def list_access(
     roster: RosterState, _batch: Batch, caller: Caller, request: wire.ListAccess
 ) -> wire.AccessView:
-    """Match the name, a verified address that belongs to it, and the part before an `@`.
+    """Match the name, and the other names of its owner.
 
-    The ID of an API token stands for its name.
-
-    An unverified name finds its account but leads nowhere else. Otherwise a person could have the
-    operator advised to revoke any host.
+    A guessed or unverified name leads to no server. Otherwise a person could have the operator
+    advised to revoke any host.
     """
     roster.node.require_key_holder_role()
-    ledger, lowered = roster.ledger, logic.normalize_email(request.name)
-    names = {request.name, lowered}
-    names.update(row.email for row in ledger.list_login_certificates(request.name)[-1:])
+    names, guessed = _list_names(roster.ledger, request.name)
+    # Of `phone-anna`, only a word that names something itself is likely to be the owner.
+    words = {
+        word for name in names | guessed for word in re.split(r"[-_.]", name.partition("@")[0])
+    }
+    guessed.update(
+        word
+        for word in sorted(words - names - guessed - {""})[:NAMES_MAX]
+        if any(
+            one.name == word or one.what == "person" for one in _iter_access(roster, word, caller)
+        )
+    )
+    searched = (*sorted(names), *sorted(guessed))[:NAMES_MAX]
+    found = dict.fromkeys(
+        one
+        for name in searched
+        for one in _iter_access(roster, name, caller)
+        if name in names or not _is_server(roster.ledger, one)
+    )
+    unmerged = tuple(former_primaries.list_absent(roster.node))
+    return wire.AccessView(tuple(found)[:ENTRIES_MAX], unmerged, searched)
+
+
+def _list_names(ledger: Ledger, given: str) -> tuple[set[str], set[str]]:
+    """Return the verified and the unverified names that belong to a name or a token's ID."""
+    lowered = logic.normalize_email(given)
+    names = {given, lowered}
+    names.update(row.email for row in ledger.list_login_certificates(given)[-1:])
     names.update(
-        row.name for row in ledger.tokens(tokens.LISTED_MAX) if tokens.is_called(row, request.name)
+        row.name for row in ledger.tokens(tokens.LISTED_MAX) if tokens.is_called(row, given)
     )
-    if lookup.find(ledger, request.name) is None:  # web@nas is not an address
-        names |= {name.partition("@")[0] for name in names}
-    found = (one for name in sorted(names - {""}) for one in _iter_access(roster, name, caller))
-    return wire.AccessView(
-        tuple(dict.fromkeys(found))[:ENTRIES_MAX], tuple(former_primaries.list_absent(roster.node))
-    )
+    claimed = {
+        name
+        for label in (given, *ledger.list_labels_that_used_name(lowered))
+        for row in ledger.list_login_certificates(label)[-1:]
+        for name in row.names
+    }
+    if lookup.find(ledger, given) is None:  # web@nas is not an address
+        for group in (names, claimed):
+            group.update([name.partition("@")[0] for name in group])
+    return names - {""}, claimed - names - {""}
+
+
+def _is_server(ledger: Ledger, access: wire.Access) -> bool:
+    guest = ledger.find_active_guest_by_label(access.name) if access.what == "guest" else None
+    return access.what == "member" or (guest is not None and guest.use == "server")
 
 
 def _is_match(name: str, label: str) -> bool:

@@ -60,6 +60,7 @@ class AccessView(Reply, frozen=True, tag="access-view"):
 
     access: tuple[Access, ...]
     unmerged: tuple[ids.Host, ...] = ()
+    searched: tuple[ids.Text, ...] = ()
 
 
 class EnforcementReport(Body, frozen=True):

@@ -165,7 +165,12 @@ def test_suggested_commands_end_all_other_access(
         "token revoke alice",
         "login block sub_alice",
     ]
-    assert [run(command) for command in commands] == [[], commands[2:], commands[3:], []]
+    assert [run(command) for command in commands] == [
+        commands[1:],
+        commands[2:],
+        commands[3:],
+        ["guest revoke phone"],
+    ]
 
 
 def test_token_revoke_names_a_standby_that_is_cut_off(

@@ -161,6 +161,9 @@ class Report:
     def _find_other_access(self, name: str) -> None:
         view = self._ctx.create_api_client().call(wire.ListAccess(name))
         self._parts.update(other_access=view.access, unmerged=view.unmerged)
+        if view.searched and not self._ctx.json:
+            names = ", ".join(view.searched)
+            self._ctx.screen.print_note(f"looked for other access only under these names: {names}")
         for host in view.unmerged:
             self._ctx.screen.print_note(
                 f"the former primary {host} may have granted access that it did not replicate; "
