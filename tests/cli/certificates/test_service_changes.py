@@ -61,12 +61,12 @@ def test_name_is_dropped_despite_a_refusal_only_if_it_is_the_cause(
     ] * 3
 
 
-def test_change_of_names_alone_keeps_the_deployment(member, certmesh, home):
-    certmesh(*ADD, "--to", str(home / "tls"), "--pkcs12")
-    before, member.names = read_config(member.directory, "wiki").destination, (WIKI, DOCS)
-    assert certmesh(*ADD, "--name", DOCS).body["changes"] == [f"--name: {WIKI} -> {WIKI}, {DOCS}"]
-    assert certmesh(*ADD, "--remove-name", DOCS, "--key", "p384").status == Exit.USAGE
-    assert read_config(member.directory, "wiki").destination == before
+@pytest.mark.parametrize("option", ["--name", "--remove-name"])
+def test_change_of_names_cannot_end_the_deployment(member, certmesh, home, option):
+    certmesh(*ADD, "--to", str(home / "tls"))
+    before = read_config(member.directory, "wiki")
+    assert certmesh(*ADD, option, DOCS).status == Exit.USAGE
+    assert read_config(member.directory, "wiki") == before
 
 
 def test_refused_service_leaves_nothing_behind(member, certmesh, home):

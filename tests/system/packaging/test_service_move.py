@@ -120,7 +120,7 @@ def test_site_changes_names_and_moves_without_a_failed_request(network):
         done = add_with_approval(birch, atlas, *(f"--name={name}" for name in own))
         assert done.returncode == Exit.OK, done.stderr
         assert [client.fetch("birch", name) for name in own] == ["ok", "ok"]
-        birch.check_output(*ADD[:4], "--timeout=3m", "--remove-name", "birch.local")
+        birch.check_output(*ADD, "--remove-name", "birch.local")
         assert [client.fetch("birch", name) == "ok" for name in own] == [False, True]
 
         assert "--share" in atlas.run(*ADD).stderr
@@ -136,6 +136,7 @@ def test_site_changes_names_and_moves_without_a_failed_request(network):
         wait_until_served(atlas, ["web@atlas"])
     polling.result()
     assert set(client.seen) == {("birch", "ok"), ("atlas", "ok")}
-    alerts = atlas.check_output("cat", ALERTS)
+    atlas.check_output("certmesh", "notify", "test", *ANN)
+    alerts = eventually(lambda: atlas.run("cat", ALERTS).stdout)
     assert "served.mismatch" not in alerts
     assert "hook.failed" not in alerts

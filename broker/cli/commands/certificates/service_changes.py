@@ -4,38 +4,32 @@ import shlex
 from collections.abc import Sequence
 
 import click
-from msgspec.structs import replace
 
 from broker.cli.node.certificates import LeafSummary
 from broker.deploy.service import ServiceCertificateConfig
 
 
-def keep_deployment(
+def require_still_deployed(
     config: ServiceCertificateConfig,
     previous: ServiceCertificateConfig | None,
     leaf: LeafSummary | None,
     removed: Sequence[str],
-) -> ServiceCertificateConfig:
-    """Keep the options of a deployed service if the command changes only its names.
+) -> None:
+    """Raise a usage error if a certificate with other names would not reach the service.
 
-    Raises:
-        click.UsageError: The new certificate would not reach the service.
+    The options cannot be taken from `previous`, because the node can write that file.
     """
     if previous is None or leaf is None or not (previous.place or _is_loaded(previous)):
-        return config
-    if not removed and set(config.names) <= set(leaf.names):
-        return config
-    if config == ServiceCertificateConfig(config.label, names=config.names, use=config.use):
-        # `destination.plan` decides these three again.
-        kept = replace(previous, created="", helper="", truststore=False)
-        return replace(kept, names=config.names, use=config.use, renew=False)
-    is_abandoned = previous.place not in {"", config.place}
-    if removed and (is_abandoned or (_is_loaded(previous) and not _is_loaded(config))):
+        return
+    is_ended = not (config.place or _is_loaded(config))
+    is_reduced = previous.place not in {"", config.place} or (
+        _is_loaded(previous) and not _is_loaded(config)
+    )
+    if (removed and is_reduced) or (is_ended and not set(config.names) <= set(leaf.names)):
         raise click.UsageError(
-            "--remove-name revokes the certificate in use, and with these options its replacement "
-            "would not reach the service; give only the names, or repeat all options"
+            f"with these options, the new certificate would not reach {config.label}; also give "
+            "those that you added it with, such as --for, or --to and --reload"
         )
-    return config
 
 
 def _is_loaded(config: ServiceCertificateConfig) -> bool:
