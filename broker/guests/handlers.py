@@ -188,7 +188,10 @@ def change_guest_names(
     """
     guests.node.require_active_primary_role()
     guest = grants.require_active_guest(guests, request.label)
-    if request.remove:
+    own = guests.ledger.member_by_host(
+        caller.forwarded.host if caller.forwarded else guests.node.host
+    )
+    if request.remove or own is None or guest.owner != own.member_id:
         lookup.require_unambiguous(guests.ledger, request.label, guest)
     add, remove = map(canonicalize_sans, (request.add, request.remove))
     absent = [name for name in remove if name not in (*guest.names, *guest.below)]

@@ -37,7 +37,7 @@ from broker.wire.renewal import RenewalAnswer
 ISSUANCE_QUOTA = RateQuota(8, 600_000)
 """Issuance quota per service, which refills faster for a short lifetime, as a host's does.
 
-Retries after a failed hook reuse the certificate on disk.
+Retries after a failed hook reuse the certificate on disk. A revoked one is always replaced.
 """
 
 
@@ -115,7 +115,9 @@ def sign_service_csr(
     ):
         raise errors.RenewalNotDueError(f"{guest.label} already has all its names", already=True)
     every_ms = compute_min_interval_ms(ISSUANCE_QUOTA.every_ms, guest.lifetime_s)
-    if not guests.core.write_limiter.try_acquire(
+    newest = guests.ledger.guest_certificates(guest.guest_id, 1)
+    is_revoked = any(row.state == "revoked" for row in newest)
+    if not is_revoked and not guests.core.write_limiter.try_acquire(
         ("service", guest.guest_id), caller.now_ms, RateQuota(ISSUANCE_QUOTA.burst, every_ms)
     ):
         raise errors.ThrottledError(
@@ -142,6 +144,7 @@ def release_service(
     if guest is None or (removed and removed.isdisjoint(guest.names)):
         return ServiceReleased(changed=False, is_serial_unknown=is_lost)
     if removed:
+        guests.authority.get_unlocked_issuer_or_raise()  # to replace what this revokes
         changed = replace(guest, names=tuple(name for name in guest.names if name not in removed))
         grants.update_names_and_lifetime(guests, batch, caller, changed, member.host)
     else:

@@ -5,9 +5,18 @@ from cryptography import x509
 
 from broker.authority import shared_names
 from broker.certfiles.x509_fields import get_sans
-from broker.errors import ApprovalPendingError, ConflictError, NameNotAllowedError, NotFoundError
+from broker.errors import (
+    ApprovalPendingError,
+    ConflictError,
+    MeshError,
+    NameNotAllowedError,
+    NotFoundError,
+    ThrottledError,
+)
+from broker.guests.service_certs import ISSUANCE_QUOTA
 from broker.wire import guests as wire
 from broker.wire.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
+from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.base import Ack
 from broker.wire.fact_levels import LOGIN_LEVEL
 from broker.wire.failover import NominateStandby
@@ -198,3 +207,28 @@ def test_old_data_keeps_shared_names_and_their_release(home, loss):
             mesh.restore("atlas", backup)
         mesh.settle()
         assert [renew(mesh, host) for host in ("birch", "cedar")] == [(WEB, DOCS), (WEB,)]
+
+
+def test_certificate_that_lost_a_name_is_replaced_despite_the_rate_limit(make_mesh):
+    grant((mesh := make_mesh("nas"))["atlas"], "nas", WEB, DOCS)
+    for _ in range(ISSUANCE_QUOTA.burst):
+        renew(mesh, "nas")
+    release(mesh, "nas", DOCS)
+    assert renew(mesh, "nas") == (WEB,)
+    with pytest.raises(ThrottledError):
+        renew(mesh, "nas")
+
+
+def test_name_is_not_given_up_while_its_certificate_cannot_be_replaced(make_mesh):
+    grant(atlas := (mesh := make_mesh("nas"))["atlas"], "nas", WEB, DOCS)
+    atlas.ask(Service.CONSOLE, LockAuthority("ann"), CAInfoView)
+    with pytest.raises(MeshError, match="locked"):
+        release(mesh, "nas", DOCS)
+
+
+def test_name_is_not_added_to_a_service_that_two_other_hosts_have(make_mesh):
+    atlas = make_mesh("nas", "pi")["atlas"]
+    for host in ("nas", "pi"):
+        grant(atlas, host, WEB, share=True)
+    with pytest.raises(ConflictError, match="more than one"):
+        atlas.ask(Service.CONSOLE, wire.ChangeGuestNames("web", (DOCS,)), wire.GuestView)

@@ -141,7 +141,7 @@ def test_protected_site_stays_protected_and_each_name_and_address_is_probed(site
     site.shell(f"ip link add lan0 type veth peer name lan1\nip addr add {LAN_ADDRESS}/24 dev lan0")
     site.shell("ip link set lan0 up\nip link set lan1 up")
     add = (*MEMBER, "cert", "add", "old", "--for", "nginx", "--timeout", "3m", "--name")
-    assert site.ask(*add, "nginx.home.arpa")["code"] == "conflict"
+    assert site.ask(*add, "ca.home.internal")["code"] == "conflict"
     assert site.shell("find /etc/certmesh-deploy /etc/ssl/certmesh -name 'old*'") == ""
 
     def configure(names: str, settings: str, listen: str = "443") -> None:
