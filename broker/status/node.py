@@ -19,6 +19,7 @@ from broker.renewal.due_renewals import get_renew_at_lifetime_fraction
 from broker.replication.standbys import describe_standbys
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
 from broker.sharing import observe
+from broker.status import takeover
 from broker.status.state import StatusState
 from broker.status.unreadable_ledger_status import build_status_without_ledger
 from broker.text import TEXT_LENGTH_MAX
@@ -153,6 +154,7 @@ def _build_status_view(
         scope=health.scope,
         problems=problems,
         root_key_note=root_key.format_reminder(status.authority),
+        takeover=takeover.predict(status, caller.now) if mesh is not None else None,
         unshared=observe.list_unshared(status.sharing) if mesh is not None else (),
         has_older_primary=primary is not None
         and primary.host not in status.node.deployments.held_by,

@@ -9,6 +9,7 @@ from broker.wire.deployments import Deployment
 from broker.wire.expiry_dates import ExpiringPart
 from broker.wire.failover import StandbyListEntry
 from broker.wire.problems import HealthProblem
+from broker.wire.root_key import RootKeySharing
 from broker.wire.watchdog import PendingProcessRestart, SupervisedProcessEntry
 
 UNREACHABLE_KEY_HOLDERS_MAX = 16
@@ -239,6 +240,21 @@ class GuestsSummary(Body, frozen=True):
     ends_at: ids.UnixSeconds | None = None
 
 
+TakeoverMode = Literal["automatic", "caretaker", "manual", "unwitnessed"]
+
+
+class TakeoverOutlook(Body, frozen=True):
+    """How a ready standby would replace the primary, according to this key holder's settings.
+
+    A `caretaker` only renews until it is promoted. `unwitnessed` means that too few hosts are
+    online to confirm a failure. `root_key` is the key holder that has its own copy of that key.
+    """
+
+    mode: TakeoverMode
+    root_key: ids.Text = ""
+    root_key_sharing: RootKeySharing = ""
+
+
 HealthScope = Literal["", "node", "mesh"]
 
 
@@ -276,6 +292,7 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     has_older_primary: bool = False
     scope: HealthScope = ""
     root_key_note: ids.Text = ""
+    takeover: TakeoverOutlook | None = None
 
 
 class GetStatus(Request, frozen=True, tag="get-status"):

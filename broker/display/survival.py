@@ -1,0 +1,88 @@
+"""Say in plain words whether the CA would survive the failure of its primary. No I/O."""
+
+from typing import NamedTuple
+
+from broker.display import standby_text
+from broker.display.health import list_reported_problems
+from broker.display.vocabulary import Tone
+from broker.text import abbreviate_list
+from broker.wire.failover import StandbyListEntry
+from broker.wire.node import StatusView, TakeoverOutlook
+from broker.wire.problems import ProblemCode
+
+_PRIMARY_DOWN = frozenset({ProblemCode.PRIMARY_SILENT, ProblemCode.PRIMARY_UNREACHABLE})
+
+
+class Survival(NamedTuple):
+    """The answer in full sentences, and the command, if any, that improves or explains it."""
+
+    text: str
+    tone: Tone
+    hint: str = ""
+
+
+def describe(view: StatusView) -> Survival:
+    """Return what would happen if the primary failed now, as far as this host can know."""
+    node = view.node
+    if node.mesh is None or node.put_out:
+        return Survival("This host is not in a mesh, so no CA renews its certificates.", "warn")
+    primary = node.mesh.primary.host if node.mesh.primary else "the primary"
+    if node.phase == "suspecting" or any(
+        problem.code in _PRIMARY_DOWN and not problem.node
+        for problem in list_reported_problems(view)
+    ):
+        return Survival(f"The CA on {primary} does not answer this host.", "bad")
+    there = "" if primary == node.host else f", on {primary}"
+    standbys = standby_text.list_standbys(view.standbys)
+    others = [holder.host for holder in node.key_holders if holder.host != primary]
+    would_stop = f"The CA would not survive a failure of {primary}"
+    if not standbys and not others and node.role != "standby":
+        is_alone = node.role == "primary" and view.member_count <= 1
+        hint = "" if is_alone else f"certmesh standby nominate HOST{there}"
+        return Survival(f"{would_stop}: it has no standby.", "plain", hint)
+    if not standbys:
+        text = (
+            f"The CA has a standby ({abbreviate_list(others or [node.host])}), but this host "
+            f"cannot tell whether it would survive a failure of {primary}."
+        )
+        return Survival(text, "plain", f"certmesh status{there}" if there else "")
+    # An unreachable standby does not know that it is, so it takes its turn like a ready one.
+    successor = next((s for s in standbys if s.state in {"ready", "unreachable"}), None)
+    if successor is None or successor.state != "ready":
+        states = abbreviate_list(map(_describe_unready, [successor] if successor else standbys))
+        return Survival(f"{would_stop}: {states}.", "warn", "certmesh standby list")
+    if view.takeover is None:  # the broker still runs an older release
+        text = f"Standby {successor.host} is ready to replace {primary}."
+        return Survival(text, "plain", "certmesh drill primary-loss")
+    return _describe_takeover(primary, successor, view.takeover)
+
+
+def _describe_unready(standby: StandbyListEntry) -> str:
+    state = standby_text.get_state_word(standby)
+    return f"standby {standby.host} is {'not set up yet' if state == 'nominated' else state}"
+
+
+def _describe_takeover(
+    primary: str, successor: StandbyListEntry, outlook: TakeoverOutlook
+) -> Survival:
+    host = successor.host
+    ending = {
+        "automatic": f": {host} would take over.",
+        "caretaker": f": {host} would take over renewals, and everything else once you promote it.",
+        "manual": f", but only once you promote {host}.",
+        "unwitnessed": (
+            f", but only once you promote {host}: too few other hosts are online to confirm a "
+            "failure."
+        ),
+    }[outlook.mode]
+    losses = []
+    if successor.missed_by:
+        losses.append(f"However, {abbreviate_list(successor.missed_by)} cannot reach {host}.")
+    if successor.gaps:
+        losses.append(f"It would lose {abbreviate_list(gap.title for gap in successor.gaps)}.")
+    if outlook.root_key_sharing != "shared" and outlook.root_key == primary:
+        losses.append(f"The root key is only on {primary} and in its backups.")
+    text = " ".join((f"The CA would survive a failure of {primary}{ending}", *losses))
+    if losses or outlook.mode == "unwitnessed":
+        return Survival(text, "warn")
+    return Survival(text, "plain" if outlook.mode == "manual" else "good")
