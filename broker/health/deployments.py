@@ -197,7 +197,7 @@ def _apply_objections(
         )
     if is_granted or (entry.state in {"failed", "stale"} and entry.step != "issue"):
         return entry  # a failure that affects clients already comes first
-    grant = f"certmesh guest grant {label} --to {host} --name NAME"
+    grant = f"certmesh cert grant {label} --to {host} --name NAME"
     hint = f"{grant}, with the names that certmesh cert list shows on {host}"
     problem = f"{subject} cannot be renewed, because {NOT_GRANTED}"
     detail = f"{NOT_GRANTED}; run {hint}"
@@ -311,7 +311,7 @@ def _describe_service_problem(report: deployments.DeploymentReport, now: UnixSec
         "stale": "does not serve its new certificate",
         "failed": f"failed at the {report.step} step" if report.step else "failed",
     }.get(deployments.judge_report(report), "")
-    if report.detail:
+    if failure and report.detail:
         failure += f" ({truncate(report.detail, REASON_LENGTH_MAX)})"
     if report.not_after is not None and report.not_after <= now:
         expiry = f"uses a certificate that expired {format_age(report.not_after, now)}"
@@ -327,7 +327,8 @@ def _get_ssh_problem(report: SSHHostReport | None, revoked: frozenset[str]) -> s
         return ""
     if report.serial in revoked:
         return report.detail or REVOKED
-    return report.detail or (SSH_OUTDATED if report.outdated else "")
+    is_failing = deployments.judge_report(report) in deployments.PROBLEM_STATES
+    return (report.detail or SSH_OUTDATED) if is_failing else ""
 
 
 def _describe_ssh(
@@ -337,13 +338,11 @@ def _describe_ssh(
     revoked = find_objections(node, now).revoked
     detail = _get_ssh_problem(report, revoked)
     not_after = certificate.not_after if certificate else None
-    state: deployments.DeploymentState = report.state
+    state = deployments.judge_report(report)
     if not_after is not None and not_after <= now:
         state = "expired"
     elif report.serial in revoked:
         state = "revoked"
-    elif detail and state != "failed":
-        state = "stale"
     return deployments.Deployment(
         host=host,
         kind="ssh",

@@ -18,10 +18,12 @@ from broker.node.logic import deployments
 from broker.node.state import NodeState
 from broker.units import UnixSeconds
 from broker.wire.deployments import (
+    PROBLEM_STATES,
     DeploymentExchange,
     DeploymentReport,
     HostReport,
     is_service_down,
+    judge_report,
 )
 from broker.wire.events import DeploymentsChanged
 from broker.wire.inventory import HolderKind
@@ -199,7 +201,7 @@ def _is_server(guest: GuestRow | None, report: DeploymentReport) -> bool:
 
 def _compute_watch_time(guest: GuestRow | None, report: DeploymentReport) -> int:
     """Return 0 for a report of a problem, or else when the last third of the lifetime begins."""
-    if report.detail or report.state in {"failed", "stale"}:
+    if judge_report(report) in PROBLEM_STATES:
         return 0
     if report.not_after is None:
         return deployments.NEVER

@@ -8,7 +8,7 @@ from broker.wire import ids
 from broker.wire.base import Body, Reply, Request
 from broker.wire.problems import Problem
 from broker.wire.replacement import ServiceSetup
-from broker.wire.ssh_trust import ALLOW_MAX, AllowedRole
+from broker.wire.ssh_trust import ALLOW_MAX, AllowedRole, SSHHostReport
 
 DEPLOYMENTS_MAX = 64
 """Limit on the service certificates in one report. Those that need attention come first."""
@@ -29,6 +29,10 @@ class DeploymentReport(Body, frozen=True):
     needs attention, and is empty otherwise. `place` is the directory with the service's files, and
     `probes` are the ports that are checked. `setup` is null from an older node, or if there is no
     room for it.
+
+    `state` is the result of the last deployment. `verdict` is the state of the service, which also
+    covers its renewal, its names and its CRL, and is null from an older node. `is_down` means that
+    the files are in place, but the service is stopped or its port is closed.
     """
 
     label: ids.Host
@@ -40,6 +44,8 @@ class DeploymentReport(Body, frozen=True):
     place: ids.Text = ""
     probes: Annotated[tuple[ids.Text, ...], Meta(max_length=8)] = ()
     setup: ServiceSetup | None = None
+    verdict: ids.DeploymentState | None = None
+    is_down: bool = False
 
 
 DeploymentReports = Annotated[tuple[DeploymentReport, ...], Meta(max_length=DEPLOYMENTS_MAX)]
@@ -111,10 +117,8 @@ class DeploymentExchange(Body, frozen=True):
 
 
 DeploymentKind = Literal["host", "service", "ssh"]
-DeploymentState = Literal[
-    "unknown", "waiting", "served", "installed", "stale", "failed", "expired", "revoked"
-]
-"""A `ServedState`, `waiting` (for approval or for the service to start), `expired` or `revoked`."""
+DeploymentState = ids.DeploymentState
+PROBLEM_STATES = frozenset({"waiting", "stale", "failed", "expired", "revoked"})
 
 
 class Deployment(Body, frozen=True):
@@ -165,21 +169,24 @@ class DeploymentsView(Reply, frozen=True, tag="deployments-view"):
     next_after: ids.Text = ""
 
 
+def judge_report(report: DeploymentReport | SSHHostReport) -> DeploymentState:
+    """Return the state that a host has reported. The reader adds expiry and revocation."""
+    return report.verdict or _infer_legacy_state(report)[0]
+
+
 def is_service_down(report: DeploymentReport) -> bool:
-    """Return whether the files are in place, but the service is stopped or its port is closed."""
-    is_installed = report.state == "installed" and report.step in {"reload", "probe"}
-    return is_installed and bool(report.detail)
+    return report.is_down if report.verdict else _infer_legacy_state(report)[1]
 
 
-def judge_report(report: DeploymentReport) -> DeploymentState:
-    """Return the state of a service, apart from expiry.
-
-    A report gives the result of the last deployment, and adds a detail for anything else that is
-    wrong. A service that has no certificate yet, or that has not loaded its first, is only waiting.
-    """
-    if not report.detail or report.state in {"failed", "stale"}:
-        return report.state
-    is_new = report.state == "unknown" and report.step == "issue"
-    if is_new or is_service_down(report) or not report.step:
-        return "waiting"
-    return "stale" if report.step == "probe" else "failed"
+def _infer_legacy_state(report: DeploymentReport | SSHHostReport) -> tuple[DeploymentState, bool]:
+    """Return `verdict` and `is_down` for release 0.3.0, which marks a fault only with a detail."""
+    if report.state in {"failed", "stale"}:
+        return report.state, False
+    if isinstance(report, SSHHostReport):
+        return "stale" if report.detail or report.outdated else report.state, False
+    if not report.detail:
+        return report.state, False
+    is_down = report.state == "installed" and report.step in {"reload", "probe"}
+    if is_down or not report.step or (report.state, report.step) == ("unknown", "issue"):
+        return "waiting", is_down
+    return "stale" if report.step == "probe" else "failed", False

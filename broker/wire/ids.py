@@ -60,6 +60,10 @@ ServedState = Literal["unknown", "served", "installed", "stale", "failed"]
 was rolled back.
 """
 
+DeploymentState = Literal[
+    "unknown", "waiting", "served", "installed", "stale", "failed", "expired", "revoked"
+]
+"""A `ServedState`, `waiting` (for approval or for the service to start), `expired` or `revoked`."""
 
 DeliveryState = Literal["unknown", "served", "installed", "stale", "failed", "expired", "away"]
 """The certificate status shown in the roster.

@@ -111,6 +111,8 @@ class SSHHostReport(Body, frozen=True):
     so a revocation is enforced only where it is `yes`. `detail` explains a `no`. `allow` is null
     from an older node, or if there are too many.
     `hint` repeats the advice at the end of `detail` if the state is `failed`.
+    `state` is that of the host certificate alone, and `verdict` that of the whole setup. It is null
+    from an older node, and before the first check.
     """
 
     state: ids.ServedState
@@ -125,6 +127,7 @@ class SSHHostReport(Body, frozen=True):
     uses_user_krl: SSHDirectiveState = "unknown"
     allow: Annotated[tuple[AllowedRole, ...], Meta(max_length=ALLOW_MAX)] | None = None
     hint: ids.Text = ""
+    verdict: ids.DeploymentState | None = None
 
 
 UNCHECKED = SSHHostReport("unknown")

@@ -21,7 +21,7 @@ from broker.runtime.main import has_once_flag
 from broker.runtime.metrics import MetricsRecorder
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
-from broker.wire.deployments import DEPLOYMENTS_MAX, DeploymentReport
+from broker.wire.deployments import DEPLOYMENTS_MAX, PROBLEM_STATES, DeploymentReport, judge_report
 from broker.wire.hostname import is_dns_name
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
@@ -108,7 +108,7 @@ class ServiceCertManager:
         unsaved = {label: s.unsaved_report for label, (_, s) in self._services.items() if s}
         reports = [unsaved.get(label) or report for label, (_, report) in self._reports.items()]
         if len(reports) > DEPLOYMENTS_MAX:
-            reports.sort(key=lambda report: not report.detail)
+            reports.sort(key=lambda report: judge_report(report) not in PROBLEM_STATES)
         return tuple(reports[:DEPLOYMENTS_MAX])
 
     def _list_labels(self) -> list[str]:

@@ -28,7 +28,7 @@ from broker.runtime.paths import Paths
 from broker.settings.probe_target import parse_tls_probe_target
 from broker.settings.sections import RenewalSettings, Settings
 from broker.units import compute_backoff_ms, compute_due_time
-from broker.wire.deployments import DeploymentReport, DeploymentStep
+from broker.wire.deployments import DeploymentReport, DeploymentState, DeploymentStep
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody
 from workers.renewal import helper_client, logic, probe
@@ -94,6 +94,15 @@ class _State(Enum):
     """It is missing, old, revoked or from another CA, or `cert renew` asks for a new one."""
     UNDEPLOYED = auto()
     """It is good, but its deployment has failed or `cert add` asks for another."""
+
+
+class _Fault(msgspec.Struct, frozen=True):
+    """Something that needs attention, and the state that it puts the service in."""
+
+    state: DeploymentState
+    step: DeploymentStep
+    text: str
+    is_down: bool = False
 
 
 class _Task(msgspec.Struct):
@@ -441,31 +450,45 @@ class ServiceRenewer:
         return report != before.report
 
     def _build_report(self) -> DeploymentReport:
-        """Combine the last deployment with the errors of the other tasks. Its own comes first."""
+        """Combine the last deployment with the errors of the other tasks."""
         config, record = self._config, self._deployer.describe_state()
         place = config.place or str(self._deployer.store.live_symlink_path)
         report = DeploymentReport(
             self._label, "unknown", place=place, probes=config.probes, setup=config.setup
         )
-        problems: list[tuple[DeploymentStep, str]] = []
         if record is not None:
             report = replace(
                 report, state=record.state, serial=record.in_use, not_after=record.in_use_until
             )
-            if record.detail and not record.is_working:
-                problems.append((record.step or "reload", record.detail))
-        if self._trust.error and report.state != "failed":
+        if self._trust.error:
             report = replace(report, state="failed")
-            problems.insert(0, (self._trust.step, self._trust.error))
-        if self._names_error is not None and not self._renewal.error:
-            # A working service that waits for more names has not failed at any step.
-            step: DeploymentStep = "" if record and self._awaits_approval() else "issue"
-            problems.append((step, format_error_with_hint(self._names_error)))
-        problems += [(task.step, task.error) for task in (self._renewal, self._check) if task.error]
-        if not problems:
-            return report
-        detail = "; ".join(text for _, text in problems)[: logic.DETAIL_LENGTH_MAX]
-        return replace(report, step=problems[0][0], detail=detail)
+        if not (faults := list(self._iter_faults(record))):
+            return replace(report, verdict=report.state)
+        first, detail = faults[0], "; ".join(f.text for f in faults)[: logic.DETAIL_LENGTH_MAX]
+        return replace(
+            report, verdict=first.state, step=first.step, detail=detail, is_down=first.is_down
+        )
+
+    def _iter_faults(self, record: logic.DeploymentRecord | None) -> Iterator[_Fault]:
+        """Yield what is wrong. The first fault decides the state of the service."""
+        if self._trust.error and (record is None or record.state != "failed"):
+            yield _Fault("failed", self._trust.step, self._trust.error)
+        if record is not None and record.detail and not record.is_working:
+            is_down, step = record.state == "installed", record.step or "reload"
+            yield _Fault("waiting" if is_down else record.state, step, record.detail, is_down)
+        unissued: DeploymentState = "failed" if record else "waiting"
+        # A working service that waits for more names has not failed at any step.
+        awaits_more = record is not None and self._awaits_approval()
+        names_error = format_error_with_hint(self._names_error) if self._names_error else ""
+        if self._renewal.error or (names_error and not awaits_more):
+            is_refused = isinstance(self._names_error, REFUSALS)
+            yield _Fault(
+                "failed" if is_refused else unissued, "issue", self._renewal.error or names_error
+            )
+        if self._check.error:
+            yield _Fault("failed", self._check.step, self._check.error)
+        if awaits_more and not self._renewal.error:
+            yield _Fault("waiting", "", names_error)
 
 
 def report_corrupt_config(directory: Path, label: str, reason: str) -> None:
@@ -475,7 +498,9 @@ def report_corrupt_config(directory: Path, label: str, reason: str) -> None:
         f"({reason})"
     )[: logic.DETAIL_LENGTH_MAX]
     status = read_status(directory, label)
-    report = replace(status.report, state="failed", step="issue", detail=detail)
+    report = replace(
+        status.report, state="failed", verdict="failed", step="issue", detail=detail, is_down=False
+    )
     log(EventName.CERTIFICATE_RENEWAL_FAILED, host=label, detail=detail)
     with contextlib.suppress(OSError):
         _save(directory, replace(status, report=report))

@@ -89,6 +89,7 @@ class SSHHostMaintainer:
             krl_term=view.term,
             krl_sequence=view.bundle_sequence,
         )
+        report = _mark_stale(report) if report.outdated else replace(report, verdict=report.state)
         self._update_and_save_ssh_host_report(setup, self._add_usage(setup, report))
 
     def _add_usage(self, setup: SSHSetup, report: SSHHostReport) -> SSHHostReport:
@@ -104,7 +105,7 @@ class SSHHostMaintainer:
             return report
         state = "stale" if is_ignored and report.state != "failed" else report.state
         detail = f"{usage.problem} ({usage.hint})"[:DETAIL_LENGTH_MAX]
-        return replace(report, state=state, detail=detail)
+        return _mark_stale(replace(report, state=state, detail=detail))
 
     def _get_values_that_trigger_recheck(
         self, setup: SSHSetup, view: SSHTrustView, serial: str
@@ -256,7 +257,12 @@ def _is_certificate_usable_during_ca_outage(
 
 def _make_failed_ssh_host_report(error: errors.MeshError, before: SSHHostReport) -> SSHHostReport:
     detail = format_error_with_hint(error)[:DETAIL_LENGTH_MAX]
-    return replace(before, state="failed", detail=detail, hint=error.hint[:DETAIL_LENGTH_MAX])
+    hint = error.hint[:DETAIL_LENGTH_MAX]
+    return replace(before, state="failed", verdict="failed", detail=detail, hint=hint)
+
+
+def _mark_stale(report: SSHHostReport) -> SSHHostReport:
+    return replace(report, verdict="failed" if report.state == "failed" else "stale")
 
 
 def _read_text(path: Path) -> str:

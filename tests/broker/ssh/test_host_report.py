@@ -25,7 +25,7 @@ def test_host_that_cannot_write_its_lists_stops_claiming_to_enforce_them(
     maintainer.maintain("01")
     report = maintainer.report
     assert (report.state, report.uses_user_krl, report.accepts_users) == ("failed", "unknown", True)
-    assert (report.krl_term, report.krl_sequence) == (0, 0)
+    assert (report.krl_term, report.krl_sequence, report.verdict) == (0, 0, "failed")
 
 
 @pytest.mark.parametrize("is_complete", [True, False])

@@ -6,10 +6,12 @@ import shutil
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from broker.deploy.messages import DeployResult
 from broker.deploy.service import STATUS_FILE, read_status
 from broker.errors import ApprovalDeniedError, ApprovalPendingError
+from broker.wire.deployments import judge_report
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.tls_devices import TLSDevice
 from tests.support.workers.service_cert_harness import (
@@ -97,6 +99,7 @@ def test_port_is_checked_between_renewals_and_an_idle_check_writes_nothing(clock
         assert check_again() == ("served", "")
         device.stop()
         assert check_again() == ("installed", "probe")
+        assert (harness.report.verdict, harness.report.is_down) == ("waiting", True)
     assert harness.sign_count == 2
 
 
@@ -204,3 +207,14 @@ def test_copy_that_the_services_command_edits_is_left_alone(clock, harness, home
     (tls / "combined.pem").touch()
     clock.advance(900_000)
     assert (harness.renew_due_and_get_error(new_process=True), len(read_events(home))) == ("", 1)
+
+
+def test_failed_renewal_is_stated_although_the_last_deployment_worked(clock, harness):
+    harness.add()
+    assert harness.report.verdict == "installed"
+    harness.refuses = True
+    clock.advance(21 * DAY_S * 1000)
+    harness.renew_due_and_get_error()
+    report = harness.report
+    assert (report.state, judge_report(replace(report, detail=""))) == ("installed", "failed")
+    assert judge_report(replace(report, verdict=None)) == "failed"  # as an older node reads it
