@@ -1,11 +1,13 @@
 """Present the broker's list of problems, and complete that of a broker of an older release."""
 
+import re
 from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
 from broker.display import standby_text
 from broker.display.duration import format_duration
+from broker.display.hints import COMMAND_NAMES
 from broker.wire.failover import StandbyListEntry
 from broker.wire.node import StatusView
 from broker.wire.problems import HealthProblem, ProblemCode
@@ -18,6 +20,8 @@ _LOCAL_COMMANDS: dict[str, str] = {
     ProblemCode.PRIMARY_SILENT: "standby list",
 }
 """Commands that are meant for this node, and may therefore need `sudo` or `--home`."""
+_LEADS_UP = r"(?:[;:.,] (?:[Oo]n|[Tt]o|[Ii]f|or|for|then) [^;:]*|\b(?:run|with|there))$"
+"""The end of a text that introduces a command, and makes no sense without it."""
 
 
 def collect_health_problems(
@@ -32,6 +36,25 @@ def collect_health_problems(
     """
     problems = view.problems if view.scope else _complete_older_list(view, tick_ms)
     return tuple(_adapt_command(problem, format_command) for problem in problems)
+
+
+def split_remedy(problem: HealthProblem) -> tuple[str, str]:
+    """Return what is wrong and what to do. Advice that ends the text is the more specific one."""
+    text, remedy = problem.text, problem.remedy
+    origin = f"on {problem.node}: " if problem.node else ""
+    for ending in (f": {remedy.removeprefix(origin)}", f"; {remedy.removeprefix(origin)}"):
+        if remedy and text.endswith(ending) and not re.search(_LEADS_UP, text.removesuffix(ending)):
+            return text.removesuffix(ending), remedy
+    command = re.search(rf"(?:sudo )?certmesh (?:--|(?:{COMMAND_NAMES})\b)", text)
+    if command is None:
+        return text, remedy
+    before = text[: command.start()]
+    cut = before.rfind("; ")
+    if before.endswith(": ") and not re.search(_LEADS_UP, before[:-2]):
+        cut = len(before) - 2
+    if cut < 0 or before.count("(", 0, cut) > before.count(")", 0, cut):
+        return text, "" if remedy.removeprefix(origin) in text else remedy
+    return text[:cut], origin + text[cut + 2 :]
 
 
 def describe_unknown_mesh(view: StatusView) -> str:
