@@ -24,25 +24,12 @@ root_doc = "index"
 
 CONTENTS = {
     "Get started": ("tutorial", "concepts", "comparison"),
-    "Guides": (
-        *(
-            "install",
-            "platforms",
-            "hosts",
-            "fleet",
-            "services",
-            "recipes",
-            "renewal",
-            "clients",
-            "guests",
-            "proxies",
-            "ocsp",
-            "login",
-            "acme",
-            "ssh",
-            "failover",
-        ),
-        *("recovery", "monitoring", "dashboard", "moving", "hardware", "postgresql", "containers"),
+    "Set up": ("install", "platforms", "containers", "hosts", "fleet", "clients", "moving"),
+    "Services": ("services", "applications", "recipes", "proxies", "ocsp", "renewal"),
+    "Devices and people": ("guests", "acme", "ssh", "login"),
+    "Operate": (
+        *("monitoring", "dashboard", "troubleshooting", "revoke", "recovery", "replace", "ca"),
+        *("upgrade", "failover", "shared-settings", "hardware", "postgresql"),
     ),
     "Evaluate": ("security", "reliability", "performance"),
     "Reference": (

@@ -18,8 +18,8 @@ from broker.errors import MeshError
 
 ROOT = Path(__file__).parents[2]
 PLACEHOLDER = "NAME"
-_CODE_BLOCK_COMMAND = re.compile(r"^\s*(?:\S*[$#] )?certmesh +([a-z-].*)")
-_INLINE_COMMAND = re.compile(r"(?:`|<code>)certmesh +([a-z-][^`<]*)")
+_CODE_BLOCK_COMMAND = re.compile(r"^\s*(?:\S*[$#] )?(?:sudo )?certmesh +([a-z-].*)")
+_INLINE_COMMAND = re.compile(r"(?:`|<code>)(?:sudo )?certmesh +([a-z-][^`<]*)")
 _CLAUSE_ENDS = re.compile(r"[,;:.)`'\"!?]+(?= |$)|[|>&#\\]| -- |  ")
 _PROSE_WORDS = frozenset(
     {"and", "as", "broker", "bug", "command", "in", "message", "node", "on", "recovery", "seal"}

@@ -141,7 +141,7 @@ class AttackerWithStolenDisk:
 
 
 def revoke_stolen_standby(mesh: RolloverMesh) -> None:
-    """Remove and revoke the standby borea, following `recovery.md`."""
+    """Remove and revoke the standby borea, following `revoke.md`."""
     mesh.primary().ask(Service.CONSOLE, RemoveStandby("borea", "ann"), Ack)
     mesh.primary().ask(Service.CONSOLE, RevokeMember("borea", "stolen", "ann"), RevocationAnswer)
     mesh["borea"].down = True

@@ -1,4 +1,4 @@
-"""Run the commands of docs/recovery.md on real nodes."""
+"""Run the commands of the manual's recovery procedures on real nodes."""
 
 import os
 import re
@@ -16,8 +16,9 @@ from tests.support.documented_commands import (
 )
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
+from tests.support.services.doc_examples import DOCS
 
-PAGE = Path(__file__).parents[3] / "docs" / "recovery.md"
+PAGES = ("recovery.md", "replace.md", "revoke.md", "ca.md")
 ADDRESSES = {"atlas": "127.0.0.1", "birch": "127.0.0.2", "cedar": "127.0.0.3"}
 SETTINGS = (
     "discovery.mdns=false",
@@ -35,9 +36,15 @@ SETTINGS = (
 )
 
 
+def read_runbook() -> str:
+    """Return the pages as one text, without `sudo`, because the tests own their nodes."""
+    text = "".join((DOCS / page).read_text(encoding="utf-8") for page in PAGES)
+    return text.replace("$ sudo ", "$ ")
+
+
 def read_runbook_scenario_commands(scenario: str) -> list[DocumentedCommand]:
     """Return the commands between `<!-- run: scenario -->` and `<!-- end -->`."""
-    text = PAGE.read_text(encoding="utf-8")
+    text = read_runbook()
     steps = parse_documented_commands(
         text.split(f"<!-- run: {scenario} -->")[1].split("<!-- end -->")[0]
     )

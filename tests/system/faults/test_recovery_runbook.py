@@ -1,4 +1,4 @@
-"""Run every console block of docs/recovery.md on real nodes."""
+"""Run every console block of the manual's recovery procedures on real nodes."""
 
 import re
 import tempfile
@@ -13,8 +13,8 @@ from tests.support.documented_commands import (
 )
 from tests.support.polling import eventually
 from tests.system.faults.runbook import (
-    PAGE,
     RunbookRunner,
+    read_runbook,
     read_runbook_scenario_commands,
 )
 
@@ -36,6 +36,7 @@ def runbook_runner() -> Iterator[RunbookRunner]:
 def test_runbook_steps_for_backup_verification_and_restore_drill_succeed(
     runbook_runner: RunbookRunner,
 ) -> None:
+    runbook_runner.create_mesh()
     runbook_runner.run_scenario("before")
     assert not (runbook_runner.home("new") / "membership.json").exists()
 
@@ -127,7 +128,7 @@ def test_ca_renewal_and_rollover_keep_all_members_healthy(runbook_runner: Runboo
 
 
 def test_every_console_code_block_in_the_runbook_is_part_of_a_tested_scenario() -> None:
-    text = PAGE.read_text(encoding="utf-8")
+    text = read_runbook()
     inside = "".join(re.findall(r"<!-- run: .*?<!-- end -->", text, re.DOTALL))
     assert len(extract_console_code_blocks(text)) == len(extract_console_code_blocks(inside))
     names = set(re.findall(r"<!-- run: ([\w-]+) -->", text))

@@ -130,10 +130,12 @@ def replace_machine(site, lost, survivor):
     site.hosts[lost].power_off()
     site.add_machine(lost, "caddy", "openssh-server")
     site.wait_until_primary(survivor)
-    manual = (ROOT / "docs/recovery.md").read_text().partition("<!-- run: with-standby -->")[2]
+    manual = (ROOT / "docs/replace.md").read_text().partition("<!-- run: with-standby -->")[2]
     invite = advice = ""
     for step in parse_documented_commands(manual.partition("<!-- end -->")[0]):
-        line = step.line.replace("atlas", lost).replace("INVITE", f"'{invite}'")
+        line = (
+            step.line.removeprefix("sudo ").replace("atlas", lost).replace("INVITE", f"'{invite}'")
+        )
         done = site.hosts[lost if step.machine == "new" else survivor].run("sh", "-c", line)
         assert done.returncode == 0, done
         if "--rejoin" in line:
