@@ -11,7 +11,6 @@ from supervisor.supervisord import Supervisor
 
 from broker.runtime.paths import Paths
 from broker.wire.watchdog import KEY_HOLDER_GROUPS
-from workers.shared.supervisord.idle import IdlePoller
 
 
 def list_unneeded(paths: Paths) -> tuple[str, ...]:
@@ -21,7 +20,7 @@ def list_unneeded(paths: Paths) -> tuple[str, ...]:
 
 
 class SelectiveSupervisor(Supervisor):  # type: ignore[misc]  # supervisor has no types
-    """A supervisord that starts without the groups in `skipped`, and sleeps while it is idle."""
+    """A supervisord that starts without the groups in `skipped`."""
 
     def __init__(self, skipped: tuple[str, ...], options: Any) -> None:
         super().__init__(options)
@@ -32,8 +31,10 @@ class SelectiveSupervisor(Supervisor):  # type: ignore[misc]  # supervisor has n
 
     def runforever(self) -> None:
         self._skipped = ()
-        self.options.poller = IdlePoller(self)
         try:
+            # The stock loop starts the programs only after its first poll, which takes a second.
+            for group in sorted(self.process_groups.values()):
+                group.transition()
             super().runforever()
         except ExitNow:
             raise
