@@ -6,12 +6,13 @@ that state. Such a unit is started only for `cert add`, or if this deployment ma
 
 import contextlib
 import select
-import subprocess
 from collections.abc import Sequence
 
 import msgspec
 
 from broker.deploy.messages import CRASH_WINDOW_MS, DeployRequest, DeployResult, Destination
+from broker.errors import MeshError
+from broker.host import tools
 
 SETTLE_MS = 1_000
 """How long a unit must survive. systemctl returns before most services have read their files."""
@@ -147,21 +148,11 @@ def _reload_or_restart(units: Sequence[Unit], timeout_s: float, *, restart: bool
 
 
 def _systemctl(verb: str, units: Sequence[str], timeout_s: float, *options: str) -> str:
-    command = ["systemctl", verb, *options, "--", *units]
     shown = f"systemctl {verb} {' '.join(units)}"
     try:
-        done = subprocess.run(  # noqa: S603 (the unit comes from a file that only root can write)
-            command,
-            capture_output=True,
-            text=True,
-            errors="replace",
-            timeout=timeout_s,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
-        raise ReloadError(f"{shown} did not finish within {timeout_s:g} s") from None
-    except OSError as error:
-        raise ReloadError(f"cannot run systemctl: {error.strerror}") from None
+        done = tools.run(["systemctl", verb, *options, "--", *units], timeout_s)
+    except MeshError as error:
+        raise ReloadError(error.detail) from None
     if done.returncode != 0:
         reason = (done.stderr.strip().splitlines() or [f"exit status {done.returncode}"])[0]
         logs = " ".join(f"-u {unit}" for unit in units)

@@ -6,13 +6,19 @@ and that one is never deleted.
 """
 
 import os
-import subprocess
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import msgspec
 
-from broker.errors import InternalError, MalformedMessageError, NotFoundError, UnavailableError
+from broker.errors import (
+    DeadlineError,
+    InternalError,
+    MalformedMessageError,
+    NotFoundError,
+    UnavailableError,
+)
+from broker.host import tools
 from broker.runtime.files import write_atomic
 from broker.wire.base import Body
 from broker.wire.json_files import decode_json
@@ -181,19 +187,11 @@ def run_openssh_or_systemctl(command: Sequence[str]) -> str:
         UnavailableError: The program is missing or timed out.
         InternalError: It failed.
     """
+    environment = {"PATH": build_openssh_search_path(), "LC_ALL": "C"}
     try:
-        done = subprocess.run(  # noqa: S603 (an argument list, no shell)
-            command,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            errors="replace",
-            timeout=TOOL_TIMEOUT_S,
-            check=False,
-            env={"PATH": build_openssh_search_path(), "LC_ALL": "C"},
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise UnavailableError(f"cannot run {command[0]}: {error}") from None
+        done = tools.run(command, TOOL_TIMEOUT_S, env=environment)
+    except DeadlineError as error:
+        raise UnavailableError(error.detail) from None
     if done.returncode:
         reason = "; ".join(done.stderr.strip().splitlines()[-2:]) or f"status {done.returncode}"
         raise InternalError(f"{' '.join(command)} failed: {reason[:400]}")

@@ -1,13 +1,13 @@
 """Run system tools such as systemctl, and resolve system paths under an alternate root."""
 
 import os
-import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
 from broker.cli.terminal.progress import show_progress
 from broker.cli.user_files import OSUser
-from broker.errors import DeadlineError, InternalError, UnavailableError
+from broker.errors import InternalError
+from broker.host import tools
 
 TOOL_TIMEOUT_S = 120
 TOOL_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -37,25 +37,16 @@ def run_system_command(command: Sequence[str], stdin: str = "", user: OSUser | N
         InternalError: The tool failed. The message includes its last line of output.
     """
     home = {} if user is None else {"HOME": user.home}
-    try:
-        with show_progress(f"running {Path(command[0]).name}"):
-            process = subprocess.run(  # noqa: S603 (an argument list, no shell)
-                command,
-                input=stdin,
-                capture_output=True,
-                text=True,
-                errors="replace",
-                timeout=TOOL_TIMEOUT_S,
-                check=False,
-                env={**os.environ, "PATH": build_executable_search_path(), "LC_ALL": "C", **home},
-                user=None if user is None else user.uid,
-                group=None if user is None else user.gid,
-                extra_groups=None if user is None else user.groups,
-            )
-    except FileNotFoundError:
-        raise UnavailableError(f"{command[0]} is not installed") from None
-    except subprocess.TimeoutExpired:
-        raise DeadlineError(f"{command[0]} timed out after {TOOL_TIMEOUT_S} s") from None
+    with show_progress(f"running {Path(command[0]).name}"):
+        process = tools.run(
+            command,
+            TOOL_TIMEOUT_S,
+            stdin,
+            env={**os.environ, "PATH": build_executable_search_path(), "LC_ALL": "C", **home},
+            user=None if user is None else user.uid,
+            group=None if user is None else user.gid,
+            extra_groups=None if user is None else user.groups,
+        )
     if process.returncode != 0:
         output = (process.stderr.strip() or process.stdout.strip()).splitlines()
         last = output[-1] if output else f"exit status {process.returncode}"
