@@ -6,11 +6,6 @@ from typing import Literal
 import msgspec
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    PublicFormat,
-    load_der_private_key,
-)
 
 from broker.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
 from broker.errors import FileRejectedError
@@ -99,25 +94,6 @@ class PKIFileContents(RedactedRepr, msgspec.Struct, frozen=True):
                 hint="specify the certificate file of the server or client",
             )
         return first
-
-    def get_key_matching_certificate(self, certificate: bytes) -> bytes:
-        """Return the file's private key after checking that it matches `certificate`.
-
-        Raises:
-            PasswordNeededError: The key is encrypted.
-            FileRejectedError: There is not exactly one key, or the key does not match.
-        """
-        key = self.key()
-        certificate_key = x509.load_der_x509_certificate(certificate).public_key()
-        public_key = load_der_private_key(key, password=None).public_key()
-        key_format = Encoding.DER, PublicFormat.SubjectPublicKeyInfo
-        if public_key.public_bytes(*key_format) != certificate_key.public_bytes(*key_format):
-            raise FileRejectedError(
-                f"the key in {self.name} does not match the certificate "
-                f"{format_subject(certificate)}",
-                hint="specify the private key file that belongs to this certificate",
-            )
-        return key
 
     def _require_exactly_one_object(
         self, objects: tuple[bytes, ...], description: str, *, locked: bool = False

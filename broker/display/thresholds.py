@@ -1,4 +1,4 @@
-"""When something needs attention. `status`, `doctor`, drills and alerts decide it here."""
+"""When the CA is close to expiry, and when a renewal or a backup is overdue."""
 
 from broker.units import DAY_S, HOUR_S
 

@@ -7,6 +7,7 @@ module. `broker.certfiles.chain_check` judges the result.
 
 import socket
 import ssl
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
@@ -170,6 +171,7 @@ def _create_permissive_tls_context(key_type: str) -> ssl.SSLContext:
 
 def _get_unverified_chain(tls_socket: ssl.SSLSocket) -> tuple[bytes, ...]:
     """Return the peer's chain, which `getpeercert` withholds after a failed handshake."""
-    # `SSLSocket.get_unverified_chain` wraps this from Python 3.13.
+    if sys.version_info >= (3, 13):
+        return tuple(tls_socket.get_unverified_chain())
     chain = tls_socket._sslobj.get_unverified_chain()  # type: ignore[attr-defined]  # noqa: SLF001
     return tuple(ssl.PEM_cert_to_DER_cert(entry.public_bytes()) for entry in chain or ())

@@ -14,6 +14,7 @@ from broker.settings.hooks import DEFAULT_EVENTS, HookEvent
 from broker.settings.notify_targets import OPTION_KEYS, ORIGINAL_KINDS, NotifyTarget
 from broker.settings.probe_target import parse_tls_probe_target
 from broker.settings.users import UserAccountSettings
+from broker.wire.ids import NotificationEvent
 
 Fraction = Annotated[float, Meta(gt=0.0, lt=1.0)]
 DEFAULT_NAMES = ("*.home.arpa", "*.local", "*.internal")
@@ -247,34 +248,6 @@ class WorkerPoolSettings(validation.SettingsSection, frozen=True):
     share_memory: bool = True
 
 
-NotificationEvent = Literal[
-    "renewal.failed",
-    "renewal.recovered",
-    "hook.failed",
-    "served.mismatch",
-    "member.expiring",
-    "member.expired",
-    "member.doubled",
-    "standby.unreachable",
-    "failover.promoted",
-    "failover.blocked",
-    "approval.pending",
-    "storage.failed",
-    "storage.recovered",
-    "merge.review",
-    "ca.expiring",
-    "root.expiring",
-    "guest.expiring",
-    "guest.registered",
-    "redundancy.lost",
-    "redundancy.restored",
-    "revocation.recovered",
-    "ssh.failing",
-    "ssh.expiring",
-    "member.joined",
-    "problem.raised",
-    "problem.resolved",
-]
 NOTIFICATION_EVENTS: tuple[NotificationEvent, ...] = get_args(NotificationEvent)
 NOTIFY_TIMEOUT_MS = range(100, 40_001)
 """Shorter than a notification's lease, so that the lease outlasts the wait for a target."""

@@ -25,6 +25,36 @@ TOTPCode = Annotated[str, Meta(min_length=6, max_length=16)]
 Scope = Literal["read", "invite", "approve", "audit", "admin"]
 """What an API token or a browser session may do."""
 
+NotificationEvent = Literal[
+    "renewal.failed",
+    "renewal.recovered",
+    "hook.failed",
+    "served.mismatch",
+    "member.expiring",
+    "member.expired",
+    "member.doubled",
+    "standby.unreachable",
+    "failover.promoted",
+    "failover.blocked",
+    "approval.pending",
+    "storage.failed",
+    "storage.recovered",
+    "merge.review",
+    "ca.expiring",
+    "root.expiring",
+    "guest.expiring",
+    "guest.registered",
+    "redundancy.lost",
+    "redundancy.restored",
+    "revocation.recovered",
+    "ssh.failing",
+    "ssh.expiring",
+    "member.joined",
+    "problem.raised",
+    "problem.resolved",
+]
+"""The events that `[notify] on` selects from."""
+
 DER = Annotated[bytes, Meta(max_length=65536)]
 """One DER object."""
 PEM = Annotated[str, Meta(max_length=32768)]

@@ -4,38 +4,10 @@ from typing import Literal
 
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request, with_schema_name
-from broker.wire.ids import Count, Hex, Text, UnixSeconds
+from broker.wire.ids import Count, Hex, NotificationEvent, Text, UnixSeconds
 
-NoticeEvent = Literal[
-    "renewal.failed",
-    "renewal.recovered",
-    "hook.failed",
-    "served.mismatch",
-    "member.expiring",
-    "member.expired",
-    "member.doubled",
-    "standby.unreachable",
-    "failover.promoted",
-    "failover.blocked",
-    "approval.pending",
-    "storage.failed",
-    "storage.recovered",
-    "merge.review",
-    "ca.expiring",
-    "root.expiring",
-    "guest.expiring",
-    "guest.registered",
-    "redundancy.lost",
-    "redundancy.restored",
-    "revocation.recovered",
-    "ssh.failing",
-    "ssh.expiring",
-    "member.joined",
-    "problem.raised",
-    "problem.resolved",
-    "notify.test",
-]
-"""The events that `[notify] on` selects from. `notify.test` is always sent."""
+NoticeEvent = Literal[NotificationEvent, "notify.test"]
+"""`notify.test` is sent whatever `[notify] on` selects."""
 
 SHARED_ALERTS_MAX = 64
 """Maximum number of active alerts shared with peers. More than this are reported in summaries."""

@@ -139,9 +139,6 @@ Entry = (
 )
 
 
-Version = tuple[int, int]
-"""(term, sequence), which never decreases."""
-
 E = TypeVar("E", bound=Entry)
 M = TypeVar("M", JoinEntry, RevocationEntry)
 
@@ -154,16 +151,6 @@ class MergeEntrySet:
     """
 
     entries: frozenset[Entry] = frozenset()
-    version: Version = (0, 0)
-
-    @classmethod
-    def from_entries(cls, entries: Iterable[Entry]) -> "MergeEntrySet":
-        """Build a set whose version is that of its newest entry."""
-        entry_set = frozenset(entries)
-        stamps = (entry.stamp for entry in entry_set)
-        return cls(
-            entry_set, max(((stamp.term, stamp.sequence) for stamp in stamps), default=(0, 0))
-        )
 
     @cached_property
     def joins_by_member(self) -> Mapping[str, JoinEntry]:
@@ -374,13 +361,6 @@ class MergeEntrySet:
     def _entries_of_kind(self, kind: type[E]) -> list[E]:
         entries: list[E] = self._entries_by_kind.get(kind, [])  # type: ignore[assignment]  # keyed by type
         return entries
-
-
-def merge_entry_sets(left: MergeEntrySet, right: MergeEntrySet) -> MergeEntrySet:
-    """Return the union of two sets, with the higher version."""
-    if right.entries <= left.entries and right.version <= left.version:
-        return left
-    return MergeEntrySet(left.entries | right.entries, max(left.version, right.version))
 
 
 def was_in_journal_when_written(

@@ -40,13 +40,11 @@ class _MergeEntrySetBuilder:
         self._entries: set[merge.Entry] = set()
         self._writes: dict[str, list[LogicalTimestamp]] = {}
         self._terms: list[LogicalTimestamp] = []
-        self._version = (0, 0)
 
     def build(self) -> merge.MergeEntrySet:
-        return merge.MergeEntrySet(frozenset(self._entries), self._version)
+        return merge.MergeEntrySet(frozenset(self._entries))
 
     def add_journal_entry(self, stamp: LogicalTimestamp, fact: facts.AnyFact) -> None:
-        self._advance_version_to_timestamp(stamp)
         if isinstance(fact, facts.RecordMergedFromFormerPrimary):
             self.add_unreplicated_entry(
                 get_original_logical_timestamp(fact.origin), decode_journal_record(fact.payload)
@@ -55,16 +53,12 @@ class _MergeEntrySetBuilder:
         self._add_entries_for_record(stamp, fact, lambda _older: True)
 
     def add_unreplicated_entry(self, stamp: LogicalTimestamp, fact: facts.AnyFact) -> None:
-        self._advance_version_to_timestamp(stamp)
         if isinstance(fact, facts.MemberJoined) and fact.role == "primary":
             # An adopted join never creates a primary; only a promotion does.
             fact = replace(fact, role="standby")
         self._add_entries_for_record(
             stamp, fact, lambda older: merge.was_in_journal_when_written(stamp, older, self._terms)
         )
-
-    def _advance_version_to_timestamp(self, stamp: LogicalTimestamp) -> None:
-        self._version = max(self._version, (stamp.term, stamp.sequence))
 
     def _add_entries_for_record(
         self,

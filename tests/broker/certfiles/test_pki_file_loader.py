@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.hazmat.primitives.serialization import Encoding, load_der_private_key
 
 from broker.certfiles.contents import PasswordNeededError, PKIFileContents, format_subject
 from broker.certfiles.loader import FILE_BYTES_MAX, load_pki_file
@@ -145,12 +145,17 @@ def test_traditional_pem_key_is_loaded(pki_dir: Path, how: str, in_one_line: boo
         _assert_key_loads(pki_dir, name, content.replace(b"\n", b" ") if in_one_line else content)
 
 
+def _assert_key_matches(key: bytes, certificate: bytes) -> None:
+    public_key = load_der_private_key(key, password=None).public_key()
+    assert public_key == x509.load_der_x509_certificate(certificate).public_key()
+
+
 def _assert_key_loads(pki_dir: Path, name: str, content: bytes) -> None:
     certificate = load_pki_file((pki_dir / f"{name}.pem").read_bytes(), "it").certificates[0]
     closed = load_pki_file(content, "it")
     opened = load_pki_file(content, "it", PASSWORD)
 
-    assert opened.get_key_matching_certificate(certificate)
+    _assert_key_matches(opened.key(), certificate)
     if closed.has_encrypted_key:
         with pytest.raises(FileRejectedError, match=r"no certificate.*a private key"):
             closed.chain()
@@ -194,7 +199,7 @@ def test_pkcs12_file_yields_key_and_chain(pki_dir: Path, how: str, password: str
     opened = load_pki_file(content, "old.p12", password or None)
 
     assert _list_certificate_subjects(opened) == ["'leaf'", "'between'", "'root'"]
-    assert opened.get_key_matching_certificate(_read_leaf_der(pki_dir))
+    _assert_key_matches(opened.key(), _read_leaf_der(pki_dir))
     if password:
         with pytest.raises(PasswordNeededError):
             load_pki_file(content, "old.p12").chain()
@@ -235,9 +240,7 @@ def test_pkcs12_file_from_nss_is_loaded(pki_dir: Path) -> None:
 
     content = (pki_dir / "nss.p12").read_bytes()
 
-    assert load_pki_file(content, "it", PASSWORD).get_key_matching_certificate(
-        _read_leaf_der(pki_dir)
-    )
+    _assert_key_matches(load_pki_file(content, "it", PASSWORD).key(), _read_leaf_der(pki_dir))
 
 
 def test_csr_with_windows_label_and_crl_are_loaded(pki_dir: Path) -> None:
@@ -258,8 +261,6 @@ def test_csr_with_windows_label_and_crl_are_loaded(pki_dir: Path) -> None:
 def test_wrong_kind_of_file_is_rejected_with_description_of_contents(pki_dir: Path) -> None:
     root, leaf, key = ((pki_dir / one).read_bytes() for one in ("root.pem", "leaf.pem", "root.key"))
 
-    with pytest.raises(FileRejectedError, match="does not match the certificate 'leaf'"):
-        load_pki_file(key, "it").get_key_matching_certificate(_read_leaf_der(pki_dir))
     with pytest.raises(FileRejectedError, match="contains 2 private keys"):
         load_pki_file(key + (pki_dir / "leaf.key").read_bytes(), "it").key()
     with pytest.raises(FileRejectedError, match="contains the CA certificate 'root'"):

@@ -11,7 +11,7 @@ from broker.replication.logic.conflict_resolution import (
     UnreplicatedEntry,
     resolve_conflicts,
 )
-from broker.replication.logic.merge import MergeEntrySet, merge_entry_sets
+from broker.replication.logic.merge import MergeEntrySet
 from broker.replication.logic.merge_entries import build_merge_entry_set
 from broker.wire import facts
 from broker.wire.facts import RecordMergedFromFormerPrimary
@@ -27,6 +27,7 @@ from tests.broker.ledger.partition_model import (
 from tests.support.ledger import merge_model
 from tests.support.ledger.fact_builders import make_member_revoked_record, member_joined
 from tests.support.ledger.ledger_helpers import list_revoked
+from tests.support.ledger.merge_model import merge_entry_sets
 from tests.support.ledger.replication_helpers import replicate_until_caught_up
 
 HYPOTHESIS_SETTINGS = settings(max_examples=60, deadline=None)

@@ -17,11 +17,11 @@ from broker.replication.logic.merge import (
     PromotionEntry,
     RevocationEntry,
     make_member_role_register_key,
-    merge_entry_sets,
 )
 from broker.wire.stamp import LogicalTimestamp
 from tests.broker.replication.timestamps import make_logical_timestamp
 from tests.support.ledger import merge_model
+from tests.support.ledger.merge_model import make_entry_set, merge_entry_sets
 
 LAST = LogicalTimestamp(9, 99, "zz", "ff")
 
@@ -29,7 +29,7 @@ LAST = LogicalTimestamp(9, 99, "zz", "ff")
 def records_after_enrollment_closed(*entries: Entry) -> MergeEntrySet:
     """Return a set of journal records: enrollment closed, followed by `entries`."""
     first = LastWriterWinsWrite(make_logical_timestamp(1, 1), ENROLLMENT, "closed")
-    return MergeEntrySet.from_entries([first, *entries])
+    return make_entry_set([first, *entries])
 
 
 SEEN = frozenset({make_logical_timestamp(1, 1)})
@@ -98,14 +98,12 @@ def test_conflict_that_already_awaits_operator_review_is_not_reported_again() ->
     [verdict] = resolve_conflicts(value)
     assert (
         resolve_conflicts(
-            merge_entry_sets(
-                value, MergeEntrySet.from_entries([ConflictReviewOpened(LAST, verdict.review_id)])
-            )
+            merge_entry_sets(value, make_entry_set([ConflictReviewOpened(LAST, verdict.review_id)]))
         )
         == ()
     )
     assert resolve_conflicts(
-        merge_entry_sets(value, MergeEntrySet.from_entries([ConflictReviewOpened(LAST, "another")]))
+        merge_entry_sets(value, make_entry_set([ConflictReviewOpened(LAST, "another")]))
     ) == (verdict,)
 
 
@@ -127,13 +125,11 @@ def test_role_conflict_of_revoked_member_is_not_reported() -> None:
             frozenset({make_logical_timestamp(1, 3)}),
         ),
     ]
-    [verdict] = resolve_conflicts(MergeEntrySet.from_entries(roles))
+    [verdict] = resolve_conflicts(make_entry_set(roles))
     assert (verdict.rule, verdict.subject) == ("role", "a1")
     assert (
         resolve_conflicts(
-            MergeEntrySet.from_entries(
-                [*roles, RevocationEntry(make_logical_timestamp(2, 13), "a1")]
-            )
+            make_entry_set([*roles, RevocationEntry(make_logical_timestamp(2, 13), "a1")])
         )
         == ()
     )
@@ -149,7 +145,7 @@ def _make_role_change_entries(
 
 
 def test_only_most_recently_promoted_member_is_primary() -> None:
-    value = MergeEntrySet.from_entries(
+    value = make_entry_set(
         [
             *_make_role_change_entries(
                 "a1",
@@ -173,7 +169,7 @@ def test_only_most_recently_promoted_member_is_primary() -> None:
 
 
 def test_without_promotions_first_member_to_join_as_primary_is_primary() -> None:
-    value = MergeEntrySet.from_entries(
+    value = make_entry_set(
         [
             JoinEntry(make_logical_timestamp(1, 2), "a1", "db"),
             LastWriterWinsWrite(

@@ -21,11 +21,11 @@ from broker.replication.logic.merge import (
     RevocationEntry,
     TOTPUse,
     make_member_role_register_key,
-    merge_entry_sets,
 )
 from broker.wire.stamp import LogicalTimestamp
 from tests.broker.replication.timestamps import make_logical_timestamp
 from tests.support.ledger import merge_model
+from tests.support.ledger.merge_model import make_entry_set, merge_entry_sets
 
 HYPOTHESIS_SETTINGS = settings(max_examples=100, deadline=None)
 LAST = LogicalTimestamp(9, 99, "zz", "ff")
@@ -106,15 +106,12 @@ def partial_record_sets_strategy(count: int) -> st.SearchStrategy[list[MergeEntr
 
 
 def _select_entries_by_bitmask(world: tuple[Entry, ...], mask: int) -> MergeEntrySet:
-    return MergeEntrySet.from_entries(
-        entry for number, entry in enumerate(world) if mask >> (number % 16) & 1
-    )
+    return make_entry_set(entry for number, entry in enumerate(world) if mask >> (number % 16) & 1)
 
 
 def derive_roster_state(value: MergeEntrySet) -> tuple[object, ...]:
     """Return every value that a node derives from its journal records."""
     return (
-        value.version,
         value.active_member_ids,
         value.revoked,
         value.hosts,
@@ -173,8 +170,8 @@ def test_resolve_conflicts_is_independent_of_arrival_order(
     rng.shuffle(shuffled)  # type: ignore[attr-defined]  # hypothesis has no type for its Random
     grown = MergeEntrySet()
     for entry in shuffled:
-        grown = merge_entry_sets(grown, MergeEntrySet.from_entries([entry]))
-    assert resolve_conflicts(grown) == resolve_conflicts(MergeEntrySet.from_entries(world))
+        grown = merge_entry_sets(grown, make_entry_set([entry]))
+    assert resolve_conflicts(grown) == resolve_conflicts(make_entry_set(world))
 
 
 @pytest.mark.long
@@ -233,24 +230,8 @@ def test_split_brain_merge_keeps_every_certificate_serial(nodes: list[MergeEntry
     assert issued_serials(merge_entry_sets(one, two)) == issued_serials(one) | issued_serials(two)
 
 
-@pytest.mark.long
-@HYPOTHESIS_SETTINGS
-@given(partial_record_sets_strategy(2))
-def test_roster_version_after_split_brain_merge_is_the_higher_of_the_two_sides(
-    nodes: list[MergeEntrySet],
-) -> None:
-    """Members reject a version older than one they have seen (covers guarantee P7)."""
-    one, two = nodes
-    assert merge_entry_sets(one, two).version == max(one.version, two.version)
-
-
-def test_merging_entries_that_are_already_in_the_set_returns_the_same_object() -> None:
-    value = MergeEntrySet.from_entries([JoinEntry(make_logical_timestamp(1, 2), "a1", "db")])
-    assert merge_entry_sets(value, MergeEntrySet.from_entries(value.entries)) is value
-
-
 def test_current_certificate_has_the_latest_start_time_and_then_the_highest_serial() -> None:
-    value = MergeEntrySet.from_entries(
+    value = make_entry_set(
         [
             CertificateEntry(make_logical_timestamp(1, 3), "a1", "0f", 50),
             CertificateEntry(make_logical_timestamp(1, 4), "a1", "0b", 70),
@@ -263,7 +244,7 @@ def test_current_certificate_has_the_latest_start_time_and_then_the_highest_seri
 
 
 def test_earlier_of_two_revocations_is_reported() -> None:
-    value = MergeEntrySet.from_entries(
+    value = make_entry_set(
         [
             RevocationEntry(make_logical_timestamp(2, 3), "a1"),
             RevocationEntry(make_logical_timestamp(1, 9), "a1"),
@@ -277,17 +258,15 @@ def test_hostname_belongs_to_oldest_unrevoked_member() -> None:
         JoinEntry(make_logical_timestamp(1, 12), "a1", "db"),
         JoinEntry(make_logical_timestamp(2, 12, "boreas"), "a2", "db"),
     ]
-    assert members_revoked_by_merge(MergeEntrySet.from_entries(joins)) == [("hostname", "a2")]
-    gone = MergeEntrySet.from_entries(
-        [*joins, RevocationEntry(make_logical_timestamp(1, 13), "a1")]
-    )
+    assert members_revoked_by_merge(make_entry_set(joins)) == [("hostname", "a2")]
+    gone = make_entry_set([*joins, RevocationEntry(make_logical_timestamp(1, 13), "a1")])
     assert gone.hosts == {"db": ("a2",)}
     assert members_revoked_by_merge(gone) == []
 
 
 def test_invite_belongs_to_its_first_user_even_if_that_member_is_revoked() -> None:
     """Revoking the first user of a single-use invite must not allow a second use."""
-    value = MergeEntrySet.from_entries(
+    value = make_entry_set(
         [
             Redemption(make_logical_timestamp(1, 12), "b1", "a1"),
             JoinEntry(make_logical_timestamp(1, 13), "a1", "db"),
@@ -301,7 +280,7 @@ def test_invite_belongs_to_its_first_user_even_if_that_member_is_revoked() -> No
 
 
 def test_split_brain_merge_revokes_the_second_user_of_an_invite_before_adding_it() -> None:
-    value = MergeEntrySet.from_entries(
+    value = make_entry_set(
         [
             Redemption(make_logical_timestamp(1, 12), "b1", "a1"),
             Redemption(make_logical_timestamp(2, 12), "b1", "a2"),
@@ -309,13 +288,13 @@ def test_split_brain_merge_revokes_the_second_user_of_an_invite_before_adding_it
     )
     late = merge_entry_sets(
         apply_conflict_resolutions(value),
-        MergeEntrySet.from_entries([JoinEntry(make_logical_timestamp(2, 13), "a2", "web1")]),
+        make_entry_set([JoinEntry(make_logical_timestamp(2, 13), "a2", "web1")]),
     )
     assert late.active_member_ids == frozenset()
 
 
 def test_invite_conflicts_are_resolved_before_hostname_conflicts() -> None:
-    value = MergeEntrySet.from_entries(
+    value = make_entry_set(
         [
             Redemption(make_logical_timestamp(1, 2), "b1", "a9"),
             Redemption(make_logical_timestamp(1, 12), "b1", "a1"),
@@ -342,16 +321,14 @@ def make_totp_join_entries(
 
 def test_totp_code_belongs_to_its_first_user_even_if_that_member_is_revoked() -> None:
     both = [*make_totp_join_entries(1, 12, "k1", "a1"), *make_totp_join_entries(2, 12, "k2", "a2")]
-    assert members_revoked_by_merge(MergeEntrySet.from_entries(both)) == [("totp", "a2")]
-    revoked = MergeEntrySet.from_entries(
-        [*both, RevocationEntry(make_logical_timestamp(1, 20), "a1")]
-    )
+    assert members_revoked_by_merge(make_entry_set(both)) == [("totp", "a2")]
+    revoked = make_entry_set([*both, RevocationEntry(make_logical_timestamp(1, 20), "a1")])
     assert apply_conflict_resolutions(revoked).active_member_ids == frozenset()
 
 
 def test_used_totp_code_is_attributed_to_the_next_member_that_joined_with_the_same_key() -> None:
     """Keys can be reused, so earlier and later members with the same key must not match."""
-    value = MergeEntrySet.from_entries(
+    value = make_entry_set(
         [
             *make_totp_join_entries(1, 3, "k1", "a1", step=5),
             *make_totp_join_entries(1, 8, "k1", "a2", step=6),
@@ -370,7 +347,7 @@ def test_used_totp_code_is_attributed_to_the_next_member_that_joined_with_the_sa
 
 
 def test_totp_step_used_twice_with_same_key_leaves_one_member() -> None:
-    value = MergeEntrySet.from_entries(
+    value = make_entry_set(
         [*make_totp_join_entries(1, 12, "k1", "a1"), *make_totp_join_entries(2, 12, "k1", "a2")]
     )
     assert members_revoked_by_merge(value) == [("totp", "a2")]
@@ -378,7 +355,7 @@ def test_totp_step_used_twice_with_same_key_leaves_one_member() -> None:
 
 def test_totp_conflict_without_a_recorded_key_is_listed_for_review_and_revokes_nobody() -> None:
     """Rows from older releases do not record the key."""
-    value = MergeEntrySet.from_entries(
+    value = make_entry_set(
         [
             TOTPUse(make_logical_timestamp(1, 12), 7, "k1"),
             TOTPUse(make_logical_timestamp(2, 12), 7, ""),
@@ -389,13 +366,13 @@ def test_totp_conflict_without_a_recorded_key_is_listed_for_review_and_revokes_n
 
 
 def test_review_id_is_deterministic_and_unique_per_conflict() -> None:
-    two = MergeEntrySet.from_entries(
+    two = make_entry_set(
         [
             JoinEntry(make_logical_timestamp(1, 12), "a1", "db"),
             JoinEntry(make_logical_timestamp(2, 12), "a2", "db"),
         ]
     )
-    other = MergeEntrySet.from_entries(
+    other = make_entry_set(
         [
             JoinEntry(make_logical_timestamp(1, 12), "a1", "db"),
             JoinEntry(make_logical_timestamp(2, 13), "a2", "db"),

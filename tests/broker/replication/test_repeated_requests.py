@@ -10,6 +10,7 @@ from broker.wire.ids import Service
 from broker.wire.login import DisableLogin, LoginChanged
 from broker.wire.roster import RevocationAnswer, RevokeMember
 from broker.wire.stamp import LogicalTimestamp
+from tests.support.ledger.merge_model import make_entry_set
 from tests.support.login import helpers as login
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.fork import Fork
@@ -85,7 +86,7 @@ def test_repeated_join_does_not_lose_its_totp_code_to_the_first_attempt() -> Non
             merge.JoinEntry(joined, member, "web"),
             merge.CertificateEntry(issued, member, member, 0, "cc"),
         ]
-    resolutions = conflict_resolution.resolve_conflicts(merge.MergeEntrySet.from_entries(entries))
+    resolutions = conflict_resolution.resolve_conflicts(make_entry_set(entries))
     assert [resolution.losing_member_id for resolution in resolutions] == ["a1"]
 
 

@@ -1,12 +1,20 @@
 """Questions about a `MergeEntrySet`, which tests use as the model of a merged ledger."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from broker.replication.logic import merge
 from broker.replication.logic.conflict_resolution import ConflictResolution, UnreplicatedEntry
 from broker.wire import facts
 from broker.wire.codec import encode_journal_record
 from broker.wire.stamp import LogicalTimestamp
+
+
+def make_entry_set(entries: Iterable[merge.Entry]) -> merge.MergeEntrySet:
+    return merge.MergeEntrySet(frozenset(entries))
+
+
+def merge_entry_sets(left: merge.MergeEntrySet, right: merge.MergeEntrySet) -> merge.MergeEntrySet:
+    return merge.MergeEntrySet(left.entries | right.entries)
 
 
 def make_unreplicated(origin: facts.RecordOrigin, fact: facts.AnyFact) -> UnreplicatedEntry:
@@ -39,4 +47,4 @@ def build_revocation_and_review_entries(
         for resolution in resolutions
         if resolution.losing_member_id
     )
-    return merge.MergeEntrySet.from_entries(entries)
+    return make_entry_set(entries)

@@ -1,8 +1,9 @@
 """Sends a request to an external web server, such as a chat service or an identity provider.
 
 Invariants: the server's certificate is verified for the URL's host name against the configured CAs.
-One that the mesh has revoked is refused. Plain HTTP is allowed only to loopback. Only the proxy in
-`[outbound]` is used. Redirects are not followed. The response size is bounded.
+One that the mesh has revoked is refused. Plain HTTP is allowed only to loopback, unless the caller
+passes `allow_http`. Only the proxy in `[outbound]` is used. Redirects are not followed. The
+response size is bounded.
 """
 
 import contextlib
