@@ -9,6 +9,11 @@ DOCS = Path(__file__).parents[3] / "docs"
 RECIPES_PAGE = DOCS / "recipes.md"
 CLIENTS_PAGE = DOCS / "clients.md"
 NO_REPLACEMENTS: Mapping[str, str] = MappingProxyType({})
+_HOST_FILES = {
+    r"(ca|crl|other-root)\.pem": "trust",
+    r"(combined|fullchain|key)\.pem": "certs/web/live",
+}
+"""Where a node's home has the files that `cert add` would copy for a service."""
 _SECTION = re.MULTILINE | re.DOTALL
 _BLOCK = re.compile(r"```(\w+)\n(.*?)```", re.DOTALL)
 
@@ -22,6 +27,11 @@ def read_doc_code_blocks(heading: str, page: Path = RECIPES_PAGE) -> dict[str, s
     return dict(_BLOCK.findall(part))
 
 
+def read_hook_settings() -> str:
+    """Return the manual's TOML example of a hook and a probe."""
+    return read_doc_code_blocks("Hooks", DOCS / "renewal.md")["toml"]
+
+
 def adapt_doc_example_for_test(
     block: str,
     home: Path,
@@ -32,6 +42,8 @@ def adapt_doc_example_for_test(
 ) -> str:
     """Replace the documented paths and port in a code block.
 
+    The host certificate stands in for that of the service `web`, whose files have the same format.
+
     Args:
         block: The code block.
         home: The node's home directory, which replaces /var/lib/certmesh.
@@ -39,6 +51,8 @@ def adapt_doc_example_for_test(
         others: Further replacements. Each key must occur in the block.
         ports: Whether to replace the port.
     """
+    for name, directory in _HOST_FILES.items():
+        block = re.sub(f"/etc/ssl/certmesh/web(?=/{name})", f"/var/lib/certmesh/{directory}", block)
     replacements = {"/var/lib/certmesh": str(home), **others}
     if ports:
         replacements["8443"] = str(port)

@@ -111,7 +111,8 @@ def test_polkit_rule_lets_a_hook_reload_only_its_own_systemd_service(
     install_certmesh(systemd_container, old_and_new_debs[0])
     systemd_container.check_output("certmesh", "init", "home", "--node-name", "web")
     systemd_container.check_output("certmesh", "up", "--timeout", "3m")
-    text = f"{read_doc_code_blocks('Other systemd services')['ini']}{WEB}".encode()
+    credential = read_doc_code_blocks("Other systemd services", DOCS / "renewal.md")["ini"]
+    text = f"{credential}{WEB}".encode()
     for name in ("web", "other"):
         file = f"/etc/systemd/system/{name}.service"
         systemd_container.check_output("sh", "-c", 'cat > "$1"', "sh", file, given=text)

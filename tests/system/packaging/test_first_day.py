@@ -1,4 +1,4 @@
-"""Run docs/tutorial.md as written, and visit its sites with Chromium.
+"""Run docs/tutorial.md and the README as written, and visit their sites.
 
 The three machines run systemd and Debian's nginx, Caddy, polkit and sudo. An ordinary user types
 the commands, and every timer has its default.
@@ -131,6 +131,31 @@ def test_tutorial_works_as_written_and_a_new_browser_trusts_its_sites(
         runner.run_step(step)
         if "poweroff" in step.line:
             check_member_serves_root_and_crl_without_the_primary(runner, tmp_path, fingerprint)
+
+
+def test_readme_serves_a_site_from_one_machine_and_then_adds_a_standby(
+    runner: DebianTutorialRunner, tmp_path: Path
+) -> None:
+    """The first machine is birch, which has nginx. A hosts entry stands in for Avahi."""
+    text = (ROOT / "README.md").read_text(encoding="utf-8")
+    first_site, second_host = (
+        text.replace("birch", "cedar").replace("atlas", "birch").split("## Add a second host")
+    )
+    install_servers, *steps = parse_documented_commands(first_site)
+    assert install_servers.line == "sudo apt install nginx avahi-daemon"
+    for step in steps:
+        assert step.machine == "birch"
+        output = runner.run_step(step)
+        if "--for nginx" in step.line:
+            runner.paste(step.machine, output[output.index("sudo tee") :])
+    visit = """
+    curl -sSf -o "$1" http://birch.local:7647/root.pem
+    curl -sSf --cacert "$1" https://birch.local/
+    """
+    assert runner.run_on_laptop(visit, str(tmp_path / "root.pem")) == "HTTPS works for birch.local"
+    for step in parse_documented_commands(second_host):
+        runner.run_step(step)
+    runner.run_step(DocumentedCommand("birch", "sudo certmesh standby list", ("cedar ... ready",)))
 
 
 def play_first_day(runner: DebianTutorialRunner, steps: list[DocumentedCommand]) -> tuple[str, str]:

@@ -16,7 +16,11 @@ from cryptography import x509
 
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
-from tests.support.services.doc_examples import adapt_doc_example_for_test, read_doc_code_blocks
+from tests.support.services.doc_examples import (
+    adapt_doc_example_for_test,
+    read_doc_code_blocks,
+    read_hook_settings,
+)
 
 HOST = "web"
 SETTINGS = (
@@ -71,8 +75,9 @@ class Node:
         member: dict[str, Any] = self.pool.certmesh("member", "show", HOST)["member"]
         return str(member["delivery"])
 
-    def add_documented_hook(self, block: str, *command: str) -> None:
+    def add_documented_hook(self, *command: str) -> None:
         """Append the documented `[[hook]]` entry to the settings, replacing its command."""
+        block = read_hook_settings()
         _, heading, entry = block.partition("[[hook]]")
         assert heading, block
         entry = re.sub(

@@ -58,9 +58,7 @@ def node(external_root_files: ExternalRootFiles) -> Iterator[Node]:
         )
         with run_server_process([sys.executable, str(script)], log) as pid:
             wait_for_port(PORT, log)  # until then, SIGHUP would kill the server
-            created.add_documented_hook(
-                read_doc_code_blocks("Python")["toml"], "/bin/kill", "-HUP", str(pid)
-            )
+            created.add_documented_hook("/bin/kill", "-HUP", str(pid))
             yield created
     finally:
         stop_and_delete_node(created)

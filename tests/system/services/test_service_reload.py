@@ -17,7 +17,11 @@ from typing_extensions import override
 
 from broker.settings.loading import parse_settings
 from tests.support.polling import eventually
-from tests.support.services.doc_examples import adapt_doc_example_for_test, read_doc_code_blocks
+from tests.support.services.doc_examples import (
+    adapt_doc_example_for_test,
+    read_doc_code_blocks,
+    read_hook_settings,
+)
 from tests.support.services.third_party_programs import (
     compile_go_program,
     find_program_or_skip_test,
@@ -37,8 +41,6 @@ pytestmark = [pytest.mark.faults, pytest.mark.mesh]
 
 LARGE_FILE_BYTES = 64 * 1024 * 1024
 """Larger than the socket buffers, so the server is still sending when it reloads."""
-
-SERVICES = ("nginx", "HAProxy", "Caddy", "Python", "Go")
 
 NodeFactory = Callable[[str], Node]
 
@@ -107,9 +109,7 @@ def test_nginx_with_mutual_tls_loads_renewal_without_dropping_a_download(
         with connect(node) as connection:
             connection.sendall(build_http_get_request(node, "/"))
             assert b"hello CN=" in connection.recv(4096)
-        node.add_documented_hook(
-            read_doc_code_blocks("nginx")["toml"], program, "-c", str(configuration), "-s", "reload"
-        )
+        node.add_documented_hook(program, "-c", str(configuration), "-s", "reload")
         check_renewal_during_download(node)
 
 
@@ -126,9 +126,7 @@ def test_nginx_without_mutual_tls_accepts_anonymous_clients_and_loads_renewal(
         with connect(node, member=False) as connection:
             connection.sendall(build_http_get_request(node, "/"))
             assert connection.recv(4096).startswith(b"HTTP/1.1 200")
-        node.add_documented_hook(
-            read_doc_code_blocks("nginx")["toml"], program, "-c", str(configuration), "-s", "reload"
-        )
+        node.add_documented_hook(program, "-c", str(configuration), "-s", "reload")
         node.renew()
 
 
@@ -178,9 +176,7 @@ def test_haproxy_loads_renewed_certificate_without_dropping_a_download(
             # HAProxy ignores the signal while it is still busy with the previous reload.
             count = f"$(grep -c Reloading {log})"
             reload = f"n={count}; while [ {count} = $n ]; do kill -USR2 {main}; sleep 0.2; done"
-            node.add_documented_hook(
-                read_doc_code_blocks("HAProxy")["toml"], "/bin/sh", "-c", reload
-            )
+            node.add_documented_hook("/bin/sh", "-c", reload)
             check_renewal_during_download(node)
 
 
@@ -203,7 +199,7 @@ def test_caddy_loads_renewed_certificate_without_dropping_a_download(
     hook.chmod(0o755)
     with run_server_process([str(hook), "run", "--config", str(configuration)], log):
         wait_for_port(node.port, log)
-        node.add_documented_hook(read_doc_code_blocks("Caddy")["toml"], str(hook), *reload)
+        node.add_documented_hook(str(hook), *reload)
         check_renewal_during_download(node)
 
 
@@ -217,9 +213,7 @@ def test_python_server_serves_renewal_after_sighup(make_node: NodeFactory, workd
     command = ["/bin/sh", "-c", f"cd {site} && exec {sys.executable} {script}"]
     with run_server_process(command, log) as pid:
         wait_for_port(node.port, log)
-        node.add_documented_hook(
-            read_doc_code_blocks("Python")["toml"], "/bin/kill", "-HUP", str(pid)
-        )
+        node.add_documented_hook("/bin/kill", "-HUP", str(pid))
         check_renewal_during_download(node)
 
 
@@ -248,9 +242,7 @@ def test_nodejs_server_serves_renewal_after_sighup(make_node: NodeFactory, workd
     log = workdir / "app.log"
     with run_server_process([program, str(script)], log) as pid:
         wait_for_port(node.port, log)
-        node.add_documented_hook(
-            read_doc_code_blocks("Python")["toml"], "/bin/kill", "-HUP", str(pid)
-        )
+        node.add_documented_hook("/bin/kill", "-HUP", str(pid))
         eventually(lambda: node.fetch_served_serial() == node.serial)
         assert rejects_anonymous_client(node)
         first = node.renew()
@@ -278,7 +270,5 @@ def test_postgresql_reload_serves_renewal_and_keeps_sessions(
         assert query("select 42 + 1;") == "43"
 
 
-def test_documented_toml_examples_are_valid_settings() -> None:
-    for heading in SERVICES:
-        settings = parse_settings(tomllib.loads(read_doc_code_blocks(heading)["toml"]), heading)
-        assert settings.renewal.probe, heading
+def test_documented_hook_is_valid_settings() -> None:
+    assert parse_settings(tomllib.loads(read_hook_settings()), "the manual").renewal.probe
