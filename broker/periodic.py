@@ -28,8 +28,7 @@ from broker.node.clock import check_and_log_clock_skew
 from broker.node.deployments import record_own_reports
 from broker.node.membership import read_membership, repair_membership_file
 from broker.node.presence import RESAVE_INTERVAL_MS, save_changed_member_presence
-from broker.notifications import event_alerts, locked_ca, outbox, problem_alerts
-from broker.notifications.guest_probes import raise_guest_probe_alerts
+from broker.notifications import event_alerts, outbox, problem_alerts
 from broker.notifications.monitor import scan_for_alerts
 from broker.notifications.storage_alert import update_storage_alert
 from broker.processes.registry import release_expired_or_dead_worker_leases
@@ -176,7 +175,6 @@ class PeriodicTasks:
         expire_undecided_join_requests(subsystems.enrollment, batch, now)
         fail_timed_out_challenges(subsystems.acme, batch, now_ms)
         update_probe_schedule(subsystems.guests, batch, now_ms)
-        raise_guest_probe_alerts(subsystems.guests, batch, now)
         role.sync_role_with_roster(subsystems.failover, batch, now_ms)
         merge_own_unreplicated_entries(subsystems.replication, batch, now_ms)
         rollback.cancel_superseded_recovery(subsystems.failover, batch, now_ms)
@@ -192,7 +190,6 @@ class PeriodicTasks:
         self._run_alert_scan(batch, now)
         self._assess_health(batch, Tick(now_ms, now))
         prune_departed_members(subsystems.roster, batch, now)
-        locked_ca.update_alert(subsystems.notifications, batch, now_ms, now)
         outbox.queue_new_alerts(subsystems.notifications, batch, now_ms, now)
         self._load_or_repair_membership_file(batch, now_ms)
 
@@ -201,7 +198,7 @@ class PeriodicTasks:
         if (health := verdict.assess_if_due(status, at)) is not None:
             remember_outage_tolerance(status, health.outage)
             record_own_reports(status.node, batch, host=hosts.build_report(status, at))
-            event_alerts.update(notifications, batch, health.notices, at)
+            event_alerts.update(notifications, batch, health, at)
             problem_alerts.update(notifications, batch, health, at)
 
     def _run_alert_scan(self, batch: Batch, now: UnixSeconds) -> None:

@@ -141,9 +141,6 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
     authority.start_renewal = partial(start_renewal, roster)
     acme = ACMEState(*common, core, node, authority, enrollment, renewal, guests, roster)
     backups = BackupState(*common, core, node, authority, failover)
-    notifications = NotificationState(
-        *common, core, node, processes, failover, renewal, replication
-    )
     sharing = SharingState(
         *common, core, node, processes, authority, failover, replication, backups
     )
@@ -160,7 +157,9 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
         roster,
         backups,
         sharing,
+        guests,
     )
+    notifications = NotificationState(*common, core, node, processes, status)
     return Subsystems(
         core,
         node,

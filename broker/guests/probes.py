@@ -196,6 +196,7 @@ def _record_guest_probe_result(
         caller.now - served.get_latest_cert_issue_time_and_method(ledger, guest_id)[0] - BACKDATE_S
     )
     awaits_new_certificate = state != "served" and age_s < FAST_PERIOD_S
+    fault = served.get_probe_state_if_alert_is_due(ledger, guest_id, row, caller.now)
     jitter = 1 - JITTER * guests.core.random_fraction()
 
     def update_probe_status_and_schedule() -> None:
@@ -204,7 +205,7 @@ def _record_guest_probe_result(
         check.remark = remark
         if answered:
             check.foreign_count = check.foreign_count + 1 if state == "foreign" else 0
-            guests.probes.answered.add(key)
+            check.fault = fault
         recheck_soon = awaits_new_certificate or (answered and check.foreign_count == 1)
         check.due_ms = caller.now_ms + (
             FAST_INTERVAL_MS if recheck_soon else int(INTERVAL_MS * jitter)

@@ -5,7 +5,7 @@ every read, so it follows renewals, revocations and expiry without another check
 """
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from cryptography import x509
@@ -26,12 +26,10 @@ from broker.text import replace_unprintable, truncate
 from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire.facts_guests import GuestCertificateObserved
 from broker.wire.guests import PROBE_PROBLEMS, PROBE_STATES, GuestProbe
-from broker.wire.problems import Problem, ProblemCode
 from broker.wire.work import PresentedChain
 
 STALE_GRACE_S, ACME_STALE_GRACE_S = 86_400, 3_600
 """How long a new certificate may take to be installed, by hand or by an ACME client."""
-WARNINGS_SCANNED_MAX = 64
 SUBJECT_LENGTH_MAX = 120
 REMARK_LENGTH_MAX = 600
 
@@ -166,26 +164,6 @@ def get_probe_state_if_alert_is_due(
         return state if now - issued_at - BACKDATE_S >= grace_s else ""
     # A device that still has its factory certificate is only waiting for its first one.
     return state if state in PROBE_PROBLEMS and row.was_own else ""
-
-
-def iter_probe_warnings(ledger: Ledger, now: UnixSeconds) -> Iterator[Problem]:
-    """Yield a warning for each target that serves the wrong certificate.
-
-    An expired one is left to the expiry warnings.
-    """
-    for label, guest_id in ledger.list_guests_not_serving_active_cert(WARNINGS_SCANNED_MAX):
-        for row in ledger.list_probes_of_guest(guest_id):
-            if (state := get_probe_state_if_alert_is_due(ledger, guest_id, row, now)) not in {
-                "",
-                "expired",
-            }:
-                yield Problem(
-                    ProblemCode.GUEST_NOT_DEPLOYED,
-                    f"guest {label} serves {PROBE_PROBLEMS[state]} at {row.target}: install its "
-                    f"newest {'full chain' if state == 'untrusted' else 'certificate'}, then run "
-                    f"certmesh guest probe {label}",
-                    label,
-                )
 
 
 def describe_guest_probe_statuses(

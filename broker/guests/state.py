@@ -23,6 +23,7 @@ class ProbeTargetScheduleEntry(msgspec.Struct):
         error: Why the target did not answer.
         remark: What else the answer showed, such as the address that has the problem.
         foreign_count: Consecutive answers with a certificate that was not issued to this guest.
+        fault: What was wrong with the certificate in its last answer.
     """
 
     due_ms: int = 0
@@ -33,6 +34,7 @@ class ProbeTargetScheduleEntry(msgspec.Struct):
     error: str = ""
     remark: str = ""
     foreign_count: int = 0
+    fault: str = ""
 
 
 class ProbeSchedule(msgspec.Struct):
@@ -41,13 +43,11 @@ class ProbeSchedule(msgspec.Struct):
     Attributes:
         ledger_key: The ledger's cache key when `checks` was last updated.
         leased: Targets leased to the validator, including leases that may have ended since.
-        answered: Targets that have answered and are not yet evaluated for alerts.
     """
 
     checks: dict[ProbeKey, ProbeTargetScheduleEntry] = msgspec.field(default_factory=dict)
     ledger_key: str = ""
     leased: set[ProbeKey] = msgspec.field(default_factory=set)
-    answered: set[ProbeKey] = msgspec.field(default_factory=set)
 
 
 class GuestState(Subsystem):

@@ -1,10 +1,11 @@
-"""Find the expiring certificates that only a person can renew: those of CAs, guests and users."""
+"""Find the expiring certificates that only a person can renew: those of CAs, devices and people."""
 
 from collections.abc import Iterator
 
 from broker.authority import ca_expiry, cross_certificate_status
 from broker.display.duration import format_duration_floor
 from broker.guests.expiry import find_overdue_guests
+from broker.health import devices
 from broker.health.finding import Finding, Notice
 from broker.health.state import HealthState
 from broker.ssh.health import find_expiring_user_certificates
@@ -22,7 +23,9 @@ def iter_of_ca(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
         yield Finding(
             Code.CA_EXPIRING if ca.not_after > now else Code.CA_EXPIRED,
             f"the CA certificate {_format(ca.not_after, now)}{effect}: {ca.command}",
-            notice=Notice("ca.expiring", CA_SUBJECT, host, ca.command, ca.step, str(ca.not_after)),
+            notices=(
+                Notice("ca.expiring", CA_SUBJECT, host, ca.command, ca.step, str(ca.not_after)),
+            ),
         )
     name, until = cross_certificate_status.get_signer_and_expiry(
         health.authority, mesh.pin if mesh else ""
@@ -37,8 +40,8 @@ def iter_of_ca(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
         yield Finding(
             Code.CROSS_SIGNATURE_EXPIRING if end > now else Code.CROSS_SIGNATURE_EXPIRED,
             f'the cross-signature by "{name}" {_format(end, now)}: {command}',
-            notice=Notice(
-                "root.expiring", EXTERNAL_ROOT_SUBJECT, host, command, cross.step, str(end)
+            notices=(
+                Notice("root.expiring", EXTERNAL_ROOT_SUBJECT, host, command, cross.step, str(end)),
             ),
         )
 
@@ -49,9 +52,12 @@ def iter_of_holders(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
         end, label, command = guest.not_after, guest.label, guest.command
         yield Finding(
             Code.GUEST_EXPIRING if end > now else Code.GUEST_EXPIRED,
-            f"the certificate of guest {label} {_format(end, now)}: {command}",
+            f"the certificate of {label} {_format(end, now)}: {command}",
             label,
-            notice=Notice("guest.expiring", guest.guest_id, label, command, guest.step, str(end)),
+            notices=(
+                Notice("guest.expiring", guest.guest_id, label, command, guest.step, str(end)),
+                *devices.alert_mismatch(health, guest.guest_id, label),
+            ),
         )
     for row in find_expiring_user_certificates(health.node, now):
         command = f"certmesh ssh sign {row.holder} KEY.pub --role {','.join(row.names)}"
@@ -59,7 +65,9 @@ def iter_of_holders(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
             Code.SSH_USER_EXPIRING,
             f"the SSH certificate of {row.holder} {_format(row.not_after, now)}: {command}",
             row.holder,
-            notice=Notice("ssh.expiring", row.serial, row.holder, command, 1, str(row.not_after)),
+            notices=(
+                Notice("ssh.expiring", row.serial, row.holder, command, 1, str(row.not_after)),
+            ),
         )
 
 

@@ -1,13 +1,23 @@
 """A problem as it is found, with what its alert needs beyond the rule of its code."""
 
-from typing import NamedTuple
+from collections.abc import Iterable
+from typing import Literal, NamedTuple
 
 from broker.wire.notifications import NoticeEvent
-from broker.wire.problems import HealthProblem
+from broker.wire.problems import HealthProblem, Problem
+
+DEVICE_PREFIX, SERVICE_PREFIX = "guest:", "service:"
+"""Devices and services use the events of hosts, and differ from them by the alert's subject."""
+
+Outcome = Literal["open", "fixed", "obsolete"]
+"""What has become of an alert. It is obsolete if its subject is gone or has another alert now."""
 
 
 class Notice(NamedTuple):
-    """An alert under an event of its own. See `broker.notifications.logic.alerts.Alert`."""
+    """An alert under an event of its own. See `broker.notifications.logic.alerts.Alert`.
+
+    If it `is_implied` by another alert, only its recovery is sent.
+    """
 
     event: NoticeEvent
     about: str
@@ -16,10 +26,29 @@ class Notice(NamedTuple):
     step: int = 0
     mark: str = ""
     delay_ms: int = 0
+    is_implied: bool = False
 
 
 class Finding(HealthProblem, frozen=True):
     """`is_delegated` leaves the alert to the host, which has the same targets or is off."""
 
-    notice: Notice | None = None
+    notices: tuple[Notice, ...] = ()
     is_delegated: bool = False
+
+
+def attach(problem: Problem, notices: Iterable[Notice]) -> Finding:
+    return Finding(problem.code, problem.text, problem.subject, notices=tuple(notices))
+
+
+def list_notices(problems: Iterable[Problem]) -> tuple[Notice, ...]:
+    return tuple(notice for p in problems if isinstance(p, Finding) for notice in p.notices)
+
+
+def format_service_subject(member_id: str, label: str) -> str:
+    return f"{SERVICE_PREFIX}{member_id}:{label}"
+
+
+def parse_service_subject(about: str) -> tuple[str, str]:
+    """Return the member ID and the label. The subject of a host's own alert has no label."""
+    member_id, _, label = about.removeprefix(SERVICE_PREFIX).partition(":")
+    return member_id, label

@@ -4,109 +4,60 @@ The status lists only a few hundred members, but warnings must cover all of them
 bounded index scan, so the cost does not grow with the size of the mesh.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence
 
-from broker.authority import expiry_dates, shared_names, unlock
+from broker.authority import shared_names, unlock
 from broker.authority.revocation_limits import iter_limit_warnings
 from broker.backup.schedule import build_backup_warning
 from broker.core.caller import Moment
-from broker.core.state import StorageFailure
-from broker.display import thresholds
 from broker.display.duration import format_duration_floor
-from broker.display.formatting import format_rfc3339
-from broker.display.health import list_role_problems
 from broker.display.rejoin_hint import format_rejoin_hint
-from broker.display.standby_text import get_primary_silence_if_over_threshold_s
 from broker.election.phases import Phase
 from broker.enrollment import reusable
 from broker.errors import StorageError
-from broker.failover import post_restore, reachability
+from broker.failover import post_restore
 from broker.failover.clone_detection import find_cloned_key_holders, iter_cloned_key_holder_warnings
-from broker.guests.served import iter_probe_warnings
-from broker.health import deployments, expiry, hosts
-from broker.health.finding import Finding, Notice
+from broker.health import certificates, deployments, devices, expiry, hosts, roles, services
+from broker.health.finding import Notice, attach
 from broker.health.state import HealthState
-from broker.ledger.rows import CertificateRow, MemberRow
 from broker.login.config import iter_login_warnings
 from broker.node import clone_detection, peer_auth
 from broker.node.clock import make_clock_skew_warning
 from broker.node.presence import compute_heartbeat_timeout_s
-from broker.renewal import local_retry
 from broker.replication.reviews import iter_review_warnings
-from broker.replication.standbys import describe_standbys
 from broker.roster.member_views import MemberSummaryBuilder
 from broker.roster.ocsp import iter_ocsp_warnings
 from broker.roster.revocation_warnings import iter_enforcement_warnings
 from broker.settings.advertised_addresses import split_host_and_port
 from broker.settings.sections import ListenSettings
 from broker.sharing.gaps import iter_alert_warnings
-from broker.units import DAY_S, UnixSeconds
+from broker.units import UnixSeconds
 from broker.wire.deployments import Deployment
-from broker.wire.node import MemberListEntry, OutageToleranceView
-from broker.wire.notifications import NoticeEvent
-from broker.wire.problems import HealthProblem, Problem, ProblemCode
+from broker.wire.node import OutageToleranceView
+from broker.wire.problems import Problem, ProblemCode
 from broker.wire.watchdog import SupervisedProcessEntry
 
-PROBLEMS_PER_KIND_MAX = 64
-"""Maximum number of members reported per kind of problem."""
-
-
-def iter_members_with_cert_problems(
-    health: HealthState, now: UnixSeconds
-) -> Iterator[MemberListEntry]:
-    """Yield each member with an expired, undeployed or overdue certificate, in that order.
-
-    No member is yielded twice.
-    """
-    formatter, seen = MemberSummaryBuilder(health.roster, now), set[str]()
-    for row, certificate in _iter_member_rows_with_cert_problems(health, now):
-        if row.member_id not in seen:
-            seen.add(row.member_id)
-            yield formatter.build_member_list_entry(row, certificate)
-
-
-def _iter_member_rows_with_cert_problems(
-    health: HealthState, now: UnixSeconds
-) -> Iterator[tuple[MemberRow, CertificateRow | None]]:
-    """Yield the ledger rows of members that are expired, failing to renew, or due."""
-    yield from health.ledger.list_members_expiring_before(now + 1, PROBLEMS_PER_KIND_MAX)
-    yield from health.ledger.list_members_with_renewal_problems(PROBLEMS_PER_KIND_MAX)
-    yield from health.ledger.members_due_for_renewal(now, PROBLEMS_PER_KIND_MAX)
-
-
-def list_deployment_overview(health: HealthState, now: UnixSeconds) -> tuple[Deployment, ...]:
-    """Return this node's deployments and, on the primary, all others that need attention."""
-    troubled = iter_members_with_cert_problems(health, now) if health.node.role == "primary" else ()
-    return deployments.list_overview(health.roster, troubled, now)
-
-
-SSH_DELAY_MS = 60_000
-"""A host also reports a problem while `certmesh ssh enable` or `disable` is running on it."""
 UNKNOWN_HOSTS_SHOWN = 4
-GRACE_HINT_THRESHOLD = 2
-"""With this many expired hosts, suggest a grace period instead of re-enrolling each one."""
 DOWN_STATES = frozenset({"FATAL", "BACKOFF", "EXITED", "STOPPED", "UNKNOWN"})
 """The supervisord states in which a process is not running."""
 
 CRASH_LOOP_THRESHOLD = 3
 """Number of consecutive quick exits that triggers a crash loop warning."""
 
-SERVICE_CODES = {
-    "expired": ProblemCode.SERVICE_EXPIRED,
-    "revoked": ProblemCode.SERVICE_REVOKED,
-    "stale": ProblemCode.SERVICE_STALE,
-    "waiting": ProblemCode.SERVICE_WAITING,
-}
 RENEWAL_CODES = frozenset(
     {
         ProblemCode.MEMBER_EXPIRED,
         ProblemCode.MEMBER_NOT_DEPLOYED,
         ProblemCode.MEMBER_RENEWAL_FAILING,
-        ProblemCode.MEMBER_RENEWAL_OVERDUE,
     }
 )
 """The warnings that explain why a member's certificate has little time left."""
+
+
+def list_deployment_overview(health: HealthState, now: UnixSeconds) -> tuple[Deployment, ...]:
+    """Return this node's deployments and, on the primary, all others that need attention."""
+    troubled = certificates.iter_suspects(health, now) if health.node.role == "primary" else ()
+    return deployments.list_overview(health.roster, troubled, now)
 
 
 def collect(
@@ -117,27 +68,41 @@ def collect(
 ) -> list[Problem]:
     """Return the warnings of this node and, on a CA node, of its mesh."""
     warnings = [*_node_warnings(health, at), *_iter_process_warnings(health, at)]
-    warnings.extend(_iter_deployment_problems(health, overview))
+    warnings.extend(services.iter_problems(health.node, overview, at.now))
     if health.node.role == "primary":
         warnings.extend(hosts.iter_problems(health, at.now))
         warnings.extend(iter_ocsp_warnings(health.roster, at))
         unenforced = iter_enforcement_warnings(health.roster, at)
         warnings.extend(hosts.excuse_if_often_off(health.node, p, at.now) for p in unenforced)
         warnings.extend(shared_names.iter_warnings(health.node))
-        for member in iter_members_with_cert_problems(health, at.now):
-            warnings.extend(_collect_member_warnings(member, at))
-        warnings.extend(_collect_expired_hosts(health, at))
+        for member in certificates.iter_suspects(health, at.now):
+            warnings.extend(certificates.iter_of_host(health, member, at.now))
+        warnings.extend(certificates.iter_grace_advice(health, at.now))
         warnings.extend(expiry.iter_of_holders(health, at.now))
         warnings.extend(reusable.iter_warnings(health.ledger, at.now))
-        warnings.extend(islice(iter_probe_warnings(health.ledger, at.now), PROBLEMS_PER_KIND_MAX))
+        warnings.extend(devices.iter_problems(health, at.now))
     warnings.extend(iter_alert_warnings(health.sharing, at.now_ms))
     warnings.extend(iter_login_warnings(health.node))
     warnings.extend(iter_limit_warnings(health.node, at.now))
     if outage is not None:
         warnings.extend(_collect_outage_tolerance(outage, warnings))
     known = {(problem.code, problem.subject) for problem in warnings}
-    of_roles = _list_role_problems(health, at)
+    of_roles = roles.iter_problems(health, at)
     return [*warnings, *(p for p in of_roles if (p.code, p.subject) not in known)]
+
+
+def collect_next_page(health: HealthState, now: UnixSeconds) -> list[Problem]:
+    """Judge the next hosts in turn, so that one beyond the limits of `collect` still alerts."""
+    rows = health.ledger.list_members_page(health.page_after, hosts.HOSTS_MAX)
+    health.page_after = rows[-1][0].host if len(rows) == hosts.HOSTS_MAX else ""
+    builder, found = MemberSummaryBuilder(health.roster, now), list[Problem]()
+    for row, certificate in rows:
+        if row.state == "active":
+            member = builder.build_member_list_entry(row, certificate)
+            entries = deployments.list_services(health.node, row.member_id, row.host, now)
+            found += certificates.iter_of_host(health, member, now)
+            found += services.iter_problems(health.node, entries, now)
+    return found
 
 
 def collect_without_ledger(health: HealthState, at: Moment, failure: StorageError) -> list[Problem]:
@@ -145,56 +110,9 @@ def collect_without_ledger(health: HealthState, at: Moment, failure: StorageErro
     error = health.core.storage or failure
     location = error.detail.partition(": ")[0]
     # Drop worker errors that only repeat the same storage failure.
-    others = (p for p in _iter_process_and_own_cert(health, at) if location not in p.text)
-    return [_format_storage_failure(health, error), *_iter_locked_ca(health), *others]
-
-
-def _list_role_problems(health: HealthState, at: Moment) -> list[Problem]:
-    node, powers = health.node, "full"
-    if node.role not in {"primary", "standby"} or node.get_mesh_row() is None:
-        return []
-    # A storage failure also restricts the primary, but is reported as such.
-    if node.role == "primary" and node.election is not None and health.core.storage is None:
-        powers = node.election.restriction(node.get_election_inputs(), at.now_ms)
-    holders = describe_standbys(health.replication, at.now_ms, at.now)
-    silent_s = get_primary_silence_if_over_threshold_s(
-        holders, node.host, health.settings.failover.tick.ms, at.now
-    )
-    reasons = reachability.find_unreachable_standbys(health.failover, at.now_ms)
-    pending = health.ledger.count_pending_approvals()
-    return [
-        _add_notice(
-            health, problem, "standby.unreachable", reasons, health.settings.health.grace.ms
-        )
-        for problem in list_role_problems(holders, powers, silent_s, pending)
-    ]
-
-
-def _iter_deployment_problems(
-    health: HealthState, overview: Sequence[Deployment]
-) -> Iterator[Problem]:
-    """Yield one problem per failing service or SSH setup. The others are listed by host."""
-    for entry in overview:
-        if entry.problem and entry.state != "unknown" and entry.kind != "host":
-            details = {entry.host: entry.detail} if entry.kind == "ssh" else {}
-            problem = _describe_deployment(entry)
-            yield _add_notice(health, problem, "ssh.failing", details, SSH_DELAY_MS)
-
-
-def _add_notice(
-    health: HealthState,
-    problem: Problem,
-    event: NoticeEvent,
-    details: Mapping[str, str],
-    delay_ms: int = 0,
-) -> Problem:
-    """Give a problem an alert, if `details` has one for the host that it is about."""
-    host = problem.subject
-    if host not in details or (member := health.ledger.member_by_host(host)) is None:
-        return problem
-    notice = Notice(event, member.member_id, host, details[host], delay_ms=delay_ms)
-    remedy = problem.remedy if isinstance(problem, HealthProblem) else ""
-    return Finding(problem.code, problem.text, host, remedy=remedy, notice=notice)
+    found = (*_iter_process_warnings(health, at), *certificates.iter_own_files(health, at.now))
+    others = (p for p in found if location not in p.text)
+    return [roles.describe_storage_failure(health, error), *roles.iter_locked_ca(health), *others]
 
 
 def _iter_clones(health: HealthState, at: Moment) -> Iterator[Problem]:
@@ -207,41 +125,12 @@ def _iter_clones(health: HealthState, at: Moment) -> Iterator[Problem]:
         *clone_detection.iter_warnings(node),
         *clone_detection.iter_cloned_member_warnings(node, at.now_ms),
     ):
-        yield _add_notice(health, problem, "member.doubled", addresses)
-
-
-def _describe_deployment(entry: Deployment) -> Problem:
-    """Return the warning about a deployment that has a problem."""
-    if entry.kind == "service":
-        code = SERVICE_CODES.get(entry.state, ProblemCode.SERVICE_FAILED)
-    elif entry.kind == "ssh":
-        code = ProblemCode.SSH_HOST_SETUP
-    elif entry.state == "expired":
-        code = ProblemCode.MEMBER_EXPIRED
-    else:
-        code = ProblemCode.MEMBER_NOT_DEPLOYED
-    return HealthProblem(code, entry.warning, entry.host, remedy=entry.hint)
-
-
-def _iter_process_and_own_cert(health: HealthState, at: Moment) -> Iterable[Problem]:
-    """Yield the warnings that need no ledger: processes and this node's own certificate."""
-    yield from _iter_process_warnings(health, at)
-    if health.node.membership is not None and health.node.own_certificate.known:
-        yield from _collect_own_certificate(health, at)
-
-
-def _format_storage_failure(health: HealthState, error: StorageFailure | StorageError) -> Problem:
-    """Describe a ledger write failure, its effect and how to fix it."""
-    is_primary = health.node.role == "primary"
-    effect = (
-        "nothing can be issued, renewed or revoked"
-        if is_primary
-        else "this node cannot store updates"
-    )
-    return Problem(
-        ProblemCode.LEDGER_UNWRITABLE,
-        f"the ledger is not writable, so {effect}: {error.detail}; {error.hint}",
-    )
+        host = problem.subject
+        if host in addresses and (member := health.ledger.member_by_host(host)):
+            notice = Notice("member.doubled", member.member_id, host, addresses[host])
+            yield attach(problem, [notice])
+        else:
+            yield problem
 
 
 def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
@@ -253,8 +142,10 @@ def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
             f"rejoin: {format_rejoin_hint(node.host, *node.get_membership_rejection())}",
         )
     if health.core.storage is not None:
-        yield _format_storage_failure(health, health.core.storage)
-    yield from _iter_locked_ca(health)
+        yield roles.describe_storage_failure(health, health.core.storage)
+    yield from roles.iter_locked_ca(
+        health, is_needed=roles.get_takeover_wait_ms(health, at.now_ms) == 0
+    )
     yield from filter(None, (unlock.describe_credential_problem(health.authority),))
     yield from filter(
         None,
@@ -266,32 +157,12 @@ def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
     yield from filter(None, (make_clock_skew_warning(node, at),))
     yield from expiry.iter_of_ca(health, at.now)
     yield from _iter_clones(health, at)
+    yield from hosts.iter_settings_faults(health, at)
     yield from hosts.iter_check_faults(health, at)
     yield from _collect_unknown_host_warnings(health, at)
     yield from _collect_failover_warnings(health, at)
     yield from _collect_unresponsive_standbys(health, at)
-    if node.membership is not None and node.own_certificate.known:
-        yield from _collect_own_certificate(health, at)
-    if crl_warning := expiry_dates.format_crl_expiry_warning(
-        expiry_dates.get_for_local_ca_and_crl(health.authority).crl, at.now
-    ):
-        yield Problem(ProblemCode.CRL_EXPIRING, f"this node's {crl_warning}: certmesh doctor")
-    if health.renewal.own_failure and health.renewal.own_failure != node.own_certificate.detail:
-        yield Problem(
-            ProblemCode.CERTIFICATE_RENEWAL_FAILING,
-            f"renewal of this node's certificate is failing: {health.renewal.own_failure}",
-        )
-
-
-def _iter_locked_ca(health: HealthState) -> Iterator[Problem]:
-    if health.authority.keys.state == "locked":
-        is_standby = health.node.role == "standby"
-        effect = (
-            "this standby cannot take over" if is_standby else "nothing can be issued or renewed"
-        )
-        yield Problem(
-            ProblemCode.CA_LOCKED, f"the CA key is locked, so {effect}: certmesh ca unlock"
-        )
+    yield from certificates.iter_own(health, at.now)
 
 
 def _collect_unknown_host_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
@@ -313,46 +184,6 @@ def _collect_unknown_host_warnings(health: HealthState, at: Moment) -> Iterable[
         yield Problem(
             ProblemCode.MEMBER_UNKNOWN,
             f"and {len(missing) - UNKNOWN_HOSTS_SHOWN} more unknown hosts: certmesh events",
-        )
-
-
-def _collect_own_certificate(health: HealthState, at: Moment) -> Iterable[Problem]:
-    own, recovery_hint = (
-        health.node.own_certificate,
-        local_retry.describe_certificate_recovery(health.renewal, at.now),
-    )
-    if own.damage and not own.present:
-        yield Problem(
-            ProblemCode.CERTIFICATE_UNUSABLE,
-            f"this node has no certificate that is intact ({own.damage}), so peers reject it: "
-            f"{recovery_hint}",
-        )
-    elif not own.present:
-        yield Problem(
-            ProblemCode.CERTIFICATE_MISSING,
-            "this node has no certificate yet; to see what the renewal is waiting for: certmesh ps",
-        )
-    elif own.is_expired(at.now):
-        yield Problem(
-            ProblemCode.CERTIFICATE_EXPIRED,
-            f"this node's certificate has expired, so peers reject it: {recovery_hint}",
-        )
-    elif local_retry.is_own_certificate_not_yet_valid(health.renewal, at.now):
-        clock = f"the local time is {format_rfc3339(at.now)}"
-        yield Problem(
-            ProblemCode.CERTIFICATE_NOT_YET_VALID,
-            f"this node's certificate is not yet valid, so peers reject it: {clock}; if that is "
-            f"correct, {recovery_hint}",
-        )
-    elif own.state in {"stale", "failed"}:
-        yield Problem(
-            ProblemCode.CERTIFICATE_NOT_DEPLOYED,
-            f"this node serves an old certificate ({own.detail}): certmesh hook log",
-        )
-    elif own.damage:
-        yield Problem(
-            ProblemCode.CERTIFICATE_DAMAGED,
-            f"this node's newest certificate is damaged ({own.damage}) and is being replaced",
         )
 
 
@@ -515,45 +346,6 @@ def _describe_process_exit(process: SupervisedProcessEntry) -> str:
     if process.next_start_ms is not None:
         details.append(f"next start in {format_duration_floor(process.next_start_ms // 1000)}")
     return f" ({'; '.join(details)})" if details else ""
-
-
-def _collect_member_warnings(member: MemberListEntry, at: Moment) -> Iterable[Problem]:
-    """Yield the warnings for an active member, based on its last report."""
-    host, deployment = member.host, deployments.describe_host(member, at.now)
-    if deployment.problem:
-        yield _describe_deployment(deployment)
-    if deployment.state == "expired":
-        return
-    if member.last_error and member.last_error != member.served_detail:
-        yield Problem(
-            ProblemCode.MEMBER_RENEWAL_FAILING, f"renewing {host} failed: {member.last_error}", host
-        )
-    if thresholds.is_renewal_overdue(member.renew_at, member.not_after, at.now):
-        yield Problem(ProblemCode.MEMBER_RENEWAL_OVERDUE, f"{host} is overdue for renewal", host)
-
-
-def _collect_expired_hosts(health: HealthState, at: Moment) -> Iterable[Problem]:
-    """If several hosts' certificates have expired, suggest a grace period for renewing them.
-
-    The grace period applies retroactively.
-    """
-    mesh, expired = (
-        health.node.get_mesh_row(),
-        health.ledger.list_members_expiring_before(at.now, PROBLEMS_PER_KIND_MAX),
-    )
-    others = (row for row, _ in expired if row.host != health.node.host)
-    expiry_times = [row.serving_until for row in others if row.serving_until is not None]
-    if mesh is None or len(expiry_times) < GRACE_HINT_THRESHOLD:
-        return
-    longest_s = at.now - min(expiry_times)
-    if mesh.policy.expired_grace_s <= longest_s:
-        days = longest_s // DAY_S + 1
-        yield Problem(
-            ProblemCode.MEMBER_GRACE_NEEDED,
-            f"{len(expiry_times)} hosts have expired and cannot renew; "
-            "to let them renew automatically: "
-            f"certmesh ca policy set expired_grace={days}d",
-        )
 
 
 def _collect_outage_tolerance(

@@ -33,6 +33,7 @@ _UNSEEN = {
     Code.CHECK_DOWN,
     Code.CHECK_UNVERIFIED,
     Code.LEDGER_UNWRITABLE,
+    Code.SETTINGS_INVALID,
 }
 """The problems of a member that the primary cannot infer from its heartbeats."""
 
@@ -86,12 +87,21 @@ def iter_check_faults(health: HealthState, at: Moment) -> Iterator[Problem]:
         yield Problem(Code.CHECK_DOWN, f"{text}: certmesh doctor", Service.GATEWAY.value)
 
 
+def iter_settings_faults(health: HealthState, at: Moment) -> Iterator[Problem]:
+    _read_settings(health, at)
+    if not health.is_saved_valid:
+        text = "certmesh.toml is invalid, so the node cannot restart: certmesh config validate"
+        yield Problem(Code.SETTINGS_INVALID, text)
+
+
 def _read_settings(health: HealthState, at: Moment) -> Settings:
     """Return the saved settings. The broker is not restarted when those of a worker change."""
     with suppress(OSError, MeshError):
         if (stamp := health.paths.settings.stat().st_ctime_ns) != health.saved_stamp:
-            health.saved_stamp, health.saved_ms = stamp, at.now_ms
+            health.saved_stamp, health.saved_ms, health.is_saved_valid = stamp, at.now_ms, False
+        if not health.is_saved_valid:
             health.saved_settings = load_settings(health.paths.settings)
+            health.is_saved_valid = True
     return health.saved_settings or health.settings
 
 

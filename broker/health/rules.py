@@ -40,6 +40,12 @@ class After(NamedTuple):
     same_subject: bool = False
 
 
+class Covered(NamedTuple):
+    """Send no alert, because the primary sends `event` for the cause."""
+
+    event: NoticeEvent
+
+
 class Never(NamedTuple):
     """Send no alert."""
 
@@ -49,13 +55,13 @@ class Never(NamedTuple):
 class Rule(NamedTuple):
     """How to treat one code.
 
-    `alert` can name an event. The finding then carries a `Notice`, unless a scan that also covers
-    the hosts beyond the list's limits sends it. `remedy` may contain `{subject}`.
+    `alert` can name an event. The finding then carries a `Notice` for it, or for a related
+    event that names the cause better. `remedy` may contain `{subject}`.
     """
 
     severity: Severity
     scope: Scope
-    alert: After | Never | NoticeEvent
+    alert: After | Covered | Never | NoticeEvent
     remedy: str
 
 
@@ -145,7 +151,9 @@ RULES: Mapping[str, Rule] = {
     Code.LOGIN_RESTORED: Rule("warning", "mesh", After(), "certmesh login show"),
     Code.MEMBER_CLONED: Rule("error", "mesh", "member.doubled", "certmesh member show {subject}"),
     Code.MEMBER_EXPIRED: Rule("error", "mesh", "member.expired", "certmesh member show {subject}"),
-    Code.MEMBER_GRACE_NEEDED: Rule("warning", "mesh", "member.expired", "certmesh member list"),
+    Code.MEMBER_GRACE_NEEDED: Rule(
+        "warning", "mesh", Covered("member.expired"), "certmesh member list"
+    ),
     Code.MEMBER_NOT_DEPLOYED: Rule(
         "warning", "mesh", "served.mismatch", "certmesh hook log, on {subject}"
     ),
@@ -158,7 +166,7 @@ RULES: Mapping[str, Rule] = {
     ),
     Code.MEMBER_UNHEALTHY: Rule("warning", "mesh", After(), "certmesh doctor, on {subject}"),
     Code.MEMBER_UNKNOWN: Rule("warning", "mesh", After(), "certmesh invite create {subject}"),
-    Code.NODE_CLONED: Rule("error", "local", "member.doubled", "certmesh doctor"),
+    Code.NODE_CLONED: Rule("error", "local", Covered("member.doubled"), "certmesh doctor"),
     Code.NODE_REMOVED: Rule(
         "error", "local", Never("An operator removed the node."), "certmesh join INVITE"
     ),
@@ -193,11 +201,15 @@ RULES: Mapping[str, Rule] = {
     Code.RESTORE_PRIMARY_SILENT: Rule("warning", "local", _RESTORE, "certmesh standby list"),
     Code.RESTORE_SERVICES_REVOKED: Rule("warning", "mesh", _RESTORE, "certmesh review list"),
     Code.RESTORE_SUPERSEDED: Rule("warning", "local", _RESTORE, "certmesh standby list"),
-    Code.REVIEW_MERGE_CONFLICT: Rule("warning", "mesh", "merge.review", "certmesh review list"),
-    Code.REVIEW_RECOVERED_REVOCATIONS: Rule(
-        "warning", "mesh", "revocation.recovered", "certmesh review list"
+    Code.REVIEW_MERGE_CONFLICT: Rule(
+        "warning", "mesh", Covered("merge.review"), "certmesh review list"
     ),
-    Code.REVIEW_ROLLBACK: Rule("warning", "mesh", "failover.promoted", "certmesh review list"),
+    Code.REVIEW_RECOVERED_REVOCATIONS: Rule(
+        "warning", "mesh", Covered("revocation.recovered"), "certmesh review list"
+    ),
+    Code.REVIEW_ROLLBACK: Rule(
+        "warning", "mesh", Covered("failover.promoted"), "certmesh review list"
+    ),
     Code.REVOCATION_UNENFORCED: Rule(
         "warning", "mesh", _NOT_ENFORCED, "certmesh doctor, on {subject}"
     ),
@@ -217,6 +229,7 @@ RULES: Mapping[str, Rule] = {
     Code.SERVICE_WAITING: Rule(
         "warning", "mesh", "served.mismatch", "certmesh cert list, on {subject}"
     ),
+    Code.SETTINGS_INVALID: Rule("warning", "node", After(), "certmesh config validate"),
     Code.SSH_HOST_SETUP: Rule("warning", "mesh", "ssh.failing", "certmesh doctor, on {subject}"),
     Code.SSH_USER_EXPIRING: Rule("warning", "mesh", "ssh.expiring", "certmesh cert list --all"),
     Code.STANDBY_CLONED: Rule("error", "mesh", "member.doubled", "certmesh standby list"),
@@ -226,10 +239,12 @@ RULES: Mapping[str, Rule] = {
         After(HOUR_S, unless=(Code.STANDBY_NOT_READY,), same_subject=True),
         "certmesh standby list",
     ),
-    Code.STANDBY_LAGGING: Rule("warning", "local", "redundancy.lost", "certmesh standby sync"),
+    Code.STANDBY_LAGGING: Rule(
+        "warning", "local", Covered("redundancy.lost"), "certmesh standby sync"
+    ),
     Code.STANDBY_NOT_READY: Rule("warning", "holders", "redundancy.lost", "certmesh standby list"),
     Code.STANDBY_SILENT: Rule(
-        "warning", "local", "standby.unreachable", "certmesh status, on {subject}"
+        "warning", "local", Covered("standby.unreachable"), "certmesh status, on {subject}"
     ),
     Code.STATUS_TRUNCATED: Rule(
         "info",
@@ -314,7 +329,6 @@ COMMAND_WARNINGS = frozenset(
         Code.SERVICE_KEY_SHARED,
         Code.SERVICE_PROBLEM,
         Code.SERVICE_RESTARTS,
-        Code.SETTINGS_INVALID,
         Code.SETTINGS_OVERRIDDEN,
         Code.SETTINGS_RESTART_NEEDED,
         Code.SETTINGS_RESTORED,

@@ -9,6 +9,7 @@ from broker.core.caller import Moment
 from broker.core.state import CoreState
 from broker.core.subsystem import Subsystem
 from broker.failover.state import FailoverState
+from broker.guests.state import GuestState
 from broker.node.deployed_expiries import ExpiryFinder
 from broker.node.state import NodeState
 from broker.processes.state import ProcessRegistry
@@ -26,6 +27,8 @@ class HealthState(Subsystem):
     Attributes:
         found: This node's own findings at `found_at`, when its role was `found_as`.
         saved_settings: The settings file as of `saved_stamp`, which was read at `saved_ms`.
+        page_after: The last host that `findings.collect_next_page` has judged.
+        own_inputs: What a member knew about itself at its last periodic assessment.
     """
 
     core: CoreState
@@ -39,6 +42,7 @@ class HealthState(Subsystem):
     roster: RosterState
     backups: BackupState
     sharing: SharingState
+    guests: GuestState
     expiries: ExpiryFinder = msgspec.field(default_factory=ExpiryFinder)
     found: tuple[HealthProblem, ...] = ()
     found_at: Moment | None = None
@@ -47,3 +51,6 @@ class HealthState(Subsystem):
     saved_settings: Settings | None = None
     saved_stamp: int = 0
     saved_ms: int = 0
+    is_saved_valid: bool = True
+    page_after: str = ""
+    own_inputs: object = None

@@ -14,7 +14,7 @@ from broker.clock import boottime_ms
 from broker.core.caller import Moment
 from broker.errors import MeshError, StorageError
 from broker.health import findings
-from broker.health.finding import Finding, Notice
+from broker.health.finding import Finding, Notice, list_notices
 from broker.health.outage import build_outage_tolerance_view
 from broker.health.rules import RULES, get_rule
 from broker.health.state import HealthState
@@ -32,6 +32,7 @@ class Verdict(NamedTuple):
 
     `sources` are the other key holders whose findings are included. `notices` are the alerts that
     have events of their own, and `delegated` the codes and subjects that need none from here.
+    `omitted_notices` are those of some hosts that a full list has no room for.
     """
 
     problems: tuple[HealthProblem, ...]
@@ -41,6 +42,7 @@ class Verdict(NamedTuple):
     deployments: tuple[Deployment, ...] = ()
     notices: tuple[Notice, ...] = ()
     delegated: frozenset[tuple[str, str]] = frozenset()
+    omitted_notices: tuple[Notice, ...] = ()
 
 
 def assess(health: HealthState, at: Moment) -> Verdict:
@@ -78,7 +80,7 @@ def assess(health: HealthState, at: Moment) -> Verdict:
         frozenset(received),
         outage,
         deployments,
-        tuple(problem.notice for problem in detailed if problem.notice),
+        list_notices(found),
         frozenset((p.code, p.subject) for p in detailed if p.is_delegated),
     )
 
@@ -89,16 +91,31 @@ def assess_without_ledger(health: HealthState, at: Moment, failure: StorageError
 
 def assess_if_due(health: HealthState, at: Moment) -> Verdict | None:
     """Assess periodically, so that problems are timed and shared even if nobody asks."""
-    if health.node.membership is None or at.now_ms < health.next_assessment_ms:
+    inputs = _get_own_inputs(health)
+    is_due = at.now_ms >= health.next_assessment_ms or inputs != health.own_inputs
+    if health.node.membership is None or not is_due:
         return None
+    health.own_inputs = inputs
     # An idle broker wakes once per interval, and must not miss its turn by a few milliseconds.
     health.next_assessment_ms = at.now_ms + _get_interval_ms(health) * 9 // 10
     try:
-        return assess(health, at)
+        verdict = assess(health, at)
+        is_full = health.node.role == "primary" and len(verdict.problems) > PROBLEMS_MAX
+        omitted = findings.collect_next_page(health, at.now) if is_full else ()
+        return verdict._replace(omitted_notices=list_notices(omitted))
     except StorageError:
         raise
     except MeshError:
         return None  # status reports the error, which must not stop the other periodic tasks
+
+
+def _get_own_inputs(health: HealthState) -> object:
+    """A member assesses rarely, or runs only briefly, so it reacts when one of these changes."""
+    node = health.node
+    if node.role != "member":
+        return None
+    has_contact = node.mesh_view.notify_delegation is not None
+    return node.own_certificate, health.renewal.own_failure, node.deployments.version, has_contact
 
 
 def list_shared(health: HealthState) -> tuple[HealthProblem, ...] | None:

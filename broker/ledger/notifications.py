@@ -15,18 +15,9 @@ from msgspec.structs import replace
 from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
 from broker.wire import facts
-from broker.wire.ids import ServedState
 from broker.wire.notifications import NoticeEvent, Notification
 
 _SELECT_ALERT = "SELECT event, about, host, at, step, mark, detail, told FROM troubles"
-_SELECT_STATE = """SELECT member_id, host, state = 'active', current_serial, renew_at, not_after,
-    last_error, served, served_detail, serving_until,
-    served_serial NOT IN ('', current_serial) FROM members"""
-_STATES_BY_MEMBER = f"{_SELECT_STATE} WHERE member_id IN (SELECT value FROM json_each(?))"
-_OVERDUE = f"""{_SELECT_STATE} INDEXED BY members_due
-    WHERE state = 'active' AND renew_at <= ?1 AND renew_at >= ?2
-        AND (renew_at, member_id) > (?2, ?3)
-    ORDER BY renew_at, member_id LIMIT ?4"""
 _UPSERT_ALERT = """INSERT INTO troubles VALUES (?, ?, ?, ?, ?, ?, ?, ?)
     ON CONFLICT (about, event) DO UPDATE SET host = excluded.host, at = excluded.at,
         step = excluded.step, mark = excluded.mark, detail = excluded.detail,
@@ -37,19 +28,16 @@ _UNSENT_ABOUT_OTHERS = "FROM troubles WHERE told = 0 AND instr(about, ?) = 0"
 _ALERT_EVENT_TAGS = [
     kind.__struct_config__.tag
     for kind in (
-        facts.RenewalFailed,
-        facts.CertificateDeploymentReported,
         facts.FailoverPromoted,
         facts.ACMEAccountBoundToGuest,
         facts.InviteUsed,
-        facts.RecordMergedFromFormerPrimary,
     )
 ]
 _EVENTS_AFTER = f"""SELECT sequence, term,
         CASE WHEN event IN ({", ".join(f"'{tag}'" for tag in _ALERT_EVENT_TAGS)}) THEN payload END
     FROM journal WHERE sequence > ? ORDER BY sequence LIMIT ?"""
 _SELECT_OUTBOX = "SELECT number, body, state, attempts, tries FROM notices"
-_WAITING_APPROVALS = """SELECT approval_id, host, source, requested_at, method FROM approvals
+_WAITING_APPROVALS = """SELECT approval_id, host, source, method FROM approvals
     WHERE state = 'pending' AND requested_at <= ? ORDER BY expires_at LIMIT ?"""
 
 _NEWER_EVENTS: tuple[NoticeEvent, ...] = ("problem.raised", "problem.resolved")
@@ -58,22 +46,6 @@ _NEWER_EVENTS: tuple[NoticeEvent, ...] = ("problem.raised", "problem.resolved")
 _encode = msgspec.msgpack.Encoder().encode
 _notification_decoder = msgspec.msgpack.Decoder(Notification)
 _tries_decoder = msgspec.msgpack.Decoder(dict[str, tuple[int, str]])
-
-
-class CertificateStateRow(NamedTuple):
-    """The renewal and deployment state of one member's certificate."""
-
-    member_id: str
-    host: str
-    active: bool
-    serial: str
-    renew_at: UnixSeconds | None
-    not_after: UnixSeconds | None
-    last_error: str
-    served: ServedState
-    served_detail: str
-    ends_at: UnixSeconds | None
-    behind: bool
 
 
 class AlertRow(NamedTuple):
@@ -100,25 +72,7 @@ class OutboxRow(NamedTuple):
 
 
 class NotificationStore(Store):
-    """Access to the alert and outbox tables, and the roster queries that detect alerts."""
-
-    def get_member_certificate_states(self, member_ids: Iterable[str]) -> list[CertificateStateRow]:
-        """Return the certificate state of these members."""
-        ids_json = msgspec.json.encode(list(member_ids)).decode()
-        return [
-            _to_certificate_state(row) for row in self._fetch_all(_STATES_BY_MEMBER, (ids_json,))
-        ]
-
-    def list_members_due_for_renewal(
-        self, now: int, after: tuple[int, str], limit: int
-    ) -> list[CertificateStateRow]:
-        """Return active members that are due for renewal, most overdue first.
-
-        `after` is the (renew_at, member ID) of the last row of the previous page.
-        """
-        return [
-            _to_certificate_state(row) for row in self._fetch_all(_OVERDUE, (now, *after, limit))
-        ]
+    """Access to the alert and outbox tables."""
 
     def list_journal_rows_for_alert_scan(
         self, after: int, limit: int
@@ -131,8 +85,8 @@ class NotificationStore(Store):
 
     def list_approvals_pending_since(
         self, cutoff: int, limit: int
-    ) -> list[tuple[str, str, str, int, str]]:
-        """Return (id, host, source, requested_at, method) of approvals pending since `cutoff`."""
+    ) -> list[tuple[str, str, str, str]]:
+        """Return (id, host, source, method) of approvals pending since `cutoff`."""
         return self._fetch_all(_WAITING_APPROVALS, (cutoff, limit))
 
     def list_alerts_by_subject_ids(self, subjects: Iterable[str]) -> list[AlertRow]:
@@ -152,11 +106,6 @@ class NotificationStore(Store):
         """Return the alerts that the operator was notified of, newest first."""
         statement = f"{_SELECT_ALERT} WHERE told = 1 ORDER BY at DESC, about, event LIMIT ?"
         return [_to_alert_row(row) for row in self._fetch_all(statement, (limit,))]
-
-    def list_alerts_page(self, after: tuple[str, str], limit: int) -> list[AlertRow]:
-        """Return a page of alerts ordered by (about, event), starting after `after`."""
-        statement = f"{_SELECT_ALERT} WHERE (about, event) > (?, ?) ORDER BY about, event LIMIT ?"
-        return [_to_alert_row(row) for row in self._fetch_all(statement, (*after, limit))]
 
     def list_unsent_alerts(self, event: NoticeEvent, limit: int) -> list[AlertRow]:
         """Return the alerts of one type that have not been sent yet, oldest first."""
@@ -265,10 +214,6 @@ class NotificationStore(Store):
                 "DELETE FROM notices WHERE number = ?", [(entry.number,) for entry in deleted]
             )
         return [entry for entry in deleted if entry.state == "waiting"]
-
-
-def _to_certificate_state(row: tuple[Any, ...]) -> CertificateStateRow:
-    return CertificateStateRow._make((*row[:2], bool(row[2]), *row[3:-1], bool(row[-1])))
 
 
 def _to_alert_row(row: tuple[Any, ...]) -> AlertRow:

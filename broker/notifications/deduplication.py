@@ -9,6 +9,8 @@ from functools import partial
 from typing import get_args
 
 from broker.core.batch import Batch
+from broker.health.finding import SERVICE_PREFIX, Notice, parse_service_subject
+from broker.health.recovery import OF_CERTIFICATES
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
 from broker.notifications.logic.alerts import OWN_PROBLEM_PREFIX
@@ -17,6 +19,36 @@ from broker.units import Millis, UnixSeconds
 from broker.wire.notifications import SHARED_ALERTS_MAX, NoticeEvent, NotifiedAlert
 
 EVENTS: tuple[NoticeEvent, ...] = get_args(NoticeEvent)
+
+
+def is_tracked_here(
+    notifications: NotificationState, now_ms: Millis, alert: Notice | AlertRow
+) -> bool:
+    """Return whether this node raises and resolves an alert."""
+    node = notifications.node
+    if node.is_active_primary or alert.event == "failover.blocked":
+        return True
+    return (
+        alert.event in OF_CERTIFICATES
+        and node.membership is not None
+        and node.membership.member_id == parse_service_subject(alert.about)[0]
+        and node.own_certificate.known
+        # A returning primary first has to learn whether it has been replaced.
+        and (node.role != "primary" or bool(node.hold_reason()))
+        and _is_delegated(notifications, now_ms) is not None
+    )
+
+
+def is_sent_by_primary(
+    notifications: NotificationState, now_ms: Millis, alert: Notice | AlertRow
+) -> bool:
+    """Return whether the primary sends this member's alert to the same targets."""
+    node, primary = notifications.node, notifications.node.get_remote_primary_endpoint()
+    if not _is_delegated(notifications, now_ms):
+        return False
+    if alert.about.startswith(SERVICE_PREFIX):  # an older primary knows nothing of services
+        return primary is not None and primary.host in node.deployments.held_by
+    return alert.event != "renewal.failed"  # only the member may see its renewal errors
 
 
 def list_alerts_sent_by_this_node(
@@ -48,7 +80,7 @@ def list_alerts_sent_by_primary(
     return None
 
 
-def are_own_alerts_sent_by_primary(notifications: NotificationState, now_ms: Millis) -> bool | None:
+def _is_delegated(notifications: NotificationState, now_ms: Millis) -> bool | None:
     """Return whether the primary sends notifications about this node.
 
     Returns None while that is still unknown: this node has just started or resumed, or has only

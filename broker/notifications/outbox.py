@@ -17,9 +17,16 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import NotFoundError, StorageError
+from broker.health.finding import parse_service_subject
+from broker.health.services import find_siblings
 from broker.ledger.notifications import OutboxRow
 from broker.notifications.logic import delivery
-from broker.notifications.logic.alerts import ONE_SHOT_EVENTS, Alert, sanitize_line
+from broker.notifications.logic.alerts import (
+    DETAIL_LENGTH_MAX,
+    ONE_SHOT_EVENTS,
+    Alert,
+    sanitize_line,
+)
 from broker.notifications.state import NotificationState
 from broker.processes.leases import make_wrong_result_type_error
 from broker.processes.logic.lease import WorkLease
@@ -101,13 +108,18 @@ def _queue_alerts_of_event_type(
 ) -> None:
     cursor, ledger = notifications.cursor, notifications.ledger
     waiting = ledger.count_unsent_alerts(event)
+    if not waiting:
+        return
+    rows = [Alert(*row) for row in ledger.list_unsent_alerts(event, SUMMARY_ROWS_MAX)]
+    if waiting <= SUMMARY_ROWS_MAX:
+        rows = _merge_siblings(notifications, rows)
+        waiting = len(rows)
     previous = cursor.windows.get(event, delivery.NotificationRateLimitWindow())
     window, singles, send_summary = previous.apply_rate_limit(waiting, now_ms)
     if not singles and not send_summary:
         return
     cursor.windows[event] = window
     batch.on_rollback.append(lambda: cursor.windows.update({event: previous}))
-    rows = [Alert(*row) for row in ledger.list_unsent_alerts(event, SUMMARY_ROWS_MAX)]
     if send_summary and waiting > 1:
         queue_notification(
             notifications,
@@ -128,6 +140,21 @@ def _queue_alerts_of_event_type(
             db.delete_alerts(event) if event in ONE_SHOT_EVENTS else db.mark_alerts_sent(event)
         )
     )
+
+
+def _merge_siblings(notifications: NotificationState, alerts: list[Alert]) -> list[Alert]:
+    """Combine the alerts about the sites of one server into one, whose subject lists them."""
+    groups: dict[frozenset[str], list[Alert]] = {}
+    for alert in alerts:
+        groups.setdefault(find_siblings(notifications.node, alert.about), []).append(alert)
+    merged = []
+    for group in groups.values():
+        first, *others = sorted(group, key=lambda alert: alert.about)
+        about = ",".join((first.about, *(parse_service_subject(a.about)[1] for a in others)))
+        details = "; ".join(dict.fromkeys(alert.detail for alert in (first, *others)))
+        detail = sanitize_line(details, DETAIL_LENGTH_MAX)
+        merged.append(replace(first, about=about[:DETAIL_LENGTH_MAX], detail=detail))
+    return merged
 
 
 def iter_due_notifications(notifications: NotificationState, caller: Caller) -> Iterator[Candidate]:

@@ -8,12 +8,10 @@ import msgspec
 
 from broker.core.state import CoreState
 from broker.core.subsystem import Subsystem
-from broker.failover.state import FailoverState
+from broker.health.state import HealthState
 from broker.node.state import NodeState
 from broker.notifications.logic.delivery import NotificationRateLimitWindow, OutboxEntry
 from broker.processes.state import ProcessRegistry
-from broker.renewal.state import RenewalState
-from broker.replication.state import ReplicationState
 from broker.wire.notifications import NoticeEvent
 
 
@@ -28,17 +26,14 @@ class AlertScanAndRetryState(msgspec.Struct):
         scanned_ms: When the last scan ran.
         primary_report_ms: When the primary last reported its notified alerts.
         unwritten: Entries that could not be stored; see `broker.notifications.storage_alert`.
-        no_standby_since_ms: Since when this primary has had standbys, but none that is ready.
+        fixed_ms: Since when the subject of each stored alert has worked again.
         notice_seen_ms: Since when each notice has been listed, by its event and subject.
         problem_seen_ms: Since when each problem has been listed, by the subject of its alert.
         problem_gone_ms: Since when the problem of each stored alert has not been listed.
     """
 
     read_to: int | None = None
-    overdue_after: tuple[int, str] = (-1, "")
-    reviewed_to: tuple[str, str] = ("", "")
-    crl_page_offset: int = 0
-    deployments_offset: int = 0
+    recheck_offset: int = 0
     windows: dict[NoticeEvent, NotificationRateLimitWindow] = msgspec.field(default_factory=dict)
     retry_at_ms: dict[tuple[str, str], int] = msgspec.field(default_factory=dict)
     paused_until_ms: dict[str, int] = msgspec.field(default_factory=dict)
@@ -47,8 +42,8 @@ class AlertScanAndRetryState(msgspec.Struct):
     scanned_ms: int = 0
     primary_report_ms: int = 0
     unwritten: tuple[OutboxEntry, ...] = ()
-    no_standby_since_ms: int | None = None
-    notice_seen_ms: dict[tuple[str, str], int] = msgspec.field(default_factory=dict)
+    fixed_ms: dict[str, int] = msgspec.field(default_factory=dict)
+    notice_seen_ms: dict[tuple[NoticeEvent, str], int] = msgspec.field(default_factory=dict)
     problem_seen_ms: dict[str, int] = msgspec.field(default_factory=dict)
     problem_gone_ms: dict[str, int] = msgspec.field(default_factory=dict)
 
@@ -59,7 +54,5 @@ class NotificationState(Subsystem):
     core: CoreState
     node: NodeState
     processes: ProcessRegistry
-    failover: FailoverState
-    renewal: RenewalState
-    replication: ReplicationState
+    health: HealthState
     cursor: AlertScanAndRetryState = msgspec.field(default_factory=AlertScanAndRetryState)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from broker.clock import wall_clock_s
 from broker.core.batch import Batch
 from broker.core.state import StorageFailure
-from broker.errors import ErrorCode
+from broker.health import roles
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import OutboxRow
 from broker.notifications import outbox
@@ -23,9 +23,6 @@ from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.notifications import Notification
 
-ALERT_DELAY_MS = 10_000
-"""Delay before a storage alert, so that a brief database restart does not raise one."""
-
 
 def update_storage_alert(notifications: NotificationState, batch: Batch, now_ms: Millis) -> None:
     """Notify once when the ledger becomes unwritable, and again when it recovers."""
@@ -34,30 +31,18 @@ def update_storage_alert(notifications: NotificationState, batch: Batch, now_ms:
         if cursor.unwritten:
             _flush_after_recovery(notifications, batch)
         return
-    due = now_ms - failure.since_ms >= ALERT_DELAY_MS and not cursor.unwritten
+    finding = roles.describe_storage_failure(notifications.health, failure)
+    is_due = any(now_ms - failure.since_ms >= notice.delay_ms for notice in finding.notices)
     if (
-        not due
+        not is_due
+        or cursor.unwritten
         or not outbox.is_event_enabled(notifications, "storage.failed")
-        or _is_reported_by_primary(notifications)
     ):
         return
     notice = _build_storage_failure_notice(notifications, failure)
     tries = dict.fromkeys(notifications.settings.notify.configured_target_names, (0, ""))
     cursor.unwritten = (OutboxEntry(0, notice, "waiting", 0, tries),)
     batch.publish(WorkAvailable(Service.NOTIFY), even_on_rollback=True)
-
-
-def _is_reported_by_primary(notifications: NotificationState) -> bool:
-    """Return whether this standby can rely on the primary to report a shared database failure."""
-    election = notifications.node.election
-    if not notifications.ledger.is_shared or election is None or election.role == "primary":
-        return False
-    leader = election.leader.host if election.leader else ""
-    probe = next(
-        (result for result in notifications.node.mesh_view.probe_results if result.host == leader),
-        None,
-    )
-    return probe is not None and (probe.claim is not None or probe.refusal == ErrorCode.STORAGE)
 
 
 def _build_storage_failure_notice(

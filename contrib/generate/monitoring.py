@@ -10,7 +10,7 @@ from typing import Any, get_args
 import yaml  # installed as a dependency of schemathesis
 
 from broker.display.duration import format_duration
-from broker.health.rules import RULES, After, Never, Rule
+from broker.health.rules import RULES, After, Covered, Never, Rule
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import get_default_log_level
 from broker.wire.facts import AnyFact
@@ -61,6 +61,8 @@ def _describe_alert(rule: Rule) -> str:
     if isinstance(rule.alert, After):
         unless = ", unless a likely cause is listed too" if rule.alert.unless else ""
         return f"`problem.raised` after {format_duration(rule.alert.delay_s)}{unless}"
+    if isinstance(rule.alert, Covered):
+        return f"The primary sends `{rule.alert.event}` for its cause"
     return f"None. {rule.alert.reason}" if isinstance(rule.alert, Never) else f"`{rule.alert}`"
 
 

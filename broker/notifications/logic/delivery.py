@@ -10,10 +10,10 @@ from types import MappingProxyType
 import msgspec
 from msgspec.structs import replace
 
+from broker.health.finding import parse_service_subject
 from broker.notifications.logic.alerts import (
     Alert,
     parse_problem_subject,
-    parse_service_subject,
     sanitize_line,
 )
 from broker.notifications.logic.messages import TEXTS, get_alert_text
@@ -182,7 +182,12 @@ class NotificationBuilder(msgspec.Struct, frozen=True):
         text = get_alert_text(alert)
         left = format_time_remaining(left_s or 0)
         _, service = parse_service_subject(alert.about)
-        values = {"host": alert.host, "detail": alert.detail, "left": left, "service": service}
+        values = {
+            "host": alert.host,
+            "detail": alert.detail,
+            "left": left,
+            "service": service.replace(",", ", "),
+        }
         values["problem"] = parse_problem_subject(alert.about)[1]
         hint = text.hint.format(**values)
         summary = sanitize_line(text.summary.format(**values), SUMMARY_LENGTH_MAX)

@@ -6,6 +6,7 @@ from types import MappingProxyType
 import msgspec
 from msgspec.structs import replace
 
+from broker.health.finding import DEVICE_PREFIX, SERVICE_PREFIX
 from broker.notifications.logic import alerts
 from broker.wire.notifications import NoticeEvent, Severity
 
@@ -125,14 +126,14 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         "storage.failed": AlertText(
             severity="error",
             summary="{host} cannot write to its ledger",
-            many="{count} nodes cannot write to their ledger",
-            impact="The node cannot issue, renew, revoke or replicate. Certificates stay valid.",
+            many="{count} hosts cannot write to their ledger",
+            impact="The host cannot issue, renew, revoke or replicate. Certificates stay valid.",
             hint="on {host}: certmesh doctor",
         ),
         "storage.recovered": AlertText(
             severity="info",
             summary="{host} can write to its ledger again",
-            many="{count} nodes can write to their ledger again",
+            many="{count} hosts can write to their ledger again",
             impact="No action is needed.",
         ),
         "merge.review": AlertText(
@@ -165,8 +166,8 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         ),
         "guest.expiring": AlertText(
             severity="warning",
-            summary="the certificate of guest {host} expires in {left}",
-            many="the certificates of {count} guests expire soon",
+            summary="the certificate of {host} expires in {left}",
+            many="the certificates of {count} devices or services expire soon",
             impact="Connections fail from then on, unless the device gets a new certificate.",
             hint="{detail}",
         ),
@@ -180,8 +181,8 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         "ssh.expiring": AlertText(
             severity="warning",
             summary="the SSH certificate of {host} expires in {left}",
-            many="the SSH certificates of {count} users expire soon",
-            impact="The user cannot log in with it from then on.",
+            many="the SSH certificates of {count} people expire soon",
+            impact="The person cannot log in with it from then on.",
             hint="{detail}",
         ),
         "member.joined": AlertText(
@@ -207,9 +208,9 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         ),
         "guest.registered": AlertText(
             severity="info",
-            summary="a new ACME client registered with the EAB key of guest {host}",
-            many="{count} new ACME clients registered with guest EAB keys",
-            impact="A registered client can get certificates for all names of its guest.",
+            summary="a new ACME client registered with the EAB key of device {host}",
+            many="{count} new ACME clients registered with the EAB keys of devices",
+            impact="A registered client can get certificates for all names of its device.",
             hint="certmesh guest show {host}; if you do not recognize a client: "
             "certmesh guest revoke {host}",
         ),
@@ -224,27 +225,46 @@ PLANNED_PROMOTION = replace(
 )
 GUEST_MISMATCH = replace(
     TEXTS["served.mismatch"],
-    summary="guest {host} is not serving its current certificate",
+    summary="device {host} is not serving its current certificate",
     hint="install its newest certificate, then run: certmesh guest probe {host}",
 )
-SERVICE_SUMMARIES: Mapping[NoticeEvent, str] = MappingProxyType(
+SERVICE_SUMMARIES: Mapping[NoticeEvent, tuple[str, str]] = MappingProxyType(
     {
-        "renewal.failed": "certificate renewal is failing for service {service} on {host}",
-        "hook.failed": "{host} failed to deploy the certificate of service {service}",
-        "served.mismatch": "service {service} on {host} is not serving a current certificate",
-        "member.expired": "the deployed certificate of service {service} on {host} has expired",
-        "renewal.recovered": "service {service} on {host} has recovered",
+        "renewal.failed": (
+            "certificate renewal is failing for service {service} on {host}",
+            "certificate renewal is failing for services on {host}: {service}",
+        ),
+        "hook.failed": (
+            "{host} failed to deploy the certificate of service {service}",
+            "{host} failed to deploy the certificates of services: {service}",
+        ),
+        "served.mismatch": (
+            "service {service} on {host} is not serving a current certificate",
+            "services on {host} are not serving a current certificate: {service}",
+        ),
+        "member.expired": (
+            "the deployed certificate of service {service} on {host} has expired",
+            "the deployed certificates of services on {host} have expired: {service}",
+        ),
+        "renewal.recovered": (
+            "service {service} on {host} has recovered",
+            "services on {host} have recovered: {service}",
+        ),
     }
 )
+"""The summaries for one service, and for several sites of one server."""
 
 
 def get_alert_text(alert: alerts.Alert) -> AlertText:
     """Return the format strings for a single alert."""
-    if alert.about.startswith(alerts.SERVICE_SUBJECT_PREFIX) and alert.event in SERVICE_SUMMARIES:
+    if alert.about.startswith(SERVICE_PREFIX) and alert.event in SERVICE_SUMMARIES:
         text = TEXTS[alert.event]
         hint = text.hint and "on {host}: certmesh cert list"
-        return replace(text, summary=SERVICE_SUMMARIES[alert.event], hint=hint)
-    if alert.event == "served.mismatch" and alert.about.startswith(alerts.GUEST_SUBJECT_PREFIX):
+        one, several = SERVICE_SUMMARIES[alert.event]
+        return replace(text, summary=several if "," in alert.about else one, hint=hint)
+    if alert.event == "renewal.recovered" and alert.detail == "resolved: ssh.failing":
+        return replace(TEXTS[alert.event], summary="SSH on {host} has recovered")
+    if alert.event == "served.mismatch" and alert.about.startswith(DEVICE_PREFIX):
         return GUEST_MISMATCH
     if alert.event == "problem.raised" and alert.step == alerts.URGENT_PROBLEM_STEP:
         return replace(TEXTS[alert.event], severity="error")

@@ -128,7 +128,7 @@ class Device:
 
     def list_warnings(self) -> list[str]:
         status = self.mesh.primary().ask(Service.CONSOLE, GetStatus(), StatusView)
-        return [warning for warning in status.warnings if "guest tv" in warning]
+        return [warning for warning in status.warnings if " tv " in warning]
 
     def list_events(self) -> list[str]:
         return [

@@ -6,21 +6,24 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
 from broker.cli.doctor.runner import CHECKS
 from broker.cli.root_command import root
-from broker.clock import wall_clock_s
+from broker.clock import boottime_ms, wall_clock_s
 from broker.health import findings
+from broker.health.finding import Finding, Notice
 from broker.health.rules import COMMAND_WARNINGS, ROUTINE_S, RULES, After
+from broker.notifications.storage_alert import update_storage_alert
 from broker.runtime.exit_codes import Exit
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.ids import Service
 from broker.wire.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import ProblemCode
 from tests.support.cli.real_console import InProcessRequester, running_console
 from tests.support.mesh.in_process_mesh import InProcessMesh
 from tests.support.mesh.notification_helpers import (
@@ -49,7 +52,8 @@ def test_problem_shows_in_every_view(
 ) -> None:
     atlas, rule, began = mesh["atlas"], RULES[code], wall_clock_s()
     text = f"something about {code}"
-    found = [Problem(code, text, "nas")]
+    notices = (Notice(rule.alert, "a1", "nas", text),) if isinstance(rule.alert, str) else ()
+    found = [Finding(code, text, "nas", notices=notices)]
     monkeypatch.setattr(findings, "collect", lambda *_: found)
     view = atlas.ask(Service.CONSOLE, GetStatus(), StatusView)
     mesh.run(8_000)
@@ -83,7 +87,14 @@ def test_problem_shows_in_every_view(
         values[Metric.PROBLEM_SINCE_TIMESTAMP_SECONDS.name, code, "nas", rule.severity, ""] == began
     )
 
-    assert list_notifications(atlas) == []
+    if code == ProblemCode.LEDGER_UNWRITABLE:  # its alert cannot go through the ledger
+        failure = SimpleNamespace(since_ms=0, at=began, detail=text, hint="")
+        with monkeypatch.context() as patch:
+            patch.setattr(atlas.broker.subsystems.core, "storage", failure)
+            update_storage_alert(atlas.broker.subsystems.notifications, Mock(), boottime_ms())
+    assert [n.event for n in list_notifications(atlas)] == [notice.event for notice in notices]
+    if notices:
+        return  # the recovery depends on the subject; see tests/broker/notifications
     let_time_pass(mesh, rule.alert.delay_s if isinstance(rule.alert, After) else 86_400)
     found.clear()
     let_time_pass(mesh, ROUTINE_S)
@@ -97,3 +108,10 @@ def test_locking_the_ca_changes_the_problem_metrics(mesh: InProcessMesh):
     before = scrape_metrics(mesh["atlas"].broker)
     mesh["atlas"].ask(Service.CONSOLE, LockAuthority("ann"), CAInfoView)
     return before, scrape_metrics(mesh["atlas"].broker)
+
+
+def test_broken_settings_file_is_listed_until_it_is_repaired(mesh: InProcessMesh):
+    for text, is_listed in (("[node\n", True), ("", False)):
+        mesh["atlas"].broker.paths.settings.write_text(text)
+        problems = mesh["atlas"].ask(Service.CONSOLE, GetStatus(), StatusView).problems
+        assert (ProblemCode.SETTINGS_INVALID in {p.code for p in problems}) == is_listed

@@ -6,16 +6,17 @@ from typing import Any
 import pytest
 
 from broker.clock import boottime_ms, wall_clock_s
+from broker.core.caller import Tick
+from broker.health.hosts import HOSTS_MAX
+from broker.health.verdict import assess_if_due
 from broker.node.logic.presence import MemberPresence
 from broker.node.state import PendingPrimaryHandover
-from broker.notifications import outbox
+from broker.notifications import event_alerts, outbox
 from broker.notifications.logic.alerts import ALERTS_PER_EVENT_MAX
 from broker.notifications.monitor import (
-    PAGE_SIZE,
-    SCAN_MEMBERS_MAX,
     scan_for_alerts,
 )
-from broker.units import Millis, UnixSeconds
+from broker.units import UnixSeconds
 from broker.wire.facts import ActionRefused, CertificateDeploymentReported, FailoverPromoted
 from tests.support.ledger.fact_builders import make_merged_record
 from tests.support.ledger.ledger_helpers import sqlite_connection
@@ -55,35 +56,52 @@ def insert_cloned_member_rows(mesh: InProcessMesh, count: int, **changes: Any) -
 
 
 def run_alert_scan(mesh: InProcessMesh) -> None:
-    """Run one alert scan on the primary and queue the resulting notifications."""
+    """Run only the primary's assessment, and queue the resulting notifications."""
     dispatcher, subsystems = mesh["atlas"].broker.dispatcher, mesh["atlas"].broker.subsystems
     batch = dispatcher.start_request_batch()
     mesh.clock.advance(1_000)
-    scan_for_alerts(subsystems.notifications, batch, wall_clock_s())
-    outbox.queue_new_alerts(subsystems.notifications, batch, Millis(boottime_ms()), wall_clock_s())
+    at = Tick(boottime_ms(), wall_clock_s())
+    scan_for_alerts(subsystems.notifications, batch, at.now)
+    event_alerts.update(subsystems.notifications, batch, assess_if_due(subsystems.status, at), at)
+    outbox.queue_new_alerts(subsystems.notifications, batch, at.now_ms, at.now)
     dispatcher.finish(batch, [])
 
 
-def test_alert_scan_processes_one_page_of_members_per_tick(home: Path) -> None:
+def test_each_fault_of_a_host_is_listed_alerts_once_and_recovers(home: Path) -> None:
     with mesh_with_notifications(home, "nas") as mesh:
-        now = wall_clock_s()
-        ends = {"renew_at": now - 9 * DAY_S, "not_after": now + DAY_S, "serving_until": now + DAY_S}
-        insert_cloned_member_rows(mesh, 3 * PAGE_SIZE, **ends)
-        ledger = mesh["atlas"].broker.ledger
-        counts = []
-        for _ in range(4):
-            run_alert_scan(mesh)
-            counts.append(ledger.count_alerts("member.expiring"))
-        assert counts == [PAGE_SIZE, 2 * PAGE_SIZE, 3 * PAGE_SIZE, 3 * PAGE_SIZE]
-        assert len(list_notifications(mesh["atlas"])) == 1
-        assert list_notifications(mesh["atlas"])[0].summary.startswith(
-            f"the certificates of {PAGE_SIZE} hosts expire"
+        atlas, now = mesh["atlas"], wall_clock_s()
+        connection = sqlite_connection(atlas.broker.ledger)
+        update = (
+            "UPDATE members SET served = ?, last_error = ?, serving_until = ? WHERE host = 'nas'"
         )
+        end = mesh["nas"].peer.not_after
+        for columns, code, events in (
+            (("served", "no route", end), "member.renewal_failing", {"renewal.failed"}),
+            (("failed", "exit 1", end), "member.not_deployed", {"hook.failed"}),
+            (("stale", "", end), "member.not_deployed", {"served.mismatch"}),
+            (
+                ("stale", "", now + DAY_S),
+                "member.not_deployed",
+                {"served.mismatch", "member.expiring"},
+            ),
+            (("stale", "", now), "member.expired", {"member.expired"}),
+        ):
+            sent = len(list_notifications(atlas))
+            connection.execute(update, columns)
+            run_alert_scan(mesh)
+            run_alert_scan(mesh)
+            assert (code, "nas") in {
+                (p.code, p.subject) for p in atlas.broker.subsystems.status.found
+            }
+            connection.execute(update, ("served", "", end))
+            run_alert_scan(mesh)
+            *raised, last = (notice.event for notice in list_notifications(atlas)[sent:])
+            assert (sorted(raised), last) == (sorted(events), "renewal.recovered")
 
 
 def test_alert_scan_reaches_all_members_with_expiring_crls(home: Path) -> None:
     with mesh_with_notifications(home, "nas") as mesh:
-        count, presence = 2 * PAGE_SIZE + 1, mesh["atlas"].broker.subsystems.node.presence
+        count, presence = 2 * HOSTS_MAX + 1, mesh["atlas"].broker.subsystems.node.presence
         insert_cloned_member_rows(mesh, count)
         soon = UnixSeconds(wall_clock_s() + DAY_S)
         for number in range(count):
@@ -102,15 +120,13 @@ def test_stored_alerts_are_capped_per_event_type(home: Path) -> None:
     with mesh_with_notifications(home, "nas") as mesh:
         now = wall_clock_s()
         over = {"renew_at": now - 9 * DAY_S, "not_after": now - 5, "serving_until": now - 5}
-        insert_cloned_member_rows(mesh, ALERTS_PER_EVENT_MAX + PAGE_SIZE, **over)
-        for _ in range(ALERTS_PER_EVENT_MAX // PAGE_SIZE + 4):
+        insert_cloned_member_rows(mesh, ALERTS_PER_EVENT_MAX + HOSTS_MAX, **over)
+        for _ in range(ALERTS_PER_EVENT_MAX // HOSTS_MAX + 4):
             run_alert_scan(mesh)
         ledger = mesh["atlas"].broker.ledger
         assert ledger.count_alerts("member.expired") == ALERTS_PER_EVENT_MAX
-        ledger._connection.execute(
-            "UPDATE members SET served = 'failed' WHERE member_id = ?", (f"{5:032x}",)
-        )
-        for _ in range(ALERTS_PER_EVENT_MAX // PAGE_SIZE + 4):
+        ledger._connection.execute("UPDATE members SET served = 'failed' WHERE host = 'nas'")
+        for _ in range(ALERTS_PER_EVENT_MAX // HOSTS_MAX + 4):
             run_alert_scan(mesh)
         assert "hook.failed" in [notice.event for notice in list_notifications(mesh["atlas"])]
 
@@ -125,22 +141,6 @@ def test_alerts_are_cleared_for_members_that_are_no_longer_in_the_ledger(home: P
         ledger._connection.execute("DELETE FROM members WHERE host LIKE 'm%'")
         run_alert_scan(mesh)
         assert ledger.count_alerts("renewal.failed") == 0
-
-
-def test_renewal_failure_is_notified_even_if_last_error_is_cleared_before_the_scan(
-    home: Path,
-) -> None:
-    """A heartbeat can clear `last_error` between the failure and the scan."""
-    with mesh_with_notifications(home, "nas") as mesh:
-        advance_clock_and_check_alerts(mesh, DUE_MS)
-        mesh["nas"].down = True
-        ledger = mesh["atlas"].broker.ledger
-        record_renewal_failure(mesh, "nas", "no address answered")
-        ledger._connection.execute("UPDATE members SET last_error = '' WHERE host = 'nas'")
-        run_alert_scan(mesh)
-        assert [notice.detail for notice in list_notifications(mesh["atlas"])] == [
-            "no address answered"
-        ]
 
 
 @pytest.mark.long
@@ -197,7 +197,7 @@ def test_recovery_is_not_notified_if_the_original_alert_was_never_sent(home: Pat
 def test_many_failures_are_processed_over_several_scans(home: Path) -> None:
     with mesh_with_notifications(home, "nas") as mesh:
         run_alert_scan(mesh)
-        count = 3 * SCAN_MEMBERS_MAX
+        count = 3 * HOSTS_MAX
         insert_cloned_member_rows(mesh, count)
         dispatcher = mesh["atlas"].broker.dispatcher
         batch = dispatcher.start_request_batch()
@@ -210,7 +210,15 @@ def test_many_failures_are_processed_over_several_scans(home: Path) -> None:
         for _ in range(4):
             run_alert_scan(mesh)
             counts.append(ledger.count_alerts("hook.failed"))
-        assert counts == [SCAN_MEMBERS_MAX, 2 * SCAN_MEMBERS_MAX, count, count]
+        assert counts[0] < count == counts[-1]
+        for _ in range(4):
+            run_alert_scan(mesh)
+        assert list_notified_events(mesh["atlas"]) == [("hook.failed", "")], "none has recovered"
+        assert ledger.count_alerts("hook.failed") == count
+        ledger._connection.execute("DELETE FROM members WHERE host LIKE 'm%'")
+        for _ in range(3):
+            run_alert_scan(mesh)
+        assert ledger.count_alerts("hook.failed") == 0
 
 
 def test_alert_scan_sees_a_journal_entry_written_after_a_rolled_back_one(home: Path) -> None:
@@ -221,9 +229,11 @@ def test_alert_scan_sees_a_journal_entry_written_after_a_rolled_back_one(home: P
         batch.append(ActionRefused("set-policy", "mesh", "forbidden"), "ann")
         scan_for_alerts(subsystems.notifications, batch, wall_clock_s())
         batch.rollback()
-        record_certificate_served_state(mesh, "nas", "failed", "hook web exit 1")
+        batch = dispatcher.start_request_batch()
+        batch.append(FailoverPromoted(mesh["atlas"].peer.member_id, "atlas", "operator", ""), "ann")
+        dispatcher.finish(batch, [])
         run_alert_scan(mesh)
-        assert list_notified_events(mesh["atlas"]) == [("hook.failed", "nas")]
+        assert list_notified_events(mesh["atlas"]) == [("failover.promoted", "atlas")]
 
 
 def test_alert_postponed_during_a_primary_handover_is_sent_if_the_handover_fails(

@@ -138,7 +138,7 @@ def test_revoking_member_clears_its_alerts_without_recovery_notification(home: P
         run_notification_checks(mesh)
         assert list_notified_events(mesh["atlas"]) == [("renewal.failed", "nas")]
         ledger = mesh["atlas"].broker.ledger
-        assert ledger.list_alerts_page(("", ""), 10) == []
+        assert ledger.list_alerts_by_subject_prefix("") == []
 
 
 @pytest.mark.long
@@ -288,8 +288,8 @@ def test_pending_approval_is_notified_once_and_cleared_when_decided(home: Path) 
         assert not set(row.words) & set(list_notifications(atlas)[0].detail.split())
         deny = DecideApproval(row.approval_id, False, "ann", "")
         broker.ask(Service.CONSOLE, deny, ApprovalView)
-        run_notification_checks(mesh)
-        assert broker.ledger.list_alerts_page(("", ""), 5) == []
+        mesh.run(2 * broker.settings.failover.tick.ms)
+        assert broker.ledger.list_alerts_by_subject_prefix("") == []
         for number in range(7):
             for _ in range(31):
                 clock.advance(1_000)

@@ -92,7 +92,7 @@ def test_each_new_acme_account_of_guest_is_notified_once(home: Path) -> None:
             )
             run_notification_checks(mesh)
         expected = (
-            "a new ACME client registered with the EAB key of guest proxy",
+            "a new ACME client registered with the EAB key of device proxy",
             "from 10.0.0.9: test/1",
             (
                 "certmesh guest show proxy; if you do not recognize a client: "
@@ -130,7 +130,10 @@ def test_many_new_acme_accounts_produce_one_summary(home: Path) -> None:
             )
         run_notification_checks(mesh)
         [(summary, _detail, _hint)] = list_guest_registered_notifications(atlas)
-        assert summary == f"{INDIVIDUAL_MAX + 1} new ACME clients registered with guest EAB keys"
+        assert (
+            summary
+            == f"{INDIVIDUAL_MAX + 1} new ACME clients registered with the EAB keys of devices"
+        )
 
 
 def test_operator_approved_acme_account_sends_no_registration_notification(home: Path) -> None:

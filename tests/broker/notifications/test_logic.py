@@ -1,18 +1,11 @@
 """Notification logic: expiry thresholds, deduplication, rate limiting and retries."""
 
-from typing import Any
-
 import pytest
 from msgspec.structs import replace
 
+from broker.health.certificates import compute_expiry_steps_s
 from broker.notifications.logic.alerts import (
-    DAY_S,
     Alert,
-    AlertChanges,
-    CertificateState,
-    compute_expiry_thresholds_s,
-    diff_alerts,
-    evaluate_member_alerts,
     sanitize_line,
 )
 from broker.notifications.logic.delivery import (
@@ -25,35 +18,10 @@ from broker.notifications.logic.delivery import (
     compute_retry_delay_ms,
     format_time_remaining,
 )
-from broker.units import Millis, UnixSeconds
-from broker.wire.notifications import NoticeEvent, Notification
+from broker.units import DAY_S, Millis, UnixSeconds
+from broker.wire.notifications import Notification
 
 START = UnixSeconds(1_800_000_000)
-
-
-def make_certificate_state(lifetime_s: int, **changes: Any) -> CertificateState:
-    """Return the state of a certificate that is due for renewal at 2/3 of `lifetime_s`."""
-    case = CertificateState(
-        member_id="a1",
-        host="nas",
-        active=True,
-        serial="01",
-        renew_at=UnixSeconds(START + lifetime_s * 2 // 3),
-        not_after=UnixSeconds(START + lifetime_s),
-        last_error="",
-        served="served",
-        served_detail="",
-        ends_at=UnixSeconds(START + lifetime_s),
-    )
-    return replace(case, **changes)
-
-
-def evaluate_alerts_before_expiry(
-    lifetime_s: int, left_s: int, **changes: Any
-) -> dict[NoticeEvent, Alert]:
-    """Return the alerts for a certificate that expires in `left_s` seconds."""
-    case = make_certificate_state(lifetime_s, **changes)
-    return evaluate_member_alerts(case, UnixSeconds(START + lifetime_s - left_s))
 
 
 @pytest.mark.parametrize(
@@ -69,82 +37,7 @@ def evaluate_alerts_before_expiry(
 )
 def test_expiry_thresholds_fall_after_renewal_due_date(lifetime_s: int, steps: list[int]) -> None:
     due = UnixSeconds(START + lifetime_s * 2 // 3)
-    assert list(compute_expiry_thresholds_s(due, UnixSeconds(START + lifetime_s))) == steps
-
-
-@pytest.mark.parametrize(
-    ("left_s", "event", "step"),
-    [
-        (11 * DAY_S, None, 0),
-        (9 * DAY_S, None, 0),
-        (7 * DAY_S + 1, None, 0),
-        (7 * DAY_S, "member.expiring", 1),
-        (2 * DAY_S, "member.expiring", 1),
-        (DAY_S, "member.expiring", 2),
-        (1, "member.expiring", 2),
-        (0, "member.expired", 0),
-        (-DAY_S, "member.expired", 0),
-    ],
-)
-def test_overdue_certificate_alerts_at_each_threshold_and_at_expiry(
-    left_s: int, event: NoticeEvent | None, step: int
-) -> None:
-    alerts = evaluate_alerts_before_expiry(30 * DAY_S, left_s)
-    assert [(one.event, one.step) for one in alerts.values()] == ([(event, step)] if event else [])
-
-
-def test_expiry_alerts_use_served_certificate_not_newest_issued() -> None:
-    ends = UnixSeconds(START + 30 * DAY_S + DAY_S)
-    case = make_certificate_state(
-        30 * DAY_S, renew_at=ends + 19 * DAY_S, not_after=ends + 29 * DAY_S, ends_at=ends
-    )
-    assert "member.expiring" in evaluate_member_alerts(case, UnixSeconds(ends - DAY_S))
-    assert "member.expired" in evaluate_member_alerts(case, ends)
-
-
-def test_no_alerts_for_revoked_member_or_member_without_certificate() -> None:
-    assert evaluate_alerts_before_expiry(30 * DAY_S, -1, active=False, last_error="x") == {}
-    assert (
-        evaluate_alerts_before_expiry(30 * DAY_S, -1, renew_at=None, not_after=None, ends_at=None)
-        == {}
-    )
-
-
-def test_hook_failure_stale_service_and_renewal_failure_are_distinct_events() -> None:
-    assert list(evaluate_alerts_before_expiry(DAY_S, DAY_S, served="failed")) == ["hook.failed"]
-    assert list(evaluate_alerts_before_expiry(DAY_S, DAY_S, served="stale")) == ["served.mismatch"]
-    assert list(evaluate_alerts_before_expiry(DAY_S, DAY_S, last_error="no route")) == [
-        "renewal.failed"
-    ]
-
-
-def test_repeated_failure_with_different_reason_raises_no_new_alert() -> None:
-    first = evaluate_alerts_before_expiry(DAY_S, DAY_S, last_error="refused")
-    second = evaluate_alerts_before_expiry(DAY_S, DAY_S, last_error="timed out")
-    assert len(diff_alerts({}, first, active=True).raised) == 1
-    assert diff_alerts(first, second, active=True) == AlertChanges()
-
-
-def test_next_threshold_or_different_certificate_raises_new_alert() -> None:
-    early, late = (
-        evaluate_alerts_before_expiry(30 * DAY_S, 7 * DAY_S),
-        evaluate_alerts_before_expiry(30 * DAY_S, DAY_S),
-    )
-    assert [one.step for one in diff_alerts(early, late, active=True).raised] == [2]
-    assert diff_alerts(late, early, active=True).raised == ()
-    other = {event: replace(one, mark="77") for event, one in early.items()}
-    assert len(diff_alerts(late, other, active=True).raised) == 1
-
-
-def test_recovery_is_reported_only_when_all_alerts_of_an_active_member_clear() -> None:
-    both = evaluate_alerts_before_expiry(DAY_S, DAY_S, last_error="x", served="failed")
-    one = evaluate_alerts_before_expiry(DAY_S, DAY_S, served="failed")
-    assert diff_alerts(both, one, active=True).recovered == ()
-    assert set(diff_alerts(both, {}, active=True).recovered) == {"renewal.failed", "hook.failed"}
-    assert diff_alerts(both, {}, active=False).recovered == ()
-    notified = {event: replace(alert, told=True) for event, alert in both.items()}
-    assert diff_alerts(notified, {}, active=True).was_notified
-    assert not diff_alerts(both, {}, active=True).was_notified
+    assert list(compute_expiry_steps_s(due, UnixSeconds(START + lifetime_s))) == steps
 
 
 def test_rate_limiter_sends_a_few_alerts_individually_but_many_as_one_summary() -> None:

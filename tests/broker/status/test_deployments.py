@@ -15,7 +15,8 @@ from broker.clock import wall_clock_s
 from broker.display.health import name_first_expiring_deployment
 from broker.errors import NotFoundError
 from broker.health.rules import ROUTINE_S
-from broker.notifications.deployment_alerts import REVOKED_DELAY_S
+from broker.health.services import REVOKED_DELAY_S
+from broker.notifications.event_alerts import SIBLING_WAIT_MS
 from broker.oneshot.drill_expiry import run_expiry_drill
 from broker.oneshot.drill_failover import FailoverDrill, run_drill
 from broker.units import UnixSeconds
@@ -46,6 +47,7 @@ from broker.wire.inventory import (
 from broker.wire.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.renewal import RenewalAnswer
+from broker.wire.replacement import ServiceSetup
 from broker.wire.roster import GetHeartbeatPlan, GetMember, HeartbeatPlan, MemberView
 from broker.wire.ssh_trust import SSHHostReport
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
@@ -544,3 +546,25 @@ def test_list_pages_by_host_and_a_member_lists_only_itself(mesh: InProcessMesh) 
     assert list_page("nas", ListDeployments()) == rest
     with pytest.raises(NotFoundError):
         list_page("nas", ListDeployments("atlas"))
+
+
+def test_sites_of_one_server_share_an_alert_and_its_recovery(mesh: InProcessMesh) -> None:
+    blog, mail, wiki = (
+        replace(issue(mesh, label=label), setup=ServiceSetup(units=(unit,)))
+        for label, unit in {"blog": "nginx", "mail": "postfix", "wiki": "nginx"}.items()
+    )
+    report(mesh, blog, mail, wiki)
+    report(mesh, fail(blog), fail(mail), wiki)
+    report(mesh, fail(blog), mail, fail(wiki))
+    report(mesh, blog, mail, fail(wiki))
+    report(mesh, blog, mail, wiki)
+    report(mesh, blog, mail, fail(wiki))
+    let_time_pass(mesh, SIBLING_WAIT_MS // 1000)
+    sent = [(n.event, n.key.rpartition(":")[2]) for n in list_notifications(mesh["atlas"])]
+    assert sorted(sent) == [
+        ("hook.failed", "blog,wiki"),
+        ("hook.failed", "mail"),
+        ("hook.failed", "wiki"),
+        ("renewal.recovered", "blog,wiki"),
+        ("renewal.recovered", "mail"),
+    ]

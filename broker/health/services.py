@@ -1,0 +1,128 @@
+"""The problems of services and SSH servers.
+
+Services use the events of host certificates, so that existing subscriptions cover them. A service
+that is down, or new and not configured yet, raises an alert only after a delay.
+"""
+
+from collections.abc import Iterable, Iterator
+
+from broker.authority.ssh_rollover import get_member_ssh_status_report
+from broker.health.deployments import list_services
+from broker.health.finding import (
+    SERVICE_PREFIX,
+    Finding,
+    Notice,
+    Outcome,
+    format_service_subject,
+    parse_service_subject,
+)
+from broker.node.logic.certificate import DEPLOYED_STATES
+from broker.node.state import NodeState
+from broker.units import UnixSeconds
+from broker.wire.deployments import Deployment, judge_report
+from broker.wire.notifications import NoticeEvent
+from broker.wire.problems import ProblemCode as Code
+from broker.wire.ssh_trust import UNCHECKED
+
+REVOKED_DELAY_S = 30
+"""A host that gives up a name replaces or removes the certificate within this time."""
+SSH_DELAY_MS = 60_000
+"""A host also reports a problem while `certmesh ssh enable` or `disable` is running on it."""
+_CODES = {
+    "expired": Code.SERVICE_EXPIRED,
+    "revoked": Code.SERVICE_REVOKED,
+    "stale": Code.SERVICE_STALE,
+    "waiting": Code.SERVICE_WAITING,
+}
+
+
+def iter_problems(
+    node: NodeState, entries: Iterable[Deployment], now: UnixSeconds
+) -> Iterator[Finding]:
+    """Yield one problem per failing service or SSH setup. Unknown ones are listed by host."""
+    for entry in entries:
+        if not entry.problem or entry.state == "unknown" or entry.kind == "host":
+            continue
+        host = entry.host
+        member = node.membership if host == node.host else node.ledger.member_by_host(host)
+        member_id = member.member_id if member else ""
+        if entry.kind == "service":
+            code = _CODES.get(entry.state, Code.SERVICE_FAILED)
+            notices = _alert(node, member_id, entry, now)
+        else:
+            code = Code.SSH_HOST_SETUP
+            notices = (Notice("ssh.failing", member_id, host, entry.detail, delay_ms=SSH_DELAY_MS),)
+        yield Finding(code, entry.warning, host, remedy=entry.hint, notices=notices)
+
+
+def _alert(
+    node: NodeState, member_id: str, entry: Deployment, now: UnixSeconds
+) -> tuple[Notice, ...]:
+    row = node.deployments.get(member_id)
+    report = node.deployments.find_report(member_id, entry.name)
+    if row is None or report is None:
+        return ()
+    events: list[NoticeEvent] = ["member.expired"] if entry.state == "expired" else []
+    state = judge_report(report) if entry.state in {"expired", "revoked"} else entry.state
+    if state == "failed":
+        events.append("renewal.failed" if entry.step == "issue" else "hook.failed")
+    presence = node.presence.get(member_id)
+    # A timer member cannot report that the service is back before its next run.
+    delay_s = node.settings.health.grace.s + (presence.timer_s if presence else 0)
+    is_new = entry.name in row.new_since and now - row.new_since[entry.name] < delay_s
+    if is_new and entry.step == "probe" and entry.state in {"stale", "failed"}:
+        return ()
+    is_down = entry.name in row.down_since and now - row.down_since[entry.name] >= delay_s
+    if state == "stale" or is_down or _stays_revoked(node, entry, now):
+        events.append("served.mismatch")
+    has_failed = entry.step and entry.state != "revoked"
+    detail = f"the {entry.step} step failed: {entry.detail}" if has_failed else entry.detail
+    about = format_service_subject(member_id, entry.name)
+    return tuple(Notice(event, about, entry.host, detail) for event in events)
+
+
+def _stays_revoked(node: NodeState, entry: Deployment, now: UnixSeconds) -> bool:
+    if entry.state != "revoked":
+        return False
+    row = node.ledger.find_certificate(entry.serial)
+    return row is None or not 0 <= now - (row.revoked_at or 0) < REVOKED_DELAY_S
+
+
+def find_siblings(node: NodeState, about: str) -> frozenset[str]:
+    """Return an alert's subject with those that fail together with it: the sites of one server."""
+    member_id, label = parse_service_subject(about)
+    row = node.deployments.get(member_id) if about.startswith(SERVICE_PREFIX) else None
+    servers = {
+        report.label: (report.setup and (report.setup.units or report.setup.container))
+        or report.probes
+        for report in (row.reports if row else ())
+    }
+    labels = (name for name, server in servers.items() if server and server == servers.get(label))
+    return frozenset((about, *(format_service_subject(member_id, name) for name in labels)))
+
+
+def judge_recovery(node: NodeState, event: NoticeEvent, about: str, now: UnixSeconds) -> Outcome:
+    """Decide whether a service is known to work again."""
+    member_id, label = parse_service_subject(about)
+    if node.role == "primary":
+        member = node.ledger.member(member_id)
+        if member is None or member.state != "active":
+            return "obsolete"
+    if node.deployments.get(member_id) is None:
+        return "open"  # it was taken over from the previous primary, and the host has yet to report
+    entry = next((e for e in list_services(node, member_id, "", now) if e.name == label), None)
+    if entry is None:
+        return "obsolete"
+    if events := {notice.event for notice in _alert(node, member_id, entry, now)}:
+        return "open" if event in events else "obsolete"
+    return "fixed" if entry.state in DEPLOYED_STATES else "open"
+
+
+def judge_ssh_recovery(node: NodeState, member_id: str) -> Outcome:
+    """Decide whether SSH works again. A host that has only restarted has not checked it yet."""
+    report = get_member_ssh_status_report(node, member_id)
+    member = node.ledger.member(member_id)
+    if report is None or member is None or member.state != "active":
+        return "obsolete"
+    is_failing = report == UNCHECKED or judge_report(report) in {"failed", "stale"}
+    return "open" if is_failing else "fixed"
