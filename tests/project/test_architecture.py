@@ -208,7 +208,7 @@ def test_broker_subsystem_never_assigns_attributes_of_another_subsystem() -> Non
         f"{path.relative_to(ROOT)}:{target.lineno}: {ast.unparse(target)}"
         for path in sorted((ROOT / "broker").rglob("*.py"))
         if _get_subsystem_for_path(path) in SUBSYSTEM_NAMES
-        for target in _find_assigned_attributes(ast.parse(path.read_text()))
+        for target in _find_assigned_attributes(_parse_module(path))
         if _get_subsystem_for_expression(target.value) not in {None, _get_subsystem_for_path(path)}
     ]
     assert violations == []

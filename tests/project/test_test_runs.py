@@ -37,6 +37,11 @@ def test_every_suite_collects_the_files_of_its_tests():
             assert path.startswith(suites.PATHS.get(suite, "tests/"))
 
 
+def test_files_that_run_first_exist():
+    names = {file.stem.removeprefix("test_") for file in ROOT.glob("tests/**/test_*.py")}
+    assert set().union(*suites.FIRST.values()) <= names
+
+
 def test_make_test_all_runs_every_suite():
     def plan(*targets):
         return subprocess.check_output(("make", "--dry-run", *targets), cwd=ROOT, text=True)

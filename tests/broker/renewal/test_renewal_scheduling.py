@@ -69,10 +69,10 @@ def test_jitter_spreads_due_dates_and_never_delays_them(home: Path) -> None:
 @pytest.mark.long
 def test_renewal_backoff_doubles_up_to_maximum(home: Path) -> None:
     with open_renewal_harness(
-        home, policy={"leaf_lifetime": "10h", "renew_at": 0.5}, renewal=BACKOFF
+        home, policy={"leaf_lifetime": "5h", "renew_at": 0.1}, renewal=BACKOFF
     ) as mesh:
         mesh.enroll("nas")
-        mesh.wait(5 * HOUR_S)
+        mesh.wait(HOUR_S / 2)
         waits, last = [], 0
         for _ in range(6):
             while (lease := mesh.lease()) is None:

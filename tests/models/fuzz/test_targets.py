@@ -18,7 +18,7 @@ from tests.models.fuzz.targets import TARGETS
 from tests.models.fuzz.targets_broker import get_journal_verification_error
 
 CORPUS = Path(__file__).parent / "corpus"
-EXAMPLES = (40, pytest.param(150, marks=pytest.mark.long))
+EXAMPLES = 150
 TOKEN_SEEDS_MAX = 8
 HYPOTHESIS_SETTINGS = settings(
     deadline=None,
@@ -53,9 +53,8 @@ def list_regression_corpus_files() -> list[Path]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("examples", EXAMPLES)
 @pytest.mark.parametrize("name", sorted(TARGETS))
-def test_mutated_input_raises_only_expected_errors(name: str, examples: int) -> None:
+def test_mutated_input_raises_only_expected_errors(name: str) -> None:
     """Input from a peer, a file or a user never causes a traceback.
 
     (covers fault 39, fault 44, fault 50)
@@ -63,7 +62,7 @@ def test_mutated_input_raises_only_expected_errors(name: str, examples: int) -> 
     target = TARGETS[name]
     seeds = target.seeds()
 
-    @settings(HYPOTHESIS_SETTINGS, max_examples=examples)
+    @settings(HYPOTHESIS_SETTINGS, max_examples=EXAMPLES)
     @given(st.integers(0, len(seeds) - 1), EDITS)
     def check_mutation(chosen: int, edits: list[Edit]) -> None:
         run_fuzz_target(

@@ -6,7 +6,6 @@ from tests.models.sim.mutants import MEASURED, MUTANTS, SAFETY
 from tests.models.sim.parallel_seed_runner import BASELINE_SUFFIX, run_seed_block
 
 SEEDS_MAX = 400
-STEP = 20
 MEASURED_SEEDS = 80
 
 
@@ -14,8 +13,8 @@ MEASURED_SEEDS = 80
 @pytest.mark.parametrize("name", [mutant.name for mutant in SAFETY])
 def test_disabling_safety_rule_violates_an_invariant(name: str) -> None:
     begin = MUTANTS[name].first
-    for first in range(begin, begin + SEEDS_MAX, STEP):
-        if run_seed_block(name, range(first, first + STEP)).violations:
+    for seed in range(begin, begin + SEEDS_MAX):
+        if run_seed_block(name, range(seed, seed + 1)).violations:
             return
     pytest.fail(f"mutant {name} was not detected in {SEEDS_MAX} seeds")
 

@@ -7,7 +7,7 @@ from tests.models.sim.parallel_seed_runner import BASELINE_SUFFIX, BLOCK, run_se
 SEEDS, ALWAYS = 500, 150
 FLAKY_LINK_SEEDS = 100
 BLOCKS = [
-    pytest.param(first, marks=[pytest.mark.long] if first >= ALWAYS else [])
+    pytest.param(first, marks=[pytest.mark.soak] if first >= ALWAYS else [])
     for first in range(0, SEEDS, BLOCK)
 ]
 

@@ -33,6 +33,7 @@ from broker.wire.ids import Service
 from broker.wire.liveness import RegisterWorker, WorkerRegistered
 from broker.wire.messages import AnyEvent, RequestEnvelope
 from broker.wire.roster import AuthenticatedPeer
+from tests.support.ledger.schema_copy import copying_schema
 from tests.support.mesh.mesh_params import create_mesh_params
 from tests.support.open_ledgers import close_after_test
 
@@ -77,7 +78,8 @@ class InProcessBroker:
         settings = make_broker_settings(**sections)
         paths = resolve_node_paths(home / "certmesh.toml", settings)
         params = create_mesh_params("home", PASSPHRASE, settings=settings, approval=approval)
-        creation = create_mesh(settings, paths, params)
+        with copying_schema():
+            creation = create_mesh(settings, paths, params)
         return cls(paths, settings, creation, cls.open_ledger_and_build_subsystems(settings, paths))
 
     def replace_subsystems_and_dispatcher(self, subsystems: Subsystems) -> None:

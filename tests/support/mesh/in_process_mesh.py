@@ -90,6 +90,7 @@ from broker.wire.roster import (
     TrustBundleReply,
 )
 from broker.wire.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply
+from tests.support.ledger.schema_copy import copying_schema
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,
@@ -564,7 +565,8 @@ class InProcessMesh:
             term=answer.term,
         )
         write_membership(paths, membership)
-        ledger = open_local_ledger(settings, paths, node=host)
+        with copying_schema():
+            ledger = open_local_ledger(settings, paths, node=host)
         subsystems = build_subsystems(settings, paths, ledger)
         broker = InProcessBroker(paths, settings, self["atlas"].broker.creation, subsystems)
         node = InProcessNode(host, broker, PLACEHOLDER_PEER, PeriodicTasks(subsystems))

@@ -48,6 +48,19 @@ PATHS = {
     "journeys": ("tests/system/",),
 }
 """The only places where a suite has tests. Collecting all the others would take longer."""
+FIRST = {
+    # xdist deals the first six to three processes in turn, so a short one follows the longest.
+    "journeys": (
+        *("one_service", "everyday_events", "first_day", "recovery_runbook", "with_systemd"),
+        *("docker", "failed_deployment", "standby_of_last_release"),
+    ),
+    "long": ("dashboard_in_browser", "misbehaving_servers", "console_openapi_conformance"),
+    "interop": ("revocation_check", "with_systemd", "with_openssh", "enforcement_report"),
+    "processes": ("supervision", "seeded_fault_runs", "request_idempotency", "watchdog_supervised"),
+    "recovery": ("recovery_runbook", "timer_member", "lost_revocations", "rollover"),
+    "commands": ("dashboard_on_real_nodes", "multi_year_simulation", "demo_mesh"),
+}
+"""The files that a suite starts with, so that it does not end with a long one running alone."""
 
 
 def choose_suite(path: str, markers: Collection[str]) -> str:
@@ -82,6 +95,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if suite := config.option.suite:
         items[:] = [item for item in items if _is_in_suite(item, suite)]
+        ranks = {f"test_{name}.py": rank for rank, name in enumerate(FIRST.get(suite, ()))}
+        items.sort(key=lambda item: ranks.get(item.path.name, len(ranks)))
 
 
 def _is_in_suite(item: pytest.Item, suite: str) -> bool:
