@@ -13,6 +13,7 @@ from typing import Literal
 
 import msgspec
 
+from broker.authority import guest_text
 from broker.errors import NameNotAllowedError
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import MeshRow
@@ -120,17 +121,17 @@ def require_member_names_unused(
 
     `before` is the member's current name, if it is being renamed.
     """
-    if ledger.find_active_guest_by_label(host) is not None:
+    if (guest := ledger.find_active_guest_by_label(host)) is not None:
         raise NameNotAllowedError(
-            f"{host!r} belongs to the guest {host}",
-            hint=f"to free the name: certmesh guest revoke {host}",
+            f"{host!r} belongs to the {guest_text.describe(ledger, guest)}",
+            hint=f"to free the name: {guest_text.format_command(ledger, guest, 'revoke')}",
         )
     for claim in list_member_name_claims(mesh, host, sans):
         for other in find_conflicting_name_claims(ledger, mesh, claim, now):
             if is_shared_with_own_service(ledger, before or host, other):
                 continue
             if other.is_guest or other.label != before:
-                raise build_name_taken_error(claim.name, other)
+                raise build_name_taken_error(ledger, claim.name, other)
 
 
 def is_shared_with_own_service(ledger: Ledger, host: str, claim: NameClaim) -> bool:
@@ -141,7 +142,7 @@ def is_shared_with_own_service(ledger: Ledger, host: str, claim: NameClaim) -> b
     return claim.name in (*member.sans, *member.endpoint.addresses, f"{host}.{MDNS_DOMAIN}")
 
 
-def build_name_taken_error(name: str, other: NameClaim) -> NameNotAllowedError:
+def build_name_taken_error(ledger: Ledger, name: str, other: NameClaim) -> NameNotAllowedError:
     """Return the error for a request for `name`, which conflicts with the claim `other`."""
     subject = repr(name) if other.name == name else f"{name!r} overlaps {other.name!r}, which"
     held = f"'{other.name}'" if "*" in other.name else other.name
@@ -155,14 +156,15 @@ def build_name_taken_error(name: str, other: NameClaim) -> NameNotAllowedError:
             detail = f"{subject} belongs to the member {other.label}"
             hint = f"to free the name: certmesh member names {other.label} --remove {held}"
         case "granted":
-            detail = f"{subject} belongs to the guest {other.label}"
-            hint = (
-                f"to free the name: certmesh guest names {other.label} --remove {held}, or "
-                f"certmesh guest revoke {other.label}"
-            )
+            guest = ledger.get_guest(other.holder_id)
+            assert guest is not None
+            detail = f"{subject} belongs to the {guest_text.describe(ledger, guest)}"
+            remove = guest_text.format_command(ledger, guest, "remove", other.name)
+            revoke = guest_text.format_command(ledger, guest, "revoke")
+            hint = f"to free the name: {remove}, or {revoke}"
         case _:
             detail = (
-                f"the guest {other.label} has validated {other.name!r} and holds a certificate "
+                f"the device {other.label} has validated {other.name!r} and holds a certificate "
                 "for it"
             )
             hint = (

@@ -5,6 +5,7 @@ The command writes `LABEL.json` with a new request ID. The worker carries out th
 """
 
 from pathlib import Path
+from typing import Self
 
 import msgspec
 
@@ -51,6 +52,7 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
         root_command: `Destination.command`. The root helper uses its own record of it.
         container: See `Destination`. Without `root_command`, `restart` is set.
         engine: See `Destination`.
+        names_only: This request only asks for names, and disturbs nothing until it has them.
     """
 
     label: Host
@@ -79,6 +81,12 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
     root_command: tuple[Text, ...] = ()
     container: Text = ""
     engine: Text = ""
+    names_only: bool = False
+
+    @property
+    def options(self) -> Self:
+        """The lasting part of the configuration, without the request."""
+        return msgspec.structs.replace(self, request_id="", names=(), renew=False, names_only=False)
 
     @property
     def has_reload(self) -> bool:
@@ -134,6 +142,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
         copies_stamp: Identifies the state of the service's directory when it was last checked.
         hint: The CA's advice, which also ends the report's detail in parentheses.
         is_refused: The CA has refused that request's names.
+        refusal: Why the CA refused a `names_only` request, which is no fault of the service.
     """
 
     report: DeploymentReport
@@ -144,6 +153,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
     copies_stamp: Text = ""
     hint: Text = ""
     is_refused: bool = False
+    refusal: Text = ""
 
 
 def read_config(directory: Path, label: str) -> ServiceCertificateConfig | None:

@@ -89,7 +89,7 @@ def _require_eligible_certificate(
     certificate = guests.ledger.get_guest_certificate(request.serial)
     if guest is None or certificate is None or certificate.guest_id != guest.guest_id:
         raise errors.NotFoundError(
-            f"there is no guest {person} with the certificate {request.serial}",
+            f"there is no person {person} with the certificate {request.serial}",
             hint=f"certmesh guest show {person}",
         )
     hint = f"make a new one: certmesh dashboard grant {person} -o FILE.p12"

@@ -21,7 +21,7 @@ def get_guest_certificate_chain(
     guest = guests.ledger.get_guest(row.guest_id) if row is not None else None
     if row is None or guest is None:
         raise NotFoundError(
-            f"no guest has the certificate {request.serial}", hint="certmesh cert list --all"
+            f"no device has the certificate {request.serial}", hint="certmesh cert list --all"
         )
     issuer = get_issuer_chain_for_leaf(guests.authority, row.certificate, row.not_after)
     chain = (row.certificate, issuer.issuing, *split_concatenated_der(issuer.cross))

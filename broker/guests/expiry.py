@@ -58,9 +58,11 @@ def _format_guest_renewal_command(node: NodeState, row: inventory.InventoryRow) 
     owner = node.ledger.member(service.owner) if service is not None else None
     if service is not None and owner is not None:
         if was_removed_from_host(node, service):
-            return f"it was removed from {owner.host}; run certmesh guest revoke {row.holder}"
+            command = f"certmesh cert revoke {service.service}@{owner.host}"
+            return f"it was removed from {owner.host}; run {command}"
         if node.deployments.get(owner.member_id) is not None:
             return f"certmesh cert renew {service.service}, on {owner.host}"
+        return f"certmesh cert show {service.service}@{owner.host}"
     if not row.is_current:
         return f"install its newest certificate, then run certmesh guest probe {row.holder}"
     if row.way == "csr":

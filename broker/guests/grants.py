@@ -3,12 +3,12 @@
 import msgspec
 from msgspec.structs import replace
 
-from broker.authority import shared_names
+from broker.authority import guest_text, shared_names
 from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.display.duration import format_duration_floor
-from broker.errors import ConflictError, NotFoundError, PolicyRefusedError
+from broker.errors import ConflictError, PolicyRefusedError
 from broker.guests import lookup
 from broker.guests.names import (
     check_names_allowed_and_unused,
@@ -18,6 +18,7 @@ from broker.guests.names import (
 )
 from broker.guests.state import GuestState
 from broker.ledger.rows import GuestRow
+from broker.node import service_lifetimes
 from broker.policy.names import canonicalize_sans, make_tls_server_name
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S, GUEST_LIFETIME_S_MAX
 from broker.policy.rules import require_sans_allowed
@@ -31,7 +32,7 @@ ID_BYTES = 16
 class NewGuestParams(msgspec.Struct, frozen=True):
     """The label, names and certificate options for a new certificate holder without a node.
 
-    A `lifetime_s` of 0 means one year. `owner` is the member that stores the guest's key.
+    A `lifetime_s` of 0 means one year, or the policy's for a service, which has an `owner`.
     Subdomains of the domains in `below` require an ACME challenge. `share` is an operator's consent
     to shared names.
     """
@@ -68,6 +69,7 @@ def create_guest(
         owner=guest.owner,
         below=guest.below,
         shared=shared_names.require_consent(sharings, share=params.share),
+        follows_policy=bool(params.owner) and not params.lifetime_s,
     )
     batch.append(fact, operator)
     return guest
@@ -89,12 +91,13 @@ def build_new_guest(guests: GuestState, caller: Caller, params: NewGuestParams) 
             hint=f"add --name, such as --name {params.label}.{mesh.domain}",
             reason=Reason.GUEST_NEEDS_NAME,
         )
+    default_s = mesh.policy.leaf_lifetime_s if params.owner else GUEST_LIFETIME_S
     guest = GuestRow(
         guest_id=guests.core.random_bytes(ID_BYTES).hex(),
         label=label,
         names=names,
         use=params.use,
-        lifetime_s=_check_lifetime_within_apple_limit(params.lifetime_s or GUEST_LIFETIME_S),
+        lifetime_s=_check_lifetime_within_apple_limit(params.lifetime_s or default_s),
         owner=params.owner,
         below=normalize_acme_challenge_domains(params.below),
         created_at=caller.now,
@@ -136,7 +139,7 @@ def update_names_and_lifetime(
     if not names and not changed.below:
         raise ConflictError(
             f"cannot remove the last name of {changed.label}",
-            hint=f"certmesh guest revoke {changed.label}",
+            hint=guest_text.format_command(guests.ledger, changed, "revoke"),
         )
     # Only additions are checked, so that one name that has become invalid cannot block a removal.
     added = (
@@ -151,6 +154,26 @@ def update_names_and_lifetime(
     fact = GuestNamesChanged(changed.guest_id, changed.label, names, lifetime_s, below, shared)
     record_revocation(guests.ledger, batch, fact, operator)
     return changed
+
+
+def set_service_lifetime(
+    guests: GuestState,
+    batch: Batch,
+    caller: Caller,
+    guest: GuestRow,
+    lifetime_s: int,
+    operator: str,
+) -> None:
+    """Give a service a fixed lifetime, or with 0 let it follow the policy. Idempotent."""
+    follows = not lifetime_s
+    lifetime_s = _check_lifetime_within_apple_limit(lifetime_s or guest.lifetime_s)
+    followed = service_lifetimes.follows_policy(guests.ledger, guest)
+    if (follows, lifetime_s) != (followed, guest.lifetime_s):
+        guests.node.require_no_other_primary_possible(caller.now_ms)
+        fact = GuestNamesChanged(
+            guest.guest_id, guest.label, guest.names, lifetime_s, guest.below, (), follows
+        )
+        record_revocation(guests.ledger, batch, fact, operator)
 
 
 def check_added_names(
@@ -177,5 +200,5 @@ def require_active_guest(guests: GuestState, label: str) -> GuestRow:
     """Return the active guest with this label, or raise `NotFoundError`."""
     guest = lookup.find(guests.ledger, label)
     if guest is None or not guest.is_active:
-        raise NotFoundError(f"guest {label[:80]!r} not found", hint="certmesh guest list")
+        raise lookup.build_not_found_error(label)
     return guest

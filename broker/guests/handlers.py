@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from broker.authority import guest_text
 from broker.authority.cross_certificate_status import list_external_name_constraint_warnings
 from broker.authority.revocation import (
     format_revocation_reason,
@@ -16,10 +17,11 @@ from broker.guests import grants, lookup
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.guests.names import require_guest_created_by_caller
 from broker.guests.served import describe_guest_probe_statuses, get_worst_guest_probe_state
+from broker.guests.service_requests import cancel_pending
 from broker.guests.state import GuestState
 from broker.ledger.inventory import InventoryRow
 from broker.ledger.rows import ACMEAccountRow, GuestRow
-from broker.node import former_primaries
+from broker.node import former_primaries, service_lifetimes
 from broker.pki.operator_csr import parse_operator_csr
 from broker.policy.names import canonicalize_sans
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
@@ -85,14 +87,16 @@ def get_guest(
         ),
         probes=describe_guest_probe_statuses(guests, guest, caller.now),
         restored_at=_find_restore_that_may_have_lost_certs(guests, guest, caller.now),
+        follows_policy=service_lifetimes.follows_policy(guests.ledger, guest),
     )
 
 
 def _build_guest_not_found_error(guests: GuestState, label: str) -> NotFoundError:
-    hint = former_primaries.extend_hint(guests.node, "certmesh guest list")
+    error = lookup.build_not_found_error(label)
+    hint = former_primaries.extend_hint(guests.node, error.hint)
     if guests.node.restored_at() is not None:
         hint += "; to revoke a certificate that a restore has lost: certmesh cert revoke FILE"
-    return NotFoundError(f"guest {label[:80]!r} not found", hint=hint)
+    return NotFoundError(error.detail, hint=hint)
 
 
 def _find_restore_that_may_have_lost_certs(
@@ -123,7 +127,7 @@ def sign_guest_csr(
     reject_compromised_key(guests.ledger, csr.key_hash)  # before the guest is created
     existing = guests.ledger.find_active_guest_by_label(request.label)
     if existing is not None:
-        _check_unchanged(existing, request)
+        _check_unchanged(guests, existing, request)
         if request.lifetime_s and request.lifetime_s != existing.lifetime_s:
             changed = replace(existing, lifetime_s=request.lifetime_s)
             existing = grants.update_names_and_lifetime(
@@ -154,25 +158,27 @@ def sign_guest_csr(
     )
 
 
-def _check_unchanged(guest: GuestRow, request: wire.IssueGuestCertificate) -> None:
+def _check_unchanged(
+    guests: GuestState, guest: GuestRow, request: wire.IssueGuestCertificate
+) -> None:
     """Reject a request that would implicitly change an existing guest's names or use."""
     if guest.owner:
         raise ConflictError(
-            f"{guest.label} belongs to a member, which renews its certificate automatically",
-            hint=f"certmesh guest show {guest.label}",
+            f"{guest.label} is a service, whose host renews its certificate automatically",
+            hint=guest_text.format_command(guests.ledger, guest, "show"),
         )
     new_names = [name for name in canonicalize_sans(request.names) if name not in guest.names]
     if new_names:
         add_options = " ".join(f"--add {name}" for name in new_names)
         raise ConflictError(
-            f"guest {guest.label} already exists with the names {', '.join(guest.names)}",
+            f"device {guest.label} already exists with the names {', '.join(guest.names)}",
             hint="omit --name, or add the names first: certmesh guest names "
             f"{guest.label} {add_options}",
         )
     if request.use is not None and request.use != guest.use:
         raise ConflictError(
             f"{guest.label} is a {guest.use}, not a {request.use}",
-            hint="choose another label, or revoke the guest first: certmesh guest "
+            hint="choose another label, or revoke the device first: certmesh guest "
             f"revoke {guest.label}",
         )
 
@@ -198,7 +204,7 @@ def change_guest_names(
     if absent:
         raise ConflictError(
             f"cannot remove {', '.join(absent)}: not granted to {guest.label}",
-            hint=f"certmesh guest show {guest.label}",
+            hint=guest_text.format_command(guests.ledger, guest, "show"),
             already=absent == list(remove)
             and {*add, *request.below} <= {*guest.names, *guest.below},
         )
@@ -242,6 +248,8 @@ def handle_revoke_guest_request(
             raise ConflictError(f"account {request.account} is already revoked", already=True)
     elif not guest.is_active and not is_key_compromise(reason):
         raise NotFoundError(f"{guest.label} is already revoked", already=True)
+    elif guest.owner and guest.is_active:
+        cancel_pending(guests, batch, guest.owner, guest.service)
     for serial in serials:
         revocation = GuestRevoked(guest.guest_id, guest.label, reason, serial)
         record_revocation(ledger, batch, revocation, request.operator)
@@ -253,8 +261,8 @@ def _require_certificate_of_guest(guests: GuestState, guest: GuestRow, serial: s
     if row is None or row.holder_id != guest.guest_id:
         raise NotFoundError(
             f"{guest.label} has no certificate with serial number {serial}",
-            hint=f"see certmesh guest show {guest.label}; to revoke any certificate by serial: "
-            f"certmesh cert revoke {serial}",
+            hint=f"see {guest_text.format_command(guests.ledger, guest, 'show')}; to revoke any "
+            f"certificate by serial: certmesh cert revoke {serial}",
         )
     return row
 
@@ -265,7 +273,7 @@ def _require_account_of_guest(guests: GuestState, guest: GuestRow, prefix: str) 
     if len(matches) != 1:
         raise NotFoundError(
             f"{guest.label} has {'more than one' if matches else 'no'} ACME account {prefix}",
-            hint=f"certmesh guest show {guest.label}",
+            hint=guest_text.format_command(guests.ledger, guest, "show"),
         )
     return matches[0]
 
@@ -283,7 +291,7 @@ def build_guest_list_entry(
         label=guest.label,
         names=guest.names,
         use=guest.use,
-        lifetime_s=guest.lifetime_s,
+        lifetime_s=service_lifetimes.get_lifetime_s(guests.ledger, guest),
         state="active" if guest.is_active else "revoked",
         created_at=guest.created_at,
         not_after=UnixSeconds(in_use[0].not_after) if in_use else None,

@@ -11,6 +11,7 @@ from broker.errors import ConflictError, RevokedError
 from broker.guests.names import check_guest_may_use_names
 from broker.guests.state import GuestState
 from broker.ledger.rows import GuestRow
+from broker.node import service_lifetimes
 from broker.pki.csr import CertificateRequest
 from broker.pki.profile import GuestProfile, parse_ip_san
 from broker.policy.names import canonicalize_sans
@@ -65,7 +66,7 @@ def issue_guest_certificate(
         guests.authority.get_unlocked_issuer_or_raise(),
     )
     if not guest.is_active:
-        raise RevokedError(f"{guest.label} was revoked", hint="create the guest again on the CA")
+        raise RevokedError(f"{guest.label} was revoked", hint="add it again on the CA")
     reject_compromised_key(guests.ledger, order.request.key_hash)
     issue.check_clock_accurate_enough_to_sign(guests.authority, caller)
     names = canonicalize_sans(order.names) or guest.names
@@ -78,7 +79,8 @@ def issue_guest_certificate(
     if not order.is_new_guest or names != guest.names:
         check_guest_may_use_names(guests, guest, names, caller.now, order.proven)
     require_unexpired_issuer(issuer.not_after, caller.now)
-    lifetime_s = min(order.lifetime_s or guest.lifetime_s, guest.lifetime_s)
+    granted_s = service_lifetimes.get_lifetime_s(guests.ledger, guest)
+    lifetime_s = min(order.lifetime_s or granted_s, granted_s)
     expiry = min(caller.now + lifetime_s, issuer.not_after)
     is_server = guest.use == "server"
     not_after = (

@@ -1,6 +1,6 @@
 """Find the guest that an operator means. Any service also answers to `SERVICE@HOST`."""
 
-from broker.errors import ConflictError
+from broker.errors import ConflictError, NotFoundError
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import GuestRow
 from broker.text import abbreviate_list
@@ -16,6 +16,13 @@ def find(ledger: Ledger, label: str) -> GuestRow | None:
         return guest
     guest = ledger.find_latest_guest_by_label(service)
     return guest if guest is not None and guest.owner == member.member_id else None
+
+
+def build_not_found_error(label: str) -> NotFoundError:
+    noun, command = (
+        ("service", "cert list --services") if "@" in label else ("device", "guest list")
+    )
+    return NotFoundError(f"{noun} {label[:80]!r} not found", hint=f"certmesh {command}")
 
 
 def require_unambiguous(ledger: Ledger, label: str, guest: GuestRow) -> None:

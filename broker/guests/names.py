@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable
 
-from broker.authority import name_registry, shared_names
+from broker.authority import guest_text, name_registry, shared_names
 from broker.enrollment.name_conflicts import check_addresses_unused
 from broker.errors import ConflictError, ForbiddenError, NameNotAllowedError
 from broker.guests.state import GuestState
@@ -26,12 +26,13 @@ def require_available_guest_label(guests: GuestState, label: str) -> str:
     """
     mesh = guests.node.require_key_holder_role()
     validate_joining_host_name(label, mesh.domain)
-    if guests.ledger.find_active_guest_by_label(label) is not None:
-        raise ConflictError(f"guest {label} already exists", hint=f"certmesh guest show {label}")
-    if guests.ledger.member_by_host(label) is not None:
-        raise NameNotAllowedError(
-            f"{label} is a member of this mesh", hint="choose another name for the guest"
+    if (other := guests.ledger.find_active_guest_by_label(label)) is not None:
+        raise ConflictError(
+            f"{guest_text.describe(guests.ledger, other)} already exists",
+            hint=guest_text.format_command(guests.ledger, other, "show"),
         )
+    if guests.ledger.member_by_host(label) is not None:
+        raise NameNotAllowedError(f"{label} is a host in this mesh", hint="choose another name")
     if guests.ledger.find_revocation_blocking_host_name(label) is not None:
         raise ConflictError(
             f"the name {label} was revoked",
@@ -53,10 +54,12 @@ def choose_service_label(guests: GuestState, service: str, owner: MemberRow, use
     is_free = len(label) <= LABEL_LENGTH_MAX and ledger.find_active_guest_by_label(label) is None
     if use == "client" or not is_free or (other is not None and not other.owner):
         raise ConflictError(
-            f"the label {service} is in use by another guest or service",
+            f"the label {service} is in use by a device or another service",
             hint="choose another name for the service",
         )
-    standby_levels.require_support(guests.node, f"a second holder named {service}", CURRENT_LEVEL)
+    standby_levels.require_support(
+        guests.node, f"a second host or service named {service}", CURRENT_LEVEL
+    )
     return label
 
 
@@ -82,7 +85,7 @@ def check_names_allowed_and_unused(
             if shared_names.may_share(guests.ledger, guest, name, other):
                 continue
             if not (is_existing_wildcard and other.basis == "san" and other.name != name):
-                raise name_registry.build_name_taken_error(name, other)
+                raise name_registry.build_name_taken_error(guests.ledger, name, other)
     owner = guests.ledger.member(guest.owner) if guest.is_server_of_member else None
     check_addresses_unused(guests.enrollment, owner.host if owner else guest.label, requested, now)
 
@@ -114,7 +117,7 @@ def require_guest_created_by_caller(
     for guest_id, other_label in affected.items():
         if ledger.get_guest_creator(guest_id) != operator:
             raise ForbiddenError(
-                f"this request affects the guest {other_label}, which {operator} did not create",
+                f"this request affects {other_label}, which {operator} did not create",
                 hint="choose another label and other names, or use a token with the scope admin",
             )
 

@@ -7,6 +7,7 @@ obtain and renew its certificates, and revoking the owner revokes the service.
 from msgspec.structs import replace
 
 from broker import errors
+from broker.authority import guest_text
 from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -15,8 +16,9 @@ from broker.core.logic.write_limits import RateQuota
 from broker.guests import grants
 from broker.guests.handlers import get_guest
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
-from broker.guests.service_requests import require_names_granted
+from broker.guests.service_requests import cancel_pending, require_names_granted
 from broker.guests.state import GuestState
+from broker.node import service_lifetimes
 from broker.node.peer_auth import authorize_requesting_member
 from broker.pki.csr import parse_csr
 from broker.policy.names import canonicalize_sans
@@ -51,36 +53,36 @@ def authorize_member_for_service_certs(
         NotFoundError: No active member has this name.
         ConflictError: The label belongs to another guest, or the service has other names or use.
     """
-    mesh = guests.node.require_active_primary_role()
+    guests.node.require_active_primary_role()
     host = request.host or (caller.forwarded.host if caller.forwarded else guests.node.host)
     member = guests.ledger.member_by_host(host)
     if member is None:
-        raise errors.NotFoundError(f"no active member {host!r}", hint="certmesh member list")
+        raise errors.NotFoundError(f"no active host {host!r}", hint="certmesh member list")
     existing = guests.ledger.find_service(member.member_id, request.label)
     if existing is None:
-        use, lifetime_s = request.use or "server", request.lifetime_s or mesh.policy.leaf_lifetime_s
         spec = grants.NewGuestParams(
             request.label,
             request.names,
-            use,
-            lifetime_s,
+            request.use or "server",
+            request.lifetime_s,
             owner=member.member_id,
             share=request.share,
         )
         existing = grants.create_guest(guests, batch, caller, spec, request.operator)
     elif request.names and set(canonicalize_sans(request.names)) != set(existing.names):
         raise errors.ConflictError(
-            f"{existing.label} already exists with different names: {', '.join(existing.names)}",
-            hint=f"certmesh guest names {existing.label} --add NAME",
+            f"service {existing.label} already has different names: {', '.join(existing.names)}",
+            hint=guest_text.format_command(guests.ledger, existing, "add"),
         )
     elif request.use and request.use != existing.use:
         raise errors.ConflictError(
-            f"{existing.label} already exists for a different use: {existing.use}",
-            hint=f"certmesh guest revoke {existing.label}, or choose another label",
+            f"service {existing.label} already exists for a different use: {existing.use}",
+            hint=f"choose another label, or run certmesh cert revoke {existing.service}@{host}",
         )
-    elif request.lifetime_s not in {0, existing.lifetime_s}:
-        changed = replace(existing, lifetime_s=request.lifetime_s)
-        grants.update_names_and_lifetime(guests, batch, caller, changed, request.operator)
+    elif request.lifetime_s or request.follow_policy:
+        grants.set_service_lifetime(
+            guests, batch, caller, existing, request.lifetime_s, request.operator
+        )
     return get_guest(guests, batch, caller, GetGuest(f"{existing.service}@{host}"))
 
 
@@ -104,7 +106,7 @@ def sign_service_csr(
     if guest is None:
         raise errors.NotFoundError(
             f"service {request.label} has not been granted to {member.host}",
-            hint=f"on the CA: certmesh guest grant {request.label} --to {member.host} --name NAME",
+            hint=f"on the CA: certmesh cert grant {request.label} --to {member.host} --name NAME",
             reason=Reason.SERVICE_NOT_GRANTED,
         )
     held = guests.ledger.get_guest_certificate(request.unless_names_match)
@@ -114,7 +116,8 @@ def sign_service_csr(
         set(guest.names),
     ):
         raise errors.RenewalNotDueError(f"{guest.label} already has all its names", already=True)
-    every_ms = compute_min_interval_ms(ISSUANCE_QUOTA.every_ms, guest.lifetime_s)
+    lifetime_s = service_lifetimes.get_lifetime_s(guests.ledger, guest)
+    every_ms = compute_min_interval_ms(ISSUANCE_QUOTA.every_ms, lifetime_s)
     newest = guests.ledger.guest_certificates(guest.guest_id, 1)
     is_revoked = any(row.state == "revoked" for row in newest)
     if not is_revoked and not guests.core.write_limiter.try_acquire(
@@ -141,7 +144,9 @@ def release_service(
     guest = guests.ledger.find_service(member.member_id, request.label)
     removed = set(canonicalize_sans(request.names))
     is_lost = bool(request.serial) and guests.ledger.find_certificate(request.serial) is None
-    if guest is None or (removed and removed.isdisjoint(guest.names)):
+    if not removed:
+        cancel_pending(guests, batch, member.member_id, request.label)
+    if guest is None or request.requests_only or (removed and removed.isdisjoint(guest.names)):
         return ServiceReleased(changed=False, is_serial_unknown=is_lost)
     if removed:
         guests.authority.get_unlocked_issuer_or_raise()  # to replace what this revokes

@@ -17,7 +17,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.logic.write_limits import RateQuota
 from broker.display.formatting import short_id
-from broker.enrollment.approvals import NOTE_LENGTH_MAX, TTL_S_MAX
+from broker.enrollment.approvals import APPROVALS_READ_MAX, NOTE_LENGTH_MAX, TTL_S_MAX
 from broker.enrollment.logic import check_approval_queue_has_room
 from broker.guests import grants
 from broker.guests.state import GuestState
@@ -63,6 +63,8 @@ def require_names_granted(
         ThrottledError: The member has made too many requests.
     """
     names = tuple(dict.fromkeys(canonicalize_sans(request.names)))
+    if not names and request.unless_names_match:  # a `cert add` that asks for no names
+        cancel_pending(guests, batch, member.member_id, request.label)
     if not names and request.use != "client":
         return
     guest = guests.ledger.find_service(member.member_id, request.label)
@@ -74,15 +76,15 @@ def require_names_granted(
     key = hashlib.sha256(encode_untagged_struct(service) + "\n".join(sorted(names)).encode())
     row = guests.ledger.find_approval_by_host_and_key(request.label, key.hexdigest())
     if not missing:
-        if row is not None and row.state == "pending":  # an operator granted them directly
-            guests.enrollment.deferred_by.pop(row.approval_id, None)
-            batch.append(ApprovalExpired(row.approval_id), "broker")
+        if names:
+            cancel_pending(guests, batch, member.member_id, request.label)
         return
     if row is not None and row.state == "denied" and row.expires_at > caller.now:
         raise _make_denial(row, guest)
     sharings = _check_grantable(guests, caller, request.label, service, guest, missing)
     if row is None or row.state != "pending" or row.expires_at <= caller.now:
         _check_member_may_ask(guests, caller, member)
+        cancel_pending(guests, batch, member.member_id, request.label)
         ttl_s = min(guests.settings.enrollment.approval_ttl.s, TTL_S_MAX)
         fact = ApprovalRequested(
             approval_id=guests.core.random_bytes(8).hex(),
@@ -106,6 +108,15 @@ def require_names_granted(
     raise _make_pending_error(row, sharings)
 
 
+def cancel_pending(guests: GuestState, batch: Batch, member_id: str, label: str) -> None:
+    """Expire the requests of a service that no longer waits for them."""
+    for row in guests.ledger.approvals("pending", APPROVALS_READ_MAX):
+        is_match = (row.method, row.host) == (SERVICE_METHOD, label)
+        if is_match and decode_untagged_struct(row.csr, ServiceRequest).member_id == member_id:
+            guests.enrollment.deferred_by.pop(row.approval_id, None)
+            batch.append(ApprovalExpired(row.approval_id), "broker")
+
+
 def grant_approved_names(
     guests: GuestState, batch: Batch, caller: Caller, row: ApprovalRow, decision: DecideApproval
 ) -> None:
@@ -125,7 +136,7 @@ def grant_approved_names(
         )
     guest = guests.ledger.find_service(member.member_id, row.host)
     if guest is None:
-        params = _build_service_params(guests, row.host, service, row.sans)
+        params = grants.NewGuestParams(row.host, row.sans, service.use, owner=service.member_id)
         grants.create_guest(
             guests, batch, caller, replace(params, share=decision.share), decision.operator
         )
@@ -134,13 +145,6 @@ def grant_approved_names(
         grants.update_names_and_lifetime(
             guests, batch, caller, changed, decision.operator, share=decision.share
         )
-
-
-def _build_service_params(
-    guests: GuestState, label: str, service: ServiceRequest, names: tuple[str, ...]
-) -> grants.NewGuestParams:
-    lifetime_s = guests.node.require_active_primary_role().policy.leaf_lifetime_s
-    return grants.NewGuestParams(label, names, service.use, lifetime_s, owner=service.member_id)
 
 
 def _check_grantable(
@@ -153,7 +157,7 @@ def _check_grantable(
 ) -> list[Sharing]:
     """Refuse what no operator could approve, and return with whom names would be shared."""
     if guest is None:
-        params = _build_service_params(guests, label, service, missing)
+        params = grants.NewGuestParams(label, missing, service.use, owner=service.member_id)
         changed = grants.build_new_guest(guests, caller, params)
     else:
         changed = replace(guest, names=(*guest.names, *missing))
@@ -162,8 +166,6 @@ def _check_grantable(
 
 
 def _check_member_may_ask(guests: GuestState, caller: Caller, member: MemberRow) -> None:
-    # A member may have several requests for one service. Replacing the earlier one instead would
-    # let it change the names between an operator's `approval show` and `approval approve SERVICE`.
     pending = guests.ledger.list_pending_approval_sources_and_hosts()
     check_approval_queue_has_room(pending, member.host, host="")
     quota_key = ("service request", member.member_id)
@@ -171,13 +173,13 @@ def _check_member_may_ask(guests: GuestState, caller: Caller, member: MemberRow)
         raise errors.ThrottledError(
             f"rate limit exceeded: {member.host} asked for the names of {REQUEST_QUOTA.burst} "
             "services in a short time",
-            hint=f"on the CA: certmesh guest grant SERVICE --to {member.host} --name NAME",
+            hint=f"on the CA: certmesh cert grant SERVICE --to {member.host} --name NAME",
             retry_after_ms=REQUEST_QUOTA.every_ms,
         )
 
 
 def _build_note(host: str, use: GuestUse, names: tuple[str, ...], sharings: list[Sharing]) -> str:
-    note = f"approving lets the member {host} obtain {use} certificates for these names"
+    note = f"approving lets the host {host} obtain {use} certificates for these names"
     if domains := [n.removeprefix(WILDCARD_PREFIX) for n in names if n.startswith(WILDCARD_PREFIX)]:
         note += f"; a wildcard covers every host directly under {', '.join(domains)}"
     ordered = sorted(sharings, key=lambda one: not one.needs_consent)
@@ -197,16 +199,12 @@ def _make_pending_error(
 
 
 def _make_denial(row: ApprovalRow, guest: GuestRow | None) -> errors.ApprovalDeniedError:
-    command, option = (
-        (f"names {guest.label}", "--add")
-        if guest
-        else (f"grant {row.host} --to {row.source}", "--name")
-    )
+    command = f"cert grant {row.host} --to {row.source}"
     if not guest and decode_untagged_struct(row.csr, ServiceRequest).use == "client":
         command += " --use client"
-    options = " ".join(f"{option} {shlex.quote(name)}" for name in row.sans)
+    options = " ".join(f"--name {shlex.quote(name)}" for name in row.sans)
     reason = f": {truncate(row.reason, NAMES_TEXT_LENGTH_MAX)}" if row.reason else ""
     return errors.ApprovalDeniedError(
         f"{row.operator or 'the CA'} denied the names of service {row.host}{reason}",
-        hint=f"to grant them after all, on the CA: certmesh guest {command} {options}",
+        hint=f"to grant them after all, on the CA: certmesh {command} {options}",
     )

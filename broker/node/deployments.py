@@ -14,6 +14,7 @@ from broker.core.batch import Batch
 from broker.ledger.inventory import NO_LIMIT, CertificateFilter
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import GuestRow
+from broker.node import service_lifetimes
 from broker.node.logic import deployments
 from broker.node.state import NodeState
 from broker.units import UnixSeconds
@@ -179,7 +180,8 @@ def _store(
     grants = {r.label: node.ledger.find_service(member_id, r.label) for r in reports}
     servers = tuple(r.label for r in reports if _is_server(grants[r.label], r))
     watch_from = min(
-        (_compute_watch_time(grants[r.label], r) for r in reports), default=deployments.NEVER
+        (_compute_watch_time(node.ledger, grants[r.label], r) for r in reports),
+        default=deployments.NEVER,
     )
     before = node.deployments.get(member_id)
     known = before.down_since if before else {}
@@ -199,10 +201,10 @@ def _is_server(guest: GuestRow | None, report: DeploymentReport) -> bool:
     return bool(report.serial) and (guest.use == "server" if guest else bool(report.probes))
 
 
-def _compute_watch_time(guest: GuestRow | None, report: DeploymentReport) -> int:
+def _compute_watch_time(ledger: Ledger, guest: GuestRow | None, report: DeploymentReport) -> int:
     """Return 0 for a report of a problem, or else when the last third of the lifetime begins."""
     if judge_report(report) in PROBLEM_STATES:
         return 0
     if report.not_after is None:
         return deployments.NEVER
-    return report.not_after - (guest.lifetime_s // 3 if guest else 0)
+    return report.not_after - (service_lifetimes.get_lifetime_s(ledger, guest) // 3 if guest else 0)

@@ -132,8 +132,8 @@ def suggest_fix_for_service(policy: Policy, label: str, host: str, lifetime_s: i
     if not lifetime_s or planned_s >= policy.outage_budget_s:
         return f"certmesh cert renew {shlex.quote(label)}, on {host}"
     return (
-        f"its certificates last only {duration.format_duration_floor(lifetime_s)}; repeat "
-        "certmesh guest grant with a longer --lifetime, or run "
+        f"its certificates last only {duration.format_duration_floor(lifetime_s)}; run "
+        f"certmesh cert grant {shlex.quote(label)} --to {host} with a longer --lifetime, or run "
         f"{POLICY_SET_COMMAND} outage_budget={duration.format_duration_floor(planned_s)}"
     )
 

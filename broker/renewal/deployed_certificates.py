@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from broker.ledger.inventory import EXPIRED_RETENTION_S, InventoryRow
 from broker.ledger.rows import GuestRow
+from broker.node import service_lifetimes
 from broker.node.deployments import find_objections
 from broker.node.state import NodeState
 from broker.units import UnixSeconds
@@ -110,6 +111,8 @@ def _find_replaced_certificate(node: NodeState, guest: GuestRow) -> InventoryRow
     if known is not None and known.holder_id == guest.guest_id:
         return None if known.state == "active" else replace(known, is_current=0)
     # The ledger drops replaced certificates after they expire, and a restore can lose any.
-    not_before = UnixSeconds(report.not_after - guest.lifetime_s)
+    not_before = UnixSeconds(
+        report.not_after - service_lifetimes.get_lifetime_s(node.ledger, guest)
+    )
     identity = (report.serial, HolderKind.SERVICE, guest.guest_id, guest.label, "", guest.names)
     return InventoryRow(*identity, not_before, report.not_after, "member")

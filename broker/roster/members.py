@@ -6,7 +6,7 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from broker.authority import expiry_dates
+from broker.authority import expiry_dates, guest_text
 from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -304,7 +304,9 @@ def _get_member_by_host_or_raise(roster: RosterState, host: str) -> MemberRow:
     member = roster.ledger.member_by_host(host) or roster.ledger.find_latest_member_by_host(host)
     if member is None:
         hint = "certmesh member list"
-        if roster.ledger.find_active_guest_by_label(host) is not None:
-            hint = f"{host} is a guest: certmesh guest show {host}, or certmesh guest revoke {host}"
+        if (guest := roster.ledger.find_active_guest_by_label(host)) is not None:
+            show = guest_text.format_command(roster.ledger, guest, "show")
+            revoke = guest_text.format_command(roster.ledger, guest, "revoke")
+            hint = f"that is the {guest_text.describe(roster.ledger, guest)}: {show}, or {revoke}"
         raise NotFoundError(f"no member named {host!r}", hint=hint)
     return member

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from broker.display.duration import format_duration_exact
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import GuestRow, MemberRow, MeshRow
-from broker.node import duties
+from broker.node import duties, service_lifetimes
 from broker.node.logic.deployments import DeploymentTable
 from broker.node.state import NodeState
 from broker.policy.names import make_host_domain_name
@@ -93,10 +93,10 @@ def _iter_feature_steps(node: NodeState, member: MemberRow) -> Iterator[Replacem
 def _build_grant(
     ledger: Ledger, mesh: MeshRow, member: MemberRow, guest: GuestRow
 ) -> ReplacementStep:
-    words = ["guest", "grant", guest.service, "--to", member.host, *_repeat("--name", guest.names)]
+    words = ["cert", "grant", guest.service, "--to", member.host, *_repeat("--name", guest.names)]
     if guest.use != "server":
         words += ("--use", guest.use)
-    if guest.lifetime_s != mesh.policy.leaf_lifetime_s:
+    if service_lifetimes.get_lifetime_s(ledger, guest) != mesh.policy.leaf_lifetime_s:
         words += ("--lifetime", format_duration_exact(guest.lifetime_s * 1000))
     if any(
         name in member.sans or len(ledger.list_guests_granted_name(name)) > 1

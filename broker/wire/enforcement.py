@@ -1,5 +1,7 @@
 """Messages that say where revocations hold, and what access a name still has."""
 
+import re
+
 from broker.wire import ids
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply
@@ -42,6 +44,11 @@ class ListAccess(APIRequest["AccessView"], frozen=True, tag="list-access"):
     """List everything that gives access under a name, or under another name of that person."""
 
     name: ids.Text
+
+
+def has_word(label: str, name: str) -> bool:
+    """Return whether a label has the name as a word, as `phone-anna` and `anna.ci` do."""
+    return re.search(rf"(^|[-_. ]){re.escape(name)}($|[-_.@ ])", label, re.IGNORECASE) is not None
 
 
 class Access(Body, frozen=True):

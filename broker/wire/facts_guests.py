@@ -10,7 +10,8 @@ class GuestCreated(JournalRecord, frozen=True, tag="guest.created"):
 
     `below` lists domains in which the guest may use any name that it validates with a challenge.
     `owner` is the member that keeps the key and renews the certificate, if any.
-    `shared` lists the names that its owner or another service already had.
+    `shared` lists the names that its owner or another service already had. With `follows_policy`,
+    `lifetime_s` is only for older releases, and the policy's current lifetime applies.
     """
 
     guest_id: Hex
@@ -21,6 +22,7 @@ class GuestCreated(JournalRecord, frozen=True, tag="guest.created"):
     owner: Hex = ""
     below: tuple[Text, ...] = ()
     shared: tuple[Text, ...] = ()
+    follows_policy: bool = False
 
     @property
     def has_host_in_label(self) -> bool:
@@ -28,7 +30,10 @@ class GuestCreated(JournalRecord, frozen=True, tag="guest.created"):
 
 
 class GuestNamesChanged(JournalRecord, frozen=True, tag="guest.changed"):
-    """The names granted to a guest changed. Certificates with a removed name are revoked."""
+    """The names granted to a guest changed. Certificates with a removed name are revoked.
+
+    `follows_policy` is null unless an operator chose a service's lifetime, or the policy's.
+    """
 
     guest_id: Hex
     label: Host
@@ -36,6 +41,7 @@ class GuestNamesChanged(JournalRecord, frozen=True, tag="guest.changed"):
     lifetime_s: Count
     below: tuple[Text, ...] = ()
     shared: tuple[Text, ...] = ()
+    follows_policy: bool | None = None
 
 
 class GuestRevoked(JournalRecord, frozen=True, tag="guest.revoked"):

@@ -32,7 +32,7 @@ PROBE_STATES = (
 PROBE_PROBLEMS = {
     "stale": "a certificate that was replaced",
     "untrusted": "its certificate in a chain that clients reject",
-    "foreign": "a certificate that is not this guest's",
+    "foreign": "a certificate that is not this device's",
     "revoked": "a revoked certificate",
     "expired": "an expired certificate",
 }
@@ -141,6 +141,7 @@ class GuestView(Reply, frozen=True, tag="guest-view"):
     """One guest with its certificates and its ACME clients, newest first.
 
     `restored_at` is set if the CA was since restored, so that certificates may be missing.
+    `follows_policy` means that this is a service whose lifetime changes with the policy's.
     """
 
     guest: GuestListEntry
@@ -148,6 +149,7 @@ class GuestView(Reply, frozen=True, tag="guest-view"):
     clients: tuple[GuestACMEClient, ...] = ()
     probes: tuple[GuestProbe, ...] = ()
     restored_at: UnixSeconds | None = None
+    follows_policy: bool = False
 
 
 @endpoint(
@@ -294,8 +296,8 @@ class AuthorizeServiceCertificate(APIRequest[GuestView], frozen=True, tag="grant
     """Allow a member to hold a certificate with these names for one of its services.
 
     An empty `host` means the node that receives the request. A `lifetime_s` of 0 keeps the current
-    lifetime, which starts as the policy's. `share` allows names that a service on another host has
-    too, and a key holder's own.
+    lifetime, which follows the policy until one is given, and again after `follow_policy`. `share`
+    allows names that a service on another host has too, and a key holder's own.
     """
 
     label: Host
@@ -305,6 +307,7 @@ class AuthorizeServiceCertificate(APIRequest[GuestView], frozen=True, tag="grant
     operator: Text = ""
     lifetime_s: Count = 0
     share: bool = False
+    follow_policy: bool = False
 
 
 class ReleaseService(Request, frozen=True, tag="release-service"):
@@ -314,6 +317,7 @@ class ReleaseService(Request, frozen=True, tag="release-service"):
     names: tuple[Text, ...] = ()
     peer: AuthenticatedPeer | None = None
     serial: Hex = ""
+    requests_only: bool = False
 
 
 RELEASE_PATH = "/v1/services/{name}/release"
@@ -322,11 +326,13 @@ RELEASE_PATH = "/v1/services/{name}/release"
 class ReleaseServiceBody(Body, frozen=True):
     """The names to give up, or none to end the grant. Certificates with those names are revoked.
 
-    `serial` is that of the certificate in use.
+    `serial` is that of the certificate in use. With `requests_only`, the grant stays, and only the
+    service's requests for approval end.
     """
 
     names: tuple[Text, ...] = ()
     serial: Hex = ""
+    requests_only: bool = False
 
 
 class ServiceReleased(Reply, frozen=True, tag="service-released"):

@@ -314,7 +314,7 @@ class ProblemCode(StrEnum):
     POLICY_NO_APPROVAL = "policy.no_approval"
     """A TOTP code alone enrolls a host."""
     POLICY_SERVICE_LIFETIMES = "policy.service_lifetimes"
-    """A new lifetime does not apply to existing services."""
+    """A new lifetime does not apply to services that have their own."""
     POLICY_UNATTENDED_SLOT = "policy.unattended_slot"
     """This node unlocks the CA unattended, which the policy forbids."""
 

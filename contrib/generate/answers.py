@@ -47,7 +47,7 @@ from broker.wire import failover_probes as failover
 from broker.wire import key_slots as slot
 from broker.wire import notifications as notice
 from broker.wire import tokens as token
-from broker.wire.enforcement import EnforcementReport
+from broker.wire.enforcement import Access, EnforcementReport
 from broker.wire.problems import Problem
 
 FILE = Path(__file__).parents[2] / "docs" / "schemas" / "answers.json"
@@ -110,6 +110,15 @@ SERVICE_CERTIFICATE = msgspec.defstruct(
     "ServiceCertificate",
     [
         *((name, str) for name in ("service", "ends_in", "files", "trouble", "served", "state")),
+        ("names", list[str]),
+        ("not_after", TIME | None),
+        ("refusal", str),
+    ],
+)
+MESH_SERVICE = msgspec.defstruct(
+    "MeshService",
+    [
+        *((name, str) for name in ("service", "host", "ends_in", "files", "trouble", "state")),
         ("names", list[str]),
         ("not_after", TIME | None),
     ],
@@ -227,6 +236,10 @@ ANSWERS: dict[str, Shape] = {
     ),
     "cert-remove": (None, {"service": str, "state": str, "revoked": bool} | CHANGED),
     "cert-list": (None, {"services": list[SERVICE_CERTIFICATE]}),  # type: ignore[valid-type]  # created by defstruct
+    "cert-list-services": (None, {"services": list[MESH_SERVICE]}),  # type: ignore[valid-type]  # created by defstruct
+    "cert-show-service": (MESH_SERVICE, {"refusal": make_optional_field_type(str)}),
+    "cert-grant": (guests.GuestView, CHANGED),
+    "cert-revoke-service": (None, {"service": str, "host": str} | CHANGED),
     "cert-list-all": (None, {"certificates": list[inventory.CertificateListEntry]}),
     "cert-revoke": (
         None,
@@ -304,6 +317,7 @@ ANSWERS: dict[str, Shape] = {
     "login-disable": (login.LoginChanged, {}),
     "login-show": (LoginSetup, {}),
     "login-list": (login.PeopleView, {}),
+    "login-revoke": (None, {"person": str, "access": list[Access]} | CHANGED),
     "login-block": (login.PersonBlockAnswer, {}),
     "login-unblock": (login.PersonUnblockAnswer, {}),
     "dashboard-enable": (dashboard.ListenerResult, {}),

@@ -18,7 +18,9 @@ def build_release_route(paths: Paths) -> routes.Route:
         request: routes.HTTPRequest, broker: routes.BrokerRequester
     ) -> routes.HTTPResponse:
         label, body = request.parameters["name"], request.get_typed_body(wire.ReleaseServiceBody)
-        own = routes.validate_request(wire.ReleaseService(label, body.names, serial=body.serial))
+        own = routes.validate_request(
+            wire.ReleaseService(label, body.names, None, body.serial, body.requests_only)
+        )
         node = await broker.ask(GetNode(), NodeView)
         primary = node.mesh.primary if node.mesh and node.role != "primary" else None
         if primary is None:

@@ -120,7 +120,9 @@ def _build_renew_service_certificate_request(
 
 def _build_release_service_request(request: routes.HTTPRequest) -> ReleaseService:
     body = request.get_typed_body(ReleaseServiceBody)
-    return ReleaseService(request.parameters["name"], body.names, request.peer, body.serial)
+    return ReleaseService(
+        request.parameters["name"], body.names, request.peer, body.serial, body.requests_only
+    )
 
 
 def _build_certify_ssh_host_request(request: routes.HTTPRequest) -> CertifySSHHost:

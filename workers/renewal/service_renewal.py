@@ -170,7 +170,9 @@ class ServiceRenewer:
         self.unsaved_report: DeploymentReport | None = None
         is_requested = self._status.request_id != config.request_id
         kind = _Request.RENEW if config.renew else _Request.ADD
-        self._pending = kind if is_requested else _Request.NONE
+        deploys = is_requested and (config.renew or not config.names_only)
+        self._pending = kind if deploys else _Request.NONE
+        self._refusal = "" if is_requested else self._status.refusal
         self._wants_names = bool(config.names) and (is_requested or self._status.wants_names)
         self._names_error: errors.MeshError | None = None
         self._approval_polls = 0
@@ -348,7 +350,9 @@ class ServiceRenewer:
         except errors.RenewalNotDueError:
             pass
         except errors.MeshError as error:
-            if newest is None or not set(names) <= set(newest.sans):
+            if self._config.names_only and isinstance(error, REFUSALS):
+                self._refusal = format_error_with_hint(error)[: logic.DETAIL_LENGTH_MAX]
+            elif newest is None or not set(names) <= set(newest.sans):
                 self._names_error = error
                 if not isinstance(error, (*REFUSALS, errors.NotFoundError)):
                     return None
@@ -437,6 +441,7 @@ class ServiceRenewer:
             self._copies_stamp,
             self._renewal.hint or (self._names_error.hint if self._names_error else ""),
             isinstance(self._names_error, REFUSALS),
+            self._refusal,
         )
         before, report = self._status, status.report
         if (status == before and self.unsaved_report is None) or not self._is_configured():

@@ -1,6 +1,7 @@
 """Find, extend and give up the grant of a service, whose label at the CA may name its host."""
 
 from contextlib import suppress
+from urllib.parse import urlencode
 
 from msgspec.structs import replace
 
@@ -8,6 +9,7 @@ from broker.cli.api.client import APIClient, quote_path_segment
 from broker.deploy.service import ServiceCertificateConfig
 from broker.errors import ConflictError, NotFoundError, NotPrimaryError
 from broker.wire import guests as wire
+from broker.wire.deployments import Deployment, DeploymentsView
 
 
 def find(api: APIClient, service: str, host: str) -> wire.GuestListEntry | None:
@@ -43,3 +45,32 @@ def release(
     """Give up these names of this host's service, or its grant."""
     path = wire.RELEASE_PATH.format(name=quote_path_segment(service))
     return api.post(path, wire.ServiceReleased, wire.ReleaseServiceBody(names, serial))
+
+
+def cancel_requests(api: APIClient, service: str) -> None:
+    """Take back what this host's service has asked an operator for."""
+    path = wire.RELEASE_PATH.format(name=quote_path_segment(service))
+    api.post(path, wire.ServiceReleased, wire.ReleaseServiceBody(requests_only=True))
+
+
+def list_guests(api: APIClient, *, revoked: bool = False) -> list[wire.GuestListEntry]:
+    """On a key holder, return all devices and services. A service has an `owner`."""
+    guests: list[wire.GuestListEntry] = []
+    after, selection = "", "&revoked=true" if revoked else ""
+    while True:
+        view = api.get(f"/v1/guests?after={quote_path_segment(after)}{selection}", wire.GuestsView)
+        guests += view.guests
+        if not (after := view.next_after):
+            return guests
+
+
+def list_deployed(api: APIClient, host: str = "") -> list[Deployment]:
+    """Return the state of each service that one host, or any host, has reported."""
+    entries: list[Deployment] = []
+    query = {"host": host} if host else {"limit": "64"}
+    while True:
+        view = api.get(f"/v1/deployments?{urlencode(query)}", DeploymentsView)
+        entries += (one for one in view.deployments if one.kind == "service")
+        if not view.next_after:
+            return entries
+        query["after"] = view.next_after

@@ -134,7 +134,7 @@ def test_order_for_name_owned_by_others_or_outside_granted_domain_is_rejected(
     for name, why in (
         ("atlas.home.internal", "belongs to the member atlas"),
         ("ca.home.internal", "reserved for the CA"),
-        (f"wiki.{APPS}", "belongs to the guest wiki"),
+        (f"wiki.{APPS}", "belongs to the device wiki"),
         ("web.home.arpa", "not granted to proxy"),
     ):
         with pytest.raises(NameNotAllowedError, match=why):
@@ -156,11 +156,11 @@ def test_validated_name_is_reserved_until_its_certificate_is_revoked(
     second.place_order(name)
     first.finish(order)
     joining = CreateInvite("ab" * 32, "shop", (), 600, "ann")
-    with pytest.raises(NameNotAllowedError, match="guest one has validated"):
+    with pytest.raises(NameNotAllowedError, match="device one has validated"):
         second.place_order(name)
-    with pytest.raises(NameNotAllowedError, match="guest one has validated"):
+    with pytest.raises(NameNotAllowedError, match="device one has validated"):
         create_guest_eab_credentials(broker, name, below=(), label="three")
-    with pytest.raises(NameNotAllowedError, match="guest one has validated"):
+    with pytest.raises(NameNotAllowedError, match="device one has validated"):
         broker.ask(Service.CONSOLE, joining, InviteView)
     (held,) = broker.ask(Service.CONSOLE, GetGuest("one"), GuestView).certificates
     broker.ask(Service.CONSOLE, RevokeGuest("one", "moved", "ann", held.serial), Ack)

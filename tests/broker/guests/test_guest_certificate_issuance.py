@@ -172,7 +172,7 @@ def test_guest_client_certificate_is_named_by_label_and_cannot_act_as_a_member(
 def test_guest_and_member_names_must_not_collide(two_node_mesh: InProcessMesh) -> None:
     broker = two_node_mesh.primary().broker
     for spec, reason in (
-        (NewGuestParams("birch", (TV,)), "is a member"),
+        (NewGuestParams("birch", (TV,)), "is a host"),
         (NewGuestParams("tv", ("birch.home.internal",)), "belongs to the member birch"),
         (NewGuestParams("tv", ("ca.home.internal",)), "reserved for the CA"),
         (NewGuestParams("tv", ("tv.example.com",)), "policy"),
@@ -183,12 +183,12 @@ def test_guest_and_member_names_must_not_collide(two_node_mesh: InProcessMesh) -
     with pytest.raises(ConflictError, match="at least one DNS name"):
         create_and_commit_guest(broker, NewGuestParams("tv"))
     create_and_commit_guest(broker, NewGuestParams("tv", (TV,)))
-    with pytest.raises(ConflictError, match="guest tv already exists"):
+    with pytest.raises(ConflictError, match="device tv already exists"):
         create_and_commit_guest(broker, NewGuestParams("tv", ("fax.home.arpa",)))
-    with pytest.raises(NameNotAllowedError, match="belongs to the guest tv"):
+    with pytest.raises(NameNotAllowedError, match="belongs to the device tv"):
         create_and_commit_guest(broker, NewGuestParams("screen", (TV,)))
     for host, sans in (("tv", ()), ("oak", (TV,)), (TV, ())):
-        with pytest.raises(NameNotAllowedError, match="belongs to the guest tv"):
+        with pytest.raises(NameNotAllowedError, match="belongs to the device tv"):
             broker.ask(Service.CONSOLE, CreateInvite("ab", host, sans, 60, "ann"), InviteView)
 
 

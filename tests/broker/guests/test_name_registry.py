@@ -45,7 +45,7 @@ def test_names_of_a_member_and_a_guest_never_overlap(
         sign(primary, "proxy", of_guest)
     change_member(primary, "cedar", remove=of_member)
     sign(primary, "proxy", of_guest)
-    with pytest.raises(NameNotAllowedError, match="guest proxy"):
+    with pytest.raises(NameNotAllowedError, match="proxy"):
         change_member(primary, "cedar", add=of_member)
 
 
@@ -57,7 +57,7 @@ def test_guest_wildcard_may_cover_other_guests_and_two_members_may_share_a_san(
     sign(primary, "fax", "fax.home.arpa")
     for host in ("atlas", "cedar"):
         change_member(primary, host, add="www.lab.home.arpa")
-    with pytest.raises(NameNotAllowedError, match="guest proxy"):
+    with pytest.raises(NameNotAllowedError, match="proxy"):
         sign(primary, "second", WILDCARD)
 
 
@@ -118,9 +118,9 @@ def test_api_token_with_invite_scope_cannot_claim_a_name_covered_by_another_gues
     sign(primary, "tv", TV, token=BOT)
     request = CreateGuestEABCredentials("proxy", names, "ann", below)
     primary.ask(Service.CONSOLE, request, GuestEABCredentials)
-    with pytest.raises(ForbiddenError, match="guest proxy"):
+    with pytest.raises(ForbiddenError, match="proxy"):
         sign(primary, "vault", VAULT, token=BOT)
-    with pytest.raises(ForbiddenError, match="guest proxy"):
+    with pytest.raises(ForbiddenError, match="proxy"):
         invite_as_token(primary, "tv", VAULT)
     sign(primary, "tv", TV, token=BOT)
     sign(primary, "vault", VAULT)

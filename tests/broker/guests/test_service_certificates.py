@@ -59,7 +59,7 @@ def test_service_certificate_is_issued_only_to_the_granted_member(
 ) -> None:
     with pytest.raises(NotFoundError) as refused:
         request_service_certificate(three_node_mesh, "birch")
-    assert "certmesh guest grant wiki --to birch" in refused.value.hint
+    assert "certmesh cert grant wiki --to birch" in refused.value.hint
     shown = grant_service_certificate(three_node_mesh, "birch", WIKI)
     assert (shown.guest.owner, shown.guest.lifetime_s) == ("birch", 30 * 86_400)
     leaf = request_service_certificate(three_node_mesh, "birch")
@@ -81,7 +81,7 @@ def test_identical_grant_is_idempotent_and_conflicting_grant_is_rejected(
         grant_service_certificate(three_node_mesh, "birch", "other.home.arpa")
     with pytest.raises(NameNotAllowedError, match=r"\bmember\b.*\bbirch\b"):
         grant_service_certificate(three_node_mesh, "cedar", "birch.home.internal", label="shop")
-    with pytest.raises(NotFoundError, match="no active member"):
+    with pytest.raises(NotFoundError, match="no active host"):
         grant_service_certificate(three_node_mesh, "nobody", "x.home.arpa", label="shop")
 
 
@@ -163,3 +163,19 @@ def test_service_keeps_a_chosen_lifetime_that_equals_the_policys(
         view = atlas.ask(Service.CONSOLE, request, PolicyView)
         assert ("policy.service_lifetimes" in [problem.code for problem in view.problems]) == warns
         assert [row.lifetime_s for row in atlas.broker.ledger.guests(("", ""), 9)] == [month_s]
+
+
+def test_service_follows_the_policy_until_a_lifetime_is_chosen(make_mesh: MakeMesh) -> None:
+    mesh, day_s = make_mesh("birch"), 86_400
+    for options, policy_days, expected in (
+        ({}, 60, 60),
+        ({"lifetime_s": 30 * day_s}, 90, 30),
+        ({"follow_policy": True}, 45, 45),
+    ):
+        grant = AuthorizeServiceCertificate("wiki", (WIKI,), None, "birch", "ann", **options)
+        mesh.primary().ask(Service.CONSOLE, grant, GuestView)
+        change = SetPolicy(PolicyPatch(leaf_lifetime_s=policy_days * day_s), "ann")
+        mesh.primary().ask(Service.CONSOLE, change, PolicyView)
+        request = IssueServiceCertificate("wiki", make_csr("wiki"), mesh["birch"].peer)
+        issued = mesh.primary().ask(Service.GATEWAY, request, RenewalAnswer).issued
+        assert (issued.not_after - issued.not_before) // day_s == expected

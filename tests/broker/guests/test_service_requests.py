@@ -9,6 +9,7 @@ from broker.certfiles.x509_fields import get_sans
 from broker.enrollment.logic import PENDING_PER_SOURCE_MAX
 from broker.errors import (
     ApprovalDeniedError,
+    ApprovalExpiredError,
     ApprovalPendingError,
     ConflictError,
     MeshError,
@@ -32,6 +33,9 @@ from broker.wire.guests import (
     GuestUse,
     GuestView,
     IssueServiceCertificate,
+    ReleaseService,
+    RevokeGuest,
+    ServiceReleased,
 )
 from broker.wire.ids import Service
 from broker.wire.renewal import RenewalAnswer
@@ -119,7 +123,7 @@ def test_denial_holds_until_the_request_would_have_expired(pair: InProcessMesh) 
     decide(pair, file_request(pair, WIKI), yes=False)
     with pytest.raises(ApprovalDeniedError) as denied:
         ask(pair, WIKI)
-    assert denied.value.hint.endswith(f"certmesh guest grant wiki --to birch --name {WIKI}")
+    assert denied.value.hint.endswith(f"certmesh cert grant wiki --to birch --name {WIKI}")
     assert list_pending(pair) == ()
     advance_clock_and_check_alerts(pair, DAY_MS)
     file_request(pair, WIKI)
@@ -130,6 +134,27 @@ def test_direct_grant_ends_the_request(pair: InProcessMesh) -> None:
     grant = AuthorizeServiceCertificate("wiki", (WIKI,), None, "birch", "ann")
     pair["atlas"].ask(Service.CONSOLE, grant, GuestView)
     assert (ask(pair, WIKI), list_pending(pair)) == ((WIKI,), ())
+
+
+@pytest.mark.parametrize("event", ["other names", "old names", "removed", "revoked"])
+def test_obsolete_request_cannot_be_approved(pair: InProcessMesh, event: str) -> None:
+    decide(pair, file_request(pair, WIKI))
+    old, other = file_request(pair, DOCS), file_request(pair, "git.home.arpa", label="git")
+    ask(pair)  # an ordinary renewal withdraws nothing
+    assert old in list_pending(pair)
+    if event == "other names":
+        file_request(pair, "new.home.arpa")
+    elif event == "old names":
+        ask(pair, WIKI)
+    elif event == "removed":
+        release = ReleaseService("wiki", peer=pair["birch"].peer, requests_only=True)
+        pair["atlas"].ask(Service.GATEWAY, release, ServiceReleased)
+        assert ask(pair) == (WIKI,)
+    else:
+        pair["atlas"].ask(Service.CONSOLE, RevokeGuest("wiki", operator="ann"), Ack)
+    with pytest.raises(ApprovalExpiredError):
+        decide(pair, old)
+    decide(pair, other)
 
 
 def test_what_cannot_be_granted_is_refused_without_a_request(pair: InProcessMesh) -> None:
@@ -161,7 +186,7 @@ def test_approval_fails_if_the_name_was_taken_or_the_member_revoked(pair: InProc
 def test_pending_and_new_requests_of_a_member_are_bounded(pair: InProcessMesh) -> None:
     for round_number in range(REQUEST_QUOTA.burst // PENDING_PER_SOURCE_MAX):
         names = [f"n{round_number}-{n}.home.arpa" for n in range(PENDING_PER_SOURCE_MAX)]
-        requests = [file_request(pair, name) for name in names]
+        requests = [file_request(pair, name, label=name.partition(".")[0]) for name in names]
         with pytest.raises(ThrottledError, match="already pending"):
             ask(pair, WIKI)
         for request in requests:

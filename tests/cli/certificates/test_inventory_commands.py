@@ -67,7 +67,7 @@ def test_cert_revoke_with_a_file_argument_sends_the_certificate_from_that_file(
     path = f"/v1/certificates/{x509.load_der_x509_certificate(leaf).serial_number:x}/revoke"
     console.answer("POST", path, CertificateRevocation(ENTRY, ("cedar",)))
     result = certmesh("cert", "revoke", str(tmp_path / "x.der"), "--dry-run")
-    assert "member cedar" in result.out
+    assert "host cedar" in result.out
     [request] = console.asked
     assert base64.b64decode(json.loads(request.body)["certificate"]) == leaf
 

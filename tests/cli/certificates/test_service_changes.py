@@ -10,11 +10,11 @@ from broker.cli.commands.certificates import service_usage
 from broker.cli.commands.certificates.service_certs import ServiceFiles
 from broker.cli.context import CLIContext
 from broker.deploy.service import read_config
-from broker.errors import NameNotAllowedError
+from broker.errors import ApprovalDeniedError, ApprovalPendingError, NameNotAllowedError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.guests import ServiceReleased
-from tests.support.workers.service_cert_harness import ServiceCertHarness
+from tests.support.workers.service_cert_harness import ServiceCertHarness, log_events, read_events
 
 WIKI, DOCS = "wiki.home.internal", "docs.home.internal"
 ADD = ("--json", "cert", "add", "wiki", "--name", WIKI)
@@ -34,6 +34,7 @@ def member(paths: Paths, settings, monkeypatch):
     )
     monkeypatch.setattr(ServiceFiles, "wait", wait)
     monkeypatch.setattr(service_grants, "try_grant", lambda *_, **__: False)
+    monkeypatch.setattr(service_grants, "cancel_requests", Mock())
     return harness
 
 
@@ -199,3 +200,31 @@ def test_name_that_is_granted_again_returns_at_the_next_renewal(member, certmesh
 def test_invalid_use_of_a_container_adds_nothing(member, certmesh, words):
     assert certmesh(*ADD, *f"--container{words}".split()).status == Exit.USAGE
     assert read_config(member.directory, "wiki") is None
+
+
+@pytest.mark.parametrize("first", [ApprovalDeniedError, ApprovalPendingError])
+def test_denied_name_changes_no_option_and_reloads_nothing(member, certmesh, home, first):
+    certmesh(*ADD, "--", *log_events(home))
+    before = read_config(member.directory, "wiki").options, member.report, read_events(home)
+    member.sign_service_csr = Mock(side_effect=first("no"))
+    done = certmesh(*ADD, "--name", DOCS, "--to", str(home / "tls"), "--", "true")
+    member.sign_service_csr = Mock(side_effect=ApprovalDeniedError("no"))
+    member.renew_due_and_get_error(new_process=True)
+    after = read_config(member.directory, "wiki").options, member.report, read_events(home)
+    assert (done.status, after, (home / "tls").exists()) == (Exit.CONFLICT, before, False)
+
+
+def test_added_name_reloads_once(member, certmesh, home):
+    certmesh(*ADD, "--", *log_events(home))
+    member.names = (WIKI, DOCS)
+    assert certmesh(*ADD, "--name", DOCS, "--", *log_events(home)).status == Exit.OK
+    assert len(read_events(home)) == 2
+
+
+def test_show_and_remove_of_a_waiting_service(member, certmesh, monkeypatch):
+    monkeypatch.setattr(service_grants, "list_deployed", lambda *_: [])
+    member.sign_service_csr = Mock(side_effect=ApprovalPendingError("wait"))
+    certmesh(*ADD)
+    assert certmesh("--json", "cert", "show", "wiki").body["state"] == "waiting"
+    certmesh("cert", "remove", "wiki", "--yes")
+    service_grants.cancel_requests.assert_called_once()

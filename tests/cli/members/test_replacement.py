@@ -24,8 +24,8 @@ WEB = ServiceCertificateConfig(
 )
 SETUP = (
     "member names atlas --add files.home.arpa --yes",
-    "guest grant mqtt --to atlas --name mqtt.home.arpa --use client --lifetime 10d",
-    "guest grant web --to atlas --name wiki.home.arpa --name atlas.local --share",
+    "cert grant mqtt --to atlas --name mqtt.home.arpa --use client --lifetime 10d",
+    "cert grant web --to atlas --name wiki.home.arpa --name atlas.local --share",
 )
 
 

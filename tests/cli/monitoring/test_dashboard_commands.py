@@ -91,10 +91,10 @@ def test_grant_refuses_unsuitable_certificates_and_changes_nothing(certmesh: Cer
     for words, expected in (
         (("printer",), "is a server"),
         (("printer", "--serial", server["serial"]), "not a client certificate"),
-        (("bob", "--serial", server["serial"]), "no guest bob with the certificate"),
+        (("bob", "--serial", server["serial"]), "no person bob with the certificate"),
         (("bob", "--serial", client["serial"]), "was revoked"),
         (("bob", "--serial", "xyz"), "hex digits"),
-        (("atlas",), "is a member"),
+        (("atlas",), "is a host"),
         (("../alice",), "use letters"),
     ):
         result = certmesh("dashboard", "grant", *words)

@@ -9,6 +9,7 @@ import msgspec
 
 from broker import errors
 from broker.cli.api.client import APIClient
+from broker.cli.commands.certificates import service_admin
 from broker.cli.commands.certificates.inspect_file import inspect_file
 from broker.cli.commands.certificates.inventory import list_, revoke
 from broker.cli.commands.certificates.service_add import add
@@ -38,18 +39,24 @@ EXIT_DUE, EXIT_NOT_DUE, EXIT_MISSING, EXIT_ERROR = 0, 1, 2, 255
 """Exit statuses of `needs-renewal`. They match the step CLI, so its systemd units can be reused."""
 
 
-@click.group(cls=CommandGroup, commands=(add, list_, remove, revoke, inspect_file))
+@click.group(
+    cls=CommandGroup, commands=(add, list_, remove, service_admin.grant, revoke, inspect_file)
+)
 def cert() -> None:
     """Manage the certificates of this host and its services."""
 
 
 @cert.command()
+@click.argument("service", required=False)
 @pass_session
-def show(ctx: CLIContext) -> int:
-    """Show this host's certificate and deployment state.
+def show(ctx: CLIContext, *, service: str | None) -> int:
+    """Show this host's certificate, or a service.
 
-    Exits with status 3 if the certificate is missing or due for renewal.
+    On the primary or a standby, SERVICE can be on any host, and SERVICE@HOST chooses one. Exits
+    with status 3 if the service needs attention, or the host's certificate is missing or due.
     """
+    if service is not None:
+        return service_admin.show(ctx, service)
     view, now = ctx.create_api_client().get(CERTIFICATE_ROUTE, CertificateView), wall_clock_s()
     due = not view.present or (view.renew_at is not None and view.renew_at <= now)
     directory = ctx.paths.certificates / view.host

@@ -8,40 +8,52 @@ from urllib.parse import urlencode
 import click
 from msgspec.structs import replace
 
+from broker.cli.api import service_grants
 from broker.cli.commands import enforcement
+from broker.cli.commands.certificates import service_admin
 from broker.cli.commands.certificates.service_certs import print_service_certificates
 from broker.cli.commands.guests import output
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
+from broker.display import vocabulary
 from broker.display.duration import format_due_in
 from broker.display.formatting import format_rfc3339
-from broker.errors import MeshError
+from broker.errors import MeshError, StorageError
 from broker.runtime.exit_codes import Exit
 from broker.wire import inventory
+from broker.wire.guests import get_service_name
+from broker.wire.hostname import is_dns_name
 
 ROUTE = "/v1/certificates"
+SERIAL_DIGITS_MIN = 12
+_NOUNS = {"member": "host", "guest": "device"}
 _SERIAL = re.compile(r"(?:serial=|0x)?([0-9a-f][0-9a-f:]{0,127})")
 """Also accepts the forms that openssl and browsers print."""
 
 
 @click.command("list", cls=CommandWithGlobalOptions)
+@click.option("--services", is_flag=True, help="List the services of all hosts.")
 @click.option("--all", "everything", is_flag=True, help="List every unexpired certificate.")
 @click.option("--revoked", is_flag=True, help="List only revoked certificates. Implies --all.")
 @click.option("--expired", is_flag=True, help="List only expired certificates. Implies --all.")
-@click.option("--holder", default="", metavar="NAME", help="List only this member's or guest's.")
+@click.option("--holder", default="", metavar="NAME", help="List only the certificates of NAME.")
 @pass_session
-def list_(ctx: CLIContext, *, everything: bool, revoked: bool, expired: bool, holder: str) -> int:
-    """List this host's service certificates, or all of the CA's.
+def list_(
+    ctx: CLIContext, *, services: bool, everything: bool, revoked: bool, expired: bool, holder: str
+) -> int:
+    """List this host's services, all services, or all certificates.
 
-    Without options, exits with status 3 if a service certificate has an error. The options work on
+    A list of services exits with status 3 if any of them needs attention. The options work on
     the primary and on standbys.
     """
     if revoked and expired:
         raise click.UsageError("--revoked and --expired cannot be used together")
     if not (everything or revoked or expired or holder):
-        return print_service_certificates(ctx)
+        return service_admin.print_all(ctx) if services else print_service_certificates(ctx)
+    if services:
+        raise click.UsageError("--services cannot be used with other options")
     state = "revoked" if revoked else "expired" if expired else ""
     entries = _fetch_certificates(ctx, state, holder.lower())
     if ctx.json:
@@ -69,8 +81,12 @@ def _fetch_certificates(
         query["after"] = view.next_after
 
 
-def _format_state(entry: inventory.CertificateListEntry) -> str:
-    """Format a certificate's state, with a note if its host uses another than the newest."""
+def _format_state(entry: inventory.CertificateListEntry, service_state: str) -> str:
+    """Format the state of the service that uses a certificate, or else the certificate's own."""
+    if service_state and entry.state == "active":
+        return service_state
+    if service_state and entry.state == "superseded":
+        return f"{service_state}: superseded, STILL DEPLOYED"
     if entry.state == "active":
         return "active, NOT DEPLOYED" if entry.deployed is False else "active"
     return f"{entry.state}, STILL DEPLOYED" if entry.deployed else entry.state
@@ -81,32 +97,53 @@ def _print_certificates(
 ) -> None:
     now = wall_clock_s()
     header = ("REVOKED", "REASON") if with_reasons else ("STATE", "RENEWED BY")
-    rows = []
+    rows, states = [], {}
+    if any(entry.kind == "service" for entry in entries):
+        with suppress(MeshError):
+            deployed = service_grants.list_deployed(ctx.create_api_client())
+            states = {one.serial: vocabulary.format_deployment(one.state) for one in deployed}
     for entry in entries:
-        details = (_format_state(entry), output.format_renewal_method(entry.method))
+        details = (
+            _format_state(entry, states.get(entry.serial, "")),
+            output.format_renewal_method(entry.method),
+        )
         if with_reasons and entry.revoked_at is not None:
             details = (format_rfc3339(entry.revoked_at)[:10], entry.reason or "-")
         # Only an upper bound is known for a certificate that was revoked by serial number alone.
         is_expiry_known = entry.names or entry.kind != "unknown"
         expiry = format_due_in(entry.not_after, now) if is_expiry_known else "-"
         names = ", ".join(entry.names) or "-"
-        rows.append((entry.holder or "-", entry.kind, expiry, *details, entry.serial, names))
-    ctx.screen.print_table(("HOLDER", "KIND", "EXPIRES IN", *header, "SERIAL", "NAMES"), rows)
+        kind = _NOUNS.get(entry.kind, entry.kind)
+        rows.append((entry.holder or "-", kind, expiry, *details, entry.serial, names))
+    ctx.screen.print_table(("ISSUED TO", "KIND", "EXPIRES IN", *header, "SERIAL", "NAMES"), rows)
 
 
 @click.command(cls=CommandWithGlobalOptions)
-@click.argument("target", metavar="SERIAL|FILE")
+@click.argument("target", metavar="SERIAL|FILE|SERVICE@HOST")
 @output.reason_option
 @output.compromised_option
 @click.option("--dry-run", is_flag=True, help="Show what would be revoked.")
 @pass_session
 def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_run: bool) -> int:
-    """Revoke one certificate, whatever its holder.
+    """Revoke one certificate, or a service.
 
-    The CA needs no record of it, so this also works after a restore. A guest can obtain a new
-    certificate. Revoking the certificate that a member uses revokes the member.
+    The CA needs no record of a certificate, so this also works after a restore. A service or device
+    can obtain a new one. Revoking the certificate that a host uses revokes the host.
+
+    SERVICE@HOST revokes all certificates of a service and frees its names, even if HOST is gone.
     """
-    serial, der = _read_serial_or_certificate_file(target)
+    try:
+        serial, der = _read_serial_or_certificate_file(target)
+    except StorageError:
+        service, _, host = target.lower().partition("@")
+        if is_dns_name(service) and is_dns_name(host):
+            return service_admin.revoke(
+                ctx, target.lower(), reason, compromised=compromised, dry_run=dry_run
+            )
+        _reject_bare_service(ctx, target)
+        raise
+    if len(target) < SERIAL_DIGITS_MIN and not der:
+        _reject_bare_service(ctx, target)  # `db` is also a serial number
     api = ctx.create_api_client()
     request = inventory.RevokeCertificate(serial, reason, compromised=compromised, certificate=der)
     result = ctx.unless_done(lambda: api.call(replace(request, dry_run=True)))
@@ -125,6 +162,15 @@ def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_
         changed = result is not None and not dry_run
         ctx.screen.print_json("cert-revoke", {"serial": serial, "changed": changed} | details)
     return Exit.OK
+
+
+def _reject_bare_service(ctx: CLIContext, target: str) -> None:
+    with suppress(MeshError):
+        guests = service_grants.list_guests(ctx.create_api_client())
+        hosts = [one.owner for one in guests if one.owner and get_service_name(one.label) == target]
+        if hosts:
+            choices = " or ".join(f"{target}@{host}" for host in hosts)
+            raise click.UsageError(f"to revoke the service {target}, name its host: {choices}")
 
 
 def _report_enforcement(
@@ -158,7 +204,7 @@ def _read_serial_or_certificate_file(target: str) -> tuple[str, bytes]:
 def _describe_revocation(result: inventory.CertificateRevocation) -> str:
     entry = result.certificate
     if entry.kind != "unknown":
-        text = f"certificate {entry.serial} of {entry.kind} {entry.holder}"
+        text = f"certificate {entry.serial} of {_NOUNS.get(entry.kind, entry.kind)} {entry.holder}"
     else:
         names = f" for {', '.join(entry.names)}" if entry.names else ""
         text = f"certificate {entry.serial}{names}, which this CA has no record of issuing"
@@ -166,7 +212,7 @@ def _describe_revocation(result: inventory.CertificateRevocation) -> str:
         holders = ", ".join(dict.fromkeys(other.holder for other in result.same_key))
         text += f", and the other certificates for its key ({holders})"
     if result.revoked_members:
-        text += f", and with it the member {', '.join(result.revoked_members)} and its services"
+        text += f", and with it the host {', '.join(result.revoked_members)} and its services"
     return text
 
 

@@ -8,7 +8,7 @@ import click
 from msgspec.structs import replace
 
 from broker.cli.commands import enforcement
-from broker.cli.commands.certificates import ssh_revoke
+from broker.cli.commands.certificates import login_revoke, ssh_revoke
 from broker.cli.commands.guests import acme, output
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session
@@ -47,7 +47,7 @@ class LoginEnabled(Body, frozen=True):
     warnings: tuple[str, ...]
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, commands=(login_revoke.revoke,))
 def login() -> None:
     """Let people sign in for short-lived certificates."""
 

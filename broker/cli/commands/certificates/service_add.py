@@ -15,6 +15,7 @@ from broker.cli.commands.certificates import (
     service_certs,
     service_changes,
     service_container,
+    service_names,
     service_output,
 )
 from broker.cli.context import CLIContext
@@ -177,18 +178,17 @@ def add(
     )
     if share and not is_granted:
         ctx.screen.print_note("on this host, a shared name still needs an operator's approval")
+    status = None
+    if previous and before and not is_granted and not set(config.names) <= set(before.names):
+        status, removed = service_names.request_more(ctx, service, config, previous, removed)
     destination.apply(ctx, steps)
     _update_polkit_rule(ctx, config, previous)
     service_output.warn_about_copies(ctx, config, previous)
     if container and not ctx.json:
         service_container.print_notes(ctx, config, container)
-    config = service.submit(replace(config, names=() if is_granted else config.names))
-    status = service.wait(ctx, config)
-    if removed and _drop_names(ctx, service, removed, status):
-        config = service.submit(config)
-        status = service.wait(ctx, config)
-    if status is not None and status.is_refused and config.names:
-        raise _withdraw(ctx, service, config, status)
+    config = replace(config, names=() if is_granted else config.names)
+    is_same = previous is not None and previous.options == config.options
+    status = _deploy(ctx, service, config, removed, status if is_same else None)
     leaf = _require_deployed(ctx, service, config, status, tuple(options["names"]))
     assert status is not None
     report = status.report
@@ -206,7 +206,7 @@ def add(
     if ctx.json:
         payload = {"service": config.label, "not_after": format_rfc3339(leaf.not_after)}
         payload |= {"files": report.place, "served": report.state, **instructions._asdict()}
-        changed = leaf != before or not previous or _drop_request(previous) != _drop_request(config)
+        changed = leaf != before or not is_same
         ctx.screen.print_json_at_end("cert-add", payload | {"changed": changed, "changes": changes})
     else:
         service_output.print_result(ctx, service, config, status, leaf, is_new=leaf != before)
@@ -214,6 +214,23 @@ def add(
             ctx.screen.line(f"changed {change}")
     service_output.warn_about_ineffective_options(ctx, service, config, options["names"], leaf)
     return service_output.print_next_steps(ctx, service, config, report, preset, instructions)
+
+
+def _deploy(
+    ctx: CLIContext,
+    service: service_certs.ServiceFiles,
+    config: ServiceCertificateConfig,
+    removed: tuple[str, ...],
+    status: ServiceStatus | None,
+) -> ServiceStatus | None:
+    """Have the node apply `config`, unless `status` shows that it just has, and remove names."""
+    if status is None or status.report.verdict not in {"served", "installed"}:
+        status = service.wait(ctx, service.submit(config))
+    if removed and service_names.drop(ctx, service, removed, status):
+        status = service.wait(ctx, service.submit(config))
+    if status is not None and status.is_refused and config.names:
+        raise service_names.withdraw(ctx, service, config, status)
+    return status
 
 
 def _complete_options(
@@ -293,54 +310,6 @@ def _normalize_name(name: str) -> str:
         return normalize_dns_name(name)
 
 
-def _drop_request(config: ServiceCertificateConfig) -> ServiceCertificateConfig:
-    """Return the lasting part of a configuration. The rest depends on who was the primary."""
-    return replace(config, request_id="", names=(), renew=False)
-
-
-def _drop_names(
-    ctx: CLIContext,
-    service: service_certs.ServiceFiles,
-    names: tuple[str, ...],
-    status: ServiceStatus | None,
-) -> bool:
-    """Give up names, and return whether the service needs a new certificate."""
-    if not _is_ready_to_drop(names, status):
-        ctx.screen.print_note("no name was removed; repeat this command once the rest succeeds")
-        return False
-    if not (changed := service.release(ctx, names)):
-        ctx.screen.print_note(f"{service.label} does not have {', '.join(names)}")
-    return changed
-
-
-def _is_ready_to_drop(names: tuple[str, ...], status: ServiceStatus | None) -> bool:
-    """Return whether the certificate, which dropping a name revokes, can then be replaced."""
-    if status is None or status.awaits_approval:
-        return False
-    report = status.report
-    if report.step == "issue":  # the CA refuses an address that another member has by now
-        return any(repr(name) in report.detail for name in names)
-    return report.state != "failed"
-
-
-def _withdraw(
-    ctx: CLIContext,
-    service: service_certs.ServiceFiles,
-    config: ServiceCertificateConfig,
-    status: ServiceStatus,
-) -> ConflictError:
-    """Take back a request whose names the CA has refused, and return the error."""
-    if (service.path / "live").is_symlink():
-        service.save(replace(config, names=()))
-        summary = f"{config.label} keeps its names, and only its other options were applied"
-    else:
-        service.delete(ctx, keep_files=not config.created)
-        summary = f"{config.label} was not added"
-    reason = status.report.detail.removesuffix(f" ({status.hint})")
-    hint = f"{status.hint or 'choose other names'}; then repeat this command"
-    return ConflictError(f"{summary}: {reason}", hint=hint)
-
-
 def _update_polkit_rule(
     ctx: CLIContext, config: ServiceCertificateConfig, previous: ServiceCertificateConfig | None
 ) -> None:
@@ -381,8 +350,8 @@ def _require_deployed(
             raise service_certs.build_incomplete_error(ctx, summary, status)
         raise ConflictError(
             summary,
-            hint=f"run on the primary: certmesh guest names {label} "
-            f"{service_output.format_repeated_option('--add', missing)}; then repeat this "
+            hint=f"run on the primary: certmesh cert grant {label} --to {service.host} "
+            f"{service_output.format_repeated_option('--name', missing)}; then repeat this "
             "command",
         )
     if status.report.step == "issue":

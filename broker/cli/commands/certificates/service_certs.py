@@ -3,7 +3,7 @@
 import os
 import secrets
 import shutil
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -22,7 +22,13 @@ from broker.deploy.service import ServiceCertificateConfig, ServiceStatus, read_
 from broker.display import vocabulary
 from broker.display.duration import format_due_in
 from broker.display.formatting import format_rfc3339, short_serial
-from broker.errors import ConflictError, MalformedMessageError, NotFoundError, RenewalFailedError
+from broker.errors import (
+    ConflictError,
+    MalformedMessageError,
+    MeshError,
+    NotFoundError,
+    RenewalFailedError,
+)
 from broker.host import service_files
 from broker.runtime import locks
 from broker.runtime.exit_codes import Exit
@@ -106,7 +112,7 @@ class ServiceFiles(msgspec.Struct, frozen=True):
         from broker.cli.commands.certificates import destination  # noqa: PLC0415 (`cert list` is faster without)
         from broker.cli.service import polkit  # noqa: PLC0415
 
-        config = self.read_config()
+        config, status = self.read_config(), self.read_status()
         # A renewal in progress would write a new key after the old one is gone.
         with locks.lock_directory(self.directory, blocking=True) if config else nullcontext():
             emptied = destination.undo(ctx, self.label, config, keep=keep_files)
@@ -114,7 +120,21 @@ class ServiceFiles(msgspec.Struct, frozen=True):
                 polkit.remove_polkit_rule_for_hook(ctx.home, self.label)
             self.config_file.unlink(missing_ok=True)
             shutil.rmtree(self.path, ignore_errors=True)
+        if status.wants_names or status.is_refused:
+            self._cancel_requests(ctx, is_pending=status.awaits_approval)
         return emptied
+
+    def _cancel_requests(self, ctx: CLIContext, *, is_pending: bool) -> None:
+        try:
+            service_grants.cancel_requests(ctx.create_api_client(), self.label)
+        except MeshError as error:
+            if is_pending:
+                ctx.screen.warn(
+                    ProblemCode.SERVICE_PROBLEM,
+                    f"its request for names is still pending ({error.detail}); run on the "
+                    f"primary: certmesh approval deny {self.label}",
+                    self.label,
+                )
 
     def release(self, ctx: CLIContext, names: tuple[str, ...] = ()) -> bool:
         """Give up these names, or the whole grant. Return whether this host had them."""
@@ -149,7 +169,7 @@ class ServiceFiles(msgspec.Struct, frozen=True):
             return status
         if not ctx.json:
             ctx.screen.print_note(status.report.detail)
-            ctx.screen.print_note("waiting; if you press Ctrl-C, this node finishes by itself")
+            ctx.screen.print_note("waiting; if you press Ctrl-C, this host still gets the names")
         timeout_ms = APPROVAL_TIMEOUT_MS if ctx.is_interactive else timeout_ms
         return (
             poll_until_result_or_timeout(
@@ -186,9 +206,9 @@ def build_incomplete_error(
     """Build the error for a request that failed or timed out."""
     detail = (status and status.report.detail) or "no response from the node yet"
     if status is not None and status.awaits_approval:
-        hint = "after the approval, this node finishes by itself; check with"
+        hint = "after the approval, this host finishes by itself; check with"
     else:
-        hint = "this node keeps retrying; check progress with"
+        hint = "this host keeps retrying; check progress with"
     if status is not None and status.hint:
         detail, hint = detail.removesuffix(f" ({status.hint})"), f"{status.hint}; {hint}"
     return ConflictError(f"{summary}: {detail}", hint=f"{hint}: {ctx.format_command('cert list')}")
@@ -223,7 +243,7 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
         ctx.screen.line(f"would renew {label} ({short_serial(before.serial)})")
     elif wait:
         serials = f"{short_serial(before.serial)} -> {short_serial(after.serial)}"
-        ctx.screen.line(f"{label} renewed: {serials}, {after.state}")
+        ctx.screen.line(f"{label} renewed: {serials}, {judge_report(after)}")
     else:
         ctx.screen.line(f"requested renewal of {label}")
     if after is not before and after.detail:
@@ -235,7 +255,7 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
 def print_service_certificates(ctx: CLIContext) -> int:
     """List the service certificates on this host, and return 3 if any of them needs attention."""
     services = ServiceFiles.open(ctx, ctx.create_api_client())
-    rows = [_build_row(replace(services, label=label)) for label in services.list_labels()]
+    rows = build_rows(ctx, services, services.list_labels())
     if ctx.json:
         ctx.screen.print_json_at_end("cert-list", {"services": rows})
     elif not rows:
@@ -255,6 +275,8 @@ def print_service_certificates(ctx: CLIContext) -> int:
             ],
         )
     for row in rows:
+        if row["refusal"] and not ctx.json:
+            ctx.screen.print_note(f"{row['service']} keeps its names: {row['refusal']}")
         if row["trouble"]:
             ctx.screen.report(
                 ProblemCode.SERVICE_PROBLEM, f"{row['service']}: {row['trouble']}", row["service"]
@@ -262,8 +284,20 @@ def print_service_certificates(ctx: CLIContext) -> int:
     return Exit.ATTENTION if any(row["trouble"] for row in rows) else Exit.OK
 
 
-def _build_row(service: ServiceFiles) -> dict[str, Any]:
-    config, leaf, report = service.read_config(), service.read_leaf(), service.read_status().report
+def build_rows(ctx: CLIContext, services: ServiceFiles, labels: list[str]) -> list[dict[str, Any]]:
+    """Describe services of this host. Their files are the freshest, but show no revocation."""
+    revoked = {}
+    with suppress(MeshError):
+        entries = service_grants.list_deployed(ctx.create_api_client(), services.host)
+        revoked = {one.serial: one.detail for one in entries if one.state == "revoked"}
+    return [_build_row(replace(services, label=label), revoked) for label in labels]
+
+
+def _build_row(service: ServiceFiles, revoked: dict[str, str]) -> dict[str, Any]:
+    config, leaf, status = service.read_config(), service.read_leaf(), service.read_status()
+    report = status.report
+    if report.serial in revoked:
+        report = replace(report, verdict="revoked", detail=revoked[report.serial])
     not_after = report.not_after or (leaf.not_after if leaf else None)
     corrupt = (
         f"{service.config_file} is corrupt; repeat certmesh cert add {service.label} with its "
@@ -278,6 +312,7 @@ def _build_row(service: ServiceFiles) -> dict[str, Any]:
         "trouble": report.detail if config else corrupt,
         "served": report.state,
         "state": "expired" if not_after and not_after <= wall_clock_s() else judge_report(report),
+        "refusal": status.refusal,
     }
 
 

@@ -35,7 +35,7 @@ def print_result(
         if is_new
         else f"{label} keeps its certificate: {names}"
     )
-    ctx.screen.line(f"the files are in {report.place}; this node renews them automatically")
+    ctx.screen.line(f"the files are in {report.place}; this host renews them automatically")
     if config.pkcs12:
         ctx.screen.line(f"{KEYSTORE} has the alias {label}; its password is in {KEYSTORE_PASSWORD}")
     if config.truststore:

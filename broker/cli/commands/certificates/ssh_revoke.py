@@ -77,7 +77,7 @@ def revoke(
     answer = replace(wait_for_hosts(lambda: send(dry_run=True), wait), already=plan.already)
     if not ctx.json:
         _print_revocation(ctx, answer, label, host=host)
-    _report_omissions(ctx, answer, label)
+    report_omissions(ctx, answer, label)
     if not has_match:
         warn_of_unmatched_block(ctx, plan.blocked)
         answer = replace(answer, enforced_by=0)
@@ -129,7 +129,7 @@ def get_exit_status(answer: wire.SSHRevocationAnswer) -> int:
     return Exit.OK if answer.covers_keys else Exit.ATTENTION
 
 
-def _report_omissions(ctx: CLIContext, answer: wire.SSHRevocationAnswer, label: str) -> None:
+def report_omissions(ctx: CLIContext, answer: wire.SSHRevocationAnswer, label: str) -> None:
     if not answer.covers_keys:
         keys = ", ".join(answer.fingerprints)
         ctx.screen.report(

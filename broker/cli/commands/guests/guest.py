@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from broker.certfiles.output_file import OutputFormat
 from broker.cli.api import service_grants
-from broker.cli.api.client import quote_path_segment
 from broker.cli.commands import enforcement
 from broker.cli.commands.guests.invite import invite
 from broker.cli.commands.guests.output import (
@@ -45,7 +44,6 @@ from broker.wire.guests import (
     GetGuest,
     GuestCertificateIssued,
     GuestListEntry,
-    GuestsView,
     GuestUse,
     GuestView,
     IssueGuestCertificate,
@@ -91,12 +89,12 @@ _output_option = click.option("-o", "--output", default="", metavar="FILE", help
 def guest() -> None:
     """Manage certificates for devices and ACME clients.
 
-    A guest is a certificate holder that runs no certmesh node.
+    A device has a certificate, but does not run certmesh. For services, see `certmesh cert`.
     """
 
 
 @guest.command()
-@click.argument("label", metavar="GUEST")
+@click.argument("label", metavar="DEVICE")
 @click.argument("csr", metavar="CSR")
 @_name_option
 @_use_option
@@ -127,7 +125,7 @@ def sign(  # noqa: PLR0913 (one parameter per option)
     """Sign a CSR from a device.
 
     The certificate contains the names given with --name. Names in the CSR are only compared with
-    them. A GUEST that already has a certificate keeps its names.
+    them. A DEVICE that already has a certificate keeps its names.
     """
     from broker.certfiles import certificate_formats  # noqa: PLC0415 (slow import)
     from broker.certfiles.loader import load_pki_file  # noqa: PLC0415 (slow import)
@@ -172,7 +170,7 @@ def _request_certificate(
 
 
 @guest.command()
-@click.argument("label", metavar="GUEST")
+@click.argument("label", metavar="DEVICE")
 @_name_option
 @_use_option
 @click.option("--key", "kind", type=click.Choice(KEY_TYPES), help="Key type (default: p256).")
@@ -302,40 +300,35 @@ def _print_issued_certificate(
 
 
 @guest.command("list")
-@click.option("--revoked", is_flag=True, help="List revoked guests instead.")
+@click.option("--revoked", is_flag=True, help="List revoked devices instead.")
 @pass_session
 def list_(ctx: CLIContext, *, revoked: bool) -> None:
-    """List guests and their certificate expiry dates."""
-    guests: list[GuestListEntry] = []
-    after, selection = "", "&revoked=true" if revoked else ""
-    while True:
-        view = ctx.create_api_client().get(
-            f"/v1/guests?after={quote_path_segment(after)}{selection}", GuestsView
-        )
-        guests += view.guests
-        after = view.next_after
-        if not after:
-            break
+    """List devices and their certificate expiry dates."""
+    guests = service_grants.list_guests(ctx.create_api_client(), revoked=revoked)
     if ctx.json:
         ctx.screen.print_json("guest-list", {"guests": [to_json_value(entry) for entry in guests]})
         return
+    if any(entry.owner for entry in guests):
+        command = ctx.format_command(f"cert list {'--revoked' if revoked else '--services'}")
+        ctx.screen.print_note(f"for services, see {command}")
+    guests = [entry for entry in guests if not entry.owner]
     if revoked:
         _print_revoked_guests(ctx, guests)
         return
     if not guests:
         ctx.screen.print_note(
-            "no guests yet; to add one: certmesh guest make NAME, or certmesh guest sign"
+            "no devices yet; to add one: certmesh guest make NAME, or certmesh guest sign"
         )
         return
     now = wall_clock_s()
     ctx.screen.print_table(
-        ("GUEST", "USE", "EXPIRES IN", "RENEWED BY", "DEPLOYMENT", "NAMES"),
+        ("DEVICE", "USE", "EXPIRES IN", "RENEWED BY", "STATE", "NAMES"),
         [
             (
                 entry.label,
                 entry.use,
                 "-" if entry.not_after is None else format_due_in(entry.not_after, now),
-                entry.owner or format_renewal_method(entry.renewed_by),
+                format_renewal_method(entry.renewed_by),
                 vocabulary.format_deployment(entry.served) or "-",
                 ", ".join(format_granted_names(entry.names, entry.below)),
             )
@@ -346,7 +339,7 @@ def list_(ctx: CLIContext, *, revoked: bool) -> None:
 
 def _print_revoked_guests(ctx: CLIContext, guests: list[GuestListEntry]) -> None:
     if not guests:
-        ctx.screen.print_note("no guest has been revoked")
+        ctx.screen.print_note("no device has been revoked")
         return
     rows = [
         (
@@ -357,14 +350,14 @@ def _print_revoked_guests(ctx: CLIContext, guests: list[GuestListEntry]) -> None
         )
         for entry in guests
     ]
-    ctx.screen.print_table(("GUEST", "REVOKED", "NAMES", "REASON"), rows)
+    ctx.screen.print_table(("DEVICE", "REVOKED", "NAMES", "REASON"), rows)
 
 
 @guest.command()
-@click.argument("label", metavar="GUEST")
+@click.argument("label", metavar="DEVICE")
 @pass_session
 def show(ctx: CLIContext, *, label: str) -> None:
-    """Show a guest's names, certificates and ACME clients."""
+    """Show a device's names, certificates and ACME clients."""
     _print_guest(ctx, ctx.create_api_client().call(GetGuest(label)), "guest-show")
 
 
@@ -374,7 +367,11 @@ def _print_guest(ctx: CLIContext, view: GuestView, command: str, **fields: bool)
         return
     entry, now = view.guest, wall_clock_s()
     state = entry.state if not entry.reason else f"{entry.state}: {entry.reason}"
-    rows = [("guest", entry.label), ("state", state), ("use", entry.use)]
+    rows = [
+        ("service" if entry.owner else "device", entry.label),
+        ("state", state),
+        ("use", entry.use),
+    ]
     rows.append(("names", ", ".join(entry.names) or "-"))
     if entry.below:
         rows.append(("subdomains of", ", ".join(entry.below)))
@@ -400,7 +397,7 @@ def _print_guest(ctx: CLIContext, view: GuestView, command: str, **fields: bool)
             ],
         )
     if not view.certificates:
-        ctx.screen.print_note("this guest has no certificate yet")
+        ctx.screen.print_note("it has no certificate yet")
         return
     ctx.screen.line()
     ctx.screen.print_table(
@@ -418,7 +415,7 @@ def _print_guest(ctx: CLIContext, view: GuestView, command: str, **fields: bool)
 
 
 @guest.command()
-@click.argument("label", metavar="GUEST")
+@click.argument("label", metavar="DEVICE")
 @click.option(
     "--add", "--name", "add", multiple=True, metavar="NAME", help="Add this name. Repeatable."
 )
@@ -437,7 +434,7 @@ def names(
     remove: tuple[str, ...],
     share: bool,
 ) -> int:
-    """Add or remove the names that a guest may use.
+    """Add or remove the names that a device may use.
 
     Certificates that contain a removed name are revoked immediately.
     """
@@ -459,14 +456,14 @@ def names(
 
 
 @guest.command()
-@click.argument("label", metavar="GUEST")
+@click.argument("label", metavar="DEVICE")
 @click.option(
-    "--to", "host", metavar="HOST", help="Member that holds the key and renews the certificate."
+    "--to", "host", metavar="HOST", help="Host that holds the key and renews the certificate."
 )
 @_name_option
 @below_option
 @_use_option
-@click.option("--lifetime", type=DURATION, help="Validity period (default: as for members).")
+@click.option("--lifetime", type=DURATION, help="Validity period (default: as for hosts).")
 @share_option
 @pass_session
 def grant(
@@ -480,11 +477,9 @@ def grant(
     lifetime: Duration | None,
     share: bool,
 ) -> None:
-    """Authorize a member to hold a service certificate.
+    """Grant more names or domains to an ACME client.
 
-    GUEST is the name of the service. Afterward, run on HOST:  certmesh cert add GUEST
-
-    Without --to, this grants additional names or domains to a GUEST that uses an ACME client.
+    With --to, this is the older form of `cert grant`, and DEVICE is the name of a service.
     """
     api = ctx.create_api_client()
     if host is None:
@@ -514,7 +509,7 @@ def grant(
 
 
 @guest.command()
-@click.argument("label", metavar="GUEST")
+@click.argument("label", metavar="DEVICE")
 @reason_option
 @click.option("--serial", default="", help="Revoke only the certificate with this serial number.")
 @click.option(
@@ -525,9 +520,9 @@ def grant(
 def revoke(
     ctx: CLIContext, *, label: str, reason: str, serial: str, account: str, compromised: bool
 ) -> int:
-    """Revoke a guest's certificates and release its names.
+    """Revoke a device's certificates and release its names.
 
-    It then waits up to 20 seconds (--timeout) for the nodes that run `trust check`, and reports
+    It then waits up to 20 seconds (--timeout) for the hosts that run `trust check`, and reports
     which of them have the new CRL.
     """
     if serial and account:

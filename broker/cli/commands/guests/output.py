@@ -24,12 +24,12 @@ compromised_option = click.option(
     "--compromised", is_flag=True, help="The private key was exposed: never certify it again."
 )
 CRL_NOTE = (
-    "members fetch the CRL, timer members at their next run; elsewhere: certmesh ca export --crl"
+    "hosts fetch the CRL, those on a timer at their next run; elsewhere: certmesh ca export --crl"
 )
 
 
 def format_renewal_method(method: str) -> str:
-    return "ACME" if method == "acme" else method or "-"
+    return {"acme": "ACME", "node": "host"}.get(method, method or "-")
 
 
 def format_granted_names(names: Sequence[str], domains: Sequence[str]) -> list[str]:

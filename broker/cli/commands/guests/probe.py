@@ -34,7 +34,7 @@ guest_probe_option = probe_option(
 
 
 @click.command(cls=CommandWithGlobalOptions)
-@click.argument("label", metavar="GUEST")
+@click.argument("label", metavar="DEVICE")
 @probe_option("Check this port every hour. Repeatable.", "--add", "add", is_local=False)
 @probe_option("Stop checking this port. Repeatable.", "--remove", "remove", is_local=False)
 @pass_session

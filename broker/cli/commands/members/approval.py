@@ -15,7 +15,7 @@ from broker.cli.terminal.polling import redraw_forever
 from broker.clock import wall_clock_s
 from broker.display.duration import format_age, format_due_in
 from broker.display.formatting import group_digits, short_id
-from broker.errors import NotFoundError
+from broker.errors import ConflictError, NotFoundError
 from broker.wire.approval import (
     SERVICE_METHOD,
     ApprovalListView,
@@ -33,7 +33,7 @@ REQUEST_KINDS = {
 
 @click.group(cls=CommandGroup)
 def approval() -> None:
-    """Approve or deny join, ACME and service requests."""
+    """Approve or deny requests of hosts, services and devices."""
 
 
 @approval.command("list")
@@ -47,6 +47,15 @@ def list_(ctx: CLIContext, *, every: bool, watch: bool) -> None:
     _print_join_requests(ctx, every=every)
 
 
+def _get_noun(request: JoinApprovalRequest) -> str:
+    return {SERVICE_METHOD: "service", "acme": "device"}.get(request.method, "host")
+
+
+def _format_state(request: JoinApprovalRequest) -> str:
+    is_waiting = (request.method, request.state) == (SERVICE_METHOD, "pending")
+    return "waiting" if is_waiting else request.state
+
+
 def _print_join_requests(ctx: CLIContext, *, every: bool) -> None:
     path = "/v1/approvals" if every else "/v1/approvals?state=pending"
     view = ctx.create_api_client().get(path, ApprovalListView)
@@ -57,14 +66,15 @@ def _print_join_requests(ctx: CLIContext, *, every: bool) -> None:
     else:
         now = wall_clock_s()
         ctx.screen.print_table(
-            ("ID", "HOST", "WORDS", "FROM", "STATE", "AGE"),
+            ("ID", "NAME", "KIND", "WORDS", "FROM", "STATE", "AGE"),
             [
                 (
                     short_id(entry.approval_id),
                     entry.host,
+                    _get_noun(entry),
                     "  ".join(entry.words) or "-",
                     entry.source,
-                    entry.state,
+                    _format_state(entry),
                     format_age(entry.requested_at, now),
                 )
                 for entry in view.approvals
@@ -100,11 +110,13 @@ def show(ctx: CLIContext, *, approval_id: str) -> None:
 
 
 def _build_approval_summary_rows(request: JoinApprovalRequest, now: int) -> list[tuple[str, str]]:
-    decision = f"{request.state} by {request.operator}" if request.operator else request.state
+    decision = (
+        f"{request.state} by {request.operator}" if request.operator else _format_state(request)
+    )
     kind, is_service = REQUEST_KINDS.get(request.method), request.method == SERVICE_METHOD
     return [
         *([("request", kind)] if kind else ()),
-        ("service" if is_service else "guest" if kind else "host", request.host),
+        (_get_noun(request), request.host),
         *(() if is_service else [("words", "  ".join(request.words))]),
         ("names", ", ".join(request.sans) or "-"),
         ("from", request.source if kind else f"{request.source} ({request.method})"),
@@ -128,7 +140,7 @@ def approve(ctx: CLIContext, *, approval_id: str, reason: str, share: bool) -> N
     """Approve a request.
 
     First check that the joining host or the ACME client shows the same verification phrase. A
-    service has none, so check its member and its names. ID can be a request ID, a prefix of one, or
+    service has none, so check its host and its names. ID can be a request ID, a prefix of one, or
     the name of a host or service.
     """
     _approve_or_deny_join_request(ctx, approval_id, "approve", reason, share=share)
@@ -153,6 +165,9 @@ def _approve_or_deny_join_request(
     if share and request.method != SERVICE_METHOD:
         raise click.UsageError("--share applies only to the request of a service")
     method, approve = request.method, verdict == "approve"
+    is_by_name = approval_id.lower() == request.host
+    if approve and is_by_name and (method, request.state) == (SERVICE_METHOD, "pending"):
+        _require_not_replaced(ctx, api, request)
     view = api.call(
         DecideApproval(request.approval_id, approve, reason=reason, method=method, share=share)
     )
@@ -168,6 +183,19 @@ def _approve_or_deny_join_request(
         elif method == SERVICE_METHOD and view.approval.state == "approved":
             member, names = view.approval.source, ", ".join(view.approval.sans)
             ctx.screen.print_note(f"{member} gets a certificate for {names} at its next attempt")
+
+
+def _require_not_replaced(ctx: CLIContext, api: APIClient, request: JoinApprovalRequest) -> None:
+    """Keep a host from changing a service's names between `approval show` and an approval."""
+    for old in api.get("/v1/approvals?state=expired", ApprovalListView).approvals:
+        is_match = (old.method, old.host) == (SERVICE_METHOD, request.host)
+        if is_match and old.expires_at > request.requested_at:
+            command = ctx.format_command(f"approval approve {short_id(request.approval_id)}")
+            raise ConflictError(
+                f"an earlier request for {request.host} was withdrawn; {request.source} now asks "
+                f"for {', '.join(request.sans)}",
+                hint=f"if that is right: {command}",
+            )
 
 
 def _find_pending_or_latest_request(api: APIClient, id_or_host: str) -> JoinApprovalRequest:
