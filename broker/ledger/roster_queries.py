@@ -166,6 +166,8 @@ _MERGED_BY_REVOKED = """SELECT j.actor, j.sequence
 _NOMINATED = f"""SELECT {_MEMBER} FROM members m INDEXED BY members_nominated
     WHERE m.state = 'active' AND m.nominated = 1 ORDER BY m.sequence"""
 _ACTIVE = "SELECT member_id, host FROM members WHERE state = 'active' ORDER BY host"
+_ACTIVE_PAGE = """SELECT member_id, host FROM members WHERE state = 'active' AND host > ?
+    ORDER BY host LIMIT ?"""
 _REVOCATION = """SELECT j.term, r.sequence FROM revocations r JOIN journal j
     ON j.sequence = r.sequence WHERE r.member_id = ?"""
 _BY_KEY = f"{_MEMBER_CERTIFICATES} AND c.key_hash = ?3 ORDER BY held.place LIMIT 1"
@@ -314,6 +316,10 @@ class RosterQueries(HostNameHistoryQueries):
         Scans the whole table, which takes almost a second for 100,000 members.
         """
         return [(row[0], row[1]) for row in self._fetch_all(_ACTIVE)]
+
+    def list_active_members_page(self, after: str, limit: int) -> list[tuple[str, str]]:
+        """Return (member_id, host) of the active members whose host names follow `after`."""
+        return [(row[0], row[1]) for row in self._fetch_all(_ACTIVE_PAGE, (after, limit))]
 
     def get_revocation_reason(self, member_id: str) -> str:
         """Return a member's revocation reason, or an empty string if it is active."""

@@ -22,6 +22,7 @@ from broker.wire.renewal import CRL_REISSUE_BITS
 GRACE_S = 60
 """A healthy host has a revocation well within this time."""
 WARNINGS_MAX = 20
+PAGE_HOSTS = 1_000
 _MEMBER_EVENTS = ("member.revoked",)
 _GUEST_EVENTS = ("guest.revoked", "certificate.revoked")
 _X509_EVENTS = (*_MEMBER_EVENTS, *_GUEST_EVENTS, "login.blocked")
@@ -42,23 +43,37 @@ def iter_enforcement_warnings(roster: RosterState, caller: Moment) -> Iterator[P
     for_console = (0, 0) if roster.ledger.is_shared else positions.find_newest(admin_events)
     if max(*due, for_console) == (0, 0):
         return
-    node, count = roster.node, 0
+    node = roster.node
     consoles = set(_iter_key_holders_before(node, for_console))
-    members = roster.ledger.list_active_member_ids_and_hosts()
+    members = _take_next_members(roster)
     silent = _find_unreported(node, (one for one, _ in members), max(due)[0], caller)
+    roster.unenforced_hosts = ()
     for member_id, host in members:
         outdated = list(_iter_outdated(roster, caller, member_id, host, *due))
         if host in consoles:
             outdated.append("admin API")
         if verifiers := "servers" if member_id in silent else " and ".join(outdated):
+            roster.unenforced_hosts += (host,)
             yield Problem(
                 ProblemCode.REVOCATION_UNENFORCED,
                 f"{host} has not confirmed a revocation, so its {verifiers} may still admit the "
                 f"holder; start it, or run there: certmesh doctor",
                 host,
             )
-            if (count := count + 1) == WARNINGS_MAX:
+            if len(roster.unenforced_hosts) == WARNINGS_MAX:
                 return
+
+
+def _take_next_members(roster: RosterState) -> list[tuple[str, str]]:
+    """Return the IDs and names of the hosts that have a warning, and of the next page of hosts.
+
+    Health is assessed every few seconds, so reading all of a large mesh would stall the broker.
+    """
+    page = roster.ledger.list_active_members_page(roster.enforcement_after, PAGE_HOSTS)
+    roster.enforcement_after = page[-1][1] if len(page) == PAGE_HOSTS else ""
+    rows = map(roster.ledger.member_by_host, roster.unenforced_hosts)
+    warned = ((row.member_id, row.host) for row in rows if row and row.state == "active")
+    return sorted({*page, *warned}, key=lambda member: member[1])
 
 
 def _find_unreported(node: NodeState, members: Iterable[str], term: int, at: Moment) -> set[str]:

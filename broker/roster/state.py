@@ -28,6 +28,8 @@ class RosterState(Subsystem):
         check_report: The CRL number that the revocation check last reported using, and when.
         sites: The last test of the check's sites, which counts until `sites_until_ms`.
         revocation_positions: The revocations that every host should have by now.
+        unenforced_hosts: The hosts that lacked one of those when they were last checked.
+        enforcement_after: The host name after which that check continues.
         revoked_names: All revocations so far, read only while a dashboard session is in use.
         sessions: What the console last reported, which counts until `sessions_until_ms`.
         announced_people: Who had a session when that last caused a heartbeat.
@@ -47,6 +49,8 @@ class RosterState(Subsystem):
     sites: ReportSites = ReportSites()
     sites_until_ms: int = 0
     revocation_positions: RevocationPositions = msgspec.field(default_factory=RevocationPositions)
+    unenforced_hosts: tuple[str, ...] = ()
+    enforcement_after: str = ""
     revoked_names: RevocationPositions = msgspec.field(default_factory=RevocationPositions)
     sessions: tuple[DashboardSession, ...] = ()
     sessions_until_ms: int = 0
