@@ -13,6 +13,7 @@ from broker.deploy.service import read_config
 from broker.errors import ApprovalDeniedError, ApprovalPendingError, NameNotAllowedError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
+from broker.wire.deployments import Deployment
 from broker.wire.guests import ServiceReleased
 from tests.support.workers.service_cert_harness import ServiceCertHarness, log_events, read_events
 
@@ -228,3 +229,11 @@ def test_show_and_remove_of_a_waiting_service(member, certmesh, monkeypatch):
     assert certmesh("--json", "cert", "show", "wiki").body["state"] == "waiting"
     certmesh("cert", "remove", "wiki", "--yes")
     service_grants.cancel_requests.assert_called_once()
+
+
+def test_list_shows_a_revocation_that_only_the_broker_knows(member, certmesh, monkeypatch):
+    certmesh(*ADD)
+    entry = Deployment("nas", "service", "wiki", "revoked", "", "lost", member.report.serial)
+    monkeypatch.setattr(service_grants, "list_deployed", lambda *_: [entry])
+    done = certmesh("--json", "cert", "list")
+    assert (done.status, done.body["services"][0]["state"]) == (Exit.ATTENTION, "revoked")

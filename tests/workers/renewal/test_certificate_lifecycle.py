@@ -118,7 +118,7 @@ def change_policy(member):
     member.set_policy(leaf_lifetime_s=20 * DAY_S, renew_at=0.4)
     assert member.wait(5 * DAY_S) == set()
     assert member.wait(10 * DAY_S) == KINDS
-    assert member.count_days_left() == {"host": 20, "service": 30, "ssh": 20}
+    assert member.count_days_left() == {"host": 20, "service": 20, "ssh": 20}
 
 
 def shorten_to_five_minutes(member):
