@@ -1,8 +1,10 @@
 """Global CLI options and what commands derive from them: home directory, settings, API client."""
 
+import json
 import os
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -11,7 +13,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from broker.cli.terminal import shell
 from broker.cli.terminal.output import ColorMode, Screen
+from broker.display import hints
 from broker.errors import MeshError, NoMeshError, SettingsError, UnavailableError
 from broker.runtime.exit_codes import Exit
 
@@ -66,7 +70,9 @@ class CLIContext:
     @property
     def screen(self) -> Screen:
         """The output writer, configured by `--json`, `--quiet` and `--color`."""
-        return Screen(self.json, self.quiet, self.color, self._problems, self._held_json)
+        return Screen(
+            self.json, self.quiet, self.color, self._problems, self._held_json, self.adapt_commands
+        )
 
     @property
     def is_interactive(self) -> bool:
@@ -144,9 +150,7 @@ class CLIContext:
         if not self.settings_file.exists():
             raise NoMeshError(
                 f"there is no certmesh node in {self.home} ({SETTINGS_FILE} is missing)",
-                hint=f"run {self.format_command('init NAME')} or "
-                f"{self.format_command('join INVITE')}, "
-                f"or pass the correct --home{self._sudo_hint_for_system_node()}",
+                hint=self._suggest_node(),
             )
         return self.settings_file
 
@@ -212,19 +216,45 @@ class CLIContext:
 
     def format_command(self, arguments: str) -> str:
         """Format a `certmesh` command for the user to copy, with `--home` if one was specified."""
+        return f"certmesh {self._format_home_option()}{arguments}"
+
+    def _format_home_option(self) -> str:
         # An image sets the variable for every command. Elsewhere, another shell may lack it.
         from_shell = "container" not in os.environ and os.environ.get(HOME_VARIABLE, "")
-        explicit_home = self.home_option or self.config_option or from_shell
-        return (
-            f"certmesh --home {quote(str(self.home))} {arguments}"
-            if explicit_home
-            else f"certmesh {arguments}"
-        )
+        is_explicit = self.home_option or self.config_option or from_shell
+        return f"--home {quote(str(self.home))} " if is_explicit else ""
 
-    def _sudo_hint_for_system_node(self) -> str:
-        """Suggest sudo if a system-wide node exists, since other users do not see it by default."""
-        other = self.home != SYSTEM_HOME and SYSTEM_HOME.exists()
-        return "; for this host's system-wide node, use sudo certmesh" if other else ""
+    def adapt_commands(self, text: str) -> str:
+        """Rewrite the commands in a message so that this user can paste them."""
+        if "certmesh " not in text:
+            return text
+        found = shell.detect()
+        if self.node_option:
+            node = f"--node {quote(self.node_option)} "
+            text = text.replace(self.format_command(""), "certmesh ")
+            return hints.adapt(text, found._replace(options=self._format_home_option() + node))
+        with suppress(MeshError, OSError):  # the message may be about exactly that failure
+            found = found._replace(options=self._format_home_option())
+            if self.home != SYSTEM_HOME and self.settings_file.exists():
+                found = found._replace(root_options=f"--home {quote(str(self.home))} ")
+            found = found._replace(host=self._read_host_name())
+        return hints.adapt(text, found)
+
+    def _read_host_name(self) -> str:
+        if "settings" not in vars(self):
+            return ""  # loading them could print a warning
+        try:
+            return str(json.loads(self.paths.membership.read_bytes())["host"])
+        except (ValueError, KeyError, TypeError):
+            return ""
+
+    def _suggest_node(self) -> str:
+        """Advise a user who has no node. Only root sees the system-wide one by default."""
+        is_chosen = self._format_home_option() or self.home == SYSTEM_HOME
+        if not is_chosen and SYSTEM_HOME.exists():
+            return "repeat the command with sudo, or pass the correct --home"
+        create = f"{self.format_command('init NAME')} or {self.format_command('join INVITE')}"
+        return f"run {create}, or pass the correct --home"
 
     def build_api_unreachable_error(self) -> MeshError:
         """Build the error to raise when the local admin API is unreachable."""

@@ -10,7 +10,9 @@ from collections.abc import Mapping, Sequence
 import click
 
 ADVANCED: Mapping[str, str] = {
-    "": "--config --node --quiet --color --no-input --operator --print-request --timeout",
+    "": "acme hook enrollment peers drill review worker open events audit token bugreport "
+    "service reload sync ps ledger completion version "
+    "--config --node --quiet --color --no-input --operator --print-request --timeout",
     "init": "--open-enrollment --approval --operator-required --root --root-key "
     "--root-password-file --request --critical-constraints --crl-url "
     "--listen --enroll-port --mesh-port --setting",
@@ -27,7 +29,13 @@ ADVANCED: Mapping[str, str] = {
 """The rarely needed subcommands or options of each command."""
 
 EXAMPLES: Mapping[str, Sequence[str]] = {
-    "": ("init home", "trust page --enable", "invite create web", "hook add --help"),
+    "": (
+        "init home",
+        "up",
+        "cert add wiki --name wiki.home.arpa --for nginx",
+        "trust page --enable",
+        "status",
+    ),
     "init": ("init home", "init home --domain lan --network 100.64.0.0/10"),
     "invite create": (
         "invite create web",
@@ -41,11 +49,19 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     ),
     "trust install": ("trust install", "trust install --url http://192.168.1.10:7647 --pin HEX"),
     "trust page": ("trust page --enable",),
-    "cert add": ("cert add wiki --name wiki.home.arpa -- systemctl reload wiki",),
+    "cert add": (
+        "cert add wiki --name wiki.home.arpa --for nginx",
+        "cert add wiki --name wiki.home.arpa -- systemctl reload wiki",
+    ),
+    "cert grant": ("cert grant web --to nas --name web.home.arpa",),
+    "login revoke": ("login revoke alice --dry-run",),
     "cert check": ("cert check nas.home.internal:443",),
     "cert inspect": ("cert inspect phone.p12",),
-    "cert list": ("cert list --all", "cert list --revoked"),
-    "cert revoke": ("cert revoke printer.pem --compromised",),
+    "cert list": ("cert list --services", "cert list --all", "cert list --revoked"),
+    "cert revoke": (
+        "cert revoke web@nas",
+        "cert revoke printer.pem --compromised",
+    ),
     "cert path": ("cert path fullchain",),
     "cert renew": ("cert renew",),
     "hook add": ("hook add nginx --probe 443 -- systemctl reload nginx",),
@@ -61,7 +77,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "guest revoke": ("guest revoke phone",),
     "up": ("up",),
     "restart": ("restart", "restart gateway"),
-    "status": ("status", "status --watch"),
+    "status": ("status", "status -v", "status --watch"),
     "config show": ("config show listen --origin",),
     "config set": (
         "config set log.level debug",
@@ -142,7 +158,9 @@ def write_examples(ctx: click.Context, formatter: click.HelpFormatter) -> None:
                 formatter.write(f"{'':{formatter.current_indent}}certmesh {example}\n")
 
 
-def write_options(ctx: click.Context, formatter: click.HelpFormatter) -> None:
+def write_options(
+    ctx: click.Context, formatter: click.HelpFormatter, *, with_advanced: bool = True
+) -> None:
     """Write the command's common options, then its advanced ones."""
     advanced = set(ADVANCED.get(get_command_words(ctx), "").split())
     rows = [
@@ -150,7 +168,7 @@ def write_options(ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for param in ctx.command.get_params(ctx)
         if isinstance(param, click.Option) and (record := param.get_help_record(ctx))
     ]
-    _write_sections(formatter, "Options", rows)
+    _write_sections(formatter, "Options", [row for row in rows if with_advanced or not row[1]])
 
 
 def write_subcommands(

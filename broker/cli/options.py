@@ -152,9 +152,7 @@ def build_global_options(*, hidden: bool) -> list[click.Option]:
             **hideable,
         ),
         click.Option(["--quiet"], is_flag=True, help="Suppress progress messages.", **hideable),
-        click.Option(
-            ["-v", "--verbose"], is_flag=True, help="Show more detail on errors.", **hideable
-        ),
+        click.Option(["-v", "--verbose"], is_flag=True, help="Show more detail.", **hideable),
         _GlobalOption(
             ["--color"],
             type=click.Choice(["auto", "always", "never"]),
@@ -252,7 +250,13 @@ class CommandWithGlobalOptions(click.Command):
                 finally:
                     cli.screen.print_held_json()
         except MeshError as error:
-            return print_error_and_get_exit_status(ctx.command_path, error, as_json=cli.json)
+            return print_error_and_get_exit_status(
+                ctx.command_path, error, as_json=cli.json, adapt=cli.adapt_commands
+            )
+        except click.UsageError as error:
+            if not cli.json:
+                error.message = cli.adapt_commands(error.message)
+            raise
 
 
 class CommandGroup(click.Group):

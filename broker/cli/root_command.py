@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from broker.cli.help import write_examples, write_options
+from broker.cli.help import ADVANCED, write_examples, write_options
 from broker.cli.lazy import LazyGroup
 from broker.cli.options import build_global_options
 from broker.cli.terminal import exit_status, file_errors
@@ -18,76 +18,76 @@ from broker.runtime.exit_codes import Exit
 _COMMANDS_BY_TASK = {
     "Get started": {
         "init": ("node.init:init", "Create a new mesh with this node as its CA."),
-        "invite": ("members.invite:invite", "Create, list and revoke invites."),
-        "join": ("node.join:join", "Enroll this host in a mesh with an invite or TOTP code."),
+        "up": ("node.up:up", "Start the node and wait until it is ready."),
+        "status": ("monitoring.status:status", "Show whether each service works, and what to fix."),
         "trust": ("certificates.trust:trust", "Make browsers and devices trust the CA."),
         "demo": ("demo:demo", "Run a three-node demo mesh on this machine."),
     },
-    "Certificates": {
+    "Services, devices and people": {
         "cert": (
             "certificates.cert:cert",
             "Manage the certificates of this host and its services.",
         ),
-        "hook": ("certificates.hook:hook", "Manage deploy hooks, which run after a renewal."),
         "guest": ("guests.guest:guest", "Manage certificates for devices and ACME clients."),
         "ssh": ("certificates.ssh:ssh", "Manage SSH certificates for hosts and users."),
         "login": ("certificates.login:login", "Let people sign in for short-lived certificates."),
-        "acme": ("guests.acme:acme", "Enable, disable or inspect the ACME endpoint."),
-    },
-    "Run this node": {
-        "up": ("node.up:up", "Start the node and wait until it is ready."),
-        "down": ("node.up:down", "Stop the node."),
-        "restart": ("node.restart:restart", "Restart the node, or some of its programs."),
-        "sync": ("node.sync:sync", "Renew what is due, fetch the CRL, and exit."),
-        "status": ("monitoring.status:status", "Show the health of the mesh and this node."),
-        "config": ("node.config:config", "Show, change and validate settings."),
-        "service": ("node.service:service", "Manage the systemd service for this node."),
-    },
-    "Manage the mesh": {
-        "open": ("monitoring.open:open_", "Print a single-use login link for the dashboard."),
-        "dashboard": (
-            "monitoring.dashboard:dashboard",
-            "Serve a dashboard that can be bookmarked.",
-        ),
-        "member": ("members.member:member", "List, revoke, reinstate or rename members."),
         "approval": (
             "members.approval:approval",
             "Approve or deny join, ACME and service requests.",
         ),
+        "acme": ("guests.acme:acme", "Enable, disable or inspect the ACME endpoint."),
+        "hook": ("certificates.hook:hook", "Manage deploy hooks, which run after a renewal."),
+    },
+    "Hosts": {
+        "invite": ("members.invite:invite", "Create, list and revoke invites."),
+        "join": ("node.join:join", "Enroll this host in a mesh with an invite or TOTP code."),
+        "member": ("members.member:member", "List, revoke, reinstate or rename members."),
+        "leave": ("node.leave:leave", "Leave the mesh and delete this host's private key."),
+        "enrollment": (
+            "members.enrollment:enrollment",
+            "Enable or disable TOTP enrollment, or rotate its secret.",
+        ),
+        "peers": ("members.peers:peers", "Show the other CA nodes and those discovered by mDNS."),
+    },
+    "The CA": {
+        "ca": ("authority.ca:ca", "Manage the certificate authority."),
         "standby": ("recovery.standby:standby", "Manage hot standbys and failover."),
         "backup": ("recovery.backup:backup", "Create, list, verify and restore CA backups."),
-        "ca": ("authority.ca:ca", "Manage the certificate authority."),
+        "drill": ("recovery.drill:drill", "Test failure recovery on a copy of the node's data."),
+        "review": ("members.review:review", "Review the results of a merge, restore or rollback."),
+        "worker": ("members.worker:worker", "Manage remote renewal workers."),
     },
     "Monitor and troubleshoot": {
         "doctor": (
             "monitoring.doctor:doctor",
             "Diagnose problems with this node and suggest fixes.",
         ),
-        "logs": ("monitoring.logs:logs", "Show the logs of this node's programs."),
-        "events": ("monitoring.events:events", "Show recent events, or follow new ones."),
-        "notify": ("monitoring.notify:notify", "Set up, list and test alerts."),
-    },
-    "Advanced": {
-        "audit": ("monitoring.audit:audit", "Read, verify and export the audit log."),
-        "bugreport": ("monitoring.bugreport:bugreport", "Write a redacted diagnostic archive."),
-        "completion": ("completion:completion", "Print a shell completion script."),
-        "drill": ("recovery.drill:drill", "Test failure recovery on a copy of the node's data."),
-        "enrollment": (
-            "members.enrollment:enrollment",
-            "Enable or disable TOTP enrollment, or rotate its secret.",
+        "dashboard": (
+            "monitoring.dashboard:dashboard",
+            "Serve a dashboard that can be bookmarked.",
         ),
-        "leave": ("node.leave:leave", "Leave the mesh and delete this host's private key."),
-        "ledger": ("node.ledger:ledger", "Manage this node's database (the ledger)."),
-        "peers": ("members.peers:peers", "Show the other CA nodes and those discovered by mDNS."),
-        "ps": ("node.ps:ps", "List this node's processes and their states."),
+        "notify": ("monitoring.notify:notify", "Set up, list and test alerts."),
+        "logs": ("monitoring.logs:logs", "Show the logs of this node's programs."),
+        "open": ("monitoring.open:open_", "Print a single-use login link for the dashboard."),
+        "events": ("monitoring.events:events", "Show recent events, or follow new ones."),
+        "audit": ("monitoring.audit:audit", "Read, verify and export the audit log."),
+        "token": ("members.token:token", "Create, list and revoke API tokens."),
+        "bugreport": ("monitoring.bugreport:bugreport", "Write a redacted diagnostic archive."),
+    },
+    "This host": {
+        "config": ("node.config:config", "Show, change and validate settings."),
+        "down": ("node.up:down", "Stop the node."),
+        "restart": ("node.restart:restart", "Restart the node, or some of its programs."),
+        "service": ("node.service:service", "Manage the systemd service for this node."),
         "reload": (
             "node.reload:reload_node",
             "Reload the configuration without stopping the node.",
         ),
-        "review": ("members.review:review", "Review the results of a merge, restore or rollback."),
-        "token": ("members.token:token", "Create, list and revoke API tokens."),
+        "sync": ("node.sync:sync", "Renew what is due, fetch the CRL, and exit."),
+        "ps": ("node.ps:ps", "List this node's processes and their states."),
+        "ledger": ("node.ledger:ledger", "Manage this node's database (the ledger)."),
+        "completion": ("completion:completion", "Print a shell completion script."),
         "version": ("version:version", "Print the versions of certmesh and its dependencies."),
-        "worker": ("members.worker:worker", "Manage remote renewal workers."),
     },
 }
 """The sections of `certmesh --help`, with each command's `module:attribute` and summary."""
@@ -96,6 +96,7 @@ COMMANDS = {
     for section in _COMMANDS_BY_TASK.values()
     for name, (target, summary) in section.items()
 }
+_FULL_HELP = "certmesh.full_help"
 
 
 class RootGroup(LazyGroup):
@@ -111,15 +112,28 @@ class RootGroup(LazyGroup):
             callback=_print_version,
             help="Print the version. See `certmesh version` for details.",
         )
-        return [*super().get_params(ctx), *build_global_options(hidden=False), version]
+        help_all = click.Option(
+            ["--help-all"],
+            is_flag=True,
+            expose_value=False,
+            is_eager=True,
+            callback=_print_full_help,
+            help="Show all commands and options, and exit.",
+        )
+        return [*super().get_params(ctx), help_all, *build_global_options(hidden=False), version]
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
         """Write the commands by task, then the options, without importing any command."""
+        is_full = ctx.meta.get(_FULL_HELP, False)
+        omitted = set() if is_full else COMMANDS.keys() & ADVANCED[""].split()
         width = max(map(len, COMMANDS))
         for heading, section in _COMMANDS_BY_TASK.items():
+            shown = [name for name in section if name not in omitted]
             with formatter.section(heading):
-                formatter.write_dl([(name.ljust(width), row[1]) for name, row in section.items()])
-        write_options(ctx, formatter)
+                formatter.write_dl([(name.ljust(width), section[name][1]) for name in shown])
+        if omitted:
+            formatter.write(f"\nFor {len(omitted)} more commands, run: certmesh --help-all\n")
+        write_options(ctx, formatter, with_advanced=is_full)
         write_examples(ctx, formatter)
 
     def main(self, args: Sequence[str] | None = None, **extra: Any) -> Any:  # type: ignore[override,explicit-override]  # one signature; typing.override is 3.12
@@ -145,6 +159,13 @@ class RootGroup(LazyGroup):
         except Exception as error:  # noqa: BLE001 (top-level exception handler)
             return _report_crash(error, argv)
         return int(status) if isinstance(status, int) else Exit.OK
+
+
+def _print_full_help(ctx: click.Context, _option: click.Parameter, is_set: bool) -> None:  # noqa: FBT001 (click's callback signature)
+    if is_set and not ctx.resilient_parsing:
+        ctx.meta[_FULL_HELP] = True
+        click.echo(ctx.get_help())
+        ctx.exit()
 
 
 def _print_version(ctx: click.Context, _option: click.Parameter, is_set: bool) -> None:  # noqa: FBT001 (click's callback signature)

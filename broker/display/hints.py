@@ -26,7 +26,10 @@ _QUOTED = r"""(?<!\w)(?:"[^"\n]*"|'[^'\n]*')(?!\w)"""
 _TRAILING_HOST = (
     rf"(?P<command>{_START}{_ARGUMENTS}), on (?P<host>(?:the |this )?[\w.-]*\w)(?=$|;|\))"
 )
-_HOST_BEFORE = r"(?:^\s*|[:,.] +|  |\(|\b(?:run|then|or|this) )[Oo]n (?P<host>[^,:]+)[,:]|\bthere\b(?! is| are)"
+_HOST_BEFORE = (
+    r"(?:^\s*|[:,.] +|  |\(|\b(?:run|then|or|this) )[Oo]n (?P<host>[^,:]+)[,:]"
+    r"|\bthere\b(?! is| are)|\bon (?:the CA|the primary|that|each)\b"
+)
 _HOST_AFTER = rf"{_ARGUMENTS}?[`,]?(?: \w+)? (?:on (?P<host>(?:this )?[\w.-]*\w)|there\b)"
 _HERE = ("this host", "this node")
 

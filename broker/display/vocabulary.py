@@ -21,7 +21,7 @@ class Label(NamedTuple):
 Table = Mapping[str, Label]
 
 CERTIFICATES: Table = {
-    "active": Label("active", "good", "It is its holder's current certificate."),
+    "active": Label("active", "good", "It is the current certificate."),
     "superseded": Label("superseded", "plain", "A newer one has replaced it, but it is unexpired."),
     "expired": Label("expired", "bad", "It has expired."),
     "revoked": Label("revoked", "bad", "It was revoked."),
@@ -47,11 +47,11 @@ DEPLOYMENTS: Table = {
     "expired": Label("expired", "bad", "The deployed certificate has expired."),
     "revoked": Label("revoked", "bad", "The deployed certificate was revoked."),
     "untrusted": Label(
-        "untrusted", "bad", "A guest serves its certificate in a chain that clients reject."
+        "untrusted", "bad", "A device serves its certificate in a chain that clients reject."
     ),
-    "foreign": Label("foreign", "warn", "A guest serves a certificate that is not its own."),
-    "unreachable": Label("unreachable", "plain", "A guest's port does not answer."),
-    "unverified": Label("unverified", "plain", "A guest's port has not been checked yet."),
+    "foreign": Label("foreign", "warn", "A device serves a certificate that is not its own."),
+    "unreachable": Label("unreachable", "plain", "A device's port does not answer."),
+    "unverified": Label("unverified", "plain", "A device's port has not been checked yet."),
     "away": Label("offline", "plain", "The host has sent no recent heartbeat."),
     "unknown": Label(
         "unknown",
@@ -139,6 +139,4 @@ def get_state(table: Table, word: str) -> str:
 
 
 def format_deployment(state: str) -> str:
-    """Format a deployment state for a terminal. Capitals mark a problem, as color may be off."""
-    label = get_label(DEPLOYMENTS, state)
-    return label.word.upper() if label.tone in {"warn", "bad"} else label.word
+    return get_word(DEPLOYMENTS, state)

@@ -156,7 +156,8 @@ def list_of_member(
     if node.deployments.get(member.member_id) is None:  # an older release, or not heard from yet
         granted = node.ledger.list_guests_owned_by_member(member.member_id)
         entries += [
-            deployments.Deployment(member.host, "service", g.service, "unknown") for g in granted
+            deployments.Deployment(member.host, "service", g.service, "unknown", names=g.names)
+            for g in granted
         ]
     if (report := get_member_ssh_status_report(node, member.member_id)) is not None:
         entries.append(_describe_ssh(node, member.host, report, now))
@@ -173,7 +174,12 @@ def list_services(
     """Return the service deployments that a member has reported, by label."""
     row = node.deployments.get(member_id)
     reports = {report.label: report for report in row.reports} if row else {}
-    entries = (_describe_service(host, reports[label], now) for label in sorted(reports))
+    granted = node.ledger.list_guests_owned_by_member(member_id) if reports else ()
+    names = {guest.service: guest.names for guest in granted}
+    entries = (
+        replace(_describe_service(host, reports[label], now), names=names.get(label, ()))
+        for label in sorted(reports)
+    )
     return [_apply_objections(node, member_id, entry, now) for entry in entries]
 
 

@@ -151,6 +151,10 @@ class GuestQueries(Store):
     def count_guests(self, *, revoked: bool = False) -> int:
         return self._fetch_int(_COUNT_REVOKED if revoked else _COUNT)
 
+    def count_devices(self) -> int:
+        """Return the number of active guests that are not services."""
+        return self._fetch_int(f"{_COUNT} AND owner = ''")
+
     def is_guest_revoked(self, guest_id: str) -> bool:
         """Return whether a guest was revoked, even if its creation is not in this journal yet."""
         return self._fetch_int(_IS_REVOKED, (guest_id, guest_id)) > 0

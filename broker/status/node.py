@@ -26,10 +26,12 @@ from broker.text import TEXT_LENGTH_MAX
 from broker.units import Millis, UnixSeconds
 from broker.wire import node as wire
 from broker.wire.ids import Service
+from broker.wire.inventory import HolderKind
 from broker.wire.problems import ProblemCode, list_texts
 from broker.wire.watchdog import SupervisedProcessEntry
 
 STATUS_MEMBERS_MAX = 500
+EXPIRIES_SCANNED = 64
 NOT_IN_WARNINGS = frozenset(
     {ProblemCode.APPROVAL_PENDING, ProblemCode.STANDBY_INCOMPLETE, ProblemCode.STANDBY_NOT_READY}
 )
@@ -149,6 +151,7 @@ def _build_status_view(
         else (),
         outage=health.outage,
         guests=_build_guests_summary(status, caller) if mesh is not None else None,
+        devices=_build_devices_summary(status, caller) if mesh is not None else None,
         unreachable=tuple(findings.find_key_holders_not_answering(status, caller)),
         deployments=health.deployments,
         scope=health.scope,
@@ -166,6 +169,17 @@ def _build_guests_summary(status: StatusState, caller: Caller) -> wire.GuestsSum
     if not count:
         return None
     first = next(iter(list_certificates_in_use(status.node, caller.now, 1)), None)
+    if first is None:
+        return wire.GuestsSummary(count)
+    return wire.GuestsSummary(count, first.holder, UnixSeconds(first.not_after))
+
+
+def _build_devices_summary(status: StatusState, caller: Caller) -> wire.GuestsSummary | None:
+    count = status.ledger.count_devices()
+    if not count:
+        return None
+    rows = status.ledger.list_guest_certs_by_expiry(caller.now, EXPIRIES_SCANNED)
+    first = next((row for row in rows if row.kind is not HolderKind.SERVICE), None)
     if first is None:
         return wire.GuestsSummary(count)
     return wire.GuestsSummary(count, first.holder, UnixSeconds(first.not_after))

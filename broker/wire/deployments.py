@@ -144,6 +144,8 @@ class Deployment(Body, frozen=True):
     problem: ids.Text = ""
     hint: ids.Text = ""
     observed_at: ids.UnixSeconds | None = None
+    names: tuple[ids.Text, ...] = ()
+    """The names granted to a service. Only a key holder knows them."""
 
     @property
     def warning(self) -> str:

@@ -293,6 +293,8 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     scope: HealthScope = ""
     root_key_note: ids.Text = ""
     takeover: TakeoverOutlook | None = None
+    devices: GuestsSummary | None = None
+    """Like `guests`, but without the services."""
 
 
 class GetStatus(Request, frozen=True, tag="get-status"):

@@ -20,6 +20,7 @@ from tests.support.small_mesh import build_console_responses
 
 COMMANDS = (
     "status",
+    "status -v",
     "status --compliance",
     "ps",
     "events",

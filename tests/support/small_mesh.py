@@ -21,12 +21,13 @@ from broker.wire.audit import (
 from broker.wire.authority import KeySlotView
 from broker.wire.backup import BackupListEntry, BackupListView
 from broker.wire.console_api import CertificateView, HookListEntry, HookRun, HookRunsView, HooksView
+from broker.wire.deployments import DeploymentsView
 from broker.wire.enrollment import InviteListView, InviteView
 from broker.wire.failover import MergeConflictListView
 from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
 from broker.wire.guests import GuestsView
 from broker.wire.ids import Role
-from broker.wire.node import WorkersView, WorkerView
+from broker.wire.node import TakeoverOutlook, WorkersView, WorkerView
 from broker.wire.notifications import Notification, NotificationOutboxEntry, NotificationsView
 from broker.wire.policy import Policy, PolicyView
 from broker.wire.remote_workers import RemoteWorkersView, RemoteWorkerView
@@ -46,6 +47,7 @@ from tests.support.cli.sample_views import (
     sample_conflict_review,
     sample_primary_entry,
     sample_standby_list,
+    service,
     standby,
     status,
 )
@@ -104,6 +106,8 @@ def _build_mesh_status_responses() -> dict[str, msgspec.Struct]:
         standbys=SUCCESSION,
         approvals_pending=1,
         guests=GUESTS_SUMMARY,
+        devices=GUESTS_SUMMARY,
+        takeover=TakeoverOutlook("automatic", "atlas", "shared"),
         warnings=(f"pi serves an old certificate: {FAILING}",),
     )
     held = (
@@ -128,6 +132,7 @@ def _build_mesh_status_responses() -> dict[str, msgspec.Struct]:
     )
     return {
         "/v1/status": view,
+        "/v1/deployments": DeploymentsView((service("wiki", "nas"), service("mqtt", "pi"))),
         "/v1/members": MembersView(MEMBERS, total=len(MEMBERS)),
         "/v1/members/pi": MemberView(PI, held),
         "/v1/guests": GuestsView(GUESTS, len(GUESTS)),

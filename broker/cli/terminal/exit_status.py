@@ -6,7 +6,7 @@ command needed the key; `certmesh status` succeeds in that case and exits with 3
 
 import json
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from types import MappingProxyType
 
 from broker.display.formatting import escape_for_terminal
@@ -79,14 +79,16 @@ def get_exit_status_for_error_code(code: ErrorCode) -> Exit:
     return EXIT_STATUSES.get(code, Exit.FAILED)
 
 
-def print_error_and_get_exit_status(command: str, error: MeshError, *, as_json: bool) -> Exit:
-    """Print `error` and return its exit status."""
+def print_error_and_get_exit_status(
+    command: str, error: MeshError, *, as_json: bool, adapt: Callable[[str], str] = str
+) -> Exit:
+    """Print `error` and return its exit status. `adapt` is as for `Screen`."""
     code = error.code.value
     print_error(
         command,
         code,
-        error.detail,
-        error.hint,
+        error.detail if as_json else adapt(error.detail),
+        error.hint if as_json else adapt(error.hint),
         as_json=as_json,
         primary=error.leader,
         reason=error.reason,

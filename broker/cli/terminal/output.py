@@ -8,13 +8,13 @@ import json
 import os
 import shutil
 import sys
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal, TextIO
 
 import click
 
-from broker.display import vocabulary
+from broker.display import hints, vocabulary
 from broker.display.formatting import escape_for_terminal
 
 if TYPE_CHECKING:
@@ -27,6 +27,8 @@ ColorMode = Literal["auto", "always", "never"]
 
 PIPE_COLUMNS = 1_000_000
 """The table width for files and pipes, large enough that scripts never see truncated cells."""
+COLUMNS_MIN = 24
+"""Text is not wrapped below this width, since it would have one word per line."""
 
 _TONE_STYLES = {"good": "green", "plain": "", "warn": "yellow", "bad": "bold red"}
 _STYLES: Mapping[str, str] = {
@@ -44,8 +46,8 @@ _STYLES: Mapping[str, str] = {
         if word != "primary"  # it is also a role
     },
     **dict.fromkeys(("ok", "yes", "open", "approved"), "green"),
-    **dict.fromkeys(("due", "pending", "warn"), "yellow"),
-    **dict.fromkeys(("LOCKED", "fail", "denied"), "bold red"),
+    **dict.fromkeys(("due", "pending", "warn", "warning"), "yellow"),
+    **dict.fromkeys(("LOCKED", "fail", "error", "denied"), "bold red"),
     **dict.fromkeys(("-", "closed", "superseded", "left", "skip"), "dim"),
 }
 _COLOR_NAMES = {name: name for name in ("green", "yellow", "red")}
@@ -65,6 +67,13 @@ class Screen:
     """The warnings that the next JSON result will list."""
     held: list[tuple[str, Mapping[str, Any]]] = field(default_factory=list)
     """The JSON results to print when the command ends."""
+    adapt: Callable[[str], str] = str
+    """Makes the commands in a message ready to paste. JSON, tables and multi-line text skip it."""
+
+    @property
+    def verbatim(self) -> "Screen":
+        """The writer for text that is not certmesh's advice, such as logs and settings."""
+        return replace(self, adapt=str)
 
     def print_json(self, command: str, payload: Mapping[str, Any]) -> None:
         """Print a command's result as one JSON object, with the warnings so far in `problems`.
@@ -88,7 +97,21 @@ class Screen:
 
     def line(self, text: str = "") -> None:
         """Print one line to stdout, escaping control characters."""
-        sys.stdout.write(escape_for_terminal(text) + "\n")
+        sys.stdout.write(escape_for_terminal(self.adapt(text)) + "\n")
+
+    def wrap(self, text: str, margin: int) -> list[str]:
+        """Adapt a message and, on a terminal, break it into lines that fit beside `margin`."""
+        text = self.adapt(text)
+        width = shutil.get_terminal_size().columns - margin if sys.stdout.isatty() else 0
+        return [text] if width < COLUMNS_MIN else hints.wrap(escape_for_terminal(text), width)
+
+    def print_wrapped(self, label: str, text: str) -> None:
+        """Print a message after `label`, and indent its further lines to match."""
+        first, *more = self.wrap(text, len(label))
+        word = label.rstrip()
+        self.print_status_line(word, label[len(word) :] + first)
+        for line in more:
+            self.verbatim.line(" " * len(label) + line)
 
     def print_status_line(self, status: str, rest: str) -> None:
         """Print a line that starts with a status word, colored if color is enabled."""
@@ -103,13 +126,13 @@ class Screen:
     def print_note(self, text: str) -> None:
         """Print a progress message to stderr unless `--quiet` is set."""
         if not self.quiet:
-            sys.stderr.write(escape_for_terminal(text) + "\n")
+            sys.stderr.write(escape_for_terminal(self.adapt(text)) + "\n")
             sys.stderr.flush()
 
     def warn(self, code: str, text: str, subject: str = "") -> None:
         """Print a warning to stderr, even with `--quiet`. `code` is a `ProblemCode`."""
         self.problems.append({"code": code, "text": text, "subject": subject})
-        sys.stderr.write(f"warning: {escape_for_terminal(text)}\n")
+        sys.stderr.write(f"warning: {escape_for_terminal(self.adapt(text))}\n")
 
     def report(self, code: str, text: str, subject: str = "") -> None:
         """Warn about something in the result. With `--json`, only the result has the warning."""

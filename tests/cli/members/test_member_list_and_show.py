@@ -92,7 +92,7 @@ def test_member_show_prints_deployment_failure_and_outage_tolerance(
     held = MemberCertificateEntry("0b11e0aa", NOW, UnixSeconds(NOW + 9 * DAY_S), "superseded", "ff")
     console.answer("GET", "/v1/members/pi", MemberView(FAILING, (held,)))
     out = certmesh("member", "show", "pi").out
-    for line in ("certificate  FAILED", 'hook nginx exit 1: "no such file"', "0b:11:e0…"):
+    for line in ("certificate  failed", 'hook nginx exit 1: "no such file"', "0b:11:e0…"):
         assert line in out
     body = certmesh("member", "show", "pi", "--json").body["member"]
     assert body["delivery"] == "failed"
@@ -106,7 +106,7 @@ def test_member_show_reports_expired_and_revoked_members(
     over = msgspec.structs.replace(FAILING, delivery="expired", survives_until=UnixSeconds(1000))
     console.answer("GET", "/v1/members/pi", MemberView(over, ()))
     out = certmesh("member", "show", "pi").out
-    assert "certificate  EXPIRED" in out
+    assert "certificate  expired" in out
     assert "expired at 1970-01-01T00:16:40Z" in out
     revoked = msgspec.structs.replace(FAILING, state="revoked", survives_until=None)
     console.answer("GET", "/v1/members/pi", MemberView(revoked, ()))

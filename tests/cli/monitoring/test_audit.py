@@ -291,7 +291,7 @@ def test_status_compliance_exits_3_only_if_rule_fails(
     console.answer("GET", "/v1/compliance", make_compliance_view(state))
     result = certmesh("status", "--compliance")
     assert result.status == status
-    assert ("certmesh backup create" in result.out) == (state != "ok")
+    assert ("backup create" in result.out) == (state != "ok")
     body = certmesh("status", "--compliance", "--json").body
     assert body["schema"] == "certmesh.compliance/1"
     assert body["ok"] is (state != "fail")

@@ -36,18 +36,16 @@ this node   atlas  primary   certificate valid for 29 d, renews in 19 d
 continuity  if the CA goes offline, every member keeps working until 2026-12-12 \
 (19 d, budget 7 d: met)
 
-HOST   ROLE     STATE   CERTIFICATE  RENEWS IN  DEPLOYMENT  LAST SEEN
-atlas  primary  online  29 d left    19 d       served      now
-nas    member   online  21 d left    11 d       served      4 s ago
-
-ok
+HOST   ROLE     STATE   CERTIFICATE  RENEWS IN  IN USE  LAST SEEN
+atlas  primary  online  29 d left    19 d       served  now
+nas    member   online  21 d left    11 d       served  4 s ago
 """
 
 
 def test_status_output_for_healthy_mesh(console: FakeConsole, certmesh: Certmesh) -> None:
     console.answer(*STATUS, status())
-    result = certmesh("status")
-    assert result.out == HEALTHY_OUTPUT
+    result = certmesh("status", "-v")
+    assert result.out.startswith(HEALTHY_OUTPUT)
     assert (result.status, result.err) == (Exit.OK, "")
 
 
@@ -63,14 +61,12 @@ def test_status_output_for_mesh_with_standby(console: FakeConsole, certmesh: Cer
     )
     view = status(standbys=(sample_primary_entry(), standby("nas")), members=rows)
     console.answer(*STATUS, view)
-    result = certmesh("status")
+    result = certmesh("status", "-v")
     lines = result.out.splitlines()
     assert "   primary atlas   standby nas (lag 0)   " in lines[0]
-    assert [line.split()[:3] for line in lines[5:]] == [
+    assert [line.split()[:3] for line in lines[5:7]] == [
         ["atlas", "primary", "online"],
         ["nas", "standby", "online"],
-        [],
-        ["ok"],
     ]
     assert result.status == Exit.OK
 
@@ -83,7 +79,7 @@ def test_revoked_former_primary_is_not_shown_as_primary(
         "this node was removed from the mesh and its certificate is rejected: atlas was revoked"
     )
     console.answer(*STATUS, status(node=node(put_out="atlas was revoked"), warnings=(warning,)))
-    first, second, *_ = certmesh("status").out.splitlines()
+    first, second, *_ = certmesh("status", "-v").out.splitlines()
     assert first == (
         "mesh home   this node was removed from the mesh; showing the last known state (term 3)"
     )
@@ -102,7 +98,7 @@ def test_status_on_standby_shows_primary_lag_and_locked_standbys(
     )
     here = node(role="standby", host="nas", phase="following")
     console.answer(*STATUS, status(node=here, standbys=lines))
-    result = certmesh("status")
+    result = certmesh("status", "-v")
     assert "primary atlas   standby nas (lag 2), pi (locked)" in result.out
     assert "this node   nas  standby (lag 2)   certificate" in result.out
     assert "warning   standby pi is locked" in result.out
@@ -112,7 +108,7 @@ def test_status_on_standby_shows_primary_lag_and_locked_standbys(
 def test_status_on_member_omits_enrollment_state(console: FakeConsole, certmesh: Certmesh) -> None:
     """A member has no journal and does not know whether enrollment is open."""
     console.answer(*STATUS, status(node=node(role="member", host="nas", ca="absent")))
-    assert "enrollment" not in certmesh("status").out
+    assert "enrollment" not in certmesh("status", "-v").out
 
 
 def test_status_on_locked_standby_suggests_ca_unlock(
@@ -124,7 +120,7 @@ def test_status_on_locked_standby_suggests_ca_unlock(
     )
     here = node(role="standby", host="nas", ca="locked")
     console.answer(*STATUS, status(node=here, standbys=lines))
-    out = certmesh("status").out
+    out = certmesh("status", "-v").out
     assert "CA LOCKED (term 3)" in out
     assert "ca unlock" in out
     assert "standby nas is locked: the CA key is locked" in out
@@ -135,11 +131,11 @@ def test_certificate_not_yet_loaded_is_not_reported_as_missing(
 ) -> None:
     unread = member("atlas", not_before=None, not_after=None, renew_at=None)
     console.answer(*STATUS, status(own=unread))
-    result = certmesh("status")
+    result = certmesh("status", "-v")
     assert "certificate not loaded yet" in result.out
     assert result.status == Exit.OK
     console.answer(*STATUS, status(own=unread, warnings=("this node has no certificate yet",)))
-    result = certmesh("status")
+    result = certmesh("status", "-v")
     assert "primary   no certificate yet" in result.out
     assert result.status == Exit.ATTENTION
 
@@ -152,7 +148,7 @@ def test_primary_is_reported_silent_after_three_missed_probes(
     lines = (sample_primary_entry(last_heard_at=NOW - silent_s), standby("nas"))
     here = node(role="standby", host="nas", phase="suspecting" if shown else "following")
     console.answer(*STATUS, status(node=here, standbys=lines))
-    result = certmesh("status")
+    result = certmesh("status", "-v")
     assert ("warning   the primary has been silent" in result.out) is shown
     assert ("primary atlas (no heartbeat for " in result.out) is shown
     assert ("nas  standby (lag 0, suspecting)" in result.out) is shown
@@ -171,10 +167,10 @@ def test_status_suggests_standby_promote_on_a_primary_in_caretaker_mode(
 ) -> None:
     here = node(phase="caretaking", powers=CARETAKER_RESTRICTION)
     console.answer(*STATUS, status(node=here))
-    result = certmesh("status")
+    result = certmesh("status", "-v")
     (problem,) = certmesh("status", "--json").body["problems"]
     assert problem["code"] == "primary.restricted"
-    assert problem["text"] in result.out
+    assert CARETAKER_RESTRICTION in result.out
     assert "standby promote" in result.out
     assert "atlas  primary (caretaking)" in result.out
     assert result.status == Exit.ATTENTION
@@ -185,7 +181,7 @@ def test_open_enrollment_is_shown_as_paused_while_the_primary_rejects_it(
     powers: str, shown: str, console: FakeConsole, certmesh: Certmesh
 ) -> None:
     console.answer(*STATUS, status(node=node(powers=powers), enrollment_open=True))
-    assert certmesh("status").out.splitlines()[0].endswith(f"enrollment {shown}")
+    assert certmesh("status", "-v").out.splitlines()[0].endswith(f"enrollment {shown}")
 
 
 def test_status_says_primary_serves_no_requests_while_checking_for_a_takeover(
@@ -193,7 +189,7 @@ def test_status_says_primary_serves_no_requests_while_checking_for_a_takeover(
 ) -> None:
     powers = "pending: checking whether another key holder took over"
     console.answer(*STATUS, status(node=node(phase="pending", powers=powers)))
-    result = certmesh("status")
+    result = certmesh("status", "-v")
     assert "atlas  primary (pending)" in result.out
     assert "it serves no requests until then" in result.out
     assert "standby promote" not in result.out
@@ -204,7 +200,10 @@ def test_status_on_member_lists_standbys_without_lag(
 ) -> None:
     here = node(role="member", ca="absent", key_holders=(endpoint("atlas"), endpoint("nas")))
     console.answer(*STATUS, status(node=here))
-    assert "CA on another node (term 3)   primary atlas   standby nas\n" in certmesh("status").out
+    assert (
+        "CA on another node (term 3)   primary atlas   standby nas\n"
+        in certmesh("status", "-v").out
+    )
 
 
 @pytest.mark.parametrize(
@@ -231,7 +230,7 @@ def test_status_does_not_duplicate_broker_warnings(
     # The other cases are warnings of a released broker, which sends no codes.
     coded = (Problem("standby.not_ready", warning, "pi"),) if "pi" in warning.split() else ()
     console.answer(*STATUS, status(node=here, standbys=lines, warnings=(warning,), problems=coded))
-    warnings = certmesh("status").out.partition("warning")[2]
+    warnings = certmesh("status", "-v").out.partition("warning")[2]
     assert warnings.count(once) == 1
     assert warnings.count("silent") == 1
 
@@ -239,7 +238,7 @@ def test_status_does_not_duplicate_broker_warnings(
 def test_status_with_warnings_exits_3(console: FakeConsole, certmesh: Certmesh) -> None:
     """Monitoring can tell a degraded node from a stopped one (covers guarantee P15)."""
     console.answer(*STATUS, status(warnings=("nas serves an old certificate",)))
-    result = certmesh("status")
+    result = certmesh("status", "-v")
     assert result.status == Exit.ATTENTION
     assert "warning   nas serves an old certificate" in result.out
 
@@ -249,7 +248,7 @@ def test_status_with_locked_ca_exits_3_and_suggests_unlock(
 ) -> None:
     """The exit code is not 5, because `status` does not need the CA key (covers guarantee P15)."""
     console.answer(*STATUS, status(node=node(ca="locked")))
-    result = certmesh("status")
+    result = certmesh("status", "-v")
     assert result.status == Exit.ATTENTION
     assert "CA LOCKED" in result.out
     assert "ca unlock" in result.out
@@ -257,7 +256,7 @@ def test_status_with_locked_ca_exits_3_and_suggests_unlock(
 
 def test_status_with_pending_approvals_exits_3(console: FakeConsole, certmesh: Certmesh) -> None:
     console.answer(*STATUS, status(approvals_pending=2))
-    result = certmesh("status")
+    result = certmesh("status", "-v")
     assert result.status == Exit.ATTENTION
     assert "2 waiting for approval" in result.out
 
@@ -271,11 +270,11 @@ def test_status_labels_stale_expired_and_revoked_members(
         member("new", not_after=None, renew_at=None, last_seen_at=None, delivery="unknown"),
     )
     console.answer(*STATUS, status(members=rows, member_count=700))
-    out = certmesh("status").out
+    out = certmesh("status", "-v").out
     assert "expired 24 h ago" in out
-    assert "STALE" in out
+    assert "stale" in out
     assert out.count("revoked") == 2
-    assert "697 more" in out
+    assert "698 more" in out
 
 
 def test_status_on_running_node_without_mesh_exits_6(
@@ -291,13 +290,13 @@ def test_status_on_stopped_node_exits_4_and_suggests_up_command(
     member_home: Paths, certmesh: Certmesh
 ) -> None:
     """The suggested `certmesh up` command includes `--home` (covers guarantee P15)."""
-    result = certmesh("status")
+    result = certmesh("status", "-v")
     assert result.status == Exit.UNREACHABLE
     assert f"certmesh --home {member_home.home} up" in result.err
 
 
 def test_status_without_settings_file_exits_6_and_suggests_init(certmesh: Certmesh) -> None:
-    result = certmesh("status")
+    result = certmesh("status", "-v")
     assert result.status == Exit.NO_MESH
     assert "init NAME" in result.err
 
@@ -350,7 +349,7 @@ def test_markup_and_control_characters_in_host_names_are_escaped(
     name: str, console: FakeConsole, certmesh: Certmesh
 ) -> None:
     console.answer(*STATUS, status(members=(member(name),), warnings=(f"{name} is late",)))
-    result = certmesh("status", "--color", "always")
+    result = certmesh("status", "-v", "--color", "always")
     plain = re.sub(r"\x1b\[[0-9;]*m", "", result.out)
     assert f"\n{escape_for_terminal(name)} " in plain
     assert f"warning   {escape_for_terminal(name)} is late" in plain
@@ -363,7 +362,7 @@ def test_markup_and_control_characters_in_host_names_are_escaped(
 def test_piped_output_is_not_truncated_or_colored(console: FakeConsole, certmesh: Certmesh) -> None:
     long = f"{'a' * 63}.{'b' * 63}.internal"
     console.answer(*STATUS, status(members=(member(long),)))
-    out = certmesh("status").out
+    out = certmesh("status", "-v").out
     assert long in out
     assert "\x1b" not in out
 
@@ -433,7 +432,7 @@ def test_status_reports_expired_member_certificate(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
     console.answer(*STATUS, status(survives_until=NOW - DAY_S))
-    assert "a member's certificate has expired" in certmesh("status").out
+    assert "a member's certificate has expired" in certmesh("status", "-v").out
 
 
 def test_status_reports_when_crl_expiry_shortens_tolerable_ca_outage(
@@ -441,9 +440,9 @@ def test_status_reports_when_crl_expiry_shortens_tolerable_ca_outage(
 ) -> None:
     by_list = sample_outage_view(ends_first="revocation list")
     console.answer(*STATUS, status(outage=by_list))
-    assert "budget 7 d: met); the revocation list expires first\n" in certmesh("status").out
+    assert "budget 7 d: met); the revocation list expires first\n" in certmesh("status", "-v").out
     console.answer(*STATUS, status(outage=by_list, survives_until=NOW - DAY_S))
-    assert "a member's revocation list has expired" in certmesh("status").out
+    assert "a member's revocation list has expired" in certmesh("status", "-v").out
 
 
 def test_status_shows_whether_mesh_can_survive_ca_outage_of_configured_length(
@@ -456,11 +455,11 @@ def test_status_shows_whether_mesh_can_survive_ca_outage_of_configured_length(
         ({"met": False, "short_members": 4}, "budget 7 d: NOT MET by 4 members (worst: nas))"),
     ):
         console.answer(*STATUS, status(outage=sample_outage_view(**changed)))
-        assert expected in certmesh("status").out
+        assert expected in certmesh("status", "-v").out
     console.answer(*STATUS, status(outage=None))
-    assert "until 2026-12-12 (19 d)\n" in certmesh("status").out
+    assert "until 2026-12-12 (19 d)\n" in certmesh("status", "-v").out
     console.answer(*STATUS, status(outage=None, survives_until=NOW + 300))
-    assert "until 2026-11-23 13:25 UTC (5 min)\n" in certmesh("status").out
+    assert "until 2026-11-23 13:25 UTC (5 min)\n" in certmesh("status", "-v").out
 
 
 def test_status_has_label_for_every_deployment_state(
@@ -469,15 +468,15 @@ def test_status_has_label_for_every_deployment_state(
     words = {
         "served": "served",
         "installed": "installed",
-        "stale": "STALE",
-        "failed": "FAILED",
-        "expired": "EXPIRED",
+        "stale": "stale",
+        "failed": "failed",
+        "expired": "expired",
         "away": "offline",
         "unknown": "unknown",
     }
     rows = tuple(member(f"host-{state}", delivery=state) for state in words)
     console.answer(*STATUS, status(members=rows))
-    lines = certmesh("status").out.splitlines()
+    lines = certmesh("status", "-v").out.splitlines()
     for state, word in words.items():
         (row,) = [line for line in lines if line.startswith(f"host-{state} ")]
         assert f"  {word}  " in row
@@ -560,7 +559,7 @@ def test_status_on_member_marks_an_unreachable_standby(
 ) -> None:
     desk = node(host="desk", role="member", key_holders=(endpoint(), endpoint("nas")))
     console.answer(*STATUS, status(node=desk, standbys=(), unreachable=("nas",)))
-    assert "standby nas (unreachable)" in certmesh("status").out
+    assert "standby nas (unreachable)" in certmesh("status", "-v").out
 
 
 def test_status_json_has_a_code_for_everything_that_needs_attention(

@@ -164,7 +164,7 @@ def test_init_rejects_invalid_mesh_name_and_suggests_valid_one(certmesh: Certmes
     result = certmesh("init", "My Home", *LOCAL)
     assert result.status == Exit.REFUSED
     assert "invalid mesh name 'my home'" in result.err
-    assert "certmesh init my-home" in result.err
+    assert "init my-home" in result.err
 
 
 @pytest.mark.long

@@ -60,7 +60,9 @@ def test_restore_warns_first_and_prints_the_commands(web_mesh, certmesh, home):
     assert "again: web" in certmesh(*args, "--dry-run").err
     done = certmesh(*args, "--listen", "127.0.0.1", "--yes")
     assert done.status == Exit.OK, done
-    assert all(command in done.out for command in COMMANDS), done
+    assert all(
+        command.replace("sudo certmesh", f"--home {home}/new") in done.out for command in COMMANDS
+    ), done
 
 
 @pytest.mark.parametrize("ending", ["deployed", "acknowledged"])

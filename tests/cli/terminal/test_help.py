@@ -1,5 +1,6 @@
 """The layout of `--help`, and the tables that define its examples and advanced entries."""
 
+import re
 import shlex
 
 import click
@@ -38,7 +39,19 @@ def test_options_and_subcommands_listed_as_advanced_in_help_exist() -> None:
         flags = {
             flag for param in command.get_params(click.Context(command)) for flag in param.opts
         }
-        assert set(entries.split()) <= flags | set(getattr(command, "commands", ())), path
+        subcommands = getattr(command, "commands", ()) if path else COMMANDS
+        assert set(entries.split()) <= flags | set(subcommands), path
+
+
+def test_first_help_is_short_and_says_how_to_list_every_command(certmesh: Certmesh) -> None:
+    def list_commands(text: str) -> set[str]:
+        return set(re.findall(r"(?m)^  ([a-z]+)  ", text))
+
+    shown = certmesh("--help").out
+    assert {"init", "cert", "status"} <= list_commands(shown)
+    assert len(list_commands(shown)) <= 25
+    (option,) = re.findall(r"run: certmesh (\S+)", shown)
+    assert list_commands(certmesh(option).out) == set(COMMANDS)
 
 
 def test_group_help_is_short_and_cuts_off_no_summary(certmesh: Certmesh) -> None:

@@ -1,9 +1,12 @@
 """Builders for sample broker replies that describe a small mesh, used by CLI output tests."""
 
+from msgspec.structs import replace
+
 from broker.replication.logic.conflict_messages import describe_conflict
 from broker.units import UnixSeconds
 from broker.wire.approval import JoinApprovalRequest
 from broker.wire.authority import CAInfoView, KeySlotView
+from broker.wire.deployments import Deployment
 from broker.wire.failover import (
     MergeConflictListEntry,
     MergeConflictSideView,
@@ -100,6 +103,14 @@ def node(
         "mesh": view if mesh else None,
     }
     return NodeView(**(fields | changed))  # type: ignore[arg-type]  # untyped overrides
+
+
+def service(name: str, host: str, **changed: object) -> Deployment:
+    """Return a working service."""
+    entry = Deployment(
+        host, "service", name, "served", not_after=NOW + 21 * DAY_S, names=(f"{name}.home.arpa",)
+    )
+    return replace(entry, **changed)
 
 
 def status(**changed: object) -> StatusView:

@@ -72,8 +72,8 @@ def test_host_enrolled_after_backup_is_reported_and_can_rejoin(
     def status_contains(machine: str, text: str) -> bool:
         return text in runbook_runner.run_command_unchecked(machine, "certmesh", "status").stdout
 
-    eventually(lambda: status_contains("new", "certmesh invite create cedar"), within_s=90)
-    eventually(lambda: status_contains("cedar", "this node was removed from the mesh"), within_s=60)
+    eventually(lambda: status_contains("new", "invite create cedar"), within_s=90)
+    eventually(lambda: status_contains("cedar", "was removed from the mesh"), within_s=60)
     runbook_runner.run_scenario("outside")
     runbook_runner.wait_until_machine_is_healthy("new")
 

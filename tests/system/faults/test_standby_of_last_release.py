@@ -104,10 +104,7 @@ def test_sharing_is_refused_until_the_standby_is_upgraded(runner: RunbookRunner)
     eventually(lambda: list_gaps(runner) == unshared, WAIT_S)
     page = f"{ADDRESSES['birch']}:{FIRST_PORT + 2}"
     assert not accepts_tcp_connections(page)
-    assert (
-        "certmesh config share"
-        in runner.run_command_unchecked("atlas", "certmesh", "status").stdout
-    )
+    assert "config share" in runner.run_command_unchecked("atlas", "certmesh", "status").stdout
 
     broker = ask(runner, "atlas", "ps")["broker_pid"]
     runner.run("atlas", "certmesh", "config", "share")

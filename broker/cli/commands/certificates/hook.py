@@ -364,7 +364,7 @@ def test(ctx: CLIContext, *, name: str) -> int:
         ctx.screen.line(f"{_format_run_result(outcome)}  {outcome.hook}  {outcome.took_s:.2f} s")
         if ctx.verbose:
             ctx.screen.print_label_value_pairs([("user", outcome.user or "the node's user")])
-            ctx.screen.print_label_value_pairs(sorted(outcome.environment.items()))
+            ctx.screen.verbatim.print_label_value_pairs(sorted(outcome.environment.items()))
         ctx.screen.print_multiline(outcome.output)
     return Exit.OK if outcome.exit == 0 else Exit.FAILED
 

@@ -124,7 +124,7 @@ def show(ctx: CLIContext, *, host: str) -> None:
     )
     if view.member.offline:
         for line in replacement.format_steps(view.member.host, view.replacement):
-            ctx.screen.line(line)
+            ctx.screen.verbatim.line(line)
 
 
 @member.command()

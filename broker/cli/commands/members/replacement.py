@@ -28,7 +28,7 @@ def note_what_rejoining_ends(ctx: CLIContext, invite: CreateInviteBody) -> None:
         )
         return
     for line in format_steps(invite.host, steps):
-        ctx.screen.print_note(line)
+        ctx.screen.verbatim.print_note(line)
 
 
 def format_steps(host: str, steps: Sequence[ReplacementStep]) -> Iterator[str]:

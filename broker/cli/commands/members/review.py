@@ -4,10 +4,6 @@ Conflicts are resolved automatically, so an open review blocks nothing. Each rev
 that was discarded and suggests what to do.
 """
 
-import shutil
-import sys
-import textwrap
-
 import click
 
 from broker.cli.api.client import APIClient, quote_path_segment
@@ -18,13 +14,12 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import Screen
 from broker.clock import wall_clock_s
 from broker.display.duration import format_age
-from broker.display.formatting import escape_for_terminal, format_rfc3339, short_id
+from broker.display.formatting import format_rfc3339, short_id
 from broker.wire import failover
 from broker.wire.facts_failover import RECOVERY_RULES, RESTORED_SERVICE_RULE
 
 REVIEWS_ROUTE = "/v1/reviews"
 MARGIN = "  "
-COLUMNS_MIN = 40
 INVITE_KINDS = frozenset({"invite", "withdrawn", "overused"})
 """Review kinds whose subject is an invite ID."""
 
@@ -140,19 +135,4 @@ def _print_suggested_actions(
 
 
 def _print_wrapped(screen: Screen, text: str, *, margin: str = MARGIN, mark: str = "") -> None:
-    """Print text wrapped to the terminal width, or as one line if stdout is not a terminal."""
-    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
-    indent = margin + " " * len(mark)
-    escaped = escape_for_terminal(text)
-    lines = [margin + mark + escaped]
-    if width >= COLUMNS_MIN:
-        lines = textwrap.wrap(
-            escaped,
-            width,
-            initial_indent=margin + mark,
-            subsequent_indent=indent,
-            break_long_words=False,
-            break_on_hyphens=False,
-        )
-    for line in lines:
-        screen.line(line)
+    screen.print_wrapped(margin + mark, text)

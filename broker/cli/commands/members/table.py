@@ -10,7 +10,7 @@ from broker.display.formatting import format_rfc3339, short_serial
 from broker.wire.node import MemberListEntry
 from broker.wire.roster import MembersView
 
-HEADINGS = ("HOST", "ROLE", "STATE", "CERTIFICATE", "RENEWS IN", "DEPLOYMENT", "LAST SEEN")
+HEADINGS = ("HOST", "ROLE", "STATE", "CERTIFICATE", "RENEWS IN", "IN USE", "LAST SEEN")
 PAGE_SIZE = 500
 
 
@@ -96,7 +96,7 @@ def build_member_detail_rows(member: MemberListEntry, now: int) -> list[tuple[st
 
 
 def _format_cert_deployment_state(member: MemberListEntry) -> str:
-    """Format whether the member's certificate is deployed, in uppercase for a problem."""
+    """Format whether the member's certificate is deployed."""
     return "revoked" if member.state == "revoked" else vocabulary.format_deployment(member.delivery)
 
 

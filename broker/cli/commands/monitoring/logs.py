@@ -162,7 +162,7 @@ def _print_entries(ctx: CLIContext, entries: Iterable[LogEntry]) -> None:
             for name, value in entry.fields.items()
             if name not in _SHOWN_SEPARATELY and value not in ("", None)
         )
-        ctx.screen.line(
+        ctx.screen.verbatim.line(
             f"{entry.at[:19]}Z  {entry.level:<7}  {entry.program:<11}  {entry.message}{details}"
         )
         if traceback := entry.fields.get("traceback"):

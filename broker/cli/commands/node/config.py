@@ -79,7 +79,7 @@ def show(ctx: CLIContext, *, section: str, origin: bool, trial: tuple[str, ...])
         return
     for name, value, source in lines:
         assignment = f"{name} = {settings_file.format_toml_value(value)}"
-        ctx.screen.line(
+        ctx.screen.verbatim.line(
             f"{origins.get_origin_category(source):<11}  {assignment}" if origin else assignment
         )
 

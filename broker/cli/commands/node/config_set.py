@@ -151,7 +151,7 @@ def _change_settings_and_print_result(
     prefix = "unchanged: " if not change.changed else "would change: " if dry_run else ""
     for name, value in shown.items():
         state = "is not set" if value is None else f"= {format_toml_value(value)}"
-        ctx.screen.line(f"{prefix}{name} {state}")
+        ctx.screen.verbatim.line(f"{prefix}{name} {state}")
     if not dry_run:
         _note_shared_settings(ctx, values)
     if not dry_run or change.reload is not None:

@@ -68,7 +68,7 @@ def test_standby_takes_over_and_renews_a_member(boot, ledger):
 
     atlas.power_off()
 
-    eventually(lambda: "primary birch" in cedar.run("certmesh", "status").stdout, WAIT_S)
+    eventually(lambda: "birch is the primary" in cedar.run("certmesh", "status").stdout, WAIT_S)
     cedar.check_output("certmesh", "cert", "renew", "--timeout", "3m")
     assert shell(cedar, show_serial) != before
     birch.check_output("certmesh", "audit", "verify")

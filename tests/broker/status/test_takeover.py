@@ -1,0 +1,41 @@
+"""The status predicts what the election then does."""
+
+import pytest
+
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
+from tests.support.mesh.failover_helpers import MakeMesh
+from tests.support.mesh.in_process_mesh import TIMERS
+
+pytestmark = pytest.mark.long
+
+
+@pytest.mark.parametrize(
+    ("third", "failover", "mode", "phase"),
+    [
+        ("online", {}, "automatic", "serving"),
+        ("offline", {}, "unwitnessed", "suspecting"),
+        ("online", {"mode": "witnessed", "witnesses": 2}, "unwitnessed", "suspecting"),
+        ("online", {"mode": "manual"}, "manual", "suspecting"),
+        ("", {}, "caretaker", "caretaking"),
+        ("", {"lone_pair": "wait"}, "manual", "suspecting"),
+    ],
+)
+def test_prediction_comes_true(
+    third: str, failover: dict[str, object], mode: str, phase: str, make_mesh: MakeMesh
+) -> None:
+    mesh = make_mesh("birch", *(["cedar"] if third else []), failover=TIMERS["failover"] | failover)
+    mesh.nominate_standby("birch")
+
+    def predict() -> set[str]:
+        views = (mesh[h].ask(Service.CONSOLE, GetStatus(1), StatusView) for h in ("atlas", "birch"))
+        return {view.takeover.mode for view in views}
+
+    mesh.run(3_000)  # the members learn of the standby
+    if third == "offline":
+        mesh["cedar"].down = True
+        mesh.run(120_000, until=lambda: predict() == {mode})
+    assert predict() == {mode}
+    mesh["atlas"].down = True
+    mesh.run(12_000)
+    assert mesh["birch"].phase == phase

@@ -1,0 +1,122 @@
+"""What `certmesh status` shows without -v."""
+
+import re
+from typing import Any
+
+import pytest
+
+from broker.display import health, survival
+from broker.runtime.exit_codes import Exit
+from broker.wire.deployments import DeploymentsView
+from broker.wire.node import TakeoverOutlook
+from broker.wire.problems import HealthProblem
+from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
+from tests.support.cli.sample_views import (
+    endpoint,
+    member,
+    node,
+    sample_primary_entry,
+    service,
+    standby,
+    status,
+)
+
+SHARED = TakeoverOutlook("automatic", "atlas", "shared")
+
+
+def test_services_of_all_hosts_come_first(console: FakeConsole, certmesh: Certmesh) -> None:
+    view = status(standbys=(sample_primary_entry(), standby("nas")), takeover=SHARED)
+    console.answer("GET", "/v1/status?*", view)
+    console.answer("GET", "/v1/deployments?*", DeploymentsView((service("wiki", "nas"),)))
+    result = certmesh("status")
+    assert result.status == Exit.OK
+    assert re.search(
+        r"(?s)wiki +nas +served .* wiki.home.arpa\n.*\nok\n.*would survive", result.out
+    )
+    assert not re.search(r"\b(term|lag|budget|continuity)\b", result.out)
+
+
+def test_failure_to_list_services_is_not_shown_as_none(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    console.answer("GET", "/v1/status?*", status())
+    out = certmesh("status").out
+    assert "cannot list the services" in out
+    assert "no services" not in out
+
+
+def test_200_hosts_fit_on_a_page_with_the_broken_first(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    hosts = [f"h{number:03}" for number in range(200)]
+    broken = tuple(service("web", host, state="failed", problem="failed") for host in hosts[190:])
+    problems = tuple(
+        HealthProblem(
+            "service.failed", "web failed", e.host, remedy=f"certmesh doctor, on {e.host}"
+        )
+        for e in broken
+    )
+    members = tuple(map(member, hosts))
+    view = status(
+        members=members, member_count=200, deployments=broken, problems=problems, scope="mesh"
+    )
+    console.answer("GET", "/v1/status?*", view)
+    for after, page, following in (("", hosts[:64], "h063"), ("h063", hosts[64:], "")):
+        reply = DeploymentsView(tuple(service("web", host) for host in page), following)
+        console.answer("GET", f"/v1/deployments?limit=64&after={after}", reply)
+
+    result = certmesh("status")
+    assert result.status == Exit.ATTENTION
+    assert len(result.out.splitlines()) <= 40
+    assert re.findall(r"(?m)^web +(\w+)", result.out)[:10] == hosts[190:]
+    for expected in ("180 served", "7 more like these", "do: on h190: certmesh doctor\n"):
+        assert expected in result.out
+    verbose = certmesh("status", "-v").out
+    assert len(re.findall(r"(?m)^web ", verbose)) == 200
+    assert verbose.count("web failed") == 10
+
+
+@pytest.mark.parametrize(
+    ("states", "outlook", "tone", "expected"),
+    [
+        ((), SHARED, "plain", "would not survive"),
+        (("ready",), SHARED, "good", "s0 would take over."),
+        (("lagging",), SHARED, "warn", "s0 is lagging"),
+        (("away",), SHARED, "warn", "s0 is offline"),
+        (("locked", "ready"), SHARED, "good", "s1 would take over."),
+        (("unreachable", "ready"), SHARED, "warn", "would not survive"),
+        (("ready",), TakeoverOutlook("caretaker"), "good", "take over renewals"),
+        (("ready",), TakeoverOutlook("manual"), "plain", "only once you promote s0"),
+        (("ready",), TakeoverOutlook("unwitnessed"), "warn", "only once you promote s0"),
+        (("ready",), TakeoverOutlook("automatic", "atlas", "declined"), "warn", "only on atlas"),
+        (("ready",), None, "plain", "s0 is ready"),
+    ],
+)
+def test_survival(states: tuple[str, ...], outlook: Any, tone: str, expected: str) -> None:
+    standbys = (standby(f"s{rank}", state, rank=rank) for rank, state in enumerate(states))
+    found = survival.describe(
+        status(standbys=(sample_primary_entry(), *standbys), takeover=outlook)
+    )
+    assert found.tone == tone
+    assert expected in found.text
+
+
+def test_member_does_not_vouch_for_a_standby() -> None:
+    desk = node(host="desk", role="member", key_holders=(endpoint(), endpoint("nas")))
+    found = survival.describe(status(node=desk, standbys=()))
+    assert (found.tone, found.hint) == ("plain", "certmesh status, on atlas")
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("down", ("down", "certmesh ps")),
+        ("down: certmesh ps", ("down", "certmesh ps")),
+        ("down: certmesh up, on nas", ("down", "certmesh up, on nas")),
+        ("down; on nas: certmesh ps", ("down", "on nas: certmesh ps")),
+        ("down (see: certmesh logs)", ("down (see: certmesh logs)", "certmesh ps")),
+    ],
+)
+def test_remedy_is_shown_once(text: str, expected: tuple[str, str]) -> None:
+    assert health.split_remedy(HealthProblem("x", text, remedy="certmesh ps")) == expected
