@@ -8,18 +8,18 @@ from broker.display import thresholds
 from broker.display.formatting import format_rfc3339
 from broker.health import deployments
 from broker.health.finding import Finding, Notice, Outcome, attach, list_notices
-from broker.health.hosts import HOSTS_MAX
 from broker.health.state import HealthState
 from broker.ledger.rows import CertificateRow, MemberRow
 from broker.node.logic.certificate import DEPLOYED_STATES
 from broker.renewal import local_retry
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
-from broker.units import DAY_S, UnixSeconds
+from broker.units import BACKDATE_S, DAY_S, UnixSeconds
 from broker.wire.node import MemberListEntry
 from broker.wire.notifications import NoticeEvent
 from broker.wire.problems import Problem
 from broker.wire.problems import ProblemCode as Code
 
+HOSTS_MAX = 64
 EXPIRY_STEPS_S = (30 * DAY_S, 14 * DAY_S, 7 * DAY_S, DAY_S)
 SHORT_VALIDITY_S = 7 * DAY_S
 GRACE_HINT_THRESHOLD = 2
@@ -111,7 +111,9 @@ def iter_own(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
         text = f"renewal of this node's certificate is failing: {failure}"
         found.append(Problem(Code.CERTIFICATE_RENEWAL_FAILING, text))
     for problem in found:
-        yield attach(problem, notices.get(problem.code, ()) if own.role != "primary" else ())
+        yield attach(
+            problem, notices.get(problem.code, ()) if not health.node.is_active_primary else ()
+        )
     crl_until = expiry_dates.get_for_local_ca_and_crl(health.authority).crl
     if crl := expiry_dates.format_crl_expiry_warning(crl_until, now):
         failed = _alert_failure(health, own, failure or f"its {crl}")
@@ -205,7 +207,8 @@ def _alert_expiry(member: MemberListEntry, now: UnixSeconds) -> tuple[Notice, ..
     notice = Notice("member.expired", member.member_id, member.host, member.last_error, 0, str(end))
     if end <= now:
         return (notice,)
-    steps_s = compute_expiry_steps_s(member.renew_at, member.not_after)
+    due = UnixSeconds(max(member.renew_at, (member.not_before or 0) + BACKDATE_S))
+    steps_s = compute_expiry_steps_s(due, member.not_after)
     passed = sum(end - now <= step_s for step_s in steps_s)
     return (notice._replace(event="member.expiring", step=passed),) if passed else ()
 
@@ -229,7 +232,7 @@ def judge_recovery(
     health: HealthState, event: NoticeEvent, member_id: str, now: UnixSeconds
 ) -> Outcome:
     """Decide whether a host has recovered. A restart forgets an error, but renews nothing."""
-    if health.node.role != "primary":
+    if not health.node.is_active_primary:
         member = build_local_node_summary(health.roster, now)
         notices = list_notices(iter_own(health, now))
     elif rows := _find_rows(health, member_id):

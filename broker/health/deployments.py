@@ -34,7 +34,7 @@ from broker.wire.node import MemberListEntry
 from broker.wire.ssh_trust import SSHHostReport
 
 HOSTS_MAX = 64
-"""Limit on the hosts of one page, and on those reported per kind of problem."""
+"""Limit on the hosts of one page."""
 PAGE_BYTES_MAX = 200_000
 REASON_LENGTH_MAX = 400
 SSH_OUTDATED = "its SSH configuration is incomplete or out of date (sudo certmesh ssh enable)"
@@ -224,11 +224,11 @@ def iter_failing_ssh(node: NodeState, now: UnixSeconds) -> Iterator[deployments.
     failing = (
         member_id
         for member_id in (node.presence.ids() if is_scanned else ())
-        if _get_ssh_problem(get_member_ssh_status_report(node, member_id), revoked)
+        if get_ssh_problem(get_member_ssh_status_report(node, member_id), revoked)
     )
     for member_id, host in _iter_judged_members(node, failing):
         report = get_member_ssh_status_report(node, member_id)
-        if report is not None and _get_ssh_problem(report, revoked):
+        if report is not None and get_ssh_problem(report, revoked):
             yield _describe_ssh(node, host, report, now)
 
 
@@ -241,7 +241,7 @@ def _iter_judged_members(node: NodeState, member_ids: Iterable[str]) -> Iterator
     if node.role == "primary":
         rows = (node.ledger.member(member_id) for member_id in member_ids if member_id != own_id)
         active = (row for row in rows if row is not None and row.state == "active")
-        yield from ((row.member_id, row.host) for row in islice(active, HOSTS_MAX))
+        yield from ((row.member_id, row.host) for row in islice(active, hosts.HOSTS_MAX))
 
 
 def describe_host(member: MemberListEntry, now: UnixSeconds) -> deployments.Deployment:
@@ -328,7 +328,7 @@ def _describe_service_problem(report: deployments.DeploymentReport, now: UnixSec
     return failure
 
 
-def _get_ssh_problem(report: SSHHostReport | None, revoked: frozenset[str]) -> str:
+def get_ssh_problem(report: SSHHostReport | None, revoked: frozenset[str]) -> str:
     if report is None:
         return ""
     if report.serial in revoked:
@@ -342,7 +342,7 @@ def _describe_ssh(
 ) -> deployments.Deployment:
     certificate = node.ledger.find_certificate(report.serial)
     revoked = find_objections(node, now).revoked
-    detail = _get_ssh_problem(report, revoked)
+    detail = get_ssh_problem(report, revoked)
     not_after = certificate.not_after if certificate else None
     state = deployments.judge_report(report)
     if not_after is not None and not_after <= now:

@@ -54,6 +54,7 @@ def iter_of_holders(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
             Code.GUEST_EXPIRING if end > now else Code.GUEST_EXPIRED,
             f"the certificate of {label} {_format(end, now)}: {command}",
             label,
+            remedy=command,
             notices=(
                 Notice("guest.expiring", guest.guest_id, label, command, guest.step, str(end)),
                 *devices.alert_mismatch(health, guest.guest_id, label),

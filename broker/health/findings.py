@@ -93,8 +93,8 @@ def collect(
 
 def collect_next_page(health: HealthState, now: UnixSeconds) -> list[Problem]:
     """Judge the next hosts in turn, so that one beyond the limits of `collect` still alerts."""
-    rows = health.ledger.list_members_page(health.page_after, hosts.HOSTS_MAX)
-    health.page_after = rows[-1][0].host if len(rows) == hosts.HOSTS_MAX else ""
+    rows = health.ledger.list_members_page(health.page_after, certificates.HOSTS_MAX)
+    health.page_after = rows[-1][0].host if len(rows) == certificates.HOSTS_MAX else ""
     builder, found = MemberSummaryBuilder(health.roster, now), list[Problem]()
     for row, certificate in rows:
         if row.state == "active":

@@ -22,7 +22,7 @@ from broker.wire.ids import Service
 from broker.wire.problems import Problem
 from broker.wire.problems import ProblemCode as Code
 
-HOSTS_MAX = 64
+HOSTS_MAX = 256
 CHECK_SILENCE_MS = 20_000
 TEXT_LENGTH_MAX = 400
 _STOPPED = {Code.PROCESS_CRASHING, Code.PROCESS_DOWN, Code.PROCESS_UNRESPONSIVE}
@@ -140,6 +140,14 @@ def iter_missed(node: NodeState, now: UnixSeconds) -> Iterator[tuple[MemberRow, 
             yield row, names
             if (count := count + 1) == HOSTS_MAX:
                 return
+
+
+def is_reporting(node: NodeState, member: MemberRow, now: UnixSeconds) -> bool:
+    """Return whether this key holder's copy of a host's reports is current."""
+    return member.host == node.host or (
+        presence.get_last_seen_time(node, member, now) is not None
+        and not presence.is_offline(node, member, now)
+    )
 
 
 def excuse_if_often_off(node: NodeState, problem: Problem, now: UnixSeconds) -> Problem:

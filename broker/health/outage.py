@@ -14,6 +14,7 @@ from broker.authority.policy import get_issuing_ca_constraints
 from broker.errors import MeshError
 from broker.health.state import HealthState
 from broker.ledger.rows import MeshRow
+from broker.node import service_lifetimes
 from broker.node.deployed_expiries import DeployedExpiry, find_first_of_active_member
 from broker.policy.ca_outage_budget import assess_outage_tolerance, suggest_fix_for_service
 from broker.roster.member_views import MemberSummaryBuilder
@@ -98,7 +99,8 @@ def _suggest_fix(health: HealthState, policy: Policy, expiry: DeployedExpiry, ho
     if not expiry.service:
         return f"certmesh doctor, on {host}"
     guest = health.ledger.find_service(expiry.member_id, expiry.service)
-    return suggest_fix_for_service(policy, expiry.service, host, guest.lifetime_s if guest else 0)
+    lifetime_s = service_lifetimes.get_lifetime_s(health.ledger, guest) if guest else 0
+    return suggest_fix_for_service(policy, expiry.service, host, lifetime_s)
 
 
 def _estimate_members_expiring_before(

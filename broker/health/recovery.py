@@ -61,7 +61,7 @@ def _judge_contact(health: HealthState, event: NoticeEvent, about: str, at: Mome
     if not reachability.has_run_long_enough(health.failover, at.now_ms):
         return "open"
     if event == "ssh.failing":
-        return services.judge_ssh_recovery(health.node, about)
+        return services.judge_ssh_recovery(health.node, about, at.now)
     if event == "redundancy.lost":
         return "fixed" if roles.find_ready_standby(health, at) else "open"
     return "obsolete"

@@ -7,7 +7,8 @@ that is down, or new and not configured yet, raises an alert only after a delay.
 from collections.abc import Iterable, Iterator
 
 from broker.authority.ssh_rollover import get_member_ssh_status_report
-from broker.health.deployments import list_services
+from broker.health import hosts
+from broker.health.deployments import get_ssh_problem, list_services
 from broker.health.finding import (
     SERVICE_PREFIX,
     Finding,
@@ -16,6 +17,7 @@ from broker.health.finding import (
     format_service_subject,
     parse_service_subject,
 )
+from broker.node.deployments import find_objections
 from broker.node.logic.certificate import DEPLOYED_STATES
 from broker.node.state import NodeState
 from broker.units import UnixSeconds
@@ -104,12 +106,16 @@ def find_siblings(node: NodeState, about: str) -> frozenset[str]:
 def judge_recovery(node: NodeState, event: NoticeEvent, about: str, now: UnixSeconds) -> Outcome:
     """Decide whether a service is known to work again."""
     member_id, label = parse_service_subject(about)
+    is_current = (
+        member_id in node.deployments.ids() and not node.deployments.get_host(member_id).is_stalled
+    )
     if node.role == "primary":
         member = node.ledger.member(member_id)
         if member is None or member.state != "active":
             return "obsolete"
-    if node.deployments.get(member_id) is None:
-        return "open"  # it was taken over from the previous primary, and the host has yet to report
+        is_current = is_current and hosts.is_reporting(node, member, now)
+    if not is_current:
+        return "open"
     entry = next((e for e in list_services(node, member_id, "", now) if e.name == label), None)
     if entry is None:
         return "obsolete"
@@ -118,11 +124,11 @@ def judge_recovery(node: NodeState, event: NoticeEvent, about: str, now: UnixSec
     return "fixed" if entry.state in DEPLOYED_STATES else "open"
 
 
-def judge_ssh_recovery(node: NodeState, member_id: str) -> Outcome:
+def judge_ssh_recovery(node: NodeState, member_id: str, now: UnixSeconds) -> Outcome:
     """Decide whether SSH works again. A host that has only restarted has not checked it yet."""
     report = get_member_ssh_status_report(node, member_id)
     member = node.ledger.member(member_id)
     if report is None or member is None or member.state != "active":
         return "obsolete"
-    is_failing = report == UNCHECKED or judge_report(report) in {"failed", "stale"}
-    return "open" if is_failing else "fixed"
+    is_failing = report == UNCHECKED or get_ssh_problem(report, find_objections(node, now).revoked)
+    return "open" if is_failing or not hosts.is_reporting(node, member, now) else "fixed"

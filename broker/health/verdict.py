@@ -18,12 +18,15 @@ from broker.health.finding import Finding, Notice, list_notices
 from broker.health.outage import build_outage_tolerance_view
 from broker.health.rules import RULES, get_rule
 from broker.health.state import HealthState
+from broker.runtime.log_events import EventName
+from broker.runtime.logs import log
 from broker.text import TEXT_LENGTH_MAX
 from broker.wire.deployments import Deployment
 from broker.wire.node import HealthScope, OutageToleranceView
 from broker.wire.problems import PROBLEMS_MAX, HealthProblem, Problem, ProblemCode
 
 FRESH_INTERVALS = 4
+ERROR_LOG_INTERVAL_MS = 600_000
 _RANKS = {"error": 0, "warning": 1, "info": 2}
 
 
@@ -105,8 +108,10 @@ def assess_if_due(health: HealthState, at: Moment) -> Verdict | None:
         return verdict._replace(omitted_notices=list_notices(omitted))
     except StorageError:
         raise
-    except MeshError:
-        return None  # status reports the error, which must not stop the other periodic tasks
+    except MeshError as error:  # it must not stop the other periodic tasks
+        if health.core.error_throttle.allow("health", at.now_ms, ERROR_LOG_INTERVAL_MS):
+            log(EventName.ROUND_FAILED, detail=error.detail, hint=error.hint)
+        return None
 
 
 def _get_own_inputs(health: HealthState) -> object:

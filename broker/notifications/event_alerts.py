@@ -25,6 +25,7 @@ SIBLING_WAIT_MS = 45_000
 """Each site of a server is probed within this time, so that all can share one notification."""
 RECHECKS_MAX = 128
 """Limit on the subjects whose recovery is checked in one round."""
+RESOLVED = "resolved:"
 _LOG_EVENTS = {
     "member.expiring": EventName.CERTIFICATE_EXPIRING,
     "member.expired": EventName.CERTIFICATE_EXPIRED,
@@ -83,7 +84,7 @@ def _is_settled(
     first_ms = min((ms for ms in starts_ms if ms is not None), default=at.now_ms)
     # Only the primary waits, because the broker of a timer member does not run for that long.
     is_waiting = notifications.node.role == "primary" and at.now_ms - first_ms < SIBLING_WAIT_MS
-    return None not in starts_ms or not is_waiting
+    return not (is_waiting and None in starts_ms and outbox.list_human_targets(notifications))
 
 
 def _raise(
@@ -96,8 +97,12 @@ def _raise(
     row = AlertRow(
         notice.event, notice.about, notice.host, at.now, notice.step, notice.mark, detail, told
     )
-    # The rate limit may still hold a recovery, which is no longer true.
-    _write(batch, Ledger.delete_alert, row._replace(event=_get_recovery_event(row.event)))
+    for held in notifications.ledger.list_alerts_by_subject_ids([row.about]):
+        # The rate limit has held a recovery back, so the operator still knows of the first alert.
+        if held.event == _get_recovery_event(row.event):
+            _write(batch, Ledger.delete_alert, held)
+            is_relapse = row.event in held.detail or not held.detail.startswith(RESOLVED)
+            row = row._replace(told=told or is_relapse)
     _write(batch, Ledger.save_alert, row)
     if notice.mark and (name := _LOG_EVENTS.get(notice.event)):
         end = int(notice.mark)
@@ -147,7 +152,7 @@ def _recover(
     is_failing = any(row.event in recovery.OF_CERTIFICATES for row in others)
     if is_failing or not was_sent or not outbox.is_event_enabled(notifications, event):
         return
-    detail = f"resolved: {', '.join(row.event for row in rows)}"
+    detail = f"{RESOLVED} {', '.join(row.event for row in rows)}"
     if event == "redundancy.restored":
         host, detail = roles.find_ready_standby(notifications.health, at), ""
     elif about.startswith(DEVICE_PREFIX):

@@ -45,6 +45,7 @@ from broker.wire.notifications import (
 )
 from broker.wire.work import NotificationResult, SendNotification, WorkFailed, WorkResult
 
+WEBHOOK = "webhook"
 NOTIFICATION_ID_BYTES = 16
 SUMMARY_ROWS_MAX = 64
 PRUNE_INTERVAL_MS = 10_000
@@ -78,12 +79,10 @@ def make_notification_builder(
 
 
 def queue_notification(
-    notifications: NotificationState, batch: Batch, notice: Notification, only_target: str = ""
+    notifications: NotificationState, batch: Batch, notice: Notification, *only: str
 ) -> None:
-    """Queue a notification for every configured target, or for one."""
-    targets = (
-        (only_target,) if only_target else notifications.settings.notify.configured_target_names
-    )
+    """Queue a notification for every configured target, or `only` for some."""
+    targets = only or notifications.settings.notify.configured_target_names
     batch.run_unreplicated_ledger_write(lambda ledger: ledger.enqueue_notification(notice, targets))
     dropped: list[OutboxRow] = []
     batch.run_unreplicated_ledger_write(
@@ -111,16 +110,17 @@ def _queue_alerts_of_event_type(
     if not waiting:
         return
     rows = [Alert(*row) for row in ledger.list_unsent_alerts(event, SUMMARY_ROWS_MAX)]
-    if waiting <= SUMMARY_ROWS_MAX:
-        rows = _merge_siblings(notifications, rows)
-        waiting = len(rows)
+    groups: dict[frozenset[str], list[Alert]] = {}
+    for alert in rows:
+        groups.setdefault(find_siblings(notifications.node, alert.about), []).append(alert)
+    causes = len(groups) if waiting <= SUMMARY_ROWS_MAX else waiting
     previous = cursor.windows.get(event, delivery.NotificationRateLimitWindow())
-    window, singles, send_summary = previous.apply_rate_limit(waiting, now_ms)
+    window, singles, send_summary = previous.apply_rate_limit(causes, now_ms)
     if not singles and not send_summary:
         return
     cursor.windows[event] = window
     batch.on_rollback.append(lambda: cursor.windows.update({event: previous}))
-    if send_summary and waiting > 1:
+    if send_summary and causes > 1:
         queue_notification(
             notifications,
             batch,
@@ -129,12 +129,8 @@ def _queue_alerts_of_event_type(
             ),
         )
     else:
-        for alert in rows[: singles or 1]:
-            queue_notification(
-                notifications,
-                batch,
-                builder.build_alert_notification(generate_notification_id(notifications), alert),
-            )
+        for group in groups.values():
+            _queue_siblings(notifications, batch, builder, group)
     batch.run_unreplicated_ledger_write(
         lambda db: (
             db.delete_alerts(event) if event in ONE_SHOT_EVENTS else db.mark_alerts_sent(event)
@@ -142,19 +138,35 @@ def _queue_alerts_of_event_type(
     )
 
 
-def _merge_siblings(notifications: NotificationState, alerts: list[Alert]) -> list[Alert]:
-    """Combine the alerts about the sites of one server into one, whose subject lists them."""
-    groups: dict[frozenset[str], list[Alert]] = {}
-    for alert in alerts:
-        groups.setdefault(find_siblings(notifications.node, alert.about), []).append(alert)
-    merged = []
-    for group in groups.values():
-        first, *others = sorted(group, key=lambda alert: alert.about)
+def list_human_targets(notifications: NotificationState) -> tuple[str, ...]:
+    """Return the targets that people read. A program relies on one key for each service."""
+    return tuple(n for n in notifications.settings.notify.configured_target_names if n != WEBHOOK)
+
+
+def _queue_siblings(
+    notifications: NotificationState,
+    batch: Batch,
+    builder: delivery.NotificationBuilder,
+    alerts: list[Alert],
+) -> None:
+    """Queue the alerts about the sites of one server, which people get as one notification."""
+
+    def queue(alert: Alert, *targets: str) -> None:
+        notice = builder.build_alert_notification(generate_notification_id(notifications), alert)
+        queue_notification(notifications, batch, notice, *targets)
+
+    first, *others = sorted(alerts, key=lambda alert: alert.about)
+    if not others:
+        queue(first)
+        return
+    if targets := list_human_targets(notifications):
         about = ",".join((first.about, *(parse_service_subject(a.about)[1] for a in others)))
-        details = "; ".join(dict.fromkeys(alert.detail for alert in (first, *others)))
+        details = "; ".join(dict.fromkeys(alert.detail for alert in alerts))
         detail = sanitize_line(details, DETAIL_LENGTH_MAX)
-        merged.append(replace(first, about=about[:DETAIL_LENGTH_MAX], detail=detail))
-    return merged
+        queue(replace(first, about=about[:DETAIL_LENGTH_MAX], detail=detail), *targets)
+    if WEBHOOK in notifications.settings.notify.configured_target_names:
+        for alert in alerts:
+            queue(alert, WEBHOOK)
 
 
 def iter_due_notifications(notifications: NotificationState, caller: Caller) -> Iterator[Candidate]:
@@ -349,7 +361,7 @@ def send_test_notification(
     notice = make_notification_builder(notifications, caller.now).build_test_notification(
         generate_notification_id(notifications), request.operator
     )
-    queue_notification(notifications, batch, notice, request.target)
+    queue_notification(notifications, batch, notice, *filter(None, [request.target]))
     # Unpause the targets, so that an operator who just fixed one gets an immediate result.
     batch.after_commit.append(notifications.cursor.paused_until_ms.clear)
     return _build_notification_list_view(notifications, 1 + LISTED_WITH_TEST)

@@ -10,11 +10,11 @@ from functools import partial
 
 from broker.core.batch import Batch
 from broker.core.caller import Moment
+from broker.health import hosts
 from broker.health.rules import ROUTINE_S, After, get_rule
 from broker.health.verdict import Verdict
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
-from broker.node import presence
 from broker.node.state import NodeState
 from broker.notifications import outbox
 from broker.notifications.logic import alerts
@@ -73,15 +73,18 @@ def update(notifications: NotificationState, batch: Batch, verdict: Verdict, at:
 
 
 def _awaits_report(node: NodeState, row: AlertRow, at: Moment) -> bool:
-    """Return whether only a host that is silent could say that the problem is over."""
+    """Return whether a host has yet to say that the problem is over."""
     code = alerts.parse_problem_subject(row.about)[1]
     if code not in {ProblemCode.MEMBER_OFFLINE, ProblemCode.MEMBER_UNHEALTHY}:
         return False
     member = node.ledger.member_by_host(row.host)
-    return member is not None and (
-        presence.get_last_seen_time(node, member, at.now) is None
-        or presence.is_offline(node, member, at.now)
+    if member is None:
+        return False
+    is_unhealthy = (
+        code == ProblemCode.MEMBER_UNHEALTHY
+        and node.deployments.get_host(member.member_id).problems
     )
+    return bool(is_unhealthy) or not hosts.is_reporting(node, member, at.now)
 
 
 def _get_resolve_ms(about: str, grace_ms: int) -> int:

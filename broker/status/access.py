@@ -4,6 +4,7 @@ import re
 import shlex
 from collections.abc import Iterator
 
+from broker.authority import guest_text
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -74,25 +75,25 @@ def _list_names(ledger: Ledger, given: str) -> tuple[set[str], set[str]]:
 
 
 def _is_server(ledger: Ledger, access: wire.Access) -> bool:
-    guest = ledger.find_active_guest_by_label(access.name) if access.what == "guest" else None
-    return access.what == "member" or (guest is not None and guest.use == "server")
-
-
-def _is_match(name: str, label: str) -> bool:
-    """Return whether a label has the name as a word, as `phone-anna` and `anna.ci` do."""
-    return re.search(rf"(^|[-_. ]){re.escape(name)}($|[-_.@ ])", label, re.IGNORECASE) is not None
+    guest = (
+        ledger.find_active_guest_by_label(access.name)
+        if access.what in {"device", "service"}
+        else None
+    )
+    return access.what == "host" or (guest is not None and guest.use == "server")
 
 
 def _iter_holders(ledger: Ledger, name: str, now: int) -> Iterator[wire.Access]:
     for _, host in ledger.list_active_member_ids_and_hosts():
-        member = ledger.member_by_host(host) if _is_match(name, host) else None
+        member = ledger.member_by_host(host) if wire.has_word(host, name) else None
         if member is not None and member.role != "primary":
-            yield _describe("member", host, "member revoke")
+            yield _describe("host", host, "member revoke")
     for guest in ledger.search_active_guests(name):  # its dashboard grants end with it
-        if guest.label == name or (guest.use == "client" and _is_match(name, guest.label)):
-            yield _describe("guest", guest.label, "guest revoke")
+        if guest.label == name or (guest.use == "client" and wire.has_word(guest.label, name)):
+            command = guest_text.format_command(ledger, guest, "revoke").removeprefix("certmesh ")
+            yield wire.Access("service" if guest.owner else "device", guest.label, command)
     for row in ledger.search_ssh_user_certificates(name):
-        if row.is_valid(now) and _is_match(name, row.label):
+        if row.is_valid(now) and wire.has_word(row.label, name):
             yield _describe("SSH user", row.label, "ssh revoke")
 
 
@@ -100,10 +101,10 @@ def _iter_access(roster: RosterState, name: str, caller: Caller) -> Iterator[wir
     ledger, now = roster.ledger, caller.now
     yield from _iter_holders(ledger, name, now)
     for token in ledger.list_active_api_tokens(now):
-        if _is_match(name, token.name):
+        if wire.has_word(token.name, name):
             yield _describe("API token", token.name, "token revoke")
     for host, person in sessions.iter_in_mesh(roster, caller.now_ms):
-        if _is_match(name, person):
+        if wire.has_word(person, name):
             yield wire.Access("dashboard session", person, "restart console", host)
     for label in ledger.list_labels_that_used_name(name, or_local_part=True):
         has_valid = any(row.is_valid(now) for row in ledger.list_login_certificates(label))

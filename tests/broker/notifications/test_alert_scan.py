@@ -7,7 +7,7 @@ import pytest
 
 from broker.clock import boottime_ms, wall_clock_s
 from broker.core.caller import Tick
-from broker.health.hosts import HOSTS_MAX
+from broker.health.certificates import HOSTS_MAX
 from broker.health.verdict import assess_if_due
 from broker.node.logic.presence import MemberPresence
 from broker.node.state import PendingPrimaryHandover

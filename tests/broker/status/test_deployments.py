@@ -17,6 +17,7 @@ from broker.errors import NotFoundError
 from broker.health.rules import ROUTINE_S
 from broker.health.services import REVOKED_DELAY_S
 from broker.notifications.event_alerts import SIBLING_WAIT_MS
+from broker.notifications.logic.delivery import INDIVIDUAL_MAX, WINDOW_MS
 from broker.oneshot.drill_expiry import run_expiry_drill
 from broker.oneshot.drill_failover import FailoverDrill, run_drill
 from broker.units import UnixSeconds
@@ -46,6 +47,7 @@ from broker.wire.inventory import (
 )
 from broker.wire.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import GetStatus, StatusView
+from broker.wire.notifications import ListNotifications, NotificationsView
 from broker.wire.renewal import RenewalAnswer
 from broker.wire.replacement import ServiceSetup
 from broker.wire.roster import GetHeartbeatPlan, GetMember, HeartbeatPlan, MemberView
@@ -54,6 +56,7 @@ from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 from tests.support.mesh.notification_helpers import (
+    WEBHOOK_AND_NTFY,
     advance_clock_and_check_alerts,
     let_time_pass,
     list_notifications,
@@ -548,23 +551,35 @@ def test_list_pages_by_host_and_a_member_lists_only_itself(mesh: InProcessMesh) 
         list_page("nas", ListDeployments("atlas"))
 
 
-def test_sites_of_one_server_share_an_alert_and_its_recovery(mesh: InProcessMesh) -> None:
-    blog, mail, wiki = (
-        replace(issue(mesh, label=label), setup=ServiceSetup(units=(unit,)))
-        for label, unit in {"blog": "nginx", "mail": "postfix", "wiki": "nginx"}.items()
-    )
-    report(mesh, blog, mail, wiki)
-    report(mesh, fail(blog), fail(mail), wiki)
-    report(mesh, fail(blog), mail, fail(wiki))
-    report(mesh, blog, mail, fail(wiki))
-    report(mesh, blog, mail, wiki)
-    report(mesh, blog, mail, fail(wiki))
-    let_time_pass(mesh, SIBLING_WAIT_MS // 1000)
-    sent = [(n.event, n.key.rpartition(":")[2]) for n in list_notifications(mesh["atlas"])]
-    assert sorted(sent) == [
-        ("hook.failed", "blog,wiki"),
-        ("hook.failed", "mail"),
-        ("hook.failed", "wiki"),
-        ("renewal.recovered", "blog,wiki"),
-        ("renewal.recovered", "mail"),
-    ]
+def test_sites_of_one_server_share_an_alert_and_its_recovery(home: Path) -> None:
+    with mesh_with_notifications(home, "nas", notify=WEBHOOK_AND_NTFY) as mesh:
+        blog, mail, wiki = (
+            replace(issue(mesh, label=label), setup=ServiceSetup(units=(unit,)))
+            for label, unit in {"blog": "nginx", "mail": "postfix", "wiki": "nginx"}.items()
+        )
+        report(mesh, blog, mail, wiki)
+        report(mesh, fail(blog), fail(mail), wiki)
+        report(mesh, fail(blog), mail, fail(wiki))
+        report(mesh, blog, mail, fail(wiki))
+        report(mesh, blog, mail, wiki)
+        report(mesh, blog, mail, fail(wiki))
+        let_time_pass(mesh, SIBLING_WAIT_MS // 1000)
+        view = mesh["atlas"].ask(Service.CONSOLE, ListNotifications(), NotificationsView)
+
+    def list_sent(target, event):
+        sent = (e.notice for e in view.notices if target in e.waiting and e.notice.event == event)
+        return sorted(notice.key.rpartition(":")[2] for notice in sent)
+
+    assert list_sent("ntfy", "hook.failed") == ["blog,wiki", "mail", "wiki"]
+    assert list_sent("ntfy", "renewal.recovered") == ["blog,wiki", "mail"]
+    assert list_sent("webhook", "renewal.recovered") == ["blog", "mail", "wiki"]
+
+
+def test_service_that_flaps_beyond_the_rate_limit_ends_as_recovered(mesh: InProcessMesh) -> None:
+    deployed = issue(mesh)
+    for step in ("probe", *["reload"] * (INDIVIDUAL_MAX + 3)):
+        report(mesh, fail(deployed, step))
+        report(mesh, deployed)
+    let_time_pass(mesh, WINDOW_MS // 1000)
+    events = [n.event for n in list_notifications(mesh["atlas"]) if "wiki" in n.key]
+    assert events[-2:] == ["hook.failed", "renewal.recovered"]
